@@ -50,9 +50,10 @@ pub(crate) struct NodeContext {
     /// The connections to the other nodes; `None` on a standalone node.
     pub(crate) peer_transport: Option<Arc<PeerTransport>>,
     pub(crate) events: Events,
-    /// See `NodeFault::Bucket`.
+    /// Whether uploads or downloads keep failing. Fails the health check with `NodeFault::Bucket`.
     pub(crate) has_bucket_fault: AtomicBool,
-    /// See `tier::succession`. It stays set for a moment after the cluster has got a new ID.
+    /// Whether this node has learned that a restored cluster has taken the archive over (`tier::succession`). It stays
+    /// set for a moment after this cluster has got a new ID, so ask [`Self::is_superseded`].
     pub(crate) knows_take_over: AtomicBool,
     pub(crate) release_pauses: ReleasePauses,
 }
@@ -99,6 +100,11 @@ impl NodeContext {
         self.knows_take_over.load(Ordering::Relaxed) && self.metadata().owns_archive()
     }
 
+    /// Whether the data disk is too full for appends. While it is, this measures the free space again from time to time.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.space.admit().is_err()
+    }
+
     /// The free space of the data disk.
     ///
     /// # Errors
@@ -138,8 +144,9 @@ impl NodeContext {
         self.metadata().broker_of_metadata_replica(replica).map(|broker| broker.id)
     }
 
-    /// Waits until the metadata image includes all records below `offset`. Gives up after [`CATCH_UP`].
-    pub(crate) async fn metadata_upto(&self, offset: i64) -> Option<Arc<MetadataImage>> {
+    /// Waits until the metadata image includes all records below `offset`. `None` if that takes longer than
+    /// [`CATCH_UP`].
+    pub(crate) async fn wait_for_metadata(&self, offset: i64) -> Option<Arc<MetadataImage>> {
         let caught_up = async {
             while self.metadata().next_offset < offset {
                 tokio::time::sleep(CATCH_UP_POLL).await;
@@ -158,8 +165,14 @@ impl NodeContext {
         }
     }
 
-    /// Allocates a metadata replica ID. An initial voter that joins late gets the ID that was reserved for it. Any
-    /// other node gets a new ID.
+    /// A metadata replica ID above all that were ever used. It is taken only once a committed record names it.
+    pub(crate) fn fresh_metadata_replica(&self, image: &MetadataImage) -> ReplicaId {
+        // No ID is reserved for an empty address.
+        self.next_metadata_replica(image, "")
+    }
+
+    /// Chooses the metadata replica ID of the node at `address`. An initial voter that joins late gets the ID that was
+    /// reserved for it. Any other node gets a new ID.
     pub(crate) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
         let reserved = self.reserved_metadata_replica(address);
         let members = self.metadata.members();

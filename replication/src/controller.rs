@@ -438,7 +438,7 @@ impl Controller {
 
     /// The record that enables topic deltas, if `records` reassign a large topic and all nodes support deltas. Smaller
     /// topics do not raise the level, because that prevents a downgrade.
-    fn deltas_for(&self, records: &[MetadataRecord]) -> Option<MetadataRecord> {
+    fn record_enabling_deltas(&self, records: &[MetadataRecord]) -> Option<MetadataRecord> {
         let is_large_move = |record: &MetadataRecord| match record {
             MetadataRecord::Topic(topic) => {
                 topic.partitions.len() >= LARGE_TOPIC.get() && !topic.is_settled()
@@ -484,7 +484,7 @@ impl Controller {
         change_lock: &ChangeGuard<'_>,
         records: &[MetadataRecord],
     ) -> Result<(), ReplicationError> {
-        let with_feature = self.deltas_for(records).map(|feature| [&[feature], records].concat());
+        let with_feature = self.record_enabling_deltas(records).map(|feature| [&[feature], records].concat());
         let records = with_feature.as_deref().unwrap_or(records);
 
         let image = self.context.store.commit(change_lock, records).await?;

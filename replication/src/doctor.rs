@@ -45,7 +45,7 @@ pub fn replicas_of(log: &Log, node: i32, is_in_cluster: bool) -> Result<Vec<Name
         let config = log_config(topic, &defaults);
         let is_internal = topic.name.starts_with("__");
         let is_uploaded = image.archive.is_some() && config.remote.is_enabled;
-        // A user's topic may have become compacted after a release.
+        // A user's topic may have become compacted after its records were released, that is, left only in the bucket.
         let was_always_local = config.has_key_index || (config.cleanup_policy.compact && is_internal);
 
         // The records before the first segment may be in the bucket. The leader takes the log start from the manifest.
@@ -157,7 +157,7 @@ fn released_before(state: &GroupState, named: &GroupState, local_start: i64) -> 
     (released.log_start < local_start).then_some(released)
 }
 
-/// The log start offset of a replica that is not open, if it has released records.
+/// The log start offset of a replica that is not open. `None` unless its oldest records are only in the bucket.
 pub(crate) fn released_start(state: &GroupState) -> Option<i64> {
     released_before(state, state, state.local_start()).map(|released| released.log_start)
 }

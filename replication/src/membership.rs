@@ -55,7 +55,7 @@ pub(crate) struct Membership {
     cluster: Option<ClusterView>,
     /// The local replicas that are corrupt or stopped.
     unhealthy: Mutex<Subset>,
-    /// See `NodeFault::DiskTarget`.
+    /// Whether retention cannot bring the disk below its target. Fails the health check with `NodeFault::DiskTarget`.
     misses_disk_target: AtomicBool,
 }
 
@@ -122,7 +122,7 @@ struct ClusterView {
 
 impl fmt::Debug for ClusterView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cluster").field("wire", &self.peer_transport).finish_non_exhaustive()
+        f.debug_struct("ClusterView").field("peer_transport", &self.peer_transport).finish_non_exhaustive()
     }
 }
 

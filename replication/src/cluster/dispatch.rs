@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{
     elections::{Elections, unclean::UncleanElections},
     reconfiguration::Reconfiguration,
-    registration::Registration,
+    registration::{Registered, Registration},
     repair::Repair,
 };
 use crate::{
@@ -69,6 +69,7 @@ impl Dispatcher {
                 Ok(Bytes::copy_from_slice(&first.to_be_bytes()))
             }
             NodeRequest::ReadIndex => {
+                // A response without an offset tells a leader not to delete its uploaded records yet.
                 if body == BEFORE_RELEASE && !self.context.permits_release().await {
                     return Ok(Bytes::new());
                 }
@@ -115,7 +116,7 @@ impl Dispatcher {
         let MetadataRecord::Broker(broker) = MetadataRecord::decode(&body).map_err(unreachable)? else {
             return Err(Failure::Unreachable("a registration without a broker".to_owned()));
         };
-        let (next_offset, metadata_replica) = self.registration.register(broker).await?;
+        let Registered { next_offset, metadata_replica } = self.registration.register(broker).await?;
         let mut out = BytesMut::with_capacity(16);
         out.put_i64(next_offset);
         out.put_u64(metadata_replica.0);

@@ -335,7 +335,7 @@ impl Elections {
     /// Starts an election on a local replica at its leader's request.
     pub(crate) async fn take_over(&self, replica: ReplicaId) {
         if let Some(partition) = self.context.replicas.by_replica(replica) {
-            candidate::start_election(&partition).await;
+            candidate::start_election_if_eligible(&partition).await;
         }
     }
 }

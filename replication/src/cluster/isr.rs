@@ -8,7 +8,7 @@ use std::{
 use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 
-use super::reconfiguration::Reconfiguration;
+use super::reconfiguration::{Convergence, Reconfiguration};
 use crate::{
     FlusherStats, Partition,
     context::{
@@ -29,6 +29,10 @@ const ISR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MEMBERSHIP_CHECK_PERIOD: usize = 20;
 /// With many replicas the period is longer, so that full checks visit this many replicas per ISR check on average.
 const MEMBERSHIP_CHECKS_PER_PASS: usize = 150;
+
+/// Stands in for the previous commit index at a leader's first check. A replica that has to reach it cannot count as
+/// caught up before the second check.
+const UNREACHED_INDEX: u64 = u64::MAX;
 
 /// Tracks the followers of the partitions that this node leads.
 pub(crate) struct IsrTracker {
@@ -53,7 +57,12 @@ impl IsrTracker {
     /// Resends the commit index if a live follower may have missed it. The leader normally sends each commit index only
     /// once. A follower that misses the update would hide the last records from consumers until the next append.
     /// `since` is the time at which the index was committed. Returns whether a resend was needed.
-    fn resend_commit_index(&self, partition: &Arc<Partition>, topic: &TopicInfo, since: Instant) -> bool {
+    fn resend_commit_index_if_missed(
+        &self,
+        partition: &Arc<Partition>,
+        topic: &TopicInfo,
+        since: Instant,
+    ) -> bool {
         let silent = partition.silent_for(since.elapsed()).into_iter();
         let mut nodes = silent.filter_map(|replica| topic.node_of(partition.index(), replica));
         let is_needed = nodes.any(|node| self.membership.is_alive(node));
@@ -68,8 +77,9 @@ impl IsrTracker {
 struct LeaderState {
     replica: ReplicaId,
     committed: Option<Committed>,
-    /// The end of the log, if all live replicas were caught up at the last check and nothing has changed since.
-    caught_up: Option<Option<LogId>>,
+    /// Set if all live replicas were caught up at the last check and nothing has changed since. Checks then skip the
+    /// partition until its log grows.
+    caught_up: Option<CaughtUp>,
     /// Whether a live replica lacked entries at the last check.
     is_lagging: bool,
 }
@@ -78,6 +88,13 @@ impl LeaderState {
     fn new(replica: ReplicaId) -> Self {
         Self { replica, committed: None, caught_up: None, is_lagging: false }
     }
+}
+
+/// What all live replicas had at the last check.
+#[derive(PartialEq, Eq)]
+struct CaughtUp {
+    /// `None` for an empty log.
+    log_end: Option<LogId>,
 }
 
 /// The commit index at the last check.
@@ -125,7 +142,7 @@ impl Scan {
         self.peer_starts = peer_starts;
         if has_peer_started {
             // A follower persists its commit index only in checkpoints, so it may restart with an older one. Make
-            // `resend_commit_index` send the current index again.
+            // `resend_commit_index_if_missed` send the current index again.
             for committed in self.led.values_mut().filter_map(|state| state.committed.as_mut()) {
                 committed.since = Instant::now();
             }
@@ -185,7 +202,7 @@ impl IsrTracker {
         pass: &mut IsrPass<'_>,
     ) {
         let log_end = partition.log().last_log_id();
-        if state.caught_up == Some(log_end) {
+        if state.caught_up == Some(CaughtUp { log_end }) {
             return;
         }
         state.caught_up = None;
@@ -211,9 +228,9 @@ impl IsrTracker {
             // A follower that has just caught up may have got its entries without the commit index. That counts as a
             // new commit index.
             Some(committed) if committed.index == commit_index && !has_just_caught_up => {
-                let has_resent = self.resend_commit_index(partition, topic, committed.since);
+                let has_resent = self.resend_commit_index_if_missed(partition, topic, committed.since);
                 if !has_resent && !is_moving && all_caught_up {
-                    state.caught_up = Some(log_end);
+                    state.caught_up = Some(CaughtUp { log_end });
                 }
             }
             _ => state.committed = Some(Committed { index: commit_index, since: Instant::now() }),
@@ -252,9 +269,9 @@ impl IsrTracker {
         }
 
         let wanted = topic.wanted(partition.index());
-        let committed = previous_commit_index.unwrap_or(u64::MAX);
-        let final_voters = self.reconfiguration.reconfigure_partition(partition, wanted, committed);
-        if let Some(voters) = final_voters
+        let committed = previous_commit_index.unwrap_or(UNREACHED_INDEX);
+        let convergence = self.reconfiguration.reconfigure_partition(partition, wanted, committed);
+        if let Convergence::Complete { voters } = convergence
             && topic.is_moving(partition.index())
         {
             pass.reassigned.push((Arc::clone(partition), voters));
@@ -279,7 +296,8 @@ impl IsrTracker {
             // While a reassignment is adding a replica, the reported ISR omits that replica. Its in-sync bit is
             // still set as soon as it catches up. Otherwise a node could see the replica as out of sync when the
             // reassignment completes.
-            let required_at_first_check = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
+            let required_at_first_check =
+                if topic.moves.joining.contains(replica) { UNREACHED_INDEX } else { 0 };
             let is_caught_up =
                 matched.unwrap_or(0) >= previous_commit_index.unwrap_or(required_at_first_check);
             if *replica == partition.replica() || (is_caught_up && self.membership.is_alive(*node)) {
@@ -304,7 +322,7 @@ impl IsrTracker {
             return None;
         }
 
-        let committed = previous_commit_index.unwrap_or(u64::MAX);
+        let committed = previous_commit_index.unwrap_or(UNREACHED_INDEX);
         self.reconfiguration.reconfigure_metadata(image, committed);
         self.context.metadata.forget_unsent(committed);
         Some(commit_index)

@@ -274,11 +274,12 @@ impl Placement {
             return Ok(PlanOutcome::Done);
         }
 
-        let has_emptied = !self.emptied(&image).is_empty();
+        let has_node_to_remove = !self.removal_records(&image).is_empty();
         // Getting replica statistics requires querying the other nodes. Plan without statistics first, and fetch them
         // only if that plan would move something.
         let (_, reason) = plan(&image, &Survey::default(), meter);
-        if reason.is_none() && !has_emptied {
+        let wants_moves = reason.is_some();
+        if !wants_moves && !has_node_to_remove {
             *lock(&self.unplanned) = DiskWaits::default();
             let is_decommissioning =
                 image.brokers.keys().any(|node| image.node_state(*node) == NodeState::Leaves);
@@ -288,7 +289,8 @@ impl Placement {
         let survey = self.measure(meter).await;
         let (measured, reason) = plan(&image, &survey, meter);
         let moves = measured.waiting.into_values().collect();
-        if !has_emptied && reason.is_none() {
+        let has_possible_moves = reason.is_some();
+        if !has_possible_moves && !has_node_to_remove {
             // Nothing can move. Find out whether only disk space prevents it.
             let mut unlimited = self.new_plan(&image, presence.clone(), &survey);
             unlimited.ignores_disks = true;
@@ -304,19 +306,19 @@ impl Placement {
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         let (plan, reason) = plan(&image, &survey, meter);
-        let emptied = self.emptied(&image);
+        let removals = self.removal_records(&image);
         let mut records = plan.into_records();
         if let Some(reason) = reason {
             self.context.note(&format!("moving replicas: {reason}"), moved(&image, &records));
         }
-        for record in &emptied {
+        for record in &removals {
             if let MetadataRecord::BrokerGone { gone, .. } = record {
                 let what = format!("node {} has no replicas left and is decommissioned", gone.node);
                 self.context.note(&what, Vec::new());
             }
         }
 
-        records.extend(emptied);
+        records.extend(removals);
         if !records.is_empty() {
             self.controller.commit_and_reconcile(&change_lock, &records).await?;
         }
@@ -325,7 +327,7 @@ impl Placement {
 
     /// Finds the nodes that are being decommissioned and have no replicas left. Returns the metadata records that
     /// remove those nodes from the cluster.
-    fn emptied(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
+    fn removal_records(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let voters = self.context.metadata.voters();
         let mut records = Vec::new();
         for broker in image.brokers.values().filter(|broker| image.node_state(broker.id) == NodeState::Leaves)

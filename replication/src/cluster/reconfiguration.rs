@@ -144,9 +144,18 @@ impl Members {
 }
 
 /// A `Step` that takes a while, and so runs in a task of its own.
+#[derive(Debug)]
 enum Action {
     Change(ChangeMembers<u64, EmptyNode>),
     TransferLeadership(ReplicaId),
+}
+
+/// Whether a Raft group has reached its target membership.
+pub(crate) enum Convergence {
+    /// The target membership is committed.
+    Complete { voters: BTreeSet<u64> },
+    /// A step is running, or has to wait. The next check continues.
+    Pending,
 }
 
 fn is_majority(voters: &BTreeSet<u64>, counts: impl Fn(&u64) -> bool) -> bool {
@@ -301,20 +310,20 @@ impl Reconfiguration {
     }
 
     /// On the leader: takes the next step toward the target membership. `committed` is the commit index at the previous
-    /// check. Returns the voters once the reconfiguration is complete.
+    /// check.
     fn reconfigure_group(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         committed: u64,
         wanted: impl FnOnce(&Members) -> TargetMembers,
-    ) -> Option<BTreeSet<u64>> {
+    ) -> Convergence {
         let replica = partition.replica();
         // Skip a Raft group that has a membership change under way, because the change may not be in its log yet.
         if lock(&self.groups).contains(&replica) {
-            return None;
+            return Convergence::Pending;
         }
 
-        let raft_handle = partition.raft_handle()?;
+        let Some(raft_handle) = partition.raft_handle() else { return Convergence::Pending };
         // Copy the metrics. While they are borrowed the Raft task cannot publish, and borrowing again would deadlock.
         let metrics = raft_handle.metrics().borrow_watched().clone();
         let members = self.members(partition, metrics.membership_config.membership(), committed);
@@ -326,22 +335,25 @@ impl Reconfiguration {
                 // completion only after that commit.
                 let membership_index = metrics.membership_config.log_id().as_ref().map(|log_id| log_id.index);
                 let commit_index = metrics.cluster_committed.as_ref().map(|log_id| log_id.index);
-                return (membership_index <= commit_index).then_some(members.voters);
+                if membership_index <= commit_index {
+                    return Convergence::Complete { voters: members.voters };
+                }
+                return Convergence::Pending;
             }
-            Step::Wait => return None,
+            Step::Wait => return Convergence::Pending,
             Step::TransferLeadership(successor) => Action::TransferLeadership(ReplicaId(successor)),
             Step::Change(ChangeMembers::AddNodes(mut learners)) => {
                 learners.retain(|learner, _| self.may_copy(partition, ReplicaId(*learner)));
                 if learners.is_empty() {
-                    return None;
+                    return Convergence::Pending;
                 }
                 Action::Change(ChangeMembers::AddNodes(learners))
             }
             Step::Change(change) => Action::Change(change),
         };
 
-        if !self.take_slot(replica) {
-            return None;
+        if !self.try_take_slot(replica) {
+            return Convergence::Pending;
         }
         if replica == self.context.metadata.replica() {
             // Raft timers are off while there is a single voter. Enable them, or new voters would get no heartbeats and
@@ -349,7 +361,7 @@ impl Reconfiguration {
             raft_handle.runtime_config().tick(true);
         }
         self.spawn_action(Arc::clone(partition), action, members, wanted);
-        None
+        Convergence::Pending
     }
 
     /// A Raft group's members and their state. `committed` is the commit index at the previous check.
@@ -393,7 +405,7 @@ impl Reconfiguration {
     }
 
     /// Registers a change of this replica's Raft group. Returns `false` if it has one already, or too many others do.
-    fn take_slot(&self, replica: ReplicaId) -> bool {
+    fn try_take_slot(&self, replica: ReplicaId) -> bool {
         let mut changing = lock(&self.groups);
         // A new node must join the metadata group before the other Raft groups can use it. The metadata group is
         // therefore exempt from the limit on concurrent changes.
@@ -415,12 +427,7 @@ impl Reconfiguration {
         let runtime = partition.lane().runtime().clone();
         runtime.spawn(tasks::boxed(async move {
             let replica = partition.replica();
-            // The log shows a change as `Ok`, and a leadership transfer as `Err`.
-            let change = match &action {
-                Action::Change(change) => Ok(change),
-                Action::TransferLeadership(successor) => Err(successor),
-            };
-            tracing::debug!(?partition, ?change, "changing Raft group membership");
+            tracing::debug!(?partition, ?action, "changing Raft group membership");
 
             let Some(raft_handle) = partition.writable().await else {
                 lock(&this.groups).remove(&replica);
@@ -472,7 +479,7 @@ impl Reconfiguration {
         tracing::info!(?partition, "failed to change the Raft group's members; will retry: {reason}");
     }
 
-    /// Whether the leader may begin to send its log to a new replica.
+    /// Whether the leader may begin to send its log to a new replica, which it may not if that node's disk lacks the room.
     fn may_copy(&self, partition: &Partition, replica: ReplicaId) -> bool {
         let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
@@ -487,7 +494,7 @@ impl Reconfiguration {
         partition: &Arc<Partition>,
         wanted: impl Iterator<Item = ReplicaId>,
         committed: u64,
-    ) -> Option<BTreeSet<u64>> {
+    ) -> Convergence {
         let voters = wanted.map(|replica| replica.0).collect();
         let target = TargetMembers { voters, learners: BTreeSet::new() };
         if !partition.is_hibernating() {
@@ -496,7 +503,7 @@ impl Reconfiguration {
 
         // A hibernating leader has committed its whole log, and has no learners.
         if partition.voters() == target.voters {
-            return Some(target.voters);
+            return Convergence::Complete { voters: target.voters };
         }
 
         // Take the step as soon as the leader is awake. It may hibernate again before the next check.
@@ -507,7 +514,7 @@ impl Reconfiguration {
                 this.reconfigure_group(&partition, committed, |_| target);
             }
         });
-        None
+        Convergence::Pending
     }
 
     /// Calls [`Reconfiguration::reconfigure_group`] for the metadata Raft group. Each node has a metadata replica, and

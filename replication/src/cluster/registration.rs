@@ -48,6 +48,13 @@ fn listener_conflict(new: &BrokerInfo, other: &BrokerInfo) -> Option<String> {
     ))
 }
 
+/// The controller's response to a registration that it has committed.
+pub(crate) struct Registered {
+    /// The node's metadata includes the registration once it has reached this offset.
+    pub(crate) next_offset: i64,
+    pub(crate) metadata_replica: ReplicaId,
+}
+
 /// Registers this node and, on the controller, admits other nodes.
 pub(crate) struct Registration {
     context: Arc<NodeContext>,
@@ -179,8 +186,8 @@ impl Registration {
         requested
     }
 
-    /// Commits a node's registration. Returns the next metadata offset and the node's metadata replica ID.
-    pub(crate) async fn register(&self, mut broker: BrokerInfo) -> Result<(i64, ReplicaId), Failure> {
+    /// Commits a node's registration.
+    pub(crate) async fn register(&self, mut broker: BrokerInfo) -> Result<Registered, Failure> {
         if self.context.is_metadata_leader() {
             // A new controller's image may lack the node's last registration. Taking the lock brings it up to date.
             drop(self.controller.change_lock().await.map_err(unreachable)?);
@@ -236,7 +243,7 @@ impl Registration {
 
         records.push(MetadataRecord::Broker(broker));
         let image = self.context.store.commit(&change_lock, &records).await.map_err(unreachable)?;
-        Ok((image.next_offset, replica))
+        Ok(Registered { next_offset: image.next_offset, metadata_replica: replica })
     }
 
     /// Rejects a node whose listeners conflict with those of a live node.

@@ -174,7 +174,7 @@ impl Repair {
     /// the replicas must be on other nodes, and must confirm that they are intact.
     async fn dispensable_on_full_disk(&self, image: &MetadataImage) -> HashSet<PartitionKey> {
         let mut partitions = self.context.replicas.partitions();
-        if self.context.space.admit().is_ok() {
+        if !self.context.is_disk_full() {
             let room = self.membership.room().await;
             partitions.retain(|partition| room.waiting.contains_key(&partition.replica()));
         }

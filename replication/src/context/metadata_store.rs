@@ -122,14 +122,14 @@ impl MetadataStore {
 
     /// A copy of `before` with all applied records.
     fn caught_up(&self, before: &MetadataImage) -> Result<MetadataImage, ReplicationError> {
-        let mut last_log_start = -1;
+        let mut last_log_start = None;
         loop {
             let mut image = before.clone();
             match catch_up(&mut image, &self.metadata) {
                 Ok(()) => return Ok(image),
                 // Another thread may have applied a trim or a snapshot during the read. Retry as long as the start moves.
-                Err(ReplicationError::OffsetOutOfRange { start, .. }) if start != last_log_start => {
-                    last_log_start = start;
+                Err(ReplicationError::OffsetOutOfRange { start, .. }) if Some(start) != last_log_start => {
+                    last_log_start = Some(start);
                 }
                 Err(error) => return Err(error),
             }
@@ -191,13 +191,13 @@ impl MetadataStore {
         }
 
         self.is_uncertain.store(false, Ordering::Relaxed);
-        self.compact_metadata_log(change_lock).await;
+        self.compact_if_long(change_lock).await;
         Ok(image)
     }
 
     /// Compacts the metadata log if it is long. Appends the whole metadata image as new records, then deletes all
     /// earlier records.
-    async fn compact_metadata_log(&self, change_lock: &ChangeGuard<'_>) {
+    async fn compact_if_long(&self, change_lock: &ChangeGuard<'_>) {
         // The metadata change that triggered this compaction is already committed, so log a compaction error instead of
         // returning it.
         if let Err(error) = self.rewrite_if_long(**change_lock).await {
@@ -250,7 +250,7 @@ impl MetadataStore {
         // If the change lock is held, its holder will compact the log.
         if let Ok(mut change_lock) = self.changing.try_lock() {
             *change_lock = epoch;
-            self.compact_metadata_log(&change_lock).await;
+            self.compact_if_long(&change_lock).await;
         }
         Ok(first)
     }

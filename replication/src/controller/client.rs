@@ -44,10 +44,11 @@ impl ControllerClient {
             return Ok(image);
         }
         let committed = self.committed_offset().await?;
-        self.context.metadata_upto(committed).await.ok_or(ReplicationError::NotLeader)
+        self.context.wait_for_metadata(committed).await.ok_or(ReplicationError::NotLeader)
     }
 
-    /// Like [`Self::confirmed_metadata`], but `None` while the controller has paused releases.
+    /// Like [`Self::confirmed_metadata`], for a leader that is about to release records: to delete them from the
+    /// replicas because the bucket has them. `None` means that the controller has paused releases, so the records must stay.
     pub(crate) async fn metadata_for_release(&self) -> Result<Option<Arc<MetadataImage>>, ReplicationError> {
         if self.context.peer_transport.is_none() {
             if !self.context.permits_release().await {
@@ -61,7 +62,7 @@ impl ControllerClient {
         // During a pause, the response has no offset.
         let Ok(committed) = response.try_get_i64() else { return Ok(None) };
 
-        let image = self.context.metadata_upto(committed).await.ok_or(ReplicationError::NotLeader)?;
+        let image = self.context.wait_for_metadata(committed).await.ok_or(ReplicationError::NotLeader)?;
         Ok(Some(image))
     }
 
@@ -88,7 +89,7 @@ impl ControllerClient {
         let metadata_offset = take_i64(&mut response)?;
 
         // Ignore a timeout: the change is committed either way.
-        self.context.metadata_upto(metadata_offset).await;
+        self.context.wait_for_metadata(metadata_offset).await;
         Ok(response)
     }
 

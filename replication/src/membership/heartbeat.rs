@@ -29,7 +29,16 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// A node counts as down after this long without a heartbeat.
 pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_millis(700);
 
-// Heartbeat flags are encoded as negative IDs in the list of reachable nodes, where older versions ignore them.
+/// The list that ends a heartbeat: the IDs of the nodes that the sender can reach, followed by its flags.
+///
+/// A flag is a negative number. No node has such an ID, so a version that does not know the flag ignores it.
+pub(crate) type NodesAndFlags = Vec<i32>;
+
+/// Whether an entry of [`NodesAndFlags`] names a node, and is not a flag.
+pub(crate) fn is_node_id(entry: i32) -> bool {
+    entry >= 0
+}
+
 /// Heartbeat flag: the node declines leadership because its disk is full, it is shutting down, or it stalled recently.
 const DECLINES_LEADERSHIP: i32 = -1;
 const DISK_IS_FULL: i32 = -2;
@@ -64,8 +73,7 @@ pub(super) struct PeerStatus {
     /// Time of the last heartbeat before the node began refusing connections.
     ended_at: Option<Instant>,
     address: Arc<str>,
-    /// The IDs of the nodes that the peer can reach, followed by its heartbeat flags.
-    nodes_and_flags: Vec<i32>,
+    nodes_and_flags: NodesAndFlags,
     /// How far the peer's clock is ahead of the local monotonic clock.
     pub(super) ahead_ms: i64,
     pub(super) is_clock_confirmed: bool,
@@ -88,7 +96,7 @@ impl PeerStatus {
     }
 
     fn reaches_any_node(&self) -> bool {
-        self.nodes_and_flags.iter().any(|id| *id >= 0)
+        self.nodes_and_flags.iter().any(|entry| is_node_id(*entry))
     }
 
     fn has_flag(&self, flag: i32) -> bool {
@@ -137,13 +145,14 @@ struct Heartbeat {
     ahead_ms: i64,
     received_at: Instant,
     /// Lacks `CLOCK_IS_CONFIRMED`, which has a field of its own.
-    nodes_and_flags: Vec<i32>,
+    nodes_and_flags: NodesAndFlags,
     is_clock_confirmed: bool,
 }
 
 impl Membership {
-    /// Encodes this node's heartbeat. While the node has withdrawn, the heartbeat is empty, like that of a node that is
-    /// still starting. Peers ignore empty heartbeats.
+    /// Encodes this node's heartbeat. While the node has withdrawn because its disk or a thread is stalled, the
+    /// heartbeat is empty, like that of a node that is still starting. Peers ignore empty heartbeats, so they soon count
+    /// the node as down and elect other leaders.
     pub(crate) fn node_heartbeat(&self) -> Bytes {
         if self.has_withdrawn() {
             return Bytes::new();
@@ -155,7 +164,7 @@ impl Membership {
         out.put_i64((self.context.options.system_now)());
 
         let progress = self.context.replicas.progress();
-        let is_full = self.context.space.admit().is_err();
+        let is_full = self.context.is_disk_full();
         let cannot_lead = is_full || self.is_leaving();
         let is_on_probation = progress.is_on_probation();
         let flags = [

@@ -173,9 +173,8 @@ impl Watch {
     fn publish_down_nodes(&self, membership: &Membership, cluster: &ClusterView) {
         let long_silent = self.silent.iter().filter(|(_, silence)| silence.since.elapsed() >= ELECTION_TIME);
         let silent: BTreeSet<i32> = long_silent.map(|(id, _)| *id).collect();
-        let is_reachable_by_others =
-            |id: &i32| membership.reachability().values().any(|reaches| reaches.contains(id));
-        let down: BTreeSet<i32> = silent.iter().copied().filter(|id| !is_reachable_by_others(id)).collect();
+        let down: BTreeSet<i32> =
+            silent.iter().copied().filter(|id| !membership.is_reached_by_a_peer(*id)).collect();
 
         *lock(&cluster.liveness.silent) = silent;
         if down != **cluster.liveness.down.load() {

@@ -27,6 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const ROW_BYTES: usize = 40;
 /// Set in a requested replica ID to get the local start offset instead of the log start offset.
 const LOCAL_START: u64 = 1 << 63;
+/// Without a flag in the replica ID, the response has the log start offset.
+const LOG_START: u64 = 0;
 /// Requests the node's disk space. No replica has this ID.
 const DISK: ReplicaId = ReplicaId(u64::MAX);
 /// The value of `compacted_upto` that marks a corrupt replica.
@@ -200,7 +202,7 @@ impl Membership {
         &self,
         partitions: &[(&TopicInfo, i32)],
     ) -> Vec<Option<Range<i64>>> {
-        self.ask_leaders(partitions, 0).await
+        self.ask_leaders(partitions, LOG_START).await
     }
 
     /// Like `offsets_at_leaders`, from the local start offset on.
@@ -211,7 +213,7 @@ impl Membership {
         self.ask_leaders(partitions, LOCAL_START).await
     }
 
-    /// `flag` is `LOCAL_START` or 0.
+    /// Each partition's offsets at its leader. `flag` chooses where they begin: `LOG_START` or `LOCAL_START`.
     async fn ask_leaders(&self, partitions: &[(&TopicInfo, i32)], flag: u64) -> Vec<Option<Range<i64>>> {
         let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
         // For each partition, the ID under which its leader responds.

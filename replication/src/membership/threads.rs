@@ -1,6 +1,6 @@
 //! Detects a blocked thread. Heartbeats have a thread of their own, so they do not prove that the threads which serve
-//! the partitions are running. While one of those is blocked, the node withdraws as it does for a stalled disk, and
-//! other nodes take over.
+//! the partitions are running. While one of those is blocked, the node withdraws as it does for a stalled disk: its
+//! heartbeats are empty, so the other nodes count it as down and take over.
 
 use std::{sync::Weak, time::Duration};
 
@@ -60,7 +60,7 @@ fn start_probes(membership: &Membership) -> Vec<Probe> {
 pub(crate) async fn watch_threads(membership: Weak<Membership>) {
     let Some(mut probes) = membership.upgrade().map(|membership| start_probes(&membership)) else { return };
     let mut was_blocked = false;
-    let mut withdraws = false;
+    let mut had_withdrawn = false;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(membership) = membership.upgrade() else { return };
@@ -70,6 +70,7 @@ pub(crate) async fn watch_threads(membership: Weak<Membership>) {
             longest_stall = longest_stall.max(probe.check());
         }
 
+        let is_slow = longest_stall > 0;
         let is_blocked = longest_stall >= BLOCKED_CHECKS;
         if is_blocked && !was_blocked {
             tracing::warn!("a thread has been blocked for {:?}", CHECK_INTERVAL * BLOCKED_CHECKS);
@@ -79,8 +80,9 @@ pub(crate) async fn watch_threads(membership: Weak<Membership>) {
         was_blocked = is_blocked;
 
         // If the other nodes are in trouble too, withdrawing would only stop the partitions that still work.
-        let stays_withdrawn = is_blocked && withdraws && membership.live_peers().len() >= 2;
-        withdraws = stays_withdrawn || (is_blocked && membership.other_disks_work());
-        membership.context.replicas.progress().set_threads(longest_stall > 0, withdraws);
+        let stays_withdrawn = is_blocked && had_withdrawn && membership.live_peers().len() >= 2;
+        let withdraws = stays_withdrawn || (is_blocked && membership.other_disks_work());
+        membership.context.replicas.progress().set_threads(is_slow, withdraws);
+        had_withdrawn = withdraws;
     }
 }

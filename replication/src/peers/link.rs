@@ -395,7 +395,7 @@ impl Dialer {
         if other.is_suspect == Some(true) || self.registry.is_claimant(&other) {
             return Err(Failure::Unreachable("it is waiting to rejoin".to_owned()));
         }
-        if let Some(loss) = self.registry.loss(&other) {
+        if let Some(loss) = self.registry.describe_lost_writes(&other) {
             return Err(Failure::Unreachable(loss));
         }
 
@@ -412,6 +412,13 @@ struct Connection {
     down: watch::Sender<bool>,
 }
 
+/// Why a connection ended, or could not be opened.
+enum Ending {
+    /// The link fails its requests for this reason, and connects again later.
+    Failed(Failure),
+    LinkDropped,
+}
+
 /// What the writing and the reading half of a connection share.
 struct Shared {
     heartbeat_timed_out: Arc<Notify>,
@@ -424,7 +431,10 @@ impl Connection {
     /// Connects whenever there is a request and no connection. Ends when the `Link` is dropped.
     async fn run(mut self) {
         while let Some(first) = self.requests.recv().await {
-            let Some(failure) = self.connect_and_drive(first).await else { return };
+            let failure = match self.connect_and_drive(first).await {
+                Ending::Failed(failure) => failure,
+                Ending::LinkDropped => return,
+            };
 
             for (_, pending) in lock(&self.shared.in_flight).drain() {
                 pending.fail(&failure);
@@ -439,9 +449,8 @@ impl Connection {
         }
     }
 
-    /// Opens one connection and uses it until it fails or the route changes. Returns the reason, or `None` if the
-    /// `Link` was dropped.
-    async fn connect_and_drive(&mut self, first: QueuedRequest) -> Option<Failure> {
+    /// Opens one connection and uses it until it fails, the route changes or the `Link` is dropped.
+    async fn connect_and_drive(&mut self, first: QueuedRequest) -> Ending {
         let mut route = self.relay.clone();
         let relay = route.borrow_and_update().clone();
         let rerouted = || Failure::Unreachable("the route to it has changed".to_owned());
@@ -462,13 +471,16 @@ impl Connection {
             Ok(stream) => stream,
             Err(failure) => {
                 first.fail(&failure);
-                return Some(failure);
+                return Ending::Failed(failure);
             }
         };
         tokio::select! {
             biased;
-            ended = self.drive(stream, first) => ended.err().map(unreachable),
-            Ok(()) = route.changed() => Some(rerouted()),
+            ended = self.drive(stream, first) => match ended {
+                Ok(()) => Ending::LinkDropped,
+                Err(error) => Ending::Failed(unreachable(error)),
+            },
+            Ok(()) = route.changed() => Ending::Failed(rerouted()),
         }
     }
 

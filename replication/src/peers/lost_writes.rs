@@ -149,7 +149,7 @@ impl LostWriteDetector {
 
     /// Checks whether a peer has lost writes: it reported a group commit as durable, but no longer had that group
     /// commit after restarting. If so, returns the number of the group commit.
-    pub(super) fn lost(&self, node: &Hello) -> Option<u64> {
+    pub(super) fn lost_round(&self, node: &Hello) -> Option<u64> {
         let run = node.run?;
         let known = lock(&self.rounds).get(&node.directory).copied()?;
 
@@ -166,7 +166,7 @@ impl LostWriteDetector {
     }
 
     /// Records a handshake with a peer that has lost no writes.
-    pub(super) fn met(&self, node: &Hello) {
+    pub(super) fn record_handshake(&self, node: &Hello) {
         let Some(run) = node.run else { return };
         let mut rounds = lock(&self.rounds);
         let known = rounds.entry(node.directory).or_default();
@@ -306,19 +306,23 @@ mod tests {
     fn lost_writes_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let lost_writes = LostWriteDetector::read(&RealDisk, dir.path());
-        assert_eq!(lost_writes.lost(&node(1, 5)), None, "the peer has reported nothing");
-        lost_writes.met(&node(1, 5));
+        assert_eq!(lost_writes.lost_round(&node(1, 5)), None, "the peer has reported nothing");
+        lost_writes.record_handshake(&node(1, 5));
         lost_writes.record_durable_round(1, 9);
         lost_writes.record_durable_round(1, 8);
         lost_writes.record_durable_round(2, 100);
-        assert_eq!(lost_writes.lost(&node(1, 5)), None, "it still runs");
+        assert_eq!(lost_writes.lost_round(&node(1, 5)), None, "it still runs");
         lost_writes.save(&RealDisk, dir.path(), Some(Vec::new()));
         for lost_writes in [lost_writes, LostWriteDetector::read(&RealDisk, dir.path())] {
-            assert_eq!(lost_writes.lost(&node(3, 8)), Some(9));
-            assert_eq!(lost_writes.lost(&node(3, 9)), None);
-            assert_eq!(lost_writes.lost(&Hello::default()), None, "an older version does not report it");
-            lost_writes.met(&node(3, 12));
-            assert_eq!(lost_writes.lost(&node(4, 11)), Some(12));
+            assert_eq!(lost_writes.lost_round(&node(3, 8)), Some(9));
+            assert_eq!(lost_writes.lost_round(&node(3, 9)), None);
+            assert_eq!(
+                lost_writes.lost_round(&Hello::default()),
+                None,
+                "an older version does not report it"
+            );
+            lost_writes.record_handshake(&node(3, 12));
+            assert_eq!(lost_writes.lost_round(&node(4, 11)), Some(12));
         }
     }
 
@@ -327,19 +331,19 @@ mod tests {
         let rejoined = |id, after| Hello { replica: ReplicaId(5), ..node(id, after) };
         for is_met_first in [false, true] {
             let lost_writes = LostWriteDetector::default();
-            lost_writes.met(&node(1, 5));
+            lost_writes.record_handshake(&node(1, 5));
             lost_writes.record_durable_round(1, 96);
             if is_met_first {
-                lost_writes.met(&rejoined(2, 65));
+                lost_writes.record_handshake(&rejoined(2, 65));
             }
             lost_writes.reset_after_rejoin(Uuid::nil(), ReplicaId(5));
             lost_writes.record_durable_round(1, 97);
-            assert_eq!(lost_writes.lost(&rejoined(2, 65)), None, "a late message of the old run");
+            assert_eq!(lost_writes.lost_round(&rejoined(2, 65)), None, "a late message of the old run");
             if !is_met_first {
-                lost_writes.met(&rejoined(2, 65));
+                lost_writes.record_handshake(&rejoined(2, 65));
             }
             lost_writes.record_durable_round(2, 70);
-            assert_eq!(lost_writes.lost(&rejoined(3, 69)), Some(70));
+            assert_eq!(lost_writes.lost_round(&rejoined(3, 69)), Some(70));
         }
     }
 
@@ -349,13 +353,16 @@ mod tests {
     fn an_old_file_makes_no_node_rejoin_twice() {
         let dir = tempfile::tempdir().unwrap();
         let lost_writes = LostWriteDetector::default();
-        lost_writes.met(&node(1, 96));
+        lost_writes.record_handshake(&node(1, 96));
         lost_writes.save(&RealDisk, dir.path(), Some(Vec::new()));
         let (lost_writes, rejoined) =
             (LostWriteDetector::read(&RealDisk, dir.path()), Hello { replica: ReplicaId(5), ..node(2, 65) });
-        assert_eq!((lost_writes.lost(&node(2, 65)), lost_writes.lost(&rejoined)), (Some(96), None));
-        lost_writes.met(&rejoined);
-        assert_eq!(lost_writes.lost(&Hello { run: Some(Run { id: 3, after: 65 }), ..rejoined }), None);
+        assert_eq!(
+            (lost_writes.lost_round(&node(2, 65)), lost_writes.lost_round(&rejoined)),
+            (Some(96), None)
+        );
+        lost_writes.record_handshake(&rejoined);
+        assert_eq!(lost_writes.lost_round(&Hello { run: Some(Run { id: 3, after: 65 }), ..rejoined }), None);
     }
 
     proptest! {

@@ -356,7 +356,7 @@ impl PeerRegistry {
     }
 
     /// Returns a message for the operator if a peer has lost acknowledged writes.
-    pub(super) fn loss(&self, other: &Hello) -> Option<String> {
+    pub(super) fn describe_lost_writes(&self, other: &Hello) -> Option<String> {
         let image = self.image.load();
         let is_member = !other.cluster.is_empty();
         if is_member && image.peer(other.node).is_some_and(|known| known.replica < other.replica) {
@@ -373,7 +373,7 @@ impl PeerRegistry {
             ));
         }
 
-        let lost_round = self.lost_writes.lost(other)?;
+        let lost_round = self.lost_writes.lost_round(other)?;
         let recovered_round = other.run?.after;
         Some(format!(
             "node {} lost records or votes: it had written round {} of its write-ahead log, according to node {}, but \
@@ -447,9 +447,9 @@ impl PeerRegistry {
         };
 
         if has_cluster && other.cluster != own_cluster && !self.is_across_id_change(&other) {
-            self.note_cluster_of(&other)?;
+            self.admit_cluster_of(&other)?;
         }
-        self.lost_writes.met(&other);
+        self.lost_writes.record_handshake(&other);
 
         let mut peers = lock(&self.peers);
         peers.features.insert(other.node, other.features);
@@ -487,8 +487,8 @@ impl PeerRegistry {
 
     /// Records that a peer belongs to a cluster, unless the [`BootstrapFence`] rejects that cluster.
     ///
-    /// Shares a lock with [`Self::begin_bootstrap`], so that a node either finds a cluster or is fenced from it.
-    fn note_cluster_of(&self, other: &Hello) -> Result<(), String> {
+    /// Shares a lock with [`Self::try_begin_bootstrap`], so that a node either finds a cluster or is fenced from it.
+    fn admit_cluster_of(&self, other: &Hello) -> Result<(), String> {
         let mut peers = lock(&self.peers);
         if let Some(fence) = &mut peers.fence
             && !fence.admits(&other.cluster)
@@ -503,8 +503,9 @@ impl PeerRegistry {
         Ok(())
     }
 
-    /// Raises the [`BootstrapFence`] and returns true, unless a contacted peer already belongs to a cluster.
-    pub(crate) fn begin_bootstrap(&self) -> bool {
+    /// Raises the [`BootstrapFence`], which rejects the members of any cluster that has not proved to be this node's own.
+    /// Returns `false` instead if a contacted peer already belongs to a cluster, which this node must then join.
+    pub(crate) fn try_begin_bootstrap(&self) -> bool {
         test_hook! {
             if planted::has(Bug::NoBootstrapFence) {
                 return !self.has_found_cluster();

@@ -149,10 +149,11 @@ impl PeerTransport {
         }
 
         // A suspect already knows of its loss, and must be able to connect in order to rejoin.
-        let loss = if other.is_suspect == Some(true) { None } else { self.registry.loss(&other) };
+        let loss =
+            if other.is_suspect == Some(true) { None } else { self.registry.describe_lost_writes(&other) };
         let is_gone = self.registry.is_gone(&other) && !self.registry.is_foreign(&other);
         let identity_error = match self.registry.check(&other) {
-            Ok(()) => self.check_duplicate_id(&other).await,
+            Ok(()) => self.duplicate_id_rejection(&other).await,
             Err(rejection) => Some(rejection),
         };
 
@@ -175,7 +176,7 @@ impl PeerTransport {
     }
 
     /// Returns a rejection message if another live process has the connecting node's ID.
-    async fn check_duplicate_id(&self, other: &Hello) -> Option<String> {
+    async fn duplicate_id_rejection(&self, other: &Hello) -> Option<String> {
         let is_alive = self.request_handler()?.is_alive(other.node);
         let address = self.registry.address_of_node(other.node)?;
         if !is_alive || self.registry.lost_writes.is_last_run(other) {

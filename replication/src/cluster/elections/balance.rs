@@ -37,7 +37,7 @@ impl Elections {
         }
         let survey = self.membership.survey(requested).await;
 
-        let is_disk_full = self.context.space.admit().is_err();
+        let is_disk_full = self.context.is_disk_full();
         let limit = if is_disk_full { MAX_CONCURRENT_ELECTIONS.get() } else { MAX_CONCURRENT_TRANSFERS };
         let moves = candidates.into_iter().filter_map(|(partition, successors)| {
             let successor = successors.into_iter().find(|(_, replica)| survey.is_intact(*replica))?;
@@ -58,7 +58,7 @@ impl Elections {
     /// they cannot receive transaction markers. Followers cannot depose a busy leader themselves, because a candidate's
     /// log is already behind by the time it requests votes. A partition is transferred only if its other replicas can
     /// elect a leader without this node.
-    async fn leave_unreachable(&self) {
+    async fn transfer_while_unreachable(&self) {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
@@ -79,7 +79,7 @@ impl Elections {
     /// Called after a leader on this node was deposed for failing to commit. Transfers the node's other leaderships
     /// before those leaders get stuck too. Skips partitions with uncommitted entries, because the new leader would have
     /// to wait for those entries. Returns the number of leaderships transferred.
-    async fn leave_after_replacement(&self) -> usize {
+    async fn transfer_after_stuck_leader(&self) -> usize {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
@@ -155,14 +155,14 @@ pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
 
         let progress = elections.context.replicas.progress();
         if progress.stays_unreachable() {
-            elections.leave_unreachable().await;
+            elections.transfer_while_unreachable().await;
             is_urgent = false;
             continue;
         }
 
         if progress.take_was_replaced() {
             loop {
-                let moved = elections.leave_after_replacement().await;
+                let moved = elections.transfer_after_stuck_leader().await;
                 if moved < MAX_CONCURRENT_TRANSFERS || !progress.is_on_probation() {
                     break;
                 }
@@ -171,7 +171,7 @@ pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
 
         // While the disk is full, every leader on this node rejects writes, including newly elected leaders. So look
         // for leaderships to transfer on every iteration.
-        let is_disk_full = elections.context.space.admit().is_err();
+        let is_disk_full = elections.context.is_disk_full();
         if !is_disk_full && !is_urgent && Instant::now() < due {
             continue;
         }

@@ -35,8 +35,8 @@ const VOTE_PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The candidate's vote, a voter's vote, the winner's committed vote and its first entry are synced one after another.
 const SYNCS_PER_ELECTION: u32 = 4;
 
-/// Starts an election.
-pub(super) async fn start_election(partition: &Arc<Partition>) {
+/// Starts an election, unless the replica may not campaign or its Raft task cannot run.
+pub(super) async fn start_election_if_eligible(partition: &Arc<Partition>) {
     if !partition.may_campaign() {
         return;
     }
@@ -68,7 +68,7 @@ async fn elect_and_wait(partition: &Arc<Partition>, later_term: Option<u64>) -> 
 
     let before = partition.vote();
     let begun = Instant::now();
-    start_election(partition).await;
+    start_election_if_eligible(partition).await;
 
     let wait = async {
         // Campaigning again before the vote is persisted would only waste terms.
@@ -96,7 +96,7 @@ async fn elect_and_wait(partition: &Arc<Partition>, later_term: Option<u64>) -> 
 pub(crate) async fn step_down_and_campaign(partition: &Arc<Partition>) {
     // openraft does not let a leader start an election.
     step_down(partition).await;
-    start_election(partition).await;
+    start_election_if_eligible(partition).await;
 }
 
 /// Enters the next term, which ends the replica's leadership.

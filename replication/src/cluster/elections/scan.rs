@@ -18,6 +18,7 @@ use super::Elections;
 use crate::{
     Partition,
     context::selection::{Cursor, SharedPartitions},
+    membership::heartbeat::{NodesAndFlags, is_node_id},
     partition::PartitionKey,
 };
 
@@ -25,8 +26,9 @@ use crate::{
 const FULL_SCAN_DELAY: Duration = Duration::from_secs(2);
 const FULL_SCAN_DELAY_PER_REPLICA: Duration = Duration::from_millis(1);
 
-/// The nodes that each live peer can reach, and its heartbeat flags.
-type Views = BTreeMap<i32, Vec<i32>>;
+/// The nodes that each live peer can reach, and its heartbeat flags. A changed flag selects no partition by itself, but
+/// schedules a full scan.
+type Views = BTreeMap<i32, NodesAndFlags>;
 
 /// What the last check has seen.
 #[derive(Default)]
@@ -50,7 +52,7 @@ impl Scan {
         let changed_locally = self.local.changed(context);
         let (version, reported) = elections.membership.reported_since(self.reported);
         self.reported = version;
-        let views_before = std::mem::replace(&mut self.views, elections.membership.reachability());
+        let views_before = std::mem::replace(&mut self.views, elections.membership.nodes_and_flags_by_peer());
 
         // A full scan is also needed if either list of changes is unknown.
         let is_full_scan_due = self.full_scan_at.is_some_and(|at| at <= Instant::now());
@@ -84,8 +86,7 @@ fn changed_nodes(before: &Views, now: &Views, own: i32) -> BTreeSet<i32> {
             continue;
         };
 
-        // Negative numbers are flags.
-        let nodes = before.iter().chain(now).filter(|node| **node >= 0);
+        let nodes = before.iter().chain(now).filter(|entry| is_node_id(**entry));
         let flipped = nodes.filter(|node| before.contains(node) != now.contains(node));
         changed.extend(flipped.map(|node| if *node == own { *peer } else { *node }));
     }

@@ -83,6 +83,15 @@ struct Elected {
 /// The offsets of each partition whose objects were checked.
 type Checked = HashMap<PartitionKey, Range<i64>>;
 
+/// How far `UncleanElections::elect` goes.
+#[derive(Clone, Copy)]
+enum Stage<'a> {
+    /// It only chooses the winners.
+    Preview,
+    /// It also commits the choice. The bucket replaces a replica only if that still has the offsets that were checked.
+    Commit(&'a Checked),
+}
+
 #[derive(Clone, Copy)]
 pub(crate) struct Mode {
     /// Only report what would happen.
@@ -133,7 +142,8 @@ struct LogEnd {
     last: Option<LogId>,
     offset: i64,
     is_corrupt: bool,
-    /// See `partition::lost_tail`.
+    /// The machine restarted with write caching on, so the log may lack entries that the replica has acknowledged. See
+    /// `partition::lost_tail`.
     has_lost_tail: bool,
     /// Known only for a topic with write caching.
     is_leader: bool,
@@ -341,7 +351,7 @@ impl UncleanElections {
     /// Responds to [`NodeRequest::LeadAlone`].
     pub(crate) async fn lead_alone(&self, mut request: Bytes) -> Result<(), ReplicationError> {
         let offset = request.try_get_i64().map_err(|error| ReplicationError::Storage(error.to_string()))?;
-        self.context.metadata_upto(offset).await.ok_or(ReplicationError::NotLeader)?;
+        self.context.wait_for_metadata(offset).await.ok_or(ReplicationError::NotLeader)?;
         // Wait for the metadata change lock: its holder may still be applying the metadata up to `offset`.
         drop(self.context.store.change_lock().await);
         let image = self.context.metadata();
@@ -457,7 +467,7 @@ impl UncleanElections {
         // A preview shows which replicas the bucket would replace. Check that their records can be downloaded.
         let mut checked = Checked::new();
         if uploaded.values().any(Result::is_ok) {
-            let Elected { behind, .. } = self.elect(&partitions, &uploaded, None).await?;
+            let Elected { behind, .. } = self.elect(&partitions, &uploaded, Stage::Preview).await?;
             let defaults = self.context.replicas.log_defaults(&image);
             let results = check_all(&behind, &self.context.archive()?, &defaults, mode.is_preview).await;
             for (replica, result) in behind.into_iter().zip(results) {
@@ -469,17 +479,17 @@ impl UncleanElections {
             }
         }
 
-        let checked = if mode.is_preview { None } else { Some(&checked) };
-        Ok(self.elect(&partitions, &uploaded, checked).await?.results)
+        let stage = if mode.is_preview { Stage::Preview } else { Stage::Commit(&checked) };
+        Ok(self.elect(&partitions, &uploaded, stage).await?.results)
     }
 
-    /// Chooses each partition's winner, commits the new assignments, and tells the winners to lead. Without `checked`,
-    /// this is a preview, which only chooses.
+    /// Chooses each partition's winner, commits the new assignments, and tells the winners to lead. A preview only
+    /// chooses.
     async fn elect(
         &self,
         partitions: &[PartitionKey],
         uploaded: &Uploaded,
-        checked: Option<&Checked>,
+        stage: Stage<'_>,
     ) -> Result<Elected, MetadataError> {
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
@@ -499,7 +509,7 @@ impl UncleanElections {
             reports,
             down,
             uploaded,
-            checked,
+            stage,
             plan: Plan::among(&image, alive),
             chosen: BTreeSet::new(),
             winners: Vec::new(),
@@ -511,7 +521,7 @@ impl UncleanElections {
             results.push(partition.and_then(|(topic, index)| decisions.decide(topic, index)));
         }
         let Decisions { plan, winners, names, behind, .. } = decisions;
-        if checked.is_none() || winners.is_empty() {
+        if matches!(stage, Stage::Preview) || winners.is_empty() {
             return Ok(Elected { results, behind });
         }
 
@@ -593,7 +603,7 @@ struct Decisions<'a> {
     /// The nodes that are known to be down.
     down: BTreeSet<i32>,
     uploaded: &'a Uploaded,
-    checked: Option<&'a Checked>,
+    stage: Stage<'a>,
     plan: Plan,
     /// The winning replicas. A partition that the request names twice is planned only once.
     chosen: BTreeSet<ReplicaId>,
@@ -630,7 +640,9 @@ impl Decisions<'_> {
             Some(Ok(stored)) if is_bucket_ahead(stored, end.last, own_end) => {
                 let log_start = reports.start_offset(winner, LOG_START);
                 let local_offsets = reports.start_offset(winner, LOCAL_START)..own_end;
-                if self.checked.is_some_and(|checked| checked.get(&key) != Some(&local_offsets)) {
+                if let Stage::Commit(checked) = self.stage
+                    && checked.get(&key) != Some(&local_offsets)
+                {
                     let reason = "its replicas changed while the bucket was checked: try again";
                     return Err(NotElected::Unavailable(reason.to_owned()));
                 }

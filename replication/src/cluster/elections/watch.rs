@@ -174,7 +174,7 @@ impl Elections {
             || 2 * live.iter().filter(|node| is_connected(**node)).count() > nodes.len();
         let rank = if is_unreachable && peers_have_majority() {
             UNREACHABLE_RANK
-        } else if progress.is_on_probation() || self.context.space.admit().is_err() || is_unreachable {
+        } else if progress.is_on_probation() || self.context.is_disk_full() || is_unreachable {
             // This node would be a poor leader, so all others go first.
             position + live.len()
         } else {
@@ -208,7 +208,7 @@ impl ElectionQueue {
         let queue = Arc::clone(self);
         tasks::spawn(async move {
             let campaigns =
-                candidacies.into_iter().map(|candidacy| queue.start_election(&elections, candidacy));
+                candidacies.into_iter().map(|candidacy| queue.campaign_if_needed(&elections, candidacy));
             let campaigned: Vec<_> = join_all(campaigns).await.into_iter().flatten().collect();
             if !campaigned.is_empty() {
                 elections
@@ -220,7 +220,11 @@ impl ElectionQueue {
 
     /// Waits for an election permit, then campaigns. Skips the campaign if the replica's vote changed or its leader
     /// came back in the meantime. Returns the partition only if the replica campaigned.
-    async fn start_election(&self, elections: &Elections, candidacy: Candidacy) -> Option<Arc<Partition>> {
+    async fn campaign_if_needed(
+        &self,
+        elections: &Elections,
+        candidacy: Candidacy,
+    ) -> Option<Arc<Partition>> {
         let _permit = self.permits.acquire().await;
         let Candidacy { partition, vote, voter_nodes } = candidacy;
         lock(&self.waiting).remove(&partition.replica());

@@ -442,7 +442,7 @@ impl Plan {
     }
 
     /// Like `improve`, for moves that the cluster needs. Those that only disk space prevents are added to `waiting`.
-    fn require(&mut self, better: impl Fn(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
+    fn improve_or_wait(&mut self, better: impl Fn(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
         self.improve(&better);
         if self.used_percent.is_empty() || self.ignores_disks {
             return;
@@ -491,7 +491,7 @@ impl Plan {
     fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool, meter: &Meter) {
         let eligible: Vec<i32> = self.load.keys().copied().collect();
         let coordinator_factor = self.image.coordinator_factor(&eligible);
-        self.require(|plan, topic, index, placed| {
+        self.improve_or_wait(|plan, topic, index, placed| {
             let grows_by_default = !topic.moves.fixed && grows(topic);
             let mut factor = match topic.moves.former_factor {
                 Some(former) => former,
@@ -547,7 +547,7 @@ impl Plan {
         let remaining: Vec<i32> =
             eligible.iter().copied().filter(|node| !self.presence.lost.contains(node)).collect();
         let coordinator_factor = self.image.coordinator_factor(&remaining);
-        self.require(|plan, topic, index, placed| {
+        self.improve_or_wait(|plan, topic, index, placed| {
             let mut wanted = placed.to_vec();
             // A factor that a user has chosen stays while there are enough nodes for it.
             let is_chosen =

@@ -42,7 +42,8 @@ impl Admission {
         Arc::new(Self { membership: Arc::clone(membership), state: Mutex::default() })
     }
 
-    /// Whether a joining replica is known to fit. If not, the caller asks again at its next check.
+    /// Whether a joining replica is known to fit. Without a recent measurement, this also starts one in the
+    /// background. After `false`, the caller asks again at its next check.
     pub(super) fn admits(self: &Arc<Self>, replica: ReplicaId) -> bool {
         let mut state = lock(&self.state);
         let decision_within = |age: Duration| {

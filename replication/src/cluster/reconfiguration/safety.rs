@@ -41,6 +41,8 @@ impl Reconfiguration {
     /// Whether it is safe to switch to `voters`, a set that includes the leader. A majority of the voters must confirm
     /// that they are online, and at least one voter must be intact. Node liveness is not enough, because a replica can
     /// be offline on a live node.
+    ///
+    /// If only the leader can vouch for the records, the first call scrubs its whole log and returns `false`.
     pub(super) async fn is_safe_voter_set(&self, partition: &Arc<Partition>, voters: &BTreeSet<u64>) -> bool {
         let survey = self.survey_members(partition, voters.iter().copied().map(ReplicaId)).await;
         let own = partition.replica().0;
@@ -64,26 +66,35 @@ impl Reconfiguration {
 
         let has_intact_new_replica =
             voters.iter().any(|voter| topic.moves.joining.contains(&ReplicaId(*voter)) && is_intact(voter));
-        has_intact_new_replica || (is_intact(&own) && self.is_verified(partition).await)
-    }
-
-    /// Whether the leader's log has just passed a scrub. If not, this scrubs the log and returns `false` even on
-    /// success. The target voters may change during a long scrub, so the caller must evaluate them again.
-    async fn is_verified(&self, partition: &Arc<Partition>) -> bool {
-        {
-            let mut verified = lock(&self.verified);
-            verified.retain(|_, at| at.elapsed() < VERIFIED_FOR);
-            if verified.remove(&partition.replica()).is_some() {
-                return true;
-            }
+        if has_intact_new_replica {
+            return true;
+        }
+        if !is_intact(&own) {
+            return false;
+        }
+        if self.take_recent_scrub(partition.replica()) {
+            return true;
         }
 
+        // The target voters may change during a long scrub, so its result counts only for the next call.
+        self.scrub_and_remember(partition).await;
+        false
+    }
+
+    /// Whether a local replica has passed a scrub within `VERIFIED_FOR`. Uses that result up.
+    fn take_recent_scrub(&self, replica: ReplicaId) -> bool {
+        let mut verified = lock(&self.verified);
+        verified.retain(|_, at| at.elapsed() < VERIFIED_FOR);
+        verified.remove(&replica).is_some()
+    }
+
+    /// Scrubs the leader's log, and keeps a success for `Self::take_recent_scrub`.
+    async fn scrub_and_remember(&self, partition: &Arc<Partition>) {
         let leader = Arc::clone(partition);
         let is_intact = tasks::spawn_blocking(move || scrub_as_leader(&leader)).await.unwrap_or(false);
         if is_intact {
             lock(&self.verified).insert(partition.replica(), Instant::now());
         }
-        false
     }
 }
 

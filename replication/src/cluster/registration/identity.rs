@@ -12,9 +12,9 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use log_store::{ReplicaId, coverage};
+use log_store::coverage;
 
-use super::Registration;
+use super::{Registered, Registration};
 use crate::{
     cluster::placement::Plan,
     context::metadata_store::ChangeGuard,
@@ -26,6 +26,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn too_early(node: i32) -> Failure {
     unreachable(format!("the previous node {node} has not been down long enough"))
+}
+
+/// An `is_holder` for which every response proves that the node ID is in use, even the empty one of a starting node.
+fn any_response(_heartbeat: &Bytes) -> bool {
+    true
 }
 
 impl Registration {
@@ -40,7 +45,7 @@ impl Registration {
         };
 
         if known.directory != new.directory {
-            return self.check_holder_is_down(broker.id, |_| true).await;
+            return self.check_holder_is_down(broker.id, any_response).await;
         }
 
         let is_address_accepted = broker.id == self.context.node_id()
@@ -55,7 +60,7 @@ impl Registration {
 
         // Peers may have accepted the node's new address while there was no controller, and may already reach the node
         // there. So use only the controller's own view to decide whether the node is down.
-        self.probe_holder(broker.id, |_| true).await?;
+        self.probe_holder(broker.id, any_response).await?;
         if self.membership.is_silent(broker.id) { Ok(()) } else { Err(too_early(broker.id)) }
     }
 
@@ -98,7 +103,7 @@ impl Registration {
         change_lock: &ChangeGuard<'_>,
         mut broker: BrokerInfo,
         replaced: &PeerInfo,
-    ) -> Result<(i64, ReplicaId), Failure> {
+    ) -> Result<Registered, Failure> {
         let image = self.context.metadata();
         let node = broker.id;
         // Only an empty directory has no metadata replica yet.
@@ -112,7 +117,7 @@ impl Registration {
             return Err(unreachable("reassignments are paused: 'alluvium cluster balance on' resumes them"));
         }
 
-        let replica = self.context.next_metadata_replica(&image, "");
+        let replica = self.context.fresh_metadata_replica(&image);
         peer.replica = replica;
         let mut plan = Plan::of_all(&image);
         plan.renew_node(node);
@@ -140,7 +145,7 @@ impl Registration {
             "node {node} has an empty data directory: its old one is fenced, and its replicas are replaced"
         );
         self.context.note(&what, names.collect());
-        Ok((self.context.metadata().next_offset, replica))
+        Ok(Registered { next_offset: self.context.metadata().next_offset, metadata_replica: replica })
     }
 
     /// When a cluster is restored from a backup at new addresses, its old addresses may still point to the original

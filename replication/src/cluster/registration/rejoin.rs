@@ -178,7 +178,7 @@ impl Registration {
 
         let RejoinPlan { plan, kept, replaced, unreplicated } =
             self.plan_rejoin(&image, node, &alone).await?;
-        let replica = self.context.next_metadata_replica(&image, "");
+        let replica = self.context.fresh_metadata_replica(&image);
         let mut records = vec![
             MetadataRecord::BrokerGone {
                 directory: former_incarnation(peer.directory, peer.replica),

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 use uuid::Uuid;
 
 use super::{
-    DECLINES_LEADERSHIP, DISK_IS_FULL, DISK_IS_SLOW, FAULTS, IS_SUPERSEDED, ONLY_ON_PROBATION, PeerStatus,
+    DECLINES_LEADERSHIP, DISK_IS_FULL, DISK_IS_SLOW, FAULTS, IS_SUPERSEDED, NodesAndFlags, ONLY_ON_PROBATION,
+    PeerStatus,
 };
 use crate::{
     NodeFault, Partition,
@@ -125,9 +126,15 @@ impl Membership {
         !is_majority(observers, nodes.len())
     }
 
-    /// Maps each live peer to the nodes that the peer can reach, followed by its heartbeat flags. The results of
+    /// Whether any live peer reports that it can reach `node`.
+    pub(crate) fn is_reached_by_a_peer(&self, node: i32) -> bool {
+        let Some(cluster) = &self.cluster else { return false };
+        cluster.peer_status().values().any(|peer| peer.is_alive() && peer.reaches(node))
+    }
+
+    /// The reachable nodes and the flags that each live peer last reported, by the peer's ID. The results of
     /// `Self::is_gone` cannot change unless this map changes.
-    pub(crate) fn reachability(&self) -> BTreeMap<i32, Vec<i32>> {
+    pub(crate) fn nodes_and_flags_by_peer(&self) -> BTreeMap<i32, NodesAndFlags> {
         let Some(cluster) = &self.cluster else { return BTreeMap::new() };
         let peers = cluster.peer_status();
         let live = peers.iter().filter(|(_, peer)| peer.is_alive());
@@ -205,7 +212,7 @@ impl Membership {
 
         let has_space = |node: &i32| {
             if *node == self.context.node_id() {
-                self.context.space.admit().is_ok()
+                !self.context.is_disk_full()
             } else {
                 self.peer_lacks_flag(*node, DISK_IS_FULL)
             }
@@ -216,7 +223,7 @@ impl Membership {
 
     /// Whether so many of a partition's replicas have a full disk that the others are not a majority.
     pub(crate) fn lacks_space(&self, topic: Uuid, index: i32) -> bool {
-        let is_own_disk_full = self.context.space.admit().is_err();
+        let is_own_disk_full = self.context.is_disk_full();
         if !is_own_disk_full && !self.has_full_peers() {
             return false;
         }

@@ -58,7 +58,7 @@ pub(crate) struct Unopened {
     pub(crate) known: Arc<MetadataImage>,
     pub(super) metadata_replica: ReplicaId,
     /// Whether the metadata replica joins an existing Raft group instead of initializing one.
-    joins: bool,
+    joins_existing_group: bool,
     pub(super) has_replayed_records: bool,
     restart_requests: mpsc::UnboundedReceiver<ReplicaId>,
 }
@@ -166,7 +166,7 @@ impl Unopened {
             superseded,
             known,
             metadata_replica,
-            joins: false,
+            joins_existing_group: false,
             has_replayed_records,
             restart_requests,
         })
@@ -189,7 +189,7 @@ impl Unopened {
         peer_transport.register_initial_voters();
         if !is_new && self.directory.meta().cluster_id.is_empty() {
             // The node has stopped in the middle of a bootstrap.
-            registry.begin_bootstrap();
+            registry.try_begin_bootstrap();
         }
         peer_transport.listen(&self.replicas);
 
@@ -224,12 +224,12 @@ impl Unopened {
                 known_loss::write(&self.options, self.metadata_replica, &loss);
                 self.metadata_replica = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
                 markers::remove(&self.options, REJOINING)?;
-                self.joins = true;
+                self.joins_existing_group = true;
             }
             Err(error) => return Err(error),
             Ok(()) if is_new => {
                 // This is refused if a cluster exists already. That cluster then assigns the replica ID.
-                let bootstraps = registry.begin_bootstrap();
+                let bootstraps = registry.try_begin_bootstrap();
                 if !bootstraps {
                     let Hello { address, directory, .. } = registry.own();
                     let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
@@ -238,7 +238,7 @@ impl Unopened {
                         .await?;
                     registry.update_hello(|hello| hello.replica = assigned);
                     self.metadata_replica = assigned;
-                    self.joins = true;
+                    self.joins_existing_group = true;
                 }
             }
             Ok(()) => {}
@@ -254,7 +254,7 @@ impl Unopened {
             // replica's votes, so keep the replica.
             Some(held) if held.state.replica == self.metadata_replica => {
                 self.groups.push(held);
-                self.joins = false;
+                self.joins_existing_group = false;
             }
             Some(held) => {
                 self.replicas.remove_replica(self.replicas.unopened(&held), FileDisposition::Replaced).await?
@@ -291,7 +291,7 @@ impl Unopened {
             groups,
             lost,
             metadata_replica,
-            joins,
+            joins_existing_group,
             restart_requests,
             ..
         } = self;
@@ -300,7 +300,7 @@ impl Unopened {
             Some(cluster) => (1..).map(ReplicaId).take(cluster.initial_voters().len()).collect(),
             None => vec![metadata_replica],
         };
-        let initial_voters = if joins { None } else { Some(&initial_voters[..]) };
+        let initial_voters = if joins_existing_group { None } else { Some(&initial_voters[..]) };
         let (metadata, openings) = replicas.open_recovered(groups, lost, metadata_replica, initial_voters)?;
         for opening in openings {
             let partition = Arc::clone(&opening.partition);

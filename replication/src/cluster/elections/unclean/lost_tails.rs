@@ -1,4 +1,6 @@
-//! Finds out what the replicas with a lost tail (`partition::lost_tail`) have to wait for.
+//! Finds out what the replicas with a lost tail (`partition::lost_tail`) have to wait for. Their machine restarted with write
+//! caching on, so they may lack entries that they have acknowledged. Such a replica votes as if its log reached a
+//! *bound*, which the logs of the other voters can lower.
 //!
 //! | the other voters | the bound | loss |
 //! | --- | --- | --- |
