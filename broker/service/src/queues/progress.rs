@@ -26,7 +26,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<Store>(broker);
     rpc::register::<StoreWithLocks>(broker);
     rpc::register::<Starts>(broker);
-    rpc::register::<LeaderEpoch>(broker);
+    rpc::register::<GetLeaderEpoch>(broker);
     rpc::register::<Truncate>(broker);
     rpc::register::<Consumes>(broker);
     rpc::register::<DeleteGroup>(broker);
@@ -156,12 +156,12 @@ impl Call for Starts {
 
 /// The leader epoch that the queue's stored delivery state belongs to, if there is one.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct LeaderEpoch {
+pub(crate) struct GetLeaderEpoch {
     pub(crate) group: String,
     pub(crate) partition: PartitionId,
 }
 
-impl Call for LeaderEpoch {
+impl Call for GetLeaderEpoch {
     type Response = Option<i32>;
     const ID: CallId = CallId::Plain(11);
 

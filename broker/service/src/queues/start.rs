@@ -8,9 +8,10 @@ use consumer_groups::{
     assigned::PartitionId,
     share::{Progress, ledger::Lease},
 };
+use log_store::LeaderEpoch;
 use replication::Partition;
 
-use super::progress::{Begin, LeaderEpoch, Open, Truncate};
+use super::progress::{Begin, GetLeaderEpoch, Open, Truncate};
 use crate::{
     broker::Broker,
     caller::{Caller, END, START},
@@ -61,10 +62,9 @@ async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Res
     let partition = PartitionId::new(replica.topic_id(), replica.index());
     let coordinator = coordinator_of(group);
     let epoch: Option<i32> =
-        LeaderEpoch { group: group.to_owned(), partition }.send_with_retries(broker, coordinator).await?;
+        GetLeaderEpoch { group: group.to_owned(), partition }.send_with_retries(broker, coordinator).await?;
     let current = replica.offsets()?.epoch;
-    let Some(end) = caching::surviving_end(replica, epoch.map_or(current, log_store::LeaderEpoch::new))?
-    else {
+    let Some(end) = caching::surviving_end(replica, epoch.map_or(current, LeaderEpoch::new))? else {
         return Ok(());
     };
     let truncate = Truncate { group: group.to_owned(), partition, epoch, end };
