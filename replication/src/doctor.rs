@@ -179,7 +179,7 @@ pub fn single_voter_snapshot(
         log_id: Some(log_id),
         membership,
         next_offset,
-        log_start: next_offset,
+        local_start: next_offset,
         released: released_before(replica, named, next_offset),
         producers: Bytes::new(),
     }

@@ -136,7 +136,7 @@ impl Filling<'_> {
             log_id: Some(self.last),
             membership: Members::new(Some(to_raft(self.last)), Default::default()),
             next_offset: local_start,
-            log_start: local_start,
+            local_start,
             released: (manifest.log_start < local_start).then_some(released),
             producers: Bytes::new(),
         };

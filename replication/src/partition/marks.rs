@@ -152,7 +152,7 @@ impl Marks {
     /// Raises both start offsets to those of `snapshot`.
     pub(super) fn follow_snapshot(&mut self, snapshot: &SnapshotContents) {
         self.trim_to(snapshot.partition_start());
-        self.release_to(snapshot.local_start());
+        self.release_to(snapshot.local_start);
     }
 
     pub(super) fn log_start(&self) -> i64 {
@@ -217,7 +217,7 @@ impl Marks {
             log_id,
             membership: members,
             next_offset,
-            log_start: self.trimmed_to,
+            local_start: self.trimmed_to,
             released: self.has_released().then(|| Released {
                 log_start: self.deleted_to,
                 epochs: self.epochs_in(log, self.deleted_to..next_offset),

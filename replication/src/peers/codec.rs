@@ -387,7 +387,7 @@ mod tests {
         let snapshot = SnapshotContents {
             log_id: Some(LogId { term: 4, index: 77 }),
             next_offset: 12,
-            log_start: 3,
+            local_start: 3,
             producers: Bytes::from_static(b"state"),
             ..SnapshotContents::default()
         };

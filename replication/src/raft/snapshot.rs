@@ -50,9 +50,8 @@ pub(crate) struct SnapshotContents {
     pub(crate) membership: Members,
     /// The first offset after the snapshot.
     pub(crate) next_offset: i64,
-    /// The *local* start offset: the first readable offset on disk. It is the partition's log start offset only if
-    /// `released` is `None`.
-    pub(crate) log_start: i64,
+    /// The first readable offset on disk.
+    pub(crate) local_start: i64,
     pub(crate) released: Option<Released>,
     /// The producer state as of `log_id`, in `.snapshot` format. This field is set only when the Raft snapshot is sent
     /// to another replica. On disk, the producer state is stored in a separate file.
@@ -60,14 +59,9 @@ pub(crate) struct SnapshotContents {
 }
 
 impl SnapshotContents {
-    /// The first readable offset on disk.
-    pub(crate) fn local_start(&self) -> i64 {
-        self.log_start
-    }
-
     /// The first readable offset, on disk or in the bucket.
     pub(crate) fn partition_start(&self) -> i64 {
-        self.released.as_ref().map_or(self.local_start(), |released| released.log_start)
+        self.released.as_ref().map_or(self.local_start, |released| released.log_start)
     }
 
     pub(crate) fn meta(&self) -> Meta {
@@ -81,7 +75,7 @@ impl SnapshotContents {
         put_log_id(self.membership.log_id().as_ref().map(from_raft), &mut out);
         encode_membership(self.membership.membership(), &mut out);
         out.put_i64(self.next_offset);
-        out.put_i64(self.local_start());
+        out.put_i64(self.local_start);
 
         if let Some(Released { log_start, epochs }) = &self.released {
             let epochs = &epochs[epochs.len().saturating_sub(MAX_EPOCHS)..];
@@ -118,7 +112,7 @@ impl SnapshotContents {
             log_id,
             membership,
             next_offset,
-            log_start: local_start,
+            local_start,
             released,
             producers: Bytes::new(),
         }))

@@ -568,7 +568,7 @@ async fn an_installed_snapshot_waits_for_its_round(mutation: Mutation) -> RuleRe
     let contents = SnapshotContents {
         log_id: Some(LogId { term: 2, index: 40 }),
         next_offset: 40,
-        log_start: 40,
+        local_start: 40,
         ..SnapshotContents::default()
     };
     bench.disk.hold_syncs(".wal");
@@ -596,7 +596,7 @@ async fn installed_files_are_gone_when_it_returns(mutation: Mutation) -> RuleRes
     let contents = SnapshotContents {
         log_id: Some(LogId { term: 2, index: 40 }),
         next_offset: 40,
-        log_start: 40,
+        local_start: 40,
         ..SnapshotContents::default()
     };
     let installed = machine.install_snapshot(&contents.meta(), contents.clone()).await;

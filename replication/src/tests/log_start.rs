@@ -71,7 +71,7 @@ async fn a_snapshot_from_after_an_unclean_election_ends_an_earlier_trim() {
     let mut snapshot = partition.take_snapshot_now();
     snapshot.log_id = snapshot.log_id.map(|last| LogId { index: 50, ..last });
     snapshot.next_offset = 50;
-    snapshot.log_start = 50;
+    snapshot.local_start = 50;
     partition.install(snapshot).await.unwrap();
     assert_eq!(partition.applied_offsets().unwrap(), Some(50..50));
     node.abandon();
