@@ -566,9 +566,7 @@ fn fence_others(
     survivors: &[i32],
     forgets_addresses: bool,
 ) -> Vec<MetadataRecord> {
-    // With an initial voter's address, this could be the ID reserved for that voter, and not one above all known IDs.
-    let no_address = "";
-    let first_unused = context.next_metadata_replica(image, no_address);
+    let first_unused = context.fresh_metadata_replica(image);
 
     // Nodes may have joined without this one's knowledge. One record fences them all, by their metadata replica IDs.
     let fence = ReplicaId(first_unused.0 + SKIPPED_METADATA_REPLICAS);

@@ -148,8 +148,8 @@ impl Partition {
     /// For the metadata log: the offset at which the rewrite that begins at `log_start` ends. An image that is built
     /// from `log_start` lacks topics and ACLs until it reaches this offset.
     ///
-    /// `None` means that this replica's metadata is incomplete: it does not have the whole rewrite yet, so no image that
-    /// is built from its log may be used.
+    /// For the metadata log, `None` means that this replica does not have the whole rewrite yet, so no image that is
+    /// built from its log may be used.
     ///
     /// The `Trim` entry that moves the log start offset to a rewrite follows its last batch, and so marks its end. The
     /// log start offset alone proves nothing, because a snapshot also sets it.

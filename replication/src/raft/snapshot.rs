@@ -108,14 +108,7 @@ impl SnapshotContents {
         let local_start = get_integer(bytes, Buf::get_i64)?;
         let released = if version > BASE_VERSION { Some(get_released(bytes)?) } else { None };
 
-        Ok(Some(Self {
-            log_id,
-            membership,
-            next_offset,
-            local_start,
-            released,
-            producers: Bytes::new(),
-        }))
+        Ok(Some(Self { log_id, membership, next_offset, local_start, released, producers: Bytes::new() }))
     }
 }
 
