@@ -2,11 +2,13 @@
 
 mod append;
 mod codes;
+mod leader;
 
 use alluvium_protocol::{ErrorCode, Str};
 pub use append::AppendError;
 pub use codes::HasErrorCode;
 use consumer_groups::GroupError;
+pub use leader::CurrentLeader;
 use replication::{
     ReplicationError,
     metadata::{InvalidChange, MetadataError},

@@ -20,28 +20,16 @@ use alluvium_config::topic_names::{self, MAX_NAME};
 use alluvium_protocol::{ErrorCode, Str};
 use arc_swap::ArcSwap;
 use imbl::{HashMap, ordmap::DiffItem};
-use log_store::{LeaderEpoch, config::LogConfig};
+use log_store::config::LogConfig;
 use replication::{
     Node, Partition, ReplicationError,
     metadata::{MetadataImage, TopicInfo},
 };
 use uuid::Uuid;
 
-use crate::error::ServiceError;
+use crate::error::{CurrentLeader, ServiceError};
 
 const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The node that leads a partition, and since which epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CurrentLeader {
-    pub node: i32,
-    pub epoch: LeaderEpoch,
-}
-
-impl CurrentLeader {
-    /// What a response says if it names no leader.
-    pub const UNKNOWN: Self = Self { node: -1, epoch: LeaderEpoch::NONE };
-}
 
 /// How a request identifies a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

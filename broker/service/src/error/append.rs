@@ -4,10 +4,7 @@ use alluvium_formats::time::Rfc3339;
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::batch::{BatchError, RejectionReason};
 
-use crate::{
-    error::{HasErrorCode, ServiceError},
-    partitions::CurrentLeader,
-};
+use crate::error::{CurrentLeader, HasErrorCode, ServiceError};
 
 /// The error for one batch. A request can list any number of partitions, and the response repeats the error message for
 /// each. To keep responses small, messages therefore omit the topic name, and most are static strings.

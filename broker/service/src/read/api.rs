@@ -25,7 +25,10 @@ pub(crate) use routed::leader_offsets;
 pub use routed::offsets;
 
 use crate::broker::{Broker, BrokerAddress};
-pub use crate::partitions::{CurrentLeader, Topic, TopicKey};
+pub use crate::{
+    error::CurrentLeader,
+    partitions::{Topic, TopicKey},
+};
 
 /// Returns a node's advertised address on a listener, for responses that name the current leader. As in Metadata
 /// responses, any client may see it.

@@ -23,10 +23,9 @@ use crate::{
     broker::{Broker, BrokerAddress},
     configs::{group_settings::Reset, queue_policy::QueuePolicy},
     context::Context,
-    error::ServiceError,
+    error::{CurrentLeader, ServiceError},
     feature_levels,
     groups::api::check_share_member_id,
-    partitions::CurrentLeader,
     queues::{
         AckRanges, AcquiredBatches, Consumer, Queues, ShareConsumer,
         sessions::{FINAL_EPOCH, INITIAL_EPOCH},

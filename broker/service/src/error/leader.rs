@@ -1,0 +1,15 @@
+//! The hint that comes with NOT_LEADER_OR_FOLLOWER (KIP-951).
+
+use log_store::LeaderEpoch;
+
+/// The node that leads a partition, and since which epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CurrentLeader {
+    pub node: i32,
+    pub epoch: LeaderEpoch,
+}
+
+impl CurrentLeader {
+    /// What a response says if it names no leader.
+    pub const UNKNOWN: Self = Self { node: -1, epoch: LeaderEpoch::NONE };
+}
