@@ -4,7 +4,6 @@ mod shared;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, Write},
     sync::Arc,
     time::Duration,
 };
@@ -19,16 +18,12 @@ use alluvium_client::{
 };
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec, timestamp_hint},
-    records::json::{ConsumedRecord, to_json},
-    time::{Rfc3339, UTC_ASSUMED},
+    records::json::ConsumedRecord,
+    time::UTC_ASSUMED,
 };
 use alluvium_protocol::ErrorCode;
-use alluvium_schemas::{
-    Notes,
-    wire::{Part, Parts, SchemaKey},
-};
+use alluvium_schemas::Notes;
 use clap::Args;
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
@@ -36,8 +31,8 @@ use super::{
     http::UrlArgs,
     interrupted,
     notice::{note, waiting_for, warn},
-    output::{Column, OutputMode, RowStream, Terminal, count_of},
-    record_format::RecordFormat,
+    output::{Terminal, count_of},
+    record_output::{PrintArgs, Sink, schema_of},
     schema::codecs::Decoding,
     topic::resolve_topics,
 };
@@ -68,21 +63,8 @@ pub(super) struct ConsumeArgs {
     /// Exit on reaching the end offsets seen at startup
     #[arg(short, long)]
     exit: bool,
-    /// How to print each record
-    #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["jsonl", "hex"])]
-    format: Option<String>,
-    /// Text that --format prints for a null key or value; `produce --null` reads it back as null [default: empty]
-    #[arg(long, value_name = "TEXT")]
-    null: Option<String>,
-    /// Print one JSON object per line
-    #[arg(long, conflicts_with = "hex")]
-    jsonl: bool,
-    /// Print keys and values in hexadecimal
-    #[arg(long)]
-    hex: bool,
-    /// Print keys and values that name a schema of the registry as JSON text
-    #[arg(long, conflicts_with = "hex")]
-    decode: bool,
+    #[command(flatten)]
+    print: PrintArgs,
     #[command(flatten)]
     urls: UrlArgs,
     /// Read as a member of this group, and commit what was printed
@@ -115,121 +97,16 @@ pub(super) struct ConsumeArgs {
 /// How often a group's progress is committed.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The output format for records, with its buffer.
-enum Sink<'a> {
-    Rows(RowStream<'a>, bool),
-    Format(RecordFormat, Vec<u8>),
-    Jsonl(Vec<u8>),
-}
-
-impl Sink<'_> {
-    fn record(&mut self, record: &ConsumedRecord, notes: &Notes, human: bool) -> Result<(), CommandError> {
-        let to_json = |record| {
-            let mut row = to_json(record);
-            if *notes != Notes::default()
-                && let (Value::Object(row), Value::Object(notes)) = (&mut row, json!(notes))
-            {
-                row.extend(notes);
-            }
-            row
-        };
-        match self {
-            Sink::Rows(rows, hex) => {
-                let mut row = to_json(record);
-                if human && record.timestamp >= 0 {
-                    row["timestamp"] = Value::from(Rfc3339(record.timestamp).to_string());
-                }
-                if *hex {
-                    let digits = |bytes: Option<&[u8]>| {
-                        bytes.map(|bytes| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
-                    };
-                    row["key"] = Value::from(digits(record.key.as_deref()));
-                    row["value"] = Value::from(digits(record.value.as_deref()));
-                }
-                // Show an empty string as `""` to distinguish it from null, which tables show as a dash.
-                if human {
-                    for field in ["key", "value"] {
-                        if row[field] == "" {
-                            row[field] = Value::from("\"\"");
-                        }
-                    }
-                }
-                rows.row(&row)
-            }
-            Sink::Format(format, out) => {
-                format.write(record, out);
-                Ok(())
-            }
-            Sink::Jsonl(out) => {
-                serde_json::to_writer(&mut *out, &to_json(record)).map_err(io::Error::from)?;
-                out.push(b'\n');
-                Ok(())
-            }
-        }
-    }
-
-    fn is_table(&self) -> bool {
-        matches!(self, Sink::Rows(rows, _) if rows.is_table())
-    }
-
-    fn flush(&mut self) -> Result<(), CommandError> {
-        let shown = if matches!(self, Sink::Jsonl(_)) {
-            alluvium_formats::printable::json
-        } else {
-            alluvium_formats::printable::lines
-        };
-        match self {
-            Sink::Rows(rows, _) => rows.flush(),
-            Sink::Format(_, out) | Sink::Jsonl(out) => {
-                let mut stdout = io::stdout().lock();
-                if io::IsTerminal::is_terminal(&stdout) {
-                    stdout.write_all(shown(&String::from_utf8_lossy(out)).as_bytes())?;
-                } else {
-                    stdout.write_all(out)?;
-                }
-                stdout.flush()?;
-                out.clear();
-                Ok(())
-            }
-        }
-    }
-}
-
 pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exit, CommandError> {
     let spec = spec_of(context, &arguments)?;
-    let format = match &arguments.format {
-        None => None,
-        Some(text) => Some(
-            RecordFormat::parse(text)
-                .map_err(|reason| Failure::usage("--format", format!("--format {text}: {reason}")))?
-                .with_null(arguments.null.as_deref()),
-        ),
-    };
+    let format = arguments.print.format()?;
     let client = Client::connect(&context.settings).await?;
     let (mut names, missing) = resolve_topics(&client, &arguments.topics).await?;
     if let Some(failure) = missing.into_iter().next() {
         return Err(failure.into());
     }
     names.sort();
-    let partitions = client.partitions(&names).await?;
-    for number in &arguments.partitions {
-        if !partitions.iter().any(|partition| partition.partition == *number) {
-            let message = format!("partition {number} of {}: no such partition", names.join(", "));
-            return Err(Failure::kafka(
-                ErrorCode::UnknownTopicOrPartition.number(),
-                number.to_string(),
-                message,
-            )
-            .hint("alluvium topic describe TOPIC")
-            .into());
-        }
-    }
-    let partitions: Vec<TopicPartition> = partitions
-        .into_iter()
-        .filter(|partition| {
-            arguments.partitions.is_empty() || arguments.partitions.contains(&partition.partition)
-        })
-        .collect();
+    let partitions = select_partitions(&client, &names, &arguments.partitions).await?;
     let mut watermarks = BTreeMap::new();
     let mut offline = Vec::new();
     for (partition, response) in client.each_watermarks(&partitions).await? {
@@ -281,28 +158,13 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         return Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint).into());
     }
     let decoding =
-        if arguments.decode { Some(Decoding::connect(context, &arguments.urls).await?) } else { None };
-    let sink = match (format, arguments.jsonl) {
-        (Some(format), _) => Sink::Format(format, Vec::new()),
-        (None, true) => Sink::Jsonl(Vec::new()),
-        (None, false) => {
-            let columns = [
-                Column::left("TOPIC", "topic")
-                    .at_least(names.iter().map(|name| name.len()).max().unwrap_or(0)),
-                Column::right("PARTITION", "partition"),
-                Column::right("OFFSET", "offset").at_least(8),
-                Column::left("TIMESTAMP", "timestamp").at_least(24),
-                Column::left("KEY", "key").at_least(10),
-                Column::left("VALUE", "value"),
-                Column::left("HEADERS", "headers").wide(),
-            ];
-            Sink::Rows(RowStream::start("consume", &columns, &context.terminal)?, arguments.hex)
-        }
-    };
+        if arguments.print.decode { Some(Decoding::connect(context, &arguments.urls).await?) } else { None };
+    let topic_width = names.iter().map(|name| name.len()).max().unwrap_or(0);
+    let sink = arguments.print.open("consume", format, topic_width, &context.terminal)?;
     let mut reading = ConsumeState {
         holds_rows: sink.is_table() && stops.is_some() && times.1.is_none() && arguments.group.is_none(),
-        may_suggest_decoding: !arguments.decode
-            && !arguments.hex
+        may_suggest_decoding: !arguments.print.decode
+            && !arguments.print.hex
             && (sink.is_table() || context.terminal.stdout_is_terminal),
         sink,
         decoding,
@@ -363,13 +225,7 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
         Some(text) if !arguments.from_beginning => text,
         _ => return Ok(OffsetSpec { from: Bound::Start, to: None }),
     };
-    let (spec, utc_assumed) = OffsetSpec::parse(text, context.clock.now_ms()).map_err(|reason| {
-        Failure::usage("--offset", format!("--offset {text}: {reason}"))
-            .hint("start, end, 10, 10:20, +10, -5, :end, @2026-02-14:1h or @-48h:-24h")
-    })?;
-    if utc_assumed {
-        note(format!("--offset {text}: {UTC_ASSUMED}"));
-    }
+    let spec = parse_range(context, text)?;
     if arguments.group.is_some() && spec.times().1.is_some() {
         note(format!(
             "--offset {text}: a group reads a contiguous offset range, from the first record in the time range up to \
@@ -379,10 +235,37 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
     Ok(spec)
 }
 
-/// The schema that a record names. Binary integers also begin with a zero byte, but their ID would be 0.
-fn schema_of(record: &ConsumedRecord) -> Option<SchemaKey> {
-    let named = Part::BOTH.into_iter().filter_map(|part| Parts::from(record).framed(part)?.ok());
-    named.map(|it| it.key).rfind(|it| *it != SchemaKey::Id(0))
+/// Parses the value of `--offset`.
+pub(super) fn parse_range(context: &Context, text: &str) -> Result<OffsetSpec, Failure> {
+    let (spec, utc_assumed) = OffsetSpec::parse(text, context.clock.now_ms()).map_err(|reason| {
+        Failure::usage("--offset", format!("--offset {text}: {reason}"))
+            .hint("start, end, 10, 10:20, +10, -5, :end, @2026-02-14:1h or @-48h:-24h")
+    })?;
+    if utc_assumed {
+        note(format!("--offset {text}: {UTC_ASSUMED}"));
+    }
+    Ok(spec)
+}
+
+/// The partitions of these topics that `--partitions` names, or all if it names none.
+pub(super) async fn select_partitions(
+    client: &Client,
+    names: &[Arc<str>],
+    numbers: &[i32],
+) -> Result<Vec<TopicPartition>, Failure> {
+    let mut partitions = client.partitions(names).await?;
+    for number in numbers {
+        if !partitions.iter().any(|partition| partition.partition == *number) {
+            let message = format!("partition {number} of {}: no such partition", names.join(", "));
+            let code = ErrorCode::UnknownTopicOrPartition.number();
+            return Err(
+                Failure::kafka(code, number.to_string(), message).hint("alluvium topic describe TOPIC")
+            );
+        }
+    }
+
+    partitions.retain(|partition| numbers.is_empty() || numbers.contains(&partition.partition));
+    Ok(partitions)
 }
 
 /// The output sink, limits and progress of a `consume` run.
@@ -426,7 +309,6 @@ impl ConsumeState<'_> {
     }
 
     fn print(&mut self, record: &ConsumedRecord) -> Result<(), CommandError> {
-        let human = matches!(self.terminal.mode, OutputMode::Table | OutputMode::Wide);
         if self.may_suggest_decoding
             && let Some(schema) = schema_of(record)
         {
@@ -437,8 +319,8 @@ impl ConsumeState<'_> {
             ));
         }
         match self.decoding.as_mut().map(|it| it.decode(record)) {
-            Some((decoded, notes)) => self.sink.record(&decoded, &notes, human),
-            None => self.sink.record(record, &Notes::default(), human),
+            Some((decoded, notes)) => self.sink.record(&decoded, &notes),
+            None => self.sink.record(record, &Notes::default()),
         }
     }
 

@@ -42,6 +42,7 @@ mod properties;
 mod queue;
 mod quota;
 mod record_format;
+mod record_output;
 mod recover;
 mod restore;
 mod schema;
