@@ -24,6 +24,7 @@ mod queue_import;
 mod readme;
 mod reference;
 mod schemas;
+mod search;
 mod suggestions;
 mod tables;
 mod topics;
@@ -219,7 +220,7 @@ fn rows(ran: &CliOutput) -> Vec<Value> {
 }
 
 /// Commands that print rows, each with a word expected in its table header.
-const PRINT_ROWS: [(&str, &str); 36] = [
+const PRINT_ROWS: [(&str, &str); 37] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
     ("topic describe every", "TOPIC"),
@@ -255,6 +256,7 @@ const PRINT_ROWS: [(&str, &str); 36] = [
     ("cluster features", "MAX-SUPPORTED"),
     ("api versions", "KEY"),
     ("produce every value", "OFFSET"),
+    ("search every --text value", "OFFSET"),
     ("bench produce --duration 1s --rate 200", "P99-MS"),
 ];
 
@@ -396,6 +398,7 @@ fn unknown_resources_exit_with_status_3() {
         "topic trim no-such-topic --before end --yes",
         "topic delete no-such-topic --yes",
         "consume no-such-topic",
+        "search no-such-topic --key k",
         "group describe no-such-group",
         "group lag no-such-group",
         "group export no-such-group",

@@ -41,11 +41,13 @@ mod profile;
 mod properties;
 mod queue;
 mod quota;
+mod record_filter;
 mod record_format;
 mod record_output;
 mod recover;
 mod restore;
 mod schema;
+mod search;
 mod seek;
 mod server;
 mod settings;
@@ -85,9 +87,9 @@ struct Arguments {
 }
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 malformed command line or input, 3 no such topic or group, 4 no broker responded \
- in time, 5 access denied, 6 unhealthy or over a threshold, 130 interrupted.\nLong options can also be set as \
+ in time, 5 access denied, 6 unhealthy or over a threshold, 7 no record matches, 130 interrupted.\nLong options can also be set as \
  environment variables, such as ALLUVIUM_BROKERS for --brokers, except for --port, partition lists, KEY=VALUE \
- pairs, and the options of `mirror`, `restore` and `generate` whose names other commands use differently. Each server setting has its own variable.";
+ pairs, record filters, and the options of `mirror`, `restore` and `generate` whose names other commands use differently. Each server setting has its own variable.";
 
 #[derive(Subcommand)]
 enum Command {
@@ -104,6 +106,8 @@ enum Command {
     /// Read records from topics
     #[command(visible_alias = "c")]
     Consume(consume::ConsumeArgs),
+    /// Find records by key, header, field or text
+    Search(search::SearchArgs),
     /// List, describe and delete consumer groups, and reset their offsets
     #[command(subcommand, visible_alias = "g")]
     Group(group::GroupCommand),
@@ -205,7 +209,7 @@ fn command_line() -> clap::Command {
 /// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
 /// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
 /// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
-const WITHOUT_VARIABLE: [(&str, &str); 13] = [
+const WITHOUT_VARIABLE: [(&str, &str); 17] = [
     ("ca", "DIR"),
     ("fallback", "KEY=VALUE"),
     ("set", "KEY=VALUE"),
@@ -219,6 +223,10 @@ const WITHOUT_VARIABLE: [(&str, &str); 13] = [
     ("topics", "REGEX,.."),
     ("unset", "KEY"),
     ("wait", "DURATION"),
+    ("key", "TEXT"),
+    ("header", "NAME[=VALUE]"),
+    ("where", "COMPARISON"),
+    ("text", "TEXT"),
 ];
 
 /// The environment variable name for a long option.
@@ -335,6 +343,7 @@ async fn dispatch(context: &Context, flags: &GlobalArgs, command: Command) -> Ex
         Command::Topic(command) => (command.name(), interruptible(topic::run(context, command)).await),
         Command::Produce(arguments) => ("produce", produce::run(context, arguments).await),
         Command::Consume(arguments) => ("consume", consume::run(context, arguments).await),
+        Command::Search(arguments) => ("search", search::run(context, arguments).await),
         Command::Group(command) => (command.name(), group::run(context, command).await),
         Command::ResetOffsets(arguments) => {
             ("group seek", group::run(context, group::GroupCommand::Seek(arguments)).await)
@@ -433,6 +442,7 @@ mod tests {
                 "topic",
                 "produce",
                 "consume",
+                "search",
                 "group",
                 "queue",
                 "job",

@@ -610,6 +610,16 @@ impl Progress {
     pub(crate) fn at(&self, position: u64) {
         self.bar.set_position(position);
     }
+
+    /// Sets the position at which the work is complete.
+    pub(crate) fn ends_at(&self, length: u64) {
+        self.bar.set_length(length);
+    }
+
+    /// Hides the indicator while `print` writes to the terminal.
+    pub(crate) fn hidden<T>(&self, print: impl FnOnce() -> T) -> T {
+        self.bar.suspend(print)
+    }
 }
 
 impl Drop for Progress {

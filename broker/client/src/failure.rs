@@ -21,6 +21,8 @@ pub enum Exit {
     Denied = 5,
     /// A health check failed or a threshold was exceeded.
     Unhealthy = 6,
+    /// A complete search found no record.
+    NoMatch = 7,
     /// Stopped by SIGINT or SIGTERM.
     Interrupted = 130,
 }

@@ -34,6 +34,7 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("topic list", SeesNothing),
     ("produce private-orders one", IsDenied),
     ("consume private-orders -g private-billing -o start -n 1", IsDenied),
+    ("search private-orders --text one", IsDenied),
     ("group describe private-billing", IsDenied),
     ("group seek private-billing --to start --yes", IsDenied),
     ("group list", SeesNothing),

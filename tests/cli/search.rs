@@ -1,0 +1,193 @@
+//! `alluvium search`: conditions, ranges, order, output, and what it says when it cannot cover everything.
+
+use serde_json::{Value, json};
+
+use super::{Broker, CliOutput, Running, json::document, rows, run, run_ok, run_with, shared};
+use crate::support::wait::eventually;
+
+/// 2026-02-14T00:00:00Z.
+const MIDNIGHT: i64 = 1_771_027_200_000;
+
+fn record(partition: i32, second: i64, key: &str, value: &str) -> Value {
+    json!({"partition": partition, "timestamp": MIDNIGHT + 1000 * second, "key": key, "value": value})
+}
+
+/// Creates a topic with three partitions.
+fn fill(broker: &str, topic: &str, records: &[Value]) {
+    let created =
+        run_with(broker, &format!("topic create {topic} --partitions 3 --config retention.ms=-1"), "");
+    assert_eq!(created.code, 0, "{created:?}");
+
+    let lines: String = records.iter().map(|record| format!("{record}\n")).collect();
+    let produced = run_with(broker, &format!("produce {topic} --jsonl"), &lines);
+    assert_eq!(produced.code, 0, "{produced:?}");
+}
+
+/// The matches as `PARTITION:OFFSET`, separated by commas.
+fn places(line: &str) -> String {
+    run_ok(&format!("search {line} -f %p:%o,")).stdout.trim_end_matches(',').to_owned()
+}
+
+#[track_caller]
+fn assert_ends(ran: &CliOutput, code: i32, message: &str) {
+    assert!(ran.code == code && ran.stderr.contains(message), "{ran:?}");
+}
+
+#[test]
+fn records_are_found_by_key_header_field_and_text() {
+    let mut traced = record(1, 2, "Bob", r#"{"cents": -5, "city": "Kyoto"}"#);
+    traced["headers"] = json!({"version": "2.4"});
+    let records = [
+        record(0, 1, "ann", r#"{"cents": 10, "city": "Oslo"}"#),
+        traced,
+        record(0, 3, "ann", r#"{"cents": -7, "city": "Kyoto"}"#),
+        record(2, 4, "annie", "not JSON"),
+    ];
+    fill(shared(), "sought", &records);
+
+    for (flags, expected) in [
+        ("--key ann", "0:0,0:1"),
+        ("--key bob", "1:0"),
+        ("--header version=2.4", "1:0"),
+        ("--where cents<0", "1:0,0:1"),
+        ("--where cents<0 --key ann", "0:1"),
+        ("--where cents<0 --first", "1:0"),
+        ("--text kyoto --reverse", "0:1,1:0"),
+        ("--text ann -p 1,2", "2:0"),
+        ("--text ann -n 2", "0:0,0:1"),
+        ("-o 1:2", "0:1"),
+        ("-o @2026-02-14T00:00:02Z:2s", "1:0,0:1"),
+    ] {
+        assert_eq!(places(&format!("sought {flags}")), expected, "{flags}");
+    }
+
+    let table = run_ok("search sought --key bob").stdout;
+    let cells: Vec<&str> = table.split_whitespace().take(10).collect();
+    assert_eq!(
+        cells.join(" "),
+        "TOPIC PARTITION OFFSET TIMESTAMP KEY VALUE sought 1 0 2026-02-14T00:00:02.000Z"
+    );
+
+    assert_ends(&run("search sought --key bob --match-case"), 7, "no record of 'sought' matches");
+    assert_ends(&run("search sought --where cents"), 2, "--where");
+    assert_ends(&run("search sought -p 3"), 3, "no such partition");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_first_match_is_the_earliest_although_timestamps_are_out_of_order() {
+    // One producer's clock is a day ahead, in a batch of its own that is larger than a broker reads at once.
+    fill(shared(), "skewed", &[record(0, 86_400, "k", &"good ".repeat(100_000))]);
+    let rest = [
+        record(0, 10, "k", "bad"),
+        record(0, 11, "k", "bad"),
+        record(1, 20, "k", "bad"),
+        record(2, 1, "k", "good"),
+        record(2, 15, "k", "bad"),
+    ];
+    let lines: String = rest.iter().map(|record| format!("{record}\n")).collect();
+    assert_eq!(run_with(shared(), "produce skewed --jsonl", &lines).code, 0);
+
+    assert_eq!(places("skewed --text bad --first"), "0:1");
+    assert_eq!(places("skewed --text bad --first-per-partition"), "0:1,2:1,1:0");
+    assert_eq!(places("skewed -o @2026-02-14T00:00:11Z:5s --first-per-partition"), "0:2,2:1");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_search_of_many_pages_prints_each_match_once() {
+    let records: Vec<Value> =
+        (0..6000).map(|n| record(n % 3, n.into(), &n.to_string(), ["even", "odd"][n as usize % 2])).collect();
+    fill(shared(), "paged", &records);
+    let keys = |flags: &str| -> Vec<i32> {
+        let printed = run_ok(&format!("search paged --text odd -f %k\\n {flags}")).stdout;
+        printed.lines().map(|key| key.parse().expect("a number")).collect()
+    };
+
+    let mut odd: Vec<i32> = (1..6000).step_by(2).collect();
+    assert_eq!(keys(""), odd);
+    assert_eq!(keys("-n 777"), odd[..777]);
+    assert_eq!(keys("--first-per-partition"), [1, 3, 5]);
+    odd.reverse();
+    assert_eq!(keys("--reverse"), odd);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn matches_are_printed_whole_and_as_consume_prints_them() {
+    let mut binary = record(0, 2, "", "");
+    binary["key"] = Value::Null;
+    binary["value"] = json!({"base64": "/wAb"});
+    binary["headers"] = json!([["twice", "a"], ["twice", null]]);
+    let long = record(0, 1, &"k".repeat(2000), &format!("{}end", "ü".repeat(300_000)));
+    fill(shared(), "whole", &[long, binary]);
+
+    for format in ["--jsonl", "-O csv", "-O wide --hex", "-f %k{hex}|%v{base64}|%h{%k=%v,}\\n"] {
+        let searched = run_ok(&format!("search whole {format}")).stdout;
+        let consumed = run_ok(&format!("consume whole -e {format}")).stdout;
+        assert!(searched.split_whitespace().eq(consumed.split_whitespace()), "{format}");
+    }
+    assert_eq!(places("whole --text üend"), "0:0");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn encoded_records_are_searched_as_json_with_decode() {
+    let broker = Broker::ephemeral();
+    let run = |line: &str, input: &str| run_with(&broker.bootstrap, line, input);
+    let schema = r#"{"type": "record", "name": "Order", "fields": [{"name": "cents", "type": "long"}]}"#;
+    assert_eq!(run("topic create orders --partitions 1", "").code, 0);
+    assert_eq!(run("schema register orders-value -", schema).code, 0);
+    assert_eq!(run("produce orders --schema latest", "{\"cents\": 1}\n{\"cents\": -1}\n").code, 0);
+
+    assert_ends(&run("search orders --where cents<0", ""), 7, "--decode searches them as JSON");
+
+    let found = rows(&run("search orders --where cents<0 --decode -O json", ""));
+    assert_eq!(found.len(), 1);
+    assert_eq!((&found[0]["value"], &found[0]["value_schema_id"]), (&json!(r#"{"cents":-1}"#), &json!(1)));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_match_in_an_aborted_transaction_is_pointed_out() {
+    fill(shared(), "undone", &[record(0, 1, "k", "good")]);
+    let mut producer = Running::start(shared(), "produce undone -p 0 --tx=undoing");
+    std::io::Write::write_all(producer.stdin.as_mut().expect("a pipe"), b"bad\n").expect("writing");
+    eventually("the record is written", || run("search undone --text bad").code == 0);
+    assert_ends(&run("search undone --text bad"), 0, "undone-0, offset 1 is in an open transaction");
+
+    drop(producer);
+    run_ok("transaction abort undoing --yes");
+    eventually("the abort shows", || {
+        run("search undone --text bad").stderr.contains("an aborted transaction")
+    });
+    assert_eq!(run("search undone --text bad --isolation read_committed").code, 7);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn an_offline_partition_makes_the_search_incomplete() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let mut broker = Broker::on(data.path(), &[]);
+    fill(&broker.bootstrap, "halved", &[record(0, 1, "a", "bad"), record(1, 2, "b", "bad")]);
+    broker.terminate();
+    assert!(broker.wait().success());
+
+    let segment = data.path().join("halved-0/00000000000000000000.log");
+    std::fs::remove_file(&segment).expect("removing");
+    std::fs::create_dir(&segment).expect("a directory in its place");
+    let broker = Broker::on(data.path(), &[]);
+    let run = |flags: &str| run_with(&broker.bootstrap, &format!("search halved {flags} --timeout 5s"), "");
+
+    let partial = run("--text bad --first -O json");
+    assert_ends(&partial, 1, "the search is incomplete");
+    let partial = document(&partial);
+    assert_eq!(
+        (&partial["data"][0]["key"], &partial["errors"][0]["item"]),
+        (&json!("b"), &json!("halved-0"))
+    );
+
+    // Without a match in the other partitions, the status must not claim that there is none.
+    assert_ends(&run("--key a"), 1, "halved-0");
+    assert_eq!(run("--text bad -p 1").code, 0);
+}
