@@ -33,8 +33,10 @@ function heading({ title, style, sort }, order) {
  */
 export function table(name, all, items, { key, order, style } = {}) {
   const columns = all.filter((it) => it !== false);
-  const row = (/** @type {T} */ item) =>
-    h("tr", { "data-key": key && `row ${key(item)}`, class: style?.(item) }, columns.map((it) => h("td", { class: it.style, "data-label": it.title }, it.cell(item))));
+  // A cell cannot limit its own width, so a name gets a block that can.
+  const cell = (/** @type {Column<T>} */ column, /** @type {T} */ item) =>
+    h("td", { class: column.style, "data-label": column.title }, column.style === "name" ? h("div", {}, column.cell(item)) : column.cell(item));
+  const row = (/** @type {T} */ item) => h("tr", { "data-key": key && `row ${key(item)}`, class: style?.(item) }, columns.map((column) => cell(column, item)));
   const head = h("thead", {}, h("tr", {}, columns.map((it) => heading(it, order))));
   return h("div", { class: "table", tabindex: 0, role: "group", "aria-label": name }, h("table", {}, head, h("tbody", {}, items.map(row))));
 }
