@@ -1,24 +1,31 @@
-//! Endpoints for topic and group settings.
+//! Endpoints for the settings of topics, groups and brokers.
 
 use std::collections::BTreeMap;
 
 use alluvium_service::{
     error::ServiceError,
-    operations::configs::{self, ConfigValues, GROUP, ResourceKind, Source, TOPIC},
+    operations::configs::{self, BROKER, ConfigEntry, ConfigValues, GROUP, ResourceKind, Source, TOPIC},
 };
-use axum::Json;
+use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{Reply, User, body::Sent};
-use crate::{openapi::routes, parameters::Path};
+use crate::{failure::HttpError, openapi::routes, parameters::Path};
 
 routes! {
     get "/v1/topics/{topic}/settings" => topic_settings,
     patch "/v1/topics/{topic}/settings" => change_topic_settings,
     get "/v1/groups/{group}/settings" => group_settings,
     patch "/v1/groups/{group}/settings" => change_group_settings,
+    get "/v1/brokers/{id}/settings" => broker_settings,
+    patch "/v1/brokers/{id}/settings" => change_broker_settings,
+    get "/v1/cluster/settings" => cluster_settings,
+    patch "/v1/cluster/settings" => change_cluster_settings,
 }
+
+/// The name of the broker resource whose settings apply to all brokers.
+const ALL_BROKERS: &str = "";
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -34,6 +41,39 @@ pub(super) struct Setting {
     /// True if the value is set on this resource, false if it is a default.
     set: bool,
     meaning: String,
+    /// Where the value comes from: `topic`, `group`, `broker` (set at run time for one broker), `cluster` (for all
+    /// brokers), `static` (the broker's configuration) or `default`.
+    source: &'static str,
+    /// Whether a change needs a restart.
+    read_only: bool,
+    /// Whether the value is a secret, and is therefore given as empty.
+    sensitive: bool,
+    /// False if the setting is only accepted for compatibility with Kafka.
+    has_effect: bool,
+}
+
+impl Setting {
+    fn of(kind: ResourceKind, entry: &ConfigEntry) -> Self {
+        let is_dynamic = matches!(entry.source, Source::Broker | Source::AllBrokers);
+        let source = match entry.source {
+            Source::Topic => "topic",
+            Source::Group => "group",
+            Source::Broker => "broker",
+            Source::AllBrokers => "cluster",
+            Source::StaticBroker => "static",
+            Source::Default => "default",
+        };
+        Self {
+            name: entry.name.to_string(),
+            value: entry.value.as_deref().unwrap_or_default().to_owned(),
+            set: matches!(entry.source, Source::Topic | Source::Group) || kind == BROKER && is_dynamic,
+            meaning: entry.documentation.as_deref().unwrap_or_default().to_owned(),
+            source,
+            read_only: entry.read_only,
+            sensitive: entry.is_sensitive(),
+            has_effect: entry.has_effect(kind),
+        }
+    }
 }
 
 /// New values by setting name. A null value resets the setting to its default.
@@ -62,14 +102,12 @@ pub(super) fn values_of(values: Values) -> Result<ConfigValues, ServiceError> {
     values.into_iter().map(pair).collect()
 }
 
+fn listed(kind: ResourceKind, entries: &[ConfigEntry]) -> Json<Settings> {
+    Json(Settings { settings: entries.iter().map(|entry| Setting::of(kind, entry)).collect() })
+}
+
 pub(super) async fn show(user: &User, kind: ResourceKind, name: &str) -> Reply<Settings> {
-    let settings = configs::describe(user, kind, name).await?.into_iter().map(|it| Setting {
-        name: it.name.to_string(),
-        value: it.value.unwrap_or_default().to_string(),
-        set: matches!(it.source, Source::Topic | Source::Group),
-        meaning: it.documentation.unwrap_or_default().to_string(),
-    });
-    Ok(Json(Settings { settings: settings.collect() }))
+    Ok(listed(kind, &configs::describe(user, kind, name).await?))
 }
 
 async fn change(user: &User, kind: ResourceKind, name: &str, Changes(changes): Changes) -> Reply<Settings> {
@@ -111,4 +149,37 @@ async fn change_group_settings(
     Sent(changes): Sent<Changes>,
 ) -> Reply<Settings> {
     change(&user, GROUP, &group, changes).await
+}
+
+/// Show a broker's settings
+#[cfg_attr(test, utoipa::path(get, path = "/v1/brokers/{id}/settings",
+    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
+async fn broker_settings(user: User, Path(id): Path<i32>) -> Reply<Settings> {
+    Ok(listed(BROKER, &configs::describe_broker(&user, id).await?))
+}
+
+/// Change a broker's own settings atomically, even while it is down
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/brokers/{id}/settings", request_body = Changes,
+    responses((status = 204), (status = "default", body = crate::Failure))))]
+async fn change_broker_settings(
+    user: User,
+    Path(id): Path<i32>,
+    Sent(changes): Sent<Changes>,
+) -> Result<StatusCode, HttpError> {
+    configs::alter(&user, BROKER, &id.to_string(), values_of(changes.0)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Show the settings that were set at run time for all brokers
+#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster/settings",
+    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
+async fn cluster_settings(user: User) -> Reply<Settings> {
+    show(&user, BROKER, ALL_BROKERS).await
+}
+
+/// Change settings of all brokers atomically
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/cluster/settings", request_body = Changes,
+    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
+async fn change_cluster_settings(user: User, Sent(changes): Sent<Changes>) -> Reply<Settings> {
+    change(&user, BROKER, ALL_BROKERS, changes).await
 }

@@ -10,6 +10,7 @@ mod describe;
 mod entries;
 mod overrides;
 mod remote;
+mod routed;
 
 use alluvium_protocol::{ErrorCode, Str};
 pub(crate) use alter::authorize_changes;
@@ -20,6 +21,7 @@ pub(crate) use entries::topic_entries;
 pub use entries::{ConfigEntry, Source};
 pub(crate) use overrides::set_node_state;
 use replication::metadata::access::acl::{Operation::DescribeConfigs, ResourceType};
+pub use routed::describe_broker;
 
 use crate::{
     access::{AccessCheck, CLUSTER, Resource},

@@ -9,7 +9,7 @@ use log_store::config::{
 };
 use replication::cluster::placement::NODE_SETTINGS;
 
-use super::defaults;
+use super::{BROKER, ResourceKind, TOPIC, defaults};
 use crate::{
     broker::Broker,
     configs::{
@@ -62,6 +62,15 @@ pub struct ConfigEntry {
 impl ConfigEntry {
     pub fn is_sensitive(&self) -> bool {
         config::is_secret(&self.name)
+    }
+
+    /// False for a setting that is only accepted for compatibility with Kafka's tools.
+    pub fn has_effect(&self, resource: ResourceKind) -> bool {
+        match resource {
+            TOPIC => TOPIC_SETTINGS.iter().all(|setting| setting.has_effect || setting.name != &*self.name),
+            BROKER => config::find(&self.name).is_none_or(|setting| setting.has_effect),
+            _ => true,
+        }
     }
 }
 
