@@ -57,11 +57,14 @@ pub(super) fn status_of(error: ErrorCode) -> StatusCode {
         E::TopicAuthorizationFailed
         | E::GroupAuthorizationFailed
         | E::ClusterAuthorizationFailed
+        | E::TransactionalIdAuthorizationFailed
         | E::PolicyViolation
         | E::TopicDeletionDisabled => StatusCode::FORBIDDEN,
-        E::UnknownTopicOrPartition | E::UnknownTopicId | E::GroupIdNotFound | E::ResourceNotFound => {
-            StatusCode::NOT_FOUND
-        }
+        E::UnknownTopicOrPartition
+        | E::UnknownTopicId
+        | E::GroupIdNotFound
+        | E::TransactionalIdNotFound
+        | E::ResourceNotFound => StatusCode::NOT_FOUND,
         E::TopicAlreadyExists
         | E::NonEmptyGroup
         | E::InvalidRecordState

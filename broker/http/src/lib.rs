@@ -47,6 +47,7 @@ mod sqs_queues;
 mod stats;
 mod tier;
 mod topics;
+mod transactions;
 mod users;
 mod websocket;
 
@@ -326,6 +327,7 @@ openapi::routes! {
     stats,
     brokers,
     clients,
+    transactions,
     mirrors,
     tier,
     history,

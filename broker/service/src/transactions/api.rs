@@ -4,6 +4,7 @@ mod describe;
 mod lifecycle;
 mod offsets;
 mod partitions;
+pub mod routed;
 
 pub use alluvium_config::topic_names::TRANSACTION_STATE;
 use alluvium_protocol::{ErrorCode, Str};
