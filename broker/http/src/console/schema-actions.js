@@ -1,13 +1,13 @@
-// The dialogs that check and register a schema, and that set the compatibility level.
+// The dialogs that check and register a schema, delete versions, and set the compatibility level.
 
 import { ApiError, read, send } from "./api.js";
-import { ask, choice, dialog, field, form, row, textField, toast, valuesOf, whenLoaded } from "./dialog.js";
+import { ask, choice, confirmByName, dialog, field, form, row, textField, toast, valuesOf, whenLoaded } from "./dialog.js";
 import { button, h, notice, path, replace } from "./dom.js";
-import { capitalized, label, NONE } from "./format.js";
+import { and, capitalized, count, label, NONE } from "./format.js";
 import { messageOf } from "./live.js";
 import { go } from "./route.js";
 
-/** @import { Schema } from "./types.js" */
+/** @import { Schema, Version } from "./types.js" */
 
 /** @type {Record<string, string>} */
 export const TYPES = { AVRO: "Avro", PROTOBUF: "Protobuf", JSON: "JSON Schema" };
@@ -107,4 +107,43 @@ export function setCompatibility(subject) {
       return `The compatibility level is now ${levelName(level || general.compatibilityLevel).toLowerCase()}.`;
     });
   });
+}
+
+/** @param {Version[]} versions */
+function versionNames(versions) {
+  if (versions.length > 10) return `${count(versions.length)} versions`;
+  return `${versions.length > 1 ? "versions" : "version"} ${and(versions.map(({ version }) => version).toReversed())}`;
+}
+
+/**
+ * @param {string} subject @param {Version[]} versions The newest first.
+ * @param {number | undefined} only Without it, all versions. @param {boolean} isPermanent
+ */
+function confirmDeletion(subject, versions, only, isPermanent) {
+  const chosen = versions.filter(({ version }) => only === undefined || version === only);
+  const kept = chosen.filter(({ isDeleted }) => !isDeleted);
+  const affected = isPermanent ? chosen : kept;
+  const names = versionNames(affected);
+  if (!affected.length) throw new Error("This is soft-deleted already. Choose Permanent to remove it for good.");
+
+  const consequence = isPermanent
+    ? notice("bad", "Records that were written with these schemas can no longer be decoded, unless another subject has the same schema. This cannot be undone.")
+    : "Compatibility checks then ignore what is deleted, and producers that do not register their schema fail if they use it. Existing records can still be decoded.";
+  const to = only === undefined ? path`/subjects/${subject}` : path`/subjects/${subject}/versions/${only}`;
+  confirmByName(`Delete ${names} of ${label(subject)}?`, subject, consequence, isPermanent ? "Delete permanently" : "Delete", async () => {
+    // The registry removes only what was soft-deleted before.
+    if (kept.length) await send("DELETE", to);
+    if (isPermanent) await send("DELETE", `${to}?permanent=true`);
+    go(isPermanent && chosen.length === versions.length ? "schemas" : path`schemas/${subject}`);
+    return `${capitalized(names)} of ${label(subject)} ${affected.length > 1 ? "were" : "was"} ${isPermanent ? "deleted permanently" : "soft-deleted"}.`;
+  });
+}
+
+/** @param {string} subject @param {Version[]} versions The newest first. @param {number} shown The version that the page shows. */
+export function deleteSchemas(subject, versions, shown) {
+  const content = row(
+    choice("Versions", "versions", { one: `Only version ${shown}`, all: "All versions" }),
+    choice("Deletion", "deletion", { soft: "Soft: records stay readable", permanent: "Permanent" }));
+  ask(`Delete from ${label(subject)}`, content, "Continue", async (values) =>
+    confirmDeletion(subject, versions, values.versions === "one" ? shown : undefined, values.deletion === "permanent"));
 }

@@ -9,12 +9,11 @@ import { count, label, NONE, plural } from "./format.js";
 import { failure, live, messageOf } from "./live.js";
 import { copyButton } from "./record.js";
 import { remember } from "./route.js";
-import { levelName, registerSchema, setCompatibility } from "./schema-actions.js";
+import { deleteSchemas, levelName, registerSchema, setCompatibility } from "./schema-actions.js";
 import { typeName, versionLink, versionsWithId } from "./schemas.js";
 import { PAGE_ROWS, table } from "./table.js";
 
-/** @import { Child, Page, Schema, View } from "./types.js" */
-/** @typedef {{ version: number, isDeleted: boolean }} Version */
+/** @import { Child, Page, Schema, Version, View } from "./types.js" */
 
 const SHOWN_VERSIONS = 20;
 /** @type {Record<string, string>} */
@@ -154,5 +153,11 @@ export function subjectPage(page) {
     ];
   });
   const newVersion = () => whenLoaded("New version", readSchema(page, chosen ?? "latest"), (it) => registerSchema({ ...it, schema: indented(textOf(it)) }));
-  return { content: [summary.element, below], actions: [button("Set compatibility", () => setCompatibility(name)), button("New version", newVersion, { class: "primary" })] };
+  const remove = () => whenLoaded("Delete", readVersions(name, page.signal), (versions) => deleteSchemas(name, versions, schema?.version ?? versions[0].version));
+  const actions = [
+    button("Delete", remove, { class: "destructive" }),
+    button("Set compatibility", () => setCompatibility(name)),
+    button("New version", newVersion, { class: "primary" }),
+  ];
+  return { content: [summary.element, below], actions };
 }

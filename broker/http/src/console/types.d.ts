@@ -183,7 +183,29 @@ export interface SearchPage {
   unavailable: number[];
 }
 
-export type Setting = { name: string; value: string; set: boolean; meaning: string; source?: string; declared?: string | null };
+export interface Setting {
+  name: string;
+  value: string;
+  set: boolean;
+  meaning: string;
+  /** Older brokers omit these. */
+  source?: string;
+  read_only?: boolean;
+  sensitive?: boolean;
+  has_effect?: boolean;
+  declared?: string | null;
+}
+
+export interface Transaction {
+  id: string;
+  state: string;
+  producer_id: number;
+  coordinator: number;
+  started_ms: number | null;
+  timeout_ms: number | null;
+  partitions: { topic: string; partition: number }[];
+}
+
 export type Acl = Record<"principal" | "operation" | "resource_type" | "name" | "pattern" | "permission" | "host", string>;
 export type Quota = { entity: Record<string, string | null>; values: Record<string, number> };
 
@@ -219,6 +241,7 @@ export interface Job {
 }
 
 export type Subject = { subject: string; type: string; version: number; id: number; versions: number; compatibility: string };
+export type Version = { version: number; isDeleted: boolean };
 export type SubjectVersion = { subject: string; version: number };
 
 /** A version of a subject, as the schema registry's own API returns it. */
