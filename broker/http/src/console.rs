@@ -43,7 +43,8 @@ const FILES: &[File] = files! {
         "group.js" "groups.js" "headers.js" "health.js" "job.js" "jobs.js" "live.js" "main.js" "overview.js"
         "pager.js" "palette.js" "produce.js" "queue-actions.js" "queue.js" "queues.js" "record.js"
         "records.js" "route.js" "schema-actions.js" "schemas.js" "security.js" "seek.js" "session.js"
-        "settings.js" "subject.js" "table.js" "tier.js" "topic.js" "topics.js";
+        "settings.js" "subject.js" "table.js" "tier.js" "topic.js" "topics.js"
+        "broker-settings.js" "transactions.js";
 };
 
 pub(super) fn file(method: &Method, path: &str) -> Option<&'static File> {

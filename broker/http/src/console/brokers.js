@@ -1,11 +1,13 @@
 // The Brokers page: where the replicas are, what is moving, and maintenance and decommissioning.
 
 import { cluster, read, send } from "./api.js";
+import { brokerSettingsView } from "./broker-settings.js";
 import { ask, confirmByName, whenLoaded } from "./dialog.js";
 import { badge, button, card, figures, h, link, meter, notice, path, span } from "./dom.js";
 import { and, byteRate, count, NONE, plural, size } from "./format.js";
 import { brokerStatus } from "./health.js";
 import { live } from "./live.js";
+import { tabs } from "./route.js";
 import { table } from "./table.js";
 import { bucketCard, watchTier } from "./tier.js";
 
@@ -180,8 +182,11 @@ function render(cluster, tier) {
 }
 
 /** @param {Page} page @returns {View} */
-export function brokersPage({ signal }) {
+function statusView({ signal }) {
   const tier = watchTier(signal, "tier", () => void view.redraw());
   const view = live(signal, cluster, (it) => render(it, tier()));
   return { content: view.element };
 }
+
+/** @param {Page} page @returns {View} */
+export const brokersPage = (page) => tabs({ ...page, tab: page.name }, { Status: statusView, Settings: brokerSettingsView }, "brokers");

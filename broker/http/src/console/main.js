@@ -1,7 +1,7 @@
 // The frame of the console: navigation, the health banner, and the page for the URL.
 //
 //   pages       overview, topics, topic, records, schemas, subject, groups, group, queues, queue, dead-letters, jobs, job, exchanges,
-//               mirrors, clients, brokers, security, acls, events
+//               mirrors, clients, transactions, brokers, broker-settings, security, acls, events
 //   dialogs     record, produce, export, seek, queue-actions, schema-actions, settings, palette, session
 //   components  table, pager, chart, bytes, headers, diff, dialog, losses, health, diagnosis, tier
 //   basics      api (requests, failover), live (refreshing), route, dom, format, amqp (decoding)
@@ -30,6 +30,7 @@ import { signInForm } from "./session.js";
 import { subjectPage } from "./subject.js";
 import { topicPage } from "./topic.js";
 import { topicsPage } from "./topics.js";
+import { transactionsPage } from "./transactions.js";
 
 /** @import { Cluster, Page, View } from "./types.js" */
 
@@ -44,6 +45,7 @@ const SECTIONS = new Map([
   ["exchanges", { title: "Exchanges", list: exchangesPage, item: exchangePage }],
   ["mirrors", { title: "Mirrors", list: mirrorsPage, item: mirrorPage }],
   ["clients", { title: "Clients", list: clientsPage }],
+  ["transactions", { title: "Transactions", list: transactionsPage }],
   ["brokers", { title: "Brokers", list: brokersPage }],
   ["security", { title: "Security", list: securityPage }],
   ["events", { title: "Events", list: eventsPage }],

@@ -1,4 +1,4 @@
-// The Settings tab of a topic, group or queue.
+// The Settings tab of a topic, group or queue, and what it shares with that of the brokers.
 
 import { read, send } from "./api.js";
 import { ask, field } from "./dialog.js";
@@ -11,6 +11,34 @@ import { listing, selected } from "./table.js";
 /** @import { Column } from "./table.js" */
 /** @import { Page, Queue, Setting } from "./types.js" */
 
+/** The settings of topics and brokers that people change most often, in the order in which they are listed. */
+const COMMON = [
+  "retention.ms", "retention.bytes", "cleanup.policy", "min.insync.replicas", "max.message.bytes", "compression.type", "local.retention.ms", "local.retention.bytes",
+  "log.retention.ms", "log.retention.bytes", "log.cleanup.policy", "message.max.bytes",
+];
+
+/** @param {Setting} setting */
+const rankOf = ({ name, has_effect: hasEffect }) => (COMMON.includes(name) ? COMMON.indexOf(name) : COMMON.length + Number(hasEffect === false));
+
+/** Changed settings come first, then the common ones. Those without effect come last. @param {Setting} a @param {Setting} b */
+export const byRelevance = (a, b) => Number(b.set) - Number(a.set) || rankOf(a) - rankOf(b) || a.name.localeCompare(b.name);
+
+/** @param {string} name */
+export const unitsOf = (name) => (name.endsWith(".ms") ? "Milliseconds, or a duration such as 30s or 7d. " : name.endsWith(".bytes") ? "Bytes, or a size such as 2 GiB. " : "");
+
+/** @param {Setting} setting */
+const nameOf = ({ name, meaning, has_effect: hasEffect }) =>
+  [h("code", {}, name), hasEffect === false && [" ", badge("plain", "No effect")], h("small", { class: "description" }, meaning)];
+
+/** @param {Setting} setting */
+function valueOf({ name, value, set, sensitive }) {
+  if (!value) return span("faint", sensitive ? "hidden" : "not set");
+  return h(set ? "strong" : "span", { title: value }, printable(settingValue(name, value)));
+}
+
+/** @type {Column<Setting>[]} */
+export const SETTING_COLUMNS = [{ title: "Setting", style: "wide", cell: nameOf }, { title: "Value", style: "name", cell: valueOf }];
+
 /** @param {Setting} setting */
 const isDeclared = ({ source }) => source === "amqp" || source === "sqs";
 
@@ -18,7 +46,7 @@ const isDeclared = ({ source }) => source === "amqp" || source === "sqs";
 function sourceOf(setting) {
   const { name, set, source, declared } = setting;
   if (isDeclared(setting)) return badge("plain", `${source?.toUpperCase()} declaration`);
-  if (!set) return span("faint", "Default");
+  if (!set) return span("faint", source === "cluster" || source === "broker" || source === "static" ? "Broker setting" : "Default");
   return [badge("good", "Changed"), declared != null && h("small", { class: "description" }, `declared as ${label(settingValue(name, declared))}`)];
 }
 
@@ -27,11 +55,10 @@ function edit(page, resource, setting) {
   const { name, value, meaning, declared } = setting;
   const overrides = isDeclared(setting) || declared != null;
   const origin = overrides ? "declared value" : "default";
-  const units = name.endsWith(".ms") ? "Milliseconds, or a duration such as 30s or 7d. " : name.endsWith(".bytes") ? "Bytes, or a size such as 2 GiB. " : "";
   const content = [
     h("p", {}, meaning),
     overrides && h("p", {}, "Your value overrides the declared one. Clients can keep declaring the queue as before.", name === "amqp.dead.letter.exchange" && ' Type "" for no exchange.'),
-    field("Value", "value", { value: settingValue(name, value) }, `${units}Leave it empty to restore the ${origin}.`),
+    field("Value", "value", { value: settingValue(name, value) }, `${unitsOf(name)}Leave it empty to restore the ${origin}.`),
   ];
   const element = ask(`Change ${name}`, content, "Save", async (it) => {
     const settings = { [name]: it.value === '""' ? "" : parseSetting(name, it.value) || null };
@@ -53,12 +80,9 @@ function withSource(setting, queue) {
 
 /** @param {Page} page @param {string} resource @param {(setting: Setting) => boolean} [applies] */
 export function settingsList(page, resource, applies = () => true) {
-  /** @param {Setting} setting */
-  const valueOf = ({ name, value, set }) => (value ? h(set ? "strong" : "span", { title: value }, printable(settingValue(name, value))) : span("faint", "not set"));
   /** @type {Column<Setting>[]} */
   const columns = [
-    { title: "Setting", style: "wide", cell: (it) => [h("code", {}, it.name), h("small", { class: "description" }, it.meaning)] },
-    { title: "Value", cell: valueOf },
+    ...SETTING_COLUMNS,
     { title: "Source", cell: sourceOf },
     { title: "Actions", style: "actions", cell: (it) => button("Edit", () => edit(page, resource, it), { "aria-label": `Edit ${it.name}` }) },
   ];
@@ -71,7 +95,7 @@ export function settingsList(page, resource, applies = () => true) {
         // A share group can be configured before it exists, and while its coordinator is down.
         page.section === "queues" ? readQueue(page.name, signal).catch(() => undefined) : undefined,
       ]);
-      const all = settings.filter(applies).map((it) => withSource(it, queue)).sort((a, b) => Number(b.set) - Number(a.set) || a.name.localeCompare(b.name));
+      const all = settings.filter(applies).map((it) => withSource(it, queue)).sort(byRelevance);
       return { ...selected(all, selection, (it) => it.name), data: queue };
     },
     columns: () => columns,
