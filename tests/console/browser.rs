@@ -370,3 +370,24 @@ fn a_change_that_can_lock_the_user_out_is_confirmed() {
     let broker = start_secured(&[]);
     browse("lockout", &broker.http, &[PASSWORD]);
 }
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn settings_are_ordered_changed_for_brokers_and_traced() {
+    let cluster = Cluster::start(&mut with_http);
+    for scenario in ["topicSettings", "brokerSettings"] {
+        browse(scenario, &base_of(&cluster, 0), &[]);
+    }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_transaction_is_aborted_and_schemas_are_deleted() {
+    let broker = start(&[]);
+    run(&broker.bootstrap, "topic create orders", "");
+    run(&broker.bootstrap, "produce orders --tx=archive done", "");
+    super::transactions::begin(&broker.bootstrap, "<b>billing</b>/1", "orders");
+    for scenario in ["abortTransaction", "deleteSchemas", "longNames"] {
+        browse(scenario, &broker.http, &[]);
+    }
+}

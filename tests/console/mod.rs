@@ -3,7 +3,9 @@
 mod administration;
 mod browser;
 mod search;
+mod settings;
 mod statistics;
+mod transactions;
 
 use std::process::Command;
 

@@ -65,7 +65,7 @@ exports.laterBrokers = async ({ page, base, open, sees, press, api }) => {
   await sees(/Connected to broker [23]/);
 };
 
-const LISTS = ["overview", "topics", "schemas", "groups", "queues", "jobs", "exchanges", "mirrors", "clients", "brokers", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
+const LISTS = ["overview", "topics", "schemas", "groups", "queues", "jobs", "exchanges", "mirrors", "clients", "transactions", "brokers", "brokers/settings", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
 const ITEMS = [
   "topics/orders/records", "topics/orders/traffic", "topics/orders/partitions", "topics/orders/consumers", "topics/orders/settings",
   "groups/analytics/progress", "groups/analytics/settings",
@@ -73,7 +73,7 @@ const ITEMS = [
 const TOURS = {
   empty: {
     pages: [...LISTS, "topics/missing", "schemas/missing", "queues/missing"],
-    texts: { overview: "No topics yet", topics: "alluvium produce", schemas: "alluvium schema register", "schemas/missing": "Not found", groups: "--group NAME", queues: "--share-group NAME", jobs: "alluvium job submit", exchanges: "amqp.listen", mirrors: "alluvium mirror create", "topics/missing": "Not found", "queues/missing": "Not found" },
+    texts: { overview: "No topics yet", topics: "alluvium produce", schemas: "alluvium schema register", "schemas/missing": "Not found", groups: "--group NAME", queues: "--share-group NAME", jobs: "alluvium job submit", exchanges: "amqp.listen", mirrors: "alluvium mirror create", transactions: "--tx=NAME", "topics/missing": "Not found", "queues/missing": "Not found" },
   },
   healthy: {
     pages: [...LISTS, ...ITEMS, "topics/orders/records?live=1", "topics/orders/records?record=0:0", "queues/mailers/progress", "queues/mailers/dead-letters", "queues/mailers/declarations", "queues/mailers/settings"],
@@ -116,6 +116,8 @@ exports.lastBroker = async ({ page, open, sees, inspect }) => {
 };
 
 exports.bucket = async ({ open, sees, inspect, api }, directory) => {
+  await open("topics");
+  await sees(/^[1-9].* in the bucket$/);
   await open("brokers");
   await sees("Uploading");
   await inspect("bucket-healthy");

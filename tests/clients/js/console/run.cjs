@@ -3,7 +3,8 @@ const assert = require("node:assert/strict");
 const { chromium } = require("playwright-core");
 const { user } = require("./user.cjs");
 
-const scenarios = { ...require("./manual.cjs"), ...require("./pages.cjs"), ...require("./jobs.cjs"), ...require("./queues.cjs"), ...require("./schemas.cjs"), ...require("./secure.cjs") };
+const files = ["administration", "jobs", "manual", "pages", "queues", "schemas", "secure"];
+const scenarios = Object.assign({}, ...files.map((name) => require(`./${name}.cjs`)));
 const [scenario, base, pictures, ...more] = process.argv.slice(2);
 
 (async () => {

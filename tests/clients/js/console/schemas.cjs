@@ -184,3 +184,39 @@ exports.decodeRecords = async ({ page, base, open, sees, press, type, inspect, a
   await open("schemas/events-value");
   await page.getByRole("group", { name: "Schema", exact: true }).getByText("message Closed").waitFor();
 };
+
+exports.deleteSchemas = async ({ page, base, open, sees, press, type, inspect }) => {
+  const subject = `old/${MARKUP}`;
+  const versions = (query = "") => registry(base, "GET", `subjects/${encodeURIComponent(subject)}/versions${query}`);
+  async function choose(which, deletion) {
+    await press("Delete");
+    await page.getByRole("dialog").getByLabel("Versions").selectOption(which);
+    await page.getByLabel("Deletion").selectOption(deletion);
+    await press("Continue");
+  }
+  const confirm = () => type(`Type ${subject} to confirm`, `${subject}\n`);
+  for (const fields of [[], [ID], [ID, '{"name":"note","type":"string","default":""}']]) await register(base, subject, avro("Address", ...fields));
+  await register(base, "user", avro("User", '{"name":"home","type":"Address"}'), { references: [{ name: "Address", subject, version: 1 }] });
+
+  await open(`schemas/${encodeURIComponent(subject)}?version=2`);
+  await sees("From version 1 to version 2");
+  await choose("one", "soft");
+  await confirm();
+  await page.getByRole("link", { name: "Version 2 Deleted" }).waitFor();
+  assert.deepEqual([await versions(), await versions("?deleted=true")], [[1, 3], [1, 2, 3]]);
+
+  await choose("all", "permanent");
+  await sees(`Delete versions 1, 2, and 3 of ${subject}?`);
+  await sees("can no longer be decoded");
+  await inspect("delete-schemas");
+  await confirm();
+  await page.getByRole("alert").getByText(/reference/i).waitFor();
+  assert.deepEqual(await versions(), [1, 3]);
+
+  await registry(base, "DELETE", "subjects/user");
+  await registry(base, "DELETE", "subjects/user?permanent=true");
+  await confirm();
+  await sees("were deleted permanently.");
+  await sees("No schemas yet");
+  assert.deepEqual(await registry(base, "GET", "subjects?deleted=true"), []);
+};
