@@ -6,7 +6,7 @@
 //!                   ─> it gets the target epoch and the target partitions that have no other owner
 //! ```
 //! Share group members get their target assignment immediately, because several of them may read one
-//! partition. `migration` lets classic protocol members join a consumer group.
+//! partition. `migration` lets classic protocol members join a consumer group, and `withheld` applies pauses.
 //!
 //! Invariant: in a consumer group no partition has two owners. A member owns its assigned partitions and those pending
 //! revocation.
@@ -17,13 +17,13 @@ mod stored;
 #[cfg(test)]
 mod tests;
 mod types;
+mod withheld;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
     sync::Arc,
 };
 
-use self::stored::{Head, MatchedAt, Stored};
 pub use self::{
     assignors::Assignor,
     stored::{Member, Subscription},
@@ -31,6 +31,10 @@ pub use self::{
         Caching, Catalog, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse, NoTopics, PartitionId,
         Rules, SizedTopic,
     },
+};
+use self::{
+    stored::{Head, MatchedAt, Stored},
+    withheld::Paused,
 };
 use crate::{
     GroupError, State,
@@ -57,6 +61,9 @@ pub(crate) struct AssignedGroup {
     members: BTreeMap<Arc<str>, Member>,
     /// The partitions that have an owner.
     owned: HashSet<PartitionId>,
+    paused: Paused,
+    /// The partitions that a pause has taken, until a member is given them again.
+    withheld: HashSet<PartitionId>,
     /// The topic metadata version at which the subscriptions were last resolved.
     catalog_version: Option<i64>,
     /// When the target assignment was last computed.
@@ -72,6 +79,8 @@ impl AssignedGroup {
             head: Head { kind, epoch: 1, target_epoch: 1, topics: BTreeMap::new(), changed_ms: now_ms },
             members: BTreeMap::new(),
             owned: HashSet::new(),
+            paused: Paused::default(),
+            withheld: HashSet::new(),
             catalog_version: None,
             assigned_ms: None,
             rebalances: VecDeque::new(),
@@ -131,6 +140,11 @@ impl AssignedGroup {
             .values()
             .map(|member| &member.subscription)
             .any(|subscription| subscription.names.contains(topic) || subscription.matched.contains(topic))
+    }
+
+    /// May repeat a topic.
+    pub(crate) fn subscribed_topics(&self) -> impl Iterator<Item = &String> {
+        self.members.values().flat_map(|member| member.subscription.names.union(&member.subscription.matched))
     }
 
     /// When the group became empty; `None` if it has members.
@@ -380,7 +394,10 @@ impl AssignedGroup {
             return true;
         }
 
-        self.owned.extend(&gained);
+        for partition in &gained {
+            self.owned.insert(*partition);
+            self.withheld.remove(partition);
+        }
         let member = self.edit(id);
         member.assigned.extend(gained.iter().map(|&partition| (partition, target_epoch)));
         if member.epoch != target_epoch {
@@ -430,8 +447,8 @@ impl AssignedGroup {
         }
     }
 
-    /// Recomputes the target assignment if the group or its topics changed and the assignment interval has elapsed
-    /// (KIP-1263).
+    /// Recomputes the target assignment if the group, its topics or its pauses changed, and the assignment interval
+    /// has elapsed (KIP-1263).
     fn compute_targets_if_due(&mut self, context: &mut GroupContext<'_>) {
         let catalog = context.catalog;
         let interval_ms = i64::from(self.rules(context).assignment_interval_ms);
@@ -441,7 +458,8 @@ impl AssignedGroup {
             .assigned_ms
             .is_some_and(|assigned_ms| (0..interval_ms).contains(&(context.now_ms - assigned_ms)));
         let group_changed = self.head.epoch > self.head.target_epoch;
-        let catalog_changed = self.catalog_version != catalog_version;
+        let catalog_changed =
+            self.catalog_version != catalog_version || self.paused.has_expired(context.now_ms);
         if is_too_early || !(group_changed || catalog_changed) {
             return;
         }
@@ -451,17 +469,22 @@ impl AssignedGroup {
         let subscriptions: Vec<_> =
             member_ids.iter().map(|id| self.members[id].subscription.resolve(catalog)).collect();
         let topics = subscriptions.iter().flatten().map(|(topic, count)| (*topic, *count)).collect();
+        self.read_pauses(&topics, context);
         if !group_changed {
-            // The catalog may have changed only in topics that nobody here subscribes to.
-            if topics == self.head.topics {
+            if topics != self.head.topics {
+                self.bump_epoch(RebalanceCause::TopicsChanged, context);
+            } else if !self.targets_follow_pauses(&topics) {
+                self.bump_epoch(RebalanceCause::PausesChanged, context);
+            } else {
+                // The catalog has changed only in what does not concern this group.
                 return;
             }
-            self.bump_epoch(RebalanceCause::TopicsChanged, context);
         }
 
         let old_targets: Vec<_> = member_ids.iter().map(|id| &self.members[id].target).collect();
         let new_targets = self.assignor().assign(&subscriptions, &old_targets);
-        for (id, target) in member_ids.iter().zip(new_targets) {
+        for (id, mut target) in member_ids.iter().zip(new_targets) {
+            target.retain(|partition| !self.paused.partitions.contains(partition));
             if self.members[id].target != target {
                 self.edit(id).target = target;
             }

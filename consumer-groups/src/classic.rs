@@ -19,8 +19,8 @@
 //! Source: KIP-62, 134 (initial delay), 345 (static members), 394 (member ids), 814 (skip assignment), and the behaviour
 //! of Kafka 4.3.
 //!
-//! `join`, `sync` and `members` handle the requests, and `rebalance` starts each generation. `offsets` validates commits, and
-//! `stored` converts the group to and from its record.
+//! `join`, `sync` and `members` handle the requests, and `rebalance` starts each generation. `offsets` validates commits,
+//! `withheld` applies pauses, and `stored` converts the group to and from its record.
 
 mod join;
 mod members;
@@ -28,6 +28,7 @@ mod offsets;
 mod rebalance;
 mod stored;
 mod sync;
+mod withheld;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
@@ -36,6 +37,8 @@ use std::{
 
 use bytes::Bytes;
 
+use self::withheld::PauseCheck;
+pub(crate) use self::withheld::Withheld;
 use crate::{
     GroupConfig, GroupError, Outcome, State,
     assigned::Catalog,
@@ -96,6 +99,8 @@ struct Member {
     awaiting_sync: Option<Token>,
     /// Whether the member has yet to complete its first rebalance, and so cannot send heartbeats.
     is_new: bool,
+    /// Whether the member has sent a heartbeat since it was given `assignment`.
+    has_seen_assignment: bool,
 }
 
 impl Member {
@@ -151,6 +156,8 @@ pub(crate) struct ClassicGroup {
     /// The value of the last group metadata record that was written. Reloading the coordinator would restore the group
     /// from this value.
     stored: Option<Bytes>,
+    pub(crate) withheld: Withheld,
+    pause_check: Option<PauseCheck>,
 }
 
 impl ClassicGroup {
@@ -173,6 +180,8 @@ impl ClassicGroup {
             initial_delay: None,
             rebalances: VecDeque::new(),
             stored: None,
+            withheld: Withheld::default(),
+            pause_check: None,
         }
     }
 
@@ -207,6 +216,7 @@ impl ClassicGroup {
             let key = Key::Group { group_id: self.group_id.clone() }.encode();
             context.outcome.records.push(Record::new(key, None));
         }
+        self.withheld.replace(Withheld::default(), &self.group_id, &mut context.outcome.records);
         *self = Self::new(self.group_id.clone(), context.now_ms);
     }
 
@@ -238,7 +248,10 @@ impl ClassicGroup {
 
     /// Whether the group was never used: no member has joined or is pending, and no record is stored.
     pub(crate) fn is_untouched(&self) -> bool {
-        self.is_removable() && self.stored.is_none() && self.generation == 0
+        self.is_removable()
+            && self.stored.is_none()
+            && self.withheld.record().is_none()
+            && self.generation == 0
     }
 
     /// Cancels all of the group's timeouts. Even an empty group may have some.

@@ -21,14 +21,31 @@ pub fn encode_subscription(topics: &[Arc<str>]) -> Bytes {
 }
 
 pub fn encode_assignment(topics: &TopicPartitions, user_data: Option<&[u8]>) -> Bytes {
-    let put_topic = |out: &mut BytesMut, (name, partitions): &(Arc<str>, Vec<i32>)| {
-        put_string(out, name);
-        out.put_i32(partitions.len() as i32);
-        for &index in partitions {
-            out.put_i32(index);
-        }
-    };
-    encode(topics, put_topic, user_data)
+    encode(topics, put_partitions, user_data)
+}
+
+/// Replaces the partitions of an assignment, and keeps its version, user data and any later fields.
+pub(crate) fn with_partitions(assignment: &[u8], topics: &TopicPartitions) -> Option<Bytes> {
+    let mut reader = Reader::new("an assignment", assignment);
+    let version = reader.int16().ok()?;
+    read_partitions(&mut reader)?;
+
+    let mut out = BytesMut::new();
+    out.put_i16(version);
+    out.put_i32(topics.len() as i32);
+    for topic in topics {
+        put_partitions(&mut out, topic);
+    }
+    out.put_slice(reader.rest());
+    Some(out.freeze())
+}
+
+fn put_partitions(out: &mut BytesMut, (name, partitions): &(Arc<str>, Vec<i32>)) {
+    put_string(out, name);
+    out.put_i32(partitions.len() as i32);
+    for &index in partitions {
+        out.put_i32(index);
+    }
 }
 
 fn encode<T>(topics: &[T], put_topic: impl Fn(&mut BytesMut, &T), user_data: Option<&[u8]>) -> Bytes {

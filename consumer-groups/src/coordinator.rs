@@ -8,6 +8,7 @@ mod commits;
 mod group;
 pub(crate) mod memory;
 mod mirrored;
+mod pauses;
 mod replay;
 mod restored;
 
@@ -22,7 +23,7 @@ pub(crate) use self::group::Group;
 use crate::{
     Producer, ProducerId, State,
     assigned::{Catalog, NoTopics},
-    classic::{ClassicGroup, GroupContext},
+    classic::{ClassicGroup, GroupContext, Withheld},
     deadlines::{Deadline, Deadlines},
     error::GroupError,
     offsets,
@@ -468,18 +469,14 @@ impl Coordinator {
         Some(result)
     }
 
-    /// Replaces a group's classic state with one loaded from a record, keeping its offsets.
-    fn replace_group(&mut self, group_id: &Arc<str>, classic: ClassicGroup) {
+    /// Replaces a group's classic state with one loaded from a record, keeping its offsets and withheld partitions, which
+    /// have records of their own.
+    fn replace_group(&mut self, group_id: &Arc<str>, mut classic: ClassicGroup) {
+        let group = self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(group_id, 0));
+        self.live_bytes -= stored_bytes(&group.classic);
+        classic.withheld = std::mem::take(&mut group.classic.withheld);
         self.live_bytes += stored_bytes(&classic);
-        match self.groups.get_mut(group_id) {
-            Some(group) => {
-                self.live_bytes -= stored_bytes(&group.classic);
-                group.classic = classic;
-            }
-            None => {
-                self.groups.insert(group_id.clone(), Group { classic, ..Group::new(group_id, 0) });
-            }
-        }
+        group.classic = classic;
     }
 
     /// Stores an offset as the latest write, which supersedes all pending transactional offsets of its key.
@@ -553,11 +550,12 @@ impl Coordinator {
 
     fn remove_group(&mut self, group_id: &Arc<str>, outcome: &mut Outcome) {
         self.end_assigned(group_id, outcome);
-        let Some(group) = self.groups.remove(group_id) else { return };
+        let Some(mut group) = self.groups.remove(group_id) else { return };
         assert!(group.offsets.is_empty(), "group {group_id} is removed before its offsets");
 
         group.classic.cancel_deadlines(&mut self.deadlines);
         self.live_bytes -= stored_bytes(&group.classic);
+        group.classic.withheld.replace(Withheld::default(), group_id, &mut outcome.records);
         if group.classic.stored().is_some() {
             outcome.records.push(Record::new(Key::Group { group_id: group_id.clone() }.encode(), None));
         }
@@ -604,9 +602,10 @@ fn offset_record(offset_key: OffsetKey, committed: &CommittedOffset) -> Record {
     Record::new(offset_key.encode(), Some(committed.encode()))
 }
 
-/// Size of the group's metadata record, or 0 if it has none.
+/// Size of the records that the group has of its metadata and its withheld partitions.
 fn stored_bytes(classic: &ClassicGroup) -> usize {
-    classic.stored().map_or(0, |stored| classic.record_bytes(stored))
+    let metadata_bytes = classic.stored().map_or(0, |stored| classic.record_bytes(stored));
+    metadata_bytes + classic.withheld.record().map_or(0, Record::size)
 }
 
 #[cfg(test)]

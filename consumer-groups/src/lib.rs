@@ -19,7 +19,7 @@
 //! handled requests.
 //!
 //! Reading order: [`request`], [`coordinator`], [`classic`], [`offsets`], `pending`, [`record`], `deadlines`, [`error`];
-//! [`assigned`], [`share`]; [`transactions`].
+//! [`assigned`], [`pause`], [`share`]; [`transactions`].
 
 pub mod assigned;
 pub mod classic;
@@ -29,6 +29,7 @@ mod deadlines;
 pub mod error;
 pub mod offsets;
 mod own_record;
+pub mod pause;
 mod pending;
 mod producer;
 pub mod record;

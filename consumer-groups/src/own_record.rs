@@ -1,5 +1,5 @@
-//! Alluvium-specific records in `__consumer_offsets`: consumer groups (KIP-848), share groups and share partition
-//! state.
+//! Alluvium-specific records in `__consumer_offsets`: consumer groups (KIP-848), share groups, share partition
+//! state, and withheld partitions.
 //!
 //! ```text
 //! key    int16 1000, then the group's id and a [`Part`]
@@ -26,6 +26,8 @@ pub(crate) enum Part {
     Queue(PartitionId),
     /// The page of a share partition at this base offset.
     Page(PartitionId, i64),
+    /// The partitions that a pause has kept out of a classic group's assignment.
+    Withheld,
 }
 
 impl Part {

@@ -400,6 +400,11 @@ impl<'a> Reader<'a> {
         Self { what, bytes, position: 0, flexible: false }
     }
 
+    /// The bytes that have not been read.
+    pub(crate) fn rest(&self) -> &'a [u8] {
+        &self.bytes[self.position..]
+    }
+
     fn truncated(&self) -> RecordError {
         RecordError::Truncated { what: self.what, position: self.position }
     }

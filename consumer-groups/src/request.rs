@@ -330,6 +330,8 @@ pub enum RebalanceCause {
     ProtocolChanged,
     /// A member did not revoke partitions within its rebalance timeout.
     RevocationExpired { member_id: Arc<str> },
+    /// Partitions were paused or resumed.
+    PausesChanged,
 }
 
 /// How many rebalances are remembered per group.
@@ -378,6 +380,7 @@ impl std::fmt::Display for RebalanceCause {
                 write!(f, "static member {instance_id} rejoined as {member_id}")
             }
             Self::AssignmentTooLarge => write!(f, "the assignment is too large to be stored"),
+            Self::PausesChanged => write!(f, "partitions were paused or resumed"),
             Self::TopicsChanged => write!(f, "the subscribed topics changed"),
             Self::ProtocolChanged => write!(f, "only members of the classic protocol are left"),
             Self::RevocationExpired { member_id } => {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Assignor, Member};
-use crate::State;
+use crate::{State, pause::Pauses};
 
 /// Identifies a partition. Sorts by topic, then by index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -75,6 +75,10 @@ pub trait Catalog: Debug + Send + Sync {
     /// to a different record in the later one.
     fn has_jumped(&self, _earlier: i32, _later: i32) -> bool {
         false
+    }
+    /// The group's setting `paused`. A change of it changes `version`.
+    fn pauses(&self, _group: &str) -> Pauses {
+        Pauses::default()
     }
     fn rules(&self, _group: &str, _kind: Kind) -> Rules {
         Rules {

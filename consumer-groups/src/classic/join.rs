@@ -165,6 +165,7 @@ impl ClassicGroup {
             awaiting_join: Some(token),
             awaiting_sync: None,
             is_new: true,
+            has_seen_assignment: false,
         });
         context.set_timeout(self.session_deadline(&member_id), context.config.new_member_join_timeout_ms);
 

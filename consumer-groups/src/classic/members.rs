@@ -20,9 +20,16 @@ impl ClassicGroup {
         self.check_generation(request.generation)?;
 
         self.restart_session(&request.member_id, context);
+        self.follow_pauses(context);
         match self.state {
             State::PreparingRebalance => Err(GroupError::RebalanceInProgress),
-            State::CompletingRebalance | State::Stable => Ok(()),
+            State::CompletingRebalance => Ok(()),
+            State::Stable => {
+                if let Some(member) = self.members.get_mut(&request.member_id) {
+                    member.has_seen_assignment = !self.pending_sync.contains(&request.member_id);
+                }
+                Ok(())
+            }
             State::Empty | State::Dead | State::Assigning | State::Reconciling => {
                 Err(GroupError::UnknownMember)
             }

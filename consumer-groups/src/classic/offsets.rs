@@ -59,6 +59,11 @@ impl ClassicGroup {
         }
     }
 
+    /// The subscribed topics, as far as the coordinator could parse them.
+    pub(crate) fn known_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.subscribed.iter().flatten()
+    }
+
     /// Whether the group's offsets may be deleted. Deletion requires knowing which topics the group subscribes to. The
     /// group must therefore be empty or have the protocol type `consumer`.
     pub(crate) fn allows_offset_deletion(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{ClassicGroup, GroupContext, InitialDelay, MIN_JOIN_WAIT_MS, Member};
+use super::{ClassicGroup, GroupContext, InitialDelay, MIN_JOIN_WAIT_MS, Member, Withheld};
 use crate::{
     GroupError, State,
     request::{Rebalance, RebalanceCause},
@@ -139,6 +139,7 @@ impl ClassicGroup {
 
         let stored = self.metadata().encode();
         self.store(stored, context);
+        self.withheld.replace(Withheld::default(), &self.group_id, &mut context.outcome.records);
     }
 
     /// Responds to the members' JoinGroup requests, and starts waiting for their SyncGroup requests.

@@ -42,6 +42,7 @@ impl ClassicGroup {
                 awaiting_join: None,
                 awaiting_sync: None,
                 is_new: false,
+                has_seen_assignment: false,
             });
         }
         if !group.members.is_empty() {

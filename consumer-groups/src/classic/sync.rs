@@ -64,7 +64,9 @@ impl ClassicGroup {
         let mut assignments: HashMap<_, _> = assignments.into_iter().collect();
         for member in self.members.values_mut() {
             member.assignment = assignments.remove(&member.member_id).unwrap_or_default();
+            member.has_seen_assignment = false;
         }
+        let withheld = self.withhold_paused(context);
 
         let stored = self.metadata().encode();
         let bytes = self.record_bytes(&stored);
@@ -75,6 +77,8 @@ impl ClassicGroup {
         }
 
         self.transition(State::Stable, context);
+        // This comes first, so that the log never has an assignment without the partitions that it lacks.
+        self.withheld.replace(withheld, &self.group_id, &mut context.outcome.records);
         self.store(stored, context);
         self.send_assignments(context);
         self.cancel_sync_timeout_if_done(context);

@@ -270,13 +270,14 @@ impl Coordinator {
         group.end(&mut GroupContext { now_ms: 0, config, catalog: &**catalog, deadlines, outcome });
     }
 
-    /// Replays a record of a consumer group, a share group or a share partition.
+    /// Replays a record of one of the kinds in `own_record`.
     pub(super) fn replay_own(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordError> {
         let (id, part) = Part::of(key)?;
         let id = Arc::from(id);
         match part {
             Part::Queue(partition) => return self.ledger.replay_head(&id, partition, value),
             Part::Page(partition, base) => return self.ledger.replay_page(&id, partition, base, value),
+            Part::Withheld => return self.replay_withheld(&id, value),
             Part::Head | Part::Member(_) => {}
         }
 

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Coordinator, Group, MAX_COMMIT_BYTES, MAX_STRING_BYTES, Outcome, offset_record};
+use super::{
+    Coordinator, Group, MAX_COMMIT_BYTES, MAX_STRING_BYTES, Outcome, offset_record, pauses::contains,
+};
 use crate::{
     Producer,
     deadlines::Deadline,
@@ -21,6 +23,10 @@ impl Coordinator {
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
+        if self.admit_paused_seek(commit, now_ms)? {
+            return self.write_offsets(commit, None, &Partitions::new(), now_ms, outcome);
+        }
+
         let generation = commit.generation;
         match self.groups.get(&commit.group_id) {
             Some(Group { assigned: Some(group), .. }) => {
@@ -39,7 +45,8 @@ impl Coordinator {
             None => return Err(GroupError::IllegalGeneration { generation }),
         }
 
-        self.write_offsets(commit, None, now_ms, outcome)
+        let ignored = self.taken_from_committer(commit, now_ms);
+        self.write_offsets(commit, None, &ignored, now_ms, outcome)
     }
 
     pub(super) fn commit_in_transaction(
@@ -65,14 +72,19 @@ impl Coordinator {
             None => {}
         }
 
-        self.write_offsets(commit, Some(producer), now_ms, outcome)
+        // A transaction must not commit its output without its offsets. This error makes the producer abort it.
+        if !self.taken_from_committer(commit, now_ms).is_empty() {
+            return Err(GroupError::IllegalGeneration { generation: commit.generation });
+        }
+        self.write_offsets(commit, Some(producer), &Partitions::new(), now_ms, outcome)
     }
 
-    /// Writes the offsets of a validated commit.
+    /// Writes the offsets of a validated commit, except for those of the `ignored` partitions.
     fn write_offsets(
         &mut self,
         commit: &OffsetCommit,
         transaction: Option<Producer>,
+        ignored: &Partitions,
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
@@ -87,6 +99,10 @@ impl Coordinator {
             let bytes = partition.metadata.len();
             if bytes > max_bytes {
                 results.push(Err(GroupError::OffsetMetadataTooLarge { bytes, max_bytes }));
+                continue;
+            }
+            if contains(ignored, &partition.topic, partition.partition) {
+                results.push(Ok(()));
                 continue;
             }
 

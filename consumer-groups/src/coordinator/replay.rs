@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Coordinator, Outcome, offset_record};
+use super::{Coordinator, Group, Outcome, offset_record, stored_bytes};
 use crate::{
     Producer,
-    classic::{ClassicGroup, GroupContext},
+    classic::{ClassicGroup, GroupContext, Withheld},
     error::RecordError,
     own_record::KEY_VERSION,
     pending::{OffsetKey, PendingEntry},
@@ -59,6 +59,21 @@ impl Coordinator {
 
         let classic = ClassicGroup::load(group_id.clone(), metadata, Bytes::copy_from_slice(value));
         self.replace_group(group_id, classic);
+        Ok(())
+    }
+
+    pub(super) fn replay_withheld(
+        &mut self,
+        group_id: &Arc<str>,
+        value: Option<&[u8]>,
+    ) -> Result<(), RecordError> {
+        let withheld = Withheld::decode(group_id, value)?;
+        let group = self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(group_id, 0));
+
+        self.live_bytes -= stored_bytes(&group.classic);
+        group.classic.withheld = withheld;
+        self.live_bytes += stored_bytes(&group.classic);
+        self.remove_if_unused(group_id);
         Ok(())
     }
 
@@ -114,6 +129,7 @@ impl Coordinator {
             let value = group.classic.stored()?.clone();
             Some(Record::new(Key::Group { group_id: group_id.clone() }.encode(), Some(value)))
         });
+        let withheld = self.groups.values().filter_map(|group| group.classic.withheld.record().cloned());
         let assigned_groups =
             self.groups.values().flat_map(|group| &group.assigned).flat_map(|group| group.records());
         let share_partitions = self.ledger.records();
@@ -124,6 +140,7 @@ impl Coordinator {
         // The last write wins on replay. So the transactional offsets that a later commit has superseded must precede
         // the committed offsets, and the other transactional offsets must follow them.
         superseded_offsets
+            .chain(withheld)
             .chain(classic_groups)
             .chain(assigned_groups)
             .chain(share_partitions)
