@@ -440,7 +440,7 @@ mod tests {
                 SettingKind::Int { max, .. } => max.min(2_000_000).to_string(),
                 SettingKind::Long { .. } => "77777".to_owned(),
                 SettingKind::Double { .. } => "0.25".to_owned(),
-                SettingKind::Boolean | SettingKind::Text => "true".to_owned(),
+                SettingKind::Boolean | SettingKind::Text | SettingKind::List => "true".to_owned(),
                 SettingKind::OneOf(words) => {
                     words.iter().find(|word| **word != setting.default).unwrap_or(&"").to_string()
                 }

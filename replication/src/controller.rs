@@ -555,6 +555,9 @@ fn group_features(configs: &Configs) -> Vec<&'static str> {
     if configs.contains_key(features::OVERRIDES_DECLARATION) {
         needed.push(features::POLICIES);
     }
+    if configs.contains_key(features::PAUSED) {
+        needed.push(features::PAUSES);
+    }
     needed
 }
 

@@ -112,7 +112,7 @@ const fn kind_of(kind: SettingKind) -> Kind {
         SettingKind::Boolean => Kind::Bool,
         SettingKind::Text => Kind::Text,
         SettingKind::OneOf(words) => Kind::OneOf(words),
-        SettingKind::ListOf(_) | SettingKind::ThrottledReplicas => Kind::List,
+        SettingKind::List | SettingKind::ListOf(_) | SettingKind::ThrottledReplicas => Kind::List,
     }
 }
 

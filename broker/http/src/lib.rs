@@ -32,6 +32,7 @@ mod mqtt;
 mod named_queues;
 mod openapi;
 mod parameters;
+mod pauses;
 mod preview;
 mod producing;
 mod queues;
@@ -42,6 +43,7 @@ pub mod relay;
 mod rest_proxy;
 mod schedules;
 mod search;
+mod seek;
 mod settings;
 mod sqs_queues;
 mod stats;
@@ -315,7 +317,7 @@ openapi::routes! {
     topics,
     producing,
     reading,
-    groups,
+    groups, pauses, seek,
     queues,
     named_queues, queue_descriptions, redrive, forwarding,
     jobs,

@@ -61,6 +61,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.extend::<dyn CoordinatorKind>(&GroupCoordinators);
     broker.add_task("expired offsets", audit::record_expired);
     lost_records::register(broker);
+    api::pauses::register(broker);
     if broker.config.peers.is_some() {
         broker.add_task("offsets of deleted topics", forget_deleted_topics);
     }

@@ -25,6 +25,8 @@ pub enum SettingKind {
     ListOf(&'static [&'static str]),
     /// `*`, `none`, or PARTITION:BROKER pairs separated by commas.
     ThrottledReplicas,
+    /// Any entries, separated by commas. Their user validates them.
+    List,
     /// Any text.
     Text,
 }
@@ -115,7 +117,7 @@ impl TopicSetting {
                 let number: f64 = text.parse().ok()?;
                 (min..=max).contains(&number).then(|| java_double(number))
             }
-            SettingKind::Text => Some(text.to_owned()),
+            SettingKind::Text | SettingKind::List => Some(text.to_owned()),
             SettingKind::Boolean => {
                 ["true", "false"].into_iter().find(|word| text.eq_ignore_ascii_case(word)).map(str::to_owned)
             }
@@ -161,6 +163,7 @@ impl TopicSetting {
             SettingKind::Long { min } => format!("a whole number of {min} or more"),
             SettingKind::Double { min, max } => format!("a number from {min} to {max}"),
             SettingKind::Text => "any text".to_owned(),
+            SettingKind::List => "entries separated by commas".to_owned(),
             SettingKind::Boolean => "true or false".to_owned(),
             SettingKind::OneOf([word]) => format!("only '{word}'"),
             SettingKind::OneOf(words) => format!("one of {}", words.join(", ")),

@@ -70,6 +70,11 @@ pub const TIER: &str = "tier.version";
 /// Enables the topic setting `write.caching`, and the WAL record that marks a replica with unsynced batches.
 pub const WRITE_CACHING: &str = "write.caching.version";
 
+/// Enables the group setting [`PAUSED`], and the record of a group's withheld partitions.
+pub const PAUSES: &str = "pause.version";
+/// The group setting that lists a group's pauses. An older version would ignore it.
+pub const PAUSED: &str = "paused";
+
 /// The text with which the message of `InvalidChange::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -143,6 +148,11 @@ pub const FEATURES: &[Feature] = &[
     Feature { name: MIRRORS, newest: 1, meaning: "1: mirrors of other clusters; set on first use" },
     Feature { name: TIER, newest: 1, meaning: "1: tiered storage; set once the controller has a bucket" },
     Feature { name: WRITE_CACHING, newest: 1, meaning: "1: topics with write caching; set on first use" },
+    Feature {
+        name: PAUSES,
+        newest: 1,
+        meaning: "1: paused groups and queues, and live seeks; set on first use",
+    },
 ];
 
 /// A cluster's finalized feature levels.

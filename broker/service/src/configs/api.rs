@@ -13,8 +13,9 @@ mod remote;
 mod routed;
 
 use alluvium_protocol::{ErrorCode, Str};
-pub(crate) use alter::authorize_changes;
 pub use alter::{ConfigValues, alter, alter_configs, replace_configs};
+pub(crate) use alter::{alter_one, authorize_changes};
+pub(crate) use changes::{APPEND, SUBTRACT};
 pub use changes::{ChangeKind, ConfigChange};
 pub use describe::{DescribeOptions, describe, describe_configs};
 pub(crate) use entries::topic_entries;

@@ -8,6 +8,7 @@ use alluvium_formats::time::parse_duration;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
     assigned::{Caching, Catalog, Kind, PartitionId, Rules, SizedTopic},
+    pause::Pauses,
     share::queue::locks::MAX_LOCK_MS,
 };
 use log_store::{
@@ -16,7 +17,7 @@ use log_store::{
 };
 use replication::{
     Node,
-    metadata::{Configs, MetadataImage},
+    metadata::{Configs, MetadataImage, features::PAUSED},
 };
 use uuid::Uuid;
 
@@ -43,6 +44,8 @@ pub(crate) const DEAD_LETTER_KEY: &str = "amqp.dead.letter.routing.key";
 /// records are delivered without a limit by default.
 pub(crate) const LACKS_DEAD_LETTERS: &str = "internal.lacks.dead.letters";
 
+/// The longest value of `PAUSED`, which must fit into a string of Kafka's protocol.
+const MAX_PAUSED_BYTES: usize = 32_000;
 const UNLIMITED_DELIVERIES: &str = "32767";
 const LIMIT: SettingKind = SettingKind::Long { min: -1 };
 const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
@@ -133,6 +136,12 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
         SettingKind::Boolean,
         "true",
         "Whether a dead-letter record includes the key, value and headers of the original record.",
+    ),
+    TopicSetting::new(
+        PAUSED,
+        SettingKind::List,
+        "",
+        "What the group's consumers may not read: *, TOPIC or TOPIC:PARTITION, each optionally with @ and the end of the pause in milliseconds since 1970.",
     ),
 ];
 
@@ -290,6 +299,11 @@ impl<'a> GroupSettings<'a> {
         }
     }
 
+    /// Includes the pauses that have expired since the setting was last changed.
+    pub(crate) fn pauses(self) -> Pauses {
+        self.own_text(PAUSED).and_then(|text| text.parse().ok()).unwrap_or_default()
+    }
+
     /// The default applies if the group's own value does not parse.
     pub(crate) fn number<T: std::str::FromStr + Default>(self, name: &str) -> T {
         let parse = |text: &str| text.trim().parse().ok();
@@ -344,6 +358,24 @@ pub(crate) fn checked(
         }
     }
     Ok(next)
+}
+
+/// Validates the pauses among a group's settings, and removes those that have expired.
+pub(crate) fn tidy_pauses(settings: &mut Configs, now_ms: i64) -> Result<(), ServiceError> {
+    let Some(text) = settings.remove(PAUSED) else { return Ok(()) };
+    let pauses: Pauses = text.parse().map_err(|reason| invalid(format!("'{PAUSED}': {reason}")))?;
+
+    let text = pauses.active(now_ms).to_string();
+    if text.len() > MAX_PAUSED_BYTES {
+        return Err(invalid(format!(
+            "the group's pauses would take {} bytes, and at most {MAX_PAUSED_BYTES} are allowed: name whole topics instead of partitions",
+            text.len()
+        )));
+    }
+    if !text.is_empty() {
+        settings.insert(PAUSED.to_owned(), text);
+    }
+    Ok(())
 }
 
 /// Whether a topic can be used as a dead-letter topic. The topic must set `errors.deadletterqueue.group.enable`,
@@ -424,6 +456,10 @@ impl Catalog for NodeCatalog {
 
     fn has_jumped(&self, earlier: i32, later: i32) -> bool {
         caching::has_jumped(LeaderEpoch::new(earlier), LeaderEpoch::new(later))
+    }
+
+    fn pauses(&self, group: &str) -> Pauses {
+        GroupSettings::of(&self.config, &self.image(), group).pauses()
     }
 
     fn rules(&self, group: &str, kind: Kind) -> Rules {

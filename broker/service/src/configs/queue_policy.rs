@@ -300,6 +300,7 @@ impl<'a> QueuePolicy<'a> {
         let kind = if self.is_queue() { QueueKind::Named } else { QueueKind::Plain };
         let before = self.own();
         let mut next = group_settings::checked(&broker.config, image, kind, &before, next)?;
+        group_settings::tidy_pauses(&mut next, broker.clock.now_ms())?;
         if self.declared(ORDER).zip(next.get(ORDER)).is_some_and(|((declared, _), next)| declared != next) {
             return Err(invalid(format!("'{ORDER}' cannot be changed: a FIFO queue orders by key")));
         }

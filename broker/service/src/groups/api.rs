@@ -11,8 +11,10 @@ mod assigned;
 mod classic;
 pub(crate) mod commit;
 mod fetch;
+pub mod pauses;
 mod remote;
 pub mod routed;
+pub mod seek;
 mod topic_ids;
 
 use alluvium_config::topic_names::CONSUMER_OFFSETS;

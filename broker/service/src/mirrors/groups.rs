@@ -116,7 +116,8 @@ pub(super) async fn copy_settings(
     }
 
     // An older version has copied all of them.
-    let current = QueuePolicy::of(broker, &broker.node.metadata(), group).own();
+    let mut current = QueuePolicy::of(broker, &broker.node.metadata(), group).own();
+    current.remove(replication::metadata::features::PAUSED);
     if !current.is_empty() && current != settings && current != wanted {
         return Ok(());
     }

@@ -22,6 +22,7 @@ use self::families::Families;
 use super::report::Disk;
 use crate::{
     broker::Broker,
+    configs::group_settings::GroupSettings,
     groups::{
         Groups,
         lag::{GroupLag, lags},
@@ -188,6 +189,8 @@ fn idle_ratios(broker: &Broker, families: &mut Families) {
 const SERIES_PER_OFFSET: usize = 2;
 
 fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, budget: &mut SeriesBudget) {
+    let image = broker.node.metadata();
+    let now_ms = broker.clock.now_ms();
     for of_group in lags.chunk_by(|a, b| a.group == b.group) {
         let group = &*of_group[0].group;
         if budget.take(of_group.len() * SERIES_PER_OFFSET) {
@@ -226,6 +229,11 @@ fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, budget: &
         let behind_ms = of_group.iter().map(|lag| lag.behind_ms).max().unwrap_or(0);
         let help = "Lower bound on the age of the group's oldest unconsumed record";
         families.add("alluvium_consumer_group_lag_seconds", "gauge", help, &labels, behind_ms / 1000);
+
+        let pauses = GroupSettings::of(&broker.config, &image, group).pauses();
+        let paused = of_group.iter().filter(|lag| pauses.covers(&lag.topic, lag.partition, now_ms)).count();
+        let help = "Partitions with a committed offset that are paused";
+        families.add("alluvium_consumer_group_paused_partitions", "gauge", help, &labels, paused);
     }
     for (group, members) in broker.state::<Groups>().members(broker) {
         let labels = [("consumergroup", &*group)];

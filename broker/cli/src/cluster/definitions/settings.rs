@@ -26,7 +26,8 @@ pub(in crate::cluster) enum Family {
 pub(super) fn is_state(name: &str) -> bool {
     name.contains(".replication.throttled.")
         || name.starts_with("internal.")
-        || ["node.state", "replica.moves.paused", "feature.levels.hold", SCHEMA_OWNER].contains(&name)
+        || ["node.state", "replica.moves.paused", "feature.levels.hold", "paused", SCHEMA_OWNER]
+            .contains(&name)
 }
 
 impl Family {

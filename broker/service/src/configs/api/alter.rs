@@ -10,7 +10,7 @@ use replication::metadata::{
         Operation::{self, *},
         ResourceType::{Group, Topic},
     },
-    features::POLICIES,
+    features::{PAUSED, POLICIES},
 };
 
 use super::{
@@ -53,7 +53,17 @@ pub async fn alter(
         kind: if value.is_some() { SET } else { DELETE },
         value: value.as_deref().map(truncated),
     });
-    let resources = vec![(ConfigResource { kind, name: truncated(name) }, changes.collect())];
+    alter_one(caller, kind, name, changes.collect()).await
+}
+
+/// Applies changes to the settings of one resource, all or none.
+pub(crate) async fn alter_one(
+    caller: &Caller,
+    kind: ResourceKind,
+    name: &str,
+    changes: Vec<ConfigChange>,
+) -> Result<(), ServiceError> {
+    let resources = vec![(ConfigResource { kind, name: truncated(name) }, changes)];
     let operation = |Caller { broker, context }| async move {
         single(alter_configs(&broker, &context, resources, false).await)
     };
@@ -150,7 +160,7 @@ fn name_older_controller(broker: &Broker, results: &mut Results<ConfigResource>)
 fn safeguards(current: &Configs) -> Configs {
     let mut kept = current.clone();
     kept.retain(|name, _| {
-        [DELETION_PROTECTION, "node.state", "feature.levels.hold"].contains(&name.as_str())
+        [DELETION_PROTECTION, PAUSED, "node.state", "feature.levels.hold"].contains(&name.as_str())
             || MIRROR_SETTINGS.iter().any(|it| it.name == name)
     });
     kept

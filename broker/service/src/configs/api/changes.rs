@@ -16,8 +16,8 @@ pub struct ChangeKind(pub i8);
 
 pub(super) const SET: ChangeKind = ChangeKind(0);
 pub(super) const DELETE: ChangeKind = ChangeKind(1);
-const APPEND: ChangeKind = ChangeKind(2);
-const SUBTRACT: ChangeKind = ChangeKind(3);
+pub(crate) const APPEND: ChangeKind = ChangeKind(2);
+pub(crate) const SUBTRACT: ChangeKind = ChangeKind(3);
 
 #[derive(Clone)]
 pub struct ConfigChange {
@@ -48,7 +48,10 @@ pub(super) fn apply(configs: &mut Configs, change: &ConfigChange, find: Find) ->
         DELETE => _ = configs.remove(name),
         operation @ (APPEND | SUBTRACT) => {
             let setting = find(name)?;
-            if !matches!(setting.kind, SettingKind::ListOf(_) | SettingKind::ThrottledReplicas) {
+            if !matches!(
+                setting.kind,
+                SettingKind::List | SettingKind::ListOf(_) | SettingKind::ThrottledReplicas
+            ) {
                 let reason = format!("'{name}' is not a list, so it does not support append or subtract");
                 return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
             }

@@ -208,7 +208,7 @@ fn topic_type(kind: SettingKind) -> i8 {
         SettingKind::Int { .. } => 3,
         SettingKind::Long { .. } => 5,
         SettingKind::Double { .. } => 6,
-        SettingKind::ListOf(_) | SettingKind::ThrottledReplicas => 7,
+        SettingKind::List | SettingKind::ListOf(_) | SettingKind::ThrottledReplicas => 7,
     }
 }
 

@@ -156,6 +156,7 @@ pub(super) async fn commit(caller: &Caller, node: i32, commit: &Commit) -> Resul
         ..Default::default()
     };
 
-    let topic = only(caller.send(node, &request, 9).await?.topics)?;
-    topic.partitions.iter().try_for_each(|partition| ServiceError::check(partition.error_code, None))
+    let topics = caller.send(node, &request, 9).await?.topics;
+    let mut partitions = topics.iter().flat_map(|topic| &topic.partitions);
+    partitions.try_for_each(|partition| ServiceError::check(partition.error_code, None))
 }

@@ -15,11 +15,7 @@ use crate::{
     access::AccessCheck,
     caller::{Caller, END, only},
     error::ServiceError,
-    groups::{
-        GroupUser,
-        audit::{OffsetMove, record_moves},
-        coordinator_of,
-    },
+    groups::{GroupUser, coordinator_of},
     items::truncated,
     read::api::leader_offsets,
     rpc::routing::RetryBackoff,
@@ -256,12 +252,27 @@ pub async fn commit(
     topic: &str,
     commits: Commits,
 ) -> Result<(), ServiceError> {
-    let partitions = commits.into_iter().map(|(partition, (offset, metadata))| PartitionOffset {
-        partition,
-        offset,
-        leader_epoch: -1,
-        metadata: truncated(&metadata),
-    });
+    commit_topics(caller, group, member, BTreeMap::from([(topic.to_owned(), commits)])).await
+}
+
+/// Like [`commit`], for several topics in one request.
+pub(super) async fn commit_topics(
+    caller: &Caller,
+    group: &str,
+    member: Option<(Str, i32)>,
+    topics: BTreeMap<String, Commits>,
+) -> Result<(), ServiceError> {
+    let mut by_topic = Vec::new();
+    for (topic, commits) in topics {
+        let partitions = commits.into_iter().map(|(partition, (offset, metadata))| PartitionOffset {
+            partition,
+            offset,
+            leader_epoch: -1,
+            metadata: truncated(&metadata),
+        });
+        by_topic.push((topic.into(), partitions.collect()));
+    }
+
     let (member_id, generation) = member.unwrap_or((Str::default(), -1));
     let commit = Commit {
         group_id: truncated(group),
@@ -270,29 +281,15 @@ pub async fn commit(
         generation,
         supports_group_not_found: true,
         retention_ms: None,
-        topics: vec![(topic.into(), partitions.collect())],
+        topics: by_topic,
     };
 
     let copy = commit.clone();
     let local = move |Caller { broker, context }| async move {
-        let (_, partitions) = only(super::commit_offsets(&broker, &context, copy).await)?;
-        partitions.into_iter().try_for_each(|(_, code)| check(code))
+        let topics = super::commit_offsets(&broker, &context, copy).await;
+        topics.into_iter().flat_map(|(_, partitions)| partitions).try_for_each(|(_, code)| check(code))
     };
     on_coordinator(caller, group, "OffsetCommit", local, |node| remote::commit(caller, node, &commit)).await
-}
-
-/// Like [`commit`] for a group without members, and records the reset in the audit trail.
-pub async fn seek(caller: &Caller, group: &str, topic: &str, commits: Commits) -> Result<(), ServiceError> {
-    let earlier = committed(caller, group).await?.remove(topic).unwrap_or_default();
-    let mut moves = Vec::new();
-    for (&partition, &(to, _)) in &commits {
-        let from = earlier.get(&partition).map(|(offset, _)| *offset);
-        moves.push(OffsetMove { partition, from, to });
-    }
-
-    commit(caller, group, None, topic, commits).await?;
-    record_moves(&caller.broker, &caller.context, "offsets_reset", group, topic, &moves);
-    Ok(())
 }
 
 pub(crate) async fn on_coordinator<T, L, R>(
