@@ -1,9 +1,12 @@
 //! `alluvium search`: conditions, ranges, order, output, and what it says when it cannot cover everything.
 
+use std::process::Command;
+
+use regex::Regex;
 use serde_json::{Value, json};
 
-use super::{Broker, CliOutput, Running, json::document, rows, run, run_ok, run_with, shared};
-use crate::support::wait::eventually;
+use super::{Broker, CliOutput, Running, command, json::document, rows, run, run_ok, run_with, shared};
+use crate::{manual, support::wait::eventually};
 
 /// 2026-02-14T00:00:00Z.
 const MIDNIGHT: i64 = 1_771_027_200_000;
@@ -190,4 +193,41 @@ fn an_offline_partition_makes_the_search_incomplete() {
     // Without a match in the other partitions, the status must not claim that there is none.
     assert_ends(&run("--key a"), 1, "halved-0");
     assert_eq!(run("--text bad -p 1").code, 0);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_record_that_is_too_large_to_search_is_reported() {
+    run_ok("topic create bulky --partitions 1");
+    let lines = format!("{}\nneedle\n", "x".repeat(17 << 20));
+    assert_eq!(run_with(shared(), "produce bulky --compression zstd", &lines).code, 0);
+
+    let ran = run("search bulky --text needle -f %o\\n");
+    assert_ends(&ran, 1, "bulky-0, offset 0: the record is too large");
+    assert_eq!(ran.stdout, "1\n");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_examples_of_the_guide_work() {
+    let broker = Broker::ephemeral();
+    let folder = tempfile::tempdir().expect("a directory");
+    let page = manual::page("guides/search.md");
+    let script = format!("alluvium() {{ \"$PROGRAM\" \"$@\"; }}\n{}", manual::script(&page));
+
+    let mut shell = Command::new("bash");
+    shell.args(["-ec", &script]).current_dir(folder.path()).env("PROGRAM", env!("CARGO_BIN_EXE_alluvium"));
+    let output = command(shell, &broker.bootstrap, "").wait_with_output().expect("the exit status");
+    assert!(output.status.success(), "{output:?}");
+
+    let timestamp = Regex::new(r"\d{4}-\S+Z").expect("a pattern");
+    let shown = manual::blocks(&page).into_iter().find(|block| block.language == "text").expect("the output");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        timestamp.replace_all(&printed, "").contains(&*timestamp.replace_all(&shown.code, "")),
+        "{printed}"
+    );
+
+    let offsets = std::fs::read_to_string(folder.path().join("offsets.txt")).expect("the offsets");
+    assert_eq!(offsets, "payments 0 0\npayments 2 1\n");
 }

@@ -160,7 +160,7 @@ const DEMO_PAGES: [(&str, Check); 14] = [
 ];
 
 /// The guides whose examples need more than the demo, and have tests of their own.
-const OTHER_GUIDES: [&str; 9] = [
+const OTHER_GUIDES: [&str; 10] = [
     "go.md",
     "java.md",
     "javascript.md",
@@ -169,6 +169,7 @@ const OTHER_GUIDES: [&str; 9] = [
     "migrate-from-rabbitmq.md",
     "mirrormaker.md",
     "python.md",
+    "search.md",
     "testing.md",
 ];
 
