@@ -426,8 +426,9 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
             "key" => record.key = parse_bytes(field, json, canonical)?,
             "value" | "payload" => record.value = parse_value(field, json)?,
             "headers" => {
-                record.headers = parse_headers(json)
-                    .ok_or_else(|| type_error("[[\"name\", \"value\"], ..] with text or null as values"))?;
+                record.headers = parse_headers(json).ok_or_else(|| {
+                    type_error("[[\"name\", \"value\"], ..] with text, numbers, booleans or null as values")
+                })?;
             }
             field if IGNORED_FIELDS.contains(&field) => {}
             field => {

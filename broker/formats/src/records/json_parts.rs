@@ -35,13 +35,15 @@ pub fn header_parts(headers: impl IntoIterator<Item = Header>) -> Vec<[Part; 2]>
 pub(super) fn parse_headers(json: &RawValue) -> Option<Vec<Header>> {
     if json.get().starts_with('{') {
         let object: BTreeMap<String, &RawValue> = serde_json::from_str(json.get()).ok()?;
-        return collect(object.into_iter().map(|(name, value)| Some((name.into(), parse_part(value)?))));
+        return collect(
+            object.into_iter().map(|(name, value)| Some((name.into(), parse_header_value(value)?))),
+        );
     }
     if !json.get().starts_with('[') {
         return (json.get() == "null").then(Vec::new);
     }
     let items: Vec<&RawValue> = serde_json::from_str(json.get()).ok()?;
-    let header = |[name, value]: [&RawValue; 2]| Some((parse_part(name)??, parse_part(value)?));
+    let header = |[name, value]: [&RawValue; 2]| Some((parse_part(name)??, parse_header_value(value)?));
     if items.first().is_some_and(|it| it.get().starts_with('"')) {
         let (pairs, []) = items.as_chunks::<2>() else { return None };
         return collect(pairs.iter().copied().map(header));
@@ -73,6 +75,16 @@ fn parse_object<'a, const N: usize>(json: &'a RawValue, names: [&str; N]) -> Opt
         *value = fields.iter().find(|it| it.0 == name)?.1;
     }
     (fields.len() == N).then_some(values)
+}
+
+/// Like `parse_part`, but also takes a number or a boolean, as the text that it is written with.
+fn parse_header_value(json: &RawValue) -> Option<Option<Bytes>> {
+    let text = json.get();
+    let is_number = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
+    if is_number || text == "true" || text == "false" {
+        return Some(Some(Bytes::copy_from_slice(text.as_bytes())));
+    }
+    parse_part(json)
 }
 
 /// Returns `Some(None)` for null, and `None` for a value of the wrong type.
