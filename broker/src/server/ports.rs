@@ -221,7 +221,7 @@ impl RuntimeThread {
         tls: Option<Arc<Tls>>,
         (config, limits): (&Config, &Limits),
     ) -> anyhow::Result<SocketAddr> {
-        let what = format!("could not serve the admin port on {address}");
+        let what = format!("could not serve the admin port on {address} (--admin-listen, or admin.listen)");
         let listener = listen(given.map(|given| &given.admin), address).with_context(|| what.clone())?;
         listener.set_nonblocking(true)?;
         let bound = listener.local_addr()?;
