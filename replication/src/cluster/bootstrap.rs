@@ -34,6 +34,9 @@ const BOOTSTRAP_DELAY: Duration = Duration::from_secs(2);
 /// Minimum interval between log messages while waiting for other nodes.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
+/// For a seed that does not refuse the connection, but does not complete the handshake either.
+const SEED_ADVICE: &str = "--seeds takes the nodes' --peer-listen addresses, not their Kafka or HTTP ports";
+
 /// How many seeds must be up to bootstrap a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BootstrapQuorum {
@@ -68,6 +71,9 @@ impl Bootstrap<'_> {
                 match response {
                     Ok(_) => reachable += 1,
                     Err(Failure::Rejected(reason)) => return Err(ReplicationError::Rejected(reason)),
+                    Err(failure @ Failure::Unreachable(_)) => {
+                        missing.push(format!("{other}: {failure} ({SEED_ADVICE})"));
+                    }
                     Err(failure) => missing.push(format!("{other}: {failure}")),
                 }
             }
