@@ -14,6 +14,7 @@ mod groups;
 mod inputs;
 mod jobs;
 mod json;
+mod mistakes;
 mod offsets;
 mod operations;
 mod outputs;
