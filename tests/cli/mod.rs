@@ -10,6 +10,7 @@ mod dump;
 mod exchanges;
 mod flags;
 mod generate;
+mod group_progress;
 mod groups;
 mod inputs;
 mod jobs;

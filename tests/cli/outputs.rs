@@ -35,13 +35,22 @@ fn hide_free_bytes(printed: &str) -> String {
     masked
 }
 
+/// Removes the field `progress` of `group describe`, whose figures depend on timing.
+fn remove_progress(printed: &mut String) {
+    while let Some(start) = printed.find("\"progress\":{") {
+        let length = printed[start..].find("},").expect("the end of the object") + "},".len();
+        printed.replace_range(start..start + length, "");
+    }
+}
+
 /// Checks columns, alignment, whitespace and fields for topics, groups and the cluster in every output format.
 #[test]
 fn listings_match_the_expected_output() {
     let broker = Broker::ephemeral();
     let run_ok = |line: &str, input: &str| {
         let ran = run_with(&broker.bootstrap, line, input);
-        assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{line}: {ran:?}");
+        let is_explanation = |text: &str| line.starts_with("group describe") && text.starts_with("note: ");
+        assert!(ran.code == 0 && ran.stderr.lines().all(is_explanation), "{line}: {ran:?}");
         ran
     };
     run_ok("topic create orders --partitions 2", "");
@@ -82,6 +91,7 @@ fn listings_match_the_expected_output() {
             if line == "cluster info" {
                 printed = hide_free_bytes(&printed);
             }
+            remove_progress(&mut printed);
             transcript.push_str(&format!("$ alluvium {line} -O {mode}\n{printed}\n"));
         }
     }

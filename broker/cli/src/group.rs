@@ -4,7 +4,11 @@ pub(super) mod config;
 mod delete;
 mod delete_offsets;
 mod export;
+mod insight;
 mod lag;
+mod pause_status;
+mod progress;
+mod trend;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +29,15 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 pub(super) use self::config::settings_of;
+use self::{
+    insight::Insight,
+    pause_status::PAUSED,
+    progress::{Facts, Progress},
+};
 use super::{
     Context, interruptible,
-    output::{Column, Report},
+    notice::note,
+    output::{Column, Report, Terminal},
     seek,
 };
 use crate::error::CommandError;
@@ -37,7 +47,7 @@ pub(super) enum GroupCommand {
     /// List groups
     #[command(visible_alias = "ls")]
     List,
-    /// Show members, assignments and lag of groups
+    /// Show members, assignments and lag of groups, and whether they are catching up
     Describe(DescribeArgs),
     /// Show the lag of all groups, or the per-partition lag of the given groups
     Lag(lag::LagArgs),
@@ -103,18 +113,23 @@ async fn list(context: &Context) -> Result<Exit, CommandError> {
             Column::left("STATE", "state"),
             Column::left("PROTOCOL-TYPE", "protocol_type").wide(),
             Column::right("COORDINATOR", "coordinator").wide(),
+            PAUSED,
         ],
     );
     let (groups, failures) = client.groups().await?;
     for failure in failures {
         report.fail(failure);
     }
+
+    let names: Vec<String> = groups.keys().cloned().collect();
+    let paused = Insight::connect(context).await.pauses(&names).await;
     for (id, (coordinator, group)) in groups {
         report.row(json!({
             "group": id,
             "state": &*group.group_state,
             "protocol_type": &*group.protocol_type,
             "coordinator": coordinator,
+            "pause": paused.get(&id).map(|status| status.of_group(&context.terminal)),
         }));
     }
     report.print(&context.terminal)
@@ -211,8 +226,13 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
             Column::left("HOST", "host"),
             Column::left("MEMBER", "member").wide(),
             Column::left("ASSIGNOR", "assignor").wide(),
+            PAUSED,
         ],
     );
+    let insight = Insight::connect(context).await;
+    let paused = insight.pauses(&arguments.groups).await;
+
+    let mut notes = Vec::new();
     for group in &arguments.groups {
         let known = match known(&client, group).await {
             Ok(known) => known,
@@ -222,6 +242,7 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
             }
             Err(failure) => return Err(failure.into()),
         };
+
         let mut owners = BTreeMap::new();
         for member in &known.described.members {
             for partition in decode_assignment(&member.member_assignment) {
@@ -229,23 +250,58 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
             }
         }
         let lags = lag::lags(&client, &known, &mut report).await?;
-        for (partition, lag) in &lags {
-            let owner = owners.get(partition).copied();
-            report.row(describe_row(&known.described, Some((partition, lag)), owner));
+        let facts = Facts { group: &known.described, lags: &lags, owners: &owners, pause: paused.get(group) };
+        let progress = Progress::of(&facts, &insight, context.clock.now_ms()).await;
+
+        for mut row in describe_rows(&facts, &context.terminal) {
+            if let Some(progress) = &progress {
+                row["progress"] = progress.to_json();
+            }
+            report.row(row);
         }
-        let idle = known
-            .described
-            .members
-            .iter()
-            .filter(|member| !owners.values().any(|owner| owner.member_id == member.member_id));
-        for member in idle {
-            report.row(describe_row(&known.described, None, Some(member)));
+
+        if let Some(pause) = facts.pause {
+            notes.push(pause.explain(group));
         }
-        if lags.is_empty() && known.described.members.is_empty() {
-            report.row(describe_row(&known.described, None, None));
+        if let Some(progress) = &progress {
+            notes.extend(progress.explain(group));
         }
     }
-    report.print(&context.terminal)
+
+    let exit = report.print(&context.terminal)?;
+    if context.terminal.is_table() {
+        for line in notes {
+            note(line);
+        }
+    }
+    Ok(exit)
+}
+
+fn describe_rows(facts: &Facts<'_>, terminal: &Terminal) -> Vec<Value> {
+    let mut rows = Vec::new();
+    for (partition, lag) in facts.lags {
+        let mut row = describe_row(facts.group, Some((partition, lag)), facts.owners.get(partition).copied());
+        if let Some(pause) = facts.pause {
+            row["pause"] = pause.of_partition(partition, terminal);
+        }
+        rows.push(row);
+    }
+
+    let busy: BTreeSet<&str> = facts.owners.values().map(|owner| &*owner.member_id).collect();
+    for member in &facts.group.members {
+        if !busy.contains(&*member.member_id) {
+            rows.push(describe_row(facts.group, None, Some(member)));
+        }
+    }
+
+    if rows.is_empty() {
+        let mut row = describe_row(facts.group, None, None);
+        if let Some(pause) = facts.pause {
+            row["pause"] = pause.of_group(terminal);
+        }
+        rows.push(row);
+    }
+    rows
 }
 
 /// Builds one row of `group describe`. A row shows a partition and the member that owns it, a member without

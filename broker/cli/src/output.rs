@@ -383,7 +383,7 @@ impl<'a> RowStream<'a> {
     ) -> Result<Self, CommandError> {
         let columns: Vec<Column> = columns
             .iter()
-            .filter(|column| terminal.mode != OutputMode::Table || !column.wide)
+            .filter(|column| !column.is_optional && (terminal.mode != OutputMode::Table || !column.wide))
             .copied()
             .collect();
         match terminal.mode {
@@ -460,7 +460,7 @@ impl<'a> RowStream<'a> {
     }
 
     pub(crate) fn is_table(&self) -> bool {
-        matches!(self.terminal.mode, OutputMode::Table | OutputMode::Wide)
+        self.terminal.is_table()
     }
 
     /// Ends the stream and returns the exit code.
@@ -505,6 +505,11 @@ impl Terminal {
             stdout_is_terminal: io::stdout().is_terminal(),
             escapes_formulas: false,
         }
+    }
+
+    /// Whether the output is for people, not for programs.
+    pub(crate) fn is_table(&self) -> bool {
+        matches!(self.mode, OutputMode::Table | OutputMode::Wide)
     }
 
     fn write_json(&self, out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -15,9 +16,12 @@ use serde_json::json;
 use super::{
     super::{
         Context, interrupted, interruptible,
-        output::{Column, OutputMode, Report, RowStream},
+        output::{Column, OutputMode, Report, RowStream, Terminal},
     },
-    GroupDetails, known,
+    GroupDetails,
+    insight::Insight,
+    known,
+    pause_status::PAUSED,
 };
 use crate::error::CommandError;
 
@@ -47,20 +51,22 @@ impl LagArgs {
     }
 }
 
-const PARTITION_COLUMNS: [Column; 6] = [
+const PARTITION_COLUMNS: [Column; 7] = [
     Column::left("GROUP", "group"),
     Column::left("TOPIC", "topic"),
     Column::right("PARTITION", "partition"),
     Column::right("COMMITTED", "committed"),
     Column::right("LOG-END", "log_end"),
     Column::right("LAG", "lag"),
+    PAUSED,
 ];
 
-const GROUP_COLUMNS: [Column; 4] = [
+const GROUP_COLUMNS: [Column; 5] = [
     Column::left("GROUP", "group"),
     Column::left("STATE", "state"),
     Column::right("PARTITIONS", "partitions"),
     Column::right("LAG", "lag"),
+    PAUSED,
 ];
 
 /// A group's committed offset and lag in one partition.
@@ -120,8 +126,8 @@ pub(super) async fn run(context: &Context, arguments: &LagArgs) -> Result<Exit, 
         return watch(context, arguments).await;
     }
     let once = async {
-        let client = Client::connect(&context.settings).await?;
-        report(&client, arguments).await?.print(&context.terminal)
+        let sources = Sources::connect(context).await?;
+        report(&sources, arguments).await?.print(&context.terminal)
     };
     interruptible(once).await
 }
@@ -156,9 +162,9 @@ async fn watch_rounds(
     arguments: &LagArgs,
     mut document: Option<&mut RowStream<'_>>,
 ) -> Result<Exit, CommandError> {
-    let client = Client::connect(&context.settings).await?;
+    let sources = Sources::connect(context).await?;
     loop {
-        let report = report(&client, arguments).await?;
+        let report = report(&sources, arguments).await?;
         let exit = match &mut document {
             Some(document) => document.report(report)?,
             None => report.print(&context.terminal)?,
@@ -173,18 +179,35 @@ async fn watch_rounds(
     }
 }
 
-async fn report(client: &Client, arguments: &LagArgs) -> Result<Report, Failure> {
+/// What a report is made from, and for.
+struct Sources<'a> {
+    client: Arc<Client>,
+    insight: Insight,
+    terminal: &'a Terminal,
+}
+
+impl<'a> Sources<'a> {
+    async fn connect(context: &'a Context) -> Result<Self, Failure> {
+        let client = Client::connect(&context.settings).await?;
+        Ok(Self { client, insight: Insight::connect(context).await, terminal: &context.terminal })
+    }
+}
+
+async fn report(sources: &Sources<'_>, arguments: &LagArgs) -> Result<Report, Failure> {
     let mut report = Report::new("group lag", arguments.columns());
     if arguments.groups.is_empty() {
-        all_groups(client, arguments, &mut report).await?;
+        all_groups(sources, arguments, &mut report).await?;
     } else {
-        partitions(client, arguments, &mut report).await?;
+        partitions(sources, arguments, &mut report).await?;
     }
     Ok(report)
 }
 
 /// Adds one row per partition of each group named on the command line.
-async fn partitions(client: &Client, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
+async fn partitions(sources: &Sources<'_>, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
+    let Sources { client, insight, terminal } = sources;
+    let paused = insight.pauses(&arguments.groups).await;
+
     for group in &arguments.groups {
         let known = match known(client, group).await {
             Ok(known) => known,
@@ -204,6 +227,7 @@ async fn partitions(client: &Client, arguments: &LagArgs, report: &mut Report) -
                 "committed": lag.committed,
                 "log_end": lag.log_end,
                 "lag": lag.lag,
+                "pause": paused.get(group).map(|status| status.of_partition(&partition, terminal)),
             }));
         }
         if let Some(failure) = arguments.check(group, behind) {
@@ -214,13 +238,18 @@ async fn partitions(client: &Client, arguments: &LagArgs, report: &mut Report) -
 }
 
 /// Adds one row per group, and a total. End offsets for all groups are fetched together.
-async fn all_groups(client: &Client, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
+async fn all_groups(sources: &Sources<'_>, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
+    let Sources { client, insight, terminal } = sources;
     let (listed, failures) = client.groups().await?;
     for failure in failures {
         report.fail(failure);
     }
+
+    let names: Vec<String> = listed.into_keys().collect();
+    let paused = insight.pauses(&names).await;
+
     let mut groups = Vec::new();
-    for id in listed.into_keys() {
+    for id in names {
         match known(client, &id).await {
             Ok(known) => groups.push((id, known)),
             // The group was deleted after it was listed, or has no committed offsets.
@@ -246,6 +275,7 @@ async fn all_groups(client: &Client, arguments: &LagArgs, report: &mut Report) -
             "state": &*group.described.group_state,
             "partitions": partitions.len(),
             "lag": behind,
+            "pause": paused.get(&id).map(|status| status.of_group(terminal)),
         }));
         if let Some(failure) = arguments.check(&id, behind) {
             report.fail(failure);
