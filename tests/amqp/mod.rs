@@ -7,6 +7,7 @@ mod delivery;
 mod length;
 mod libraries;
 mod limits;
+mod names;
 mod oracle;
 mod order;
 mod policy;

@@ -209,7 +209,7 @@ fn command_line() -> clap::Command {
 /// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
 /// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
 /// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
-const WITHOUT_VARIABLE: [(&str, &str); 17] = [
+const WITHOUT_VARIABLE: [(&str, &str); 18] = [
     ("ca", "DIR"),
     ("fallback", "KEY=VALUE"),
     ("set", "KEY=VALUE"),
@@ -222,6 +222,7 @@ const WITHOUT_VARIABLE: [(&str, &str); 17] = [
     ("source-config", "PROPERTIES"),
     ("topics", "REGEX,.."),
     ("unset", "KEY"),
+    ("vhost", "VHOST"),
     ("wait", "DURATION"),
     ("key", "TEXT"),
     ("header", "NAME[=VALUE]"),
@@ -264,13 +265,29 @@ fn with_variables(mut command: clap::Command) -> clap::Command {
     command.mut_subcommands(with_variables)
 }
 
+/// Accepts the stored name of a queue also if it begins with a hyphen.
+fn parse(parser: clap::Command, arguments: &[OsString]) -> Result<Arguments, clap::Error> {
+    let parse_with = |parser: clap::Command, arguments: &[OsString]| {
+        Arguments::from_arg_matches(&parser.try_get_matches_from(arguments)?)
+    };
+
+    parse_with(parser, arguments).or_else(|error| {
+        let marked = queue::mark_stored_names(arguments);
+        if marked != arguments
+            && let Ok(parsed) = parse_with(command_line(), &marked)
+            && matches!(parsed.command, Command::Queue(_))
+        {
+            return Ok(parsed);
+        }
+        Err(error)
+    })
+}
+
 fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
     let command_line = command_line();
     let known_variables = server::variables(&command_line);
-    let parsed = command_line
-        .try_get_matches_from(arguments)
-        .and_then(|matches| Arguments::from_arg_matches(&matches));
-    let parsed = match parsed {
+    let arguments: Vec<OsString> = arguments.into_iter().collect();
+    let parsed = match parse(command_line, &arguments) {
         Ok(parsed) => parsed,
         Err(mut error) => {
             suggestions::remove_destructive(&mut error);

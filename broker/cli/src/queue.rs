@@ -2,10 +2,14 @@
 
 mod details;
 mod import;
+mod list;
 mod named;
+mod names;
 mod redrive;
 mod routes;
 mod seek;
+
+use std::collections::BTreeMap;
 
 use alluvium_client::{
     Client, TopicPartition,
@@ -13,10 +17,11 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_protocol::{ErrorCode, messages::describe_share_group_offsets::ResponsePartition};
-use alluvium_service::operations::queues::redrive::Selection;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use self::names::VhostArgs;
+pub(super) use self::names::mark_stored_names;
 use crate::{
     Context,
     error::CommandError,
@@ -24,6 +29,8 @@ use crate::{
     http::UrlArgs,
     output::{Column, OutputMode, Report},
 };
+
+type Offsets = BTreeMap<TopicPartition, ResponsePartition>;
 
 const COUNTS: [Column; 5] = [
     Column::right("READY", "ready"),
@@ -42,7 +49,12 @@ pub(super) enum QueueCommand {
     /// Drop the records that wait in a queue, or cancel its pending jobs
     Purge(named::PurgeArgs),
     /// Show or change the policy of a queue; a change overrides its AMQP or SQS declaration
-    Config(config::ConfigArgs),
+    Config {
+        #[command(flatten)]
+        settings: config::ConfigArgs,
+        #[command(flatten)]
+        vhost: VhostArgs,
+    },
     /// Delete a queue with its records, settings, bindings and dead-letter topic
     Delete(named::DeleteArgs),
     /// Import the exchanges, queues, bindings and policies in RabbitMQ's definitions.json
@@ -52,11 +64,13 @@ pub(super) enum QueueCommand {
     /// Make the routes of a queue or a user depend on your permissions, which resumes suspended ones
     TakeOver(routes::TakeOverArgs),
     /// List queues with their record counts by state
-    List,
+    List(list::ListArgs),
     /// Show a queue's record counts, policy, bindings and consumers
     Describe {
-        /// The share group
+        /// The queue
         group: String,
+        #[command(flatten)]
+        vhost: VhostArgs,
         #[command(flatten)]
         urls: UrlArgs,
     },
@@ -64,21 +78,7 @@ pub(super) enum QueueCommand {
     #[command(visible_aliases = ["reset", "reset-offsets"])]
     Seek(seek::SeekArgs),
     /// Send dead-letter records back to their source partitions, skipping those already redriven
-    Redrive {
-        /// The share group
-        group: String,
-        /// Only the records at these positions in the dead-letter topic
-        #[arg(long, value_name = "PARTITION:OFFSET,..", value_delimiter = ',')]
-        letters: Vec<String>,
-        /// Only records with this text in their key, value or headers
-        #[arg(long, value_name = "TEXT")]
-        filter: Option<String>,
-        /// The queue that holds them, if a dead-letter exchange routes to several
-        #[arg(long = "from-queue", value_name = "QUEUE")]
-        from: Option<String>,
-        #[command(flatten)]
-        urls: UrlArgs,
-    },
+    Redrive(redrive::RedriveArgs),
 }
 
 impl QueueCommand {
@@ -86,62 +86,68 @@ impl QueueCommand {
         match self {
             Self::Create(_) => "queue create",
             Self::Purge(_) => "queue purge",
-            Self::Config(_) => "queue config",
+            Self::Config { .. } => "queue config",
             Self::Delete(_) => "queue delete",
             Self::Import(_) => "queue import",
             Self::Routes(_) => "queue routes",
             Self::TakeOver(_) => "queue take-over",
-            Self::List => "queue list",
+            Self::List(_) => "queue list",
             Self::Describe { .. } => "queue describe",
             Self::Seek(_) => "queue seek",
-            Self::Redrive { .. } => "queue redrive",
+            Self::Redrive(_) => "queue redrive",
         }
     }
 }
 
 pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit, CommandError> {
-    let command = match command {
-        QueueCommand::Create(arguments) => return named::create(context, arguments).await,
-        QueueCommand::Purge(arguments) => return named::purge(context, arguments).await,
-        QueueCommand::Config(arguments) => return configure(context, arguments).await,
-        QueueCommand::Delete(arguments) => return named::delete(context, arguments).await,
-        QueueCommand::Import(arguments) => return import::run(context, arguments).await,
-        QueueCommand::Routes(arguments) => return routes::list(context, arguments).await,
-        QueueCommand::TakeOver(arguments) => return routes::take_over(context, arguments).await,
-        other => other,
-    };
-    let client = Client::connect(&context.settings).await?;
-    let (QueueCommand::Describe { group, .. }
-    | QueueCommand::Seek(seek::SeekArgs { group, .. })
-    | QueueCommand::Redrive { group, .. }) = &command
-    else {
-        return list(context, &client).await;
-    };
-    let mut is_dry_run = false;
-    if let QueueCommand::Seek(arguments) = &command {
-        is_dry_run = !seek::run(context, &client, arguments).await?;
-    }
-    let queues = client.share_group_offsets(group, true).await?;
-    if queues.is_empty() && !is_dry_run {
-        return Err(not_found(group).into());
-    }
-    if let QueueCommand::Redrive { letters, filter, from, urls, .. } = &command {
-        let selection =
-            Selection::parse(letters, filter.clone()).map_err(|reason| Failure::usage(group, reason))?;
-        if from.is_some() || redrive::has_exchange(&client, group).await? {
-            let body =
-                json!({"letters": (!letters.is_empty()).then_some(letters), "filter": filter, "from": from});
-            return redrive::in_broker(context, urls, group, &body).await;
+    let title = command.name();
+    match command {
+        QueueCommand::Create(arguments) => named::create(context, arguments).await,
+        QueueCommand::Purge(arguments) => named::purge(context, arguments).await,
+        QueueCommand::Config { settings, vhost } => configure(context, settings, vhost).await,
+        QueueCommand::Delete(arguments) => named::delete(context, arguments).await,
+        QueueCommand::Import(arguments) => import::run(context, arguments).await,
+        QueueCommand::Routes(arguments) => routes::list(context, arguments).await,
+        QueueCommand::TakeOver(arguments) => routes::take_over(context, arguments).await,
+        QueueCommand::List(arguments) => list::run(context, arguments).await,
+        QueueCommand::Redrive(arguments) => redrive::run(context, arguments).await,
+        QueueCommand::Describe { group, vhost, urls } => {
+            let queue = names::find(context, None, &group, vhost.vhost.as_deref()).await?;
+            let client = Client::connect(&context.settings).await?;
+            let offsets = offsets_of(&client, &queue.stored).await?;
+            let details = details::fetch(context, &urls, &queue.stored).await;
+            print_offsets(context, title, offsets, details)
         }
-        return redrive::run(
-            context,
-            &client,
-            group,
-            queues.into_keys().map(|it| it.topic).collect(),
-            &selection,
-        )
-        .await;
+        QueueCommand::Seek(arguments) => {
+            let queue =
+                names::find(context, None, &arguments.group, arguments.vhost.vhost.as_deref()).await?;
+            let client = Client::connect(&context.settings).await?;
+            let offsets = if seek::run(context, &client, &queue, &arguments).await? {
+                offsets_of(&client, &queue.stored).await?
+            } else {
+                client.share_group_offsets(&queue.stored, true).await?
+            };
+            print_offsets(context, title, offsets, None)
+        }
     }
+}
+
+fn is_table(context: &Context) -> bool {
+    matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide)
+}
+
+/// Fails if there is no such queue.
+async fn offsets_of(client: &Client, group: &str) -> Result<Offsets, Failure> {
+    let offsets = client.share_group_offsets(group, true).await?;
+    if offsets.is_empty() { Err(not_found(group)) } else { Ok(offsets) }
+}
+
+fn print_offsets(
+    context: &Context,
+    title: &'static str,
+    offsets: Offsets,
+    details: Option<Value>,
+) -> Result<Exit, CommandError> {
     let mut columns = vec![
         Column::left("TOPIC", "topic"),
         Column::right("PARTITION", "partition"),
@@ -152,12 +158,8 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     if context.terminal.mode != OutputMode::Csv {
         columns.extend(COUNTS);
     }
-    let mut report = Report::new(command.name(), &columns);
-    let details = match &command {
-        QueueCommand::Describe { urls, .. } => details::fetch(context, urls, group).await,
-        _ => None,
-    };
-    for (TopicPartition { topic, partition }, it) in queues {
+    let mut report = Report::new(title, &columns);
+    for (TopicPartition { topic, partition }, it) in offsets {
         let mut row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
         if let Some(queue) = &details {
             row["queue"] = queue.clone();
@@ -176,7 +178,13 @@ fn not_found(group: &str) -> Failure {
 }
 
 /// Unlike `group config`, this stores nothing for a misspelled name.
-async fn configure(context: &Context, arguments: config::ConfigArgs) -> Result<Exit, CommandError> {
+async fn configure(
+    context: &Context,
+    mut arguments: config::ConfigArgs,
+    vhost: VhostArgs,
+) -> Result<Exit, CommandError> {
+    arguments.group = names::find(context, None, &arguments.group, vhost.vhost.as_deref()).await?.stored;
+
     let offsets =
         Client::connect(&context.settings).await?.share_group_offsets(&arguments.group, false).await;
     // A user may be allowed to change the settings, but not to see the offsets.
@@ -184,30 +192,6 @@ async fn configure(context: &Context, arguments: config::ConfigArgs) -> Result<E
         return Err(not_found(&arguments.group).into());
     }
     config::run(context, "queue config", arguments).await
-}
-
-async fn list(context: &Context, client: &Client) -> Result<Exit, CommandError> {
-    let names =
-        [Column::left("GROUP", "group"), Column::left("TOPIC", "topic"), Column::left("STATE", "state")];
-    let mut report = Report::new("queue list", &[&names[..], &COUNTS].concat());
-    let (groups, failures) = client.groups().await?;
-    for failure in failures {
-        report.fail(failure);
-    }
-    for (group, (_, listed)) in groups.into_iter().filter(|(_, (_, it))| *it.protocol_type == *"share") {
-        let queues = client
-            .share_group_offsets(&group, true)
-            .await
-            .map_err(|failure| report.fail(failure))
-            .unwrap_or_default();
-        let queues: Vec<_> = queues.iter().collect();
-        for of_topic in queues.chunk_by(|one, next| one.0.topic == next.0.topic) {
-            let row = json!({"group": group, "topic": *of_topic[0].0.topic, "state": &*listed.group_state});
-            let partitions: Vec<_> = of_topic.iter().map(|(_, partition)| *partition).collect();
-            report.row(with_counts(row, &partitions));
-        }
-    }
-    report.print(&context.terminal)
 }
 
 /// Adds record counts, summed over `partitions`, to a row. A sum is null if any partition's leader did not respond.

@@ -42,6 +42,8 @@ struct NewQueue {
     jobs: Option<bool>,
     /// `amqp` or `sqs`: also declares the queue for the clients of that protocol.
     protocol: Option<String>,
+    /// With `amqp`: the path has the queue's AMQP name in this virtual host, which need not be a legal topic name.
+    vhost: Option<String>,
     /// Only for a new queue (default 1).
     partitions: Option<i32>,
     /// Whether to create the dead-letter topic `NAME.dead` (default true, or false with `protocol`).
@@ -78,7 +80,7 @@ struct NamedQueue {
     responses((status = 200, body = NamedQueue), (status = 201, body = NamedQueue), (status = "default", body = crate::Failure))))]
 async fn create_queue(
     user: User,
-    Path(group): Path<String>,
+    Path(mut group): Path<String>,
     Sent(new): Sent<NewQueue>,
 ) -> Result<(StatusCode, Json<NamedQueue>), HttpError> {
     let ms = |name, json: &Option<Box<RawValue>>| -> Result<_, ServiceError> {
@@ -101,9 +103,16 @@ async fn create_queue(
         has_dead_letters: new.dead_letters.unwrap_or(new.protocol.is_none()),
         settings: settings.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect(),
     };
-    let is_declared = match new.protocol {
-        Some(protocol) => declare(&user, &group, &protocol, &spec).await?,
-        None => false,
+    let is_declared = match (new.protocol.as_deref(), new.vhost) {
+        (Some("amqp"), Some(vhost)) => {
+            queues::check_declared_spec(&user, &spec, true)?;
+            let declared = declare_amqp(&user, vhost, &group).await?;
+            group = declared.topic;
+            declared.is_new
+        }
+        (_, Some(_)) => return Err(ServiceError::invalid("'vhost' needs the protocol amqp").into()),
+        (Some(protocol), None) => declare(&user, &group, protocol, &spec).await?,
+        (None, None) => false,
     };
     let it = queues::create(&user, &group, spec).await?;
     let queue = NamedQueue {
@@ -121,12 +130,7 @@ async fn declare(user: &User, name: &str, protocol: &str, spec: &QueueSpec) -> R
     let stem = name.strip_suffix(".fifo");
     match protocol {
         "amqp" => {
-            let session = amqp::Session::open(user.caller.clone(), "/".to_owned()).await?;
-            if session.topic_of(name).await.is_err() {
-                let flags = amqp::QueueFlags { is_durable: true, is_exclusive: false, is_auto_delete: false };
-                session.declare_queue(name, flags, Default::default()).await?;
-            }
-            let topic = session.topic_of(name).await?;
+            let topic = declare_amqp(user, "/".to_owned(), name).await?.topic;
             if topic != name {
                 let reason = format!(
                     "the name '{name}' is taken, so the AMQP queue of that name is the queue '{topic}'"
@@ -146,6 +150,25 @@ async fn declare(user: &User, name: &str, protocol: &str, spec: &QueueSpec) -> R
         _ => return Err(ServiceError::invalid(format!("'protocol' is amqp or sqs, not '{protocol:.100}'"))),
     }
     Ok(is_new)
+}
+
+struct DeclaredQueue {
+    topic: String,
+    is_new: bool,
+}
+
+async fn declare_amqp(user: &User, vhost: String, name: &str) -> Result<DeclaredQueue, ServiceError> {
+    if [name, vhost.as_str()].iter().any(|text| !(1..=255).contains(&text.len())) {
+        return Err(ServiceError::invalid("the name of an AMQP queue or a virtual host has 1 to 255 bytes"));
+    }
+
+    let session = amqp::Session::open(user.caller.clone(), vhost).await?;
+    let is_new = session.topic_of(name).await.is_err();
+    if is_new {
+        let flags = amqp::QueueFlags { is_durable: true, is_exclusive: false, is_auto_delete: false };
+        session.declare_queue(name, flags, Default::default()).await?;
+    }
+    Ok(DeclaredQueue { topic: session.topic_of(name).await?, is_new })
 }
 
 #[derive(Serialize)]

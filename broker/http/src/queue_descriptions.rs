@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
-    operations::{groups::routed, queues},
+    operations::{amqp, groups::routed, queues},
 };
 use axum::Json;
 use serde::Serialize;
@@ -37,15 +37,39 @@ struct ListedQueue {
     /// What has created it: `named`, `jobs`, `amqp`, `sqs`, or `share` for a plain share group.
     kind: &'static str,
     state: String,
+    amqp: Option<AmqpName>,
+}
+
+/// The name by which AMQP clients know a queue.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct AmqpName {
+    name: String,
+    vhost: String,
+}
+
+impl AmqpName {
+    fn of(user: &User, group: &str) -> Option<Self> {
+        let amqp::Name { name, vhost } = amqp::names::name_of(user, group)?;
+        Some(Self { name, vhost })
+    }
 }
 
 /// List queues
 #[cfg_attr(test, utoipa::path(get, path = "/v1/queues", responses((status = 200, body = Queues), (status = "default", body = crate::Failure))))]
 async fn list_queues(user: User) -> Reply<Queues> {
-    let groups = routed::list(&user).await?.into_iter().filter(|(_, it)| it.kind == "share");
-    let queues =
-        groups.map(|(name, it)| ListedQueue { kind: queues::kind_of(&user, &name), name, state: it.state });
-    Ok(Json(Queues { queues: queues.collect() }))
+    let mut listed = Vec::new();
+    for (name, group) in routed::list(&user).await? {
+        if group.kind == "share" {
+            listed.push(ListedQueue {
+                kind: queues::kind_of(&user, &name),
+                state: group.state,
+                amqp: AmqpName::of(&user, &name),
+                name,
+            });
+        }
+    }
+    Ok(Json(Queues { queues: listed }))
 }
 
 #[derive(Serialize)]
@@ -54,6 +78,7 @@ struct Queue {
     name: String,
     kind: &'static str,
     state: String,
+    amqp: Option<AmqpName>,
     /// Null unless all partition leaders respond.
     counts: Option<QueueCounts>,
     /// The topics that are deleted with the queue.
@@ -153,6 +178,7 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
         arguments,
     };
     Ok(Json(Queue {
+        amqp: AmqpName::of(&user, &group),
         name: group,
         kind: queue.kind,
         state,

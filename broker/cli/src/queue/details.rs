@@ -5,6 +5,7 @@ use std::{io::Write, time::Duration};
 use hyper::Method;
 use serde_json::{Value, json};
 
+use super::is_table;
 use crate::{
     Context,
     error::CommandError,
@@ -17,10 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// These are shown even if they have their default value.
 const MAIN_SETTINGS: [&str; 4] =
     ["share.record.lock.duration.ms", "share.delivery.count.limit", "share.record.ttl.ms", "share.order"];
-
-fn is_table(context: &Context) -> bool {
-    matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide)
-}
 
 pub(super) async fn fetch(context: &Context, urls: &UrlArgs, name: &str) -> Option<Value> {
     if matches!(context.terminal.mode, OutputMode::Csv | OutputMode::Name) {
@@ -79,9 +76,16 @@ pub(super) fn print(context: &Context, queue: &Value) -> Result<(), CommandError
         }
         Ok(())
     };
-    let summary =
-        json!({"kind": queue["kind"], "state": queue["state"], "to": dead_letters(&queue["dead_letters"])});
-    table(&[("KIND", "kind"), ("STATE", "state"), ("DEAD-LETTERS", "to")], vec![summary])?;
+    let amqp = &queue["amqp"];
+    let summary = json!({
+        "kind": queue["kind"], "state": queue["state"], "to": dead_letters(&queue["dead_letters"]),
+        "amqp_name": amqp["name"], "vhost": amqp["vhost"],
+    });
+    let mut columns = vec![("KIND", "kind"), ("STATE", "state"), ("DEAD-LETTERS", "to")];
+    if amqp.is_object() {
+        columns.extend([("AMQP-NAME", "amqp_name"), ("VHOST", "vhost")]);
+    }
+    table(&columns, vec![summary])?;
 
     let mut settings = items(&queue["settings"]);
     let is_main = |it: &Value| {

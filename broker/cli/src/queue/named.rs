@@ -1,11 +1,16 @@
 //! `alluvium queue create`, `queue purge` and `queue delete`.
 
 use alluvium_client::failure::{Exit, Failure};
+use alluvium_config::topic_names::creation_error;
 use alluvium_formats::time::parse_seconds_or_duration;
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
+use super::{
+    is_table,
+    names::{self, QueueName, VhostArgs},
+};
 use crate::{
     Context,
     confirmation::Consent,
@@ -18,7 +23,7 @@ use crate::{
 
 #[derive(Args)]
 pub(crate) struct CreateArgs {
-    /// The name of the queue's topic and share group
+    /// The name of the queue's topic and share group, or its AMQP name
     name: String,
     /// Hold jobs, which have a status, a history and a result
     #[arg(long)]
@@ -26,6 +31,9 @@ pub(crate) struct CreateArgs {
     /// Declare it for the clients of this protocol, with their defaults and without NAME.dead
     #[arg(long, value_parser = ["amqp", "sqs"], conflicts_with = "jobs")]
     protocol: Option<String>,
+    /// Declare it for AMQP clients in this virtual host
+    #[arg(long, value_name = "VHOST", conflicts_with = "jobs")]
+    vhost: Option<String>,
     /// The number of partitions of a new queue [default: 1]
     #[arg(short, long, value_name = "N")]
     partitions: Option<i32>,
@@ -56,16 +64,51 @@ pub(crate) struct CreateArgs {
     urls: UrlArgs,
 }
 
-pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, CommandError> {
+/// Finds the queue if it exists. Clears the protocol and the virtual host where no declaration is needed, and sets the
+/// virtual host where the broker has to choose the stored name.
+async fn plan_declaration(context: &Context, arguments: &mut CreateArgs) -> Result<QueueName, Failure> {
+    let name = names::unmarked(&arguments.name);
+    let unchanged = QueueName { given: name.to_owned(), stored: name.to_owned() };
+
+    match (arguments.protocol.as_deref(), &arguments.vhost) {
+        (Some("sqs"), Some(_)) => return Err(Failure::usage("--vhost", "an SQS queue has no virtual host")),
+        (None, None) => return names::find(context, Some(&arguments.urls), name, None).await,
+        (Some("amqp"), None) if creation_error(name).is_some() => arguments.vhost = Some("/".to_owned()),
+        (Some(_), None) => return Ok(unchanged),
+        (_, Some(_)) => {}
+    }
+
+    match names::find(context, Some(&arguments.urls), name, arguments.vhost.as_deref()).await {
+        Ok(queue) => {
+            arguments.protocol = None;
+            arguments.vhost = None;
+            arguments.no_dead_letters = true;
+            Ok(queue)
+        }
+        Err(failure) if failure.exit() == Exit::NotFound => {
+            arguments.protocol = Some("amqp".to_owned());
+            Ok(unchanged)
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+pub(super) async fn create(context: &Context, mut it: CreateArgs) -> Result<Exit, CommandError> {
+    let queue = plan_declaration(context, &mut it).await?;
+
     let mut body = json!({
         "jobs": it.jobs, "partitions": it.partitions, "dead_letters": !it.no_dead_letters && it.protocol.is_none(), "attempts": it.attempts,
         "backoff": it.backoff, "lock": it.lock, "ttl": it.ttl, "max_records": it.max_records, "order": it.order,
     });
-    // An older broker rejects this field.
+    // An older broker rejects these fields.
+    if let Some(vhost) = &it.vhost {
+        body["vhost"] = vhost.as_str().into();
+    }
     if let Some(protocol) = it.protocol {
         body["protocol"] = protocol.into();
     }
-    let request = Request::new(Method::PUT, format!("queues/{}", encoded(&it.name))).body(body.to_string());
+    let request =
+        Request::new(Method::PUT, format!("queues/{}", encoded(&queue.stored))).body(body.to_string());
     let columns = [
         Column::left("QUEUE", "name").in_csv("name"),
         Column::left("JOBS", "jobs"),
@@ -77,12 +120,18 @@ pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, Co
 
     // On a topic that exists, a shorter time to live gives up records.
     let mut planned = Vec::new();
-    if let Some(ttl_ms) = it.ttl.as_deref().and_then(parse_seconds_or_duration) {
+    if let Some(ttl_ms) = it.ttl.as_deref().and_then(parse_seconds_or_duration)
+        && it.vhost.as_deref().is_none_or(|vhost| vhost == "/")
+    {
         let settings = Edits::from([("share.record.ttl.ms".to_owned(), Some(ttl_ms.to_string()))]);
-        planned.push(Change::GroupSettings { group: it.name.clone(), settings });
+        planned.push(Change::GroupSettings { group: queue.stored.clone(), settings });
     }
     if preview::accept(context, &it.consent, &planned, Vec::new(), "Change the queue?").await? {
-        report.row(api.call(&it.name, request).await?);
+        let mut row = api.call(&queue.given, request).await?;
+        if is_table(context) {
+            row["name"] = queue.given.into();
+        }
+        report.row(row);
     } else {
         note("nothing was created or changed");
     }
@@ -91,10 +140,12 @@ pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, Co
 
 #[derive(Args)]
 pub(crate) struct PurgeArgs {
-    /// The share group
+    /// The queue
     group: String,
-    /// The topic [default: the one that is named like the group]
+    /// The topic [default: the queue's own]
     topic: Option<String>,
+    #[command(flatten)]
+    vhost: VhostArgs,
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
@@ -102,14 +153,16 @@ pub(crate) struct PurgeArgs {
 }
 
 pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, CommandError> {
+    let queue = names::find(context, Some(&it.urls), &it.group, it.vhost.vhost.as_deref()).await?;
+    let topic = queue.topic(it.topic.as_deref());
     let api = Api::connect(context, &it.urls).await?;
-    let mut row = json!({"queue": it.group, "purged": null, "result": "would be purged"});
-    let topic = it.topic.clone().unwrap_or_else(|| it.group.clone());
-    preview::show(context, &[Change::Purge { group: it.group.clone(), topic }]).await;
-    if it.consent.allows("Purge", vec![it.group.clone()], "queue").await? {
+
+    let mut row = json!({"queue": queue.shown(context), "purged": null, "result": "would be purged"});
+    preview::show(context, &[Change::Purge { group: queue.stored.clone(), topic: topic.clone() }]).await;
+    if it.consent.allows("Purge", vec![queue.in_full()], "queue").await? {
         let (mut purged, mut cursor) = (0, Some("start".to_owned()));
         while let Some(from) = cursor {
-            let step = purge_step(&api, &it, &from).await?;
+            let step = purge_step(&api, &queue, &topic, &from).await?;
             purged += step["purged"].as_u64().unwrap_or_default();
             cursor = step["next"].as_str().map(str::to_owned);
         }
@@ -122,17 +175,19 @@ pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, Comm
     report.print(&context.terminal)
 }
 
-async fn purge_step(api: &Api, it: &PurgeArgs, cursor: &str) -> Result<Value, Failure> {
-    let request = Request::new(Method::POST, format!("queues/{}/purge", encoded(&it.group)))
-        .with("topic", it.topic.as_ref())
+async fn purge_step(api: &Api, queue: &QueueName, topic: &str, cursor: &str) -> Result<Value, Failure> {
+    let request = Request::new(Method::POST, format!("queues/{}/purge", encoded(&queue.stored)))
+        .with("topic", Some(topic))
         .with("cursor", Some(cursor));
-    api.call(&it.group, request).await
+    api.call(&queue.given, request).await
 }
 
 #[derive(Args)]
 pub(crate) struct DeleteArgs {
     /// The queue
     name: String,
+    #[command(flatten)]
+    vhost: VhostArgs,
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
@@ -141,8 +196,10 @@ pub(crate) struct DeleteArgs {
 
 pub(super) async fn delete(
     context: &Context,
-    DeleteArgs { name, consent, urls }: DeleteArgs,
+    DeleteArgs { name, vhost, consent, urls }: DeleteArgs,
 ) -> Result<Exit, CommandError> {
+    let queue = names::find(context, Some(&urls), &name, vhost.vhost.as_deref()).await?;
+    let name = queue.stored.clone();
     let api = Api::connect(context, &urls).await?;
     let request = |method| Request::new(method, format!("queues/{}", encoded(&name)));
     let mut topics = match api.send(&request(Method::GET)).await? {
@@ -152,8 +209,8 @@ pub(super) async fn delete(
         (status, body) => return Err(failure(&name, status, &body).into()),
     };
     let target = match topics.as_array() {
-        Some(all) if !all.is_empty() => format!("{name}, with the topics {topics}"),
-        _ => name.clone(),
+        Some(all) if !all.is_empty() => format!("{}, with the topics {topics}", queue.given),
+        _ => queue.in_full(),
     };
     preview::show(context, &[Change::DeleteQueue { queue: name.clone() }]).await;
     if consent.confirm_deletion(vec![target], "queue").await? {
@@ -162,6 +219,6 @@ pub(super) async fn delete(
     let columns =
         [Column::left("QUEUE", "queue"), Column::left("TOPICS", "topics"), Column::left("RESULT", "result")];
     let mut report = Report::new("queue delete", &columns);
-    report.row(json!({"queue": name, "topics": topics, "result": consent.result()}));
+    report.row(json!({"queue": queue.shown(context), "topics": topics, "result": consent.result()}));
     report.print(&context.terminal)
 }

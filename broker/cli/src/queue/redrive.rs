@@ -22,9 +22,14 @@ use alluvium_service::operations::{
         redrive::{self, Selection, Sent, Totals, Transport, redrive_group},
     },
 };
+use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
+use super::{
+    names::{self, VhostArgs},
+    offsets_of,
+};
 use crate::{
     Context,
     error::CommandError,
@@ -34,9 +39,49 @@ use crate::{
     output::{Column, Report},
 };
 
+#[derive(Args)]
+pub(crate) struct RedriveArgs {
+    /// The queue
+    group: String,
+    /// Only the records at these positions in the dead-letter topic
+    #[arg(long, value_name = "PARTITION:OFFSET,..", value_delimiter = ',')]
+    letters: Vec<String>,
+    /// Only records with this text in their key, value or headers
+    #[arg(long, value_name = "TEXT")]
+    filter: Option<String>,
+    /// The queue that holds them, if a dead-letter exchange routes to several
+    #[arg(long = "from-queue", value_name = "QUEUE")]
+    from: Option<String>,
+    #[command(flatten)]
+    vhost: VhostArgs,
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+pub(super) async fn run(context: &Context, arguments: RedriveArgs) -> Result<Exit, CommandError> {
+    let RedriveArgs { group, letters, filter, mut from, vhost: VhostArgs { vhost }, urls } = arguments;
+    let group = names::find(context, None, &group, vhost.as_deref()).await?.stored;
+    if let Some(holder) = &mut from {
+        *holder = names::find(context, None, holder, vhost.as_deref()).await?.stored;
+    }
+
+    let client = Client::connect(&context.settings).await?;
+    let offsets = offsets_of(&client, &group).await?;
+    let selection =
+        Selection::parse(&letters, filter.clone()).map_err(|reason| Failure::usage(&group, reason))?;
+    if from.is_some() || has_exchange(&client, &group).await? {
+        let body =
+            json!({"letters": (!letters.is_empty()).then_some(&letters), "filter": filter, "from": from});
+        return in_broker(context, &urls, &group, &body).await;
+    }
+
+    let topics = offsets.into_keys().map(|partition| partition.topic).collect();
+    over_kafka(context, &client, &group, topics, &selection).await
+}
+
 /// Sends the selected dead-letter records back to their source partitions. The parameter `read` holds the topics that
 /// the group consumes.
-pub(super) async fn run(
+async fn over_kafka(
     context: &Context,
     client: &Arc<Client>,
     group: &str,
@@ -84,7 +129,7 @@ pub(super) async fn run(
     print(context, Some(&topic), redrive::run(transport, group, selection, ends).await?)
 }
 
-pub(super) async fn has_exchange(client: &Client, group: &str) -> Result<bool, Failure> {
+async fn has_exchange(client: &Client, group: &str) -> Result<bool, Failure> {
     let settings = settings_of(client, group).await?;
     Ok(settings
         .iter()
@@ -92,7 +137,7 @@ pub(super) async fn has_exchange(client: &Client, group: &str) -> Result<bool, F
 }
 
 /// Only a broker can move the letters of a dead-letter exchange back.
-pub(super) async fn in_broker(
+async fn in_broker(
     context: &Context,
     urls: &UrlArgs,
     group: &str,

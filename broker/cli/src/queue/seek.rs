@@ -9,6 +9,7 @@ use alluvium_protocol::messages::alter_share_group_offsets::{
 };
 use clap::Args;
 
+use super::names::{QueueName, VhostArgs};
 use crate::{
     Context,
     confirmation::Consent,
@@ -18,10 +19,10 @@ use crate::{
 
 #[derive(Args)]
 pub(crate) struct SeekArgs {
-    /// The share group
+    /// The queue
     pub(super) group: String,
-    /// The topic
-    topic: String,
+    /// The topic [default: the queue's own]
+    topic: Option<String>,
     /// start, end, 10, -5 (the last 5 of each partition), @2026-02-14 or @-1h
     #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
     to: String,
@@ -29,12 +30,21 @@ pub(crate) struct SeekArgs {
     #[arg(short, long, value_name = "N,..", value_delimiter = ',')]
     partitions: Vec<i32>,
     #[command(flatten)]
+    pub(super) vhost: VhostArgs,
+    #[command(flatten)]
     consent: Consent,
 }
 
 /// Returns whether the queue was moved, which it is not in a dry run.
-pub(super) async fn run(context: &Context, client: &Client, arguments: &SeekArgs) -> Result<bool, Failure> {
-    let SeekArgs { group, topic, to, partitions, consent } = arguments;
+pub(super) async fn run(
+    context: &Context,
+    client: &Client,
+    queue: &QueueName,
+    arguments: &SeekArgs,
+) -> Result<bool, Failure> {
+    let SeekArgs { topic, to, partitions, consent, .. } = arguments;
+    let group = &queue.stored;
+    let topic = queue.topic(topic.as_deref());
     let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(to, context.clock.now_ms()) else {
         return Err(Failure::usage("--to", format!("--to {to}: not a valid offset or time"))
             .hint("start, end, 10, -5, @2026-02-14 or @-1h"));

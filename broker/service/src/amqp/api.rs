@@ -5,6 +5,7 @@ mod consume;
 mod declare;
 pub mod declared;
 mod listing;
+pub mod names;
 mod publish;
 
 use std::sync::Arc;

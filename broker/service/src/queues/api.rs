@@ -24,7 +24,9 @@ pub use acknowledge::{AckFailure, Receipt, acknowledge};
 pub use delete::delete;
 pub use describe::{consumers, describe, kind_of};
 pub use holder::{Disposition, HoldTerms, Lock, LockHolder, Unrenewed};
-pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, check_declarable, create, purge, purge_ranges};
+pub use manage::{
+    CreatedQueue, PurgeRanges, QueueSpec, check_declarable, check_declared_spec, create, purge, purge_ranges,
+};
 pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};
 pub(crate) use receive::{WAIT_BYTES, deliveries};
 pub use resume::{NOTE_INTERVAL, find_resumed, note_resumed, release_unless_resumed};

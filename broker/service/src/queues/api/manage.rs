@@ -168,13 +168,22 @@ pub async fn check_declarable(caller: &Caller, name: &str, spec: &QueueSpec) -> 
     if let Some(reason) = topics::name_error(name) {
         return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
     }
-    let image = broker.node.confirmed_metadata().await?;
-    let is_new = !image.topics.contains_key(name);
+    let is_new = !broker.node.confirmed_metadata().await?.topics.contains_key(name);
+    check_declared_spec(caller, spec, is_new).map(|()| is_new)
+}
+
+/// The part of `check_declarable` that does not depend on the queue's name.
+pub fn check_declared_spec(
+    Caller { broker, .. }: &Caller,
+    spec: &QueueSpec,
+    is_new: bool,
+) -> Result<(), ServiceError> {
+    let image = broker.node.metadata();
     if spec.has_jobs || is_new && spec.partitions.is_some_and(|it| it != 1) {
         return Err(ServiceError::invalid("a new AMQP or SQS queue has one partition, and holds no jobs"));
     }
     settings::checked(&broker.config, &image, QueueKind::Named, &Configs::new(), spec.settings.clone())
-        .map(|_| is_new)
+        .map(drop)
 }
 
 /// Succeeds also if a concurrent call has created the topic.
