@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Broker, command, rows, run_ok, run_with, shared, topic};
-use crate::support::wait::wait_for;
+use super::{Broker, Running, command, rows, run_ok, run_with, shared, topic};
+use crate::support::wait::{eventually, wait_for};
 
 fn progress(broker: &str, group: &str) -> Value {
     let described = rows(&run_with(broker, &format!("group describe {group} -O json"), ""));
@@ -93,4 +94,69 @@ fn describe_has_the_rates_and_the_time_to_catch_up() {
         }
         stop.store(true, Ordering::Relaxed);
     });
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn pauses_are_shown_beside_the_lag() {
+    let broker = Broker::ephemeral();
+    let run_ok = |line: &str, input: &str| {
+        let ran = run_with(&broker.bootstrap, line, input);
+        assert_eq!(ran.code, 0, "{line}: {ran:?}");
+        ran
+    };
+    super::topic_at(&broker.bootstrap, "orders", 4);
+    run_ok("group seek billing --topics orders --to end", "");
+    run_ok("group seek other --topics orders --to end", "");
+    let commands = ["group list", "group lag", "group lag billing", "group describe billing"];
+    let as_csv = || commands.map(|line| run_ok(&format!("{line} -O csv"), "").stdout);
+    let before = as_csv();
+
+    // 2100-01-01T00:00:00Z.
+    run_ok("group config billing paused=orders:1@4102444800000", "");
+    let pause = json!({
+        "pauses": [{"topic": "orders", "partition": 1, "until_ms": 4_102_444_800_000_i64}],
+        "released": true,
+        "without_effect": null,
+    });
+    for line in commands {
+        let table = run_ok(line, "").stdout;
+        assert_eq!(table.matches("until 2100-01-01T00:00:00.000Z (released)").count(), 1, "{table}");
+
+        let listed = rows(&run_ok(&format!("{line} -O json"), ""));
+        let pauses: Vec<&Value> = listed.iter().filter_map(|row| row.get("pause")).collect();
+        assert_eq!(pauses, [&pause], "{line}");
+    }
+
+    assert_eq!(as_csv(), before);
+    let mut watch = Running::start(&broker.bootstrap, "group lag billing --watch -O csv");
+    assert_eq!(watch.line(), "group,topic,partition,committed,log-end,lag");
+    let table = run_ok("group lag billing", "").stdout;
+    run_ok("group seek restored --to-file -", &table);
+    assert_eq!(run_ok("group export restored", "").stdout, "orders 0 2\norders 1 2\n");
+
+    run_ok("produce orders -p 1 late", "");
+    assert_eq!(progress(&broker.bootstrap, "billing")["status"], "paused");
+
+    run_ok("group config billing paused=orders:1@1", "");
+    eventually("the pause has expired", || !run_ok("group list", "").stdout.contains("PAUSED"));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn describe_names_the_member_that_holds_a_paused_partition() {
+    let broker = Broker::ephemeral();
+    let run = |line: &str| run_with(&broker.bootstrap, line, "");
+    super::topic_at(&broker.bootstrap, "orders", 2);
+    let mut member = Running::start(&broker.bootstrap, "consume orders -g billing --jsonl --client-id slow");
+    member.line();
+
+    member.signal(Signal::STOP);
+    assert_eq!(run("group config billing paused=*").code, 0);
+    let held = run("group describe billing");
+    assert_eq!(held.stdout.matches("until resumed (releasing)").count(), 2, "{held:?}");
+    assert!(held.stderr.contains("Not yet released by slow on 127.0.0.1"), "{held:?}");
+
+    member.signal(Signal::CONT);
+    eventually("the member has let go", || run("group list").stdout.contains("all until resumed (released)"));
 }
