@@ -41,6 +41,7 @@ use crate::{
     classic::GroupContext,
     deadlines::Deadline,
     request::{OffsetCommit, PartitionCommit, Rebalance, RebalanceCause},
+    transactions::Partitions,
 };
 
 /// Member epoch in the heartbeat of a member that joins the group.
@@ -62,8 +63,6 @@ pub(crate) struct AssignedGroup {
     /// The partitions that have an owner.
     owned: HashSet<PartitionId>,
     paused: Paused,
-    /// The partitions that a pause has taken, until a member is given them again.
-    withheld: HashSet<PartitionId>,
     /// The topic metadata version at which the subscriptions were last resolved.
     catalog_version: Option<i64>,
     /// When the target assignment was last computed.
@@ -80,7 +79,6 @@ impl AssignedGroup {
             members: BTreeMap::new(),
             owned: HashSet::new(),
             paused: Paused::default(),
-            withheld: HashSet::new(),
             catalog_version: None,
             assigned_ms: None,
             rebalances: VecDeque::new(),
@@ -224,8 +222,13 @@ impl AssignedGroup {
     }
 
     /// Validates an offset commit. An older member epoch is accepted for partitions that the member has owned since
-    /// that epoch (KIP-1251).
-    pub(crate) fn check_commit(&self, commit: &OffsetCommit, in_transaction: bool) -> Result<(), GroupError> {
+    /// that epoch (KIP-1251), and for those whose offsets are `ignored`.
+    pub(crate) fn check_commit(
+        &self,
+        commit: &OffsetCommit,
+        ignored: &Partitions,
+        in_transaction: bool,
+    ) -> Result<(), GroupError> {
         if self.head.kind == Kind::Share {
             return Err(GroupError::OtherKind);
         }
@@ -248,6 +251,7 @@ impl AssignedGroup {
         }
         let is_still_owned = |offset: &PartitionCommit| {
             member.has_owned_since(PartitionId::new(offset.topic_id, offset.partition), generation)
+                || offset.is_among(ignored)
         };
         if generation < member.epoch && commit.offsets.iter().all(is_still_owned) {
             return Ok(());
@@ -394,10 +398,7 @@ impl AssignedGroup {
             return true;
         }
 
-        for partition in &gained {
-            self.owned.insert(*partition);
-            self.withheld.remove(partition);
-        }
+        self.owned.extend(&gained);
         let member = self.edit(id);
         member.assigned.extend(gained.iter().map(|&partition| (partition, target_epoch)));
         if member.epoch != target_epoch {

@@ -249,6 +249,7 @@ impl Coordinator {
             }
             Request::OffsetFetch(fetch) => {
                 let unstable = if fetch.report_unstable { self.unstable(&fetch) } else { Partitions::new() };
+                self.note_fetch(&fetch);
                 Response::OffsetFetch(self.fetch_offsets(&fetch), unstable)
             }
             Request::DescribeGroup(group_id) => Response::DescribeGroup(self.describe_classic(&group_id)),

@@ -18,8 +18,9 @@ const MAX_TOPIC_BYTES: usize = 249;
 
 /// The classic assignors whose clients take their partitions from the assignment alone. Others, such as that of Kafka
 /// Streams, repeat them in the user data, and fail if the two differ.
-pub const FILTERED_ASSIGNORS: [&str; 5] =
-    ["range", "roundrobin", "sticky", "cooperative-sticky", "RoundRobinAssigner"];
+pub(crate) const FILTERED_ASSIGNORS: [&str; 5] =
+    ["range", "roundrobin", "sticky", "cooperative-sticky", KAFKAJS_ASSIGNOR];
+pub(crate) const KAFKAJS_ASSIGNOR: &str = "RoundRobinAssigner";
 
 /// What a pause applies to: `*`, `TOPIC` or `TOPIC:PARTITION`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

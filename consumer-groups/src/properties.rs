@@ -2,6 +2,8 @@
 //! request must get exactly one response, no generation may have two assignments, and replaying its records must
 //! restore its offsets.
 
+mod pauses;
+
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;

@@ -44,8 +44,6 @@ impl AssignedGroup {
             }
         }
 
-        self.withheld.retain(|partition| topics.contains_key(&partition.topic_id));
-        self.withheld.extend(&partitions);
         self.paused = Paused { partitions, next_expiry_ms: pauses.next_expiry(now_ms) };
     }
 
@@ -62,15 +60,6 @@ impl AssignedGroup {
         let mut targets = self.members.values().flat_map(|member| &member.target);
         targeted + paused.len() == subscribed
             && (paused.is_empty() || !targets.any(|partition| paused.contains(partition)))
-    }
-
-    /// Whether a pause has taken the partition, and no member has been given it since.
-    pub(crate) fn withholds(&self, partition: PartitionId) -> bool {
-        self.withheld.contains(&partition)
-    }
-
-    pub(crate) fn withholds_any(&self) -> bool {
-        !self.withheld.is_empty()
     }
 
     /// The partitions that a member owns; with `None`, those of all members.

@@ -10,7 +10,7 @@ use crate::{
     Record, RecordError, State,
     consumer_protocol::{decode_assignment, decode_subscription, with_partitions},
     own_record::{Part, value_of},
-    pause::{FILTERED_ASSIGNORS, Holder, Pauses, Release},
+    pause::{FILTERED_ASSIGNORS, Holder, KAFKAJS_ASSIGNOR, Pauses, Release},
     request::RebalanceCause,
     transactions::Partitions,
 };
@@ -164,12 +164,15 @@ impl ClassicGroup {
             return Release { unsupported: Some(protocol.to_owned()), ..Release::default() };
         }
 
+        // KafkaJS forgets its positions in every rebalance, and without partitions takes five seconds to send a heartbeat.
+        let needs_proof = self.protocol.as_deref() != Some(KAFKAJS_ASSIGNOR);
+
         let mut waiting_for = Vec::new();
         for member in self.members.values() {
             let holds_up = match self.state {
                 State::PreparingRebalance => member.awaiting_join.is_none(),
                 State::CompletingRebalance => member.awaiting_sync.is_none(),
-                _ => !member.has_seen_assignment || has_any(&self.held(member), is_wanted),
+                _ => (needs_proof && !member.has_seen_assignment) || has_any(&self.held(member), is_wanted),
             };
             if holds_up {
                 waiting_for.push(Holder {

@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    Coordinator, Group, MAX_COMMIT_BYTES, MAX_STRING_BYTES, Outcome, offset_record, pauses::contains,
-};
+use super::{Coordinator, Group, MAX_COMMIT_BYTES, MAX_STRING_BYTES, Outcome, offset_record};
 use crate::{
     Producer,
     deadlines::Deadline,
@@ -27,11 +25,12 @@ impl Coordinator {
             return self.write_offsets(commit, None, &Partitions::new(), now_ms, outcome);
         }
 
+        let ignored = self.ignored_offsets(commit, now_ms);
         let generation = commit.generation;
         match self.groups.get(&commit.group_id) {
             Some(Group { assigned: Some(group), .. }) => {
                 let in_transaction = false;
-                group.check_commit(commit, in_transaction)?;
+                group.check_commit(commit, &ignored, in_transaction)?;
             }
             Some(_) => {
                 let checked = self.with_classic_group(&commit.group_id, now_ms, outcome, |group, context| {
@@ -45,7 +44,7 @@ impl Coordinator {
             None => return Err(GroupError::IllegalGeneration { generation }),
         }
 
-        let ignored = self.taken_from_committer(commit, now_ms);
+        self.await_fetch(&commit.group_id, &ignored);
         self.write_offsets(commit, None, &ignored, now_ms, outcome)
     }
 
@@ -59,7 +58,7 @@ impl Coordinator {
         match self.groups.get(&commit.group_id) {
             Some(Group { assigned: Some(group), .. }) => {
                 let in_transaction = true;
-                group.check_commit(commit, in_transaction)?;
+                group.check_commit(commit, &Partitions::new(), in_transaction)?;
             }
             Some(group) => group.classic.check_transactional_commit(
                 &commit.member_id,
@@ -101,7 +100,7 @@ impl Coordinator {
                 results.push(Err(GroupError::OffsetMetadataTooLarge { bytes, max_bytes }));
                 continue;
             }
-            if contains(ignored, &partition.topic, partition.partition) {
+            if partition.is_among(ignored) {
                 results.push(Ok(()));
                 continue;
             }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::pauses::Unfetched;
 use crate::{
     State,
     assigned::{AssignedGroup, Kind},
@@ -16,6 +17,7 @@ pub(crate) struct Group {
     pub(super) classic: ClassicGroup,
     pub(super) assigned: Option<Box<AssignedGroup>>,
     pub(super) offsets: OffsetsByTopic,
+    pub(super) unfetched: Unfetched,
 }
 
 impl Group {
@@ -24,6 +26,7 @@ impl Group {
             classic: ClassicGroup::new(Arc::clone(id), now_ms),
             assigned: None,
             offsets: OffsetsByTopic::new(),
+            unfetched: Unfetched::new(),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Decides who may commit a paused partition.
 //!
-//! | committer | while it may be reading the partition | after that, until the partition is assigned again |
+//! | committer | while it may be reading the partition | after that, until its next owner has fetched the offset |
 //! | --- | --- | --- |
 //! | a member | accepted, so that its last commit counts | ignored; rejected in a transaction |
 //! | an administrator | REBALANCE_IN_PROGRESS, which tools retry | accepted |
@@ -9,16 +9,27 @@
 //! would undo a seek, so they are acknowledged and ignored. Kafka promises nothing for a partition that the committer
 //! does not own.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::{Coordinator, Group};
 use crate::{
     GroupError,
-    assigned::{Kind, PartitionId},
+    assigned::{Catalog, Kind},
     pause::Release,
-    request::{OffsetCommit, PartitionCommit},
+    request::{OffsetCommit, OffsetFetch, PartitionCommit},
     transactions::Partitions,
 };
+
+/// How long the commits of a partition's new owner are ignored at most. An application that sets its own position never
+/// fetches the offset.
+const FETCH_TIMEOUT_MS: u64 = 30_000;
+
+/// The paused or resumed partitions whose offsets no owner has fetched yet, by topic. Each has the time of the first commit
+/// since it was assigned again.
+pub(super) type Unfetched = BTreeMap<Arc<str>, BTreeMap<i32, Option<i64>>>;
 
 impl Coordinator {
     /// How far a group has followed its pauses. A group that does not exist has nothing to release.
@@ -68,7 +79,11 @@ impl Coordinator {
     ///
     /// # Errors
     /// It is one, but the members have not yet released all of the partitions.
-    pub(super) fn admit_paused_seek(&self, commit: &OffsetCommit, now_ms: i64) -> Result<bool, GroupError> {
+    pub(super) fn admit_paused_seek(
+        &mut self,
+        commit: &OffsetCommit,
+        now_ms: i64,
+    ) -> Result<bool, GroupError> {
         let Some(group) = self.groups.get(&commit.group_id) else { return Ok(false) };
         if !commit.is_anonymous() || !group.can_be_paused() {
             return Ok(false);
@@ -85,7 +100,77 @@ impl Coordinator {
             named.entry(offset.topic.clone()).or_default().insert(offset.partition);
         }
         let release = self.release_of(group, &|topic, partition| contains(&named, topic, partition));
-        if release.is_complete { Ok(true) } else { Err(GroupError::RebalanceInProgress) }
+        if !release.is_complete {
+            return Err(GroupError::RebalanceInProgress);
+        }
+
+        self.await_fetch(&commit.group_id, &named);
+        Ok(true)
+    }
+
+    /// Keeps the members from overwriting the offsets of these partitions before their next owners have fetched them.
+    pub(super) fn await_fetch(&mut self, group_id: &str, partitions: &Partitions) {
+        for (topic, indexes) in partitions {
+            let Some(group) = self.groups.get_mut(group_id) else { return };
+            if group.is_subscribed_to(topic) {
+                let unfetched = group.unfetched.entry(Arc::clone(topic)).or_default();
+                for &index in indexes {
+                    unfetched.entry(index).or_default();
+                }
+            }
+        }
+    }
+
+    /// A fetch that names an assigned partition is taken for its owner's. Tools ask for all partitions instead.
+    pub(super) fn note_fetch(&mut self, fetch: &OffsetFetch) {
+        let Some(group) = self.groups.get_mut(&fetch.group_id) else { return };
+        if group.unfetched.is_empty() {
+            return;
+        }
+
+        let held = group.held_by(None, &*self.catalog);
+        for (topic, indexes) in fetch.topics.iter().flatten() {
+            let Some(unfetched) = group.unfetched.get_mut(topic) else { continue };
+            for index in indexes {
+                if contains(&held, topic, *index) {
+                    unfetched.remove(index);
+                }
+            }
+        }
+        group.unfetched.retain(|_, partitions| !partitions.is_empty());
+    }
+
+    /// The partitions of a member's commit whose offsets are acknowledged but not stored.
+    pub(super) fn ignored_offsets(&mut self, commit: &OffsetCommit, now_ms: i64) -> Partitions {
+        let mut ignored = self.taken_from_committer(commit, now_ms);
+        let Some(group) = self.groups.get_mut(&commit.group_id) else { return ignored };
+        if group.unfetched.is_empty() {
+            return ignored;
+        }
+        if !group.can_be_paused() {
+            group.unfetched.clear();
+            return ignored;
+        }
+
+        let held = group.held_by(None, &*self.catalog);
+        for offset in &commit.offsets {
+            let is_read = group.is_subscribed_to(&offset.topic);
+            let Some(unfetched) = group.unfetched.get_mut(&offset.topic) else { continue };
+            let Some(first_commit_ms) = unfetched.get_mut(&offset.partition) else { continue };
+            if offset.is_among(&held) {
+                first_commit_ms.get_or_insert(now_ms);
+            }
+
+            let is_overdue =
+                first_commit_ms.is_some_and(|since_ms| now_ms.abs_diff(since_ms) > FETCH_TIMEOUT_MS);
+            if is_overdue || !is_read {
+                unfetched.remove(&offset.partition);
+            } else {
+                ignored.entry(Arc::clone(&offset.topic)).or_default().insert(offset.partition);
+            }
+        }
+        group.unfetched.retain(|_, partitions| !partitions.is_empty());
+        ignored
     }
 
     /// The partitions of a consumer's commit that a pause has taken from it.
@@ -93,22 +178,22 @@ impl Coordinator {
         let mut taken = Partitions::new();
         let Some(group) = self.groups.get(&commit.group_id) else { return taken };
         let pauses = self.catalog.pauses(&commit.group_id);
-        if (pauses.is_empty() && !group.withholds_any()) || !group.can_be_paused() {
+        let withheld = &group.classic.withheld;
+        let withholds_any = !pauses.is_empty() || withheld.record().is_some() || !group.unfetched.is_empty();
+        if !withholds_any || !group.can_be_paused() {
             return taken;
         }
 
         // An older producer commits in a transaction without saying for which member.
         let member_id = if commit.is_anonymous() { None } else { Some(&*commit.member_id) };
-        let held = match &group.assigned {
-            Some(assigned) => assigned.held_by(member_id, &*self.catalog),
-            None => group.classic.held_by(member_id),
-        };
-
+        let held = group.held_by(member_id, &*self.catalog);
         for offset in &commit.offsets {
-            let is_withheld =
-                pauses.covers(&offset.topic, offset.partition, now_ms) || group.withholds(offset);
-            if is_withheld && !contains(&held, &offset.topic, offset.partition) {
-                taken.entry(offset.topic.clone()).or_default().insert(offset.partition);
+            let PartitionCommit { topic, partition, .. } = offset;
+            let is_withheld = pauses.covers(topic, *partition, now_ms)
+                || withheld.contains(topic, *partition)
+                || group.unfetched.get(topic).is_some_and(|unfetched| unfetched.contains_key(partition));
+            if is_withheld && !offset.is_among(&held) {
+                taken.entry(Arc::clone(topic)).or_default().insert(*partition);
             }
         }
         taken
@@ -124,18 +209,18 @@ impl Group {
         }
     }
 
-    fn withholds(&self, offset: &PartitionCommit) -> bool {
+    /// The partitions that a member may be reading; with `None`, those of all members.
+    fn held_by(&self, member_id: Option<&str>, catalog: &dyn Catalog) -> Partitions {
         match &self.assigned {
-            Some(assigned) => assigned.withholds(PartitionId::new(offset.topic_id, offset.partition)),
-            None => self.classic.withheld.contains(&offset.topic, offset.partition),
+            Some(assigned) => assigned.held_by(member_id, catalog),
+            None => self.classic.held_by(member_id),
         }
     }
+}
 
-    fn withholds_any(&self) -> bool {
-        match &self.assigned {
-            Some(assigned) => assigned.withholds_any(),
-            None => self.classic.withheld.record().is_some(),
-        }
+impl PartitionCommit {
+    pub(crate) fn is_among(&self, partitions: &Partitions) -> bool {
+        contains(partitions, &self.topic, self.partition)
     }
 }
 
@@ -145,6 +230,6 @@ impl OffsetCommit {
     }
 }
 
-pub(super) fn contains(partitions: &Partitions, topic: &str, partition: i32) -> bool {
+fn contains(partitions: &Partitions, topic: &str, partition: i32) -> bool {
     partitions.get(topic).is_some_and(|indexes| indexes.contains(&partition))
 }
