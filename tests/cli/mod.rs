@@ -20,6 +20,7 @@ mod offsets;
 mod operations;
 mod outputs;
 mod packaging;
+mod pauses;
 mod produce;
 mod profiles;
 mod queue_import;
@@ -222,7 +223,7 @@ fn rows(ran: &CliOutput) -> Vec<Value> {
 }
 
 /// Commands that print rows, each with a word expected in its table header.
-const PRINT_ROWS: [(&str, &str); 37] = [
+const PRINT_ROWS: [(&str, &str); 39] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
     ("topic describe every", "TOPIC"),
@@ -243,6 +244,8 @@ const PRINT_ROWS: [(&str, &str); 37] = [
     ("group lag readers", "GROUP"),
     ("group lag", "PARTITIONS"),
     ("group seek readers --to start --dry-run", "REPLAYED"),
+    ("group pause readers", "PAUSED"),
+    ("group resume readers every:0", "PAUSED"),
     ("group delete readers --dry-run", "RESULT"),
     ("group delete-offsets readers --topics every --dry-run", "COMMITTED"),
     ("cluster info", "BROKER"),

@@ -6,6 +6,7 @@ mod delete_offsets;
 mod export;
 mod insight;
 mod lag;
+pub(super) mod pause;
 mod pause_status;
 mod progress;
 mod trend;
@@ -51,7 +52,11 @@ pub(super) enum GroupCommand {
     Describe(DescribeArgs),
     /// Show the lag of all groups, or the per-partition lag of the given groups
     Lag(lag::LagArgs),
-    /// Move the committed offsets of a group that has no members
+    /// Take partitions away from a group's consumers, without stopping them
+    Pause(pause::PauseArgs),
+    /// Give paused partitions back to a group's consumers
+    Resume(pause::ResumeArgs),
+    /// Move the committed offsets of a group, to replay or skip records
     #[command(visible_aliases = ["reset", "reset-offsets"])]
     Seek(seek::SeekArgs),
     /// Show or change the settings of a group or a queue
@@ -71,6 +76,8 @@ impl GroupCommand {
             Self::List => "group list",
             Self::Describe(_) => "group describe",
             Self::Lag(_) => "group lag",
+            Self::Pause(_) => "group pause",
+            Self::Resume(_) => "group resume",
             Self::Seek(_) => "group seek",
             Self::Config(_) => "group config",
             Self::Export(_) => "group export",
@@ -92,7 +99,9 @@ pub(super) async fn run(context: &Context, command: GroupCommand) -> Result<Exit
         GroupCommand::List => interruptible(list(context)).await,
         GroupCommand::Describe(arguments) => interruptible(describe(context, &arguments)).await,
         GroupCommand::Lag(arguments) => lag::run(context, &arguments).await,
-        GroupCommand::Seek(arguments) => interruptible(seek::run(context, &arguments)).await,
+        GroupCommand::Pause(arguments) => interruptible(pause::pause(context, &arguments)).await,
+        GroupCommand::Resume(arguments) => interruptible(pause::resume(context, &arguments)).await,
+        GroupCommand::Seek(arguments) => seek::run(context, &arguments).await,
         GroupCommand::Config(arguments) => {
             interruptible(config::run(context, "group config", arguments)).await
         }

@@ -35,6 +35,7 @@ mod job;
 mod mirror;
 mod notice;
 mod output;
+mod pauses;
 mod preview;
 mod produce;
 mod profile;

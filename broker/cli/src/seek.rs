@@ -1,12 +1,14 @@
-//! `alluvium group seek`: resets the committed offsets of a group that has no members.
+//! `alluvium group seek`: resets the committed offsets of a group.
 
 pub(crate) mod file;
+mod live;
 pub(crate) mod selection;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::Arc,
+    time::Duration,
 };
 
 use alluvium_client::{
@@ -19,17 +21,17 @@ use alluvium_formats::{
     offset_spec::{Bound, SeekTarget, timestamp_hint},
     time::UTC_ASSUMED,
 };
-use alluvium_protocol::{
-    ErrorCode, Str,
-    messages::{describe_groups::DescribedGroupMember, offset_commit::OffsetCommitRequest},
-};
+use alluvium_protocol::{ErrorCode, Str, messages::offset_commit::OffsetCommitRequest};
 use clap::Args;
+use consumer_groups::pause::Scope;
 use serde_json::json;
+use tokio::time::Instant;
 
-use self::selection::Selection;
+use self::{live::PausedGroup, selection::Selection};
 use super::{
     Context,
-    group::known,
+    group::{described, known, pause::warn_of_non_members},
+    interruptible,
     notice::{note, warn},
     output::{Column, Report, count_of},
     topic::resolve_topics,
@@ -38,7 +40,12 @@ use crate::{
     confirmation::Consent,
     error::CommandError,
     preview::{self, Change},
+    produce::positive_duration,
 };
+
+type Offsets = BTreeMap<TopicPartition, i64>;
+/// The error code of each partition in a commit.
+type Codes = BTreeMap<TopicPartition, i16>;
 
 #[derive(Args)]
 #[command(group(clap::ArgGroup::new("target").required(true).args(["to", "to_group", "to_file"])))]
@@ -62,6 +69,12 @@ pub(super) struct SeekArgs {
     /// Only these partitions [default: all]
     #[arg(short, long, value_name = "N,..", value_delimiter = ',')]
     partitions: Vec<i32>,
+    /// Seek while the consumers run: pause the partitions, move them, and resume them
+    #[arg(long)]
+    live: bool,
+    /// How long to wait for the members to give up paused partitions; after that, nothing is moved
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
+    max_wait: Duration,
     #[command(flatten)]
     consent: Consent,
 }
@@ -93,49 +106,113 @@ impl SeekArgs {
     }
 }
 
+/// The offsets that a group has, and those to which it would go.
+struct Plan {
+    committed: Offsets,
+    new: Offsets,
+}
+
+/// What remains to be done when a seek has ended, however it ends.
+#[derive(Default)]
+struct Aftermath {
+    paused: Option<PausedGroup>,
+    moved: Offsets,
+}
+
 pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit, CommandError> {
+    let mut aftermath = Aftermath::default();
+    let result = interruptible(seek(context, arguments, &mut aftermath)).await;
+    if let Some(paused) = &aftermath.paused {
+        paused.resume(&aftermath.moved).await;
+    }
+    result
+}
+
+async fn seek(
+    context: &Context,
+    arguments: &SeekArgs,
+    aftermath: &mut Aftermath,
+) -> Result<Exit, CommandError> {
     let group = arguments.group.as_str();
     let destination = arguments.destination(context.clock.now_ms())?;
     let selection = Selection::parse(&arguments.topics, &arguments.partitions)?;
     let client = Client::connect(&context.settings).await?;
-    let members = members(&client, group).await?;
-    if !members.is_empty() {
-        let who: Vec<String> = members
-            .iter()
-            .map(|member| format!("{} at {}", member.client_id, member.client_host.trim_start_matches('/')))
-            .collect();
-        return Err(kafka_failure(
-            ErrorCode::NonEmptyGroup.number(),
-            group,
-            &format!("group '{group}' cannot be moved"),
-            None,
-        )
-        .hint(format!("stop {} first: {}", count_of(who.len(), "member"), who.join(", ")))
-        .into());
-    }
-    let committed = client.committed(group).await?;
-    let mut new = match destination {
-        Destination::Offsets(offsets) => clamped(&client, offsets).await?,
-        Destination::Group(other) => clamped(&client, known(&client, other).await?.committed).await?,
-        Destination::Place(target) => offsets_at(&client, target, &committed, &selection.patterns()).await?,
-    };
-    selection.apply(&mut new)?;
-    if new.is_empty() {
-        return Err(Failure::local(
-            Exit::NotFound,
-            "NOTHING_COMMITTED",
-            group,
-            format!("group '{group}' has no committed offsets to move"),
-        )
-        .hint("specify topics: --topics TOPIC,..")
-        .into());
+
+    // A missing group is no error, because a seek can create it.
+    let described = described(&client, group).await?;
+    let is_live = arguments.live && &*described.group_state != "Dead";
+    let mut earlier_pauses = None;
+    if is_live {
+        aftermath.paused = Some(PausedGroup::connect(context, group).await?);
+    } else if !described.members.is_empty() {
+        let found = PausedGroup::find(context, group).await;
+        let (paused, status) = found.ok_or_else(|| live::has_members(group, &described.members))?;
+        aftermath.paused = Some(paused);
+        earlier_pauses = Some(status);
     }
 
-    let mut codes = BTreeMap::new();
-    if accept_skips(context, &arguments.consent, group, &committed, &new).await? {
-        codes = commit_offsets(&client, group, &new).await?;
+    let mut plan = plan_seek(&client, group, &destination, &selection).await?;
+    if earlier_pauses.is_some_and(|status| live::first_running(&status, &plan.new).is_some()) {
+        return Err(live::has_members(group, &described.members).into());
     }
-    seek_report(group, &committed, &new, &codes).print(&context.terminal)
+    if is_live && described.members.is_empty() {
+        warn_of_non_members(group);
+    }
+    if !accept_skips(context, &arguments.consent, group, &plan.committed, &plan.new).await? {
+        return seek_report(group, &plan, &Codes::new()).print(&context.terminal);
+    }
+
+    let Some(paused) = &mut aftermath.paused else {
+        let codes = commit_offsets(&client, group, &plan.new).await?;
+        return seek_report(group, &plan, &codes).print(&context.terminal);
+    };
+
+    let deadline = Instant::now() + arguments.max_wait;
+    let is_place = matches!(destination, Destination::Place(_));
+    let pauses_all = is_live && is_place && selection.is_everything();
+    if pauses_all {
+        paused.pause(vec![Scope::All], arguments.max_wait).await?;
+    } else if is_live {
+        paused.pause(live::scopes_of(&client, &plan.new).await?, arguments.max_wait).await?;
+    }
+    paused.wait_for_release(&plan.new, deadline).await?;
+
+    // The members have read on, and made their last commits. Those may include a first one in some partition.
+    if is_place {
+        let mut latest = plan_seek(&client, group, &destination, &selection).await?;
+        latest.new.retain(|partition, _| pauses_all || plan.new.contains_key(partition));
+        plan = latest;
+    } else {
+        plan.committed = client.committed(group).await?;
+    }
+
+    let codes = live::commit(&client, group, &plan.new, deadline).await?;
+    if codes.values().all(|code| *code == 0) {
+        aftermath.moved = plan.new.clone();
+    }
+    seek_report(group, &plan, &codes).print(&context.terminal)
+}
+
+async fn plan_seek(
+    client: &Client,
+    group: &str,
+    destination: &Destination<'_>,
+    selection: &Selection,
+) -> Result<Plan, Failure> {
+    let committed = client.committed(group).await?;
+    let mut new = match destination {
+        Destination::Offsets(offsets) => clamped(client, offsets.clone()).await?,
+        Destination::Group(other) => clamped(client, known(client, other).await?.committed).await?,
+        Destination::Place(target) => offsets_at(client, *target, &committed, &selection.patterns()).await?,
+    };
+    selection.apply(&mut new)?;
+
+    if new.is_empty() {
+        let message = format!("group '{group}' has no committed offsets to move");
+        return Err(Failure::local(Exit::NotFound, "NOTHING_COMMITTED", group, message)
+            .hint("specify topics: --topics TOPIC,.."));
+    }
+    Ok(Plan { committed, new })
 }
 
 /// Shows what a group or queue skips by moving from its `current` offsets to `new`. Returns whether to go ahead.
@@ -167,11 +244,6 @@ pub(crate) async fn accept_skips(
         partitions => format!("Skip records in {partitions} partitions? --partitions would select some."),
     };
     preview::accept(context, consent, &Change::seeks(group, &forward), suspected, &question).await
-}
-
-/// Lists a group's members. A missing group has none and is not an error, because `seek` can create it.
-async fn members(client: &Client, group: &str) -> Result<Vec<DescribedGroupMember>, Failure> {
-    Ok(super::group::described(client, group).await?.members)
 }
 
 /// Clamps each offset to its partition's range, with a warning.
@@ -236,12 +308,7 @@ async fn offsets_at(
     }
 }
 
-fn seek_report(
-    group: &str,
-    committed: &BTreeMap<TopicPartition, i64>,
-    new: &BTreeMap<TopicPartition, i64>,
-    codes: &BTreeMap<TopicPartition, i16>,
-) -> Report {
+fn seek_report(group: &str, Plan { committed, new }: &Plan, codes: &Codes) -> Report {
     let mut report = Report::new(
         "group seek",
         &[
@@ -277,7 +344,7 @@ fn seek_report(
     report
 }
 
-/// Commits offsets without joining the group, which must be empty. Returns each partition's error code.
+/// Commits offsets without joining the group, which must be empty or have these partitions paused. Returns each partition's error code.
 async fn commit_offsets(
     client: &Client,
     group: &str,

@@ -54,6 +54,8 @@ struct PauseState {
     waiting_for: Vec<AwaitedMember>,
     /// Why the members cannot be paused, if so.
     without_effect: Option<String>,
+    /// The broker's clock, by which pauses end.
+    now_ms: i64,
     /// The entries that this request has added. Resume with them as `entries`, to end only these.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     added: Vec<String>,
@@ -85,6 +87,7 @@ async fn describe_pause(user: User, Path(group): Path<String>) -> Reply<PauseSta
         without_effect: release
             .unsupported
             .map(|protocol| pauses::cannot_be_paused(&group, &protocol).reason),
+        now_ms: pauses::time_after(&user, Duration::ZERO),
         added: Vec::new(),
     }))
 }
@@ -96,8 +99,10 @@ struct PauseRequest {
     /// Each is `TOPIC` or `TOPIC:PARTITION`. Without any, everything is paused.
     #[serde(default, deserialize_with = "crate::body::bounded")]
     partitions: Vec<String>,
-    /// The pause ends after this time. Without it, it lasts until the group is resumed.
+    /// The pause ends after this time. Without it and `until_ms`, it lasts until the group is resumed.
     duration_ms: Option<u64>,
+    /// The pause ends at this time. Unlike a request with a duration, one with this adds no second entry if it is repeated.
+    until_ms: Option<i64>,
 }
 
 /// Keep the consumers of a group or queue from reading, without stopping them
@@ -108,13 +113,18 @@ async fn pause_group(
     Path(group): Path<String>,
     Sent(pause): Sent<PauseRequest>,
 ) -> Reply<PauseState> {
-    if pause.duration_ms == Some(0) {
-        return Err(ServiceError::invalid("'duration_ms' must be at least 1").into());
+    let until_ms = match (pause.duration_ms, pause.until_ms) {
+        (Some(_), Some(_)) => {
+            return Err(ServiceError::invalid("give either 'duration_ms' or 'until_ms'").into());
+        }
+        (Some(duration_ms), None) => Some(pauses::time_after(&user, Duration::from_millis(duration_ms))),
+        (None, until_ms) => until_ms,
+    };
+    if until_ms.is_some_and(|until_ms| until_ms <= pauses::time_after(&user, Duration::ZERO)) {
+        return Err(ServiceError::invalid("the pause would end before it begins").into());
     }
 
-    let duration = pause.duration_ms.map(Duration::from_millis);
-    let added = pauses::pause(&user, &group, scopes(&pause.partitions)?, duration).await?;
-
+    let added = pauses::pause(&user, &group, scopes(&pause.partitions)?, until_ms).await?;
     let Json(state) = describe_pause(user, Path(group)).await?;
     Ok(Json(PauseState { added: added.entries().iter().map(ToString::to_string).collect(), ..state }))
 }

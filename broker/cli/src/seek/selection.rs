@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use alluvium_client::{TopicPartition, connection::kafka_failure, failure::Failure};
 use alluvium_protocol::ErrorCode;
+use consumer_groups::pause::Scope;
 
 use crate::topic::matches_pattern;
 
@@ -49,6 +50,22 @@ impl Selection {
     /// The topics' names or patterns, without partitions.
     pub(crate) fn patterns(&self) -> Vec<String> {
         self.topics.iter().map(|topic| topic.pattern.clone()).collect()
+    }
+
+    /// The topics and partitions as scopes of a pause, which cannot be patterns.
+    pub(crate) fn scopes(&self) -> Result<Vec<Scope>, Failure> {
+        let mut texts = Vec::new();
+        for SelectedTopic { pattern, partitions } in &self.topics {
+            if partitions.is_empty() {
+                texts.push(pattern.clone());
+            }
+            texts.extend(partitions.iter().map(|index| format!("{pattern}:{index}")));
+        }
+        texts.iter().map(|text| text.parse().map_err(|reason: String| Failure::usage(text, reason))).collect()
+    }
+
+    pub(crate) fn is_everything(&self) -> bool {
+        self.topics.is_empty() && self.partitions.is_empty()
     }
 
     /// Keeps the selected partitions. Fails if a partition that was named is not among `offsets`.

@@ -76,13 +76,18 @@ pub async fn status(caller: &Caller, group: &str) -> Result<PauseStatus, Service
     Ok(PauseStatus { pauses, release })
 }
 
+/// The time by this node's clock after `duration`.
+pub fn time_after(caller: &Caller, duration: Duration) -> i64 {
+    caller.broker.clock.now_ms().saturating_add(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX))
+}
+
 /// Pauses the scopes, or everything if there are none. Returns the new entries, without waiting for the members.
 /// Requires ALTER_CONFIGS and DESCRIBE on the group, or the permission to change a queue's settings.
 pub async fn pause(
     caller: &Caller,
     group: &str,
     mut scopes: Vec<Scope>,
-    duration: Option<Duration>,
+    until_ms: Option<i64>,
 ) -> Result<Pauses, ServiceError> {
     let broker = &caller.broker;
     caller.confirm_metadata().await?;
@@ -100,10 +105,6 @@ pub async fn pause(
         scopes.push(Scope::All);
     }
 
-    let now_ms = broker.clock.now_ms();
-    let end_of =
-        |duration: Duration| now_ms.saturating_add(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX));
-    let until_ms = duration.map(end_of);
     let added = Pauses::new(scopes.into_iter().map(|scope| Pause { scope, until_ms }).collect());
     edit(caller, group, APPEND, &added).await?;
     Ok(added)

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// How long a live seek's pause outlasts its wait, for the commit.
-pub const COMMIT_MARGIN: Duration = Duration::from_secs(30);
+const COMMIT_MARGIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Offsets by topic and partition.
@@ -41,7 +41,8 @@ pub async fn pause(
             scopes.extend(partitions.keys().map(|&index| Scope::Partition(topic.clone(), index)));
         }
     }
-    pauses::pause(caller, group, scopes, Some(max_wait + COMMIT_MARGIN)).await
+    let until_ms = pauses::time_after(caller, max_wait + COMMIT_MARGIN);
+    pauses::pause(caller, group, scopes, Some(until_ms)).await
 }
 
 /// Waits until the group's members have given up the partitions of `offsets`, after which their commits are final.

@@ -1,0 +1,200 @@
+//! `group pause`, `group resume` and `group seek --live`, with the CLI's own consumer. `tests/clients` has other clients.
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::{Broker, CliOutput, Running, rows, run_with};
+use crate::support::{
+    broker::{LAST_RELEASE, earlier, program},
+    cluster::{Cluster, StopMode},
+    http::{ok, send_json},
+    wait::eventually,
+};
+
+/// A broker with the topic `orders`, of two partitions.
+struct Shop {
+    broker: Broker,
+}
+
+impl Shop {
+    fn open() -> Self {
+        let settings = ["--set=group.initial.rebalance.delay.ms=0", "--set=offsets.topic.num.partitions=1"];
+        let shop = Self { broker: Broker::ephemeral_with(&settings) };
+        shop.ok("topic create orders --partitions 2");
+        shop
+    }
+
+    fn run(&self, line: &str) -> CliOutput {
+        run_with(&self.broker.bootstrap, line, "")
+    }
+
+    #[track_caller]
+    fn ok(&self, line: &str) -> CliOutput {
+        let ran = self.run(line);
+        assert_eq!(ran.code, 0, "{line}: {ran:?}");
+        ran
+    }
+
+    #[track_caller]
+    fn fails(&self, line: &str, code: i32, reason: &str) {
+        let ran = self.run(line);
+        assert!(ran.code == code && ran.stderr.contains(reason), "{line}: {ran:?}");
+    }
+
+    fn produce(&self, partition: i32, values: &[&str]) {
+        let lines: Vec<String> =
+            values.iter().map(|value| json!({"value": value, "partition": partition}).to_string()).collect();
+        assert_eq!(run_with(&self.broker.bootstrap, "produce orders --jsonl", &lines.join("\n")).code, 0);
+    }
+
+    /// Starts a member of `billing`, and waits until it has committed the two records that each partition gets.
+    fn start_billing(&self) -> Running {
+        self.produce(0, &["a0", "a1"]);
+        self.produce(1, &["b0", "b1"]);
+        let mut member =
+            Running::start(&self.broker.bootstrap, r"consume orders -g billing -o start -f %v\n");
+        assert_eq!(sorted_lines(&mut member, 4), ["a0", "a1", "b0", "b1"]);
+        eventually("the commit", || self.run("group export billing").stdout == "orders 0 2\norders 1 2\n");
+        member
+    }
+
+    fn pauses(&self) -> Value {
+        ok(&self.broker.http, "GET /v1/groups/billing/pause", Value::Null)["pauses"].take()
+    }
+
+    #[track_caller]
+    fn paused_after(&self, line: &str) -> Vec<Value> {
+        rows(&self.ok(&format!("{line} -O json"))).iter().map(|row| row["paused"].clone()).collect()
+    }
+}
+
+fn sorted_lines(member: &mut Running, count: usize) -> Vec<String> {
+    let mut lines: Vec<String> = (0..count).map(|_| member.line()).collect();
+    lines.sort();
+    lines
+}
+
+#[test]
+fn a_running_group_replays_from_where_it_is_told() {
+    let shop = Shop::open();
+    let mut member = shop.start_billing();
+
+    shop.fails("group seek billing --to start", 1, "add --live");
+    let moved = rows(&shop.ok("group seek billing --to -1 --topics orders:1 --live -O json"));
+    assert_eq!(
+        moved,
+        [json!({"topic": "orders", "partition": 1, "now": 2, "then": 1, "replayed": 1, "skipped": 0})]
+    );
+    assert_eq!(member.line(), "b1");
+    assert_eq!(shop.pauses(), json!([]));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_paused_partition_is_skipped_and_resumed() {
+    let shop = Shop::open();
+    let mut member = shop.start_billing();
+
+    assert_eq!(shop.paused_after("group pause billing orders:0"), ["orders:0"]);
+    shop.produce(0, &["poison", "a3"]);
+    shop.produce(1, &["b2"]);
+    assert_eq!(member.line(), "b2");
+    assert_eq!(shop.broker.metric("alluvium_consumer_group_paused_partitions{group=\"billing\"}"), 1);
+    assert!(!shop.ok("cluster export").stdout.contains("paused"));
+
+    shop.fails("group seek billing --to +1", 1, "add --live");
+    let skipped = shop.ok("group seek billing --to +1 --topics orders:0");
+    assert!(skipped.stderr.contains("stays paused"), "{skipped:?}");
+    assert!(shop.paused_after("group resume billing").is_empty());
+    assert_eq!(member.line(), "a3");
+}
+
+#[test]
+fn pauses_add_up_and_mistakes_are_named() {
+    let shop = Shop::open();
+    shop.ok("topic create refunds --partitions 1");
+    shop.ok("group seek billing --topics orders,refunds --to start");
+
+    shop.fails("group pause biling", 3, "there is no group 'biling'");
+    shop.fails("group resume biling", 3, "there is no group 'biling'");
+    shop.fails("group pause billing order", 3, "no such topic");
+    shop.fails("group pause billing orders:2", 3, "there is no partition 2");
+    shop.fails("group pause billing orders:x", 2, "not a partition number");
+    assert!(shop.run("group config billing paused=orders@soon").stderr.contains("'soon' is not a time"));
+    assert!(shop.ok("group resume billing").stderr.contains("nothing to resume"));
+
+    assert!(shop.ok("group pause billing").stderr.contains("has no members"));
+    assert_eq!(shop.paused_after("group resume billing orders:0"), ["orders:1", "refunds"]);
+    assert!(shop.ok("group pause billing refunds --for 1h").stderr.contains("lasts longer"));
+
+    // A live seek ends only its own pause.
+    assert!(shop.ok("group seek billing --to end --live").stderr.contains("stays paused"));
+    assert_eq!(shop.paused_after("group resume billing refunds"), ["orders:1"]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_pause_ends_by_itself_and_over_http_a_seek_is_one_request() {
+    let shop = Shop::open();
+    let mut member = shop.start_billing();
+    let seek = |body| send_json(&shop.broker.http, "POST /v1/groups/billing/seek", body);
+
+    assert_eq!(seek(json!({"topic": "orders", "by": -2})).0, 409);
+    assert_eq!(seek(json!({"topic": "orders", "by": -2, "to": "start", "live": true})).0, 400);
+    assert_eq!(seek(json!({"topic": "orders", "partition": 0, "by": -1, "live": true})).0, 200);
+    assert_eq!(member.line(), "a1");
+
+    ok(&shop.broker.http, "POST /v1/groups/billing/pause", json!({"duration_ms": 5000}));
+    eventually("the partitions are taken, or the pause is over", || {
+        let status = ok(&shop.broker.http, "GET /v1/groups/billing/pause", Value::Null);
+        status["released"] == true || status["pauses"] == json!([])
+    });
+    shop.produce(1, &["b2"]);
+    assert_eq!(member.line(), "b2");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_seek_that_gives_up_moves_nothing_and_leaves_no_pause() {
+    let shop = Shop::open();
+    let member = shop.start_billing();
+    member.signal(Signal::STOP);
+
+    shop.fails(
+        "group seek billing --to start --live --max-wait 1s",
+        1,
+        "waiting for 1 member: alluvium-cli at",
+    );
+    assert_eq!(shop.pauses(), json!([]));
+
+    let seek = Running::start(&shop.broker.bootstrap, "group seek billing --to start --live");
+    eventually("the pause", || shop.pauses() != json!([]));
+    seek.interrupt();
+    assert_eq!(seek.end().code, 130);
+    assert_eq!(shop.pauses(), json!([]));
+    assert_eq!(shop.ok("group export billing").stdout, "orders 0 2\norders 1 2\n");
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn a_pause_waits_until_all_nodes_are_upgraded() {
+    let mut cluster = Cluster::start_as(earlier(LAST_RELEASE));
+    let upgrade = |cluster: &mut Cluster, node| {
+        cluster.program = program();
+        cluster.end(node, StopMode::Stopped);
+        cluster.start_all(&mut Vec::new);
+        assert_eq!(run_with(&cluster.brokers(), "cluster health --wait", "").code, 0);
+    };
+    for line in ["topic create orders", "group seek billing --topics orders --to start"] {
+        assert_eq!(run_with(&cluster.brokers(), line, "").code, 0);
+    }
+
+    for node in 0..3 {
+        let refused = run_with(&cluster.brokers(), "group pause billing", "");
+        assert!(refused.code != 0 && refused.stderr.contains("pgrade"), "{refused:?}");
+        assert_eq!(run_with(&cluster.brokers(), "group seek billing --to end", "").code, 0);
+        upgrade(&mut cluster, node);
+    }
+    let paused = run_with(&cluster.brokers(), "group pause billing", "");
+    assert_eq!(paused.code, 0, "{paused:?}");
+}
