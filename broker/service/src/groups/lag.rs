@@ -86,6 +86,9 @@ pub(crate) struct Lags {
 /// their offsets are copied.
 pub(crate) async fn lags(broker: &Broker) -> Lags {
     let mut lags = broker.state::<Groups>().commits(broker);
+    // To consumers, a negative offset means that none is committed.
+    lags.retain(|lag| lag.committed >= 0);
+
     // Read the committed offsets first and the end offsets second, so that an end offset is never staler than the
     // committed offset.
     let partitions = lags.iter().map(|lag| (Arc::clone(&lag.topic), lag.partition)).collect();
