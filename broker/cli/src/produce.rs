@@ -62,6 +62,9 @@ pub(super) struct ProduceArgs {
     /// Partition of every record [default: by key]
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     partition: Option<i32>,
+    /// Ignore the partitions that the input names, and partition by key
+    #[arg(long, conflicts_with = "partition")]
+    ignore_partitions: bool,
     /// Compression codec
     #[arg(short = 'z', long, default_value = "none", value_name = "CODEC", value_parser = codec_parser())]
     compression: Codec,
@@ -175,7 +178,11 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         options.encoders = encoders.clone();
     }
     let (key, partition) = (arguments.key.clone().map(Bytes::from), arguments.partition);
+    let ignores_partitions = arguments.ignore_partitions;
     let complete = move |mut record: ProducedRecord| {
+        if ignores_partitions {
+            record.partition = None;
+        }
         record.key = record.key.or_else(|| key.clone());
         record.partition = partition.or(record.partition);
         record.headers.extend(headers.iter().cloned());
@@ -562,6 +569,9 @@ impl DeliveryStats {
     }
 }
 
+const SPLITS_KEY: &str = "the record names another partition than Kafka's default partitioner chooses for its key, so later \
+    records with this key may go elsewhere; --ignore-partitions partitions by key";
+
 /// Produces records from a file or standard input, and prints one summary row.
 async fn produce_stream(
     context: &Context,
@@ -629,6 +639,10 @@ async fn produce_stream(
                     }
                     let bytes = [&record.key, &record.value].map(|part| part.as_ref().map_or(0, Bytes::len));
                     let Some(sending) = &mut producer else { continue };
+                    if arguments.partition.is_none() && !remarks.contains(&SPLITS_KEY) && sending.splits_key(&record) {
+                        warn(format!("{}: {SPLITS_KEY}", input.position(number)));
+                        remarks.push(SPLITS_KEY);
+                    }
                     if stats.completed() == stats.sent {
                         silent_since = Some(Instant::now());
                     }
@@ -653,7 +667,13 @@ async fn produce_stream(
                             stats.bytes += bytes.iter().sum::<usize>();
                         }
                         Err(failure) => {
-                            report.fail(input.stopped_at(number, false, failure));
+                            let mut failure = input.stopped_at(number, false, failure);
+                            if arguments.partition.is_none() {
+                                failure = failure.hint(format!(
+                                    "to partition by key, resume with --ignore-partitions --from-line {number}"
+                                ));
+                            }
+                            report.fail(failure);
                             producer = None;
                         }
                     }

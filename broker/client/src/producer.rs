@@ -192,6 +192,13 @@ impl Producer {
         Ok(())
     }
 
+    /// Whether the record names a partition that exists, but is not the one for its key.
+    pub fn splits_key(&self, record: &ProducedRecord) -> bool {
+        let (Some(partition), Some(key)) = (record.partition, &record.key) else { return false };
+        let by_key = self.partitions.get(partition_of_key(key, self.partitions.len()));
+        by_key != Some(&partition) && self.partitions.contains(&partition)
+    }
+
     fn partition_for(&mut self, record: &ProducedRecord, bytes: usize) -> Result<i32, Failure> {
         let count = self.partitions.len();
         if let Some(partition) = record.partition {
