@@ -4,6 +4,7 @@
 mod bench;
 mod compare;
 mod consume;
+mod copy;
 mod definitions;
 mod demo;
 mod dump;
@@ -267,7 +268,8 @@ const PRINT_ROWS: [(&str, &str); 39] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 70] = [
+const PRINT_OTHERWISE: [&str; 71] = [
+    "topic copy",
     "cluster export",
     "cluster apply",
     "cluster compare",

@@ -8,6 +8,7 @@ mod clients;
 mod cluster;
 mod commands;
 mod connecting;
+mod copy;
 mod grpc;
 mod http;
 mod mqtt;

@@ -2,6 +2,7 @@
 
 mod add_partitions;
 mod config;
+mod copy;
 mod delete;
 mod freed;
 mod named;
@@ -60,6 +61,8 @@ pub(super) enum TopicCommand {
     AddPartitions(add_partitions::AddPartitionsArgs),
     /// Change the replication factor of topics
     SetReplication(replication::ReplicationArgs),
+    /// Copy records to another topic; repeating the command continues an interrupted copy
+    Copy(copy::CopyArgs),
     /// Delete the oldest records of topics
     Trim(trim::TrimArgs),
     /// Delete topics and all their records
@@ -78,6 +81,7 @@ impl TopicCommand {
             Self::Config(command) => command.name(),
             Self::AddPartitions(_) => "topic add-partitions",
             Self::SetReplication(_) => "topic set-replication",
+            Self::Copy(_) => "topic copy",
             Self::Trim(_) => "topic trim",
             Self::Delete(_) => "topic delete",
             Self::Offsets(_) => "topic offsets",
@@ -146,6 +150,7 @@ pub(super) async fn run(context: &Context, command: TopicCommand) -> Result<Exit
         TopicCommand::Config(command) => config::run(context, &command).await,
         TopicCommand::AddPartitions(arguments) => add_partitions::run(context, &arguments).await,
         TopicCommand::SetReplication(arguments) => replication::run(context, &arguments).await,
+        TopicCommand::Copy(arguments) => copy::run(context, &arguments).await,
         TopicCommand::Trim(arguments) => trim::run(context, &arguments).await,
         TopicCommand::Delete(arguments) => delete::run(context, &arguments).await,
         TopicCommand::Offsets(arguments) => offsets(context, &arguments).await,

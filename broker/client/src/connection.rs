@@ -34,7 +34,7 @@ use super::failure::{Exit, Failure, error_name};
 use crate::{Options, sasl::Credentials};
 
 /// The APIs that this client supports: (key, name, min version, max version).
-const CLIENT_APIS: [(i16, &str, i16, i16); 54] = [
+const CLIENT_APIS: [(i16, &str, i16, i16); 55] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -57,6 +57,7 @@ const CLIENT_APIS: [(i16, &str, i16, i16); 54] = [
     (23, "OffsetForLeaderEpoch", 2, 4),
     (26, "EndTxn", 0, 5),
     (27, "WriteTxnMarkers", 1, 1),
+    (28, "TxnOffsetCommit", 5, 5),
     (29, "DescribeAcls", 1, 3),
     (30, "CreateAcls", 1, 3),
     (31, "DeleteAcls", 1, 3),

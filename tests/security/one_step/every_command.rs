@@ -35,6 +35,8 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("produce private-orders one", IsDenied),
     ("consume private-orders -g private-billing -o start -n 1", IsDenied),
     ("search private-orders --text one", IsDenied),
+    ("topic create private-archive", IsDenied),
+    ("topic copy private-orders private-archive", IsDenied),
     ("group describe private-billing", IsDenied),
     ("group seek private-billing --to start --yes", IsDenied),
     ("group seek private-billing --to start --live --yes", IsDenied),
