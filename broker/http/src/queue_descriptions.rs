@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
-    operations::{amqp, groups::routed, queues},
+    operations::{
+        amqp,
+        groups::{pauses, routed},
+        queues,
+    },
 };
 use axum::Json;
 use serde::Serialize;
@@ -17,6 +21,7 @@ use crate::{
     groups::{QueueCounts, queues_of},
     openapi::routes,
     parameters::Path,
+    pauses::PauseEntry,
 };
 
 routes! {
@@ -38,6 +43,7 @@ struct ListedQueue {
     kind: &'static str,
     state: String,
     amqp: Option<AmqpName>,
+    pauses: Vec<PauseEntry>,
 }
 
 /// The name by which AMQP clients know a queue.
@@ -65,6 +71,7 @@ async fn list_queues(user: User) -> Reply<Queues> {
                 kind: queues::kind_of(&user, &name),
                 state: group.state,
                 amqp: AmqpName::of(&user, &name),
+                pauses: PauseEntry::list(&pauses::active(&user, &name)),
                 name,
             });
         }
@@ -94,6 +101,10 @@ struct Queue {
     /// The records that were dropped since the brokers started, by reason.
     dropped: BTreeMap<String, u64>,
     warnings: Vec<String>,
+    /// The pauses that are in effect.
+    pauses: Vec<PauseEntry>,
+    /// What can lose or reject records while the queue is paused, whether or not it is now.
+    pause_warnings: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -157,7 +168,14 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
             .into());
         }
     };
-    let counts = QueueCounts::sum(&queues_of(&user, &group).await?);
+    let partitions = queues_of(&user, &group).await?;
+    let counts = QueueCounts::sum(&partitions);
+
+    let mut topics: Vec<&str> = partitions.iter().map(|partition| partition.topic.as_str()).collect();
+    topics.dedup();
+    let mut pause_warnings = queues::pause_warnings(&user, &group, &topics);
+    pause_warnings.extend(queue.pause_warnings);
+
     let consumers = queues::consumers(&user, &group).await?;
     let queues::DeadLetterTarget { topic, exchange, routing_key, queues } = queue.dead_letters;
     let attribute =
@@ -179,6 +197,8 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
     };
     Ok(Json(Queue {
         amqp: AmqpName::of(&user, &group),
+        pauses: PauseEntry::list(&pauses::active(&user, &group)),
+        pause_warnings,
         name: group,
         kind: queue.kind,
         state,

@@ -11,7 +11,7 @@
 //!
 //! Invariants: an acknowledgement succeeds only after it is persisted; a failed record is archived only after its
 //! dead-letter record is committed; records are delivered only after a majority of replicas has confirmed that this
-//! node is still the leader.
+//! node is still the leader; a paused queue locks no record, and does everything else.
 
 pub mod api;
 pub(crate) mod calls;
@@ -30,6 +30,7 @@ mod memory;
 pub(crate) mod named;
 pub(crate) mod offsets;
 pub(crate) mod owner;
+pub(crate) mod pauses;
 pub(crate) mod progress;
 pub(crate) mod reading;
 pub(crate) mod redrive;
@@ -116,7 +117,10 @@ impl GroupUser for LoadedQueues {
     }
 
     fn deleted<'a>(&self, broker: &'a Arc<Broker>, group: &'a str) -> BoxFuture<'a, ()> {
-        Box::pin(calls::notify_leaders(broker, group))
+        Box::pin(async move {
+            calls::notify_leaders(broker, group).await;
+            pauses::end_with_group(broker, group).await;
+        })
     }
 }
 
@@ -166,6 +170,7 @@ pub(crate) struct Queues {
     memory: Memory,
     drops: drops::Drops,
     unloaded: idle::Unloaded,
+    metadata_watch: pauses::MetadataWatch,
     /// Allows one backlog-counting scan at a time, leaving the other blocking threads for consumers.
     counting: Arc<tokio::sync::Mutex<()>>,
     pub sessions: Sessions,
@@ -228,7 +233,7 @@ impl Queues {
     ) {
         let deadline = Instant::now() + wait;
         let is_turn = |id: &PartitionId| match self.open(broker, group, *id, Absent::Leave) {
-            Ok(Some(queue)) => match queue.with(broker, |queue, _, _| queue.ready_count()) {
+            Ok(Some(queue)) => match queue.ready_count(broker) {
                 Ok(Some(ready)) => lock(&queue.turns).claim(ready),
                 _ => true,
             },
@@ -253,7 +258,7 @@ impl Queues {
     /// The number of records that a consumer could acquire now.
     fn ready_count(&self, broker: &Arc<Broker>, group: &str, id: PartitionId) -> usize {
         let queue = self.open(broker, group, id, Absent::Leave).ok().flatten();
-        queue.and_then(|it| it.with(broker, |queue, _, _| queue.ready_count()).ok()?).unwrap_or(0)
+        queue.and_then(|queue| queue.ready_count(broker).ok()?).unwrap_or(0)
     }
 
     /// Acquires available records for a consumer and reads them. Partitions with neither records nor an error are

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     broker::Broker,
+    configs::group_settings::GroupSettings,
     lock,
     queues::{counts::Depth, settings::Settings},
     read::api::rotate_randomly,
@@ -132,6 +133,7 @@ async fn messages_to_drop(broker: &Arc<Broker>, queue: &Queue) -> Option<u64> {
 fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
     let image = broker.node.metadata();
     let now = Instant::now();
+    let now_ms = broker.clock.now_ms();
     let topology = broker.state::<Amqp>().topology_of(&image);
     let mut used = lock(&broker.state::<Amqp>().controller.used);
     // A queue that gets an expiry later starts counting then.
@@ -141,7 +143,9 @@ fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
         let topic_id = queue.storage.topic_id;
         let has_expired = queue.options.expires_ms.is_some_and(|ms| {
             let used = used.entry(topic_id).or_insert(now);
-            if topology.consumer_count(&queue.name) > 0 {
+            // Workers may leave because they get nothing, and the backlog must not go with them.
+            let pauses = GroupSettings::of(&broker.config, &image, &queue.storage.topic).pauses();
+            if topology.consumer_count(&queue.name) > 0 || !pauses.active(now_ms).is_empty() {
                 *used = now + INTERVAL;
             }
             now - *used >= Duration::from_millis(ms.unsigned_abs())

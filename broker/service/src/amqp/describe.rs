@@ -24,6 +24,17 @@ pub(super) fn add(Caller { broker, context }: &Caller, description: &mut QueueDe
         attributes(queue, &QueuePolicy::of(broker, &broker.node.metadata(), &description.name)),
     ));
 
+    if !queue.storage.is_adopted && (queue.declaration.owner.is_some() || queue.declaration.is_auto_delete) {
+        let end = if queue.declaration.owner.is_some() {
+            "its connection closes"
+        } else {
+            "its last consumer leaves"
+        };
+        description
+            .pause_warnings
+            .push(format!("While paused, the queue is still deleted with its messages when {end}."));
+    }
+
     let bindings = topology.inbound.get(&Destination::Queue(queue.name.clone())).into_iter().flatten();
     let bindings = bindings.filter(|it| may_describe(&access, &Destination::Exchange(it.source.clone())));
     description.bindings.extend(bindings.map(|it| QueueBinding {

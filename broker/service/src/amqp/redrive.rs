@@ -22,7 +22,9 @@ use super::{
 use crate::{
     access::byte_rate,
     append::{Durability, batcher::Ticket},
+    broker::Broker,
     caller::Caller,
+    configs::group_settings::GroupSettings,
     error::ServiceError,
     queues::{
         api::{self as queues, Delivery, Disposition, Lock, LockHolder, ReceiveOptions},
@@ -47,6 +49,7 @@ pub(super) async fn run(
     require_queue(caller, Operation::Write, &queue.name, Some(&queue))?;
     let holder = holder(caller, &queue, selection.from.as_deref())?;
     require_queue(caller, Operation::Read, &holder.name, Some(&holder))?;
+    require_not_paused(&caller.broker, &holder)?;
     let locks = LockHolder::start(Caller::of(&caller.broker), holder.storage.topic.clone(), TERMS);
     let moved = move_back(caller, (&holder, &queue), selection, &locks).await;
     let accepted = locks.flush().await;
@@ -54,6 +57,17 @@ pub(super) async fn run(
         locks.settle(lock, Disposition::Unsent);
     }
     accepted.and(locks.flush().await).and(moved)
+}
+
+/// A paused queue would look empty.
+fn require_not_paused(broker: &Broker, holder: &Queue) -> Result<(), ServiceError> {
+    let pauses = GroupSettings::of(&broker.config, &broker.node.metadata(), &holder.storage.topic).pauses();
+    if pauses.active(broker.clock.now_ms()).is_empty() {
+        return Ok(());
+    }
+
+    let reason = format!("the dead letters are in queue {}, which is paused: resume it first", holder.name);
+    Err(ServiceError::new(ErrorCode::PolicyViolation, reason))
 }
 
 /// The queue that holds the dead letters.

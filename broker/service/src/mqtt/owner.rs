@@ -6,11 +6,13 @@ use replication::metadata::MetadataImage;
 use super::logs::Log;
 use crate::{
     broker::Broker,
+    caller::Caller,
     configs::{
         group_settings::{DELIVERY_LIMIT, Reset},
         queue_policy::QueuePolicy,
     },
     queues::{
+        description::QueueDescription,
         owner::{QueueName, QueueOwner},
         settings::{KeyFilter, MAX_LOCKS, Settings},
     },
@@ -42,6 +44,13 @@ impl QueueOwner for SharedSubscriptions {
         settings.default_reset = Some(Reset::Latest);
         if !policy.group.is_set("share.partition.max.record.locks") {
             settings.policy.max_locks = MAX_LOCKS;
+        }
+    }
+
+    fn describe(&self, _: &Caller, description: &mut QueueDescription) {
+        if shared_filter(&description.name).is_some() {
+            let warning = "While paused, the subscription is still deleted with its messages when its last session ends.";
+            description.pause_warnings.push(warning.to_owned());
         }
     }
 }

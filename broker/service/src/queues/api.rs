@@ -9,6 +9,7 @@ mod delete;
 mod describe;
 mod holder;
 mod manage;
+mod pause_warnings;
 mod receive;
 pub mod redrive;
 pub(crate) mod remote;
@@ -27,6 +28,7 @@ pub use holder::{Disposition, HoldTerms, Lock, LockHolder, Unrenewed};
 pub use manage::{
     CreatedQueue, PurgeRanges, QueueSpec, check_declarable, check_declared_spec, create, purge, purge_ranges,
 };
+pub use pause_warnings::pause_warnings;
 pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};
 pub(crate) use receive::{WAIT_BYTES, deliveries};
 pub use resume::{NOTE_INTERVAL, find_resumed, note_resumed, release_unless_resumed};

@@ -22,6 +22,8 @@ pub struct QueueDescription {
     pub dropped: BTreeMap<String, u64>,
     /// What can make the queue lose records although its policy does not say so.
     pub warnings: Vec<String>,
+    /// What the queue's owners know to lose or reject records while it is paused.
+    pub pause_warnings: Vec<String>,
 }
 
 pub struct QueueSetting {

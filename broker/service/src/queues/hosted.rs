@@ -265,14 +265,32 @@ impl HostedQueue {
         }
     }
 
+    fn is_paused(&self, settings: &Settings, now_ms: i64) -> bool {
+        settings.pauses.covers(self.partition.topic(), self.partition.index(), now_ms)
+    }
+
+    /// The number of records that a consumer could acquire now. `None` while the queue is loading.
+    pub(super) fn ready_count(&self, broker: &Broker) -> Result<Option<usize>, ServiceError> {
+        self.with(
+            broker,
+            |queue, settings, now_ms| if self.is_paused(settings, now_ms) { 0 } else { queue.ready_count() },
+        )
+    }
+
     /// Counts the bytes available for delivery, up to `enough`.
     pub(super) fn availability(&self, broker: &Broker, enough: usize) -> Result<Availability, ServiceError> {
         let offsets = self.offsets()?;
-        let availability = self.with(broker, |queue, settings, now_ms| match queue.ready_bytes(enough) {
-            0 if queue.wanted(offsets.visible_to(settings.isolation), now_ms).is_some() => None,
-            bytes => {
-                queue.skip_aborted();
-                Some(Availability::Bytes(bytes))
+        let availability = self.with(broker, |queue, settings, now_ms| {
+            if self.is_paused(settings, now_ms) {
+                return Some(Availability::Bytes(0));
+            }
+
+            match queue.ready_bytes(enough) {
+                0 if queue.wanted(offsets.visible_to(settings.isolation), now_ms).is_some() => None,
+                bytes => {
+                    queue.skip_aborted();
+                    Some(Availability::Bytes(bytes))
+                }
             }
         })?;
         let mut state = lock(&self.state);
@@ -448,8 +466,8 @@ impl HostedQueue {
         limit: &mut FetchLimit,
         memory: &mut Share,
     ) -> Result<Vec<(RecordMeta, i16)>, ServiceError> {
-        let records = self.change(broker, |queue, _, now_ms| {
-            if self.is_fenced(member) {
+        let records = self.change(broker, |queue, settings, now_ms| {
+            if self.is_fenced(member) || self.is_paused(settings, now_ms) {
                 Vec::new()
             } else {
                 queue.acquire(&member.into(), terms, limit, now_ms)
@@ -622,7 +640,10 @@ impl HostedQueue {
         loop {
             let (offsets, has_just_read) = (self.offsets()?, has_read);
             let State { used, last_sent, .. } = *lock(&self.state);
+            let version = broker.node.metadata().next_offset;
+            let mut is_paused = false;
             let next = self.with(broker, |queue, settings, now_ms| {
+                is_paused = self.is_paused(settings, now_ms);
                 if offsets.log_start > log_start {
                     let removed = std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start;
                     drops::report(broker, self, DropReason::Retention, queue.discard(removed));
@@ -637,18 +658,20 @@ impl HostedQueue {
                 for (cause, records) in queue.take_dropped() {
                     drops::report(broker, self, cause.into(), records);
                 }
-                if std::mem::take(&mut has_read) || queue.has_ready() {
+                if std::mem::take(&mut has_read) || queue.has_ready() && !is_paused {
                     self.readers.notify_waiters();
                 }
                 if queue.dead().next().is_some() {
                     self.dead_lettering.notify_one();
                 }
                 let interval = if queue.is_changed() { STORE_DELAY } else { LEASE_CHECK_INTERVAL };
-                let pause = interval.checked_sub(last_sent.at.elapsed()).unwrap_or_else(|| {
+                let store_in = interval.checked_sub(last_sent.at.elapsed()).unwrap_or_else(|| {
                     self.storing.notify_one();
                     interval
                 });
-                let due_in = Duration::from_millis((queue.next_deadline() - now_ms).max(1).unsigned_abs());
+                let due_ms =
+                    queue.next_deadline().min(settings.pauses.next_expiry(now_ms).unwrap_or(i64::MAX));
+                let due_in = Duration::from_millis((due_ms - now_ms).max(1).unsigned_abs());
                 // Evicted records expire, and delayed ones may have a higher priority.
                 let due_in = if settings.policy.reads_backlog && queue.has_ready() {
                     due_in.min(STORE_DELAY)
@@ -670,10 +693,13 @@ impl HostedQueue {
                     hash_below: 0,
                 });
                 (used.elapsed() < IDLE_TIMEOUT || queue.is_busy() || queue.is_changed())
-                    .then_some((scan, pause.min(due_in)))
+                    .then_some((scan, store_in.min(due_in)))
             });
             match next?.flatten().ok_or_else(stopped_error)? {
-                (None, pause) => _ = timeout(pause, self.feeding.wake.notified()).await,
+                (None, idle) => tokio::select! {
+                    _ = timeout(idle, self.feeding.wake.notified()) => {}
+                    () = broker.state::<Queues>().metadata_watch.changed(broker, version), if is_paused => {}
+                },
                 // A read may complete without yielding, and other tasks share this thread.
                 (Some(_), _) if has_just_read => tokio::task::yield_now().await,
                 (Some(scan), _) => {

@@ -2,9 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use consumer_groups::share::{
-    Cause,
-    queue::{Policy, length::Length, locks::LockTerms},
+use consumer_groups::{
+    pause::Pauses,
+    share::{
+        Cause,
+        queue::{Policy, length::Length, locks::LockTerms},
+    },
 };
 use log_store::batch::record::Record;
 use replication::Isolation;
@@ -33,6 +36,7 @@ pub(crate) struct Settings {
     pub(crate) policy: Policy,
     pub(super) isolation: Isolation,
     pub(super) may_renew: bool,
+    pub(super) pauses: Arc<Pauses>,
     /// The group's dead-letter topic, or empty.
     pub(crate) dead_letters: String,
     /// Takes the place of that topic.
@@ -112,6 +116,7 @@ impl Settings {
 
             isolation: resolved.isolation,
             may_renew: resolved.may_renew,
+            pauses: Arc::new(layers.group.pauses()),
             dead_letters: resolved.dead_letter_topic.unwrap_or_default().to_owned(),
             copies_records: resolved.copies_records,
         };

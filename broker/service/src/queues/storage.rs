@@ -6,7 +6,7 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
-use replication::metadata::QUEUE_ENDED;
+use replication::metadata::{QUEUE_ENDED, features::PAUSED};
 use uuid::Uuid;
 
 use super::progress::DeleteGroup;
@@ -105,7 +105,7 @@ pub(crate) async fn reset_settings(
 }
 
 /// The prefixes of all settings of a queue.
-pub(crate) const POLICY: &[&str] = &["share.", "errors.", "amqp.", "internal."];
+pub(crate) const POLICY: &[&str] = &["share.", "errors.", "amqp.", "internal.", PAUSED];
 
 /// Call this before a queue is created or declared. A queue leaves its settings behind if only its topic is deleted, or only its
 /// declaration. Those that an operator has stored in advance stay.

@@ -28,7 +28,7 @@ use crate::{
     },
     caller::Caller,
     feature_levels,
-    queues::api as queues,
+    queues::{api as queues, pauses},
     rpc::{Call, routing::RouteTarget},
 };
 
@@ -296,6 +296,9 @@ impl Session {
         self.change(delete).await?;
 
         self.record("queue_deleted", "deleted", &queue, depth.ready.records + depth.others);
+        if queue.storage.is_adopted {
+            Box::pin(pauses::end_with_declaration(&self.caller.broker, &queue.storage.topic)).await?;
+        }
         Ok(depth.ready.records)
     }
 

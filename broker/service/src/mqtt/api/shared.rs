@@ -10,12 +10,17 @@ use std::{
 use alluvium_formats::{mqtt::Message, records::json::ConsumedRecord};
 use alluvium_protocol::ErrorCode;
 use replication::metadata::features::QUEUES;
-use tokio::{sync::mpsc, task::JoinSet, time::sleep};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 use uuid::Uuid;
 
 use super::{MEMORY_INTERVAL, declined::Declined};
 use crate::{
     caller::Caller,
+    configs::group_settings::GroupSettings,
     error::ServiceError,
     feature_levels,
     groups::{Groups, coordinator_of},
@@ -34,6 +39,8 @@ use crate::{
 const MAX_BATCH: usize = 32;
 /// If the client's node fails, another member gets its messages after this long.
 const LOCK_MS: i64 = 10_000;
+/// The leader has checked for a pause when it handed out a batch. After this long, the member checks again.
+const RECHECK_AFTER: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_millis(2500);
 const TERMS: HoldTerms = HoldTerms {
     renewal_ms: None,
@@ -67,10 +74,28 @@ impl Drop for Claim {
     }
 }
 
-#[derive(Default)]
 struct Batch {
     messages: std::vec::IntoIter<(Arc<Entry>, Claim)>,
+    /// When the group was last known not to be paused.
+    checked: Instant,
     _memory: Vec<Share>,
+}
+
+impl Batch {
+    fn new(messages: Vec<(Arc<Entry>, Claim)>, memory: Vec<Share>) -> Self {
+        Self { messages: messages.into_iter(), checked: Instant::now(), _memory: memory }
+    }
+
+    /// Whether the group was paused while the batch waited for the client.
+    fn is_paused(&mut self, Caller { broker, .. }: &Caller, group: &str) -> bool {
+        if self.checked.elapsed() < RECHECK_AFTER {
+            return false;
+        }
+        self.checked = Instant::now();
+
+        let pauses = GroupSettings::of(&broker.config, &broker.node.metadata(), group).pauses();
+        pauses.covers(Log::Messages.name(broker), 0, broker.clock.now_ms())
+    }
 }
 
 /// Acquires a member's batches. Dropping it gives back those that the client has not been sent.
@@ -129,6 +154,11 @@ impl Member {
         let acquirer = self.acquirer.get_or_insert_with(|| Acquirer::start(caller, group, window));
         let mut batch = acquirer.current.take().or_else(|| acquirer.batches.try_recv().ok())?;
         self.is_shed = false;
+        if batch.is_paused(caller, group) {
+            // Dropping the claims gives the messages back.
+            return None;
+        }
+
         let message = batch.messages.next();
         acquirer.current = Some(batch).filter(|it| it.messages.len() > 0);
         message
@@ -188,7 +218,7 @@ async fn take(
         let is_first = std::mem::replace(&mut options.max_wait, Duration::from_secs(60)).is_zero();
         let Some(mut acquired) = acquired.ok().filter(|it| !it.records.is_empty()) else {
             if is_first {
-                room.send(Batch::default());
+                room.send(Batch::new(Vec::new(), Vec::new()));
             } else {
                 sleep(Duration::from_millis(100)).await;
             }
@@ -204,6 +234,6 @@ async fn take(
             Some((Arc::new(Entry { message, offset, timestamp }), claim))
         };
         let messages: Vec<_> = acquired.records.drain(..).filter_map(message).collect();
-        room.send(Batch { messages: messages.into_iter(), _memory: std::mem::take(&mut acquired.memory) });
+        room.send(Batch::new(messages, std::mem::take(&mut acquired.memory)));
     }
 }

@@ -1,8 +1,11 @@
 //! Describes a queue of any kind.
 
-use replication::metadata::access::acl::{
-    Operation::{Describe, DescribeConfigs},
-    ResourceType,
+use replication::metadata::{
+    access::acl::{
+        Operation::{Describe, DescribeConfigs},
+        ResourceType,
+    },
+    features::PAUSED,
 };
 
 use super::{QueueDescription, QueueSetting, delete::owned_topics, routes::is_visible};
@@ -84,13 +87,17 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
         for (_, attributes) in &mut queue.declarations {
             attributes.clear();
         }
+        queue.pause_warnings.clear();
     }
     Ok(queue)
 }
 
 fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<QueueSetting> {
-    let settings =
-        policy.settings().map(|it| it.name).filter(|name| !name.starts_with("consumer.")).map(|name| {
+    let settings = policy
+        .settings()
+        .map(|it| it.name)
+        .filter(|name| !name.starts_with("consumer.") && *name != PAUSED)
+        .map(|name| {
             let (value, origin) = policy.get(name);
             if name == DELAY
                 && value == "-1"

@@ -29,7 +29,7 @@ use crate::{
     feature_levels,
     groups::coordinator_of,
     partitions::Topic,
-    queues::{named, progress::DeleteGroup, storage},
+    queues::{named, pauses, progress::DeleteGroup, storage},
     rpc::{
         Call,
         routing::{RetryBackoff, RouteTarget},
@@ -312,6 +312,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
             ResourceType::Topic,
         )?;
         if define(caller, topic.id(), Some(&definition), None).await? {
+            Box::pin(pauses::end_with_declaration(&caller.broker, name)).await?;
             break;
         }
         retries.back_off(ErrorCode::RequestTimedOut.into()).await?;
