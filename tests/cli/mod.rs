@@ -224,7 +224,7 @@ fn rows(ran: &CliOutput) -> Vec<Value> {
 }
 
 /// Commands that print rows, each with a word expected in its table header.
-const PRINT_ROWS: [(&str, &str); 39] = [
+const PRINT_ROWS: [(&str, &str); 40] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
     ("topic describe every", "TOPIC"),
@@ -239,6 +239,7 @@ const PRINT_ROWS: [(&str, &str); 39] = [
     ("queue seek workers every --to start", "BACKLOG"),
     ("queue describe workers", "BACKLOG"),
     ("queue list", "IN-FLIGHT"),
+    ("queue pause workers every:0", "PAUSED"),
     ("group config workers share.delivery.count.limit=3", "VALUE"),
     ("group list", "GROUP"),
     ("group describe readers", "GROUP"),
@@ -268,7 +269,7 @@ const PRINT_ROWS: [(&str, &str); 39] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 71] = [
+const PRINT_OTHERWISE: [&str; 72] = [
     "topic copy",
     "cluster export",
     "cluster apply",
@@ -292,6 +293,7 @@ const PRINT_OTHERWISE: [&str; 71] = [
     "queue delete",
     "queue import",
     "queue redrive",
+    "queue resume",
     "transaction list",
     "transaction describe",
     "transaction abort",

@@ -5,6 +5,7 @@ mod import;
 mod list;
 mod named;
 mod names;
+mod pause;
 mod redrive;
 mod routes;
 mod seek;
@@ -40,7 +41,7 @@ const COUNTS: [Column; 5] = [
     Column::right("OLDEST-MS", "oldest_age_ms"),
 ];
 
-/// Create, inspect, configure, purge and delete queues, and redrive dead-letter records
+/// Create, inspect, configure, pause, purge and delete queues, and redrive dead-letter records
 #[derive(Subcommand)]
 #[command(after_help = "`consume --share-group` receives records.")]
 pub(super) enum QueueCommand {
@@ -74,6 +75,10 @@ pub(super) enum QueueCommand {
         #[command(flatten)]
         urls: UrlArgs,
     },
+    /// Stop handing out a queue's records, without stopping its consumers or publishers
+    Pause(pause::PauseArgs),
+    /// Hand out the records of a paused queue again
+    Resume(pause::Target),
     /// Reset the start offsets of a queue that has no members; creates the queue if needed
     #[command(visible_aliases = ["reset", "reset-offsets"])]
     Seek(seek::SeekArgs),
@@ -93,6 +98,8 @@ impl QueueCommand {
             Self::TakeOver(_) => "queue take-over",
             Self::List(_) => "queue list",
             Self::Describe { .. } => "queue describe",
+            Self::Pause(_) => "queue pause",
+            Self::Resume(_) => "queue resume",
             Self::Seek(_) => "queue seek",
             Self::Redrive(_) => "queue redrive",
         }
@@ -111,6 +118,8 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
         QueueCommand::TakeOver(arguments) => routes::take_over(context, arguments).await,
         QueueCommand::List(arguments) => list::run(context, arguments).await,
         QueueCommand::Redrive(arguments) => redrive::run(context, arguments).await,
+        QueueCommand::Pause(arguments) => pause::pause(context, arguments).await,
+        QueueCommand::Resume(target) => pause::resume(context, target).await,
         QueueCommand::Describe { group, vhost, urls } => {
             let queue = names::find(context, None, &group, vhost.vhost.as_deref()).await?;
             let client = Client::connect(&context.settings).await?;
@@ -130,10 +139,6 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
             print_offsets(context, title, offsets, None)
         }
     }
-}
-
-fn is_table(context: &Context) -> bool {
-    matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide)
 }
 
 /// Fails if there is no such queue.
@@ -158,10 +163,16 @@ fn print_offsets(
     if context.terminal.mode != OutputMode::Csv {
         columns.extend(COUNTS);
     }
+    columns.push(pause::PAUSED);
     let mut report = Report::new(title, &columns);
     for (TopicPartition { topic, partition }, it) in offsets {
         let mut row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
         if let Some(queue) = &details {
+            let pauses = pause::covering(queue, &topic, Some(partition));
+            row["paused"] = (!pauses.is_empty()).into();
+            if context.terminal.is_table() {
+                row["pause"] = pause::cell(&pauses);
+            }
             row["queue"] = queue.clone();
         }
         report.row(with_counts(row, &[&it]));

@@ -45,6 +45,8 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("group list", SeesNothing),
     ("queue create private-mail", IsDenied),
     ("queue describe private-mail", IsDenied),
+    ("queue pause private-mail", IsDenied),
+    ("queue resume private-mail", IsDenied),
     ("queue create private-tasks --protocol amqp", IsDenied),
     ("exchange bindings", SeesNothing),
     ("job submit private-invoices payload --id one", IsDenied),

@@ -5,7 +5,7 @@ use std::{io::Write, time::Duration};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::is_table;
+use super::pause;
 use crate::{
     Context,
     error::CommandError,
@@ -36,7 +36,7 @@ pub(super) async fn fetch(context: &Context, urls: &UrlArgs, name: &str) -> Opti
         .await
         .unwrap_or_else(|_| Err("the HTTP API does not respond".to_owned()));
     if let Err(reason) = &fetched
-        && is_table(context)
+        && context.terminal.is_table()
     {
         context.terminal.warn(&format!("the policy, bindings and consumers are not shown: {reason}"));
     }
@@ -61,7 +61,7 @@ fn dead_letters(target: &Value) -> String {
 }
 
 pub(super) fn print(context: &Context, queue: &Value) -> Result<(), CommandError> {
-    if !is_table(context) {
+    if !context.terminal.is_table() {
         return Ok(());
     }
     let table = |columns: &[(&'static str, &'static str)], rows: Vec<Value>| -> Result<(), CommandError> {
@@ -143,6 +143,9 @@ pub(super) fn print(context: &Context, queue: &Value) -> Result<(), CommandError
     table(&[("DROPPED", "reason"), ("RECORDS", "count")], dropped.collect())?;
     for warning in &items(&queue["warnings"]) {
         context.terminal.warn(text(warning));
+    }
+    if !items(&queue["pauses"]).is_empty() {
+        pause::warn_of_losses(queue);
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::{COUNTS, is_table, names, with_counts};
+use super::{COUNTS, names, pause, with_counts};
 use crate::{
     Context,
     error::CommandError,
@@ -45,6 +45,7 @@ pub(super) async fn run(context: &Context, ListArgs { vhost }: ListArgs) -> Resu
         Column::left("STATE", "state"),
     ];
     columns.extend(COUNTS);
+    columns.push(pause::PAUSED);
     let mut report = Report::new("queue list", &columns);
 
     let (groups, failures) = client.groups().await?;
@@ -67,9 +68,16 @@ pub(super) async fn run(context: &Context, ListArgs { vhost }: ListArgs) -> Resu
             if amqp.is_object() {
                 row["amqp_name"] = amqp["name"].clone();
                 row["vhost"] = amqp["vhost"].clone();
-                if is_table(context) {
+                if context.terminal.is_table() {
                     row["group"] = amqp["name"].clone();
                 }
+            }
+
+            let pauses = pause::covering(queue, topic, None);
+            if context.terminal.is_table() {
+                row["pause"] = pause::cell(&pauses);
+            } else if queue["pauses"].is_array() {
+                row["pauses"] = pauses.into_iter().cloned().collect();
             }
 
             let partitions: Vec<_> = of_topic.iter().map(|(_, partition)| *partition).collect();

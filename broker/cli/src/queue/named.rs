@@ -7,10 +7,7 @@ use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::{
-    is_table,
-    names::{self, QueueName, VhostArgs},
-};
+use super::names::{self, QueueName, VhostArgs};
 use crate::{
     Context,
     confirmation::Consent,
@@ -128,7 +125,7 @@ pub(super) async fn create(context: &Context, mut it: CreateArgs) -> Result<Exit
     }
     if preview::accept(context, &it.consent, &planned, Vec::new(), "Change the queue?").await? {
         let mut row = api.call(&queue.given, request).await?;
-        if is_table(context) {
+        if context.terminal.is_table() {
             row["name"] = queue.given.into();
         }
         report.row(row);

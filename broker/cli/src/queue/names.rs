@@ -11,7 +11,6 @@ use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
-use super::is_table;
 use crate::{
     Context,
     http::{Api, Request, UrlArgs, failure, items, text},
@@ -40,7 +39,7 @@ pub(super) struct QueueName {
 impl QueueName {
     /// For a report's row.
     pub(super) fn shown(&self, context: &Context) -> &str {
-        if is_table(context) { &self.given } else { &self.stored }
+        if context.terminal.is_table() { &self.given } else { &self.stored }
     }
 
     /// For a question, which must leave no doubt about the queue.

@@ -5,10 +5,7 @@ use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
-use super::{
-    is_table,
-    names::{self, VhostArgs},
-};
+use super::names::{self, VhostArgs};
 use crate::{
     Context,
     confirmation::Consent,
@@ -82,7 +79,7 @@ pub(crate) struct TakeOverArgs {
 }
 
 async fn show_amqp_names(context: &Context, api: &Api, routes: &mut [Value]) {
-    if !is_table(context) || routes.is_empty() {
+    if !context.terminal.is_table() || routes.is_empty() {
         return;
     }
 
