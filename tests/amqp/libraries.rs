@@ -3,7 +3,10 @@
 use std::process::Command;
 
 use super::cluster;
-use crate::support::toolchain::{self, run_checked};
+use crate::support::{
+    broker::program,
+    toolchain::{self, run_checked},
+};
 
 #[test]
 #[ignore = ".ci/run interop"]
@@ -16,5 +19,17 @@ fn pika_and_celery_work_through_any_node() {
             Command::new(python).arg("-B").arg(toolchain::sources().join("python").join(script)).args(&urls),
             "",
         );
+    }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn pika_and_celery_get_nothing_from_a_paused_queue() {
+    let script = toolchain::sources().join("python/paused_queue.py");
+    for (python, client) in [(toolchain::pika(), "pika"), (toolchain::celery(), "celery")] {
+        let (nodes, urls) = cluster::start();
+        let mut command = Command::new(python);
+        command.arg("-B").arg(&script).args([client, &urls[1]]).arg(program()).arg(nodes.cluster.brokers());
+        run_checked(&mut command, "");
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::setup::{WithTls, alluvium};
 use crate::support::{
-    broker::Broker,
+    broker::{Broker, program},
     nodes::Nodes,
     ports::free_addresses,
     toolchain::{self, run_checked},
@@ -45,6 +45,18 @@ fn boto3_and_the_command_line_work_through_any_node() {
 fn celery_runs_tasks_from_standard_and_fifo_queues() {
     let (_nodes, urls) = Nodes::start("http");
     run_script(python("any", "any"), "celery_sqs.py", &[urls[0].as_str(), urls[1].as_str()]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn boto3_gets_nothing_from_a_paused_queue() {
+    let (nodes, urls) = Nodes::start("http");
+    let program = program().display().to_string();
+    run_script(
+        python("any", "any"),
+        "paused_queue.py",
+        &["boto3", &urls[1], &program, &nodes.cluster.brokers()],
+    );
 }
 
 #[test]

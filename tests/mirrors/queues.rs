@@ -103,3 +103,30 @@ fn a_queue_without_its_dead_letter_topic_drops_nothing() {
     target.ok("queue create tasks");
     assert_eq!(policy("share.delivery.count.limit"), "5");
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_mirror_neither_copies_nor_ends_the_pause_of_a_queue() {
+    let source = Node::start(&[]);
+    let target = Node::start(&[]);
+    source.ok("queue create tasks --lock 10m");
+    source.ok("queue pause tasks");
+    source.write("tasks", "a");
+    target.mirror(&source);
+    target.wait_for_copy(&source, "tasks", 1);
+
+    let settings = || target.ok("group config tasks -O csv");
+    eventually("the settings are copied", || settings().contains("share.record.lock.duration.ms,600000"));
+    assert!(settings().contains("\npaused,,"), "{}", settings());
+
+    eventually("the queue is copied", || target.run("queue pause tasks").success);
+    target.fail_over();
+    let receive = |wait: u32| {
+        let received =
+            ok(&target.urls[0], &format!("POST /v1/queues/tasks/receive?wait={wait}"), Value::Null);
+        each(&received["records"], "value")
+    };
+    assert_eq!(receive(1), json!([]));
+    target.ok("queue resume tasks");
+    assert_eq!(receive(20), json!(["a"]));
+}

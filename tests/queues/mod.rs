@@ -10,6 +10,7 @@ mod inputs;
 mod isolation;
 mod jobs;
 pub(crate) mod model;
+mod pauses;
 mod redelivery;
 mod rest_proxy;
 mod shares;

@@ -15,6 +15,7 @@ mod mqtt;
 mod one_step;
 mod permissions;
 mod probe;
+mod queue_pauses;
 mod quotas;
 mod requests;
 mod revocation;
