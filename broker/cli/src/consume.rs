@@ -523,7 +523,7 @@ struct Membership<'a> {
     commits: bool,
     /// The group's committed offsets, as last seen by this member.
     committed: BTreeMap<TopicPartition, i64>,
-    /// For each partition that this process has ever owned, the offset after the last record that it printed.
+    /// The offset after the last printed record of each partition; without `commits`, also of those no longer owned.
     printed: BTreeMap<TopicPartition, Position>,
     /// Start of the current outage, if no broker is reachable.
     unreachable_since: Option<Instant>,
@@ -544,6 +544,12 @@ impl Membership<'_> {
                 self.group
             );
             let owned = waiting_for(others, self.member.join()).await?;
+            // A partition that returns later begins at its committed offset, which a seek may have moved back.
+            if self.commits {
+                let kept: BTreeSet<_> = owned.iter().collect();
+                self.printed.retain(|partition, _| kept.contains(partition));
+            }
+
             let offline;
             (reading.positions, offline) = loop {
                 let placed = self.start_positions(&owned).await;
