@@ -260,8 +260,11 @@ fn demo_banner_and_queue_work() {
         assert!(ran.code == 0 && !ran.stdout.is_empty(), "{command}: {ran:?}");
         ran.stdout
     });
-    let [orders, _, _, queue, dead_letter] = &printed.collect::<Vec<_>>()[..] else { panic!("{banner}") };
+    let [orders, _, replay, _, queue, dead_letter] = &printed.collect::<Vec<_>>()[..] else {
+        panic!("{banner}")
+    };
     assert_eq!(orders.lines().count(), 1 + 5, "{orders}");
+    assert!(replay.contains("REPLAYED"), "{replay}");
     assert!(queue.contains("emails"), "{queue}");
     for part in ["customer-000.example.com", "__dlq.errors.group", "mailers"] {
         assert!(dead_letter.contains(part), "{part}: {dead_letter}");
@@ -432,6 +435,53 @@ fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
     let (mut demo, ..) = start(folder.path(), &["--keep", keep, "--chaos"]);
     let counted = |line: &String| line.contains(" duplicated of ") && !line.contains(" duplicated of 0");
     let status = std::iter::repeat_with(|| demo.line()).find(counted).expect("a status line");
+    assert!(status.contains("0 lost, 0 duplicated of "), "{status}");
+    stop(demo);
+}
+
+/// Runs the live replay that the banner suggests, and returns the number of records to replay.
+fn replay_live(folder: &Path, banner: &str) -> i64 {
+    let seek = commands(banner, "alluvium").into_iter().find(|command| command.contains("--live"));
+    let script = format!("exec {} -O json", seek.expect("a live replay"));
+    let ran = spawn_in(folder, Command::new("sh").args(["-c", &script])).end();
+    assert_eq!(ran.code, 0, "{ran:?}");
+    rows(&ran).iter().filter_map(|row| row["replayed"].as_i64()).sum()
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn the_dashboard_keeps_its_members_through_the_suggested_replay() {
+    let folder = folder();
+    let (mut demo, first, bootstrap) = start(folder.path(), &["--rate", "50"]);
+    let banner = read_banner(&mut demo, &first);
+    wait_for_stable_group(&bootstrap);
+
+    let members = || -> Vec<Value> {
+        query_rows(&bootstrap, "group describe dashboard").iter().map(|row| row["member"].clone()).collect()
+    };
+    let before = members();
+    assert!(replay_live(folder.path(), &banner) > 0);
+
+    let end = events(&bootstrap);
+    eventually("dashboard has caught up", || {
+        let rows = query_rows(&bootstrap, "group lag dashboard");
+        rows.iter().filter_map(|row| row["committed"].as_i64()).sum::<i64>() >= end
+    });
+    assert!(before.iter().all(Value::is_string) && members() == before, "{before:?}");
+    stop(demo);
+}
+
+/// The count of lost and duplicated records is of the topic, so a group that reads records twice does not change it.
+#[test]
+#[ignore = ".ci/run long"]
+fn the_suggested_replay_is_not_counted_as_duplicates() {
+    let folder = folder();
+    let (mut demo, first, _) = start(folder.path(), &["--chaos"]);
+    let banner = read_banner(&mut demo, &first);
+    assert!(replay_live(folder.path(), &banner) > 0);
+
+    let status = std::iter::repeat_with(|| demo.line()).find(|line| line.contains("is back"));
+    let status = status.expect("a status line");
     assert!(status.contains("0 lost, 0 duplicated of "), "{status}");
     stop(demo);
 }

@@ -101,7 +101,7 @@ fn the_client_lines_work_against_the_demo() {
     // The commands that the demo prints at startup already include the broker address.
     let lines =
         ["alluvium", "curl", "kcat", "python3"].map(|program| demo::commands(&banner, program)).concat();
-    assert_eq!(lines.len(), 8, "{lines:?}");
+    assert_eq!(lines.len(), 9, "{lines:?}");
 
     for line in lines {
         provide(folder.path(), &line);

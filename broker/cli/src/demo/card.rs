@@ -124,6 +124,7 @@ fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
     [
         ours(&format!("consume {TOPIC} -o -5 -n 5")),
         ours("group lag dashboard"),
+        ours(&format!("group seek dashboard --topics {TOPIC} --to @-1m --live")),
         ours(&format!(r#"produce {TOPIC} '{{"hello":"world"}}' -k me"#)),
         ours(&format!("queue describe {GROUP}")),
         ours(&format!("consume {DEAD_LETTER_TOPIC} -n 1 --jsonl")),
@@ -148,7 +149,8 @@ fn footer(arguments: &DemoArgs) -> String {
     } else {
         format!("Run with --chaos to kill a broker every {seconds} seconds and count lost records.")
     };
-    format!("  {chaos}\n  Ctrl-C stops the demo.\n")
+    let replay = "The seek replays a minute of orders while dashboard's consumers keep running.";
+    format!("  {replay}\n  {chaos}\n  Ctrl-C stops the demo.\n")
 }
 
 /// Word-wraps `words`, starting the first line with `prefix`. Later lines are indented by `indent`, and every line but
@@ -230,7 +232,7 @@ mod tests {
                 + &footer(&arguments);
             assert!(card.lines().all(|line| line.len() <= COLUMNS), "{card}");
             assert!(brokers.iter().all(|node| card.contains(&node.bootstrap)), "{card}");
-            assert_eq!(card.split_whitespace().filter(|word| *word == path).count(), 6, "{card}");
+            assert_eq!(card.split_whitespace().filter(|word| *word == path).count(), 7, "{card}");
         }
     }
 
