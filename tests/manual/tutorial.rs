@@ -117,6 +117,12 @@ fn the_tutorial_prints_what_it_shows() {
     check("start.md", "");
 }
 
+#[test]
+#[ignore = ".ci/run interop"]
+fn the_recovery_from_a_bad_deployment_prints_what_it_shows() {
+    check("guides/bad-deployment.md", "");
+}
+
 /// While a person reads, the cluster moves leaders, and the clock moves on.
 #[test]
 #[ignore = ".ci/run interop"]
