@@ -266,3 +266,25 @@ fn the_progress_of_a_redrive_is_not_lag() {
     eventually("the lag is sampled", || listed("name") == json!(["mail.redrive", "other.redrive"]));
     assert_eq!(listed("lag"), json!([null, 1]));
 }
+
+#[test]
+fn a_list_of_groups_has_the_pauses_of_the_chosen_topic() {
+    let broker = start(&[]);
+    let base = &broker.http;
+    for topic in ["orders", "refunds"] {
+        produce(base, topic, [json!({"value": "x"})]);
+        run(&broker.bootstrap, &format!("consume {topic} -g billing -o start -n 1"), "");
+    }
+    run(&broker.bootstrap, "consume orders -g audit -o start -n 1", "");
+    let listed =
+        |query: &str, field: &str| each(&get(base, &format!("stats/groups?{query}"))["groups"], field);
+    eventually("the offsets are sampled", || listed("", "lag") == json!([0, 0]));
+    eventually("both topics are sampled", || listed("topic=refunds", "name") == json!(["billing"]));
+
+    ok(base, "POST /v1/groups/billing/pause", json!({"partitions": ["orders:0"]}));
+    let pause = json!({"topic": "orders", "partition": 0, "until_ms": null});
+    assert_eq!(listed("topic=orders", "pauses"), json!([[], [pause]]));
+    assert_eq!(listed("topic=refunds", "pauses"), json!([[]]));
+    assert_eq!(listed("paused=true", "name"), json!(["billing"]));
+    assert_eq!(listed("paused=false", "name"), json!(["audit"]));
+}

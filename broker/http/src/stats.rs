@@ -4,6 +4,7 @@ use std::{cmp::Ordering, collections::HashSet};
 
 use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::operations::{
+    groups::pauses::{self, Pauses},
     monitoring::{self, PartitionStatus, TopicStatus, Traffic},
     queues::redrive::redrive_group,
 };
@@ -14,6 +15,7 @@ use super::{Reply, User, history::rounded};
 use crate::{
     openapi::routes,
     parameters::{Path, Query},
+    pauses::PauseEntry,
 };
 
 routes! {
@@ -264,8 +266,10 @@ struct GroupParams {
     filter: Option<String>,
     /// Only queues if true, and only consumer groups if false.
     queues: Option<bool>,
-    /// Only groups with offsets in this topic. Their lag then covers only this topic.
+    /// Only groups with offsets in this topic. Their lag and pauses then cover only this topic.
     topic: Option<String>,
+    /// Only groups that have a pause if true, and only the others if false.
+    paused: Option<bool>,
     #[cfg_attr(test, param(inline))]
     sort: Option<GroupOrder>,
     descending: Option<bool>,
@@ -297,6 +301,17 @@ struct GroupStats {
     behind_ms: Option<i64>,
     /// Whether `lag` and `behind_ms` omit a partition that is offline. Such a group is sorted as if it lagged most.
     partial: bool,
+    /// The pauses that are in effect.
+    pauses: Vec<PauseEntry>,
+}
+
+/// A group's pauses; with `topic`, those that affect it.
+fn pauses_of(user: &User, group: &str, topic: Option<&str>) -> Vec<PauseEntry> {
+    let mut entries = pauses::active(user, group).entries().to_vec();
+    if let Some(topic) = topic {
+        entries.retain(|pause| pause.scope.topic().is_none_or(|paused| paused == topic));
+    }
+    PauseEntry::list(&Pauses::new(entries))
 }
 
 /// List groups and queues with their lag
@@ -318,6 +333,7 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
             &it.lags[..]
         };
         is_listed.then(|| GroupStats {
+            pauses: pauses_of(&user, &name, query.topic.as_deref()),
             name,
             kind: it.kind,
             state: it.state,
@@ -329,6 +345,10 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
         })
     });
     let mut groups: Vec<_> = groups.collect();
+    if let Some(paused) = query.paused {
+        groups.retain(|group| group.pauses.is_empty() != paused);
+    }
+
     let total =
         page(&mut groups, query.descending, query.limit, |a, b| match query.sort.unwrap_or_default() {
             GroupOrder::Name => a.name.cmp(&b.name),
