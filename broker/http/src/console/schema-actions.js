@@ -130,10 +130,17 @@ function confirmDeletion(subject, versions, only, isPermanent) {
     ? notice("bad", "Records that were written with these schemas can no longer be decoded, unless another subject has the same schema. This cannot be undone.")
     : "Compatibility checks then ignore what is deleted, and producers that do not register their schema fail if they use it. Existing records can still be decoded.";
   const to = only === undefined ? path`/subjects/${subject}` : path`/subjects/${subject}/versions/${only}`;
+  let isSoftDeleted = kept.length === 0;
   confirmByName(`Delete ${names} of ${label(subject)}?`, subject, consequence, isPermanent ? "Delete permanently" : "Delete", async () => {
     // The registry removes only what was soft-deleted before.
-    if (kept.length) await send("DELETE", to);
-    if (isPermanent) await send("DELETE", `${to}?permanent=true`);
+    if (!isSoftDeleted) await send("DELETE", to);
+    isSoftDeleted = true;
+    if (isPermanent) {
+      await send("DELETE", `${to}?permanent=true`).catch((error) => {
+        throw new Error(`This is soft-deleted, but its permanent deletion failed. ${messageOf(error)}`);
+      });
+    }
+
     go(isPermanent && chosen.length === versions.length ? "schemas" : path`schemas/${subject}`);
     return `${capitalized(names)} of ${label(subject)} ${affected.length > 1 ? "were" : "was"} ${isPermanent ? "deleted permanently" : "soft-deleted"}.`;
   });

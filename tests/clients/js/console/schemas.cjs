@@ -215,6 +215,9 @@ exports.deleteSchemas = async ({ page, base, open, sees, press, type, inspect })
 
   await registry(base, "DELETE", "subjects/user");
   await registry(base, "DELETE", "subjects/user?permanent=true");
+  await page.route(/permanent=true/, (route) => route.abort(), { times: 1 });
+  await confirm();
+  await sees("This is soft-deleted, but its permanent deletion failed.");
   await confirm();
   await sees("were deleted permanently.");
   await sees("No schemas yet");
