@@ -391,3 +391,33 @@ fn a_transaction_is_aborted_and_schemas_are_deleted() {
         browse(scenario, &broker.http, &[]);
     }
 }
+
+/// Runs a scenario that starts a KafkaJS consumer.
+fn browse_with_member(scenario: &str, settings: &[&str]) {
+    let broker = start(settings);
+    browse(scenario, &broker.http, &[&toolchain::kafkajs().to_string_lossy(), &broker.bootstrap]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_running_group_is_paused_and_resumed() {
+    browse_with_member("pauseGroup", &[]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_live_seek_shows_what_it_waits_for_and_its_true_outcome() {
+    browse_with_member("seekLive", &[]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_group_goes_back_to_earlier_offsets_and_opts_in_to_added_partitions() {
+    browse_with_member("seekBack", &["--set=offsets.history.interval.ms=200"]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_paused_job_queue_is_marked_on_every_page() {
+    browse("pauseQueue", &start(&[]).http, &[]);
+}

@@ -37,14 +37,13 @@ const FILES: &[File] = files! {
     "image/svg+xml": "icon.svg";
     "text/css; charset=utf-8": "style.css";
     "text/javascript; charset=utf-8":
-        "acls.js" "amqp.js" "api.js" "brokers.js" "bytes.js" "chart.js" "clients.js" "dead-letters.js"
-        "diagnosis.js" "dialog.js" "diff.js" "dom.js" "events.js" "exchanges.js" "export.js" "format.js"
-        "forwarding.js" "losses.js" "mirrors.js"
-        "group.js" "groups.js" "headers.js" "health.js" "job.js" "jobs.js" "live.js" "main.js" "overview.js"
-        "pager.js" "palette.js" "produce.js" "queue-actions.js" "queue.js" "queues.js" "record.js"
-        "records.js" "route.js" "schema-actions.js" "schemas.js" "security.js" "seek.js" "session.js"
-        "settings.js" "subject.js" "table.js" "tier.js" "topic.js" "topics.js"
-        "broker-settings.js" "transactions.js";
+        "acls.js" "add-partitions.js" "amqp.js" "api.js" "broker-settings.js" "brokers.js" "bytes.js" "chart.js"
+        "clients.js" "dead-letters.js" "diagnosis.js" "dialog.js" "diff.js" "dom.js" "events.js" "exchanges.js"
+        "export.js" "format.js" "forwarding.js" "group.js" "groups.js" "headers.js" "health.js" "job.js" "jobs.js"
+        "live.js" "losses.js" "main.js" "mirrors.js" "overview.js" "pager.js" "palette.js" "pause.js" "produce.js"
+        "queue-actions.js" "queue.js" "queues.js" "record.js" "records.js" "route.js" "schema-actions.js"
+        "schemas.js" "security.js" "seek.js" "session.js" "settings.js" "subject.js" "table.js" "tier.js"
+        "topic.js" "topics.js" "transactions.js";
 };
 
 pub(super) fn file(method: &Method, path: &str) -> Option<&'static File> {

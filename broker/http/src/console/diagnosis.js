@@ -8,9 +8,16 @@ import { recent, trendOf } from "./groups.js";
 
 /** This many rebalances within the period keep a group from working. */
 const [STORM_REBALANCES, STORM_MS] = [5, 120_000];
+const PAUSE_CAUSE = /paused or resumed/;
+/** Members have this long to commit after a pause has begun or ended. */
+const FIRST_COMMIT_MS = 15_000;
 
-/** @param {string} name @param {Group} group @param {History} history @param {ClusterEvent[]} rebalances @param {number} now */
-export function diagnosis(name, { state, members, partitions }, history, rebalances, now) {
+/**
+ * The pause's own notice explains the lag of paused partitions, so this covers only the others.
+ * @param {string} name @param {Group} group @param {History} history @param {ClusterEvent[]} rebalances @param {number} now
+ */
+export function diagnosis(name, { state, members, partitions: all, pauses }, history, rebalances, now) {
+  const partitions = all.filter(({ paused }) => !paused);
   /** @param {"good" | "warn" | "bad" | "plain"} tone @param {string} finding @param {string} reason */
   const say = (tone, finding, reason) => notice(tone, h("strong", {}, finding), ` ${reason}`);
   const mean = (/** @type {Series | undefined} */ values) => sum(recent(history, values), (it) => it) / (recent(history, values).length || 1);
@@ -19,17 +26,23 @@ export function diagnosis(name, { state, members, partitions }, history, rebalan
   const [consumed, produced] = [mean(series?.consumed), sum(history.topics, (it) => mean(it.records_in))];
   const rates = `It consumes ${amount(consumed)} records per second, and producers write ${amount(produced)}.`;
 
-  const unknown = partitions.filter((it) => it.lag === null).length;
+  const unknown = all.filter((it) => it.lag === null).length;
   if (unknown) return say("bad", "Its lag is not known.", `The leader of ${plural(unknown, "partition")} does not respond.`);
+  if (pauses?.length && !lag) return null;
   if (!partitions.length) return say("plain", "It has not committed an offset yet.", "Lag appears with the first commit.");
   if (state === "Empty" && name.endsWith(".redrive")) return say("plain", "It records the progress of redrives.", "Its lag counts the dead letters from the first that was not redriven.");
   if (!lag) return say("good", "Caught up.", "It has consumed every record.");
   if (state === "Empty") return say("warn", `${plural(lag, "record")} waiting, and no members.`, "The lag remains until a consumer joins the group.");
-  const storm = rebalances.filter((it) => now - it.time < STORM_MS).length;
+  // An operator asked for the rebalances that pauses and live seeks cause.
+  const storm = rebalances.filter(({ time, message }) => now - time < STORM_MS && !PAUSE_CAUSE.test(message)).length;
   if (storm >= STORM_REBALANCES) return say("warn", "It keeps rebalancing.", `${storm} rebalances within ${longDuration(STORM_MS)} have interrupted its members; their causes are below.`);
   if (state !== "Stable") return say("warn", "It is rebalancing.", "Its members continue once they have their new partitions.");
   if (recent(history, series?.lag).length < 4) return say("plain", `${plural(lag, "record")} behind.`, "There are too few measurements for a trend.");
+  const pausedAt = rebalances.find(({ message }) => PAUSE_CAUSE.test(message))?.time ?? 0;
+  if (!consumed && now - pausedAt < FIRST_COMMIT_MS) return say("plain", `${plural(lag, "record")} behind.`, "Its members have not committed since a pause began or ended.");
   if (!consumed) return say("warn", "It is not committing offsets.", "Its members are connected, so they may be stuck on a record, or commit rarely.");
+  // The history does not tell paused partitions from the others.
+  if (pauses?.length) return say("plain", `${plural(lag, "record")} behind in the other partitions.`, rates);
   if (trend < 0) return say("good", `Catching up, in about ${longDuration((lag / -trend) * 1000)}.`, rates);
   if (trend === 0) return say(lag > 60 * consumed ? "warn" : "good", lag > 60 * consumed ? "Behind, and not catching up." : "Keeping up.", rates);
 

@@ -131,8 +131,17 @@ export function askWithPreview(title, content, preview) {
     replace(result, null);
     const [version, { content, action, run }] = [edits, await preview(values)];
     const confirm = async () => {
-      toast(await run());
-      element.close();
+      // An edit would discard the place of the outcome, and so would closing the dialog.
+      first.inert = true;
+      try {
+        toast(await run());
+        element.close();
+      } catch (error) {
+        if (!element.open) toast(`${title}: ${messageOf(error)}`);
+        throw error;
+      } finally {
+        first.inert = false;
+      }
     };
     if (version === edits) replace(result, [content, action && form(null, h("button", { class: "danger" }, action), confirm)]);
   });

@@ -128,6 +128,15 @@ export function parseSetting(name, typed) {
   return factor ? String(Math.round(Number(number.replaceAll(",", "")) * factor)) : text;
 }
 
+/** Converts `30m` or `1 hour 30 minutes` to milliseconds. Every number needs a unit. @param {string} typed */
+export function parseDuration(typed) {
+  const part = /(\d+(?:\.\d+)?) *([a-z]+) */gi;
+  const text = typed.trim();
+  const ms = Math.round(sum([...text.matchAll(part)], ([, number, unit]) => Number(number) * (factorOf(DURATIONS, unit) ?? NaN)));
+  if (text.replace(part, "") || !Number.isSafeInteger(ms) || ms < 1) throw new Error(`'${text}' is not a duration such as 30m or 1h30m.`);
+  return ms;
+}
+
 /** The same local time so many months ago, on the last day of that month if it is too short. @param {number} months */
 function monthsAgo(months) {
   const time = new Date();

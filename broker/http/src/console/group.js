@@ -1,6 +1,6 @@
 // The page of a consumer group or a queue.
 
-import { ApiError, now, read, send } from "./api.js";
+import { now, read, send } from "./api.js";
 import { chart, headline, latest, windowChoice, windowOf } from "./chart.js";
 import { deadLettersView } from "./dead-letters.js";
 import { diagnosis } from "./diagnosis.js";
@@ -11,6 +11,7 @@ import { routesCard } from "./forwarding.js";
 import { stateBadge } from "./groups.js";
 import { live } from "./live.js";
 import { confirmLoss } from "./losses.js";
+import { pauseBadge, pauseGroup, pauseNotice, readGroupOrQueue, readPause, resumeGroup, topicsOf } from "./pause.js";
 import { deleteQueue, purgeQueue } from "./queue-actions.js";
 import { consumersCard, declarationsView, dropsCard, hasConsumers, kindOf, readQueue, warnings } from "./queue.js";
 import { deadLetters } from "./queues.js";
@@ -20,31 +21,33 @@ import { settingsList } from "./settings.js";
 import { PAGE_ROWS, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { ClusterEvent, Group, History, Page, Queue, View } from "./types.js" */
+/** @import { ClusterEvent, Group, History, Page, PauseStatus, Queue, View } from "./types.js" */
 
 /** @param {Group} group */
 const lagOf = ({ partitions }) => (partitions.some((it) => it.lag === null) ? null : sum(partitions, (it) => it.lag));
 
-/** @param {Page} page @param {AbortSignal} signal @returns {Promise<{ group: Group, queue: Queue | null }>} */
+/** @typedef {{ group: Group, queue: Queue | null, pause: PauseStatus | null }} Described */
+
+/** The group as it behaves, which is as if it had no pause if its members cannot follow one. @param {Described} described @returns {Group} */
+const effective = ({ group, pause }) =>
+  (pause?.without_effect ? { ...group, pauses: [], partitions: group.partitions.map((partition) => ({ ...partition, paused: false })) } : group);
+
+/** @param {Page} page @param {AbortSignal} signal @returns {Promise<Described>} */
 async function describe({ name, section }, signal) {
-  try {
-    const group = await read(path`groups/${name}`, { signal });
-    return { group, queue: group.kind === "share" ? await readQueue(name, signal) : null };
-  } catch (error) {
-    // A queue exists even if its share group does not.
-    const queue = section === "queues" && error instanceof ApiError && error.status === 404 && (await readQueue(name, signal));
-    if (!queue) throw error;
-    return { group: { kind: "share", state: queue.state, members: [], partitions: [], dead_letters: null }, queue };
-  }
+  /** @type {Group} */
+  const group = await (section === "queues" ? readGroupOrQueue(name, signal) : read(path`groups/${name}`, { signal }));
+  const [queue, pause] = await Promise.all([group.kind === "share" ? readQueue(name, signal) : null, group.pauses?.length ? readPause(name, signal) : null]);
+  return { group, queue, pause };
 }
 
 /** @param {string} name @param {Group} group @param {Queue | null} queue @param {History} history */
 function summary(name, group, queue, history) {
   const { kind, members } = group;
   const { state, counts } = queue ?? group;
-  const status = queue && !hasConsumers(queue)
+  const activity = queue && !hasConsumers(queue)
     ? badge(lagOf(group) ? "warn" : "plain", "No consumers")
     : stateBadge({ name, state: queue?.consumers.length ? "Stable" : state, members: 0, lag: lagOf(group) }, history);
+  const status = pauseBadge({ pauses: group.pauses, topics: topicsOf(group) }) || activity;
   if (kind !== "share") {
     const behind = latest(history.groups[0]?.behind_ms);
     const age = behind == null ? NONE : behind < 1000 ? "< 1 s" : `≥ ${duration(Math.floor(behind / 1000) * 1000)}`;
@@ -84,6 +87,9 @@ function charts(history, rebalances, isQueue) {
     }));
 }
 
+/** @param {Group["partitions"][0]} standing */
+const partitionLink = ({ topic, partition, offset }) => link(path`topics/${topic}/records?partition=${partition}&offset=${Math.max(0, offset)}`, `${topic}-${partition}`);
+
 /** @param {Group} group @returns {(Column<Group["partitions"][0]> | false)[]} */
 function partitionColumns({ kind, members, partitions }) {
   const [isQueue, most] = [kind === "share", partitions.reduce((most, it) => Math.max(most, it.lag ?? 0), 1)];
@@ -91,7 +97,7 @@ function partitionColumns({ kind, members, partitions }) {
   /** @param {string} partition */
   const owner = (partition, member = owners.get(partition)) => (member ? [label(member.client), span("faint", ` ${member.host}`)] : span("faint", "none"));
   return [
-    { title: "Partition", cell: (it) => link(path`topics/${it.topic}/records?partition=${it.partition}&offset=${Math.max(0, it.offset)}`, `${it.topic}-${it.partition}`) },
+    { title: "Partition", cell: (standing) => [partitionLink(standing), standing.paused && badge("warn", "Paused")] },
     !isQueue && { title: "Member", cell: (it) => owner(`${it.topic}-${it.partition}`) },
     { title: isQueue ? "Start offset" : "Committed offset", style: "number", cell: (it) => count(it.offset) },
     isQueue && { title: "Ready", style: "number", cell: (it) => count(it.counts?.ready) },
@@ -118,15 +124,16 @@ const MEMBER_COLUMNS = [
 /** @param {Page} page @returns {View} */
 function progressView(page) {
   const { name } = page;
-  /** @type {string[]} */
-  let topics = [];
-  /** @param {AbortSignal} signal @returns {Promise<[{ group: Group, queue: Queue | null }, History, ClusterEvent[]]>} */
+  const resume = button("Resume", () => resumeGroup(name), { hidden: true });
+  /** @param {AbortSignal} signal @returns {Promise<[Described, History, ClusterEvent[]]>} */
   const load = (signal) =>
     Promise.all([describe(page, signal), read(path`history?group=${name}&window=${windowOf(page)}`, { signal }), readEvents(signal, { group: name, limit: 20 })]);
-  const view = live(page.signal, load, ([{ group, queue }, history, rebalances]) => {
+  const view = live(page.signal, load, ([described, history, rebalances]) => {
+    const { group: { pauses }, queue, pause } = described;
+    const group = effective(described);
     const { kind, members, partitions } = group;
     const [isQueue, limit] = [kind === "share", Number(page.query.rows) || PAGE_ROWS];
-    topics = [...new Set(partitions.map((it) => it.topic))];
+    resume.hidden = !pauses?.length;
     const more = () => {
       remember(page, { rows: String(2 * limit) });
       view.redraw();
@@ -135,6 +142,7 @@ function progressView(page) {
     // A list that does not fit shows the partitions that are furthest behind.
     const shown = partitions.length > limit ? partitions.toSorted((a, b) => (b.lag ?? 1e18) - (a.lag ?? 1e18)).slice(0, limit) : partitions;
     return [
+      pauseNotice(pauses, pause, partitions),
       isQueue ? warnings(queue) : diagnosis(name, group, history, rebalances, now()),
       summary(name, group, queue, history),
       charts(history, rebalances, isQueue),
@@ -147,7 +155,7 @@ function progressView(page) {
     ];
   });
   const purge = page.section === "queues" && button("Purge", () => purgeQueue(name), { class: "destructive" });
-  return { content: view.element, actions: [windowChoice(page), purge, button("Seek", () => seek(name, topics), { class: "primary" })] };
+  return { content: view.element, actions: [windowChoice(page), purge, button("Pause", () => pauseGroup(name)), resume, button("Seek", () => seek(name), { class: "primary" })] };
 }
 
 /** @param {string} name */
@@ -163,7 +171,7 @@ function deleteGroup(name) {
 function settingsView(page) {
   const { name, section } = page;
   const isQueue = section === "queues";
-  const content = settingsList(page, path`groups/${name}`, (it) => it.name.startsWith("consumer.") !== isQueue);
+  const content = settingsList(page, path`groups/${name}`, (setting) => setting.name === "paused" || /^(consumer|offsets)\./.test(setting.name) !== isQueue);
   const remove = isQueue ? deleteQueue : deleteGroup;
   return { content, actions: button(isQueue ? "Delete queue" : "Delete group", () => remove(name), { class: "destructive" }) };
 }

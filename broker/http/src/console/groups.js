@@ -4,6 +4,7 @@ import { read } from "./api.js";
 import { sparkline } from "./chart.js";
 import { badge, empty, h, link, notice, path, search, span } from "./dom.js";
 import { count, duration, label, NONE, plural, sum } from "./format.js";
+import { pauseBadge } from "./pause.js";
 import { listing } from "./table.js";
 
 /** @import { Column } from "./table.js" */
@@ -56,7 +57,7 @@ export const topicLinks = ({ topics }) =>
 /** @param {History} history @returns {Record<string, Column<GroupRow>>} */
 export const groupColumns = (history) => ({
   name: { title: "Group", style: "name", sort: "name", cell: groupLink },
-  state: { title: "State", sort: "state", cell: (it) => (it.partial ? badge("bad", "Partition offline") : stateBadge(it, history)) },
+  state: { title: "State", sort: "state", cell: (it) => (it.partial ? badge("bad", "Partition offline") : pauseBadge(it) || stateBadge(it, history)) },
   topics: { title: "Topics", cell: topicLinks },
   members: { title: "Members", style: "number", sort: "members", cell: (it) => count(it.members) },
   trend: { title: "Trend", style: "minor", cell: ({ name }) => sparkline(history, history.groups.find((it) => it.name === name)?.lag, trendOf(history, name) > 0 ? "warn" : "") },

@@ -6,10 +6,11 @@ import { ask } from "./dialog.js";
 import { badge, button, card, figures, h, link, path } from "./dom.js";
 import { capitalized, count, dateTime, label, printable } from "./format.js";
 import { live } from "./live.js";
+import { pauseNotice, readPause } from "./pause.js";
 import { table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Bytes, Job, JobChange, Page, View } from "./types.js" */
+/** @import { Bytes, Job, JobChange, Page, PauseStatus, View } from "./types.js" */
 
 /** A payload or result is shown up to this many characters. */
 const SHOWN = 20000;
@@ -42,11 +43,14 @@ export function jobView({ name: queue, query: { job: id }, signal }) {
     () => send("DELETE", url).then(() => "Job cancelled."), "danger");
   const retry = () => ask(`Run the job ${label(id)} again?`, h("p", {}, "It is submitted with the same payload, and its history starts anew."), "Run again",
     () => send("POST", `${url}/retry`).then(() => "Job submitted."));
-  const view = live(signal, (own) => read(url, { signal: own }), (/** @type {Job} */ job) => {
+  /** @type {(own: AbortSignal) => Promise<[Job, PauseStatus | null]>} */
+  const load = (own) => Promise.all([read(url, { signal: own }), readPause(queue, own)]);
+  const view = live(signal, load, ([job, pause]) => {
     const hasEnded = !["pending", "running"].includes(job.state);
     const history = [{ time: job.submitted_at, state: "submitted", attempt: 0 }, ...(job.history ?? [])];
     return [
       h("div", { class: "toolbar" }, h("h2", { class: "grow" }, label(id)), hasEnded ? button("Run again", retry) : button("Cancel", cancel)),
+      job.state === "pending" && pauseNotice(pause?.pauses, pause),
       figures({
         State: stateBadge(job.state),
         Attempts: count(job.attempts),

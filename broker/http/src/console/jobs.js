@@ -7,11 +7,12 @@ import { button, empty, figures, h, link, path, search, span } from "./dom.js";
 import { capitalized, count, dateTime, label, printable } from "./format.js";
 import { jobLink, jobView, stateBadge } from "./job.js";
 import { live } from "./live.js";
+import { pauseBadge, pauseGroup, pauseNotice, readPause, readPaused, resumeGroup } from "./pause.js";
 import { go, tabs } from "./route.js";
 import { PAGE_ROWS, listing, selected, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Job, JobCounts, JobQueue, Page, Schedule, View } from "./types.js" */
+/** @import { GroupRow, Job, JobCounts, JobQueue, Page, PauseStatus, Schedule, View } from "./types.js" */
 
 /** @type {(keyof JobCounts)[]} */
 const STATES = ["pending", "running", "completed", "failed", "cancelled"];
@@ -39,16 +40,20 @@ function submitJob(known) {
 
 /** @param {Page} page @returns {View} */
 export function jobQueuesPage(page) {
-  /** @type {Column<JobQueue>[]} */
-  const columns = [
-    { title: "Queue", style: "name wide", cell: (it) => link(path`jobs/${it.name}`, label(it.name)) },
+  /** @param {Map<string, GroupRow>} paused @returns {Column<JobQueue>[]} */
+  const columns = (paused) => [
+    { title: "Queue", style: "name wide", cell: ({ name }) => [link(path`jobs/${name}`, label(name)), pauseBadge({ pauses: paused.get(name)?.pauses, topics: [name] })] },
     ...STATES.map((state) => ({ title: capitalized(state), style: "number", sort: state, cell: (/** @type {JobQueue} */ it) => count(it.counts?.[state]) })),
   ];
   const orders = Object.fromEntries(STATES.map((state) => [state, (/** @type {JobQueue} */ it) => it.counts?.[state] ?? 0]));
   const list = listing(page, {
     name: "Job queues",
-    load: async (selection, signal) => ({ ...selected(/** @type {JobQueue[]} */ ((await read("jobs", { signal })).queues), selection, (it) => it.name, orders), data: null }),
-    columns: () => columns,
+    async load(selection, signal) {
+      /** @type {[{ queues: JobQueue[] }, GroupRow[]]} */
+      const [{ queues }, paused] = await Promise.all([read("jobs", { signal }), readPaused(signal)]);
+      return { ...selected(queues, selection, ({ name }) => name, orders), data: new Map(paused.map((queue) => [queue.name, queue])) };
+    },
+    columns,
     key: (it) => it.name,
     empty: () => empty("No job queues yet", "The first job creates its queue:", h("code", {}, "alluvium job submit QUEUE PAYLOAD")),
   });
@@ -67,12 +72,15 @@ function jobsView(page) {
     { title: "Changed", cell: (it) => h("time", {}, dateTime(it.updated_at)) },
     { title: "Progress or error", style: "wide clipped", cell: (it) => printable((it.state === "running" ? it.progress : it.error) ?? "") },
   ];
-  /** @type {(signal: AbortSignal) => Promise<{ counts: JobCounts, jobs: Job[], next: string | null }>} */
-  const load = (signal) => read(`${path`jobs/${queue}`}${search({ state, cursor, limit: PAGE_ROWS })}`, { signal });
-  const view = live(page.signal, load, ({ counts, jobs, next }) => {
+  const resume = button("Resume", () => resumeGroup(queue), { hidden: true });
+  /** @type {(signal: AbortSignal) => Promise<[{ counts: JobCounts, jobs: Job[], next: string | null }, PauseStatus | null]>} */
+  const load = (signal) => Promise.all([read(`${path`jobs/${queue}`}${search({ state, cursor, limit: PAGE_ROWS })}`, { signal }), readPause(queue, signal)]);
+  const view = live(page.signal, load, ([{ counts, jobs, next }, pause]) => {
+    resume.hidden = !pause?.pauses.length;
     const none = next ? empty("None among these records", "Continue with the older ones.") : empty(state ? `No ${state} jobs` : "No jobs");
     const footer = (next || cursor) && h("footer", {}, cursor && link(to({ state }), "Newest"), next && link(to({ state, cursor: next }), "Older"));
     return [
+      pauseNotice(pause?.pauses, pause),
       figures(Object.fromEntries(STATES.map((it) => [capitalized(it), link(to({ state: it }), count(counts[it]), span("hidden", ` ${it}`))]))),
       state && h("p", {}, `Only ${state} jobs. `, link(to({}), "Show all")),
       h("div", { class: "card", "data-key": "jobs" }, jobs.length ? table("Jobs", columns, jobs, { key: (it) => it.id }) : none, footer),
@@ -86,7 +94,12 @@ function jobsView(page) {
   const toolbar = h("form", { class: "toolbar", role: "search", submit: find },
     h("input", { type: "search", name: "job", "aria-label": "Job ID", placeholder: "Job ID", required: true }),
     h("button", {}, "Open"));
-  const actions = [h("a", { class: "button", href: path`#/queues/${queue}` }, "Manage queue"), button("Submit job", () => submitJob(queue), { class: "primary" })];
+  const actions = [
+    h("a", { class: "button", href: path`#/queues/${queue}` }, "Manage queue"),
+    button("Pause", () => pauseGroup(queue)),
+    resume,
+    button("Submit job", () => submitJob(queue), { class: "primary" }),
+  ];
   return { content: [toolbar, view.element], actions };
 }
 

@@ -3,17 +3,18 @@
 import { cluster, read } from "./api.js";
 import { brokersCard } from "./brokers.js";
 import { chart, headline, latest, trafficCharts, windowChoice, windowOf } from "./chart.js";
-import { button, card, empty, h, link } from "./dom.js";
+import { button, card, empty, h, link, notice } from "./dom.js";
 import { eventsTable, marksOf, readEvents } from "./events.js";
 import { count, duration, label, short } from "./format.js";
-import { groupColumns, incomplete, lagOf } from "./groups.js";
+import { groupColumns, groupLink, incomplete, lagOf } from "./groups.js";
 import { live } from "./live.js";
+import { readPaused } from "./pause.js";
 import { queueColumns } from "./queues.js";
 import { table } from "./table.js";
 import { newTopic, topicColumns } from "./topics.js";
 
 /** @import { Mark } from "./chart.js" */
-/** @import { Groups, History, Page, Topics, View } from "./types.js" */
+/** @import { GroupRow, Groups, History, Page, Topics, View } from "./types.js" */
 
 const ROWS = 5;
 /** @param {{ name: string }} item */
@@ -40,7 +41,7 @@ function lagChart(history, { groups, complete }, marks) {
   const slowest = names.flatMap((name) => history.groups.filter((it) => it.name === name));
   return chart({
     title: "Consumer lag",
-    headline: groups[0]?.lag || groups[0]?.partial ? headline([lagOf(groups[0]), `in ${label(groups[0].name)}`]) : headline([count(groups[0]?.lag), "records"]),
+    headline: groups[0]?.lag || groups[0]?.partial ? headline([lagOf(groups[0]), `in ${label(groups[0].name)}${groups[0].pauses?.length ? " (paused)" : ""}`]) : headline([count(groups[0]?.lag), "records"]),
     history,
     lines: slowest.map((it) => ({ name: label(it.name), values: it.lag })),
     format: count,
@@ -48,6 +49,12 @@ function lagChart(history, { groups, complete }, marks) {
     marks,
     none: groups.length || !complete ? undefined : "No consumer groups",
   });
+}
+
+/** Names pauses whatever their lag, so that none is forgotten. @param {GroupRow[]} paused */
+function pausedNotice(paused) {
+  const links = paused.slice(0, ROWS).map((group, at) => [at > 0 && ", ", groupLink(group)]);
+  return paused.length > 0 && notice("warn", h("strong", {}, "Paused, wholly or in part: "), links, paused.length > ROWS && ` and ${count(paused.length - ROWS)} more`);
 }
 
 /** @param {Page} page @returns {View} */
@@ -61,13 +68,15 @@ export function overviewPage(page) {
       /** @type {Promise<Groups>} */ (read(`stats/groups?sort=lag&descending=true&queues=false&limit=${ROWS}`, { signal })),
       /** @type {Promise<Groups>} */ (read("stats/groups?sort=lag&descending=true&queues=true&limit=3", { signal })),
       readEvents(signal, { limit: 50 }),
+      readPaused(signal),
     ]);
-  const view = live(page.signal, load, ([cluster, history, { topics }, groups, { groups: queues }, events]) => {
+  const view = live(page.signal, load, ([cluster, history, { topics }, groups, { groups: queues }, events, paused]) => {
     const marks = marksOf(events.filter((it) => it.kind !== "rebalance"));
     const [topic, group, queue] = [topicColumns(history), groupColumns(history), queueColumns(history, queues, () => view.redraw())];
     const noTopics = empty("No topics yet", "Create one, or produce to a new name:", h("code", {}, "alluvium produce greetings hello"));
     const noGroups = empty("No consumer groups yet", h("code", {}, "alluvium consume TOPIC --group NAME"));
     return [
+      pausedNotice(paused),
       h("div", { class: "charts" }, trafficCharts(history, history.total, marks), latencyChart(history, marks), lagChart(history, groups, marks)),
       brokersCard(cluster),
       h("div", { class: "halves" },

@@ -5,6 +5,7 @@ import { latest, sparkline } from "./chart.js";
 import { badge, button, empty, h, link, path, span } from "./dom.js";
 import { count, duration, NONE, rate } from "./format.js";
 import { groupLink, incomplete, lagOf, loadGroups, topicLinks } from "./groups.js";
+import { pauseBadge } from "./pause.js";
 import { createQueue } from "./queue-actions.js";
 import { hasConsumers, kindOf, readQueue } from "./queue.js";
 import { listing } from "./table.js";
@@ -52,7 +53,7 @@ export function queueColumns(history, queues, redraw) {
   const isUnattended = (/** @type {GroupRow} */ { name, lag }, queue = known.get(name)?.queue) => Boolean(lag && queue && !hasConsumers(queue));
   const series = (/** @type {GroupRow} */ { name }) => history.groups.find((it) => it.name === name);
   return {
-    name: { title: "Queue", style: "name", sort: "name", cell: groupLink },
+    name: { title: "Queue", style: "name", sort: "name", cell: (queue) => [groupLink(queue), pauseBadge(queue)] },
     kind: { title: "Kind", cell: kind },
     topics: { title: "Topics", cell: topicLinks },
     trend: { title: "Trend", style: "minor", cell: (it) => sparkline(history, series(it)?.lag) },

@@ -1,8 +1,9 @@
 // A topic's page: its figures, and the tabs for its records, traffic, partitions, consumers and settings.
 
+import { addPartitions } from "./add-partitions.js";
 import { read, send } from "./api.js";
 import { trafficCharts, windowChoice, windowOf } from "./chart.js";
-import { ask, askWithPreview, field, row } from "./dialog.js";
+import { askWithPreview, field, row } from "./dialog.js";
 import { badge, button, empty, figures, h, link, meter, notice, path, span } from "./dom.js";
 import { marksOf, readEvents } from "./events.js";
 import { count, NONE, plural, position, POSITION_HELP, rate, size, sum } from "./format.js";
@@ -31,18 +32,6 @@ function trafficView(page) {
   const view = live(page.signal, load, ([history, events]) =>
     h("div", { class: "halves tall" }, trafficCharts(history, history.topics[0], marksOf(events.filter((it) => it.kind !== "rebalance")))));
   return { content: view.element, actions: windowChoice(page) };
-}
-
-/** @param {string} name */
-function addPartitions(name) {
-  const content = [
-    field("Total number of partitions", "count", { type: "number", min: 2, required: true }),
-    notice("warn", "Partitions cannot be removed again. Keys may map to other partitions from now on, which changes their order."),
-  ];
-  ask(`Add partitions to ${name}`, content, "Add partitions", async (it) => {
-    await send("POST", path`topics/${name}/partitions`, { count: Number(it.count) });
-    return `Topic ${name} has ${it.count} partitions.`;
-  });
 }
 
 /** @param {string} name */

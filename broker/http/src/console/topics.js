@@ -29,7 +29,7 @@ const sizes = ({ bytes, remote_bytes: remote }) => [size(bytes), Boolean(remote)
 export function topicColumns(history) {
   const trend = (/** @type {Topic} */ { name }) => sparkline(history, history.topics.find((it) => it.name === name)?.records_in);
   return {
-    name: { title: "Topic", style: "name", sort: "name", cell: (it) => [link(path`topics/${it.name}`, it.name), it.offline > 0 && [" ", condition(it)]] },
+    name: { title: "Topic", style: "name", sort: "name", cell: (it) => [link(path`topics/${it.name}`, it.name), it.offline > 0 && condition(it)] },
     trend: { title: "Trend", style: "minor", cell: trend },
     into: { title: "In", style: "number", sort: "records_in", cell: (it) => rate(it.rates.records_in) },
     out: { title: "Out", style: "number minor", sort: "records_out", cell: (it) => rate(it.rates.records_out) },

@@ -50,7 +50,7 @@ const abortButton = (transaction) =>
 
 /** @type {Column<Transaction>[]} */
 const COLUMNS = [
-  { title: "Transactional ID", style: "name", cell: ({ id }) => h("strong", {}, label(id)) },
+  { title: "ID", style: "name", cell: ({ id }) => h("strong", {}, label(id)) },
   { title: "State", cell: ({ state }) => badge(...(STATES[state] ?? ["plain", state])) },
   { title: "Open for", style: "number", cell: (transaction) => duration(openMs(transaction)) },
   { title: "Timeout", style: "number", cell: (transaction) => duration(transaction.timeout_ms) },

@@ -97,6 +97,15 @@ export interface Topic {
 }
 export type Topics = { total: number; topics: Topic[] };
 
+export type Pause = { topic: string | null; partition: number | null; until_ms: number | null };
+
+export interface PauseStatus {
+  pauses: Pause[];
+  released: boolean;
+  waiting_for: { id: string; client: string; host: string }[];
+  without_effect: string | null;
+}
+
 export interface GroupRow {
   name: string;
   kind: string;
@@ -106,6 +115,7 @@ export interface GroupRow {
   lag: number | null;
   behind_ms: number | null;
   partial: boolean;
+  pauses?: Pause[];
 }
 export type Groups = { total: number; complete: boolean; groups: GroupRow[] };
 
@@ -115,7 +125,9 @@ export interface Group {
   kind: string;
   state: string;
   members: { id: string; client: string; host: string; assignment: Record<string, number[]> }[];
-  partitions: { topic: string; partition: number; offset: number; lag: number | null; counts?: Counts }[];
+  partitions: { topic: string; partition: number; offset: number; lag: number | null; paused?: boolean; counts?: Counts }[];
+  /** Older brokers omit it, and cannot pause. */
+  pauses?: Pause[];
   dead_letters: string | null;
   counts?: Counts;
 }

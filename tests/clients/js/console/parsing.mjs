@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { mock } from "node:test";
 
 const source = readFileSync(process.argv[2]).toString("base64");
-const { parseSetting, position } = await import(`data:text/javascript;base64,${source}`);
+const { parseDuration, parseSetting, position } = await import(`data:text/javascript;base64,${source}`);
 
 process.env.TZ = "UTC";
 mock.timers.enable({ apis: ["Date"], now: Date.parse("2026-05-31T08:00Z") });
@@ -37,4 +37,9 @@ for (const [name, typed, sent] of [
   ["errors.deadletterqueue.topic.name", "forever", "forever"],
 ]) {
   assert.equal(parseSetting(name, typed), sent);
+}
+
+assert.deepEqual(["30m", " 1h30m ", "1.5 hours", "1 day 2 s"].map(parseDuration), [1_800_000, 5_400_000, 5_400_000, 86_402_000]);
+for (const typed of ["30", "1h30", "0s", "-5m", "3M", "2 months", "soon", "1,5h", `${"9".repeat(20)}d`]) {
+  assert.throws(() => parseDuration(typed), /is not a duration/, typed);
 }

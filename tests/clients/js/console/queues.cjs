@@ -42,8 +42,8 @@ async function agree({ page, open, press, sees, api }, [program, brokers], name,
   await press("Settings");
   await rows(page, "Settings").first().waitFor();
   const shown = await rows(page, "Settings").evaluateAll((all) =>
-    all.map(({ cells: [name, value, source] }) => [name.firstChild.textContent, value.firstChild.title, source.firstChild.textContent]));
-  const settings = queue.settings.filter((it) => !it.name.startsWith("consumer."));
+    all.map(({ cells: [name, value, source] }) => [name.firstChild.textContent, value.querySelector("span, strong").title, source.firstChild.textContent]));
+  const settings = queue.settings.filter((it) => !/^(consumer|offsets)\./.test(it.name));
   assert(settings.length > 0);
   assert.deepEqual(settings.map((it) => shown.find(([name]) => name === it.name)), settings.map((it) => [it.name, it.value, SOURCES[it.source]]));
 }
