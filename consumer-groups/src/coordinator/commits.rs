@@ -44,7 +44,8 @@ impl Coordinator {
             None => return Err(GroupError::IllegalGeneration { generation }),
         }
 
-        self.await_fetch(&commit.group_id, &ignored);
+        // A coordinator that has taken over during the pause does not know of an earlier seek.
+        self.guard_if_released(&commit.group_id, &ignored);
         self.write_offsets(commit, None, &ignored, now_ms, outcome)
     }
 

@@ -37,7 +37,7 @@ impl Coordinator {
         let pauses = self.catalog.pauses(group_id);
         let is_paused = |topic: &str, partition| pauses.covers(topic, partition, now_ms);
         let mut release = match self.groups.get(group_id) {
-            Some(group) => self.release_of(group, &is_paused),
+            Some(group) => group.release(&is_paused, &*self.catalog),
             None => Release { is_complete: true, ..Release::default() },
         };
 
@@ -67,13 +67,6 @@ impl Coordinator {
         topics
     }
 
-    fn release_of(&self, group: &Group, is_wanted: &dyn Fn(&str, i32) -> bool) -> Release {
-        match &group.assigned {
-            Some(assigned) => assigned.release(is_wanted, &*self.catalog),
-            None => group.classic.release(is_wanted),
-        }
-    }
-
     /// Whether this is an administrator's commit of paused partitions, in a consumer group that has members. Any other
     /// commit follows the group's usual rules.
     ///
@@ -99,19 +92,25 @@ impl Coordinator {
         for offset in &commit.offsets {
             named.entry(offset.topic.clone()).or_default().insert(offset.partition);
         }
-        let release = self.release_of(group, &|topic, partition| contains(&named, topic, partition));
-        if !release.is_complete {
-            return Err(GroupError::RebalanceInProgress);
+        if self.guard_if_released(&commit.group_id, &named) {
+            Ok(true)
+        } else {
+            Err(GroupError::RebalanceInProgress)
         }
-
-        self.await_fetch(&commit.group_id, &named);
-        Ok(true)
     }
 
-    /// Keeps the members from overwriting the offsets of these partitions before their next owners have fetched them.
-    pub(super) fn await_fetch(&mut self, group_id: &str, partitions: &Partitions) {
+    /// Returns whether the members have released all of these partitions. If so, they cannot overwrite their offsets
+    /// before the next owners have fetched them.
+    pub(super) fn guard_if_released(&mut self, group_id: &str, partitions: &Partitions) -> bool {
+        if partitions.is_empty() {
+            return true;
+        }
+        let Some(group) = self.groups.get_mut(group_id) else { return true };
+        if !group.release(&|topic, index| contains(partitions, topic, index), &*self.catalog).is_complete {
+            return false;
+        }
+
         for (topic, indexes) in partitions {
-            let Some(group) = self.groups.get_mut(group_id) else { return };
             if group.is_subscribed_to(topic) {
                 let unfetched = group.unfetched.entry(Arc::clone(topic)).or_default();
                 for &index in indexes {
@@ -119,9 +118,13 @@ impl Coordinator {
                 }
             }
         }
+        true
     }
 
-    /// A fetch that names an assigned partition is taken for its owner's. Tools ask for all partitions instead.
+    /// Takes a fetch of an assigned partition's offset for its owner's.
+    ///
+    /// Monitoring tools ask for all partitions, but so do some classic members. A KIP-848 member names its partitions,
+    /// and may fetch them seconds after it was given them, so there only such a fetch counts.
     pub(super) fn note_fetch(&mut self, fetch: &OffsetFetch) {
         let Some(group) = self.groups.get_mut(&fetch.group_id) else { return };
         if group.unfetched.is_empty() {
@@ -129,15 +132,22 @@ impl Coordinator {
         }
 
         let held = group.held_by(None, &*self.catalog);
-        for (topic, indexes) in fetch.topics.iter().flatten() {
-            let Some(unfetched) = group.unfetched.get_mut(topic) else { continue };
-            for index in indexes {
-                if contains(&held, topic, *index) {
-                    unfetched.remove(index);
+        let mut fetched = Partitions::new();
+        match &fetch.topics {
+            Some(topics) => {
+                for (topic, indexes) in topics {
+                    fetched.entry(Arc::clone(topic)).or_default().extend(indexes);
                 }
             }
+            None if group.assigned.is_none() => fetched.clone_from(&held),
+            None => return,
         }
-        group.unfetched.retain(|_, partitions| !partitions.is_empty());
+
+        group.unfetched.retain(|topic, partitions| {
+            partitions
+                .retain(|&index, _| !(contains(&held, topic, index) && contains(&fetched, topic, index)));
+            !partitions.is_empty()
+        });
     }
 
     /// The partitions of a member's commit whose offsets are acknowledged but not stored.
@@ -206,6 +216,13 @@ impl Group {
         match &self.assigned {
             Some(assigned) => assigned.members() > 0 && assigned.kind() == Kind::Consumer,
             None => self.classic.members() > 0 && self.classic.unsupported_protocol().is_none(),
+        }
+    }
+
+    fn release(&self, is_wanted: &dyn Fn(&str, i32) -> bool, catalog: &dyn Catalog) -> Release {
+        match &self.assigned {
+            Some(assigned) => assigned.release(is_wanted, catalog),
+            None => self.classic.release(is_wanted),
         }
     }
 

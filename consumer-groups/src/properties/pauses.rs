@@ -1,6 +1,6 @@
 //! Property test of pauses. Consumers read, commit, restart and lose responses, and the coordinator fails over, while an
 //! administrator pauses, seeks and resumes. After a seek that was accepted, the partition's next reader must start at
-//! its target. Once nothing is paused, every partition must have a reader again.
+//! its target. An owner's commit must be stored. Once nothing is paused, every partition must have a reader again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -374,8 +374,20 @@ impl World {
         if !self.commits_remembered {
             offsets.retain(|partition, _| consumer.positions.get(partition).is_some_and(Option::is_some));
         }
-        if !offsets.is_empty() {
-            self.send(commit_request(consumer.member_id.clone(), consumer.generation, &offsets));
+        if offsets.is_empty() {
+            return;
+        }
+
+        let Consumer { member_id, generation, phase, positions, .. } = consumer.clone();
+        let response = self.send(commit_request(member_id, generation, &offsets));
+        if matches!(response, Some(Response::OffsetCommit(Ok(_)))) && matches!(phase, Phase::Stable) {
+            for (partition, position) in positions {
+                let stored = self.coordinator.committed_offset(GROUP, TOPIC, partition);
+                assert!(
+                    position.is_none() || stored == position,
+                    "the owner's commit of {partition} was ignored"
+                );
+            }
         }
     }
 

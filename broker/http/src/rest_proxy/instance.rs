@@ -17,7 +17,7 @@ use alluvium_service::{
         clients::SourceKind,
         groups::{
             MemberUpdate, assigned_topic,
-            routed::{Commits, commit, committed, consumer_heartbeat},
+            routed::{Commits, commit, committed_in, consumer_heartbeat},
         },
         read::{Cursor, Positions, locate, rotate_randomly},
     },
@@ -111,8 +111,6 @@ impl Instance {
             cursor.positions.retain(|index, _| wanted.remove(&PartitionId::new(*id, *index)));
             !cursor.positions.is_empty()
         });
-        let stored =
-            if wanted.is_empty() { BTreeMap::new() } else { committed(&self.caller, &self.group).await? };
         let mut by_topic = BTreeMap::<_, Vec<_>>::new();
         for PartitionId { topic_id, index } in wanted {
             by_topic.entry(topic_id).or_default().push(index);
@@ -121,6 +119,8 @@ impl Instance {
             let topic = assigned_topic(&self.caller, topic_id)?;
             let mut positions = locate(&self.caller, &topic, None, self.reset).await?;
             positions.retain(|index, _| partitions.binary_search(index).is_ok());
+            let named = vec![(Str::from(&**topic.name()), partitions)];
+            let stored = committed_in(&self.caller, &self.group, Some(named)).await?;
             let stored = stored.get(&**topic.name());
             let mut first = Positions::new();
             for (index, position) in &mut positions {

@@ -9,13 +9,13 @@ use alluvium_protocol::messages::{
     describe_groups::{DescribeGroupsRequest, DescribedGroupMember},
     list_groups::ListGroupsRequest,
     offset_commit::{OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic},
-    offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
+    offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopics},
     share_group_describe::{Member as ShareMember, ShareGroupDescribeRequest},
 };
 use consumer_groups::assigned::{Kind, MemberHeartbeatResponse, PartitionId};
 
 use super::{
-    Commit, MemberUpdate,
+    ByTopic, Commit, MemberUpdate,
     routed::{Commits, GroupListing, GroupSummary, MemberSummary, classic_assignment},
 };
 use crate::{
@@ -118,9 +118,16 @@ pub(super) async fn committed(
     caller: &Caller,
     node: i32,
     group: &str,
+    partitions: Option<ByTopic<i32>>,
 ) -> Result<BTreeMap<String, Commits>, ServiceError> {
+    let topic = |(name, partition_indexes)| OffsetFetchRequestTopics {
+        name,
+        partition_indexes,
+        ..Default::default()
+    };
+    let topics = partitions.map(|topics| topics.into_iter().map(topic).collect());
     let request = OffsetFetchRequest {
-        groups: vec![OffsetFetchRequestGroup { group_id: group.into(), ..Default::default() }],
+        groups: vec![OffsetFetchRequestGroup { group_id: group.into(), topics, ..Default::default() }],
         ..Default::default()
     };
     let group = only(caller.send(node, &request, 9).await?.groups)?;

@@ -10,7 +10,9 @@ use consumer_groups::{
 };
 use uuid::Uuid;
 
-use super::{AssignedGroup, Commit, FetchOptions, MemberUpdate, OffsetQuery, PartitionOffset, remote};
+use super::{
+    AssignedGroup, ByTopic, Commit, FetchOptions, MemberUpdate, OffsetQuery, PartitionOffset, remote,
+};
 use crate::{
     access::AccessCheck,
     caller::{Caller, END, only},
@@ -207,9 +209,19 @@ fn with_truncated_strings(update: &MemberUpdate) -> MemberUpdate {
 
 /// Returns a group's committed offsets in the topics that the caller may describe.
 pub async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<String, Commits>, ServiceError> {
+    committed_in(caller, group, None).await
+}
+
+/// Like [`committed`]. A member names its new `partitions`, by which the coordinator knows that it has its positions.
+pub async fn committed_in(
+    caller: &Caller,
+    group: &str,
+    partitions: Option<ByTopic<i32>>,
+) -> Result<BTreeMap<String, Commits>, ServiceError> {
     let group_id = truncated(group);
+    let topics = partitions.clone();
     let local = move |Caller { broker, context }| async move {
-        let queries = vec![OffsetQuery { group_id, member: None, topics: None }];
+        let queries = vec![OffsetQuery { group_id, member: None, topics }];
         let group = only(super::fetch_offsets(&broker, &context, queries, FetchOptions::default()).await)?;
         check(group.error)?;
 
@@ -221,7 +233,7 @@ pub async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<String, 
         });
         Ok(topics.collect())
     };
-    let remote = |node| remote::committed(caller, node, group);
+    let remote = |node| remote::committed(caller, node, group, partitions.clone());
     let mut topics = on_coordinator(caller, group, "OffsetFetch", local, remote).await?;
 
     for commits in topics.values_mut() {
