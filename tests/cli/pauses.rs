@@ -87,6 +87,39 @@ fn a_running_group_replays_from_where_it_is_told() {
     );
     assert_eq!(member.line(), "b1");
     assert_eq!(shop.pauses(), json!([]));
+
+    member.interrupt();
+    member.end();
+    assert_eq!(shop.ok("group export billing").stdout, "orders 0 2\norders 1 2\n");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_rest_proxy_consumer_follows_a_live_seek() {
+    let shop = Shop::open();
+    shop.produce(0, &["1", "2"]);
+    let call = |line: &str, body| ok(&shop.broker.http, line, body);
+    call(
+        "POST /consumers/billing",
+        json!({"name": "one", "format": "json", "auto.offset.reset": "earliest"}),
+    );
+    call("POST /consumers/billing/instances/one/subscription", json!({"topics": ["orders"]}));
+    let read_until_committed = || {
+        let mut offsets = Vec::new();
+        eventually("records", || {
+            let records = call("GET /consumers/billing/instances/one/records?timeout=200", Value::Null);
+            offsets
+                .extend(records.as_array().expect("records").iter().map(|record| record["offset"].clone()));
+            !offsets.is_empty()
+        });
+        call("POST /consumers/billing/instances/one/offsets", json!({}));
+        assert!(shop.ok("group export billing").stdout.starts_with("orders 0 2\n"));
+        offsets
+    };
+
+    assert_eq!(read_until_committed(), [0, 1]);
+    shop.ok("group seek billing --to -1 --live");
+    assert_eq!(read_until_committed(), [1]);
 }
 
 #[test]

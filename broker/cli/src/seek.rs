@@ -186,6 +186,10 @@ async fn seek(
         plan.committed = client.committed(group).await?;
     }
 
+    if plan.new.iter().all(|(partition, offset)| plan.committed.get(partition) == Some(offset)) {
+        note("the group is already there, so nothing is replayed or skipped");
+    }
+
     let codes = live::commit(&client, group, &plan.new, deadline).await?;
     if codes.values().all(|code| *code == 0) {
         aftermath.moved = plan.new.clone();
