@@ -37,3 +37,30 @@ fn pausing_a_queue_needs_the_permission_to_configure_it() {
     run_ok(&endpoints.open, "acl create admin-of-queue alter-configs group:tasks --deny");
     fails(&endpoints.secured, &as_user("admin-of-queue", "queue pause tasks".to_owned()), 5, "");
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn an_acl_on_the_amqp_name_allows_a_pause_and_no_other_change() {
+    let (_broker, endpoints) = start(&["offsets.topic.num.partitions=1"]);
+    let as_ann = |line: &str| format!("-X mechanism=PLAIN -X user=ann -X password={PASSWORD} {line}");
+    run_ok(&endpoints.open, "user create ann");
+    let topic = run_ok(&endpoints.open, "queue create billing --vhost /prod -O name");
+
+    run_ok(&endpoints.open, "acl create ann read topic:/prod.billing group:/prod.billing");
+    fails(&endpoints.secured, &as_ann("queue pause billing --vhost /prod"), 5, "");
+
+    run_ok(&endpoints.open, "acl create ann alter-configs topic:/prod.billing");
+    for verb in ["pause", "resume"] {
+        run_ok(&endpoints.secured, &as_ann(&format!("queue {verb} billing --vhost /prod")));
+        assert_eq!(run_ok(&endpoints.open, "queue list").contains("PAUSED"), verb == "pause");
+    }
+    fails(
+        &endpoints.secured,
+        &as_ann("queue config billing --vhost /prod share.record.ttl.ms=1 --yes"),
+        5,
+        "",
+    );
+
+    run_ok(&endpoints.open, &format!("acl create ann alter-configs group:{} --deny", topic.trim()));
+    fails(&endpoints.secured, &as_ann("queue pause billing --vhost /prod"), 5, "");
+}

@@ -76,6 +76,10 @@ impl PolicySource for AmqpQueues {
         })
     }
 
+    fn acl_name(&self, broker: &Broker, queue: &str) -> Option<String> {
+        Some(find(broker, queue)?.name.qualified()).filter(|name| name != queue)
+    }
+
     fn authorize(&self, access: &AccessCheck<'_>, queue: &str, next: &Configs) -> Result<(), ErrorCode> {
         let Some(queue) = find(access.broker, queue) else {
             // The controller may already know the queue, and checks again.

@@ -108,6 +108,11 @@ pub(crate) trait PolicySource: Sync {
         policy: &QueuePolicy<'_>,
     ) -> Option<DeadLetterRoute>;
 
+    /// The name that the protocol's ACLs use for the queue, if it is not that of its topic.
+    fn acl_name(&self, _: &Broker, _queue: &str) -> Option<String> {
+        None
+    }
+
     /// Checks the permissions that the protocol needs for the group's `next` settings, besides ALTER_CONFIGS.
     fn authorize(&self, _: &AccessCheck<'_>, _queue: &str, _next: &Configs) -> Result<(), ErrorCode> {
         Ok(())
@@ -343,6 +348,26 @@ pub(crate) fn authorize(
 
     let allowed = both.into_iter().find(|kind| access.is_allowed(Operation::AlterConfigs, (*kind, queue)));
     access.require(Operation::AlterConfigs, (allowed.unwrap_or(reported), queue))
+}
+
+/// Whether ALTER_CONFIGS is allowed under the name that a protocol has for the queue, and denied under neither name. That
+/// suffices to pause and resume it.
+pub(crate) fn may_pause_by_other_name(access: &AccessCheck<'_>, queue: &str) -> bool {
+    let sources = access.broker.extensions::<dyn PolicySource>();
+    let Some(name) = sources.iter().find_map(|source| source.acl_name(access.broker, queue)) else {
+        return false;
+    };
+
+    let mut is_allowed = false;
+    for kind in [ResourceType::Group, ResourceType::Topic] {
+        for either in [name.as_str(), queue] {
+            if access.require_not_denied(Operation::AlterConfigs, (kind, either)).is_err() {
+                return false;
+            }
+        }
+        is_allowed |= access.is_allowed(Operation::AlterConfigs, (kind, name.as_str()));
+    }
+    is_allowed
 }
 
 /// A queue is a topic and a group. An operation that needs a permission on only one of them calls this for the other.

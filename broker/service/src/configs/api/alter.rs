@@ -223,6 +223,12 @@ pub(crate) fn authorize_changes<'a>(
     if resource.0 != Group {
         return access.require(AlterConfigs, resource);
     }
+
+    let changes: Vec<_> = changes.collect();
+    if matches!(changes[..], [(PAUSED, _)]) && queue_policy::may_pause_by_other_name(access, resource.1) {
+        return Ok(());
+    }
+
     let image = access.broker.node.metadata();
     let now = QueuePolicy::of(access.broker, &image, resource.1);
     if now.is_queue() {

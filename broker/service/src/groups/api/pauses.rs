@@ -21,7 +21,7 @@ use crate::{
     configs::{
         api::{APPEND, ChangeKind, ConfigChange, GROUP, SUBTRACT, alter_one},
         group_settings::GroupSettings,
-        queue_policy::QueuePolicy,
+        queue_policy::{QueuePolicy, may_pause_by_other_name},
     },
     error::ServiceError,
     groups::{Groups, coordinator_of},
@@ -61,7 +61,7 @@ pub async fn status(caller: &Caller, group: &str) -> Result<PauseStatus, Service
     let Caller { broker, context } = caller;
     let is_queue = is_queue(broker, group);
     let access = AccessCheck::new(broker, context);
-    if !(is_queue && access.may_describe_topic(group)) {
+    if !(is_queue && (access.may_describe_topic(group) || may_pause_by_other_name(&access, group))) {
         access.require(Describe, (Group, group))?;
     }
 
