@@ -112,7 +112,7 @@ fn a_rest_proxy_consumer_follows_a_live_seek() {
                 .extend(records.as_array().expect("records").iter().map(|record| record["offset"].clone()));
             !offsets.is_empty()
         });
-        call("POST /consumers/billing/instances/one/offsets", json!({}));
+        call("POST /consumers/billing/instances/one/offsets", Value::Null);
         assert!(shop.ok("group export billing").stdout.starts_with("orders 0 2\n"));
         offsets
     };
