@@ -11,7 +11,7 @@ import { routesCard } from "./forwarding.js";
 import { stateBadge } from "./groups.js";
 import { live } from "./live.js";
 import { confirmLoss } from "./losses.js";
-import { pauseBadge, pauseGroup, pauseNotice, readGroupOrQueue, readPause, resumeGroup, topicsOf } from "./pause.js";
+import { pauseBadge, pauseGroup, pauseNotice, pauseWarnings, readGroupOrQueue, readPause, resumeGroup, topicsOf } from "./pause.js";
 import { deleteQueue, purgeQueue } from "./queue-actions.js";
 import { consumersCard, declarationsView, dropsCard, hasConsumers, kindOf, readQueue, warnings } from "./queue.js";
 import { deadLetters } from "./queues.js";
@@ -142,7 +142,8 @@ function progressView(page) {
     // A list that does not fit shows the partitions that are furthest behind.
     const shown = partitions.length > limit ? partitions.toSorted((a, b) => (b.lag ?? 1e18) - (a.lag ?? 1e18)).slice(0, limit) : partitions;
     return [
-      pauseNotice(pauses, pause, partitions),
+      pauseNotice(pauses, pause, group),
+      Boolean(pauses?.length) && pauseWarnings(queue),
       isQueue ? warnings(queue) : diagnosis(name, group, history, rebalances, now()),
       summary(name, group, queue, history),
       charts(history, rebalances, isQueue),

@@ -7,7 +7,7 @@ import { and, clock, count, dateTime, label, longDuration, parseDuration, plural
 import { messageOf } from "./live.js";
 import { readQueue } from "./queue.js";
 
-/** @import { Group, GroupRow, Pause, PauseStatus } from "./types.js" */
+/** @import { Group, GroupRow, Pause, PauseStatus, Queue } from "./types.js" */
 
 /** The most partitions or members that a sentence names. */
 const NAMED = 5;
@@ -61,19 +61,23 @@ export function awaited({ waiting_for: members }) {
   return `Waiting for ${some(members.map(({ client, host }) => `${label(client)} on ${host}`))} to commit and give up the partitions.`;
 }
 
-/** @param {Group["partitions"]} partitions */
-function waiting(partitions) {
+/** @param {Group} group */
+function waiting({ kind, partitions }) {
   const held = sum(partitions, ({ paused, lag }) => (paused ? lag : 0));
-  return held > 0 && ` ${plural(held, "record")} waiting${partitions.every(({ paused }) => paused) ? "" : " there"}. Retention continues meanwhile.`;
+  // A queue's own warnings say whether retention applies to it.
+  return held > 0 && ` ${plural(held, "record")} waiting${partitions.every(({ paused }) => paused) ? "" : " there"}.${kind === "share" ? "" : " Retention continues meanwhile."}`;
 }
 
-/** @param {Pause[] | undefined} pauses @param {PauseStatus | null} status @param {Group["partitions"]} [partitions] */
-export function pauseNotice(pauses, status, partitions = []) {
+/** @param {Pause[] | undefined} pauses @param {PauseStatus | null} status @param {Group} [group] */
+export function pauseNotice(pauses, status, group) {
   if (!pauses?.length) return null;
   if (status?.without_effect) return notice("bad", h("strong", {}, "Its pause has no effect."), ` ${messageOf(status.without_effect)}`);
   const isPending = status !== null && status.pauses.length > 0 && !status.released;
-  return notice("warn", h("strong", {}, sentences(pauses)), isPending && ` ${awaited(status)}`, waiting(partitions));
+  return notice("warn", h("strong", {}, sentences(pauses)), isPending && ` ${awaited(status)}`, group && waiting(group));
 }
+
+/** @param {Queue | null} queue */
+export const pauseWarnings = (queue) => (queue?.pause_warnings ?? []).map((warning) => notice("warn", messageOf(warning)));
 
 /** Converts `0, 3-5` to numbers. @param {string} text */
 function parsePartitions(text) {
@@ -123,17 +127,22 @@ export async function readGroupOrQueue(name, signal) {
   }
 }
 
-/** @param {string} name @param {string} verb @param {(group: Group, title: string) => void} open */
-function withGroup(name, verb, open) {
-  const title = `${verb} ${label(name)}`;
-  whenLoaded(title, readGroupOrQueue(name), (group) => open(group, title));
+/** @param {string} name */
+async function describe(name) {
+  const group = await readGroupOrQueue(name);
+  return { group, queue: group.kind === "share" ? await readQueue(name) : null };
 }
 
 /** @param {string} name */
-export const pauseGroup = (name) => withGroup(name, "Pause", (group, title) => {
+export const pauseGroup = (name) => whenLoaded(`Pause ${label(name)}`, describe(name), ({ group, queue }) => {
   const topics = topicsOf(group);
-  const content = [effectOf(group), scopeFields(topics), field("Duration", "duration", { placeholder: "until resumed" }, "Such as 30m or 1h30m. Retention continues during a pause.")];
-  ask(title, content, "Pause", async (values) => {
+  const content = [
+    effectOf(group),
+    pauseWarnings(queue),
+    scopeFields(topics),
+    field("Duration", "duration", { placeholder: "until resumed" }, `Such as 30m or 1h30m.${queue ? "" : " Retention continues during a pause."}`),
+  ];
+  ask(`Pause ${label(name)}`, content, "Pause", async (values) => {
     const partitions = scopesOf(values, topics);
     const duration = values.duration.trim() ? parseDuration(values.duration) : null;
     /** @type {PauseStatus} */
@@ -143,10 +152,10 @@ export const pauseGroup = (name) => withGroup(name, "Pause", (group, title) => {
 });
 
 /** @param {string} name */
-export const resumeGroup = (name) => withGroup(name, "Resume", (group, title) => {
+export const resumeGroup = (name) => whenLoaded(`Resume ${label(name)}`, readGroupOrQueue(name), (group) => {
   const topics = topicsOf(group);
   const content = [h("p", {}, group.pauses?.length ? sentences(group.pauses) : "Nothing is paused."), scopeFields(topics)];
-  ask(title, content, "Resume", async (values) => {
+  ask(`Resume ${label(name)}`, content, "Resume", async (values) => {
     /** @type {PauseStatus} */
     const { pauses } = await send("POST", path`groups/${name}/resume`, { partitions: scopesOf(values, topics) });
     return pauses.length ? `Other partitions of ${label(name)} stay paused.` : `Nothing of ${label(name)} is paused any more.`;

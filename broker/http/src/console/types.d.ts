@@ -148,6 +148,8 @@ export interface Queue {
   routes?: QueueRoute[];
   dropped: Record<string, number>;
   warnings: string[];
+  /** What can lose or reject records during a pause. */
+  pause_warnings?: string[];
 }
 
 export interface Client {

@@ -209,9 +209,11 @@ exports.seekBack = (user, kafkajs, bootstrap) => withMember(user, kafkajs, boots
 exports.pauseQueue = async ({ page, open, sees, press, inspect, api }) => {
   const { id } = await api("jobs/reports", {});
   const receive = async (wait) => (await api(`queues/reports/receive?wait=${wait}`, undefined, "POST")).records.length;
+  await api("groups/reports/settings", { "share.record.ttl.ms": 3_600_000 }, "PATCH");
+  const [warning] = (await api("queues/reports")).pause_warnings;
   await open("jobs/reports");
   await press("Pause");
-  await sees("Its consumers stay connected");
+  await sees(warning);
   await press("Pause");
   await sees("Paused until it is resumed.");
   await inspect("paused-jobs", VIEWS);
@@ -225,6 +227,7 @@ exports.pauseQueue = async ({ page, open, sees, press, inspect, api }) => {
     await open(where);
     await sees("Paused until it is resumed.");
   }
+  await sees(warning);
   await inspect("paused-queue", VIEWS);
 
   await press("Resume");
