@@ -2,6 +2,7 @@
 
 mod assigned;
 pub(crate) mod cached;
+pub(crate) mod carried;
 mod checks;
 mod classic;
 mod commits;

@@ -39,6 +39,7 @@ mod state;
 pub mod transactions;
 
 pub use coordinator::cached::{CachedPosition, Lowered, Survivors};
+pub use coordinator::carried::{Carried, SEEK_GENERATION, Seek, first_partition_count};
 pub use coordinator::memory::{ENTRY_BYTES, MEMORY_PER_BYTE};
 pub use coordinator::{Coordinator, GroupConfig, Outcome, StoredOffset};
 pub use error::{GroupError, RecordError};

@@ -76,7 +76,9 @@ impl CommittedOffset {
         let topic_id = if self.topic_id.is_nil() { 0 } else { 1 + 1 + 16 };
         let mirrored = if self.is_mirrored { 2 + 1 } else { 0 };
         let caching_epoch = if self.caching_epoch.is_some() { 2 + 1 + 4 } else { 0 };
-        let tagged_fields = 1 + topic_id + mirrored + caching_epoch;
+        let partition_count = if self.carried.first_partition_count.is_some() { 2 + 1 + 4 } else { 0 };
+        let seek = if self.carried.seek.is_some() { 2 + 1 + 16 } else { 0 };
+        let tagged_fields = 1 + topic_id + mirrored + caching_epoch + partition_count + seek;
 
         // Version, offset, leader epoch, metadata, commit time and tagged fields.
         2 + 8 + 4 + metadata + 8 + tagged_fields

@@ -25,7 +25,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::{BufMut, Bytes, BytesMut};
 use uuid::Uuid;
 
-use crate::{Producer, error::RecordError, request::CommittedOffset};
+use crate::{Carried, Producer, Seek, error::RecordError, request::CommittedOffset};
 
 /// A record to append to `__consumer_offsets`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +107,10 @@ const TOPIC_ID_TAG: u32 = 0;
 const MIRRORED_TAG: u32 = 10_000;
 /// The tagged field for `caching_epoch`, an int32. Version 1 has no tagged fields, so the number follows its last field.
 const CACHING_EPOCH_TAG: u32 = 10_001;
+/// The tagged field for `Carried::first_partition_count`, an int32.
+const PARTITION_COUNT_TAG: u32 = 10_002;
+/// The tagged field for `Carried::seek`: its time and the earlier offset, both int64.
+const SEEK_TAG: u32 = 10_003;
 
 impl CommittedOffset {
     /// Encodes the value of an offset commit record.
@@ -139,8 +143,11 @@ impl CommittedOffset {
         out.put_i64(self.commit_timestamp_ms);
 
         let has_topic_id = !self.topic_id.is_nil();
-        let field_count =
-            u8::from(has_topic_id) + u8::from(self.is_mirrored) + u8::from(self.caching_epoch.is_some());
+        let field_count = u8::from(has_topic_id)
+            + u8::from(self.is_mirrored)
+            + u8::from(self.caching_epoch.is_some())
+            + u8::from(self.carried.first_partition_count.is_some())
+            + u8::from(self.carried.seek.is_some());
         out.put_u8(field_count);
         if has_topic_id {
             put_tagged_field(out, TOPIC_ID_TAG, self.topic_id.as_bytes());
@@ -150,6 +157,12 @@ impl CommittedOffset {
         }
         if let Some(epoch) = self.caching_epoch {
             put_tagged_field(out, CACHING_EPOCH_TAG, &epoch.to_be_bytes());
+        }
+        if let Some(count) = self.carried.first_partition_count {
+            put_tagged_field(out, PARTITION_COUNT_TAG, &count.to_be_bytes());
+        }
+        if let Some(Seek { time_ms, from }) = self.carried.seek {
+            put_tagged_field(out, SEEK_TAG, [time_ms.to_be_bytes(), from.to_be_bytes()].as_flattened());
         }
     }
 
@@ -182,6 +195,7 @@ impl CommittedOffset {
 
         let mut topic_id = Uuid::nil();
         let mut is_mirrored = false;
+        let mut carried = Carried::default();
         if version >= 4 {
             reader.tagged_fields(|tag, field| {
                 if tag == TOPIC_ID_TAG
@@ -194,6 +208,15 @@ impl CommittedOffset {
                     && let Ok(epoch) = field.try_into()
                 {
                     caching_epoch = Some(i32::from_be_bytes(epoch));
+                } else if tag == PARTITION_COUNT_TAG
+                    && let Ok(count) = field.try_into()
+                {
+                    carried.first_partition_count = Some(i32::from_be_bytes(count));
+                } else if tag == SEEK_TAG
+                    && let ([time_ms, from], []) = field.as_chunks::<8>()
+                {
+                    carried.seek =
+                        Some(Seek { time_ms: i64::from_be_bytes(*time_ms), from: i64::from_be_bytes(*from) });
                 }
             })?;
         }
@@ -207,6 +230,7 @@ impl CommittedOffset {
             topic_id,
             is_mirrored,
             caching_epoch,
+            carried,
         })
     }
 }
@@ -538,6 +562,7 @@ mod tests {
             topic_id: Uuid::nil(),
             is_mirrored: false,
             caching_epoch: None,
+            carried: Carried::default(),
         };
         assert_eq!(
             &offset.encode()[..],
@@ -637,8 +662,9 @@ mod tests {
         fn an_offset()(
             offset: i64, leader_epoch: i32, metadata in text(), commit_timestamp_ms: i64,
             expires in proptest::option::of(0..i64::MAX), topic_id: u128, is_mirrored: bool,
-            caching_epoch: Option<i32>,
+            caching_epoch: Option<i32>, first_partition_count: Option<i32>, seek: Option<(i64, i64)>,
         ) -> CommittedOffset {
+            let seek = seek.map(|(time_ms, from)| Seek { time_ms, from });
             CommittedOffset {
                 offset,
                 // Offset record version 1, used when there is an expiry time, has no leader epoch or topic ID.
@@ -649,6 +675,7 @@ mod tests {
                 topic_id: if expires.is_some() { Uuid::nil() } else { Uuid::from_u128(topic_id) },
                 is_mirrored: is_mirrored && expires.is_none(),
                 caching_epoch,
+                carried: if expires.is_some() { Carried::default() } else { Carried { first_partition_count, seek } },
             }
         }
     }

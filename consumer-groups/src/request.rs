@@ -204,6 +204,8 @@ pub struct CommittedOffset {
     /// In a topic with `write.caching`, the partition's leader epoch at commit time, or `leader_epoch` if that is from
     /// before a loss. It tells which log the offset belongs to, also for the many clients that send no epoch.
     pub caching_epoch: Option<i32>,
+    /// What later commits inherit.
+    pub carried: crate::Carried,
 }
 
 /// Committed offsets by topic and partition.

@@ -94,6 +94,7 @@ impl Coordinator {
         }
 
         let max_bytes = self.config.offset_metadata_max_bytes.min(MAX_STRING_BYTES);
+        let mut carrier = super::carried::Carrier::new(self, commit, now_ms);
         let mut results = Vec::with_capacity(commit.offsets.len());
         for partition in &commit.offsets {
             let bytes = partition.metadata.len();
@@ -117,6 +118,7 @@ impl Coordinator {
                 topic_id: partition.topic_id,
                 is_mirrored: false,
                 caching_epoch: self.caching_epoch(&commit.group_id, partition),
+                carried: carrier.carry(self, partition),
             };
             let offset_key = OffsetKey::new(&commit.group_id, &partition.topic, partition.partition);
             outcome.records.push(Record { transaction, ..offset_record(offset_key.clone(), &committed) });

@@ -69,6 +69,7 @@ impl Coordinator {
                 topic_id: *topic_id,
                 is_mirrored: true,
                 caching_epoch: self.caching_epoch(group_id, commit),
+                carried: crate::Carried::default(),
             };
             outcome.records.push(offset_record(key.clone(), &committed));
             self.put_offset(&key, committed, now_ms);
