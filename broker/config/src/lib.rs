@@ -126,6 +126,8 @@ pub struct Config {
     pub offsets_retention: Duration,
     /// `offsets.retention.check.interval.ms`.
     pub offsets_retention_check_interval: Duration,
+    /// `offsets.history.interval.ms`; zero switches the history off.
+    pub offsets_history_interval: Duration,
     /// `offset.metadata.max.bytes`.
     pub offset_metadata_max_bytes: usize,
     /// `group.initial.rebalance.delay.ms`.
@@ -326,6 +328,7 @@ impl Config {
             offsets_topic_partitions: int("offsets.topic.num.partitions"),
             offsets_retention: Duration::from_secs(number("offsets.retention.minutes").unsigned_abs() * 60),
             offsets_retention_check_interval: millis("offsets.retention.check.interval.ms"),
+            offsets_history_interval: millis("offsets.history.interval.ms"),
             offset_metadata_max_bytes: size("offset.metadata.max.bytes"),
             group_initial_rebalance_delay: millis("group.initial.rebalance.delay.ms"),
             group_min_session_timeout: millis("group.min.session.timeout.ms"),

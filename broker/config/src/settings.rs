@@ -685,6 +685,12 @@ pub const SETTINGS: &[Setting] = &[
         "How often, in milliseconds, to check for expired offsets.",
     ),
     setting(
+        "offsets.history.interval.ms",
+        integer(0, 600_000),
+        "60000",
+        "How often, in milliseconds, changed offsets are recorded in __offset_history, or 0 to record none.",
+    ),
+    setting(
         "offset.metadata.max.bytes",
         integer(0, I32_MAX),
         "4096",
@@ -793,6 +799,12 @@ pub const SETTINGS: &[Setting] = &[
         "bidirectional",
         "Whether a non-empty group may migrate between the classic and consumer protocols: bidirectional, upgrade, \
          downgrade or disabled.",
+    ),
+    setting(
+        "group.offsets.new.partitions.from.start",
+        Kind::Bool,
+        "false",
+        "Whether groups read partitions that are added to their topics from the start, whatever auto.offset.reset says.",
     ),
     setting(
         "group.share.max.size",

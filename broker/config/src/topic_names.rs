@@ -4,12 +4,14 @@
 pub const CONSUMER_OFFSETS: &str = "__consumer_offsets";
 /// The topic that holds the state of transactions.
 pub const TRANSACTION_STATE: &str = "__transaction_state";
+/// The topic that holds the earlier offsets of groups.
+pub const OFFSET_HISTORY: &str = "__offset_history";
 /// The topic in which Apache Kafka stores share group state. Its name is reserved here.
 const SHARE_GROUP_STATE: &str = "__share_group_state";
 /// The topic that holds MQTT sessions.
 pub const MQTT_SESSIONS: &str = "__mqtt_sessions";
 /// Topics that clients may not produce to.
-pub const INTERNAL: [&str; 3] = [CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE];
+pub const INTERNAL: [&str; 4] = [CONSUMER_OFFSETS, TRANSACTION_STATE, OFFSET_HISTORY, SHARE_GROUP_STATE];
 /// Reserved, because the metadata log's directory is named like a partition of this topic.
 const CLUSTER_METADATA: &str = "__cluster_metadata";
 /// Maximum topic name length. It leaves room for the rest of a partition's directory name: `-`, the partition number,

@@ -21,6 +21,7 @@ mod erased;
 mod exchanges;
 mod failure;
 mod forwarding;
+mod group_history;
 mod groups;
 mod guard;
 pub mod guests;
@@ -333,6 +334,7 @@ openapi::routes! {
     mirrors,
     tier,
     history,
+    group_history,
     users,
     access_keys,
     acls,

@@ -21,6 +21,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
+use alluvium_config::topic_names::{CONSUMER_OFFSETS, OFFSET_HISTORY};
 use alluvium_protocol::{ErrorCode, Str};
 use alluvium_security::{
     authorizer,
@@ -91,7 +92,15 @@ impl<'a> AccessCheck<'a> {
     /// `None` if ACLs do not apply to this client, which may then do anything.
     pub(crate) fn decide(&self, operation: Operation, resource: Resource<'_>) -> Option<Decision<'_>> {
         let (authorizer, access) = self.rules.as_ref()?;
-        Some(authorizer.decide(&access.acls, self.requester(), operation, resource))
+        let decide = |resource| authorizer.decide(&access.acls, self.requester(), operation, resource);
+        let decision = decide(resource);
+
+        // An ACL that denies reading all groups' offsets may be older than their history.
+        let reads_history = operation == Operation::Read && resource == (ResourceType::Topic, OFFSET_HISTORY);
+        if reads_history && decision.allows() {
+            return Some(decide((ResourceType::Topic, CONSUMER_OFFSETS)));
+        }
+        Some(decision)
     }
 
     /// Checks an operation without writing to the audit log. Use it for resources that the client did not explicitly

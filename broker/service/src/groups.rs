@@ -6,8 +6,10 @@
 
 pub mod api;
 pub(crate) mod audit;
+mod history;
 pub(crate) mod lag;
 mod lost_records;
+mod new_partitions;
 pub(crate) mod restore;
 
 use std::{
@@ -62,6 +64,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.add_task("expired offsets", audit::record_expired);
     lost_records::register(broker);
     api::pauses::register(broker);
+    history::register(broker);
     if broker.config.peers.is_some() {
         broker.add_task("offsets of deleted topics", forget_deleted_topics);
     }

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use alluvium_config::topic_names::{CONSUMER_OFFSETS, TRANSACTION_STATE};
+use alluvium_config::topic_names::{CONSUMER_OFFSETS, OFFSET_HISTORY, TRANSACTION_STATE};
 use alluvium_protocol::{
     ErrorCode, Str,
     messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest},
@@ -138,7 +138,16 @@ pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
 const COORDINATOR_CONFIGS: [(&str, &str); 3] =
     [("cleanup.policy", "compact"), ("compression.type", "producer"), ("segment.bytes", "104857600")];
 
-/// Auto-creates a topic. `__consumer_offsets`, `__transaction_state` and the `reserved` topics have their own settings, and
+/// Nothing needs the history after a restore, so it stays out of the bucket.
+const HISTORY_CONFIGS: [(&str, &str); 5] = [
+    ("cleanup.policy", "delete"),
+    ("retention.ms", "259200000"),
+    ("segment.ms", "21600000"),
+    ("segment.bytes", "67108864"),
+    ("remote.storage.enable", "false"),
+];
+
+/// Auto-creates a topic. The internal and the `reserved` topics have their own settings, and
 /// any other topic gets the broker's defaults. The topic is ready when this function returns.
 ///
 /// # Errors
@@ -152,6 +161,7 @@ pub(crate) async fn create_with_defaults(
     let (partitions, factor, configs) = match name {
         CONSUMER_OFFSETS => (config.offsets_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
         TRANSACTION_STATE => (config.transaction_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
+        OFFSET_HISTORY => (1, coordinators, &HISTORY_CONFIGS[..]),
         _ => match reserved::settings(broker, name) {
             Some(settings) => (1, reserved::replication_factor(broker), settings),
             None => (config.num_partitions, default_factor(broker), &[][..]),

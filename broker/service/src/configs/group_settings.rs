@@ -66,6 +66,12 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
     bounded("share.delivery.count.limit"),
     bounded("share.partition.max.record.locks"),
     TopicSetting::new(
+        "offsets.new.partitions.from.start",
+        SettingKind::Boolean,
+        "false",
+        "Whether the group reads partitions that are added to its topics from the start, whatever auto.offset.reset says.",
+    ),
+    TopicSetting::new(
         RESET,
         SettingKind::Text,
         "latest",

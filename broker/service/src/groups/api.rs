@@ -11,6 +11,7 @@ mod assigned;
 mod classic;
 pub(crate) mod commit;
 mod fetch;
+pub mod history;
 pub mod pauses;
 mod remote;
 pub mod routed;

@@ -1,8 +1,8 @@
 //! Records offset resets and expired offsets in the audit trail.
 //!
 //! The Kafka protocol has no request for a reset: a tool commits without being a member, and so does a consumer that
-//! calls `assign()`. Unlike a consumer, a tool first describes the group, to check that it is empty. Of any other client,
-//! only a commit that moves offsets back is recorded.
+//! calls `assign()`. Unlike a consumer, a tool first describes the group, to check that it is empty. Alluvium's own tools
+//! mark a reset with `SEEK_GENERATION`. Of any other client, only a commit that moves offsets back is recorded.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use std::{
 };
 
 use alluvium_security::log_limit::LineLimit;
-use consumer_groups::{Outcome, request::OffsetCommit};
+use consumer_groups::{Outcome, SEEK_GENERATION, request::OffsetCommit};
 use replication::metadata::access::acl::ResourceType;
 
 use super::Groups;
@@ -75,6 +75,16 @@ pub(crate) fn record_moves(
     trail::record(broker, Actor::Client(context), change.records((skipped > 0).then_some(skipped)));
 }
 
+/// The generation of a commit as its coordinator gets it, which is `SEEK_GENERATION` for a tool's.
+pub(super) fn generation_of(context: &Context, requested: i32) -> i32 {
+    if requested >= 0 || context.is_forwarded {
+        return requested;
+    }
+
+    let is_from_tool = context.connection.has_described_groups() || context.client_id.starts_with(JAVA_ADMIN);
+    if is_from_tool { SEEK_GENERATION } else { requested }
+}
+
 /// A commit that may be a reset, with the offsets that it replaces.
 pub(super) struct PossibleReset {
     group: Arc<str>,
@@ -107,8 +117,7 @@ impl PossibleReset {
             }
         });
 
-        let is_from_tool =
-            context.connection.has_described_groups() || context.client_id.starts_with(JAVA_ADMIN);
+        let is_from_tool = commit.is_seek();
         let is_possible = is_from_tool || moves.iter().any(|(_, moved)| moved.is_backward());
         is_possible.then(|| Self { group: Arc::clone(&commit.group_id), is_from_tool, moves })
     }

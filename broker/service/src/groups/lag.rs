@@ -8,7 +8,7 @@ use std::{
 
 use replication::Partition;
 
-use super::Groups;
+use super::{Groups, new_partitions};
 use crate::{broker::Broker, partitions::Lookup};
 
 /// A snapshot of one group's lag on one partition.
@@ -88,6 +88,13 @@ pub(crate) async fn lags(broker: &Broker) -> Lags {
     let mut lags = broker.state::<Groups>().commits(broker);
     // To consumers, a negative offset means that none is committed.
     lags.retain(|lag| lag.committed >= 0);
+
+    let added = new_partitions::uncommitted(broker);
+    if !added.is_empty() {
+        // Callers need each group's partitions together.
+        lags.extend(added);
+        lags.sort_by_cached_key(|lag| (Arc::clone(&lag.group), Arc::clone(&lag.topic), lag.partition));
+    }
 
     // Read the committed offsets first and the end offsets second, so that an end offset is never staler than the
     // committed offset.

@@ -30,7 +30,7 @@ use crate::{
     configs::queue_policy,
     context::Context,
     error::{HasErrorCode, ServiceError},
-    groups::{GroupUser, Groups, has_other_consumers},
+    groups::{GroupUser, Groups, has_other_consumers, history::recorder::PendingChange},
 };
 
 /// Bit set of all group operations: READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS.
@@ -177,11 +177,13 @@ async fn delete_group(broker: &Arc<Broker>, group_id: &str) -> Result<(), GroupE
         return Err(GroupError::GroupNotFound);
     }
 
+    let change = PendingChange::begin(broker, group_id).await;
     let request = Request::DeleteGroup(Arc::from(group_id));
     match broker.state::<Groups>().submit(broker, group_id, request).await? {
         Response::DeleteGroup(result) => result?,
         other => unreachable!("unexpected response to DeleteGroup: {other:?}"),
     }
+    change.record(broker);
 
     for user in broker.extensions::<dyn GroupUser>() {
         user.deleted(broker, group_id).await;

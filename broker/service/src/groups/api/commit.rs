@@ -28,7 +28,11 @@ use crate::{
     broker::Broker,
     context::Context,
     error::HasErrorCode,
-    groups::{Groups, audit::PossibleReset},
+    groups::{
+        Groups,
+        audit::{PossibleReset, generation_of},
+        history::recorder::PendingChange,
+    },
     partitions::Lookup,
 };
 
@@ -89,16 +93,18 @@ pub(super) async fn commit_as_of(
         group_id: Arc::from(&*commit.group_id),
         member_id: Arc::from(&*commit.member_id),
         instance_id: commit.instance_id.as_deref().map(Arc::from),
-        generation: commit.generation,
+        generation: generation_of(context, commit.generation),
         supports_group_not_found: commit.supports_group_not_found,
         retention_ms: commit.retention_ms,
         offsets,
     };
     let reset = PossibleReset::of(broker, context, &request).await;
+    let change = PendingChange::begin_commit(broker, &commit.group_id, request.is_seek()).await;
 
     let request = Request::OffsetCommit(request);
     match broker.state::<Groups>().admit_and_submit(broker, context, &commit.group_id, request).await {
         Ok(Response::OffsetCommit(Ok(results))) => {
+            change.record(broker);
             if let Some(reset) = reset {
                 reset.record(broker, context, &results);
             }
@@ -124,9 +130,11 @@ pub async fn delete_offsets(
     let (mut errors, offsets) =
         resolve(&access, topics, |index| *index, |topic, index| (Arc::clone(&topic.name), index));
 
+    let change = PendingChange::begin(broker, group_id).await;
     let request = Request::OffsetDelete(OffsetDelete { group_id: Arc::from(group_id), offsets });
     match broker.state::<Groups>().submit(broker, group_id, request).await {
         Ok(Response::OffsetDelete(Ok(results))) => {
+            change.record(broker);
             complete(&mut errors, results.iter().map(code_of));
             record_deletions(broker, context, group_id, &errors);
             Ok(errors)

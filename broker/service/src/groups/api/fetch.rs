@@ -18,7 +18,7 @@ use crate::{
     broker::Broker,
     context::Context,
     error::HasErrorCode,
-    groups::{Groups, lost_records},
+    groups::{Groups, lost_records, new_partitions},
 };
 
 pub struct OffsetQuery<Topic = Str> {
@@ -126,6 +126,7 @@ async fn read(
 
     drop_offsets_of_recreated_topics(broker, &mut stored);
     lost_records::lower_fetched(broker, &mut stored).await?;
+    new_partitions::add_fetched(broker, query, &mut stored).await?;
 
     if let Some((member, epoch)) = &query.member {
         broker
@@ -159,7 +160,7 @@ async fn read(
 fn drop_offsets_of_recreated_topics(broker: &Broker, stored: &mut OffsetsByTopic) {
     stored.retain(|name, partitions| {
         let Some(topic) = broker.partitions.topic(name) else { return true };
-        partitions.retain(|_, offset| offset.topic_id.is_nil() || offset.topic_id == topic.info.id);
+        partitions.retain(|_, offset| offset.is_of(topic.info.id));
         !partitions.is_empty()
     });
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::SEEK_GENERATION;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -114,7 +115,8 @@ pub async fn commit(
         topics.insert(topic.clone(), commits.collect());
     }
 
-    while let Err(error) = routed::commit_topics(caller, group, None, topics.clone()).await {
+    let as_seek = Some((Str::default(), SEEK_GENERATION));
+    while let Err(error) = routed::commit_topics(caller, group, as_seek.clone(), topics.clone()).await {
         if error.error != ErrorCode::RebalanceInProgress || Instant::now() >= deadline {
             return Err(error);
         }

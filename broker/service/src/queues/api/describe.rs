@@ -96,7 +96,7 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
     let settings = policy
         .settings()
         .map(|it| it.name)
-        .filter(|name| !name.starts_with("consumer.") && *name != PAUSED)
+        .filter(|name| !name.starts_with("consumer.") && !name.starts_with("offsets.") && *name != PAUSED)
         .map(|name| {
             let (value, origin) = policy.get(name);
             if name == DELAY
