@@ -1,9 +1,10 @@
 //! `alluvium topic add-partitions`: increases the partition count of topics.
 
-use std::{str::FromStr, sync::Arc};
+use std::{collections::BTreeSet, str::FromStr, sync::Arc, time::Duration};
 
 use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
 use clap::Args;
+use futures_util::{StreamExt, stream};
 use serde_json::json;
 
 use super::{
@@ -13,7 +14,13 @@ use super::{
     },
     named::resolve_topics,
 };
-use crate::error::CommandError;
+use crate::{error::CommandError, group::settings_of, notice::note, output::count_of};
+
+const FROM_START: &str = "offsets.new.partitions.from.start";
+/// The search for groups is only for a hint, so it must not hold up the command.
+const GROUP_SEARCH_TIME: Duration = Duration::from_secs(3);
+const CONCURRENT_GROUPS: usize = 16;
+const MAX_NAMED_GROUPS: usize = 5;
 
 /// Partitions cannot be removed, and changing their number changes the key-to-partition mapping in most clients.
 #[derive(Args)]
@@ -80,6 +87,7 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
     } else {
         client.add_partitions(&wanted, arguments.dry_run).await?
     };
+    let mut grown = BTreeSet::new();
     for ((name, then), now) in wanted.into_iter().zip(now) {
         let response = responses.iter().find(|response| *response.name == *name);
         if let Some(response) = response.filter(|response| response.error_code != 0) {
@@ -93,6 +101,49 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
             "then": then,
             "result": if arguments.dry_run { "would be added" } else { "added" },
         }));
+        grown.insert(name);
     }
-    report.print(&context.terminal)
+
+    let exit = report.print(&context.terminal)?;
+    if !grown.is_empty() {
+        note_groups_that_may_skip(&client, &grown).await;
+    }
+    Ok(exit)
+}
+
+async fn note_groups_that_may_skip(client: &Client, topics: &BTreeSet<Arc<str>>) {
+    let mut found = BTreeSet::new();
+    let search = async {
+        let Ok((groups, _)) = client.groups().await else { return };
+        let mut checks = stream::iter(groups.into_keys())
+            .map(|group| async move { may_skip(client, &group, topics).await.then_some(group) })
+            .buffer_unordered(CONCURRENT_GROUPS);
+        while let Some(group) = checks.next().await {
+            found.extend(group);
+        }
+    };
+    let _ = tokio::time::timeout(GROUP_SEARCH_TIME, search).await;
+    if found.is_empty() {
+        return;
+    }
+
+    let named: Vec<&str> = found.iter().take(MAX_NAMED_GROUPS).map(String::as_str).collect();
+    let more = if found.len() > MAX_NAMED_GROUPS { ", .." } else { "" };
+    note(format!(
+        "with auto.offset.reset=latest, {} ({}{more}) can skip the first records of a new partition; to prevent that, run \
+         'alluvium group config GROUP {FROM_START}=true' before its consumers find the partition",
+        count_of(found.len(), "group"),
+        named.join(", ")
+    ));
+}
+
+/// False if the group's settings cannot be read, or the broker does not have the setting.
+async fn may_skip(client: &Client, group: &str, topics: &BTreeSet<Arc<str>>) -> bool {
+    let committed = client.committed(group).await.unwrap_or_default();
+    if !committed.keys().any(|partition| topics.contains(&partition.topic)) {
+        return false;
+    }
+
+    let settings = settings_of(client, group).await.unwrap_or_default();
+    settings.iter().any(|setting| &*setting.name == FROM_START && setting.value.as_deref() == Some("false"))
 }
