@@ -1,6 +1,7 @@
 //! `alluvium group seek`: resets the committed offsets of a group.
 
 pub(crate) mod file;
+mod history;
 mod live;
 pub(crate) mod selection;
 
@@ -21,13 +22,16 @@ use alluvium_formats::{
     offset_spec::{Bound, SeekTarget, timestamp_hint},
     time::UTC_ASSUMED,
 };
-use alluvium_protocol::{ErrorCode, Str, messages::offset_commit::OffsetCommitRequest};
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::{offset_commit::OffsetCommitRequest, relay_http::RelayHttpRequest},
+};
 use clap::Args;
-use consumer_groups::pause::Scope;
+use consumer_groups::{SEEK_GENERATION, pause::Scope};
 use serde_json::json;
 use tokio::time::Instant;
 
-use self::{live::PausedGroup, selection::Selection};
+use self::{history::Moment, live::PausedGroup, selection::Selection};
 use super::{
     Context,
     group::{described, known, pause::warn_of_non_members},
@@ -48,7 +52,7 @@ type Offsets = BTreeMap<TopicPartition, i64>;
 type Codes = BTreeMap<TopicPartition, i16>;
 
 #[derive(Args)]
-#[command(group(clap::ArgGroup::new("target").required(true).args(["to", "to_group", "to_file"])))]
+#[command(group(clap::ArgGroup::new("target").required(true).args(["to", "to_group", "to_file", "to_committed", "undo"])))]
 pub(super) struct SeekArgs {
     /// The group
     #[arg(value_name = "GROUP")]
@@ -63,6 +67,12 @@ pub(super) struct SeekArgs {
     /// `group lag`
     #[arg(long, value_name = "FILE")]
     to_file: Option<PathBuf>,
+    /// Return to the offsets that the group had committed at this time (@-40m, @2026-11-21T09:00Z)
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    to_committed: Option<String>,
+    /// Take back the group's last seek; a second --undo takes back the first
+    #[arg(long)]
+    undo: bool,
     /// Only these topics; orders:0,2 names partitions [default: those with a committed offset]
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
@@ -79,7 +89,7 @@ pub(super) struct SeekArgs {
     consent: Consent,
 }
 
-/// The source of the new offsets: `--to`, `--to-group` or `--to-file`.
+/// The source of the new offsets: `--to`, `--to-group`, or a list from a file or from the group's history.
 enum Destination<'a> {
     Place(SeekTarget),
     Group(&'a str),
@@ -87,7 +97,20 @@ enum Destination<'a> {
 }
 
 impl SeekArgs {
-    fn destination(&self, now_ms: i64) -> Result<Destination<'_>, Failure> {
+    async fn destination(
+        &self,
+        context: &Context,
+        selection: &Selection,
+    ) -> Result<Destination<'_>, Failure> {
+        let now_ms = context.clock.now_ms();
+        if let Some(time) = &self.to_committed {
+            let moment = Moment::parse(time, now_ms)?;
+            return history::offsets(context, &self.group, moment, selection).await.map(Destination::Offsets);
+        }
+        if self.undo {
+            let moment = Moment::BeforeSeek;
+            return history::offsets(context, &self.group, moment, selection).await.map(Destination::Offsets);
+        }
         if let Some(path) = &self.to_file {
             return file::read_offsets(path, &self.group).map(Destination::Offsets);
         }
@@ -134,8 +157,8 @@ async fn seek(
     aftermath: &mut Aftermath,
 ) -> Result<Exit, CommandError> {
     let group = arguments.group.as_str();
-    let destination = arguments.destination(context.clock.now_ms())?;
     let selection = Selection::parse(&arguments.topics, &arguments.partitions)?;
+    let destination = arguments.destination(context, &selection).await?;
     let client = Client::connect(&context.settings).await?;
 
     // A missing group is no error, because a seek can create it.
@@ -354,8 +377,11 @@ async fn commit_offsets(
     group: &str,
     offsets: &BTreeMap<TopicPartition, i64>,
 ) -> Result<BTreeMap<TopicPartition, i16>, Failure> {
+    // Alluvium would otherwise take the commit for a consumer's if a failover has replaced the connection.
+    let is_alluvium = client.any_broker().await?.supports::<RelayHttpRequest>();
     let request = OffsetCommitRequest {
         group_id: Str::from(group),
+        generation_id_or_member_epoch: if is_alluvium { SEEK_GENERATION } else { -1 },
         topics: commit_topics(offsets),
         ..Default::default()
     };

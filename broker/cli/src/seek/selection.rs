@@ -91,7 +91,7 @@ impl Selection {
         Ok(())
     }
 
-    fn contains(&self, partition: &TopicPartition) -> bool {
+    pub(super) fn contains(&self, partition: &TopicPartition) -> bool {
         let is_among = |indexes: &BTreeSet<i32>| indexes.is_empty() || indexes.contains(&partition.partition);
         if self.topics.is_empty() {
             return is_among(&self.partitions);
