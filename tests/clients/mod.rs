@@ -16,6 +16,7 @@ mod kafkajs;
 mod kcat;
 mod mirror;
 mod mqtt;
+mod new_partitions;
 mod on_a_cluster;
 mod python;
 mod queues;
