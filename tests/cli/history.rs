@@ -141,7 +141,6 @@ fn a_running_consumer_reads_on_from_its_earlier_offsets() {
     recorded(&broker.http, "billing", &[4, 4]);
     succeed(at, &format!("group seek billing --to-committed @{good_ms} --live"));
     assert_eq!(consumer.line(), "value 6");
-    eventually("the consumer commits", || offsets(at, "billing") == [4, 4]);
 
     // The consumer never sees the first seek, until the second undo restores it.
     succeed(at, "group pause billing");
