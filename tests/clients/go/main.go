@@ -2,6 +2,7 @@
 // main BOOTSTRAP TOPIC: what its admin client changes (admin.go).
 // main BOOTSTRAP IN OUT ID: copies a topic in transactions (transactions.go).
 // main BOOTSTRAP write TRANSACTIONS, main BOOTSTRAP read TOPIC END: several transactional producers on a cluster (concurrent.go).
+// main BOOTSTRAP member GROUP TOPIC [KEY=VALUE..]: a consumer that prints what it receives (member.go).
 package main
 
 import (
@@ -38,6 +39,10 @@ func client(options ...kgo.Opt) *kgo.Client {
 }
 
 func main() {
+	if os.Args[2] == "member" {
+		member(os.Args[3], os.Args[4], os.Args[5:])
+		return
+	}
 	if os.Args[2] == "share" {
 		share(os.Args[3])
 		return
