@@ -41,7 +41,10 @@ fn assert_fails(at: &str, line: &str, code: i32, text: &str) {
 /// The group's offsets, in the order of topics and partitions.
 pub(super) fn offsets(at: &str, group: &str) -> Vec<i64> {
     let exported = succeed(at, &format!("group export {group}")).stdout;
-    exported.lines().map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect()
+    exported
+        .lines()
+        .map(|line| line.rsplit(' ').next().expect("a field").parse().expect("an offset"))
+        .collect()
 }
 
 fn commit_request(group: &str, topic: &str, offsets: &[i64]) -> OffsetCommitRequest {
@@ -69,13 +72,18 @@ pub(super) fn commit(at: &str, group: &str, topic: &str, offsets: &[i64]) {
 /// A time after everything that has happened, and before everything that follows.
 fn now_ms() -> i64 {
     sleep(Duration::from_millis(20));
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a time");
     sleep(Duration::from_millis(20));
     now.as_millis() as i64
 }
 
 fn offsets_in(reply: &Value) -> Vec<i64> {
-    reply["offsets"].as_array().into_iter().flatten().map(|item| item["offset"].as_i64().unwrap()).collect()
+    reply["offsets"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|item| item["offset"].as_i64().expect("an offset"))
+        .collect()
 }
 
 /// Waits until the history has these offsets, and returns a time at which it has them.

@@ -577,6 +577,15 @@ fn format_22_of_a_killed_node_opens_intact() {
     assert_opens_intact("format-22", "killed");
 }
 
+/// A classic group has a member, and its partition 0 is withheld and was moved. Partition 2 was added later, and has no commit.
+#[test]
+fn format_24_of_a_killed_node_opens_intact() {
+    let (_data, broker) = open_killed("format-24");
+    let group = ok(&broker.http, "GET /v1/groups/billing", Value::Null);
+    assert_eq!(each(&group["partitions"], "paused"), json!([true, false, false]));
+    assert_eq!(each(&group["partitions"], "lag"), json!([11, 0, 1]));
+}
+
 /// The last two records of `cached` are beyond the WAL's end. A group's offset and a queue's start have a leader epoch.
 #[test]
 fn format_23_of_a_killed_node_opens_intact() {
