@@ -18,7 +18,7 @@ use crate::support::{
     http::{ok, send_json},
     machine::heavy_test,
     toolchain::{run, run_checked},
-    wait::{eventually, wait_for},
+    wait::eventually,
 };
 
 const fn java(name: &'static str, settings: &'static [&'static str]) -> Client {
@@ -179,10 +179,8 @@ impl<'a> RunningGroup<'a> {
 
     fn skip_one_record(&mut self) {
         // A seek stops at the end of the log, so it skips nothing if it comes before the producer's next record.
-        let jumps = wait_for(|| {
-            let seek = self.seek(&format!("--to +1 --topics {TOPIC}:{CHOSEN}"));
-            (!seek.jumps.is_empty()).then_some(seek.jumps)
-        });
+        let mut tries = (0..30).map(|_| self.seek(&format!("--to +1 --topics {TOPIC}:{CHOSEN}")).jumps);
+        let jumps = tries.find(|jumps| !jumps.is_empty()).expect("a record to skip");
 
         let from = jumps[0].from;
         assert_eq!(jumps, [Jump { partition: CHOSEN, from, to: from + 1 }]);
