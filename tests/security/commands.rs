@@ -150,3 +150,29 @@ fn no_secret_is_shown_or_stored() {
         .expect("the core file size limit");
     assert_eq!(Vec::from_iter(core.split_whitespace()), ["0", "0", "bytes"]);
 }
+
+#[test]
+fn a_seek_that_lacks_a_permission_moves_nothing() {
+    let (_broker, endpoints) = start(&["sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512"]);
+    let (admin, ann) = (&endpoints.open, format!("-X user=ann -X password={PASSWORD}"));
+    for line in [
+        "topic create open closed",
+        "produce open x",
+        "produce closed x",
+        "group seek billing --topics open,closed --to end",
+        "user create ann",
+        "acl create ann read topic:open group:billing",
+        "acl create ann describe topic:closed",
+    ] {
+        run_ok(admin, line);
+    }
+
+    fails(
+        &endpoints.secured,
+        &format!("group seek billing --to start --live {ann}"),
+        5,
+        "alter-configs on that group",
+    );
+    fails(&endpoints.secured, &format!("group seek billing --to start {ann}"), 5, "was not moved");
+    assert_eq!(run_ok(admin, "group export billing"), "closed 0 1\nopen 0 1\n");
+}

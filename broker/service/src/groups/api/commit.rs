@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::{
-    GroupError, Request, Response,
+    GroupError, Request, Response, SEEK_GENERATION,
     request::{OffsetCommit, OffsetDelete, PartitionCommit},
 };
 use replication::metadata::{
@@ -83,6 +83,14 @@ pub(super) async fn commit_as_of(
     }
 
     let (mut errors, mut offsets) = resolve_commits(&access, commit.topics);
+    // Kafka commits the other partitions if one is unknown or denied. A seek moves all or none.
+    if commit.generation == SEEK_GENERATION {
+        let mut codes = errors.iter().flat_map(|(_, partitions)| partitions).map(|(_, code)| *code);
+        if let Some(failure) = codes.find(|code| *code != ErrorCode::None) {
+            complete(&mut errors, std::iter::repeat(failure));
+            return errors;
+        }
+    }
     for offset in &mut offsets {
         if let Some(topic) = image.and_then(|image| image.topics.get(&*offset.topic)) {
             offset.topic_id = topic.id;
