@@ -142,6 +142,50 @@ fn a_paused_partition_is_skipped_and_resumed() {
     assert_eq!(member.line(), "a3");
 }
 
+/// Without offsets, a consumer with `auto.offset.reset=latest` would skip what is written during the pause.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_pause_first_stores_the_offsets_that_a_group_lacks() {
+    let shop = Shop::open();
+    shop.produce(1, &["old"]);
+    let call = |line: &str, body| ok(&shop.broker.http, line, body);
+    let settings = json!({"name": "one", "auto.offset.reset": "latest", "auto.commit.enable": "false"});
+    call("POST /consumers/billing", settings);
+    call("POST /consumers/billing/instances/one/subscription", json!({"topics": ["orders"]}));
+    let poll = || call("GET /consumers/billing/instances/one/records?timeout=200", Value::Null);
+    assert_eq!(poll(), json!([]));
+
+    shop.fails("group pause billing", 2, "no committed offset in orders:1, so a pause");
+    assert_eq!(shop.pauses(), json!([]));
+
+    shop.ok("group pause billing --uncommitted end");
+    shop.produce(0, &["first"]);
+    shop.produce(1, &["new"]);
+    shop.ok("group resume billing");
+
+    let mut read = Vec::new();
+    eventually("both new records", || {
+        for record in poll().as_array().expect("records") {
+            read.push(format!("{}:{}", record["partition"], record["offset"]));
+        }
+        read.len() >= 2
+    });
+    read.sort();
+    assert_eq!(read, ["0:0", "1:1"]);
+}
+
+#[test]
+fn a_seek_that_may_only_go_back_skips_nothing() {
+    let shop = Shop::open();
+    shop.produce(0, &["a0", "a1", "a2"]);
+    shop.produce(1, &["b0", "b1", "b2"]);
+    shop.ok("group seek billing --topics orders:0 --to 3");
+    shop.ok("group seek billing --topics orders:1 --to 1");
+
+    shop.ok("group seek billing --to 2 --back-only");
+    assert_eq!(shop.ok("group export billing").stdout, "orders 0 2\norders 1 1\n");
+}
+
 #[test]
 fn pauses_add_up_and_mistakes_are_named() {
     let shop = Shop::open();
@@ -159,6 +203,10 @@ fn pauses_add_up_and_mistakes_are_named() {
     assert!(shop.ok("group pause billing").stderr.contains("has no members"));
     assert_eq!(shop.paused_after("group resume billing orders:0"), ["orders:1", "refunds"]);
     assert!(shop.ok("group pause billing refunds --for 1h").stderr.contains("lasts longer"));
+
+    shop.ok("topic create other");
+    assert!(shop.ok("group pause billing other").stderr.contains("does not read topic 'other'"));
+    shop.ok("group resume billing other");
 
     // A live seek ends only its own pause.
     assert!(shop.ok("group seek billing --to end --live").stderr.contains("stays paused"));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_protocol::ErrorCode;
+use clap::Args;
 use consumer_groups::pause::{Pause, Pauses, Scope};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -19,6 +20,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// With default settings, members give up a partition sooner than this.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the broker may wait for a new group to commit, before it pauses it.
+const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
 const MAX_NAMED_MEMBERS: usize = 5;
 
 /// A group's pauses, and how far its members have followed them.
@@ -68,9 +71,19 @@ impl PauseStatus {
     }
 }
 
+// The flag of the commands that pause a consumer group.
+#[derive(Args)]
+pub(crate) struct UncommittedArgs {
+    /// Where running consumers continue in partitions that have records but no committed offset: end if they use
+    /// auto.offset.reset=latest, or start
+    #[arg(long, value_name = "PLACE", value_parser = ["start", "end"])]
+    uncommitted: Option<String>,
+}
+
 pub(crate) struct PauseClient {
     api: Api,
     pub(crate) group: String,
+    uncommitted: Option<String>,
 }
 
 impl PauseClient {
@@ -80,7 +93,11 @@ impl PauseClient {
             return Err(Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", group, message)
                 .hint("upgrade all nodes first; Kafka has no pauses"));
         };
-        Ok(Self { api, group: group.to_owned() })
+        Ok(Self { api, group: group.to_owned(), uncommitted: None })
+    }
+
+    pub(crate) fn with_uncommitted(self, arguments: &UncommittedArgs) -> Self {
+        Self { uncommitted: arguments.uncommitted.clone(), ..self }
     }
 
     pub(crate) async fn status(&self) -> Result<PauseStatus, Failure> {
@@ -93,8 +110,15 @@ impl PauseClient {
         scopes: &[Scope],
         until_ms: Option<i64>,
     ) -> Result<PauseStatus, Failure> {
-        let body = json!({"partitions": strings(scopes), "until_ms": until_ms});
-        self.call(self.request(Method::POST, "pause").body(body.to_string())).await
+        let body =
+            json!({"partitions": strings(scopes), "until_ms": until_ms, "uncommitted": self.uncommitted});
+        let mut request = self.request(Method::POST, "pause").body(body.to_string());
+        request.timeout += FIRST_COMMIT_TIMEOUT;
+
+        self.call(request).await.map_err(|failure| {
+            let message = failure.message.replace("Set 'uncommitted'", "Set --uncommitted");
+            failure.with_message(message)
+        })
     }
 
     /// Ends every pause of the scopes.

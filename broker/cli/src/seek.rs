@@ -31,7 +31,11 @@ use consumer_groups::{SEEK_GENERATION, pause::Scope};
 use serde_json::json;
 use tokio::time::Instant;
 
-use self::{history::Moment, live::PausedGroup, selection::Selection};
+use self::{
+    history::Moment,
+    live::{Approach, PausedGroup},
+    selection::Selection,
+};
 use super::{
     Context,
     group::{described, known, pause::warn_of_non_members},
@@ -43,6 +47,7 @@ use super::{
 use crate::{
     confirmation::Consent,
     error::CommandError,
+    pauses::UncommittedArgs,
     preview::{self, Change},
     produce::positive_duration,
 };
@@ -79,12 +84,17 @@ pub(super) struct SeekArgs {
     /// Only these partitions [default: all]
     #[arg(short, long, value_name = "N,..", value_delimiter = ',')]
     partitions: Vec<i32>,
+    /// Leave a partition alone unless the target is before its committed offset, so that nothing is skipped
+    #[arg(long)]
+    back_only: bool,
     /// Seek while the consumers run: pause the partitions, move them, and resume them
     #[arg(long)]
     live: bool,
     /// How long to wait for the members to give up paused partitions; after that, nothing is moved
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
     max_wait: Duration,
+    #[command(flatten)]
+    uncommitted: UncommittedArgs,
     #[command(flatten)]
     consent: Consent,
 }
@@ -94,6 +104,24 @@ enum Destination<'a> {
     Place(SeekTarget),
     Group(&'a str),
     Offsets(BTreeMap<TopicPartition, i64>),
+}
+
+/// A destination that needs no further lookup, but for the group's own offsets.
+enum Target {
+    Place(SeekTarget),
+    Offsets(Offsets),
+}
+
+impl Destination<'_> {
+    async fn within_logs(self, client: &Client) -> Result<Target, Failure> {
+        Ok(match self {
+            Self::Place(place) => Target::Place(place),
+            Self::Group(other) => {
+                Target::Offsets(clamped(client, known(client, other).await?.committed).await?)
+            }
+            Self::Offsets(offsets) => Target::Offsets(clamped(client, offsets).await?),
+        })
+    }
 }
 
 impl SeekArgs {
@@ -161,54 +189,41 @@ async fn seek(
     let destination = arguments.destination(context, &selection).await?;
     let client = Client::connect(&context.settings).await?;
 
-    // A missing group is no error, because a seek can create it.
     let described = described(&client, group).await?;
-    let is_live = arguments.live && &*described.group_state != "Dead";
-    let mut earlier_pauses = None;
-    if is_live {
-        aftermath.paused = Some(PausedGroup::connect(context, group).await?);
-    } else if !described.members.is_empty() {
-        let found = PausedGroup::find(context, group).await;
-        let (paused, status) = found.ok_or_else(|| live::has_members(group, &described.members))?;
-        aftermath.paused = Some(paused);
-        earlier_pauses = Some(status);
+    let approach = Approach::choose(context, arguments, &described).await?;
+    let target = destination.within_logs(&client).await?;
+    let planner = Planner { client: &client, arguments, target, selection };
+
+    let preview = planner.plan().await?;
+    match &approach {
+        Approach::AlreadyPaused(_, status) if live::first_running(status, &preview.new).is_some() => {
+            return Err(live::has_members(group, &described.members).into());
+        }
+        Approach::Live(_) if described.members.is_empty() => warn_of_non_members(group),
+        _ => {}
+    }
+    if !accept_skips(context, &arguments.consent, group, &preview.committed, &preview.new).await? {
+        return seek_report(group, &preview, &Codes::new()).print(&context.terminal);
     }
 
-    let mut plan = plan_seek(&client, group, &destination, &selection).await?;
-    if earlier_pauses.is_some_and(|status| live::first_running(&status, &plan.new).is_some()) {
-        return Err(live::has_members(group, &described.members).into());
-    }
-    if is_live && described.members.is_empty() {
-        warn_of_non_members(group);
-    }
-    if !accept_skips(context, &arguments.consent, group, &plan.committed, &plan.new).await? {
-        return seek_report(group, &plan, &Codes::new()).print(&context.terminal);
-    }
-
-    let Some(paused) = &mut aftermath.paused else {
-        let codes = commit_offsets(&client, group, &plan.new).await?;
-        return seek_report(group, &plan, &codes).print(&context.terminal);
+    let paused = match approach {
+        Approach::Direct => {
+            let codes = commit_offsets(&client, group, &preview.new).await?;
+            return seek_report(group, &preview, &codes).print(&context.terminal);
+        }
+        Approach::AlreadyPaused(pauses, _) => aftermath.paused.insert(PausedGroup::new(pauses)),
+        Approach::Live(pauses) => {
+            let paused = aftermath.paused.insert(PausedGroup::new(pauses));
+            paused.pause(planner.scopes(&preview).await?, arguments.max_wait).await?;
+            paused
+        }
     };
-
     let deadline = Instant::now() + arguments.max_wait;
-    let is_place = matches!(destination, Destination::Place(_));
-    let pauses_all = is_live && is_place && selection.is_everything();
-    if pauses_all {
-        paused.pause(vec![Scope::All], arguments.max_wait).await?;
-    } else if is_live {
-        paused.pause(live::scopes_of(&client, &plan.new).await?, arguments.max_wait).await?;
-    }
-    paused.wait_for_release(&plan.new, deadline).await?;
+    let status = paused.wait_for_release(&preview.new, deadline).await?;
 
     // The members have read on, and made their last commits. Those may include a first one in some partition.
-    if is_place {
-        let mut latest = plan_seek(&client, group, &destination, &selection).await?;
-        latest.new.retain(|partition, _| pauses_all || plan.new.contains_key(partition));
-        plan = latest;
-    } else {
-        plan.committed = client.committed(group).await?;
-    }
-
+    let mut plan = planner.plan().await?;
+    plan.new.retain(|partition, _| live::covers(&status, partition));
     if plan.new.iter().all(|(partition, offset)| plan.committed.get(partition) == Some(offset)) {
         note("the group is already there, so nothing is replayed or skipped");
     }
@@ -220,26 +235,48 @@ async fn seek(
     seek_report(group, &plan, &codes).print(&context.terminal)
 }
 
-async fn plan_seek(
-    client: &Client,
-    group: &str,
-    destination: &Destination<'_>,
-    selection: &Selection,
-) -> Result<Plan, Failure> {
-    let committed = client.committed(group).await?;
-    let mut new = match destination {
-        Destination::Offsets(offsets) => clamped(client, offsets.clone()).await?,
-        Destination::Group(other) => clamped(client, known(client, other).await?.committed).await?,
-        Destination::Place(target) => offsets_at(client, *target, &committed, &selection.patterns()).await?,
-    };
-    selection.apply(&mut new)?;
+/// Works out where a seek goes from the offsets that the group has at the moment.
+struct Planner<'a> {
+    client: &'a Client,
+    arguments: &'a SeekArgs,
+    target: Target,
+    selection: Selection,
+}
 
-    if new.is_empty() {
-        let message = format!("group '{group}' has no committed offsets to move");
-        return Err(Failure::local(Exit::NotFound, "NOTHING_COMMITTED", group, message)
-            .hint("specify topics: --topics TOPIC,.."));
+impl Planner<'_> {
+    async fn plan(&self) -> Result<Plan, Failure> {
+        let group = self.arguments.group.as_str();
+        let committed = self.client.committed(group).await?;
+        let mut new = match &self.target {
+            Target::Offsets(offsets) => offsets.clone(),
+            Target::Place(place) => {
+                offsets_at(self.client, *place, &committed, &self.selection.patterns()).await?
+            }
+        };
+        self.selection.apply(&mut new)?;
+
+        if self.arguments.back_only {
+            new.retain(|partition, _| committed.contains_key(partition));
+            for (partition, offset) in &mut new {
+                *offset = committed[partition].min(*offset);
+            }
+        }
+
+        if new.is_empty() {
+            let message = format!("group '{group}' has no committed offsets to move");
+            return Err(Failure::local(Exit::NotFound, "NOTHING_COMMITTED", group, message)
+                .hint("specify topics: --topics TOPIC,.."));
+        }
+        Ok(Plan { committed, new })
     }
-    Ok(Plan { committed, new })
+
+    /// What a live seek must pause.
+    async fn scopes(&self, plan: &Plan) -> Result<Vec<Scope>, Failure> {
+        if matches!(self.target, Target::Place(_)) && self.selection.is_everything() {
+            return Ok(vec![Scope::All]);
+        }
+        live::scopes_of(self.client, &plan.new).await
+    }
 }
 
 /// Shows what a group or queue skips by moving from its `current` offsets to `new`. Returns whether to go ahead.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use alluvium_service::{
     error::ServiceError,
-    operations::groups::pauses::{self, Holder, PauseStatus, Pauses, Scope},
+    operations::groups::pauses::{self, Holder, PauseStatus, Pauses, Scope, Uncommitted},
 };
 use axum::Json;
 use serde::{Deserialize, Serialize};
@@ -103,6 +103,10 @@ struct PauseRequest {
     duration_ms: Option<u64>,
     /// The pause ends at this time. Unlike a request with a duration, one with this adds no second entry if it is repeated.
     until_ms: Option<i64>,
+    /// Where a running group continues in partitions that have records but no committed offset: `end` if its consumers use
+    /// `auto.offset.reset=latest`, or `start`. It is required only if there are such partitions.
+    #[cfg_attr(test, schema(value_type = Option<String>))]
+    uncommitted: Option<Uncommitted>,
 }
 
 /// Keep the consumers of a group or queue from reading, without stopping them
@@ -124,7 +128,7 @@ async fn pause_group(
         return Err(ServiceError::invalid("the pause would end before it begins").into());
     }
 
-    let added = pauses::pause(&user, &group, scopes(&pause.partitions)?, until_ms).await?;
+    let added = pauses::pause(&user, &group, scopes(&pause.partitions)?, until_ms, pause.uncommitted).await?;
     let Json(state) = describe_pause(user, Path(group)).await?;
     Ok(Json(PauseState { added: added.entries().iter().map(ToString::to_string).collect(), ..state }))
 }

@@ -7,7 +7,7 @@ use alluvium_service::{
     error::ServiceError,
     operations::{
         groups::{
-            pauses,
+            pauses::{self, Uncommitted},
             routed::{self, GroupSummary},
             seek::{self, Offsets},
         },
@@ -60,6 +60,10 @@ struct Seek {
     live: bool,
     /// How long to wait for the members; by default five minutes, and at most an hour.
     max_wait_ms: Option<u64>,
+    /// Where a running group continues in partitions that have records but no committed offset: `end` if its consumers use
+    /// `auto.offset.reset=latest`, or `start`. It is required only if there are such partitions.
+    #[cfg_attr(test, schema(value_type = Option<String>))]
+    uncommitted: Option<Uncommitted>,
 }
 
 #[derive(Deserialize)]
@@ -238,7 +242,7 @@ async fn seek_queue(
 }
 
 async fn seek_live(user: User, group: String, seek: Seek, planned: Offsets) -> Result<(), ServiceError> {
-    let added = seek::pause(&user, &group, &planned, seek.max_wait()).await?;
+    let added = seek::pause(&user, &group, &planned, seek.max_wait(), seek.uncommitted).await?;
     let result = seek_paused(&user, &group, &seek, &planned).await;
 
     // A failure here must not look like one of the seek, which the client would repeat. The pause expires by itself.

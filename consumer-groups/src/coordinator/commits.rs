@@ -79,6 +79,28 @@ impl Coordinator {
         self.write_offsets(commit, Some(producer), &Partitions::new(), now_ms, outcome)
     }
 
+    /// Stores those of the offsets whose partitions have none, whether or not the group has members.
+    ///
+    /// # Errors
+    /// The commit is too large.
+    pub fn commit_if_absent(
+        &mut self,
+        mut commit: OffsetCommit,
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Result<(), GroupError> {
+        let group_id = &commit.group_id;
+        commit.offsets.retain(|new| {
+            let stored = self.find_offset(group_id, &new.topic, new.partition);
+            let has_offset = stored.is_some_and(|stored| stored.is_of(new.topic_id) && stored.offset >= 0);
+            !has_offset && !self.pending.has(&OffsetKey::new(group_id, &new.topic, new.partition))
+        });
+
+        self.write_offsets(&commit, None, &Partitions::new(), now_ms, outcome)?;
+        self.schedule_expiry(now_ms);
+        Ok(())
+    }
+
     /// Writes the offsets of a validated commit, except for those of the `ignored` partitions.
     fn write_offsets(
         &mut self,

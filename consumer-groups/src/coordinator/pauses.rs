@@ -51,15 +51,20 @@ impl Coordinator {
         release
     }
 
+    /// The topics that a group's members subscribe to.
+    pub fn subscribed_topics(&self, group_id: &str) -> BTreeSet<String> {
+        let Some(group) = self.groups.get(group_id) else { return BTreeSet::new() };
+        match &group.assigned {
+            Some(assigned) => assigned.subscribed_topics().cloned().collect(),
+            None => group.classic.known_topics().map(|topic| topic.to_string()).collect(),
+        }
+    }
+
     /// The topics that a group subscribes to, or has offsets in.
     pub fn topics_of(&self, group_id: &str) -> BTreeSet<String> {
-        let mut topics = BTreeSet::new();
-        let Some(group) = self.groups.get(group_id) else { return topics };
-
-        topics.extend(group.offsets.keys().map(|topic| topic.to_string()));
-        match &group.assigned {
-            Some(assigned) => topics.extend(assigned.subscribed_topics().cloned()),
-            None => topics.extend(group.classic.known_topics().map(|topic| topic.to_string())),
+        let mut topics = self.subscribed_topics(group_id);
+        if let Some(group) = self.groups.get(group_id) {
+            topics.extend(group.offsets.keys().map(|topic| topic.to_string()));
         }
         for partition in self.ledger.progress_by_partition(group_id).keys() {
             topics.extend(self.catalog.name(partition.topic_id).map(|name| name.to_string()));
@@ -154,6 +159,11 @@ impl Coordinator {
     pub(super) fn ignored_offsets(&mut self, commit: &OffsetCommit, now_ms: i64) -> Partitions {
         let mut ignored = self.taken_from_committer(commit, now_ms);
         let Some(group) = self.groups.get_mut(&commit.group_id) else { return ignored };
+        for offset in &commit.offsets {
+            if commit.generation >= 0 && group.would_undo_skip(offset) {
+                ignored.entry(Arc::clone(&offset.topic)).or_default().insert(offset.partition);
+            }
+        }
         if group.unfetched.is_empty() {
             return ignored;
         }
@@ -217,6 +227,14 @@ impl Group {
             Some(assigned) => assigned.members() > 0 && assigned.kind() == Kind::Consumer,
             None => self.classic.members() > 0 && self.classic.unsupported_protocol().is_none(),
         }
+    }
+
+    /// Whether this is the offset from before a seek forward, which is the last thing that was committed there. After a
+    /// seek back, such a commit cannot be told from the end of the replay.
+    fn would_undo_skip(&self, new: &PartitionCommit) -> bool {
+        let Some(stored) = self.offset(&new.topic, new.partition) else { return false };
+        let Some(seek) = stored.carried.seek else { return false };
+        new.offset == seek.from && seek.from < stored.offset && stored.commit_timestamp_ms <= seek.time_ms
     }
 
     fn release(&self, is_wanted: &dyn Fn(&str, i32) -> bool, catalog: &dyn Catalog) -> Release {

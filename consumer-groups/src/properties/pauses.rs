@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use crate::{
-    Coordinator, GroupConfig, GroupError, Outcome, Record, Request, Response, Token,
+    Coordinator, GroupConfig, GroupError, Outcome, Record, Request, Response, SEEK_GENERATION, Token,
     assigned::{Catalog, Kind, LEAVE_GROUP_EPOCH, MemberHeartbeat, NoTopics, PartitionId, Rules, SizedTopic},
     consumer_protocol::{decode_assignment, decode_subscription, encode_assignment},
     pause::Pauses,
@@ -530,6 +530,28 @@ fn commit_request(member_id: Arc<str>, generation: i32, offsets: &BTreeMap<i32, 
         retention_ms: None,
         offsets: offsets.collect(),
     })
+}
+
+#[test]
+fn a_remembered_offset_does_not_undo_a_skip() {
+    let mut world = World::new(Protocol::Eager, true);
+    world.settle("");
+    world.settle("topic:1");
+    for consumer in 0..CONSUMERS {
+        world.commit(consumer);
+    }
+    let owner_of =
+        |world: &World| world.consumers.iter().position(|consumer| consumer.positions.contains_key(&1));
+    let stale = world.coordinator.committed_offset(GROUP, TOPIC, 1).unwrap();
+
+    world.send(commit_request("".into(), SEEK_GENERATION, &[(1, stale + 1)].into()));
+    world.settle("");
+    let Consumer { member_id, generation, .. } = world.consumers[owner_of(&world).unwrap()].clone();
+    for (offset, stored) in [(stale, stale + 1), (stale + 2, stale + 2), (stale, stale)] {
+        world.now_ms += STEP_MS;
+        world.send(commit_request(member_id.clone(), generation, &[(1, offset)].into()));
+        assert_eq!(world.coordinator.committed_offset(GROUP, TOPIC, 1), Some(stored));
+    }
 }
 
 proptest! {

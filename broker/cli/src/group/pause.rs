@@ -1,6 +1,6 @@
 //! `alluvium group pause` and `group resume`.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use alluvium_client::{
     Client,
@@ -16,8 +16,8 @@ use crate::{
     Context,
     error::CommandError,
     notice::{note, warn},
-    output::{Column, Report},
-    pauses::{PauseClient, PauseStatus, cannot_be_paused},
+    output::{Column, OutputMode, Report},
+    pauses::{PauseClient, PauseStatus, UncommittedArgs, cannot_be_paused},
     produce::positive_duration,
     seek::selection::Selection,
 };
@@ -36,6 +36,8 @@ pub(crate) struct PauseArgs {
     /// How long to wait for the members to give up the partitions; the pause holds even if they take longer
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
     max_wait: Duration,
+    #[command(flatten)]
+    uncommitted: UncommittedArgs,
 }
 
 #[derive(Args)]
@@ -51,7 +53,7 @@ pub(crate) struct ResumeArgs {
 pub(super) async fn pause(context: &Context, arguments: &PauseArgs) -> Result<Exit, CommandError> {
     let group = arguments.group.as_str();
     let scopes = scopes_of(&arguments.topics)?;
-    let client = PauseClient::connect(context, group).await?;
+    let client = PauseClient::connect(context, group).await?.with_uncommitted(&arguments.uncommitted);
 
     let until_ms = start(&client, &scopes, arguments.duration).await?;
     let status = client.wait_for_release(Instant::now() + arguments.max_wait).await?;
@@ -68,7 +70,7 @@ pub(super) async fn pause(context: &Context, arguments: &PauseArgs) -> Result<Ex
         let hint = "such a member may finish the records that it has; repeat the command to wait again";
         report.fail(Failure::local(Exit::Failed, "NOT_RELEASED", group, message).hint(hint));
     } else {
-        warn_if_without_members(context, group).await;
+        warn_if_futile(context, group, &scopes).await;
     }
     report.print(&context.terminal)
 }
@@ -77,6 +79,9 @@ pub(super) async fn resume(context: &Context, arguments: &ResumeArgs) -> Result<
     let scopes = scopes_of(&arguments.topics)?;
     let client = PauseClient::connect(context, &arguments.group).await?;
     let status = end(&client, &scopes).await?;
+    if status.pauses.is_empty() && matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide) {
+        return Ok(Exit::Success);
+    }
     report("group resume", &arguments.group, &status).print(&context.terminal)
 }
 
@@ -143,9 +148,22 @@ pub(crate) fn warn_of_non_members(group: &str) {
     ));
 }
 
-async fn warn_if_without_members(context: &Context, group: &str) {
+/// Warns if the group has no members, or does not read a topic that was named.
+async fn warn_if_futile(context: &Context, group: &str, scopes: &[Scope]) {
     let Ok(client) = Client::connect(&context.settings).await else { return };
-    if super::described(&client, group).await.is_ok_and(|described| &*described.group_state == "Empty") {
+    let Ok(details) = super::known(&client, group).await else { return };
+    if &*details.described.group_state == "Empty" {
         warn_of_non_members(group);
+    }
+
+    // By now, the group has an offset in every topic that its members read.
+    let mut unread: BTreeSet<&str> = scopes.iter().filter_map(Scope::topic).collect();
+    for partition in details.committed.keys() {
+        unread.remove(&*partition.topic);
+    }
+    for topic in unread {
+        warn(format!(
+            "group '{group}' does not read topic '{topic}'; 'alluvium group describe {group}' lists its topics"
+        ));
     }
 }

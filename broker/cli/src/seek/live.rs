@@ -8,11 +8,14 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_formats::time::Rfc3339;
-use alluvium_protocol::{ErrorCode, messages::describe_groups::DescribedGroupMember};
+use alluvium_protocol::{
+    ErrorCode,
+    messages::describe_groups::{DescribedGroup, DescribedGroupMember},
+};
 use consumer_groups::pause::Scope;
 use tokio::time::{Instant, sleep};
 
-use super::{Codes, Offsets, commit_offsets};
+use super::{Codes, Offsets, SeekArgs, commit_offsets};
 use crate::{
     Context,
     notice::{note, warn},
@@ -23,6 +26,42 @@ use crate::{
 /// How long a seek's own pause outlasts its wait, for the commit.
 const COMMIT_MARGIN: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+
+/// How a seek keeps a group's consumers out of its way.
+pub(super) enum Approach {
+    /// The group has no members, or does not exist yet.
+    Direct,
+    /// The seek pauses the partitions itself.
+    Live(PauseClient),
+    /// The group has members and pauses, which must cover the partitions.
+    AlreadyPaused(PauseClient, PauseStatus),
+}
+
+impl Approach {
+    pub(super) async fn choose(
+        context: &Context,
+        arguments: &SeekArgs,
+        described: &DescribedGroup,
+    ) -> Result<Self, Failure> {
+        let group = arguments.group.as_str();
+        if arguments.live && &*described.group_state != "Dead" {
+            let client = PauseClient::connect(context, group).await?;
+            return Ok(Self::Live(client.with_uncommitted(&arguments.uncommitted)));
+        }
+        if described.members.is_empty() {
+            return Ok(Self::Direct);
+        }
+
+        // Kafka and older versions know no pauses.
+        if let Ok(client) = PauseClient::connect(context, group).await
+            && let Ok(status) = client.status().await
+            && !status.pauses.is_empty()
+        {
+            return Ok(Self::AlreadyPaused(client, status));
+        }
+        Err(has_members(group, &described.members))
+    }
+}
 
 /// A group whose partitions are paused for a seek, by the seek itself or earlier.
 pub(super) struct PausedGroup {
@@ -36,15 +75,8 @@ struct OwnPause {
 }
 
 impl PausedGroup {
-    pub(super) async fn connect(context: &Context, group: &str) -> Result<Self, Failure> {
-        Ok(Self { client: PauseClient::connect(context, group).await?, own_pause: None })
-    }
-
-    /// Returns `None` if the group has no pause, also if the brokers know none.
-    pub(super) async fn find(context: &Context, group: &str) -> Option<(Self, PauseStatus)> {
-        let paused = Self::connect(context, group).await.ok()?;
-        let status = paused.client.status().await.ok()?;
-        (!status.pauses.is_empty()).then_some((paused, status))
+    pub(super) fn new(client: PauseClient) -> Self {
+        Self { client, own_pause: None }
     }
 
     /// The pause expires by itself, in case this process is killed.
@@ -61,7 +93,11 @@ impl PausedGroup {
     }
 
     /// Waits until the members have made their last commits in the partitions of `offsets`.
-    pub(super) async fn wait_for_release(&self, offsets: &Offsets, deadline: Instant) -> Result<(), Failure> {
+    pub(super) async fn wait_for_release(
+        &self,
+        offsets: &Offsets,
+        deadline: Instant,
+    ) -> Result<PauseStatus, Failure> {
         let group = self.client.group.as_str();
         let status = self.client.wait_for_release(deadline).await?;
         if let Some(reason) = &status.without_effect {
@@ -78,7 +114,7 @@ impl PausedGroup {
             return Err(Failure::local(Exit::Failed, "NOT_RELEASED", group, message)
                 .hint("a member gives up a partition when it has finished its records; restart it, or raise --max-wait"));
         }
-        Ok(())
+        Ok(status)
     }
 
     /// Ends the seek's own pause, if it has one. A failure is only a warning: it must not look like one of the seek, which
@@ -105,7 +141,7 @@ impl PausedGroup {
     }
 }
 
-fn covers(status: &PauseStatus, partition: &TopicPartition) -> bool {
+pub(super) fn covers(status: &PauseStatus, partition: &TopicPartition) -> bool {
     status.pauses.names(&partition.topic, partition.partition)
 }
 

@@ -107,6 +107,14 @@ function scopesOf({ topic, partitions = "" }, topics) {
   return parsePartitions(partitions).map((partition) => `${topic || topics[0]}:${partition}`);
 }
 
+/** Asks where a running group continues in partitions without a committed offset, if it has any. @param {Group} group */
+export function uncommittedField({ kind, members, partitions }) {
+  const committed = new Set(partitions.map(({ topic, partition }) => `${topic}:${partition}`));
+  const assigned = members.flatMap(({ assignment }) => Object.entries(assignment)).flatMap(([topic, indexes]) => indexes.map((index) => `${topic}:${index}`));
+  const places = { "": "Not chosen", end: "At their end (auto.offset.reset=latest)", start: "At their start (auto.offset.reset=earliest)" };
+  return kind !== "share" && assigned.some((name) => !committed.has(name)) && choice("In uncommitted partitions, continue", "uncommitted", places);
+}
+
 /** @param {Group} group */
 function effectOf({ kind, members }) {
   if (kind === "share") return h("p", {}, "Its consumers stay connected and get nothing new. They can finish what they hold, and producers can still write.");
@@ -140,13 +148,14 @@ export const pauseGroup = (name) => whenLoaded(`Pause ${label(name)}`, describe(
     effectOf(group),
     pauseWarnings(queue),
     scopeFields(topics),
+    uncommittedField(group),
     field("Duration", "duration", { placeholder: "until resumed" }, `Such as 30m or 1h30m.${queue ? "" : " Retention continues during a pause."}`),
   ];
   ask(`Pause ${label(name)}`, content, "Pause", async (values) => {
     const partitions = scopesOf(values, topics);
     const duration = values.duration.trim() ? parseDuration(values.duration) : null;
     /** @type {PauseStatus} */
-    const { released } = await send("POST", path`groups/${name}/pause`, { partitions, duration_ms: duration });
+    const { released } = await send("POST", path`groups/${name}/pause`, { partitions, duration_ms: duration, uncommitted: values.uncommitted || undefined });
     return released ? "The pause is in effect." : "The pause takes effect once the members have committed.";
   });
 });

@@ -6,7 +6,7 @@ import { button, h, notice, path, search, span, update } from "./dom.js";
 import { count, dateTime, label, longDuration, plural, position, POSITION_HELP, sum } from "./format.js";
 import { messageOf } from "./live.js";
 import { lossNotices } from "./losses.js";
-import { awaited, covers, readPause, topicChoice, topicsOf } from "./pause.js";
+import { awaited, covers, readPause, topicChoice, topicsOf, uncommittedField } from "./pause.js";
 import { table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
@@ -179,7 +179,7 @@ async function preview(name, topics, values) {
     progress,
   ];
   async function run() {
-    const request = isLive ? { ...(liveBody ?? body), live: true } : body;
+    const request = isLive ? { ...(liveBody ?? body), live: true, uncommitted: values.uncommitted || undefined } : body;
     /** @type {Group} */
     const after = await (members.length ? seekAndWait(name, request, jumps, progress) : send("POST", path`groups/${name}/seek`, request));
     const staysPaused = jumps.some(({ topic, partition }) => covers(after.pauses ?? [], topic, partition));
@@ -209,7 +209,7 @@ function open(name, group) {
   }
   const change = (/** @type {{ target: HTMLSelectElement }} */ { target }) => showFields(target.value);
   showFields("position");
-  askWithPreview(`Seek ${label(name)}`, [h("div", { change }, choice("Target", "target", targets)), scope, inputs], (values) => preview(name, topics, values));
+  askWithPreview(`Seek ${label(name)}`, [h("div", { change }, choice("Target", "target", targets)), scope, inputs, uncommittedField(group)], (values) => preview(name, topics, values));
 }
 
 /** @param {string} name */

@@ -17,6 +17,7 @@ mod remote;
 pub mod routed;
 pub mod seek;
 mod topic_ids;
+mod uncommitted;
 
 use alluvium_config::topic_names::CONSUMER_OFFSETS;
 pub use alluvium_config::topic_names::name_error;

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
+use consumer_groups::assigned::Kind;
 pub use consumer_groups::pause::{Holder, Pause, Pauses, Release, Scope};
 use replication::metadata::{
     access::acl::{Operation::Describe, ResourceType::Group},
@@ -13,13 +14,14 @@ use replication::metadata::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::routed;
+pub use super::uncommitted::Uncommitted;
+use super::{routed, uncommitted};
 use crate::{
     access::AccessCheck,
     broker::Broker,
     caller::Caller,
     configs::{
-        api::{APPEND, ChangeKind, ConfigChange, GROUP, SUBTRACT, alter_one},
+        api::{APPEND, ChangeKind, ConfigChange, GROUP, SUBTRACT, alter_one, authorize_changes},
         group_settings::GroupSettings,
         queue_policy::{QueuePolicy, may_pause_by_other_name},
     },
@@ -30,6 +32,7 @@ use crate::{
 
 pub(crate) fn register(broker: &mut Broker) {
     rpc::register::<GetRelease>(broker);
+    uncommitted::register(broker);
 }
 
 /// A group's pauses, and how far its members have followed them.
@@ -88,16 +91,11 @@ pub async fn pause(
     group: &str,
     mut scopes: Vec<Scope>,
     until_ms: Option<i64>,
+    uncommitted: Option<Uncommitted>,
 ) -> Result<Pauses, ServiceError> {
     let broker = &caller.broker;
     caller.confirm_metadata().await?;
-    if !is_queue(broker, group) {
-        // This fails if the name is mistyped.
-        routed::describe(caller, group).await?;
-        if let Some(protocol) = ask_coordinator(broker, group).await?.release.unsupported {
-            return Err(cannot_be_paused(group, &protocol));
-        }
-    }
+    authorize(caller, group)?;
     for scope in &scopes {
         check_exists(caller, scope)?;
     }
@@ -105,9 +103,32 @@ pub async fn pause(
         scopes.push(Scope::All);
     }
 
+    if !is_queue(broker, group) {
+        // This fails if the name is mistyped.
+        let kind = routed::describe(caller, group).await?.kind;
+        let Progress { release, subscribed, .. } = ask_coordinator(broker, group).await?;
+        if let Some(protocol) = release.unsupported {
+            return Err(cannot_be_paused(group, &protocol));
+        }
+        if kind != Some(Kind::Share) {
+            uncommitted::fill(caller, group, &subscribed, uncommitted).await?;
+        }
+    }
+
     let added = Pauses::new(scopes.into_iter().map(|scope| Pause { scope, until_ms }).collect());
     edit(caller, group, APPEND, &added).await?;
     Ok(added)
+}
+
+/// The check that changing the setting makes, with an error that names the permission.
+fn authorize(caller: &Caller, group: &str) -> Result<(), ServiceError> {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    authorize_changes(&access, (Group, group), [(PAUSED, None)].into_iter()).map_err(|code| {
+        ServiceError::new(
+            code,
+            format!("pausing or resuming '{group:.200}' needs the permission alter-configs on that group"),
+        )
+    })
 }
 
 /// Explains why the members of a group with this assignor or protocol type cannot be paused.
@@ -148,6 +169,7 @@ pub(super) fn partition_count(broker: &Broker, topic: &str) -> Option<i32> {
 pub async fn resume(caller: &Caller, group: &str, mut scopes: Vec<Scope>) -> Result<(), ServiceError> {
     let broker = &caller.broker;
     caller.confirm_metadata().await?;
+    authorize(caller, group)?;
     let current = all_active(broker, group);
     if current.is_empty() && !is_queue(broker, group) {
         routed::describe(caller, group).await?;
@@ -244,8 +266,9 @@ struct GetRelease {
 #[derive(Serialize, Deserialize)]
 struct Progress {
     release: Release,
-    /// The topics that the group reads.
+    /// The topics that the group reads or has offsets in.
     topics: BTreeSet<String>,
+    subscribed: BTreeSet<String>,
 }
 
 impl Call for GetRelease {
@@ -260,7 +283,11 @@ impl Call for GetRelease {
 
         let group = &self.group;
         let progress = broker.state::<Groups>().execute(broker, group, |coordinator, now_ms, _| {
-            Ok(Progress { release: coordinator.release(group, now_ms), topics: coordinator.topics_of(group) })
+            Ok(Progress {
+                release: coordinator.release(group, now_ms),
+                subscribed: coordinator.subscribed_topics(group),
+                topics: coordinator.topics_of(group),
+            })
         });
         Ok(progress.await?)
     }

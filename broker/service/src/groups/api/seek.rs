@@ -10,11 +10,10 @@ use consumer_groups::SEEK_GENERATION;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    pauses::{self, PauseStatus, Pauses, Release, Scope},
+    pauses::{self, PauseStatus, Pauses, Release, Scope, Uncommitted},
     routed::{self, Commits},
 };
 use crate::{
-    access::AccessCheck,
     caller::Caller,
     error::ServiceError,
     groups::audit::{OffsetMove, record_moves},
@@ -33,6 +32,7 @@ pub async fn pause(
     group: &str,
     offsets: &Offsets,
     max_wait: Duration,
+    uncommitted: Option<Uncommitted>,
 ) -> Result<Pauses, ServiceError> {
     let mut scopes = Vec::new();
     for (topic, partitions) in offsets {
@@ -43,7 +43,7 @@ pub async fn pause(
         }
     }
     let until_ms = pauses::time_after(caller, max_wait + COMMIT_MARGIN);
-    pauses::pause(caller, group, scopes, Some(until_ms)).await
+    pauses::pause(caller, group, scopes, Some(until_ms), uncommitted).await
 }
 
 /// Waits until the group's members have given up the partitions of `offsets`, after which their commits are final.
@@ -102,12 +102,6 @@ pub async fn commit(
     offsets: &Offsets,
     deadline: Instant,
 ) -> Result<(), ServiceError> {
-    // The commit itself would leave out only the topics that the caller may not read.
-    let access = AccessCheck::new(&caller.broker, &caller.context);
-    for topic in offsets.keys() {
-        access.reads(topic).map_err(|code| ServiceError::from(code).of(format_args!("topic '{topic}'")))?;
-    }
-
     let earlier = routed::committed(caller, group).await?;
     let mut topics: BTreeMap<String, Commits> = BTreeMap::new();
     for (topic, partitions) in offsets {
