@@ -48,9 +48,11 @@ impl CommittedOffset {
     }
 }
 
-/// The topic's partition count when the group first committed one of these offsets, if that is known.
+/// The topic's partition count when the group first committed one of these offsets, if that is known. A negative
+/// offset means none, and does not make the group a reader of the topic.
 pub fn first_partition_count(offsets: &BTreeMap<i32, CommittedOffset>, topic_id: Uuid) -> Option<i32> {
-    let mut of_topic = offsets.values().filter(|committed| committed.is_of(topic_id));
+    let mut of_topic =
+        offsets.values().filter(|committed| committed.is_of(topic_id) && committed.offset >= 0);
     of_topic.find_map(|committed| committed.carried.first_partition_count)
 }
 

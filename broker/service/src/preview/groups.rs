@@ -210,6 +210,10 @@ async fn positions_of(caller: &Caller, group: &str) -> Result<BTreeMap<String, P
     let mut topics: BTreeMap<String, Positions> = BTreeMap::new();
     if kind != Some(Kind::Share) {
         for (topic, commits) in routed::committed(caller, group).await? {
+            if commits.is_empty() {
+                continue;
+            }
+
             let partitions =
                 caller.broker.partitions.topic(&topic).map_or(0, |topic| topic.partition_count());
             let positions = topics.entry(topic).or_default();

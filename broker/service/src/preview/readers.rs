@@ -62,11 +62,12 @@ impl Call for PullPositions {
         let mut readers = Readers::new();
         let mut queues = BTreeSet::new();
         for commit in broker.state::<Groups>().commits(broker) {
-            if !self.topics.contains(&*commit.topic) {
+            // A negative offset means none. It only carries metadata, such as the progress of `topic copy`.
+            if commit.committed < 0 || !self.topics.contains(&*commit.topic) {
                 continue;
             }
             let groups = readers.entry(commit.topic.to_string()).or_default();
-            let progress = Progress { start: commit.committed.max(0), finished: 0 };
+            let progress = Progress { start: commit.committed, finished: 0 };
             groups.entry(commit.group.to_string()).or_default().insert(commit.partition, progress);
             if commit.is_queue {
                 queues.insert((commit.topic, commit.group));
