@@ -168,8 +168,8 @@ fn a_range_and_a_filter_select_committed_records() {
     let by_time = "topic copy picked picked-time -o @1700000002:1700000004";
     run_ok(by_time);
     succeed(shared(), "produce picked --jsonl", &record(3));
-    assert!(run_ok(by_time).stderr.contains("nothing is copied"));
-    assert_eq!(values("picked-time"), "2,3,");
+    assert_eq!(copied(by_time), 1);
+    assert_eq!(values("picked-time"), "2,3,3,");
 
     run_ok("topic copy picked picked-key -o 1:5 --key k1");
     fail("topic copy picked picked-key -o 1:5 --key k0", 2, &["already has records", "--yes"]);
@@ -192,6 +192,8 @@ fn a_rejected_record_stops_the_copy_until_it_is_accepted_or_skipped() {
     run_ok("topic create strict-to -p 2 -c max.message.bytes=2000");
     let too_large = ["offset 5 of strict-1", "max.message.bytes=5090", "--skip-rejected"];
     fail("topic copy strict strict-to --dry-run", 1, &too_large);
+    let rehearsed = rows(&run("topic copy strict strict-to --dry-run -O json"));
+    assert_eq!(rehearsed[1]["result"], "would stop");
     fail("topic copy strict strict-to", 1, &too_large);
     run_ok("topic config set strict-to max.message.bytes=5090");
     assert_eq!(copied("topic copy strict strict-to"), 1);
@@ -264,9 +266,151 @@ fn a_copy_leaves_a_group_without_lag_whose_deletion_allows_another() {
     let metrics = http_get(&broker.admin, "/metrics");
     assert!(!metrics.lines().any(|line| line.contains("_lag") && line.contains(group)), "{metrics}");
 
+    for change in ["topic delete left", "topic trim left --before end", "topic delete left-to"] {
+        let preview = succeed(at, &format!("{change} --dry-run"), "");
+        assert!(!format!("{preview:?}").contains(group), "{preview:?}");
+    }
+    let preview = succeed(at, &format!("group delete {group} --dry-run"), "");
+    assert!(!format!("{preview:?}").contains("has not read"), "{preview:?}");
+
     succeed(at, &format!("group delete {group} --yes"), "");
     succeed(at, "topic copy left left-to --yes", "");
     assert_eq!(count_in(at, "left-to"), 200);
+}
+
+/// Writes `count` records under 50 keys to a topic of 3 partitions, adds one, and writes as many again.
+fn create_grown(name: &str, count: usize, padding: usize) {
+    let write = |numbers: std::ops::Range<usize>| {
+        let mut lines = String::new();
+        for number in numbers {
+            let (key, value) = (format!("k{}", number % 50), format!("{number} {}", "x".repeat(padding)));
+            let record = json!({"key": key, "value": value, "timestamp": 1_700_000_000_000 + number});
+            lines += &format!("{record}\n");
+        }
+        succeed(shared(), &format!("produce {name} --jsonl"), &lines);
+    };
+
+    run_ok(&format!("topic create {name} -p 3"));
+    write(0..count);
+    run_ok(&format!("topic add-partitions {name} -p 4"));
+    write(count..2 * count);
+}
+
+#[track_caller]
+fn assert_keys_are_in_order(topic: &str, count: usize) {
+    let mut timestamps: BTreeMap<String, Vec<i64>> = BTreeMap::new();
+    for (key, records) in records_by(shared(), topic, "key") {
+        timestamps.insert(key, records.iter().map(|record| record[3].as_i64().expect("a time")).collect());
+    }
+
+    assert_eq!(timestamps.values().map(Vec::len).sum::<usize>(), count);
+    for (key, times) in timestamps {
+        assert!(times.is_sorted_by(|earlier, later| earlier < later), "{key} is out of order");
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_key_in_two_source_partitions_stays_in_order_across_kills() {
+    create_grown("grown", 1000, 0);
+    run_ok("topic create grown-to -p 12");
+    for _ in 0..4 {
+        drop(start_copy(shared(), "topic copy grown grown-to --rate 500", "grown-to"));
+    }
+    run_ok("topic copy grown grown-to");
+    assert_keys_are_in_order("grown-to", 2000);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_merge_keeps_the_order_of_more_than_its_buffer_holds() {
+    create_grown("bulky", 4000, 10_000);
+    run_ok("topic create bulky-to -p 12");
+    run_ok("topic copy bulky bulky-to");
+    assert_keys_are_in_order("bulky-to", 8000);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_copy_partitions_as_the_producers_of_the_source_do() {
+    let crc32 = |key: &str, count: u32| crc32fast::hash(key.as_bytes()) % count;
+    let write = |topic: &str, partition_of: &dyn Fn(&str) -> u32| {
+        let mut lines = String::new();
+        for number in 0..50 {
+            let key = format!("k{number}");
+            lines += &format!("{}\n", json!({"key": key, "value": "v", "partition": partition_of(&key)}));
+        }
+        succeed(shared(), &format!("produce {topic} --jsonl"), &lines);
+    };
+    run_ok("topic create hashed hashed-custom -p 3");
+    run_ok("topic create hashed-to hashed-java hashed-custom-to -p 12");
+    run_ok("topic create hashed-indexed -p 12 -c key.index.enable=true");
+
+    write("hashed", &|key| crc32(key, 3));
+    assert_eq!(run_ok("topic copy hashed hashed-to").stderr.matches("with crc32").count(), 1);
+    write("hashed-to", &|key| crc32(key, 12));
+    assert_eq!(distinct_placements("hashed-to"), 50);
+    fail("topic copy hashed hashed-to --partitioner murmur2", 2, &["partitions with crc32"]);
+
+    run_ok("topic copy hashed hashed-java --partitioner murmur2");
+    fill(shared(), "hashed-java", 0..50);
+    assert_eq!(distinct_placements("hashed-java"), 50);
+    assert_eq!(copied("topic copy hashed hashed-indexed"), 50);
+
+    write("hashed-custom", &|key| (crc32(key, 3) + 1) % 3);
+    assert!(run_ok("topic copy hashed-custom hashed-custom-to").stderr.contains("fit neither"));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_filter_applies_to_encoded_records_with_decode() {
+    let broker = Broker::ephemeral();
+    let at = broker.bootstrap.as_str();
+    let schema = r#"{"type": "record", "name": "Order", "fields": [{"name": "cents", "type": "long"}]}"#;
+    succeed(at, "topic create orders refunds -p 1", "");
+    succeed(at, "schema register orders-value -", schema);
+    succeed(at, "produce orders --schema latest", "{\"cents\": 1}\n{\"cents\": -1}\n");
+
+    let line = "topic copy orders refunds --where cents<0";
+    assert!(succeed(at, line, "").stderr.contains("--decode filters them as JSON"));
+    succeed(at, &format!("{line} --decode"), "");
+    assert_eq!(records_by(at, "refunds", "key")["null"], records_by(at, "orders", "key")["null"][1..]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_repeated_copy_adds_all_that_its_range_has_gained() {
+    run_ok("topic create gaining -p 1");
+    fill(shared(), "gaining", 0..10);
+    // Each range, with the records that it has at first, and those that it gains.
+    let cases = [("-5", 5, 20), ("@-1h:2h", 10, 20), ("5:15", 5, 5), ("@2200-01-01", 0, 0)];
+    let copy = |index: usize, range: &str| copied(&format!("topic copy gaining gaining-{index} -o {range}"));
+
+    for (index, (range, first, _)) in cases.into_iter().enumerate() {
+        run_ok(&format!("topic create gaining-{index} -p 1"));
+        assert_eq!(copy(index, range), first, "{range}");
+    }
+    fill(shared(), "gaining", 10..30);
+    for (index, (range, _, gained)) in cases.into_iter().enumerate() {
+        assert_eq!(copy(index, range), gained, "{range}");
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_repeated_copy_includes_added_partitions() {
+    create_pair(shared(), "widened", 3, 50);
+    let first = rows(&run_ok("topic copy widened widened-to -O json"));
+    // Even so, the copy's group gets no offset in the added partition.
+    let group = first[0]["group"].as_str().expect("a name");
+    run_ok(&format!("group config {group} offsets.new.partitions.from.start=true"));
+
+    run_ok("topic add-partitions widened -p 4");
+    fill(shared(), "widened", 50..100);
+    succeed(shared(), "produce widened --jsonl", r#"{"key":"k1","value":"late","timestamp":1000000000000}"#);
+    assert_eq!(copied("topic copy widened widened-to"), 51);
+    assert_eq!(distinct_placements("widened-to"), 50);
+    assert_eq!(copied("topic copy widened widened-to"), 0);
 }
 
 #[test]

@@ -11,9 +11,11 @@
 //! broker drops the duplicate. The records are written outside of transactions, because aborted ones would be
 //! duplicates for `read_uncommitted` consumers. Only the checkpoint is transactional, so that a new run fences the old.
 //!
-//! Reading order: `topics`, `checkpoint`, `range`, `rounds`, `reader`, `writer`.
+//! Reading order: `topics`, `checkpoint`, `range`, `partitioner`, `rounds`, `reader`, `filter`, `writer`.
 
 mod checkpoint;
+mod filter;
+mod partitioner;
 mod range;
 mod reader;
 mod rounds;
@@ -22,6 +24,7 @@ mod writer;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::{Once, OnceLock},
     time::Duration,
 };
 
@@ -37,12 +40,14 @@ use serde_json::json;
 
 use self::{
     checkpoint::{Checkpoint, Store},
+    partitioner::Partitioner,
     topics::Topics,
 };
 use crate::{
     Context,
     confirmation::confirm,
     error::CommandError,
+    http::UrlArgs,
     notice::{note, warn},
     output::{Column, Report},
     record_filter::FilterArgs,
@@ -57,8 +62,8 @@ const RETRY_TIME: Duration = Duration::from_secs(30);
 #[command(
     after_help = "Keys, values, headers and timestamps are kept, and only committed records are copied. Records keep their \
      partition numbers if both topics have as many partitions, and are otherwise partitioned by key.\nRepeat the same \
-     command to continue an interrupted copy without duplicates. Repeating a finished copy adds the newer records, if \
-     its range has no end. The progress is stored in a group whose name begins with 'alluvium-copy.'.\nOffsets (-o): \
+     command to continue an interrupted copy without duplicates. Repeating a finished copy adds the records that \
+     its range has gained. The progress is stored in a group whose name begins with 'alluvium-copy.'.\nOffsets (-o): \
      10:20 | -5 (the last 5 of each partition) | @-2h | @2026-02-14:1h | @-48h:-24h, as for `consume`."
 )]
 pub(crate) struct CopyArgs {
@@ -76,6 +81,14 @@ pub(crate) struct CopyArgs {
     partitions: Vec<i32>,
     #[command(flatten)]
     filter: FilterArgs,
+    /// Apply the filters to the JSON of records that are encoded with a schema; they are still copied unchanged
+    #[arg(long)]
+    decode: bool,
+    #[command(flatten)]
+    urls: UrlArgs,
+    /// Partition by key with this hash [default: that of the source's newest records, if the partition counts differ]
+    #[arg(long, value_name = "HASH")]
+    partitioner: Option<Partitioner>,
     /// Maximum records per second
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
@@ -99,6 +112,9 @@ struct Job<'a> {
     topics: Topics,
     /// The group and the transactional ID.
     name: String,
+    /// That of `--partitioner`, or else the one that this run has detected.
+    partitioner: OnceLock<Partitioner>,
+    decoding_hint: Once,
 }
 
 /// What this run has done with the records of each source partition.
@@ -122,7 +138,9 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
     let client = Client::connect(&context.settings).await?;
     let topics = Topics::describe(client, &arguments.source, &arguments.target).await?;
     let name = name_of(arguments, &topics);
-    let job = Job { context, arguments, spec, matcher, topics, name };
+    let partitioner = arguments.partitioner.map_or_else(OnceLock::new, OnceLock::from);
+    let job =
+        Job { context, arguments, spec, matcher, topics, name, partitioner, decoding_hint: Once::new() };
 
     // Opening the store stops a run that is under way, so everything that can refuse comes first.
     let mut stored = checkpoint::peek(&job).await?;
@@ -158,6 +176,7 @@ fn name_of(arguments: &CopyArgs, topics: &Topics) -> String {
         partitions,
         [key, header, field, text],
         match_case,
+        arguments.decode,
     ]);
 
     let checksum = crc32c(selection.to_string().as_bytes());
@@ -223,6 +242,8 @@ fn print_report(
 
         let result = if !range.is_done() {
             "stopped"
+        } else if job.arguments.dry_run && counts.rejected > 0 && !job.arguments.skip_rejected {
+            "would stop"
         } else if range.is_overtaken {
             "incomplete"
         } else if counts.copied == 0 {

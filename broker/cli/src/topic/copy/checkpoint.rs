@@ -17,7 +17,7 @@ use alluvium_protocol::{
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{Job, RETRY_TIME, is_transient, topics::denied};
+use super::{Job, RETRY_TIME, is_transient, partitioner::Partitioner, topics::denied};
 
 /// A run that is killed while it stores a checkpoint leaves a transaction open for this long.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,7 +39,9 @@ pub(super) struct Plan {
     pub(super) started_ms: i64,
     pub(super) source_partitions: i32,
     pub(super) target_partitions: i32,
-    /// The timestamps to copy, if the range ends at a time. The end is exclusive.
+    /// `None` if the records keep their partition numbers.
+    pub(super) partitioner: Option<Partitioner>,
+    /// The timestamps to copy, if the range ends at a time, or begins in the future. The end is exclusive.
     pub(super) from_ms: Option<i64>,
     pub(super) to_ms: Option<i64>,
 }
@@ -174,7 +176,7 @@ impl<'a> Store<'a> {
     fn entries_of(&self, checkpoint: &Checkpoint) -> BTreeMap<TopicPartition, String> {
         let topics = &self.job.topics;
         let number = self.number;
-        let text = |entry: Entry| serde_json::to_string(&entry).expect("an entry has only numbers and flags");
+        let text = |entry: Entry| serde_json::to_string(&entry).expect("an entry has no maps");
 
         let mut entries = BTreeMap::new();
         for (&partition, &range) in &checkpoint.ranges {

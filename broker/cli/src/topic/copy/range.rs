@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use alluvium_client::failure::{Exit, Failure};
+use alluvium_client::{TopicPartition, failure::Failure};
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec},
     time::{Rfc3339, UTC_ASSUMED},
@@ -12,6 +12,8 @@ use alluvium_protocol::ErrorCode;
 use super::{
     Job,
     checkpoint::{Checkpoint, Plan, Range},
+    partitioner,
+    topics::Topics,
 };
 use crate::{
     notice::{note, warn},
@@ -32,28 +34,23 @@ pub(super) fn parse(offset: Option<&str>, now_ms: i64) -> Result<OffsetSpec, Fai
 }
 
 pub(super) async fn plan(job: &Job<'_>, stored: Option<Checkpoint>) -> Result<Checkpoint, Failure> {
-    let Some(mut stored) = stored else { return resolve(job).await };
-    if !stored.is_done() {
-        return Ok(stored);
+    let Some(stored) = stored else { return begin(job).await };
+    if job.arguments.partitioner.is_some() && job.arguments.partitioner != stored.plan.partitioner {
+        let way = match stored.plan.partitioner {
+            Some(partitioner) => format!("partitions with {partitioner}"),
+            None => "keeps the partition numbers".to_owned(),
+        };
+        let message = format!("this copy has begun and {way}, so --partitioner would split its keys");
+        let hint = "leave out --partitioner to continue, or delete and create the target to start again";
+        return Err(Failure::usage("--partitioner", message).hint(hint));
     }
 
-    if !is_open_ended(job) {
-        // The run that finished the copy has reported this.
-        for range in stored.ranges.values_mut() {
-            range.is_overtaken = false;
-        }
-        return Ok(stored);
-    }
-    extend(job, &stored).await
+    if stored.is_done() { extend(job, &stored).await } else { Ok(stored) }
 }
 
-fn is_open_ended(job: &Job<'_>) -> bool {
-    matches!(job.spec.to, None | Some(Bound::End))
-}
-
-/// The range that the command names now.
-async fn resolve(job: &Job<'_>) -> Result<Checkpoint, Failure> {
-    let (client, source) = (&job.topics.client, &job.topics.source);
+/// The log start and end offsets of the partitions to copy.
+async fn watermarks(job: &Job<'_>) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
+    let source = &job.topics.source;
     let chosen = &job.arguments.partitions;
     if let Some(missing) = chosen.iter().find(|index| **index >= source.partition_count) {
         let last = source.partition_count - 1;
@@ -63,14 +60,23 @@ async fn resolve(job: &Job<'_>) -> Result<Checkpoint, Failure> {
 
     let indexes = (0..source.partition_count).filter(|index| chosen.is_empty() || chosen.contains(index));
     let partitions: Vec<_> = indexes.map(|index| source.partition(index)).collect();
-    let watermarks = client.watermarks(&partitions).await?;
-    check_reached("--offset", job.spec.from, &watermarks)?;
+    job.topics.client.watermarks(&partitions).await
+}
 
-    // Timestamps may be out of order, so a range that ends at a time is read to the end of the log.
-    let (from_ms, to_ms) = job.spec.times();
-    let to = if to_ms.is_some() { Bound::End } else { job.spec.to.unwrap_or(Bound::End) };
+/// Timestamps may be out of order, so a range that ends at a time is read to the end of the log.
+fn end_bound(job: &Job<'_>) -> Bound {
+    match job.spec.to {
+        None | Some(Bound::Time(_)) => Bound::End,
+        Some(bound) => bound,
+    }
+}
+
+async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
+    let Topics { client, source, target, .. } = &job.topics;
+    let watermarks = watermarks(job).await?;
+    check_reached("--offset", job.spec.from, &watermarks)?;
     let starts = client.resolve(job.spec.from, &watermarks).await?;
-    let ends = client.resolve(to, &watermarks).await?;
+    let ends = client.resolve(end_bound(job), &watermarks).await?;
 
     let mut ranges = BTreeMap::new();
     for (partition, &(log_start, log_end)) in &watermarks {
@@ -78,40 +84,53 @@ async fn resolve(job: &Job<'_>) -> Result<Checkpoint, Failure> {
         ranges.insert(partition.partition, range);
     }
 
-    let plan = Plan {
-        started_ms: job.context.clock.now_ms(),
+    let started_ms = job.context.clock.now_ms();
+    let (mut from_ms, to_ms) = job.spec.times();
+    if let Bound::Time(time) = job.spec.from
+        && time > started_ms
+    {
+        // No offset stands for this start yet.
+        from_ms = Some(time);
+    }
+
+    let mut plan = Plan {
+        started_ms,
         source_partitions: source.partition_count,
-        target_partitions: job.topics.target.partition_count,
+        target_partitions: target.partition_count,
+        partitioner: job.arguments.partitioner,
         from_ms,
         to_ms,
     };
+    if source.partition_count != target.partition_count {
+        plan.partitioner = Some(partitioner::choose(job).await?);
+    }
     Ok(Checkpoint { plan, ranges, intents: BTreeMap::new() })
 }
 
-/// The part of today's range that lies beyond a finished copy.
+/// What the range has gained since a finished copy. It begins where that ended, so that no gap is left.
 async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Failure> {
-    if !has_same_counts(job, &finished.plan) {
-        let message = "this copy has finished, and partitions were added since. Newer records of a key would go to \
-                       another partition than the copied ones";
-        let hint =
-            format!("to copy them all the same, start a new copy: -o @{}", Rfc3339(finished.plan.started_ms));
-        return Err(Failure::local(Exit::Failed, "PARTITIONS_ADDED", &job.name, message).hint(hint));
+    let Topics { client, source, target, .. } = &job.topics;
+    let watermarks = watermarks(job).await?;
+    let ends = client.resolve(end_bound(job), &watermarks).await?;
+
+    // All records of an added partition are newer than the copy.
+    let added_start = if let Bound::Offset(offset) = job.spec.from { offset } else { 0 };
+    let mut ranges = BTreeMap::new();
+    for (partition, &(_, log_end)) in &watermarks {
+        let start = finished.ranges.get(&partition.partition).map_or(added_start, |copied| copied.end);
+        ranges.insert(partition.partition, Range::new(start, ends[partition].min(log_end)));
     }
 
-    // The other bounds move only if records are deleted, which the copy must then report.
-    let start_moves = matches!(job.spec.from, Bound::Time(_) | Bound::BeforeEnd(_) | Bound::End);
-    let mut checkpoint = resolve(job).await?;
-    for (partition, range) in &mut checkpoint.ranges {
-        let Some(copied) = finished.ranges.get(partition) else { continue };
-        let start = if start_moves { range.start.max(copied.end) } else { copied.end };
-        *range = Range::new(start, range.end);
+    // An added partition keeps its number only if the target has grown alike.
+    let mut plan = Plan { source_partitions: source.partition_count, ..finished.plan };
+    if plan.partitioner.is_none() && ranges.len() > finished.ranges.len() {
+        if source.partition_count == target.partition_count {
+            plan.target_partitions = target.partition_count;
+        } else {
+            plan.partitioner = Some(partitioner::choose(job).await?);
+        }
     }
-    Ok(checkpoint)
-}
-
-fn has_same_counts(job: &Job<'_>, plan: &Plan) -> bool {
-    plan.source_partitions == job.topics.source.partition_count
-        && plan.target_partitions == job.topics.target.partition_count
+    Ok(Checkpoint { plan, ranges, intents: BTreeMap::new() })
 }
 
 /// Tells the user what the command line does not show.
@@ -119,32 +138,30 @@ pub(super) fn explain(job: &Job<'_>, stored: Option<&Checkpoint>, planned: &Chec
     let Some(stored) = stored else { return explain_new(job, planned) };
 
     let began = Rfc3339(stored.plan.started_ms);
-    if !stored.is_done() {
+    if stored.is_done() {
+        note(format!(
+            "this copy was made at {began}, so only what its range has gained since is copied; to copy its records \
+             again, alluvium group delete {}",
+            job.name
+        ));
+    } else {
         note(format!("continuing the copy that began at {began}, with the range that it had then"));
-        if !has_same_counts(job, &stored.plan) {
-            warn(
-                "partitions were added since; the copy does not use them, so that each key stays in one partition",
-            );
-        }
-        return;
     }
 
-    let sequel = if is_open_ended(job) { "only newer records are copied" } else { "nothing is copied" };
-    note(format!(
-        "this copy was made at {began}, so {sequel}; to copy its records again, alluvium group delete {}",
-        job.name
-    ));
+    let Topics { source, target, .. } = &job.topics;
+    if planned.plan.source_partitions != source.partition_count && job.arguments.partitions.is_empty() {
+        note(format!("'{}' has gained partitions; to copy them, repeat the command afterwards", source.name));
+    }
+    if planned.plan.target_partitions != target.partition_count {
+        warn(format!(
+            "'{}' has gained partitions; the copy does not use them, so that each key stays in one partition",
+            target.name
+        ));
+    }
 }
 
 fn explain_new(job: &Job<'_>, planned: &Checkpoint) {
-    let (source, target) = (&job.topics.source, &job.topics.target);
-    if source.partition_count != target.partition_count {
-        note(format!(
-            "the partition counts differ ({} and {}), so the records are partitioned by key",
-            source.partition_count, target.partition_count
-        ));
-    }
-
+    let source = &job.topics.source;
     if let Bound::Offset(offset) = job.spec.from
         && let Some((partition, range)) = planned.ranges.iter().find(|(_, range)| range.start > offset)
     {

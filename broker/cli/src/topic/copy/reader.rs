@@ -1,7 +1,12 @@
 //! Reads ranges of the source ahead of the rounds, and keeps the committed records that the filter selects.
+//!
+//! A key can be in several source partitions, for example after partitions were added. So a copy that partitions by key
+//! merges them: the next record is the oldest of the partitions' first records. That order depends only on the ranges,
+//! so a later run rebuilds the same batches.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    cmp::Reverse,
+    collections::{BTreeMap, BinaryHeap, VecDeque},
     ops::Range,
     sync::Arc,
     time::Duration,
@@ -9,21 +14,21 @@ use std::{
 
 use alluvium_client::{
     consumer::{FetchOptions, Fetched, Fetcher},
-    failure::{Exit, Failure},
+    failure::Failure,
 };
-use alluvium_formats::records::{
-    self,
-    json::{ConsumedRecord, ProducedRecord},
-};
+use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use alluvium_protocol::ErrorCode;
-use log_store::batch::compression::Codec;
+use log_store::batch::{compression::Codec, record::Record};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Job, checkpoint::Plan, is_transient};
+use super::{Job, checkpoint::Plan, filter::Filter, is_transient};
 use crate::notice::warn;
 
-/// Reading pauses when the selected records take this much memory.
+/// Reading pauses when the selected records take this much memory. A merge then reads on for the partitions that have
+/// less than their share of it, until each has a record.
 const BUFFER_BYTES: usize = 16 << 20;
+/// A merge holds a fetch of each partition, so it makes them smaller, down to this size.
+const MIN_FETCH_BYTES: usize = 64 << 10;
 /// The longest that `Reader::fill` takes.
 const FILL_TIME: Duration = Duration::from_secs(1);
 /// How long records that are ready wait for those of other partitions.
@@ -44,6 +49,9 @@ pub(super) struct Selected {
 pub(super) struct PartitionReader {
     unread: Range<i64>,
     records: VecDeque<Selected>,
+    buffered_bytes: usize,
+    /// Whether the current fetcher reads this partition.
+    is_fetched: bool,
     /// Whether records were deleted before they were read.
     pub(super) is_overtaken: bool,
 }
@@ -53,11 +61,39 @@ impl PartitionReader {
     pub(super) fn position(&self) -> i64 {
         self.records.front().map_or(self.unread.start, |selected| selected.offset)
     }
+
+    /// Whether its next record is unknown, which holds up a merge.
+    fn is_starved(&self) -> bool {
+        self.records.is_empty() && !self.unread.is_empty()
+    }
+
+    fn take_if(&mut self, accepts: &mut dyn FnMut(&Selected) -> bool) -> Option<Selected> {
+        if !accepts(self.records.front()?) {
+            return None;
+        }
+
+        let selected = self.records.pop_front()?;
+        self.buffered_bytes -= memory_of(&selected);
+        Some(selected)
+    }
+
+    fn head(&self) -> Option<Reverse<Head>> {
+        let first = self.records.front()?;
+        Some(Reverse(Head { timestamp: first.record.timestamp, partition: first.partition }))
+    }
+}
+
+/// The place of a partition's first record in a merge.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Head {
+    timestamp: Option<i64>,
+    partition: i32,
 }
 
 pub(super) struct Reader<'a> {
     job: &'a Job<'a>,
     plan: Plan,
+    filter: Filter<'a>,
     pub(super) partitions: BTreeMap<i32, PartitionReader>,
     /// How many of `partitions` have unread offsets.
     unfinished: usize,
@@ -73,13 +109,20 @@ impl<'a> Reader<'a> {
         let unfinished = ranges.values().filter(|range| !range.is_empty()).count();
         let mut partitions = BTreeMap::new();
         for (index, unread) in ranges {
-            partitions
-                .insert(index, PartitionReader { unread, records: VecDeque::new(), is_overtaken: false });
+            let partition = PartitionReader {
+                unread,
+                records: VecDeque::new(),
+                buffered_bytes: 0,
+                is_fetched: false,
+                is_overtaken: false,
+            };
+            partitions.insert(index, partition);
         }
 
         Self {
             job,
             plan,
+            filter: Filter::new(job),
             partitions,
             unfinished,
             buffered_bytes: 0,
@@ -97,11 +140,21 @@ impl<'a> Reader<'a> {
     /// Reads until the buffer is full or nothing more is ready. It may find no record.
     pub(super) async fn fill(&mut self) -> Result<(), Failure> {
         let deadline = Instant::now() + FILL_TIME;
-        while self.unfinished > 0 && self.buffered_bytes < BUFFER_BYTES && Instant::now() < deadline {
-            let until = if self.buffered_bytes == 0 { deadline } else { Instant::now() + LINGER };
+        while self.unfinished > 0 && Instant::now() < deadline {
+            let is_ready = self.buffered_bytes > 0 && !self.is_held_up();
+            if is_ready && self.buffered_bytes >= BUFFER_BYTES {
+                break;
+            }
+            if self.merges()
+                && self.partitions.values().any(|partition| partition.is_starved() && !partition.is_fetched)
+            {
+                self.fetcher = None;
+            }
+
+            let until = if is_ready { Instant::now() + LINGER } else { deadline };
             let result = timeout_at(until, self.fetcher().next()).await;
             match result {
-                Ok(Some(Ok(fetched))) => self.select(&fetched)?,
+                Ok(Some(Ok(fetched))) => self.select(&fetched).await?,
                 Ok(Some(Err(failure))) => self.recover(failure).await?,
                 Ok(None) => self.fetcher = None,
                 Err(_) => break,
@@ -110,12 +163,27 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Removes each partition's records in order, up to the first that `accepts` refuses.
+    /// Removes records in order, up to the first that `accepts` refuses: in each partition, or in the merge of all.
     pub(super) fn take_while(&mut self, accepts: &mut dyn FnMut(&Selected) -> bool) -> Vec<Selected> {
         let mut taken = Vec::new();
-        for partition in self.partitions.values_mut() {
-            while partition.records.front().is_some_and(&mut *accepts) {
-                taken.extend(partition.records.pop_front());
+        if !self.merges() {
+            for partition in self.partitions.values_mut() {
+                while let Some(selected) = partition.take_if(accepts) {
+                    taken.push(selected);
+                }
+            }
+        } else if !self.is_held_up() {
+            let mut heads: BinaryHeap<_> =
+                self.partitions.values().filter_map(PartitionReader::head).collect();
+            while let Some(Reverse(oldest)) = heads.pop()
+                && let Some(partition) = self.partitions.get_mut(&oldest.partition)
+                && let Some(selected) = partition.take_if(accepts)
+            {
+                taken.push(selected);
+                if partition.is_starved() {
+                    break;
+                }
+                heads.extend(partition.head());
             }
         }
 
@@ -123,24 +191,43 @@ impl<'a> Reader<'a> {
         taken
     }
 
+    fn merges(&self) -> bool {
+        self.plan.partitioner.is_some()
+    }
+
+    fn is_held_up(&self) -> bool {
+        self.merges() && self.partitions.values().any(PartitionReader::is_starved)
+    }
+
+    /// How much a partition may hold once the buffer is full.
+    fn share(&self) -> usize {
+        if self.merges() { (BUFFER_BYTES / self.unfinished.max(1)).max(1) } else { usize::MAX }
+    }
+
     fn fetcher(&mut self) -> &mut Fetcher {
+        let share = self.share();
         self.fetcher.get_or_insert_with(|| {
             self.has_fetched = false;
             self.surplus_bytes = 0;
 
             let mut positions = BTreeMap::new();
-            for (index, partition) in &self.partitions {
-                if !partition.unread.is_empty() {
+            for (index, partition) in &mut self.partitions {
+                partition.is_fetched = !partition.unread.is_empty() && partition.buffered_bytes < share;
+                if partition.is_fetched {
                     positions.insert(self.job.topics.source.partition(*index), partition.unread.start);
                 }
             }
-            let options = FetchOptions { read_committed: true, decode: false, ..Default::default() };
+
+            let mut options = FetchOptions { read_committed: true, decode: false, ..Default::default() };
+            let wanted_bytes = i32::try_from((share / 4).max(MIN_FETCH_BYTES)).unwrap_or(i32::MAX);
+            options.partition_bytes = options.partition_bytes.min(wanted_bytes);
             Fetcher::start(Arc::clone(&self.job.topics.client), positions, options)
         })
     }
 
-    fn select(&mut self, fetched: &Fetched) -> Result<(), Failure> {
+    async fn select(&mut self, fetched: &Fetched) -> Result<(), Failure> {
         self.has_fetched = true;
+        let share = self.share();
         let index = fetched.partition.partition;
         let Some(partition) = self.partitions.get_mut(&index) else { return Ok(()) };
         if partition.unread.is_empty() {
@@ -151,25 +238,25 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
 
+        if self.buffered_bytes >= BUFFER_BYTES && partition.buffered_bytes >= share {
+            // The merge waits for another partition. The next fetcher leaves this one out.
+            self.fetcher = None;
+            return Ok(());
+        }
+
+        let (unread, plan) = (partition.unread.clone(), self.plan);
+        let is_in_range = |record: &Record<'_>| {
+            unread.contains(&record.offset)
+                && plan.from_ms.is_none_or(|from_ms| record.timestamp >= from_ms)
+                && plan.to_ms.is_none_or(|to_ms| record.timestamp < to_ms)
+        };
         for batch in &fetched.batches {
             let codec = batch.header().codec().unwrap_or_default();
-            let visited = records::for_each(batch, |record| {
-                let is_selected = partition.unread.contains(&record.offset)
-                    && self.plan.from_ms.is_none_or(|from_ms| record.timestamp >= from_ms)
-                    && self.plan.to_ms.is_none_or(|to_ms| record.timestamp < to_ms)
-                    && self.job.matcher.matches(&record);
-                if is_selected {
-                    let selected =
-                        Selected::new(ConsumedRecord::new(&fetched.partition.topic, index, record), codec);
-                    self.buffered_bytes += memory_of(&selected);
-                    partition.records.push_back(selected);
-                }
-            });
-
-            if let Err(reason) = visited {
-                let item = fetched.partition.to_string();
-                let message = format!("records of {item} at offset {}: {reason}", batch.base_offset());
-                return Err(Failure::local(Exit::Failed, "DAMAGED_RECORDS", item, message));
+            for record in self.filter.apply(&fetched.partition, batch, &is_in_range).await? {
+                let selected = Selected::new(record, codec);
+                self.buffered_bytes += memory_of(&selected);
+                partition.buffered_bytes += memory_of(&selected);
+                partition.records.push_back(selected);
             }
         }
 

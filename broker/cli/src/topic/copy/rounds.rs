@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use alluvium_client::failure::{Exit, Failure};
-use alluvium_formats::records::partition_of_key;
 use tokio::time::Instant;
 
 use super::{
@@ -260,13 +259,11 @@ impl<'a> Source<'a> {
 
 /// Depends only on the plan and the record, so that every run chooses alike.
 fn target_partition(plan: &Plan, selected: &Selected) -> i32 {
-    if plan.source_partitions == plan.target_partitions {
-        return selected.partition;
-    }
+    let Some(partitioner) = plan.partitioner else { return selected.partition };
 
     let count = plan.target_partitions;
     match &selected.record.key {
-        Some(key) => i32::try_from(partition_of_key(key, count.unsigned_abs() as usize)).unwrap_or(0),
+        Some(key) => partitioner.partition_of(key, count),
         None => {
             let turn = i64::from(selected.partition) + selected.offset / STICKY_OFFSETS;
             i32::try_from(turn % i64::from(count)).unwrap_or(0)

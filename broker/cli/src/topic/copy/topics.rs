@@ -21,9 +21,10 @@ const READ: i32 = 1 << 3;
 const WRITE: i32 = 1 << 4;
 
 /// The settings that decide which records a topic accepts, and how it stores their timestamps.
-const RULES: [&str; 6] = [
+const RULES: [&str; 7] = [
     "cleanup.policy",
     "jobs.enable",
+    "key.index.enable",
     "max.message.bytes",
     "message.timestamp.after.max.ms",
     "message.timestamp.before.max.ms",
