@@ -231,3 +231,23 @@ fn the_examples_of_the_guide_work() {
     let offsets = std::fs::read_to_string(folder.path().join("offsets.txt")).expect("the offsets");
     assert_eq!(offsets, "payments 0 0\npayments 2 1\n");
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn repeated_conditions_must_all_hold() {
+    run_ok("topic create repeated repeated-copy --partitions 1");
+    run_ok(r#"produce repeated --header a=1 {"x":1,"y":1}"#);
+    run_ok(r#"produce repeated --header b=2 --header a=1 {"x":1,"y":2}"#);
+    run_ok(r#"produce repeated --header b=2 {"x":2,"y":2}"#);
+
+    for conditions in ["-H a -H b=2", "-H b -H a", "--where x=1 --where y=2"] {
+        assert_eq!(places(&format!("repeated {conditions}")), "0:1", "{conditions}");
+    }
+    assert_ends(&run("search repeated -H a -H b=3"), 7, "no record");
+    assert_ends(&run("search repeated --where x=1 --where y"), 2, "--where");
+    let too_many = run(&format!("search repeated{}", " -H a".repeat(9)));
+    assert!(too_many.code != 0 && too_many.stderr.contains("at most 8"), "{too_many:?}");
+
+    run_ok("topic copy repeated repeated-copy -H a -H b");
+    assert_eq!(places("repeated-copy"), "0:0");
+}

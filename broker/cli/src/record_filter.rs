@@ -10,12 +10,12 @@ pub(crate) struct FilterArgs {
     /// Only records with this key
     #[arg(short, long, value_name = "TEXT", allow_negative_numbers = true)]
     pub(crate) key: Option<String>,
-    /// Only records with this header, or with this value in it
+    /// Only records with this header, or with this value in it; repeat it to require several
     #[arg(short = 'H', long, value_name = "NAME[=VALUE]")]
-    pub(crate) header: Option<String>,
-    /// Only records whose JSON value satisfies this, such as 'customer.id = 7 and cents > 4000'
+    pub(crate) header: Vec<String>,
+    /// Only records whose JSON value satisfies this, such as 'customer.id = 7 and cents > 4000'; repeat it to require several
     #[arg(long = "where", value_name = "COMPARISON")]
-    pub(crate) field: Option<String>,
+    pub(crate) field: Vec<String>,
     /// Only records with this text in the key, the value or a header
     #[arg(long, value_name = "TEXT", allow_negative_numbers = true)]
     pub(crate) text: Option<String>,
@@ -34,17 +34,19 @@ impl FilterArgs {
         if let Some(key) = &self.key {
             matcher = matcher.with_key(key);
         }
-        if let Some(header) = &self.header {
+        for header in &self.header {
             matcher = matcher.with_header(header);
         }
         if let Some(text) = &self.text {
             matcher = matcher.with_text(text);
         }
 
-        let Some(field) = &self.field else { return Ok(matcher) };
-        matcher.with_field(field).map_err(|reason| {
-            Failure::usage("--where", format!("--where: {reason}"))
-                .hint("--where 'customer.id = 7', in quotes; --text finds any text")
-        })
+        for field in &self.field {
+            matcher = matcher.with_field(field).map_err(|reason| {
+                Failure::usage("--where", format!("--where: {reason}"))
+                    .hint("--where 'customer.id = 7', in quotes; --text finds any text")
+            })?;
+        }
+        Ok(matcher)
     }
 }

@@ -16,6 +16,8 @@ use crate::{openapi::routes, parameters::Path};
 
 /// The longest text to search for.
 const MAX_CONDITION_BYTES: usize = 4096;
+/// The most items in `headers`, and in `fields`.
+const MAX_LISTED_CONDITIONS: usize = 8;
 
 routes! {
     post "/v1/topics/{topic}/search" => search_records,
@@ -41,9 +43,13 @@ struct SearchRequest {
     key: Option<String>,
     /// `NAME` or `NAME=VALUE`.
     header: Option<String>,
+    /// Up to 8 further conditions like `header`.
+    headers: Vec<String>,
     /// A comparison on the JSON value, with `=`, `!=`, `<`, `<=`, `>` or `>=`. Join several with `and` and `or`.
     #[cfg_attr(test, schema(example = "customer.id = 7"))]
     field: Option<String>,
+    /// Up to 8 further conditions like `field`.
+    fields: Vec<String>,
     /// Matches the records that either `text` or `field` would.
     text_or_field: Option<String>,
     match_case: bool,
@@ -54,15 +60,26 @@ struct SearchRequest {
 impl SearchRequest {
     fn matcher(&self) -> Result<Matcher, String> {
         let conditions = [&self.text, &self.key, &self.header, &self.field, &self.text_or_field];
-        if conditions.into_iter().flatten().any(|it| it.len() > MAX_CONDITION_BYTES) {
+        let mut conditions = conditions.into_iter().flatten().chain(&self.headers).chain(&self.fields);
+        if conditions.any(|condition| condition.len() > MAX_CONDITION_BYTES) {
             return Err(format!("a condition may have at most {MAX_CONDITION_BYTES} bytes"));
         }
+        if self.headers.len().max(self.fields.len()) > MAX_LISTED_CONDITIONS {
+            return Err(format!(
+                "a search may list at most {MAX_LISTED_CONDITIONS} conditions on headers, and as many on fields"
+            ));
+        }
+
         let matcher = Matcher::new(self.match_case);
         let matcher = self.text.iter().fold(matcher, |matcher, it| matcher.with_text(it));
         let matcher = self.key.iter().fold(matcher, |matcher, it| matcher.with_key(it));
-        let matcher = self.header.iter().fold(matcher, |matcher, it| matcher.with_header(it));
+        let matcher = self
+            .header
+            .iter()
+            .chain(&self.headers)
+            .fold(matcher, |matcher, header| matcher.with_header(header));
         let matcher = self.text_or_field.iter().fold(matcher, |matcher, it| matcher.with_text_or_field(it));
-        self.field.iter().try_fold(matcher, |matcher, it| matcher.with_field(it))
+        self.field.iter().chain(&self.fields).try_fold(matcher, |matcher, field| matcher.with_field(field))
     }
 }
 

@@ -59,15 +59,23 @@ pub(super) struct Pages {
 impl Pages {
     pub(super) fn new(context: &Context, api: Api, arguments: &SearchArgs) -> Self {
         let filter = &arguments.filter;
-        let conditions = json!({
+        let mut conditions = json!({
             "key": filter.key,
-            "header": filter.header,
-            "field": filter.field,
             "text": filter.text,
             "match_case": filter.match_case,
             "decode": arguments.print.decode,
             "forward": !arguments.reverse,
         });
+        // An older broker rejects the lists, so a single condition does without them.
+        for (single, list, given) in
+            [("header", "headers", &filter.header), ("field", "fields", &filter.field)]
+        {
+            if given.len() > 1 {
+                conditions[list] = json!(given);
+            } else {
+                conditions[single] = json!(given.first());
+            }
+        }
 
         Self {
             api,

@@ -17,8 +17,8 @@ pub struct Matcher {
     matches_case: bool,
     text: Option<String>,
     key: Option<String>,
-    header: Option<(String, Option<String>)>,
-    field: Option<Alternatives>,
+    headers: Vec<(String, Option<String>)>,
+    fields: Vec<Alternatives>,
     text_or_field: Option<(String, Alternatives)>,
 }
 
@@ -37,11 +37,13 @@ impl Matcher {
         Self { key: Some(self.fold(key).into_owned()), ..self }
     }
 
-    /// Requires a header, given as `NAME` or `NAME=VALUE`.
-    pub fn with_header(self, header: &str) -> Self {
+    /// Requires a header, given as `NAME` or `NAME=VALUE`, besides those that are already required.
+    pub fn with_header(mut self, header: &str) -> Self {
         let header = self.fold(header);
         let (name, value) = header.split_once('=').map_or((&*header, None), |(name, it)| (name, Some(it)));
-        Self { header: Some((name.trim().to_owned(), value.map(|it| it.trim().to_owned()))), ..self }
+        let wanted = (name.trim().to_owned(), value.map(|value| value.trim().to_owned()));
+        self.headers.push(wanted);
+        self
     }
 
     /// Requires a comparison such as `customer.id = 7` to hold for the JSON value. A path leads into every item of a
@@ -49,8 +51,10 @@ impl Matcher {
     ///
     /// # Errors
     /// The text is not a comparison.
-    pub fn with_field(self, text: &str) -> Result<Self, String> {
-        Ok(Self { field: Some(self.alternatives(text)?), ..self })
+    pub fn with_field(mut self, text: &str) -> Result<Self, String> {
+        let alternatives = self.alternatives(text)?;
+        self.fields.push(alternatives);
+        Ok(self)
     }
 
     /// Requires `text` as in `with_text`, or else that it holds as in `with_field`. `id=7` can be meant either way.
@@ -70,8 +74,8 @@ impl Matcher {
     pub fn is_empty(&self) -> bool {
         self.text.is_none()
             && self.key.is_none()
-            && self.header.is_none()
-            && self.field.is_none()
+            && self.headers.is_empty()
+            && self.fields.is_empty()
             && self.text_or_field.is_none()
     }
 
@@ -88,15 +92,15 @@ impl Matcher {
         let equals = |bytes: Option<&[u8]>, wanted: &str| {
             bytes.is_some_and(|it| self.fold(&String::from_utf8_lossy(it)) == wanted)
         };
-        let mut headers = record.headers;
         self.key.as_ref().is_none_or(|key| equals(record.key, key))
-            && self.header.as_ref().is_none_or(|(name, value)| {
+            && self.headers.iter().all(|(name, value)| {
+                let mut headers = record.headers;
                 headers.any(|it| {
                     equals(Some(it.0), name) && value.as_ref().is_none_or(|value| equals(it.1, value))
                 })
             })
             && self.text.as_ref().is_none_or(|text| self.contains(record, text))
-            && self.field.as_ref().is_none_or(|field| self.holds(record, field))
+            && self.fields.iter().all(|field| self.holds(record, field))
             && self
                 .text_or_field
                 .as_ref()

@@ -88,9 +88,11 @@ fn visit(
 fn suggest_decoding(job: &Job<'_>, left_out: &ConsumedRecord) {
     let filter = &job.arguments.filter;
     let mut examined = left_out.clone();
-    if filter.text.is_none() {
-        examined.key = examined.key.filter(|_| filter.key.is_some());
-        examined.value = examined.value.filter(|_| filter.field.is_some());
+    if filter.text.is_none() && filter.key.is_none() {
+        examined.key = None;
+    }
+    if filter.text.is_none() && filter.field.is_empty() {
+        examined.value = None;
     }
 
     if let Some(schema) = schema_of(&examined) {
