@@ -123,3 +123,33 @@ fn a_name_never_leads_to_another_queue() {
     assert!(plain.stdout == "mails\n" && plain.stderr.contains("--vhost /"), "{}", plain.stderr);
     assert!(cli("queue describe mail:send --vhost / -O name").starts_with("mail-send-"));
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn commands_for_topics_and_groups_accept_a_stored_name() {
+    let broker = start();
+    let cli = |line: &str| run_ok(&broker.bootstrap, line, "");
+    let mut prod = in_prod(&broker);
+    prod.queue("billing", []);
+    publish(&mut prod, "billing", "a");
+    let stored = cli("queue list -O name").trim().to_owned();
+
+    cli("topic create copied --partitions 1");
+    cli(&format!("topic copy {stored} copied"));
+    cli(&format!("produce {stored} b"));
+    assert_eq!(cli(&format!("search {stored} --text b -f %v --reverse -n 1")), "b");
+    assert_eq!(cli(&format!("consume {stored} -o start -e -f %v")), "ab");
+    for command in ["topic describe", "topic offsets", "topic config get", "group config"] {
+        cli(&format!("{command} {stored}"));
+    }
+
+    let acl = run(&broker, &format!("acl create User:ann read {stored}"));
+    assert!(acl.code == Some(2) && acl.stderr.contains("and then '--'"), "{}", acl.stderr);
+
+    for (line, complaint) in
+        [(format!("search {stored} --frist"), "'--frist'"), (format!("search copied {stored}"), &stored)]
+    {
+        let refused = run(&broker, &line);
+        assert!(refused.code == Some(2) && refused.stderr.contains(complaint), "{}", refused.stderr);
+    }
+}

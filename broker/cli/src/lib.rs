@@ -52,6 +52,7 @@ mod search;
 mod seek;
 mod server;
 mod settings;
+mod stored_names;
 mod suggestions;
 mod table;
 mod tier;
@@ -268,20 +269,10 @@ fn with_variables(mut command: clap::Command) -> clap::Command {
 
 /// Accepts the stored name of a queue also if it begins with a hyphen.
 fn parse(parser: clap::Command, arguments: &[OsString]) -> Result<Arguments, clap::Error> {
-    let parse_with = |parser: clap::Command, arguments: &[OsString]| {
-        Arguments::from_arg_matches(&parser.try_get_matches_from(arguments)?)
-    };
-
-    parse_with(parser, arguments).or_else(|error| {
-        let marked = queue::mark_stored_names(arguments);
-        if marked != arguments
-            && let Ok(parsed) = parse_with(command_line(), &marked)
-            && matches!(parsed.command, Command::Queue(_))
-        {
-            return Ok(parsed);
-        }
-        Err(error)
-    })
+    let matches = parser
+        .try_get_matches_from(arguments)
+        .or_else(|error| stored_names::parse(command_line, arguments).unwrap_or(Err(error)))?;
+    Arguments::from_arg_matches(&matches)
 }
 
 fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {

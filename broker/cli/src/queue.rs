@@ -22,7 +22,6 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use self::names::VhostArgs;
-pub(super) use self::names::mark_stored_names;
 use crate::{
     Context,
     error::CommandError,

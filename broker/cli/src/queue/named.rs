@@ -64,7 +64,7 @@ pub(crate) struct CreateArgs {
 /// Finds the queue if it exists. Clears the protocol and the virtual host where no declaration is needed, and sets the
 /// virtual host where the broker has to choose the stored name.
 async fn plan_declaration(context: &Context, arguments: &mut CreateArgs) -> Result<QueueName, Failure> {
-    let name = names::unmarked(&arguments.name);
+    let name = arguments.name.as_str();
     let unchanged = QueueName { given: name.to_owned(), stored: name.to_owned() };
 
     match (arguments.protocol.as_deref(), &arguments.vhost) {

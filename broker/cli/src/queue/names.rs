@@ -4,7 +4,7 @@
 //! `/`, then its *stored name* differs from it. Commands accept both. Tables show the AMQP name, and the formats for scripts
 //! keep the stored one, which needs no `--vhost`.
 
-use std::{collections::HashMap, ffi::OsString, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
@@ -19,9 +19,6 @@ use crate::{
 
 /// A command that has a Kafka API continues without the HTTP API after this long.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Hides the first hyphen of an argument from the parser. No argument can contain it.
-const MARK: char = '\0';
-const HASH_DIGITS: usize = 16;
 
 #[derive(Args)]
 pub(crate) struct VhostArgs {
@@ -53,33 +50,11 @@ impl QueueName {
 
     /// The topic that an argument names. The queue's own is the default, and also has the queue's AMQP name.
     pub(super) fn topic(&self, argument: Option<&str>) -> String {
-        match argument.map(unmarked) {
+        match argument {
             Some(topic) if topic != self.given => topic.to_owned(),
             _ => self.stored.clone(),
         }
     }
-}
-
-/// Marks the stored names that look like options, such as `-prod.billing-7c74d1c3a9e05b12`.
-pub(crate) fn mark_stored_names(arguments: &[OsString]) -> Vec<OsString> {
-    let mark = |argument: &OsString| match argument.to_str() {
-        Some(name) if looks_like_option(name) => format!("{MARK}{name}").into(),
-        _ => argument.clone(),
-    };
-    arguments.iter().map(mark).collect()
-}
-
-fn looks_like_option(argument: &str) -> bool {
-    // The argument may also name a partition.
-    let name = argument.split(':').next().unwrap_or_default();
-    let Some((stem, hash)) = name.rsplit_once('-') else { return false };
-
-    let is_hash = hash.len() == HASH_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_hash && stem.starts_with('-') && !stem.contains('=')
-}
-
-pub(super) fn unmarked(argument: &str) -> &str {
-    argument.strip_prefix(MARK).unwrap_or(argument)
 }
 
 /// Reads from the HTTP API, which Kafka and older brokers lack. Only the outer error means that no broker can be reached.
@@ -119,10 +94,9 @@ fn unsupported() -> Failure {
 pub(super) async fn find(
     context: &Context,
     urls: Option<&UrlArgs>,
-    argument: &str,
+    given: &str,
     vhost: Option<&str>,
 ) -> Result<QueueName, Failure> {
-    let given = unmarked(argument);
     let named = |stored: &str| QueueName { given: given.to_owned(), stored: stored.to_owned() };
 
     let request = Request::new(Method::GET, "amqp/queues".to_owned()).with("name", Some(given));

@@ -76,7 +76,6 @@ impl Target {
 
 /// The queue's AMQP name also names its topic, and may contain a colon itself.
 fn with_stored_name(queue: &QueueName, argument: &str) -> String {
-    let argument = names::unmarked(argument);
     match argument.strip_prefix(&queue.given) {
         Some(partition) if partition.is_empty() || partition.starts_with(':') => {
             format!("{}{partition}", queue.stored)
