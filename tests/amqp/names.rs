@@ -44,10 +44,8 @@ fn commands_accept_and_show_amqp_names() {
     let stored = cli("queue list --vhost /prod -O name").trim().to_owned();
     assert!(stored.starts_with("-prod.billing-") && !stored.contains('\n'), "{stored}");
     let csv = cli("queue list --vhost /prod -O csv");
-    assert!(
-        csv.starts_with("group,topic,state,ready,") && csv.contains(&format!("\n{stored},{stored},")),
-        "{csv}"
-    );
+    let header = "group,topic,state,ready,in-flight,delayed,dead-lettered,oldest-ms";
+    assert!(csv.starts_with(&format!("{header}\n{stored},{stored},")), "{csv}");
     let row: Value = serde_json::from_str(&cli("queue list --vhost /prod -O jsonl")).expect("JSON");
     assert_eq!([&row["group"], &row["amqp_name"], &row["vhost"]], [stored.as_str(), "billing", "/prod"]);
 
@@ -84,14 +82,20 @@ fn every_command_finds_a_queue_in_a_virtual_host() {
         let tag = prod.get("mail:send").tag;
         prod.reject(tag, false);
         eventually("it is dead-lettered", || prod.count("mail:parked") == 1);
-        cli(&format!("queue redrive mail:send --vhost /prod --from-queue {holder}"));
+        let table = cli(&format!("queue redrive mail:send --vhost /prod --from-queue {holder}"));
+        assert!(table.contains(holder), "{table}");
         eventually("it is back", || prod.count("mail:send") == 1);
     }
 
     assert_eq!(prod.drain("mail:send"), "a");
     cli("queue seek mail:send --vhost /prod --to -1 --yes");
     eventually("it is ready again", || prod.count("mail:send") == 1);
-    cli("queue purge mail:send mail:send --vhost /prod --yes");
+    for line in
+        ["queue purge mail:send mail:send --vhost /prod --yes", "queue redrive mail:parked --vhost /prod"]
+    {
+        let messages = run(&broker, line).stderr;
+        assert!(messages.contains("group 'mail:") && !messages.contains("'-prod."), "{messages}");
+    }
     assert_eq!(prod.count("mail:send"), 0);
     cli("queue routes mail:send --vhost /prod");
     cli(&format!("queue take-over {parked} --yes"));
@@ -114,6 +118,14 @@ fn a_name_never_leads_to_another_queue() {
         assert!(refused.code == Some(3) && refused.stderr.contains("--vhost /prod"), "{}", refused.stderr);
     }
     assert_eq!(run(&broker, "queue describe --vhots").code, Some(2));
+
+    let created = run(&broker, "queue create billing --attempts 3").stderr;
+    assert!(
+        created.starts_with("warning: created a separate queue") && created.contains("--vhost /prod"),
+        "{created}"
+    );
+    let changed = run(&broker, "queue create billing --attempts 4").stderr;
+    assert!(!changed.contains("separate"), "{changed}");
 
     // A share group keeps its name when an AMQP queue gets the same one.
     cli("topic create mails");

@@ -87,7 +87,7 @@ pub(crate) fn uncounted(subject: &str, setting: &str) -> String {
 
 /// A line for each loss, or `None` if the broker has no preview. A failed preview does not fail the command, but
 /// counts as a loss.
-async fn losses(context: &Context, changes: &[Change]) -> Option<Vec<String>> {
+pub(crate) async fn losses(context: &Context, changes: &[Change]) -> Option<Vec<String>> {
     if changes.is_empty() {
         return Some(Vec::new());
     }

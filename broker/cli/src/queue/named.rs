@@ -13,7 +13,7 @@ use crate::{
     confirmation::Consent,
     error::CommandError,
     http::{Api, Request, UrlArgs, encoded, failure},
-    notice::note,
+    notice::{note, warn},
     output::{Column, Report},
     preview::{self, Change, Edits},
 };
@@ -65,11 +65,11 @@ pub(crate) struct CreateArgs {
 /// virtual host where the broker has to choose the stored name.
 async fn plan_declaration(context: &Context, arguments: &mut CreateArgs) -> Result<QueueName, Failure> {
     let name = arguments.name.as_str();
-    let unchanged = QueueName { given: name.to_owned(), stored: name.to_owned() };
+    let unchanged = QueueName::new(name, name);
 
     match (arguments.protocol.as_deref(), &arguments.vhost) {
         (Some("sqs"), Some(_)) => return Err(Failure::usage("--vhost", "an SQS queue has no virtual host")),
-        (None, None) => return names::find(context, Some(&arguments.urls), name, None).await,
+        (None, None) => return names::look_up(context, Some(&arguments.urls), name, None).await,
         (Some("amqp"), None) if creation_error(name).is_some() => arguments.vhost = Some("/".to_owned()),
         (Some(_), None) => return Ok(unchanged),
         (_, Some(_)) => {}
@@ -125,6 +125,13 @@ pub(super) async fn create(context: &Context, mut it: CreateArgs) -> Result<Exit
     }
     if preview::accept(context, &it.consent, &planned, Vec::new(), "Change the queue?").await? {
         let mut row = api.call(&queue.given, request).await?;
+        if let Some(vhost) = &queue.other_vhost {
+            let name = &queue.given;
+            let hint = names::vhost_hint(name, vhost);
+            warn(format!(
+                "created a separate queue '{name}', and left the one in the virtual host '{vhost}' unchanged; {hint}"
+            ));
+        }
         if context.terminal.is_table() {
             row["name"] = queue.given.into();
         }
@@ -155,7 +162,7 @@ pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, Comm
     let api = Api::connect(context, &it.urls).await?;
 
     let mut row = json!({"queue": queue.shown(context), "purged": null, "result": "would be purged"});
-    preview::show(context, &[Change::Purge { group: queue.stored.clone(), topic: topic.clone() }]).await;
+    show_losses(context, &queue, Change::Purge { group: queue.stored.clone(), topic: topic.clone() }).await;
     if it.consent.allows("Purge", vec![queue.in_full()], "queue").await? {
         let (mut purged, mut cursor) = (0, Some("start".to_owned()));
         while let Some(from) = cursor {
@@ -170,6 +177,12 @@ pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, Comm
     let mut report = Report::new("queue purge", &columns);
     report.row(row);
     report.print(&context.terminal)
+}
+
+async fn show_losses(context: &Context, queue: &QueueName, change: Change) {
+    for line in preview::losses(context, &[change]).await.unwrap_or_default() {
+        warn(queue.reword(&line));
+    }
 }
 
 async fn purge_step(api: &Api, queue: &QueueName, topic: &str, cursor: &str) -> Result<Value, Failure> {
@@ -209,7 +222,7 @@ pub(super) async fn delete(
         Some(all) if !all.is_empty() => format!("{}, with the topics {topics}", queue.given),
         _ => queue.in_full(),
     };
-    preview::show(context, &[Change::DeleteQueue { queue: name.clone() }]).await;
+    show_losses(context, &queue, Change::DeleteQueue { queue: name.clone() }).await;
     if consent.confirm_deletion(vec![target], "queue").await? {
         topics = api.call(&name, request(Method::DELETE)).await?["deleted_topics"].take();
     }

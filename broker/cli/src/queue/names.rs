@@ -31,9 +31,20 @@ pub(super) struct QueueName {
     /// As the user wrote it.
     pub(super) given: String,
     pub(super) stored: String,
+    /// A virtual host that has a queue of this name, if no queue was found under it.
+    pub(super) other_vhost: Option<String>,
 }
 
 impl QueueName {
+    pub(super) fn new(given: &str, stored: &str) -> Self {
+        Self { given: given.to_owned(), stored: stored.to_owned(), other_vhost: None }
+    }
+
+    /// Puts the user's name into a message that quotes the stored one.
+    pub(super) fn reword(&self, message: &str) -> String {
+        message.replace(&format!("'{}'", self.stored), &format!("'{}'", self.given))
+    }
+
     /// For a report's row.
     pub(super) fn shown(&self, context: &Context) -> &str {
         if context.terminal.is_table() { &self.given } else { &self.stored }
@@ -90,14 +101,28 @@ fn unsupported() -> Failure {
         .hint("upgrade all nodes, or use the name of the queue's topic without --vhost")
 }
 
-/// Without a virtual host, a stored name comes first, and a name that no AMQP queue has is taken as a stored one.
+/// Like `look_up`, and points out a queue in another virtual host that the user may have meant.
 pub(super) async fn find(
     context: &Context,
     urls: Option<&UrlArgs>,
     given: &str,
     vhost: Option<&str>,
 ) -> Result<QueueName, Failure> {
-    let named = |stored: &str| QueueName { given: given.to_owned(), stored: stored.to_owned() };
+    let queue = look_up(context, urls, given, vhost).await?;
+    if let Some(vhost) = &queue.other_vhost {
+        note(vhost_hint(given, vhost));
+    }
+    Ok(queue)
+}
+
+/// Without a virtual host, a stored name comes first, and a name that no AMQP queue has is taken as a stored one.
+pub(super) async fn look_up(
+    context: &Context,
+    urls: Option<&UrlArgs>,
+    given: &str,
+    vhost: Option<&str>,
+) -> Result<QueueName, Failure> {
+    let named = |stored: &str| QueueName::new(given, stored);
 
     let request = Request::new(Method::GET, "amqp/queues".to_owned()).with("name", Some(given));
     let found = match ask(context, urls, request).await? {
@@ -110,11 +135,13 @@ pub(super) async fn find(
         queues.iter().find(|queue| queue["vhost"] == vhost.unwrap_or("/") && queue[field] == given)
     };
     let stored = in_vhost("name").or_else(|| in_vhost("topic")).map(|queue| text(&queue["topic"]));
+    let other_vhost = queues.iter().find(|queue| queue["name"] == given).map(|queue| text(&queue["vhost"]));
 
     if let Some(vhost) = vhost {
         let Some(stored) = stored else {
             let message = format!("the virtual host '{vhost}' has no queue '{given}'");
-            let hint = elsewhere(queues, given).unwrap_or_else(|| "alluvium queue list".to_owned());
+            let hint = other_vhost
+                .map_or_else(|| "alluvium queue list".to_owned(), |other| vhost_hint(given, other));
             return Err(Failure::local(Exit::NotFound, "GROUP_ID_NOT_FOUND", given, message).hint(hint));
         };
         return Ok(named(stored));
@@ -128,18 +155,14 @@ pub(super) async fn find(
         }
         return Ok(named(given));
     }
-    if stored.is_none()
-        && let Some(hint) = elsewhere(queues, given)
-    {
-        note(hint);
-    }
-    Ok(named(stored.unwrap_or(given)))
+    Ok(match stored {
+        Some(stored) => named(stored),
+        None => QueueName { other_vhost: other_vhost.map(str::to_owned), ..named(given) },
+    })
 }
 
-/// Names a virtual host that has the queue.
-fn elsewhere(queues: &[Value], name: &str) -> Option<String> {
-    let queue = queues.iter().find(|queue| queue["name"] == name)?;
-    Some(format!("for the AMQP queue '{name}', use --vhost {}", text(&queue["vhost"])))
+pub(super) fn vhost_hint(name: &str, vhost: &str) -> String {
+    format!("for the AMQP queue '{name}', use --vhost {vhost}")
 }
 
 pub(super) struct AmqpName {

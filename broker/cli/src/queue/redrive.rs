@@ -27,7 +27,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{
-    names::{self, VhostArgs},
+    names::{self, QueueName, VhostArgs},
     offsets_of,
 };
 use crate::{
@@ -59,24 +59,44 @@ pub(crate) struct RedriveArgs {
 }
 
 pub(super) async fn run(context: &Context, arguments: RedriveArgs) -> Result<Exit, CommandError> {
-    let RedriveArgs { group, letters, filter, mut from, vhost: VhostArgs { vhost }, urls } = arguments;
-    let group = names::find(context, None, &group, vhost.as_deref()).await?.stored;
-    if let Some(holder) = &mut from {
-        *holder = names::find(context, None, holder, vhost.as_deref()).await?.stored;
-    }
+    let vhost = arguments.vhost.vhost.as_deref();
+    let queue = names::find(context, None, &arguments.group, vhost).await?;
+    let holder = match &arguments.from {
+        Some(holder) => Some(names::find(context, None, holder, vhost).await?),
+        None => None,
+    };
 
+    let mut result = send_back(context, &arguments, &queue.stored, holder.as_ref()).await;
+    if let Err(CommandError::Failure(failure)) = &mut result {
+        for name in holder.iter().chain([&queue]) {
+            failure.message = name.reword(&failure.message);
+        }
+    }
+    result
+}
+
+async fn send_back(
+    context: &Context,
+    arguments: &RedriveArgs,
+    group: &str,
+    holder: Option<&QueueName>,
+) -> Result<Exit, CommandError> {
+    let RedriveArgs { letters, filter, urls, .. } = arguments;
     let client = Client::connect(&context.settings).await?;
-    let offsets = offsets_of(&client, &group).await?;
+    let offsets = offsets_of(&client, group).await?;
     let selection =
-        Selection::parse(&letters, filter.clone()).map_err(|reason| Failure::usage(&group, reason))?;
-    if from.is_some() || has_exchange(&client, &group).await? {
+        Selection::parse(letters, filter.clone()).map_err(|reason| Failure::usage(group, reason))?;
+
+    if holder.is_some() || has_exchange(&client, group).await? {
+        let from = holder.map(|holder| &holder.stored);
         let body =
-            json!({"letters": (!letters.is_empty()).then_some(&letters), "filter": filter, "from": from});
-        return in_broker(context, &urls, &group, &body).await;
+            json!({"letters": (!letters.is_empty()).then_some(letters), "filter": filter, "from": from});
+        let totals = in_broker(context, urls, group, &body).await?;
+        return print(context, holder.map(|holder| holder.shown(context)), totals);
     }
 
     let topics = offsets.into_keys().map(|partition| partition.topic).collect();
-    over_kafka(context, &client, &group, topics, &selection).await
+    over_kafka(context, &client, group, topics, &selection).await
 }
 
 /// Sends the selected dead-letter records back to their source partitions. The parameter `read` holds the topics that
@@ -137,19 +157,14 @@ async fn has_exchange(client: &Client, group: &str) -> Result<bool, Failure> {
 }
 
 /// Only a broker can move the letters of a dead-letter exchange back.
-async fn in_broker(
-    context: &Context,
-    urls: &UrlArgs,
-    group: &str,
-    body: &Value,
-) -> Result<Exit, CommandError> {
+async fn in_broker(context: &Context, urls: &UrlArgs, group: &str, body: &Value) -> Result<Totals, Failure> {
     let mut request =
         Request::new(Method::POST, format!("queues/{}/redrive", encoded(group))).body(body.to_string());
     request.timeout = Duration::from_secs(3600);
     let totals = Api::connect(context, urls).await?.call(group, request).await?;
     let [sent, omitted, rejected] =
         ["sent", "omitted", "refused"].map(|it| totals[it].as_u64().unwrap_or_default() as usize);
-    print(context, body["from"].as_str(), Totals { sent, omitted, rejected })
+    Ok(Totals { sent, omitted, rejected })
 }
 
 fn print(
