@@ -165,3 +165,31 @@ fn commands_for_topics_and_groups_accept_a_stored_name() {
         assert!(refused.code == Some(2) && refused.stderr.contains(complaint), "{}", refused.stderr);
     }
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn pauses_are_shown_under_the_given_name_and_only_once() {
+    let broker = start();
+    let cli = |line: &str| run_ok(&broker.bootstrap, line, "");
+    let words = |line: &str| cli(line).split_whitespace().collect::<Vec<_>>().join(" ");
+    Client::open(&broker.amqp).queue("mail:send", []);
+    let stored = cli("queue list -O name").trim().to_owned();
+
+    let partly = words("queue pause mail:send mail:send:0");
+    assert_eq!(partly, "QUEUE TOPIC PAUSED mail:send mail:send partition 0 until resumed");
+    assert_eq!(cli("queue pause mail:send --for 1h").matches("until").count(), 2);
+    assert!(words("queue list").ends_with("Z, partition 0 until resumed"));
+    assert!(!cli("queue describe mail:send").contains("until 2"));
+
+    assert_eq!(words("queue pause mail:send"), "QUEUE PAUSED mail:send until resumed");
+    let listed = cli("queue list");
+    assert!(listed.contains("until resumed") && listed.matches("until").count() == 1, "{listed}");
+    assert!(cli("queue list -O csv").lines().all(|line| line.split(',').count() == 8));
+    let csv = cli("queue pause mail:send -O csv");
+    assert!(csv.starts_with(&format!("queue,paused,until\n{stored},*,\n")), "{csv}");
+
+    let resumed = run(&broker, "queue resume mail:send");
+    assert_eq!([resumed.stdout, resumed.stderr], ["", "note: queue 'mail:send' is resumed\n"]);
+    let again: Value = serde_json::from_str(&cli("queue resume mail:send -O json")).expect("JSON");
+    assert_eq!(again["data"], Value::Array(Vec::new()));
+}

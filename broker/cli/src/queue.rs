@@ -170,7 +170,7 @@ fn print_offsets(
             let pauses = pause::covering(queue, &topic, Some(partition));
             row["paused"] = (!pauses.is_empty()).into();
             if context.terminal.is_table() {
-                row["pause"] = pause::cell(&pauses);
+                row["pause"] = pause::cell(&pauses, &topic, Some(partition));
             }
             row["queue"] = queue.clone();
         }

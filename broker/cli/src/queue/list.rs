@@ -75,7 +75,7 @@ pub(super) async fn run(context: &Context, ListArgs { vhost }: ListArgs) -> Resu
 
             let pauses = pause::covering(queue, topic, None);
             if context.terminal.is_table() {
-                row["pause"] = pause::cell(&pauses);
+                row["pause"] = pause::cell(&pauses, topic, None);
             } else if queue["pauses"].is_array() {
                 row["pauses"] = pauses.into_iter().cloned().collect();
             }

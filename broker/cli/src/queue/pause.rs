@@ -1,6 +1,6 @@
 //! `alluvium queue pause` and `queue resume`, and the pauses in other commands' tables.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use alluvium_client::{
     Client,
@@ -8,18 +8,18 @@ use alluvium_client::{
 };
 use alluvium_formats::time::Rfc3339;
 use clap::Args;
-use consumer_groups::pause::Scope;
+use consumer_groups::pause::{Pause, Scope};
 use hyper::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::names::{self, QueueName, VhostArgs};
 use crate::{
     Context,
     error::CommandError,
-    group::pause::{end, report, scopes_of, start},
+    group::pause::{scopes_of, start},
     http::{Api, Request, encoded, failure, items, text},
     notice::{note, warn},
-    output::Column,
+    output::{Column, Report},
     pauses::PauseClient,
     produce::positive_duration,
 };
@@ -88,11 +88,10 @@ pub(super) async fn pause(context: &Context, arguments: PauseArgs) -> Result<Exi
     let Found { queue, scopes, description } = arguments.target.find(context).await?;
     let client = PauseClient::connect(context, &queue.stored).await?;
     start(&client, &scopes, arguments.duration).await?;
-    let exit =
-        report("queue pause", queue.shown(context), &client.status().await?).print(&context.terminal)?;
+    let exit = report(context, "queue pause", &queue, client.status().await?.pauses.entries())?;
 
     note(
-        "consumers finish the records that they hold; publishing continues, and so does a record's own time to live",
+        "consumers finish the records that they hold, and publishing continues; records with their own time to live can still expire",
     );
     match description {
         Some(description) => warn_of_losses(&description),
@@ -107,8 +106,75 @@ pub(super) async fn pause(context: &Context, arguments: PauseArgs) -> Result<Exi
 pub(super) async fn resume(context: &Context, target: Target) -> Result<Exit, CommandError> {
     let Found { queue, scopes, .. } = target.find(context).await?;
     let client = PauseClient::connect(context, &queue.stored).await?;
-    let status = end(&client, &scopes).await?;
-    report("queue resume", queue.shown(context), &status).print(&context.terminal)
+    let before = client.status().await?.pauses;
+    let after = client.resume(&scopes).await?.pauses;
+
+    let name = &queue.given;
+    if before == after {
+        note(format!("nothing to resume: this was not paused in queue '{name}'"));
+    } else if after.is_empty() {
+        note(format!("queue '{name}' is resumed"));
+    } else {
+        note(format!("part of queue '{name}' is resumed; these pauses remain"));
+    }
+    report(context, "queue resume", &queue, after.entries())
+}
+
+/// Prints the pauses that are in effect. Scripts get all of them, as from `group pause`.
+fn report(
+    context: &Context,
+    command: &'static str,
+    queue: &QueueName,
+    pauses: &[Pause],
+) -> Result<Exit, CommandError> {
+    let name = Column::left("QUEUE", "queue");
+    if !context.terminal.is_table() {
+        let mut report =
+            Report::new(command, &[name, Column::left("PAUSED", "paused"), Column::left("UNTIL", "until")]);
+        for pause in pauses {
+            let until = pause.until_ms.map(|until_ms| Rfc3339(until_ms).to_string());
+            report.row(json!({"queue": queue.stored, "paused": pause.scope.to_string(), "until": until}));
+        }
+        return report.print(&context.terminal);
+    }
+    if pauses.is_empty() {
+        return Ok(Exit::Success);
+    }
+
+    let mut report = Report::new(command, &[name, Column::left("TOPIC", "topic").optional(), PAUSED]);
+    for pause in uncovered(pauses) {
+        let topic =
+            pause.scope.topic().map(|topic| if topic == queue.stored { queue.given.as_str() } else { topic });
+        report.row(json!({"queue": queue.given, "topic": topic, "pause": in_words(&pause)}));
+    }
+    report.print(&context.terminal)
+}
+
+/// Leaves out each pause that another covers for as long.
+fn uncovered(pauses: &[Pause]) -> Vec<Pause> {
+    let mut ends: BTreeMap<&Scope, i64> = BTreeMap::new();
+    for pause in pauses {
+        let end = ends.entry(&pause.scope).or_insert(i64::MIN);
+        *end = pause.until_ms.unwrap_or(i64::MAX).max(*end);
+    }
+
+    let mut uncovered = Vec::new();
+    for (&scope, &end) in &ends {
+        let topic = scope.topic().map_or(Scope::All, |topic| Scope::Topic(topic.to_owned()));
+        let covers = |wider: &Scope| wider != scope && ends.get(wider).is_some_and(|other| *other >= end);
+        if !covers(&Scope::All) && !covers(&topic) {
+            uncovered.push(Pause { scope: scope.clone(), until_ms: (end < i64::MAX).then_some(end) });
+        }
+    }
+    uncovered
+}
+
+fn in_words(pause: &Pause) -> String {
+    let until = pause.until_ms.map_or("resumed".to_owned(), |until_ms| Rfc3339(until_ms).to_string());
+    match pause.scope.partition() {
+        Some(index) => format!("partition {index} until {until}"),
+        None => format!("until {until}"),
+    }
 }
 
 pub(super) fn warn_of_losses(description: &Value) {
@@ -149,17 +215,20 @@ pub(super) fn covering<'a>(queue: &'a Value, topic: &str, partition: Option<i32>
     covering
 }
 
-/// A table's cell for these pauses, which is null without any.
-pub(super) fn cell(pauses: &[&Value]) -> Value {
-    let mut parts = Vec::new();
-    for pause in pauses.iter().take(MAX_LISTED) {
-        let until =
-            pause["until_ms"].as_i64().map_or("resumed".to_owned(), |until_ms| Rfc3339(until_ms).to_string());
-        parts.push(match pause["partition"].as_i64() {
-            Some(index) => format!("partition {index} until {until}"),
-            None => format!("until {until}"),
-        });
+/// The cell of a topic's or a partition's row for the pauses `covering` it. It is null without any.
+pub(super) fn cell(covering: &[&Value], topic: &str, partition: Option<i32>) -> Value {
+    let mut pauses = Vec::new();
+    for pause in covering {
+        let scope = match pause["partition"].as_i64() {
+            Some(index) if partition.is_none() => Scope::Partition(topic.to_owned(), index as i32),
+            // It applies to all that the row stands for.
+            _ => Scope::All,
+        };
+        pauses.push(Pause { scope, until_ms: pause["until_ms"].as_i64() });
     }
+
+    let pauses = uncovered(&pauses);
+    let mut parts: Vec<String> = pauses.iter().take(MAX_LISTED).map(in_words).collect();
     if pauses.len() > MAX_LISTED {
         parts.push(format!("and {} more", pauses.len() - MAX_LISTED));
     }
