@@ -17,6 +17,7 @@ mod history;
 mod inputs;
 mod jobs;
 mod json;
+mod lag_trend;
 mod mistakes;
 mod new_partitions;
 mod offsets;

@@ -6,7 +6,12 @@ use alluvium_client::TopicPartition;
 use alluvium_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
 use serde_json::{Value, json};
 
-use super::{insight::Insight, lag::Lag, pause_status::PauseStatus, trend::Trend};
+use super::{
+    insight::Insight,
+    lag::Lag,
+    pause_status::PauseStatus,
+    trend::{Direction, Trend},
+};
 use crate::output::count_of;
 
 /// This many rebalances within `STORM_MS` keep a group from working.
@@ -140,24 +145,28 @@ impl Facts<'_> {
     }
 
     fn by_trend(&self, lag: i64, trend: &Trend) -> Finding {
-        let (Some(growth), Some(consumed)) = (trend.growth, trend.consumed) else {
-            return Finding::new("no_trend", "is behind, with too few measurements for a trend");
-        };
-
-        if consumed == 0.0 {
-            let text = "is not committing offsets: its members may be stuck on a record, or commit rarely";
-            Finding::new("not_committing", text)
-        } else if growth < 0.0 {
-            let catch_up_ms = (lag as f64 / -growth * 1000.0) as i64;
-            let text = format!("is catching up, in about {}", long_duration(catch_up_ms));
-            Finding { catch_up_ms: Some(catch_up_ms), ..Finding::new("catching_up", text) }
-        } else if growth > 0.0 {
-            let text = format!("is falling behind by {} records/s. {}", amount(growth), self.advice(lag));
-            Finding::new("falling_behind", text)
-        } else if lag as f64 > KEEPING_UP_SECONDS * consumed {
-            Finding::new("not_catching_up", "is behind, and not catching up")
-        } else {
-            Finding::new("keeping_up", "is keeping up")
+        let consumed = trend.consumed.unwrap_or(0.0);
+        match trend.direction {
+            Direction::Unmeasured => {
+                Finding::new("no_trend", "is behind, with too few measurements for a trend")
+            }
+            _ if consumed == 0.0 => {
+                let text =
+                    "is not committing offsets: its members may be stuck on a record, or commit rarely";
+                Finding::new("not_committing", text)
+            }
+            Direction::Changing(growth) if growth < 0.0 => {
+                let catch_up_ms = (lag as f64 / -growth * 1000.0) as i64;
+                let text = format!("is catching up, in about {}", long_duration(catch_up_ms));
+                Finding { catch_up_ms: Some(catch_up_ms), ..Finding::new("catching_up", text) }
+            }
+            Direction::Changing(growth) => {
+                let text = format!("is falling behind by {} records/s. {}", amount(growth), self.advice(lag));
+                Finding::new("falling_behind", text)
+            }
+            _ if lag as f64 <= KEEPING_UP_SECONDS * consumed => Finding::new("keeping_up", "is keeping up"),
+            Direction::Level => Finding::new("not_catching_up", "is behind, and not catching up"),
+            Direction::Unclear => Finding::new("no_trend", "is behind, with no clear trend"),
         }
     }
 

@@ -2,9 +2,9 @@
 
 import { h, notice } from "./dom.js";
 import { amount, count, label, longDuration, plural, sum } from "./format.js";
-import { recent, trendOf } from "./groups.js";
+import { recentMean, trendOf } from "./groups.js";
 
-/** @import { ClusterEvent, Group, History, Series } from "./types.js" */
+/** @import { ClusterEvent, Group, History } from "./types.js" */
 
 /** This many rebalances within the period keep a group from working. */
 const [STORM_REBALANCES, STORM_MS] = [5, 120_000];
@@ -20,10 +20,9 @@ export function diagnosis(name, { state, members, partitions: all, pauses }, his
   const partitions = all.filter(({ paused }) => !paused);
   /** @param {"good" | "warn" | "bad" | "plain"} tone @param {string} finding @param {string} reason */
   const say = (tone, finding, reason) => notice(tone, h("strong", {}, finding), ` ${reason}`);
-  const mean = (/** @type {Series | undefined} */ values) => sum(recent(history, values), (it) => it) / (recent(history, values).length || 1);
   const series = history.groups.find((it) => it.name === name);
   const [lag, trend] = [sum(partitions, (it) => it.lag), trendOf(history, name)];
-  const [consumed, produced] = [mean(series?.consumed), sum(history.topics, (it) => mean(it.records_in))];
+  const [consumed, produced] = [recentMean(history, series?.consumed), sum(history.topics, (topic) => recentMean(history, topic.records_in))];
   const rates = `It consumes ${amount(consumed)} records per second, and producers write ${amount(produced)}.`;
 
   const unknown = all.filter((it) => it.lag === null).length;
@@ -37,14 +36,17 @@ export function diagnosis(name, { state, members, partitions: all, pauses }, his
   const storm = rebalances.filter(({ time, message }) => now - time < STORM_MS && !PAUSE_CAUSE.test(message)).length;
   if (storm >= STORM_REBALANCES) return say("warn", "It keeps rebalancing.", `${storm} rebalances within ${longDuration(STORM_MS)} have interrupted its members; their causes are below.`);
   if (state !== "Stable") return say("warn", "It is rebalancing.", "Its members continue once they have their new partitions.");
-  if (recent(history, series?.lag).length < 4) return say("plain", `${plural(lag, "record")} behind.`, "There are too few measurements for a trend.");
+  if (trend === "unmeasured") return say("plain", `${plural(lag, "record")} behind.`, "There are too few measurements for a trend.");
   const pausedAt = rebalances.find(({ message }) => PAUSE_CAUSE.test(message))?.time ?? 0;
   if (!consumed && now - pausedAt < FIRST_COMMIT_MS) return say("plain", `${plural(lag, "record")} behind.`, "Its members have not committed since a pause began or ended.");
   if (!consumed) return say("warn", "It is not committing offsets.", "Its members are connected, so they may be stuck on a record, or commit rarely.");
   // The history does not tell paused partitions from the others.
   if (pauses?.length) return say("plain", `${plural(lag, "record")} behind in the other partitions.`, rates);
+  if (typeof trend !== "number") {
+    if (lag <= 60 * consumed) return say("good", "Keeping up.", rates);
+    return trend === "level" ? say("warn", "Behind, and not catching up.", rates) : say("plain", `${plural(lag, "record")} behind, with no clear trend.`, rates);
+  }
   if (trend < 0) return say("good", `Catching up, in about ${longDuration((lag / -trend) * 1000)}.`, rates);
-  if (trend === 0) return say(lag > 60 * consumed ? "warn" : "good", lag > 60 * consumed ? "Behind, and not catching up." : "Keeping up.", rates);
 
   const worst = partitions.reduce((most, it) => ((it.lag ?? 0) > (most.lag ?? 0) ? it : most));
   const owner = members.find((it) => Object.hasOwn(it.assignment, worst.topic) && it.assignment[worst.topic].includes(worst.partition));

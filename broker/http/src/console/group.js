@@ -125,10 +125,15 @@ const MEMBER_COLUMNS = [
 function progressView(page) {
   const { name } = page;
   const resume = button("Resume", () => resumeGroup(name), { hidden: true });
-  /** @param {AbortSignal} signal @returns {Promise<[Described, History, ClusterEvent[]]>} */
-  const load = (signal) =>
-    Promise.all([describe(page, signal), read(path`history?group=${name}&window=${windowOf(page)}`, { signal }), readEvents(signal, { group: name, limit: 20 })]);
-  const view = live(page.signal, load, ([described, history, rebalances]) => {
+  /** @param {AbortSignal} signal @returns {Promise<[Described, History, ClusterEvent[], History | null]>} */
+  const load = (signal) => Promise.all([
+    describe(page, signal),
+    read(path`history?group=${name}&window=${windowOf(page)}`, { signal }),
+    readEvents(signal, { group: name, limit: 20 }),
+    // The steps of a longer window are too coarse for a trend.
+    windowOf(page) === "5m" ? null : read(path`history?group=${name}&window=1m`, { signal }),
+  ]);
+  const view = live(page.signal, load, ([described, history, rebalances, lastMinute]) => {
     const { group: { pauses }, queue, pause } = described;
     const group = effective(described);
     const { kind, members, partitions } = group;
@@ -144,8 +149,8 @@ function progressView(page) {
     return [
       pauseNotice(pauses, pause, group),
       Boolean(pauses?.length) && pauseWarnings(queue),
-      isQueue ? warnings(queue) : diagnosis(name, group, history, rebalances, now()),
-      summary(name, group, queue, history),
+      isQueue ? warnings(queue) : diagnosis(name, group, lastMinute ?? history, rebalances, now()),
+      summary(name, group, queue, lastMinute ?? history),
       charts(history, rebalances, isQueue),
       queue && [dropsCard(queue), routesCard(queue), consumersCard(queue)],
       card("Partitions", null, shown.length ? table("Partitions", partitionColumns(group), shown, { key: (it) => `${it.topic}-${it.partition}` }) : empty("No offsets yet"), footer(partitions)),

@@ -6,41 +6,40 @@ import { badge, empty, h, link, notice, path, search, span } from "./dom.js";
 import { count, duration, label, NONE, plural, sum } from "./format.js";
 import { pauseBadge } from "./pause.js";
 import { listing } from "./table.js";
+import { directionOf } from "./trend.js";
 
 /** @import { Column } from "./table.js" */
 /** @import { GroupRow, Groups, History, Page, Series, View } from "./types.js" */
 
 /** Trends are judged over this time. */
 const TREND_MS = 30_000;
-const COMMIT_SECONDS = 6;
 
-/** The measurements of the last `TREND_MS`. @param {History} history @param {Series | undefined} values */
-export const recent = ({ step_ms: step }, values) => (values ?? []).slice(-Math.max(4, TREND_MS / step)).filter((it) => it !== null);
+/** The values of the last `TREND_MS`. @param {History} history @param {Series | undefined} values */
+const period = ({ step_ms: step }, values) => (values ?? []).slice(-TREND_MS / step);
 
-/**
- * The change of a group's lag in records per second, or 0 if it has no clear direction. Lag rises and falls with each
- * commit, so the change counts only if the two halves of the period do not overlap.
- * @param {History} history @param {string} name
- */
+/** The average over the last `TREND_MS`. @param {History} history @param {Series | undefined} values */
+export function recentMean(history, values) {
+  const measured = period(history, values).filter((value) => value !== null);
+  return sum(measured, (value) => value) / (measured.length || 1);
+}
+
+/** @param {History} history @param {string} name */
 export function trendOf(history, name) {
-  const series = history.groups.find((it) => it.name === name);
-  const [lags, rates] = [recent(history, series?.lag), recent(history, series?.consumed)];
-  // A few seconds' worth of records is no more than what lies between two commits.
-  if (Math.max(...lags) <= (COMMIT_SECONDS * sum(rates, (it) => it)) / rates.length) return 0;
-  const half = Math.floor(lags.length / 2);
-  const [before, after] = [lags.slice(0, half), lags.slice(-half)];
-  const isMonotonic = (/** @type {number} */ sign) => lags.every((it, at) => at === 0 || sign * (it - lags[at - 1]) >= 0);
-  const isClear = Math.min(...after) > Math.max(...before) || Math.max(...after) < Math.min(...before);
-  // A few measurements can lie on one slope of the sawtooth, so they must all agree.
-  if (half < 2 || !isClear || (lags.length < 8 && !isMonotonic(1) && !isMonotonic(-1))) return 0;
-  return (sum(after, (it) => it) - sum(before, (it) => it)) / half / (((lags.length - half) * history.step_ms) / 1000);
+  const series = history.groups.find((group) => group.name === name);
+  return directionOf(period(history, series?.lag), recentMean(history, series?.consumed), history.step_ms);
+}
+
+/** The change of a group's lag in records per second, or 0 if it has no clear direction. @param {History} history @param {string} name */
+function growthOf(history, name) {
+  const trend = trendOf(history, name);
+  return typeof trend === "number" ? trend : 0;
 }
 
 /** @param {Pick<GroupRow, "name" | "state" | "members" | "lag">} group @param {History} history */
 export function stateBadge({ name, state, members, lag }, history) {
   if (state === "Empty") return badge(lag ? "warn" : "plain", "No members");
   if (state !== "Stable") return badge("warn", state === "Dead" ? state : "Rebalancing");
-  const trend = lag ? trendOf(history, name) : 0;
+  const trend = lag ? growthOf(history, name) : 0;
   return trend > 0 ? badge("warn", "Falling behind") : badge("good", trend < 0 ? "Catching up" : members ? `Stable · ${plural(members, "member")}` : "Stable");
 }
 
@@ -60,7 +59,7 @@ export const groupColumns = (history) => ({
   state: { title: "State", sort: "state", cell: (it) => (it.partial ? badge("bad", "Partition offline") : pauseBadge(it) || stateBadge(it, history)) },
   topics: { title: "Topics", cell: topicLinks },
   members: { title: "Members", style: "number", sort: "members", cell: (it) => count(it.members) },
-  trend: { title: "Trend", style: "minor", cell: ({ name }) => sparkline(history, history.groups.find((it) => it.name === name)?.lag, trendOf(history, name) > 0 ? "warn" : "") },
+  trend: { title: "Trend", style: "minor", cell: ({ name }) => sparkline(history, history.groups.find((it) => it.name === name)?.lag, growthOf(history, name) > 0 ? "warn" : "") },
   lag: { title: "Lag", style: "number", sort: "lag", cell: lagOf },
   behind: { title: "Behind", style: "number", sort: "behind", cell: ({ behind_ms: ms, partial }) => (ms === null || partial ? NONE : ms < 1000 ? "< 1 s" : `≥ ${duration(Math.floor(ms / 1000) * 1000)}`) },
 });
