@@ -421,3 +421,9 @@ fn a_group_goes_back_to_earlier_offsets_and_opts_in_to_added_partitions() {
 fn a_paused_job_queue_is_marked_on_every_page() {
     browse("pauseQueue", &start(&[]).http, &[]);
 }
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn an_amqp_queue_is_shown_under_its_own_name() {
+    browse("amqpNames", &start(&[]).http, &[]);
+}

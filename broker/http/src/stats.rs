@@ -4,6 +4,7 @@ use std::{cmp::Ordering, collections::HashSet};
 
 use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::operations::{
+    amqp::names::name_of,
     groups::pauses::{self, Pauses},
     monitoring::{self, PartitionStatus, TopicStatus, Traffic},
     queues::redrive::redrive_group,
@@ -303,6 +304,21 @@ struct GroupStats {
     partial: bool,
     /// The pauses that are in effect.
     pauses: Vec<PauseEntry>,
+    /// The `name` and `vhost` of an AMQP queue. Filtering and sorting by name use this name too.
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    amqp: Option<AmqpName>,
+}
+
+#[derive(Serialize)]
+struct AmqpName {
+    name: String,
+    vhost: String,
+}
+
+impl GroupStats {
+    fn shown_name(&self) -> &str {
+        self.amqp.as_ref().map_or(&self.name, |amqp| &amqp.name)
+    }
 }
 
 /// A group's pauses; with `topic`, those that affect it.
@@ -324,7 +340,8 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
     let redrives: HashSet<_> = queues.map(|(name, _)| redrive_group(name)).collect();
     let groups = all.groups.into_iter().filter_map(|(name, mut it)| {
         it.lags.retain(|it| query.topic.as_ref().is_none_or(|only| *it.topic == **only));
-        let is_listed = is_selected(&name)
+        let amqp = name_of(&user, &name).map(|amqp| AmqpName { name: amqp.name, vhost: amqp.vhost });
+        let is_listed = (is_selected(&name) || amqp.as_ref().is_some_and(|amqp| is_selected(&amqp.name)))
             && query.queues.is_none_or(|queues| queues == (it.kind == "share"))
             && (query.topic.is_none() || !it.lags.is_empty());
         let lags = if it.kind != "share" && it.members == 0 && redrives.contains(&name) {
@@ -334,6 +351,7 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
         };
         is_listed.then(|| GroupStats {
             pauses: pauses_of(&user, &name, query.topic.as_deref()),
+            amqp,
             name,
             kind: it.kind,
             state: it.state,
@@ -351,7 +369,7 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
 
     let total =
         page(&mut groups, query.descending, query.limit, |a, b| match query.sort.unwrap_or_default() {
-            GroupOrder::Name => a.name.cmp(&b.name),
+            GroupOrder::Name => a.shown_name().cmp(b.shown_name()),
             GroupOrder::State => a.state.cmp(&b.state),
             GroupOrder::Members => a.members.cmp(&b.members),
             GroupOrder::Lag => (a.partial, a.lag).cmp(&(b.partial, b.lag)),

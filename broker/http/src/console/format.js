@@ -85,6 +85,9 @@ export const printable = (text) =>
 /** Formats the name of a group, user or client, which may be any text. @param {string} name */
 export const label = (name) => (name ? printable(name).replaceAll("\n", "\\n") : '""');
 
+/** A group's or queue's name as its clients know it. @param {{ name: string, amqp?: import("./types.js").AmqpName | null }} group */
+export const groupLabel = ({ name, amqp }) => (amqp ? `${label(amqp.name)}${amqp.vhost === "/" ? "" : ` (${label(amqp.vhost)})`}` : label(name));
+
 /** Writes a setting's value in the largest unit that divides it. @param {string} name @param {string} value */
 export function settingValue(name, value) {
   if (value === MAX_LONG || value === NO_LIMIT.get(name)) return "unlimited";

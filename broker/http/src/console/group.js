@@ -6,7 +6,7 @@ import { deadLettersView } from "./dead-letters.js";
 import { diagnosis } from "./diagnosis.js";
 import { badge, button, card, empty, figures, h, link, meter, path, span } from "./dom.js";
 import { eventsTable, marksOf, readEvents } from "./events.js";
-import { amount, count, duration, label, NONE, short, sum } from "./format.js";
+import { amount, count, duration, groupLabel, label, NONE, short, sum } from "./format.js";
 import { routesCard } from "./forwarding.js";
 import { stateBadge } from "./groups.js";
 import { live } from "./live.js";
@@ -183,5 +183,10 @@ function settingsView(page) {
 }
 
 /** @param {Page} page @returns {View} */
-export const groupPage = (page) =>
-  tabs(page, { Progress: progressView, ...(page.section === "queues" && { "Dead letters": deadLettersView, Declarations: declarationsView }), Settings: settingsView });
+export function groupPage(page) {
+  if (page.section !== "queues") return tabs(page, { Progress: progressView, Settings: settingsView });
+
+  const { name, signal } = page;
+  const title = readQueue(name, signal).catch(() => null).then((queue) => groupLabel(queue ?? { name }));
+  return { ...tabs(page, { Progress: progressView, "Dead letters": deadLettersView, Declarations: declarationsView, Settings: settingsView }), title };
+}

@@ -3,7 +3,7 @@
 import { read } from "./api.js";
 import { sparkline } from "./chart.js";
 import { badge, empty, h, link, notice, path, search, span } from "./dom.js";
-import { count, duration, label, NONE, plural, sum } from "./format.js";
+import { count, duration, groupLabel, NONE, plural, sum } from "./format.js";
 import { pauseBadge } from "./pause.js";
 import { listing } from "./table.js";
 import { directionOf } from "./trend.js";
@@ -47,7 +47,7 @@ export function stateBadge({ name, state, members, lag }, history) {
 export const lagOf = ({ lag, partial }) => (!partial ? count(lag) : lag ? `≥ ${count(lag)}` : "unknown");
 
 /** @param {GroupRow} group */
-export const groupLink = ({ name, kind }) => link(path`${kind === "share" ? "queues" : "groups"}/${name}`, label(name));
+export const groupLink = (group) => link(path`${group.kind === "share" ? "queues" : "groups"}/${group.name}`, groupLabel(group));
 
 /** @param {GroupRow} group */
 export const topicLinks = ({ topics }) =>

@@ -103,8 +103,16 @@ function route() {
 
 /** @param {string} title @param {View} view @param {string} [parent] */
 function draw(title, view, parent) {
-  document.title = `${title} · Alluvium`;
-  replace(heading, [parent && link(section, parent), h("h1", {}, title)]);
+  const name = h("h1", {});
+  const entitle = (/** @type {string} */ text) => {
+    if (!name.isConnected) return;
+    document.title = `${text} · Alluvium`;
+    replace(name, text);
+  };
+  replace(heading, [parent && link(section, parent), name]);
+  entitle(title);
+  void view.title?.then(entitle);
+
   const goTo = h("button", { type: "button", class: "go-to", click: openPalette }, "Go to topic, group, queue or subject", h("kbd", { "aria-hidden": "true" }, "/"));
   replace(actions, !isSignedOut && [goTo, view.actions]);
   replace(content, view.content);

@@ -3,7 +3,7 @@
 import { read } from "./api.js";
 import { dialog } from "./dialog.js";
 import { h, notice, path, replace, search, span } from "./dom.js";
-import { label } from "./format.js";
+import { groupLabel } from "./format.js";
 import { messageOf } from "./live.js";
 import { subjectNames } from "./schemas.js";
 
@@ -22,7 +22,7 @@ async function matches(filter, subjects, signal) {
   ]);
   const all = [
     ...topics.map(({ name }) => ({ name, kind: "topic" })),
-    ...groups.map(({ name, kind }) => ({ name, kind: kind === "share" ? "queue" : "group" })),
+    ...groups.map(({ name, amqp, kind }) => ({ name, amqp, kind: kind === "share" ? "queue" : "group" })),
     ...(await subjects).filter((name) => name.toLowerCase().includes(filter.toLowerCase())).map((name) => ({ name, kind: "subject" })),
   ];
   signal.throwIfAborted();
@@ -40,7 +40,7 @@ export function openPalette() {
     const { signal } = (run = new AbortController());
     try {
       const found = await matches(input.value.trim(), subjects, signal);
-      const links = found.map(({ name, kind }) => h("a", { href: path`#/${kind === "subject" ? "schemas" : `${kind}s`}/${name}`, click: () => element.close() }, span("", label(name)), span("faint", kind)));
+      const links = found.map(({ kind, ...item }) => h("a", { href: path`#/${kind === "subject" ? "schemas" : `${kind}s`}/${item.name}`, click: () => element.close() }, span("", groupLabel(item)), span("faint", kind)));
       replace(results, links.length ? links : h("p", { class: "faint", role: "status" }, "No topic, group, queue or subject has such a name."));
     } catch (error) {
       if (!signal.aborted) replace(results, notice("bad", messageOf(error)));

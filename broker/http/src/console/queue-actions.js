@@ -3,7 +3,7 @@
 import { read, send } from "./api.js";
 import { ask, choice, confirmByName, field, row, whenLoaded } from "./dialog.js";
 import { h, path } from "./dom.js";
-import { and, label, plural } from "./format.js";
+import { and, groupLabel, label, plural } from "./format.js";
 import { confirmLoss } from "./losses.js";
 import { kindName, readQueue } from "./queue.js";
 import { go } from "./route.js";
@@ -43,8 +43,8 @@ export function createQueue() {
   });
 }
 
-/** Purges in short requests, so that a long backlog causes no timeout. @param {string} name @param {string[]} topics */
-async function purge(name, topics) {
+/** Purges in short requests, so that a long backlog causes no timeout. @param {string} name @param {string} shown @param {string[]} topics */
+async function purge(name, shown, topics) {
   let total = 0;
   for (const topic of topics) {
     for (let cursor = "start"; cursor; ) {
@@ -53,18 +53,20 @@ async function purge(name, topics) {
       cursor = next;
     }
   }
-  return `${plural(total, "record")} purged from ${label(name)}.`;
+  return `${plural(total, "record")} purged from ${shown}.`;
 }
 
 /** @param {string} name */
 export function purgeQueue(name) {
-  const title = `Purge queue ${label(name)}?`;
-  whenLoaded(title, read(path`groups/${name}`), (/** @type {Group} */ { partitions, counts }) => {
+  /** @type {Promise<[Group, Queue | null]>} */
+  const described = Promise.all([read(path`groups/${name}`), readQueue(name).catch(() => null)]);
+  whenLoaded("Purge queue", described, ([{ partitions, counts }, queue]) => {
+    const shown = groupLabel(queue ?? { name });
     const topics = partitions.length ? [...new Set(partitions.map((it) => it.topic))] : [name];
     const waiting = counts ? `, currently ${plural(counts.ready + counts.delayed, "record")}` : "";
     const text = `This drops what waits for this queue in ${and(topics.map(label))}${waiting}. In a job queue, it cancels the pending jobs. Records in flight and other groups are not affected.`;
     const purges = topics.map((topic) => ({ purge: { group: name, topic } }));
-    confirmLoss(purges, title, name, text, "Purge queue", () => purge(name, topics));
+    confirmLoss(purges, `Purge queue ${shown}?`, queue?.amqp?.name ?? name, text, "Purge queue", () => purge(name, shown, topics));
   });
 }
 
@@ -94,12 +96,13 @@ function deleteShareGroup(name) {
 }
 
 /** @param {string} name */
-export function deleteQueue(name) {
-  const title = `Delete queue ${label(name)}?`;
-  const run = async () => {
+export const deleteQueue = (name) => whenLoaded("Delete queue", readQueue(name), (queue) => {
+  if (!queue) return deleteShareGroup(name);
+
+  const shown = groupLabel(queue);
+  return confirmLoss([{ delete_queue: { queue: name } }], `Delete queue ${shown}?`, queue.amqp?.name ?? name, consequences(queue), "Delete queue", async () => {
     const { deleted_topics: topics } = await send("DELETE", path`queues/${name}`);
     go("queues");
-    return `The queue ${label(name)} was deleted${topics.length ? `, with ${topicNoun(topics.length)} ${and(topics)}` : ""}.`;
-  };
-  whenLoaded(title, readQueue(name), (queue) => (queue ? confirmLoss([{ delete_queue: { queue: name } }], title, name, consequences(queue), "Delete queue", run) : deleteShareGroup(name)));
-}
+    return `The queue ${shown} was deleted${topics.length ? `, with ${topicNoun(topics.length)} ${and(topics)}` : ""}.`;
+  });
+});

@@ -106,8 +106,11 @@ export interface PauseStatus {
   without_effect: string | null;
 }
 
+export type AmqpName = { name: string; vhost: string };
+
 export interface GroupRow {
   name: string;
+  amqp?: AmqpName | null;
   kind: string;
   state: string;
   members: number;
@@ -136,6 +139,7 @@ export type QueueRoute = { kind: string; source: string; destination: string; us
 
 export interface Queue {
   name: string;
+  amqp?: AmqpName | null;
   kind: string;
   state: string;
   counts: Counts | null;
@@ -232,7 +236,8 @@ export interface Page {
   signal: AbortSignal;
 }
 /** What a page returns: its content, and the buttons beside its title. */
-export type View = { content: Child; actions?: Child };
+/** `title` replaces the name from the address, once it is known. */
+export type View = { content: Child; actions?: Child; title?: Promise<string> };
 export type Child = Node | string | null | undefined | false | Child[];
 
 export type JobCounts = Record<"pending" | "running" | "completed" | "failed" | "cancelled", number>;

@@ -236,3 +236,20 @@ exports.pauseQueue = async ({ page, open, sees, press, inspect, api }) => {
   await sees("is paused any more.");
   assert.equal(await receive(20), 1);
 };
+
+exports.amqpNames = async ({ page, open, sees, press, type, api }) => {
+  const shown = "<b>mail:send (/prod)";
+  const { topic } = await api("amqp/queues", { name: "<b>mail:send", vhost: "/prod" });
+  await api(`groups/${topic}/pause`, {});
+  await eventually(async () => (await api("stats/groups?filter=mail:send")).total, 1);
+
+  await open("overview");
+  await sees(`Paused, wholly or in part: ${shown}`);
+  await open("queues");
+  await rowOf(page, "Queues", shown).getByRole("link", { name: shown }).click();
+  await page.getByRole("heading", { name: shown, exact: true }).waitFor();
+
+  await press("Purge");
+  await type("Type <b>mail:send to confirm", "<b>mail:send\n");
+  await sees(`0 records purged from ${shown}.`);
+};
