@@ -123,14 +123,14 @@ fn matches_are_printed_whole_and_as_consume_prints_them() {
     binary["value"] = json!({"base64": "/wAb"});
     binary["headers"] = json!([["twice", "a"], ["twice", null]]);
     let long = record(0, 1, &"k".repeat(2000), &format!("{}end", "ü".repeat(300_000)));
-    fill(shared(), "whole", &[long, binary]);
+    fill(shared(), "unabridged", &[long, binary]);
 
     for format in ["--jsonl", "-O csv", "-O wide --hex", "-f %k{hex}|%v{base64}|%h{%k=%v,}\\n"] {
-        let searched = run_ok(&format!("search whole {format}")).stdout;
-        let consumed = run_ok(&format!("consume whole -e {format}")).stdout;
+        let searched = run_ok(&format!("search unabridged {format}")).stdout;
+        let consumed = run_ok(&format!("consume unabridged -e {format}")).stdout;
         assert!(searched.split_whitespace().eq(consumed.split_whitespace()), "{format}");
     }
-    assert_eq!(places("whole --text üend"), "0:0");
+    assert_eq!(places("unabridged --text üend"), "0:0");
 }
 
 #[test]
