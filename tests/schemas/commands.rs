@@ -114,7 +114,7 @@ fn produce_stops_at_a_line_that_does_not_fit_and_consume_output_can_be_produced_
     let ran = run(at, "consume t -e -g g --decode -f %v\\n", "");
     assert!(
         ran.stdout.starts_with("{\"id\":1,\"note\":null}\n")
-            && ran.stderr.contains("offset 2: the value is shown as stored"),
+            && ran.stderr.contains("offset 2: the value is not decoded"),
         "{}",
         ran.stderr
     );

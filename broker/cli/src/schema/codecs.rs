@@ -180,7 +180,7 @@ impl Decoding {
                 };
                 let ConsumedRecord { topic, partition, offset, .. } = &record;
                 warn(format!(
-                    "{topic}-{partition}, offset {offset}: the {} is shown as stored: {reason}{more}",
+                    "{topic}-{partition}, offset {offset}: the {} is not decoded: {reason}{more}",
                     part.name()
                 ));
             }
