@@ -3,7 +3,7 @@
 import { ApiError, now, read, readIfSupported, send } from "./api.js";
 import { ask, choice, field, row, whenLoaded } from "./dialog.js";
 import { badge, h, notice, path } from "./dom.js";
-import { and, clock, count, dateTime, label, longDuration, parseDuration, plural, sum } from "./format.js";
+import { and, clock, count, dateTime, groupLabel, label, longDuration, parseDuration, plural, sum } from "./format.js";
 import { messageOf } from "./live.js";
 import { readQueue } from "./queue.js";
 
@@ -151,7 +151,7 @@ export const pauseGroup = (name) => whenLoaded(`Pause ${label(name)}`, describe(
     uncommittedField(group),
     field("Duration", "duration", { placeholder: "until resumed" }, `Such as 30m or 1h30m.${queue ? "" : " Retention continues during a pause."}`),
   ];
-  ask(`Pause ${label(name)}`, content, "Pause", async (values) => {
+  ask(`Pause ${groupLabel(queue ?? { name })}`, content, "Pause", async (values) => {
     const partitions = scopesOf(values, topics);
     const duration = values.duration.trim() ? parseDuration(values.duration) : null;
     /** @type {PauseStatus} */
@@ -161,12 +161,13 @@ export const pauseGroup = (name) => whenLoaded(`Pause ${label(name)}`, describe(
 });
 
 /** @param {string} name */
-export const resumeGroup = (name) => whenLoaded(`Resume ${label(name)}`, readGroupOrQueue(name), (group) => {
+export const resumeGroup = (name) => whenLoaded(`Resume ${label(name)}`, describe(name), ({ group, queue }) => {
+  const shown = groupLabel(queue ?? { name });
   const topics = topicsOf(group);
   const content = [h("p", {}, group.pauses?.length ? sentences(group.pauses) : "Nothing is paused."), scopeFields(topics)];
-  ask(`Resume ${label(name)}`, content, "Resume", async (values) => {
+  ask(`Resume ${shown}`, content, "Resume", async (values) => {
     /** @type {PauseStatus} */
     const { pauses } = await send("POST", path`groups/${name}/resume`, { partitions: scopesOf(values, topics) });
-    return pauses.length ? `Other partitions of ${label(name)} stay paused.` : `Nothing of ${label(name)} is paused any more.`;
+    return pauses.length ? `Other partitions of ${shown} stay paused.` : `Nothing of ${shown} is paused any more.`;
   });
 });
