@@ -1,15 +1,18 @@
 //! Tests of `topic copy`. They read the target with `read_uncommitted`, which shows every duplicate.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, process::Command};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{CliOutput, Running, document, records_in, rows, run, run_ok, run_with, shared, topic};
-use crate::support::{
-    broker::{Broker, http_get},
-    cluster::{Cluster, StopMode},
-    wait::eventually,
+use super::{CliOutput, Running, command, document, records_in, rows, run, run_ok, run_with, shared, topic};
+use crate::{
+    manual,
+    support::{
+        broker::{Broker, http_get},
+        cluster::{Cluster, StopMode},
+        wait::eventually,
+    },
 };
 
 #[track_caller]
@@ -87,26 +90,28 @@ fn distinct_placements(topic: &str) -> usize {
 
 #[test]
 fn a_copy_keeps_the_records_and_is_not_made_twice() {
-    run_ok("topic create whole whole-to -p 2");
+    run_ok("topic create intact intact-to -p 2");
     let lines = [
         r#"{"key":"a","value":"1","partition":1,"timestamp":1000000000000,"headers":[["h","x"],["h",null]]}"#,
         r#"{"key":"a","value":null,"partition":1}"#,
         r#"{"key":null,"value":{"base64":"/wA="},"partition":0}"#,
         r#"{"key":"","value":"","partition":0}"#,
     ];
-    succeed(shared(), "produce whole --jsonl -z zstd", &lines.join("\n"));
+    succeed(shared(), "produce intact --jsonl -z zstd", &lines.join("\n"));
 
     for mode in ["table", "wide", "jsonl", "csv", "name"] {
-        assert!(run_ok(&format!("topic copy whole whole-to --dry-run -O {mode}")).stdout.contains("whole"));
+        assert!(
+            run_ok(&format!("topic copy intact intact-to --dry-run -O {mode}")).stdout.contains("intact")
+        );
     }
-    assert_eq!(copied("topic copy whole whole-to --dry-run"), 4);
-    assert_eq!(records_in("whole-to"), 0);
+    assert_eq!(copied("topic copy intact intact-to --dry-run"), 4);
+    assert_eq!(records_in("intact-to"), 0);
 
-    assert_eq!(copied("topic copy whole whole-to"), 4);
-    assert_eq!(copied("topic copy whole whole-to"), 0);
-    run_ok("produce whole newer");
-    assert_eq!(copied("topic copy whole whole-to"), 1);
-    assert_eq!(records_by(shared(), "whole-to", "partition"), records_by(shared(), "whole", "partition"));
+    assert_eq!(copied("topic copy intact intact-to"), 4);
+    assert_eq!(copied("topic copy intact intact-to"), 0);
+    run_ok("produce intact newer");
+    assert_eq!(copied("topic copy intact intact-to"), 1);
+    assert_eq!(records_by(shared(), "intact-to", "partition"), records_by(shared(), "intact", "partition"));
 }
 
 #[test]
@@ -457,4 +462,32 @@ fn produce_warns_of_split_keys_and_can_ignore_partitions() {
     assert_eq!(succeed(shared(), "produce split-by-key --jsonl --ignore-partitions", &dump).stderr, "");
     fill(shared(), "split-by-key", 0..50);
     assert_eq!(distinct_placements("split-by-key"), 50);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_examples_of_the_guide_work() {
+    let broker = Broker::ephemeral();
+    succeed(&broker.bootstrap, "topic create orders suspects -p 3", "");
+    succeed(&broker.bootstrap, "produce orders", "{\"cents\":100}\n{\"cents\":5000}\n");
+
+    let blocks = manual::blocks(&manual::page("guides/copy-a-topic.md"));
+    let mut script = String::from("alluvium() { \"$PROGRAM\" \"$@\"; }\n");
+    for block in blocks.iter().filter(|block| block.language == "sh") {
+        script.push_str(&block.code);
+    }
+    let mut shell = Command::new("bash");
+    shell.args(["-ec", &script]).env("PROGRAM", env!("CARGO_BIN_EXE_alluvium"));
+    let output = command(shell, &broker.bootstrap, "").wait_with_output().expect("the exit status");
+    assert!(output.status.success(), "{output:?}");
+
+    let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+    let shown = blocks.iter().find(|block| block.language == "text").expect("the output");
+    let heading = words(shown.code.lines().next().expect("a heading"));
+    let printed: Vec<String> = String::from_utf8_lossy(&output.stdout).lines().map(words).collect();
+    assert!(printed.contains(&heading), "{printed:?}");
+    // The dry run counts the one large order.
+    assert_eq!(printed.last().expect("a total"), "TOTAL 1 0");
+    assert_eq!(count_in(&broker.bootstrap, "orders-v2"), 2);
+    assert_eq!(count_in(&broker.bootstrap, "suspects"), 0);
 }

@@ -30,7 +30,7 @@ const DESTRUCTIVE: [&str; 23] = [
 ];
 
 /// Commands that have `--yes` for some of their arguments, although their names promise no loss.
-const NEUTRAL: [&str; 7] = ["set", "create", "config", "import", "doctor", "features", "balance"];
+const NEUTRAL: [&str; 8] = ["set", "create", "config", "copy", "import", "doctor", "features", "balance"];
 
 fn tips(line: &str) -> String {
     let ran = run(line);

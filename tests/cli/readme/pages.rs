@@ -160,7 +160,9 @@ const DEMO_PAGES: [(&str, Check); 14] = [
 ];
 
 /// The guides whose examples need more than the demo, and have tests of their own.
-const OTHER_GUIDES: [&str; 10] = [
+const OTHER_GUIDES: [&str; 12] = [
+    "bad-deployment.md",
+    "copy-a-topic.md",
     "go.md",
     "java.md",
     "javascript.md",
