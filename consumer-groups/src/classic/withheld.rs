@@ -93,7 +93,7 @@ impl ClassicGroup {
                 }
             }
 
-            topics.retain(|(_, partitions)| !partitions.is_empty());
+            // A topic stays listed without partitions. KafkaJS crashes if it finishes a record of a topic that is not.
             if let Some(filtered) = with_partitions(&member.assignment, &topics) {
                 member.assignment = filtered;
             }

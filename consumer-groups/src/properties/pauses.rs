@@ -242,6 +242,7 @@ impl World {
                 Response::SyncGroup(Ok(synced)) if !loses_response => {
                     let (topics, user_data) = decode_assignment(&synced.assignment).unwrap();
                     assert_eq!(user_data.as_deref(), Some(&b"kept"[..]));
+                    assert_eq!(topics.len(), 1, "KafkaJS needs the topic, even without partitions");
                     let assigned = topics.into_iter().flat_map(|(_, partitions)| partitions).collect();
                     let has_lost_some = consumer.take_assignment(&assigned);
                     if !(has_lost_some && self.protocol == Protocol::Cooperative) {
