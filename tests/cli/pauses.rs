@@ -158,7 +158,22 @@ fn a_pause_first_stores_the_offsets_that_a_group_lacks() {
     shop.fails("group pause billing", 2, "no committed offset in orders:1, so a pause");
     assert_eq!(shop.pauses(), json!([]));
 
-    shop.ok("group pause billing --uncommitted end");
+    // A choice that can skip records says so, and a preview tells that one is needed.
+    let preview = shop.run("group seek billing --topics orders:0 --to 0 --live --dry-run");
+    assert!(
+        preview.stderr.contains("orders-1: until it has, a live seek needs --uncommitted"),
+        "{preview:?}"
+    );
+    shop.fails(
+        "group seek billing --topics orders:1 --to +1 --live --uncommitted end -y",
+        2,
+        "to count from",
+    );
+    let paused = shop.run("group pause billing --uncommitted end");
+    assert!(
+        paused.code == 0 && paused.stderr.contains("orders-1: it skips what it has not read"),
+        "{paused:?}"
+    );
     shop.produce(0, &["first"]);
     shop.produce(1, &["new"]);
     shop.ok("group resume billing");
@@ -172,6 +187,18 @@ fn a_pause_first_stores_the_offsets_that_a_group_lacks() {
     });
     read.sort();
     assert_eq!(read, ["0:0", "1:1"]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_seek_of_a_stopped_group_recalls_its_pause() {
+    let shop = Shop::open();
+    shop.produce(0, &["a0"]);
+    shop.ok("group seek billing --topics orders --to end");
+    shop.ok("group pause billing");
+
+    let moved = shop.run("group seek billing --to start");
+    assert!(moved.code == 0 && moved.stderr.contains("stays paused"), "{moved:?}");
 }
 
 #[test]

@@ -111,7 +111,13 @@ impl<'a> RunningGroup<'a> {
 
     /// Runs `alluvium group COMMAND GROUP ARGUMENTS`.
     fn run(&self, command: &str, arguments: &str) -> String {
-        self.setup.run(format!("group {command} {} {arguments}", self.members.group).trim_end())
+        let group = &self.members.group;
+        let mut line = format!("group {command} {group} {arguments}").trim_end().to_owned();
+        // A sink makes its first commit after a minute.
+        if group.starts_with("connect-") && command == "pause" {
+            line.push_str(" --uncommitted start");
+        }
+        self.setup.run(&line)
     }
 
     /// Waits until all partitions deliver new records, and checks that these are the only jumps since the last check.

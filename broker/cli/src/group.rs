@@ -10,6 +10,7 @@ pub(super) mod pause;
 mod pause_status;
 mod progress;
 mod trend;
+pub(super) mod uncommitted;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_protocol::ErrorCode;
-use clap::Args;
 use consumer_groups::pause::{Pause, Pauses, Scope};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -12,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Context,
+    group::uncommitted::Place,
     http::{Api, Request, encoded, items, number, text},
     notice::note,
     output::count_of,
@@ -71,19 +71,10 @@ impl PauseStatus {
     }
 }
 
-// The flag of the commands that pause a consumer group.
-#[derive(Args)]
-pub(crate) struct UncommittedArgs {
-    /// Where running consumers continue in partitions that have records but no committed offset: end if they use
-    /// auto.offset.reset=latest, or start
-    #[arg(long, value_name = "PLACE", value_parser = ["start", "end"])]
-    uncommitted: Option<String>,
-}
-
 pub(crate) struct PauseClient {
     api: Api,
     pub(crate) group: String,
-    uncommitted: Option<String>,
+    uncommitted: Option<Place>,
 }
 
 impl PauseClient {
@@ -96,8 +87,8 @@ impl PauseClient {
         Ok(Self { api, group: group.to_owned(), uncommitted: None })
     }
 
-    pub(crate) fn with_uncommitted(self, arguments: &UncommittedArgs) -> Self {
-        Self { uncommitted: arguments.uncommitted.clone(), ..self }
+    pub(crate) fn with_uncommitted(self, uncommitted: Option<Place>) -> Self {
+        Self { uncommitted, ..self }
     }
 
     pub(crate) async fn status(&self) -> Result<PauseStatus, Failure> {
@@ -116,7 +107,7 @@ impl PauseClient {
         request.timeout += FIRST_COMMIT_TIMEOUT;
 
         self.call(request).await.map_err(|failure| {
-            let message = failure.message.replace("Set 'uncommitted'", "Set --uncommitted");
+            let message = failure.message.replace("set 'uncommitted'", "set --uncommitted");
             failure.with_message(message)
         })
     }

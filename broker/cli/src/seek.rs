@@ -38,7 +38,11 @@ use self::{
 };
 use super::{
     Context,
-    group::{described, known, pause::warn_of_non_members},
+    group::{
+        described, known,
+        pause::warn_of_non_members,
+        uncommitted::{Place, Uncommitted, UncommittedArgs},
+    },
     interruptible,
     notice::{note, warn},
     output::{Column, Report, count_of},
@@ -47,7 +51,6 @@ use super::{
 use crate::{
     confirmation::Consent,
     error::CommandError,
-    pauses::UncommittedArgs,
     preview::{self, Change},
     produce::positive_duration,
 };
@@ -200,6 +203,7 @@ async fn seek(
             return Err(live::has_members(group, &described.members).into());
         }
         Approach::Live(_) if described.members.is_empty() => warn_of_non_members(group),
+        Approach::Live(_) => planner.check_uncommitted(&preview).await?,
         _ => {}
     }
     if !accept_skips(context, &arguments.consent, group, &preview.committed, &preview.new).await? {
@@ -209,6 +213,7 @@ async fn seek(
     let paused = match approach {
         Approach::Direct => {
             let codes = commit_offsets(&client, group, &preview.new).await?;
+            live::remind_of_pause(context, group, &preview.new).await;
             return seek_report(group, &preview, &codes).print(&context.terminal);
         }
         Approach::AlreadyPaused(pauses, _) => aftermath.paused.insert(PausedGroup::new(pauses)),
@@ -268,6 +273,27 @@ impl Planner<'_> {
                 .hint("specify topics: --topics TOPIC,.."));
         }
         Ok(Plan { committed, new })
+    }
+
+    /// Says what a live seek does in the partitions without a committed offset, also in those that it does not move.
+    async fn check_uncommitted(&self, plan: &Plan) -> Result<(), Failure> {
+        let SeekArgs { group, uncommitted: UncommittedArgs { place }, consent, .. } = self.arguments;
+        if place.is_none() && !consent.is_dry_run() {
+            // The broker first waits for a commit.
+            return Ok(());
+        }
+
+        let uncommitted = Uncommitted::find(self.client, group).await?;
+        let is_distance = matches!(self.target, Target::Place(SeekTarget::Shift(_)));
+        if is_distance
+            && *place == Some(Place::End)
+            && let Some(partition) = plan.new.keys().find(|partition| uncommitted.contains(partition))
+        {
+            let message = format!("group '{group}' has no committed offset in {partition} to count from");
+            return Err(Failure::usage("--to", message).hint("name the offset, as in --to 42"));
+        }
+        uncommitted.warn(group, *place);
+        Ok(())
     }
 
     /// What a live seek must pause.

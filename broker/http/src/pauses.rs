@@ -103,8 +103,8 @@ struct PauseRequest {
     duration_ms: Option<u64>,
     /// The pause ends at this time. Unlike a request with a duration, one with this adds no second entry if it is repeated.
     until_ms: Option<i64>,
-    /// Where a running group continues in partitions that have records but no committed offset: `end` if its consumers use
-    /// `auto.offset.reset=latest`, or `start`. It is required only if there are such partitions.
+    /// Where a running group continues in partitions that have records but no committed offset: `start` skips nothing, and
+    /// `end` skips what it has not read yet. It is required only if there are such partitions.
     #[cfg_attr(test, schema(value_type = Option<String>))]
     uncommitted: Option<Uncommitted>,
 }

@@ -60,8 +60,8 @@ struct Seek {
     live: bool,
     /// How long to wait for the members; by default five minutes, and at most an hour.
     max_wait_ms: Option<u64>,
-    /// Where a running group continues in partitions that have records but no committed offset: `end` if its consumers use
-    /// `auto.offset.reset=latest`, or `start`. It is required only if there are such partitions.
+    /// Where a running group continues in partitions that have records but no committed offset: `start` skips nothing, and
+    /// `end` skips what it has not read yet. It is required only if there are such partitions.
     #[cfg_attr(test, schema(value_type = Option<String>))]
     uncommitted: Option<Uncommitted>,
 }
@@ -88,6 +88,11 @@ impl Seek {
                 let current = current_offsets(user, group, name).await?;
                 let mut positions = locate(user, &topic, self.partition, "start").await?;
                 for (index, offset) in &mut positions {
+                    if self.uncommitted == Some(Uncommitted::End) && !current.contains_key(index) {
+                        return Err(ServiceError::invalid(format!(
+                            "group '{group}' has no committed offset in {name}-{index} to count from"
+                        )));
+                    }
                     let start = *offset;
                     let from = current.get(index).map_or(start, |committed| start.max(*committed));
                     *offset = from.saturating_add(distance).max(start);

@@ -12,12 +12,13 @@ use consumer_groups::pause::Scope;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::uncommitted::{Uncommitted, UncommittedArgs};
 use crate::{
     Context,
     error::CommandError,
     notice::{note, warn},
     output::{Column, OutputMode, Report},
-    pauses::{PauseClient, PauseStatus, UncommittedArgs, cannot_be_paused},
+    pauses::{PauseClient, PauseStatus, cannot_be_paused},
     produce::positive_duration,
     seek::selection::Selection,
 };
@@ -53,7 +54,12 @@ pub(crate) struct ResumeArgs {
 pub(super) async fn pause(context: &Context, arguments: &PauseArgs) -> Result<Exit, CommandError> {
     let group = arguments.group.as_str();
     let scopes = scopes_of(&arguments.topics)?;
-    let client = PauseClient::connect(context, group).await?.with_uncommitted(&arguments.uncommitted);
+    let place = arguments.uncommitted.place;
+    let client = PauseClient::connect(context, group).await?.with_uncommitted(place);
+    if place.is_some() {
+        let kafka = Client::connect(&context.settings).await?;
+        Uncommitted::find(&kafka, group).await?.warn(group, place);
+    }
 
     let until_ms = start(&client, &scopes, arguments.duration).await?;
     let status = client.wait_for_release(Instant::now() + arguments.max_wait).await?;

@@ -87,6 +87,13 @@ pub(super) async fn offsets(
             count_of(unknown.len(), "partition"),
             named.join(", ")
         ));
+        if let Moment::At(_) = moment
+            && let Some(TopicPartition { topic, partition }) = unknown.keys().next()
+        {
+            note(format!(
+                "to replay what was written there since: alluvium group seek {group} --topics {topic}:{partition} --to @{time} --back-only --live"
+            ));
+        }
     }
 
     let mut offsets = by_partition(&earlier["offsets"]);

@@ -46,7 +46,7 @@ impl Approach {
         let group = arguments.group.as_str();
         if arguments.live && &*described.group_state != "Dead" {
             let client = PauseClient::connect(context, group).await?;
-            return Ok(Self::Live(client.with_uncommitted(&arguments.uncommitted)));
+            return Ok(Self::Live(client.with_uncommitted(arguments.uncommitted.place)));
         }
         if described.members.is_empty() {
             return Ok(Self::Direct);
@@ -134,10 +134,24 @@ impl PausedGroup {
             None => self.client.status().await.ok(),
         };
 
-        let is_paused = |status: &PauseStatus| moved.keys().any(|partition| covers(status, partition));
-        if status.as_ref().is_some_and(is_paused) {
-            note(format!("the group stays paused until 'alluvium group resume {group}'"));
+        if let Some(status) = status {
+            note_if_paused(group, &status, moved);
         }
+    }
+}
+
+/// For a group without members, whose consumers may have been stopped during a pause.
+pub(super) async fn remind_of_pause(context: &Context, group: &str, moved: &Offsets) {
+    if let Ok(client) = PauseClient::connect(context, group).await
+        && let Ok(status) = client.status().await
+    {
+        note_if_paused(group, &status, moved);
+    }
+}
+
+fn note_if_paused(group: &str, status: &PauseStatus, moved: &Offsets) {
+    if moved.keys().any(|partition| covers(status, partition)) {
+        note(format!("the group stays paused until 'alluvium group resume {group}'"));
     }
 }
 

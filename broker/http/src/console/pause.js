@@ -111,7 +111,7 @@ function scopesOf({ topic, partitions = "" }, topics) {
 export function uncommittedField({ kind, members, partitions }) {
   const committed = new Set(partitions.map(({ topic, partition }) => `${topic}:${partition}`));
   const assigned = members.flatMap(({ assignment }) => Object.entries(assignment)).flatMap(([topic, indexes]) => indexes.map((index) => `${topic}:${index}`));
-  const places = { "": "Not chosen", end: "At their end (auto.offset.reset=latest)", start: "At their start (auto.offset.reset=earliest)" };
+  const places = { "": "Not chosen", start: "At their start, skipping nothing", end: "At their end, skipping what is unread" };
   return kind !== "share" && assigned.some((name) => !committed.has(name)) && choice("In uncommitted partitions, continue", "uncommitted", places);
 }
 

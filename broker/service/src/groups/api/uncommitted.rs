@@ -144,8 +144,9 @@ fn needs_choice(caller: &Caller, group: &str, gaps: &[Gap]) -> ServiceError {
 
     let places = if names.is_empty() { "some partitions".to_owned() } else { listed(&names) };
     ServiceError::invalid(format!(
-        "group '{group}' has no committed offset in {places}, so a pause could make it skip records there. Set 'uncommitted' to \
-         'end' if its consumers use auto.offset.reset=latest, or to 'start' if they use earliest"
+        "group '{group}' has no committed offset in {places}, so a pause could make it skip records there. If its consumers \
+         are behind, wait until they have committed there. Or set 'uncommitted' to 'start', which skips nothing, or to 'end', which \
+         skips what they have not read yet"
     ))
 }
 
