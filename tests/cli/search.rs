@@ -198,12 +198,12 @@ fn an_offline_partition_makes_the_search_incomplete() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_record_that_is_too_large_to_search_is_reported() {
-    run_ok("topic create bulky --partitions 1");
+    run_ok("topic create haystack-huge --partitions 1");
     let lines = format!("{}\nneedle\n", "x".repeat(17 << 20));
-    assert_eq!(run_with(shared(), "produce bulky --compression zstd", &lines).code, 0);
+    assert_eq!(run_with(shared(), "produce haystack-huge --compression zstd", &lines).code, 0);
 
-    let ran = run("search bulky --text needle -f %o\\n");
-    assert_ends(&ran, 1, "bulky-0, offset 0: the record is too large");
+    let ran = run("search haystack-huge --text needle -f %o\\n");
+    assert_ends(&ran, 1, "haystack-huge-0, offset 0: the record is too large");
     assert_eq!(ran.stdout, "1\n");
 }
 
