@@ -146,7 +146,11 @@ pub const FEATURES: &[Feature] = &[
         meaning: "1: protected topics, the disk target, and freeing space within a segment; set on first use",
     },
     Feature { name: MIRRORS, newest: 1, meaning: "1: mirrors of other clusters; set on first use" },
-    Feature { name: TIER, newest: 1, meaning: "1: tiered storage; set once the controller has a bucket" },
+    Feature {
+        name: TIER,
+        newest: 2,
+        meaning: "1: tiered storage, set once the controller has a bucket; 2: undeleted topics, long histories and removing the bucket, set on first use",
+    },
     Feature { name: WRITE_CACHING, newest: 1, meaning: "1: topics with write caching; set on first use" },
     Feature {
         name: PAUSES,

@@ -37,6 +37,20 @@ impl Controller {
         self.first_use_of(&self.context.metadata(), [name])
     }
 
+    /// The record that raises a feature to `level`, or `None` if it has that.
+    pub(crate) fn first_use_at(
+        &self,
+        name: &str,
+        level: i16,
+    ) -> Result<Option<MetadataRecord>, MetadataError> {
+        let image = self.context.metadata();
+        if image.features.level(name) >= level {
+            return Ok(None);
+        }
+        let raise = FeatureChange { name: name.to_owned(), level, lowers: false };
+        Ok(self.plan_features(&image, &[raise], Cause::FirstUse)?.map(MetadataRecord::Features))
+    }
+
     /// Like [`Self::first_use`], for several features and a planned image.
     pub(crate) fn first_use_of<'a>(
         &self,
