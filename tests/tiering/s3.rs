@@ -100,18 +100,18 @@ fn transfers_that_hang_delay_no_manifest_and_end_when_dropped() {
     wait(bucket.check()).unwrap();
     mock.set_fault(|request| request.path.ends_with("data").then(String::new));
     let uploads =
-        (0..8).map(|_| bucket.put("data", vec![vec![0; 2 << 20].into()], Condition::None).map(drop).boxed());
+        (0..16).map(|_| bucket.put("data", vec![vec![0; 2 << 20].into()], Condition::None).map(drop).boxed());
     let downloads = (0..40).map(|_| bucket.get_range("data", 0..1).map(drop).boxed());
     let mut transfers = Vec::from_iter(uploads.chain(downloads));
     assert!(transfers.iter_mut().all(|it| it.now_or_never().is_none()));
     let hanging = || mock.state().received.iter().filter(|it| it.path.ends_with("data")).count();
-    eventually("both limits are reached", || hanging() >= 36);
+    eventually("both limits are reached", || hanging() >= 44);
 
     let version = put(&*bucket, "manifest", "x", Condition::Absent).unwrap();
     assert_eq!(wait(bucket.get("manifest")), Ok(("x".into(), version)));
-    assert_eq!(hanging(), 36);
+    assert_eq!(hanging(), 44);
     drop(transfers);
-    eventually("the connections are closed", || mock.state().closed_connections >= 36);
+    eventually("the connections are closed", || mock.state().closed_connections >= 44);
 }
 
 #[test]

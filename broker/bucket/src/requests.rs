@@ -51,7 +51,7 @@ impl Requests {
         let limit = |requests| Arc::new(Semaphore::new(requests));
         Self {
             runtime: Mutex::new(None),
-            large_writes: limit(4),
+            large_writes: limit(12),
             small_writes: limit(16),
             downloads: limit(32),
             lookups: limit(16),
