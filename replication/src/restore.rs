@@ -8,6 +8,7 @@
 //! the server from starting before the end. An interrupted restore starts over.
 
 mod claim;
+pub mod seeds;
 mod source;
 
 use std::{ops::Range, sync::Arc};

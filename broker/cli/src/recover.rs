@@ -166,7 +166,7 @@ pub(super) fn offline_options(
     })
 }
 
-fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
+pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
     let Some(settings) = config.security.peer_tls.clone() else { return Ok(None) };
     let expiry = IntGauge::new("expiry", "unused").map_err(|error| error.to_string())?;
     let tls = Tls::start(settings, expiry, &tokio::runtime::Handle::current())?;

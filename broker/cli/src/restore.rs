@@ -1,5 +1,7 @@
 //! `alluvium restore`: builds the data directory of one node from a bucket.
 
+mod if_new;
+
 use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_client::failure::{Exit, Failure};
@@ -48,6 +50,10 @@ pub(super) struct RestoreArgs {
     /// Leave out the records of missing or corrupt objects, instead of failing
     #[arg(long)]
     accept_loss: bool,
+    /// Do nothing unless this node is the first of peer.seeds, and neither it nor another seed has data. Waits for the
+    /// other seeds. For a command that runs before each start, on every node
+    #[arg(long)]
+    if_new_cluster: bool,
     /// Node ID of the restored broker [default: the server's setting node.id, 1]
     #[arg(long, value_name = "N")]
     node_id: Option<String>,
@@ -67,6 +73,12 @@ pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Ex
     }
     let failed =
         |error: &dyn std::fmt::Display| Failure::local(Exit::Failed, "NOT_RESTORED", url, error.to_string());
+    if arguments.if_new_cluster
+        && let Some(reason) = if_new::reason_to_skip(&config).await.map_err(|error| failed(&error))?
+    {
+        note(format!("nothing to restore: {reason}"));
+        return Ok(Exit::Success);
+    }
     let attempt = async |archive: Option<String>, is_dry_run: bool| {
         let _progress = Progress::start("{spinner} reading the bucket, {elapsed}");
         let options =
