@@ -33,6 +33,15 @@ priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
 
+# The pods' identity, for a role in EKS or a workload identity in GKE and AKS. The brokers get no token for the Kubernetes API.
+serviceAccount:
+  # rackAwareness also creates one, unless `name` is set.
+  create: false
+  # If empty, a created account has the release's name. Without `create`, the account must exist.
+  name: ""
+  # For the created account.
+  annotations: {}
+
 storage:
   persistentVolume:
     # If disabled, the data is deleted with the pod. Only a single broker may disable it.
@@ -51,6 +60,20 @@ resources:
 config: {}
 # As in a container's env, for example to take a setting from a Secret.
 extraEnv: []
+# As in a pod's volumes and a container's volumeMounts, for example for a file with the bucket's credentials.
+extraVolumes: []
+extraVolumeMounts: []
+
+# Restores the first pod from the bucket in `config`, but only if all pods have empty volumes: see deploy/manual/operate/kubernetes.md.
+restore:
+  # take-over replaces a lost cluster. clone runs beside the original, and never writes to the bucket.
+  mode: ""
+  # The archive ID or the cluster ID, if several clusters share the bucket.
+  archive: ""
+  # Leaves out the records of missing or corrupt objects, instead of failing.
+  acceptLoss: false
+  # Takes over even from a cluster that seems to run. Turn it off afterwards.
+  force: false
 
 # Names of Secrets in the release's namespace; deploy/manual/operate/kubernetes.md shows how to create them. Set these before the first start.
 security:

@@ -39,6 +39,7 @@
                      (dig "secure" true .Values.config | toString | lower | eq "true")
                      (not (pick $variables "ALLUVIUM_SUPER_USERS" "ALLUVIUM_AUTHORIZER_CLASS_NAME" "ALLUVIUM_SECURE")) }}
 {{- $protocols := include "alluvium.protocols" . | fromYaml }}
+{{- $shared := dict "secrets" $secrets "protocols" $protocols "config" .Values.config }}
 {{- $racks := .Values.rackAwareness | default dict }}
 {{- if and $racks.enabled (hasKey .Values.config "broker.rack") }}
 {{- fail "config: broker.rack would override rackAwareness" }}
@@ -46,6 +47,15 @@
 {{- $zone := $racks.nodeLabel | default "topology.kubernetes.io/zone" }}
 {{- if hasKey (.Values.podLabels | default dict) "app.kubernetes.io/name" }}
 {{- fail "podLabels: the chart itself sets app.kubernetes.io/name" }}
+{{- end }}
+{{- $restore := .Values.restore | default dict }}
+{{- if $restore.mode }}
+{{- if not (or (get .Values.config "remote.log.storage.url") (hasKey $variables "ALLUVIUM_REMOTE_LOG_STORAGE_URL")) }}
+{{- fail "restore.mode requires remote.log.storage.url in config" }}
+{{- end }}
+{{- if or (dig "cluster.bootstrap" "all" .Values.config | toString | lower | ne "all") (hasKey $variables "ALLUVIUM_CLUSTER_BOOTSTRAP") }}
+{{- fail "restore.mode requires the chart's cluster.bootstrap=all: the other pods could form a cluster without the restored one" }}
+{{- end }}
 {{- end }}
 {{- $wait := dig "rollout" "maxWaitSeconds" 86400 .Values.AsMap | int64 }}
 {{- if and .Release.IsUpgrade (dig "rollout" "checkReady" true .Values.AsMap) }}
@@ -107,26 +117,8 @@ spec:
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{ toJson . }}
       {{- end }}
-      {{- if $racks.enabled }}
-      serviceAccountName: {{ $name }}
-      initContainers:
-        - name: find-rack
-          image: {{ $racks.image | default "curlimages/curl:8.11.1" }}
-          command: [sh, -c, {{ .Files.Get "find-rack.sh" | replace "\r" "" | toJson }}]
-          workingDir: /rack
-          env:
-            - name: HOST
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - {name: LABEL, value: {{ toJson $zone }}}
-            - {name: ACCOUNT, value: /account}
-          resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: rack, mountPath: /rack}
-            - {name: account, mountPath: /account, readOnly: true}
+      {{- with include "alluvium.serviceAccountName" . }}
+      serviceAccountName: {{ toJson . }}
       {{- end }}
       containers:
         - name: alluvium
@@ -151,22 +143,8 @@ spec:
             {{- if not (or (hasKey .Values.config "cluster.bootstrap") (hasKey $variables "ALLUVIUM_CLUSTER_BOOTSTRAP")) }}
             - --set=cluster.bootstrap=all
             {{- end }}
-            {{- if $secrets.tls }}
-            - --set=ssl.keystore.location=/secrets/tls/tls.key,/secrets/tls/tls.crt
-            {{- end }}
-            {{- if $secrets.peer }}
-            - --set=peer.ssl.keystore.location=/secrets/peer/tls.key,/secrets/peer/tls.crt
-            - --set=peer.ssl.truststore.location=/secrets/peer/ca.crt
-            {{- end }}
-            {{- range $protocols }}
-            {{- if not (hasKey $.Values.config .setting) }}
-            - --set={{ .setting }}=0.0.0.0:{{ .port }}
-            {{- end }}
-            {{- end }}
-            {{- range $key, $value := .Values.config }}
-            - {{ printf "--set=%s=%s" $key (kindIs "string" $value | ternary $value (toJson $value)) | toJson }}
-            {{- end }}
-          env:
+            {{- include "alluvium.settings" $shared }}
+          env:{{ if $restore.mode }} &env{{ end }}
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
@@ -236,7 +214,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts:
+          volumeMounts:{{ if $restore.mode }} &mounts{{ end }}
             - {name: data, mountPath: /data}
             {{- if $racks.enabled }}
             - {name: rack, mountPath: /etc/alluvium, readOnly: true}
@@ -244,7 +222,77 @@ spec:
             {{- range $use, $_ := $secrets }}
             - {name: {{ $use }}, mountPath: /secrets/{{ $use }}, readOnly: true}
             {{- end }}
-      {{- if or $secrets $racks.enabled (not .Values.storage.persistentVolume.enabled) }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      {{- if or $racks.enabled $restore.mode }}
+      initContainers:
+      {{- end }}
+      {{- if $racks.enabled }}
+        - name: find-rack
+          image: {{ $racks.image | default "curlimages/curl:8.11.1" }}
+          command: [sh, -c, {{ .Files.Get "find-rack.sh" | replace "\r" "" | toJson }}]
+          workingDir: /rack
+          env:
+            - name: HOST
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: LABEL, value: {{ toJson $zone }}}
+            - {name: ACCOUNT, value: /account}
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: rack, mountPath: /rack}
+            - {name: account, mountPath: /account, readOnly: true}
+      {{- end }}
+      {{- if $restore.mode }}
+        # Does nothing unless this is the first pod, and all pods have empty volumes.
+        - name: restore
+          image: {{ .Values.image.repository }}:{{ .Values.image.tag }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
+          args:
+            - restore
+            - --if-new-cluster
+            {{- if eq $restore.mode "take-over" }}
+            - --take-over
+            - --yes
+            {{- if $restore.force }}
+            - --force
+            {{- end }}
+            {{- end }}
+            {{- if $restore.acceptLoss }}
+            - --accept-loss
+            {{- end }}
+            {{- with $restore.archive }}
+            - {{ print "--archive=" . | toJson }}
+            {{- end }}
+            - --data-dir=/data
+            - --node-id=$(NODE)
+            {{- $listeners := print $protocol "://0.0.0.0:9092" }}
+            {{- $advertised := print $protocol "://$(POD)." $name "-nodes.$(NAMESPACE).svc:9092" }}
+            {{- if .Values.external.enabled }}
+            {{- $listeners = print $listeners ",EXTERNAL://0.0.0.0:9094" }}
+            {{- $advertised = print $advertised ",EXTERNAL://$(POD)." .Values.external.domain ":9094" }}
+            - --set=listener.security.protocol.map={{ $protocol }}:{{ $protocol }},EXTERNAL:{{ $protocol }}
+            {{- end }}
+            - --set=listeners={{ $listeners }}
+            - --set=advertised.listeners={{ $advertised }}
+            - --set=peer.listen=0.0.0.0:9093
+            - --set=peer.advertise=$(POD).{{ $name }}-nodes:9093
+            {{- include "alluvium.settings" $shared }}
+          env: *env
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts: *mounts
+      {{- end }}
+      {{- if or $secrets $racks.enabled .Values.extraVolumes (not .Values.storage.persistentVolume.enabled) }}
       volumes:
         {{- if $racks.enabled }}
         - {name: rack, emptyDir: {}}
@@ -259,6 +307,9 @@ spec:
         {{- end }}
         {{- range $use, $secret := $secrets }}
         - {name: {{ $use }}, secret: {secretName: {{ toJson $secret }}, defaultMode: 0440}}
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
       {{- end }}
   {{- with .Values.storage.persistentVolume }}

@@ -1,12 +1,6 @@
 {{- if (.Values.rackAwareness).enabled }}
 {{- $role := printf "alluvium:%s:%s" .Release.Namespace .Release.Name }}
 # Lets the init container read the labels of its Kubernetes node. The broker's container gets no token.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{ include "labels" . }}
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -22,5 +16,5 @@ metadata:
   labels: {{ include "labels" . }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ toJson $role }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ .Release.Name }}, namespace: {{ toJson .Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ include "alluvium.serviceAccountName" . | toJson }}, namespace: {{ toJson .Release.Namespace }}}
 {{- end }}
