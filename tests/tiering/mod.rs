@@ -11,6 +11,7 @@ mod harness;
 mod jobs;
 mod operator;
 mod outages;
+mod read_ahead;
 mod readers;
 mod recovery;
 mod repair;

@@ -20,8 +20,11 @@ use crate::{ReplicationError, lock};
 
 /// How long a download is kept for the reader that asked for it, even if others need memory.
 const PIN_TIME: Duration = Duration::from_secs(5);
-/// Entries that nobody reads for this long are dropped. Downloads fail if none gets memory for as long.
+/// Entries that nobody reads for this long are dropped if they are finished, and count as paused otherwise. Downloads fail
+/// if none gets memory for as long.
 const IDLE_TIME: Duration = Duration::from_secs(30);
+/// How long a paused entry waits for its reader, unless others need the memory.
+const PAUSE_TIME: Duration = Duration::from_secs(30 * 60);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The memory of an entry without its bytes.
 const ENTRY_BYTES: usize = 256;
@@ -36,6 +39,8 @@ pub(crate) type Key = (u128, u64);
 enum Rank {
     /// Read to its end.
     Finished,
+    /// Not read to its end, and not read for `IDLE_TIME`. Its reader is slow, has paused, or is gone.
+    Paused,
     /// Read in part, or downloaded ahead of a reader.
     Unfinished,
     /// Downloaded for a reader that has not come back yet. Not evicted for `PIN_TIME`.
@@ -214,7 +219,7 @@ impl Cache {
         if wanted.iter().any(|(key, _)| entries.all.contains_key(key)) {
             return None;
         }
-        let has_room = self.evict(&mut entries, limit, Rank::Finished);
+        let has_room = self.evict(&mut entries, limit, Rank::Paused);
         if !has_room {
             return None;
         }
@@ -251,15 +256,23 @@ impl Cache {
     }
 
     pub(crate) fn drop_idle(&self) {
-        let Entries { all, ready } = &mut *lock(&self.entries);
+        let mut entries = lock(&self.entries);
         let now = Instant::now();
-        ready.retain(|entry| {
-            let is_idle = now >= entry.since + IDLE_TIME;
-            if is_idle {
-                all.remove(&entry.key);
+        let is_idle = |entry: &&Evictable| {
+            let limit = if entry.rank == Rank::Paused { PAUSE_TIME } else { IDLE_TIME };
+            now >= entry.since + limit
+        };
+        let idle: Vec<Evictable> = entries.ready.iter().filter(is_idle).copied().collect();
+
+        for entry in idle {
+            match entry.rank {
+                Rank::Finished | Rank::Paused => {
+                    entries.ready.remove(&entry);
+                    entries.all.remove(&entry.key);
+                }
+                Rank::Unfinished | Rank::Pinned => entries.set_rank(entry.key, Rank::Paused),
             }
-            !is_idle
-        });
+        }
     }
 
     fn charge(&self, bytes: usize) -> Charge {
@@ -322,7 +335,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reading_ahead_evicts_only_what_was_read_to_its_end() {
+    async fn an_unfinished_entry_outlasts_a_pause_unless_another_reader_needs_the_room() {
+        let cache = Cache::new(3 * (BLOCK + ENTRY_BYTES));
+        for number in 1..=3 {
+            download(&cache, number).await.unwrap();
+        }
+        cache.finish((0, 3));
+        for _ in 0..10 {
+            sleep(IDLE_TIME).await;
+            cache.drop_idle();
+        }
+        assert_eq!([1, 2, 3].map(|number| cache.contains((0, number))), [true, true, false]);
+
+        assert!(cache.reserve_ahead(&[((0, 4), BLOCK)]).is_some());
+        sleep(PAUSE_TIME).await;
+        cache.drop_idle();
+        assert_eq!(cache.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reading_ahead_evicts_nothing_that_is_being_read() {
         let cache = Cache::new(2 * (BLOCK + ENTRY_BYTES));
         download(&cache, 1).await.unwrap();
         read(&cache, 1);

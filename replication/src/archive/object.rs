@@ -247,6 +247,12 @@ impl Index {
         &blocks[..blocks.len().min(last + 1)]
     }
 
+    /// The first offset of the block that has `offset`; `None` for the object's first block.
+    pub(crate) fn block_start(&self, offset: i64) -> Option<i64> {
+        let earlier = self.blocks.partition_point(|block| block.end <= offset);
+        self.blocks[..earlier].last().map(|block| block.end)
+    }
+
     /// The aborted transactions that overlap `range`, by their first offset.
     pub(crate) fn aborted_in(&self, range: Range<i64>) -> impl Iterator<Item = EndedTransaction> {
         let all = self.aborted.chunks_exact(ABORTED_BYTES).map(|mut entry| EndedTransaction {

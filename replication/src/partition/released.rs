@@ -3,10 +3,12 @@
 //! No read waits. It is served from the cache, or starts a download and returns `Pending`; the end of the
 //! download wakes the partition's readers. A fault of the bucket is always `Bucket`, and never counts against the replica.
 //!
-//! `downloads` gets manifests, indexes and blocks, and `lookups` searches by time and by leader epoch.
+//! `downloads` gets manifests, indexes and blocks, `pace` decides how far ahead of a reader, and `lookups` searches by
+//! time and by leader epoch.
 
 mod downloads;
 mod lookups;
+mod pace;
 
 use std::sync::Arc;
 
@@ -107,9 +109,11 @@ pub(super) fn read(
         outcome: ReadOutcome::empty(offsets, request.isolation),
     };
     let blocks = index.blocks_in(&(offset..read.end));
+    let mut block_start = index.block_start(offset).unwrap_or(row.base);
     for (number, block) in blocks.iter().enumerate() {
         let bytes = if read.outcome.bytes == 0 {
-            let Ready(bytes) = objects.block(row, &blocks[number..])? else { return Ok(Pending) };
+            let wanted = objects.at_readers_pace(block_start, &blocks[number..]);
+            let Ready(bytes) = objects.block(row, wanted)? else { return Ok(Pending) };
             bytes
         } else {
             // Ask for no later block: the reader may not come back for it, and it would stay pinned for nobody.
@@ -123,11 +127,12 @@ pub(super) fn read(
             break;
         }
 
-        objects.finish_block(row, block);
+        let window = objects.finish_block(row, block_start, block);
+        block_start = block.end;
         if read.next >= read.end {
             objects.finish_object(row);
         }
-        objects.read_ahead(&manifest, read.next..local_start);
+        objects.read_ahead(&manifest, read.next..local_start, window);
         if read.outcome.bytes >= request.max_bytes.min(MAX_READ_BYTES) {
             break;
         }

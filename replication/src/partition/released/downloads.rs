@@ -14,6 +14,7 @@ use log_store::LeaderEpoch;
 use tokio::time::Instant;
 
 pub(super) use self::objects::Objects;
+use super::pace::Paces;
 use crate::{
     Partition,
     Readiness::{self, Pending, Ready},
@@ -25,10 +26,11 @@ use crate::{
 /// Readers get the error of a download for this long. Then it is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What a leader knows of its objects: the manifest, and whether downloads fail.
+/// What a leader knows of its objects: the manifest, whether downloads fail, and how fast they are read.
 #[derive(Default)]
 pub(crate) struct Remote {
     known: Mutex<Known>,
+    paces: Mutex<Paces>,
     /// Held by a compaction and by an upload. A tombstone must not go between the uploads of two objects.
     cleaning: tokio::sync::Mutex<()>,
 }

@@ -251,6 +251,8 @@ struct ReadPass {
     would_wait: bool,
     /// The number of partitions whose released records wait for their download, or for memory.
     downloading: usize,
+    /// Those, and the released partitions for whose records the response has no room.
+    deferred: usize,
     has_bucket_fault: bool,
 }
 

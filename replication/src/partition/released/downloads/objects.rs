@@ -4,7 +4,7 @@ use std::{ops::Range, slice, sync::Arc};
 
 use bytes::Bytes;
 use log_store::{Threshold, coverage};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::RETRY_DELAY;
 use crate::{
@@ -17,12 +17,12 @@ use crate::{
         object::{Block, Index, Row},
         store::Archive,
     },
-    tasks,
+    lock, tasks,
 };
 
-/// The size of one request for blocks.
+/// The size of one request for blocks, for a fast reader.
 const DOWNLOAD_BYTES: Threshold<usize> = Threshold::new("download", 1..=8 << 20);
-/// How many such requests run ahead of a reader.
+/// How many requests run ahead of a reader.
 const REQUESTS_AHEAD: usize = 2;
 /// How many small objects are downloaded ahead of a reader.
 const OBJECTS_AHEAD: usize = 16;
@@ -73,9 +73,17 @@ impl<'a> Objects<'a> {
         self.archive.store.blocks.peek(block_key(row, block))
     }
 
-    /// Notes that a reader has reached the end of a block, so that it is among the first to be evicted.
-    pub(crate) fn finish_block(&self, row: &Row, block: &Block) {
+    /// Those of `blocks` that one request should get for their reader. The first begins at the offset `start`.
+    pub(crate) fn at_readers_pace<'b>(&self, start: i64, blocks: &'b [Block]) -> &'b [Block] {
+        let window = lock(&self.partition.remote.paces).window(start);
+        share_of_window(blocks, window)
+    }
+
+    /// Notes that a reader has reached the end of the block that begins at the offset `start`, so that the block is among
+    /// the first to be evicted. Returns how many bytes may be downloaded ahead of that reader.
+    pub(crate) fn finish_block(&self, row: &Row, start: i64, block: &Block) -> usize {
         self.archive.store.blocks.finish(block_key(row, block));
+        lock(&self.partition.remote.paces).finish_block(start..block.end, block.bytes)
     }
 
     /// Like `finish_block`, for the index of an object.
@@ -83,12 +91,14 @@ impl<'a> Objects<'a> {
         self.archive.store.indexes.finish(row.index_key());
     }
 
-    /// Starts the downloads that a reader at the start of `range` needs next, as far as the cache has room.
-    pub(crate) fn read_ahead(&self, manifest: &Manifest, range: Range<i64>) {
+    /// Starts the downloads that a reader at the start of `range` needs for its next `window` bytes, as far as the cache
+    /// has room.
+    pub(crate) fn read_ahead(&self, manifest: &Manifest, range: Range<i64>, window: usize) {
         let indexes = &self.archive.store.indexes;
-        let mut bytes_left = REQUESTS_AHEAD * DOWNLOAD_BYTES.get();
+        let limit = window.min(REQUESTS_AHEAD * DOWNLOAD_BYTES.get());
+        let mut bytes_ahead = 0;
         for row in manifest.rows_in(range.clone()).iter().take(OBJECTS_AHEAD) {
-            if bytes_left == 0 {
+            if bytes_ahead >= limit {
                 return;
             }
 
@@ -99,22 +109,23 @@ impl<'a> Objects<'a> {
                 {
                     self.download(row).spawn_index(charges.pop());
                 }
-                bytes_left = bytes_left.saturating_sub(row.bytes as usize);
+                bytes_ahead += row.bytes as usize;
                 continue;
             };
 
             let blocks = index.blocks_in(&(range.start.max(row.base)..range.end.min(row.end)));
             for (number, block) in blocks.iter().enumerate() {
-                if bytes_left == 0 {
+                if bytes_ahead >= limit || bytes_ahead + block.bytes > window {
                     return;
                 }
                 if !self.archive.store.blocks.contains(block_key(row, block)) {
-                    let has_started = self.download(row).spawn_ahead(&blocks[number..]);
+                    let wanted = share_of_window(&blocks[number..], window);
+                    let has_started = self.download(row).spawn_ahead(wanted);
                     if !has_started {
                         return;
                     }
                 }
-                bytes_left = bytes_left.saturating_sub(block.bytes);
+                bytes_ahead += block.bytes;
             }
         }
     }
@@ -126,6 +137,13 @@ impl<'a> Objects<'a> {
 
 fn block_key(row: &Row, block: &Block) -> Key {
     (row.name.random, block.position)
+}
+
+/// The first of `blocks`, and those after it that fit into one request's share of a reader's window.
+fn share_of_window(blocks: &[Block], window: usize) -> &[Block] {
+    let end = blocks[0].position + (window / REQUESTS_AHEAD) as u64;
+    let fitting = blocks.partition_point(|block| block.position + block.bytes as u64 <= end);
+    &blocks[..fitting.max(1)]
 }
 
 /// One request for a part of an object. It runs as a task on the partition's runtime.
@@ -213,7 +231,11 @@ impl Download {
     /// Downloads consecutive blocks into the cache. Each has its charge.
     async fn get_blocks(&self, blocks: Vec<Block>, charges: Vec<Charge>) {
         let object_key = self.partition.prefix().object(self.row.name);
+        let begun = Instant::now();
         let results = self.archive.blocks(object_key, blocks.clone()).await;
+        if results.iter().all(Result::is_ok) {
+            lock(&self.partition.remote.paces).note_download(begun.elapsed());
+        }
 
         let mut downloaded = Vec::with_capacity(blocks.len());
         for ((block, result), charge) in blocks.iter().zip(results).zip(charges) {

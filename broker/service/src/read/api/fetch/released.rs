@@ -12,6 +12,10 @@ use replication::{Offsets, Partition, ReadOutcome, Readiness, ReplicationError};
 
 use super::{FetchedPartition, PartitionRead, ReadPass, Reads};
 
+/// A fetch reads no more released partitions once this many have given it nothing, because each of them keeps a block in
+/// the cache for a later fetch. Blocks for hundreds of partitions would be evicted before a slow consumer came back for them.
+const MAX_DEFERRED: usize = 32;
+
 /// Reads on the leader, within the memory budget. The read is also pending while the budget has no room.
 pub(super) fn read(
     partition: &Arc<Partition>,
@@ -27,7 +31,7 @@ pub(super) fn read(
 
     // The last part of the budget, which allows single batches, is left to other readers.
     let lacks_room = room <= 1 || (byte_limit == 0 && !at_least_one);
-    if lacks_room {
+    if lacks_room || pass.deferred >= MAX_DEFERRED {
         return Ok(Readiness::Pending);
     }
     partition.read(offset, byte_limit, at_least_one, reads.isolation, waiting)
@@ -42,10 +46,13 @@ pub(super) fn result(
 ) -> PartitionRead {
     let Readiness::Ready(mut outcome) = read else {
         pass.downloading += 1;
+        pass.deferred += 1;
         return PartitionRead::empty(FetchedPartition::without_records(offsets));
     };
 
-    if outcome.bytes > 0 {
+    if outcome.bytes == 0 {
+        pass.deferred += 1;
+    } else {
         pass.urgent = true;
         if !reads.is_forwarded {
             for slice in &mut outcome.slices {
