@@ -71,7 +71,7 @@ pub struct TierOptions {
     pub url: String,
     /// The memory for downloads.
     pub cache_bytes: usize,
-    /// The memory for uploads. No object is larger, unless a single batch is.
+    /// The memory for uploads. Several objects share it, so it also limits their size.
     pub upload_bytes: usize,
     /// The only internal topic that is uploaded.
     pub group_topic: &'static str,

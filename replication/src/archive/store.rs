@@ -12,9 +12,10 @@ use uuid::Uuid;
 use super::{
     MARKER, Prefix,
     cache::Cache,
+    check::BLOCKS_PER_REQUEST,
     document::{Document, Writer},
     manifest::Manifest,
-    object::{Block, Index, Name, Row},
+    object::{Block, Draft, Index, Name, Row, batches_in},
     unseal,
 };
 use crate::{
@@ -329,6 +330,29 @@ impl Archive {
     pub(crate) async fn objects(&self, prefix: Prefix) -> Result<Vec<Name>, ReplicationError> {
         let listing = self.list(&prefix.directory()).await?;
         Ok(listing.objects.iter().filter_map(|name| Name::parse(name)).collect())
+    }
+
+    /// For a new data object or page.
+    pub(crate) fn new_name(&self, writer: Writer) -> Name {
+        Name { generation: writer.generation, epoch: writer.epoch, random: self.store.random() }
+    }
+
+    /// Downloads the batches that have the row's offsets, for another object.
+    pub(crate) async fn download(&self, prefix: Prefix, row: &Row) -> Result<Draft, ReplicationError> {
+        let offsets = row.base..row.end;
+        let index = self.index(prefix, row).await?;
+        let mut draft = Draft::default();
+        for blocks in index.blocks_in(&offsets).chunks(BLOCKS_PER_REQUEST) {
+            for block in self.blocks(prefix.object(row.name), blocks.to_vec()).await {
+                draft.push(batches_in(&block?, &offsets));
+            }
+            tokio::task::yield_now().await;
+        }
+
+        draft.aborted.extend(index.aborted_in(offsets.clone()));
+        draft.offsets = offsets;
+        draft.last_append_ms = row.last_append_ms;
+        Ok(draft)
     }
 
     /// The checked bytes for [`Index::decode`].

@@ -17,8 +17,8 @@ use crate::{
 };
 
 const OBJECT_BYTES: Threshold<usize> = Threshold::new("object", 1000..=64 << 20);
-/// Large uploads at once. More would only wait in the bucket's client, and run into their deadlines.
-const LARGE_UPLOADS: usize = 4;
+/// Large uploads at once, because a store limits the rate of each connection. Each gets an equal share of the memory.
+const LARGE_UPLOADS: usize = 12;
 const SMALL_UPLOAD_BYTES: usize = 1 << 20;
 /// Memory is counted in a semaphore's permits, which are acquired as a `u32`.
 const MAX_MEMORY_BYTES: usize = 1 << 30;
@@ -85,7 +85,7 @@ impl Resources {
     }
 
     pub(super) fn object_bytes(&self) -> usize {
-        OBJECT_BYTES.get().min(self.memory_bytes)
+        OBJECT_BYTES.get().min(self.memory_bytes.div_ceil(LARGE_UPLOADS))
     }
 
     pub(super) fn used_memory(&self) -> usize {

@@ -12,6 +12,7 @@
 mod gaps;
 mod packing;
 mod patching;
+mod puts;
 mod repairs;
 mod schedule;
 mod session;

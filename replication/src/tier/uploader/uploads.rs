@@ -4,10 +4,12 @@
 use std::{sync::Arc, time::Duration};
 
 use log_store::{Threshold, coverage};
-use tokio::time::Instant;
+use tokio::{sync::SemaphorePermit, time::Instant};
 
 use super::{
     Handle,
+    packing::Packed,
+    puts::{ATTEMPTS, Puts},
     schedule::{Scope, Upload},
     session::Session,
 };
@@ -15,23 +17,16 @@ use super::{
 use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError,
-    archive::{
-        check::BLOCKS_PER_REQUEST,
-        manifest::Manifest,
-        object::{Draft, Name, Row, batches_in},
-    },
-    bucket::Condition,
+    archive::{manifest::Manifest, object::Row},
     lock,
 };
 
-/// Each upload rewrites the manifest, which has about 7 MB at this limit.
-const MAX_OBJECTS: usize = 100_000;
 /// Small objects are merged at this number, even if they do not fill one.
 const MAX_SMALL_OBJECTS: Threshold<usize> = Threshold::new("small objects", 2..=64);
 /// A long upload pauses after this time, so that its first records can be released.
 const TURN: Duration = Duration::from_secs(10);
-/// For an object whose failure would waste the upload of others.
-const ATTEMPTS: u32 = 4;
+/// With a backlog, further objects are begun for this long, and then the manifest lists them all.
+const ROUND: Duration = Duration::from_secs(2);
 /// Why a compacted log that has lost its first segments can neither continue its objects nor replace them all.
 const UNKNOWN_TOMBSTONES: &str = "a repair did not find its first segments, and the bucket may lack tombstones that compaction has removed. \
     See manual/operate/repair-with-a-bucket.md";
@@ -43,6 +38,14 @@ struct Extent {
     /// They end at or after this offset, and at or before `limit`.
     reach: i64,
     limit: i64,
+    /// Beyond `reach`, only the records below this offset get an object that they do not fill.
+    due: i64,
+}
+
+/// An object that is ready to be sent.
+struct Admitted<'a> {
+    packed: Packed,
+    memory: Option<SemaphorePermit<'a>>,
 }
 
 /// How the upload of an extent has ended.
@@ -166,7 +169,7 @@ impl Handle {
         // A part of a compacted log, or of a coordinator's, is no state that the partition has ever had.
         let is_all_or_nothing = upload.scope == Scope::ReplaceAll || self.partition.is_internal();
         let reach = if is_all_or_nothing { upload.stable } else { end + 1 };
-        Ok(Extent { from, reach, limit: upload.stable })
+        Ok(Extent { from, reach, limit: upload.stable, due: upload.due })
     }
 
     /// Lets the next upload interval count from `begun`, the start of an upload that has caught up.
@@ -191,7 +194,8 @@ impl Handle {
         while let [first, _, ..] = self.small_objects(&manifest)?
             && first.base < local_start
         {
-            let extent = Extent { from: first.base, reach: manifest.end, limit: manifest.end };
+            let extent =
+                Extent { from: first.base, reach: manifest.end, limit: manifest.end, due: manifest.end };
             let rejects_holes = self.may_be_compacted(extent.from);
             let outcome = self.rewrite(session, Manifest::clone(&manifest), extent, rejects_holes).await?;
             let Outcome::NotMerged { loss_end } = outcome else { break };
@@ -300,20 +304,11 @@ impl Handle {
         let Some(&row) = manifest.rows.first() else { return Ok(()) };
         coverage::mark("deleted records are cut from an object");
 
-        let prefix = self.partition.prefix();
-        let kept = manifest.log_start..row.end;
         let memory = self.resources.admit(row.bytes as usize).await;
-        let index = session.archive.index(prefix, &row).await?;
-        let mut draft = Draft::default();
-        for blocks in index.blocks_in(&kept).chunks(BLOCKS_PER_REQUEST) {
-            for block in session.archive.blocks(prefix.object(row.name), blocks.to_vec()).await {
-                draft.push(batches_in(&block?, &(kept.start..i64::MAX)));
-            }
-            tokio::task::yield_now().await;
-        }
-        draft.aborted.extend(index.aborted_in(kept.clone()));
-        draft.offsets = kept;
-        draft.last_append_ms = row.last_append_ms;
+        let draft = session
+            .archive
+            .download(self.partition.prefix(), &Row { base: manifest.log_start, ..row })
+            .await?;
 
         manifest.trimmed_ms = None;
         manifest.rows[0] = self.put(session, draft, 1).await?;
@@ -376,62 +371,79 @@ impl Handle {
         let merged = manifest.rows.split_off(first_merged);
         manifest.end = extent.from;
 
-        while manifest.end < extent.reach {
-            if manifest.rows.len() >= MAX_OBJECTS {
-                let reason = format!(
-                    "the partition has reached the limit of {MAX_OBJECTS} objects: lower its retention"
-                );
-                return Err(ReplicationError::Bucket(reason));
+        let begun = Instant::now();
+        let mut puts = Puts::default();
+        while manifest.end < extent.limit {
+            let is_required = manifest.end < extent.reach;
+            if !is_required && begun.elapsed() >= ROUND {
+                break;
             }
 
-            let range = manifest.end..extent.limit;
-            let bytes = self.measure(range.clone(), self.resources.object_bytes()).await?;
-            let _memory = self.resources.admit(bytes).await;
-            let packed = self.pack(range, known_end, std::mem::take(&mut manifest.cut)).await?;
-            if packed.has_holes {
-                if let Some(loss_end) = self.end_of_loss(&merged).await? {
-                    return Ok(Outcome::NotMerged { loss_end });
+            let Admitted { packed, memory } =
+                match puts.during(self.next_object(&manifest, extent, known_end)).await? {
+                    Ok(Some(admitted)) => admitted,
+                    Err(error) if is_required => return Err(error),
+                    // The next round meets the same obstacle, when the objects before it are listed.
+                    Ok(None) | Err(_) => break,
+                };
+            if packed.has_holes && is_required {
+                let checked = self.check_holes(session, &packed, &merged, rejects_holes);
+                if let Some(outcome) = puts.during(checked).await?? {
+                    puts.finish().await?;
+                    return Ok(outcome);
                 }
-                if rejects_holes {
-                    return Ok(Outcome::Holes);
-                }
-                self.check_losses(session, &packed.losses).await?;
+            } else if packed.has_holes && (rejects_holes || !packed.losses.is_empty()) {
+                break;
             }
 
-            let is_first = manifest.end == extent.from;
-            let attempts = if is_first { 1 } else { ATTEMPTS };
-            let row = self.put(session, packed.draft, attempts).await?;
+            let is_alone = manifest.end == extent.from && packed.draft.offsets.end >= extent.limit;
+            let put = self.prepare_own(session, packed.draft, if is_alone { 1 } else { ATTEMPTS });
             manifest.cut = packed.cut;
             manifest.last_crc = packed.last_crc;
-            manifest.end = row.end;
-            manifest.rows.push(row);
+            manifest.end = put.row.end;
+            manifest.rows.push(put.row);
+            puts.start(put, memory);
         }
+        puts.finish().await?;
 
         self.commit(session, manifest).await?;
         Ok(Outcome::Committed)
     }
 
-    /// Uploads an object under a new name. The next commit deletes it, unless that manifest lists it.
-    async fn put(&self, session: &mut Session, draft: Draft, attempts: u32) -> Result<Row, ReplicationError> {
-        let prefix = self.partition.prefix();
-        let name = Name {
-            generation: session.writer().generation,
-            epoch: self.epoch,
-            random: session.archive.store.random(),
-        };
-        let (row, parts) = draft.finish(prefix, name);
-        session.unlisted.insert(name);
-
-        let mut attempt = 1;
-        loop {
-            self.require_leadership()?;
-            match session.archive.put(&prefix.object(name), parts.clone(), Condition::None).await {
-                Err(_) if attempt < attempts => {
-                    tokio::time::sleep(Duration::from_millis(100 << attempt)).await
-                }
-                result => return result.map(|_| row),
-            }
-            attempt += 1;
+    /// Waits for the memory of the object at the manifest's end, and fills it. `None` if it is not due yet.
+    async fn next_object(
+        &self,
+        manifest: &Manifest,
+        extent: Extent,
+        known_end: i64,
+    ) -> Result<Option<Admitted<'_>>, ReplicationError> {
+        let range = manifest.end..extent.limit;
+        let full_bytes = self.resources.object_bytes();
+        let bytes = self.measure(range.clone(), full_bytes).await?;
+        if bytes < full_bytes && manifest.end >= extent.reach.max(extent.due) {
+            return Ok(None);
         }
+
+        let memory = self.resources.admit(bytes).await;
+        let packed = self.pack(range, known_end, manifest.cut.clone()).await?;
+        Ok(Some(Admitted { packed, memory }))
+    }
+
+    /// Whether the holes of an object end the upload, and how.
+    async fn check_holes(
+        &self,
+        session: &Session,
+        packed: &Packed,
+        merged: &[Row],
+        rejects_holes: bool,
+    ) -> Result<Option<Outcome>, ReplicationError> {
+        if let Some(loss_end) = self.end_of_loss(merged).await? {
+            return Ok(Some(Outcome::NotMerged { loss_end }));
+        }
+        if rejects_holes {
+            return Ok(Some(Outcome::Holes));
+        }
+        self.check_losses(session, &packed.losses).await?;
+        Ok(None)
     }
 }

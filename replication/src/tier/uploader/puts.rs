@@ -1,0 +1,106 @@
+//! Sends data objects to the bucket, several at a time.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use tokio::sync::SemaphorePermit;
+
+use super::{Handle, session::Session};
+use crate::{
+    ReplicationError,
+    archive::{
+        Prefix,
+        object::{Draft, Name, Row},
+        store::Archive,
+    },
+    bucket::Condition,
+};
+
+/// For an object whose failure would waste the upload of others.
+pub(super) const ATTEMPTS: u32 = 4;
+
+/// An object that has its name, and is not sent until `request` is awaited.
+pub(super) struct Put<'a> {
+    pub(super) row: Row,
+    request: BoxFuture<'a, Result<(), ReplicationError>>,
+}
+
+/// The objects that are on their way. They make progress only while one of these methods is awaited.
+#[derive(Default)]
+pub(super) struct Puts<'a>(FuturesUnordered<BoxFuture<'a, Result<(), ReplicationError>>>);
+
+impl<'a> Puts<'a> {
+    /// `memory` is given back when the object has been sent.
+    pub(super) fn start(&mut self, put: Put<'a>, memory: Option<SemaphorePermit<'a>>) {
+        self.0.push(Box::pin(async move {
+            let _memory = memory;
+            put.request.await
+        }));
+    }
+
+    /// Goes on sending during `work`, which may be waiting for their memory. Fails if an object does.
+    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> Result<T, ReplicationError> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                Some(sent) = self.0.next() => sent?,
+                output = &mut work => return Ok(output),
+            }
+        }
+    }
+
+    pub(super) async fn finish(&mut self) -> Result<(), ReplicationError> {
+        while let Some(sent) = self.0.next().await {
+            sent?;
+        }
+        Ok(())
+    }
+}
+
+impl Handle {
+    /// Uploads an object under a new name. The next commit deletes it, unless that manifest lists it.
+    pub(super) async fn put(
+        &self,
+        session: &mut Session,
+        draft: Draft,
+        attempts: u32,
+    ) -> Result<Row, ReplicationError> {
+        let Put { row, request } = self.prepare_own(session, draft, attempts);
+        request.await?;
+        Ok(row)
+    }
+
+    /// Like `put`, for [`Puts`].
+    pub(super) fn prepare_own(&self, session: &mut Session, draft: Draft, attempts: u32) -> Put<'_> {
+        let name = session.archive.new_name(session.writer());
+        session.unlisted.insert(name);
+        self.prepare(&session.archive, self.partition.prefix(), name, draft, attempts)
+    }
+
+    pub(super) fn prepare(
+        &self,
+        archive: &Archive,
+        prefix: Prefix,
+        name: Name,
+        draft: Draft,
+        attempts: u32,
+    ) -> Put<'_> {
+        let (row, parts) = draft.finish(prefix, name);
+        let archive = archive.clone();
+        let request = Box::pin(async move {
+            let mut attempt = 1;
+            loop {
+                self.require_leadership()?;
+                match archive.put(&prefix.object(name), parts.clone(), Condition::None).await {
+                    Err(_) if attempt < attempts => {
+                        tokio::time::sleep(Duration::from_millis(100 << attempt)).await
+                    }
+                    result => return result.map(drop),
+                }
+                attempt += 1;
+            }
+        });
+        Put { row, request }
+    }
+}
