@@ -5,8 +5,9 @@
 //!              /cluster                       the metadata
 //!              /<topic ID>/<partition>/manifest
 //!              /<topic ID>/<partition>/<generation>-<leader epoch>-<random>      record batches
+//!              /<topic ID>/<partition>/page-<such a name>                        a part of a long manifest
 //! ```
-//! The first three are `document`s, which are replaced on a condition. A data `object` never changes. Each checksum also
+//! The first three are `document`s, which are replaced on a condition. A data `object` and a page never change. Each checksum also
 //! covers the key, so an object in the wrong place counts as corrupt. `crate::tier` has the rules for writers.
 
 pub(crate) mod cache;
@@ -15,9 +16,12 @@ pub(crate) mod cluster;
 pub(crate) mod document;
 pub(crate) mod manifest;
 pub(crate) mod object;
+pub(crate) mod pages;
 mod rebuild;
+pub(crate) mod removed;
 pub(crate) mod retry;
 pub(crate) mod store;
+pub(crate) mod stored;
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use log_store::batch::Crc32c;
@@ -46,6 +50,10 @@ impl Prefix {
 
     pub(crate) fn object(self, name: object::Name) -> String {
         format!("{}/{name}", self.directory())
+    }
+
+    pub(crate) fn page(self, name: object::Name) -> String {
+        format!("{}/{}{name}", self.directory(), pages::KEY_PREFIX)
     }
 }
 
@@ -84,6 +92,14 @@ fn unseal(key: &str, bytes: &Bytes) -> Result<Bytes, Corrupt> {
     match bytes.split_last_chunk() {
         Some((body, crc)) if checksum(key, body) == u32::from_be_bytes(*crc) => Ok(bytes.slice_ref(body)),
         _ => Err(Corrupt("its checksum does not match")),
+    }
+}
+
+/// Writes a `u32` count and the items.
+fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: fn(&T, &mut Vec<u8>)) {
+    out.put_u32(items.len() as u32);
+    for item in items {
+        put(item, out);
     }
 }
 

@@ -9,6 +9,7 @@ use crate::{
         document::Document,
         manifest::Manifest,
         object::{Index, Name, Row, headers},
+        pages::Entries,
         seal,
     },
     peers::{codec, frame},
@@ -31,8 +32,13 @@ pub fn archive(input: &[u8]) {
         for _aborted in index.aborted_in(1..1000) {}
     }
 
-    if let Ok(mut manifest) = Manifest::decode(bytes) {
-        assert_eq!(Manifest::decode(manifest.encode()).as_ref(), Ok(&manifest));
+    let _ = Entries::decode_page("", &sealed);
+    let inline_manifest = |bytes| {
+        let (manifest, layout) = Manifest::decode(bytes)?;
+        manifest.with_rows(layout.listed.rows, layout.removed.rows)
+    };
+    if let Ok(mut manifest) = inline_manifest(bytes) {
+        assert_eq!(inline_manifest(manifest.encode()).as_ref(), Ok(&manifest));
         assert!(Manifest::chained(manifest.rows.clone(), manifest.end / 2).is_contiguous());
         manifest.trim_to(manifest.end / 2, 0);
         assert!(manifest.is_contiguous());

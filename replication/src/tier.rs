@@ -16,7 +16,7 @@
 //! 2. A manifest lists only objects that exist. Objects are deleted only after a successful write of a manifest without them.
 //! 3. Only a committed `Trim`, a topic's settings or deletion, and an operator's reset remove offsets from the bucket.
 //!    Missing local state never does, unless a repair has accepted its loss and the log is compacted: its objects must
-//!    be replaced, or deleted keys would stay.
+//!    be replaced, or deleted keys would stay. What a person may have trimmed by mistake stays for the delay.
 //! 4. No byte from the bucket is served before its CRC is checked, and no fault of it looks like a deleted offset.
 //!
 //! Each partition that this node leads has an `uploader`. `keeper` checks the archive, and on the controller uploads the
@@ -42,6 +42,7 @@ use tokio::sync::watch;
 
 pub use self::reports::{PartitionStatus, Reset, TierState, TierStatus, Verification};
 pub use self::succession::SUPERSEDED;
+pub use self::uploader::Removed;
 use self::{
     keeper::Keeper,
     pressure::Pressure,
@@ -179,6 +180,11 @@ impl Tier {
             }
         }
         status
+    }
+
+    /// Whether a partition has so many objects that `tier.version` should be raised to 2.
+    pub fn needs_pages(&self) -> bool {
+        lock(&self.uploaders).values().any(|handle| handle.needs_pages())
     }
 
     /// The memory that downloads use.

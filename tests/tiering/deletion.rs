@@ -8,10 +8,12 @@ use super::{
 };
 use crate::support::{peer, wait::eventually};
 
+const SHORT_DELAY: &str = "remote.log.delete.delay.ms=500";
+
 #[test]
 #[ignore = ".ci/run cluster"]
 fn records_are_deleted_inside_an_object_and_beyond_the_uploaded_end() {
-    let mut tiered = Tiered::one_node(&[]);
+    let mut tiered = Tiered::one_node(&[SHORT_DELAY]);
     tiered.create_released("t", 30, 1);
     tiered.ok("topic trim t --before 15 --yes");
     tiered.restart();
@@ -35,7 +37,7 @@ fn records_are_deleted_inside_an_object_and_beyond_the_uploaded_end() {
 #[test]
 #[ignore = ".ci/run long"]
 fn retention_by_size_counts_each_record_once() {
-    let tiered = Tiered::one_node(&[]);
+    let tiered = Tiered::one_node(&[SHORT_DELAY]);
     tiered.ok(&format!("topic create t -p 1 {RELEASING} -c segment.bytes=1048576"));
     for end in [10, 20, 30] {
         tiered.append("t", end - 10..end, 50_000);
@@ -56,7 +58,7 @@ fn retention_by_size_counts_each_record_once() {
 #[test]
 #[ignore = ".ci/run long"]
 fn retention_by_time_deletes_in_order_across_both_tiers() {
-    let mut tiered = Tiered::one_node(&[]);
+    let mut tiered = Tiered::one_node(&[SHORT_DELAY]);
     tiered.create_released("t", 10, 1);
     tiered.ok("topic config set t local.retention.ms=-2 local.retention.bytes=1 segment.bytes=1048576");
     let mut future = peer::batch_at(&[format!("10{}", " ".repeat(900_000))], peer::now_ms() + 1_800_000);
@@ -79,7 +81,7 @@ fn retention_by_time_deletes_in_order_across_both_tiers() {
 #[test]
 #[ignore = ".ci/run long"]
 fn tiering_is_switched_on_off_and_on() {
-    let mut tiered = Tiered::one_node(&[]);
+    let mut tiered = Tiered::one_node(&[SHORT_DELAY]);
     tiered.ok("topic create t -p 1 -c retention.ms=-1 -c remote.storage.enable=false");
     tiered.append("t", 0..10, 1);
     tiered.ok("topic config set t remote.storage.enable=true local.retention.ms=100");
@@ -142,4 +144,34 @@ fn records_that_compaction_removed_do_not_return_from_the_bucket() {
     tiered.ok("topic config set t cleanup.policy=delete local.retention.ms=100");
     tiered.wait_until_released("t", 3);
     assert_eq!(tiered.read("t").listing(), "1:new 2:last");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn only_what_expires_as_usual_leaves_the_bucket_before_the_delay() {
+    let mut tiered = Tiered::one_node(&[]);
+    let mut kept = Vec::new();
+    for (topic, mistake) in [
+        ("trimmed", "topic trim trimmed --before 30"),
+        ("lowered", "topic config set lowered retention.ms=1"),
+    ] {
+        tiered.create_released(topic, 30, 1);
+        kept.extend(tiered.objects(topic));
+        tiered.ok(&format!("{mistake} --yes"));
+        tiered.wait_until_reached(topic, EARLIEST, 30);
+    }
+    tiered.ok("topic config set lowered retention.ms=-1");
+    tiered.ok("tier flush");
+
+    // A new leader finds the objects in its listing, and must not take them for leftovers.
+    tiered.restart();
+    tiered.ok("topic create usual -p 1 -c retention.ms=3000");
+    tiered.append("usual", 0..10, 1);
+    tiered.ok("tier flush");
+    tiered.wait_until_reached("usual", EARLIEST, 10);
+    eventually("the expired records leave", || tiered.objects("usual").is_empty());
+    assert!(kept.len() >= 2 && kept.iter().all(|object| object.exists()), "{kept:?}");
+
+    tiered.ok(&format!("cluster config set {SHORT_DELAY}"));
+    eventually("the others leave after the delay", || kept.iter().all(|object| !object.exists()));
 }

@@ -8,6 +8,7 @@
 pub mod api;
 mod detach;
 mod dispatch;
+mod long_histories;
 mod runs;
 pub(crate) mod status;
 mod work;

@@ -8,7 +8,7 @@ use std::{
 use alluvium_service::{
     broker::Broker,
     clock::{CORRECTION_INTERVAL, Clock},
-    operations::queues,
+    operations::{queues, tier},
 };
 use replication::{Node, supervise};
 
@@ -62,6 +62,7 @@ async fn retention_loop(broker: Arc<Broker>, node: Arc<Node>) {
         }
         queues::prepare_retention(&broker).await;
         node.retention(now_ms(), producers).await;
+        tier::allow_long_histories(&broker).await;
     }
 }
 

@@ -3,9 +3,9 @@
 //! ```text
 //!  i64 log start | i64 end | i64 CRC of the last batch | i64 time of the trim | i64 time of the refresh | i64 compacted up to
 //!  u32 objects { a `Row` } | u32 epochs { i32 epoch | i64 offset } | u32 transactions { i64 producer | i16 epoch | u8 commits }
-//!  u8 may be released
+//!  u8 may be released | u32 pages with further objects { a reference } | `Removed`
 //! ```
-//! An absent value is -1.
+//! An absent value is -1. The manifests of format 22 end before the pages, and its release ignores what follows.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -15,7 +15,13 @@ use log_store::{
     segment::SegmentSummary,
 };
 
-use super::{Corrupt, get_list, object::Row};
+use super::{
+    Corrupt, get_list,
+    object::Row,
+    pages::{Entries, Page},
+    put_list,
+    removed::Removed,
+};
 
 /// See [`Manifest::has_lost_start`].
 pub(crate) const LOST_START: &str = "a repair did not find its first segments. A single broker that uploads the topic can download them: stop its producers, \
@@ -40,6 +46,14 @@ pub(crate) struct Manifest {
     pub(crate) cut: BTreeMap<i64, CutTransaction>,
     /// Whether records are released, or may be before the next write. The log then need not fit on a disk.
     pub(crate) may_be_released: bool,
+    pub(crate) removed: Removed,
+}
+
+/// How a manifest's two lists of rows are stored.
+#[derive(Default)]
+pub(crate) struct Layout {
+    pub(crate) listed: Entries,
+    pub(crate) removed: Entries,
 }
 
 /// A transaction that is open at the manifest's end. Its outcome is known, because only stable records are uploaded.
@@ -134,7 +148,21 @@ impl Manifest {
         })
     }
 
+    /// All objects that must stay in the bucket. One may come several times.
+    pub(crate) fn kept_rows(&self) -> impl Iterator<Item = &Row> {
+        self.removed.rows.iter().chain(&self.rows)
+    }
+
+    pub(crate) fn inline_layout(&self) -> Layout {
+        Layout { listed: Entries::inline(&self.rows), removed: Entries::inline(&self.removed.rows) }
+    }
+
+    /// Without pages.
     pub(crate) fn encode(&self) -> Bytes {
+        self.encode_with(&self.inline_layout())
+    }
+
+    pub(super) fn encode_with(&self, layout: &Layout) -> Bytes {
         let mut out = Vec::new();
         out.put_i64(self.log_start);
         out.put_i64(self.end);
@@ -142,11 +170,7 @@ impl Manifest {
         out.put_i64(self.trimmed_ms.unwrap_or(-1));
         out.put_i64(self.refreshed_ms);
         out.put_i64(self.compacted_upto);
-
-        out.put_u32(self.rows.len() as u32);
-        for row in &self.rows {
-            row.put(&mut out);
-        }
+        put_list(&mut out, &layout.listed.rows, Row::put);
 
         out.put_u32(self.epochs.len() as u32);
         for start in &self.epochs {
@@ -162,10 +186,14 @@ impl Manifest {
         }
 
         out.put_u8(self.may_be_released.into());
+        put_list(&mut out, &layout.listed.pages, Page::put);
+        self.removed.put(&mut out);
+        layout.removed.put(&mut out);
         out.into()
     }
 
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Corrupt> {
+    /// The manifest has no rows until [`Self::with_rows`].
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<(Self, Layout), Corrupt> {
         let mut manifest = Self {
             log_start: bytes.try_get_i64()?,
             end: bytes.try_get_i64()?,
@@ -190,7 +218,23 @@ impl Manifest {
         }
         manifest.may_be_released = bytes.try_get_u8()? != 0;
 
-        if manifest.is_contiguous() { Ok(manifest) } else { Err(Corrupt("its objects are not contiguous")) }
+        let mut layout = Layout::default();
+        layout.listed.rows = std::mem::take(&mut manifest.rows);
+        if bytes.has_remaining() {
+            layout.listed.pages = get_list(&mut bytes, Page::get)?;
+            manifest.removed = Removed::get(&mut bytes)?;
+            layout.removed = Entries::get(&mut bytes)?;
+        }
+        Ok((manifest, layout))
+    }
+
+    /// Takes the rows of the manifest itself and of all its pages, in any order.
+    pub(crate) fn with_rows(mut self, listed: Vec<Row>, removed: Vec<Row>) -> Result<Self, Corrupt> {
+        self.rows = listed;
+        self.rows.sort_by_key(|row| row.base);
+        self.removed.rows = removed;
+        self.removed.rows.sort_by_key(|row| row.base);
+        if self.is_contiguous() { Ok(self) } else { Err(Corrupt("its objects are not contiguous")) }
     }
 
     pub(crate) fn is_contiguous(&self) -> bool {

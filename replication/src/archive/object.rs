@@ -44,6 +44,20 @@ impl Name {
         // Any other spelling, such as one with a suffix, is not a key of ours.
         (name.to_string() == text).then_some(name)
     }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.generation);
+        out.put_i32(self.epoch.get());
+        out.put_u128(self.random);
+    }
+
+    pub(super) fn get(bytes: &mut Bytes) -> Result<Self, Corrupt> {
+        Ok(Self {
+            generation: bytes.try_get_u32()?,
+            epoch: LeaderEpoch::new(bytes.try_get_i32()?),
+            random: bytes.try_get_u128()?,
+        })
+    }
 }
 
 impl fmt::Display for Name {
@@ -74,9 +88,7 @@ impl Row {
     }
 
     pub(super) fn put(&self, out: &mut Vec<u8>) {
-        out.put_u32(self.name.generation);
-        out.put_i32(self.name.epoch.get());
-        out.put_u128(self.name.random);
+        self.name.put(out);
         out.put_i64(self.base);
         out.put_i64(self.end);
         out.put_u64(self.bytes);
@@ -87,11 +99,7 @@ impl Row {
 
     pub(super) fn get(bytes: &mut Bytes) -> Result<Self, Corrupt> {
         let row = Self {
-            name: Name {
-                generation: bytes.try_get_u32()?,
-                epoch: LeaderEpoch::new(bytes.try_get_i32()?),
-                random: bytes.try_get_u128()?,
-            },
+            name: Name::get(bytes)?,
             base: bytes.try_get_i64()?,
             end: bytes.try_get_i64()?,
             bytes: bytes.try_get_u64()?,
@@ -294,6 +302,10 @@ impl Draft {
         self.aborted.extend(next.aborted);
         self.aborted.sort_unstable_by_key(|aborted| aborted.first_offset);
         self.aborted.dedup();
+    }
+
+    pub(crate) fn headers(&self) -> Vec<BatchHeader> {
+        self.blocks.iter().flat_map(|(_, batches)| headers(batches)).collect()
     }
 
     pub(crate) fn bytes(&self) -> usize {

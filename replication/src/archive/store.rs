@@ -9,12 +9,12 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use uuid::Uuid;
 
+pub(crate) use super::stored::Stored;
 use super::{
     MARKER, Prefix,
     cache::Cache,
     check::BLOCKS_PER_REQUEST,
     document::{Document, Writer},
-    manifest::Manifest,
     object::{Block, Draft, Index, Name, Row, batches_in},
     unseal,
 };
@@ -108,43 +108,6 @@ impl Store {
     fn failed(&self, action: &str, key: &str, error: &BucketError) -> ReplicationError {
         lock(&self.traffic).failures += 1;
         ReplicationError::Bucket(format!("cannot {action} {key}: {error}"))
-    }
-}
-
-/// A manifest as it is in the bucket. A missing one is empty.
-#[derive(Clone)]
-pub(crate) struct Stored {
-    pub(crate) manifest: Arc<Manifest>,
-    pub(crate) writer: Writer,
-    /// The condition of the write that replaces it.
-    pub(crate) condition: Condition,
-    /// Whether it was made from the objects, because the stored one is missing or corrupt.
-    pub(crate) is_rebuilt: bool,
-}
-
-impl Stored {
-    pub(crate) fn exists(&self) -> bool {
-        self.condition != Condition::Absent
-    }
-
-    pub(crate) fn decode(
-        key: &str,
-        bytes: Option<Bytes>,
-        condition: Condition,
-    ) -> Result<Self, ReplicationError> {
-        let Some(bytes) = bytes else {
-            return Ok(Self {
-                manifest: Arc::default(),
-                writer: Writer::default(),
-                condition,
-                is_rebuilt: false,
-            });
-        };
-
-        let Document { writer, body, .. } =
-            Document::decode(key, &bytes).map_err(|corrupt| corrupt.of(key))?;
-        let manifest = Manifest::decode(body).map_err(|corrupt| corrupt.of(key))?;
-        Ok(Self { manifest: Arc::new(manifest), writer, condition, is_rebuilt: false })
     }
 }
 
@@ -296,34 +259,6 @@ impl Archive {
                 self.path(MARKER)
             ))
         })
-    }
-
-    pub(crate) async fn manifest(&self, prefix: Prefix) -> Result<Stored, ReplicationError> {
-        let key = prefix.manifest();
-        let (bytes, condition) = self.get(&key).await?;
-        Stored::decode(&key, bytes, condition)
-    }
-
-    /// Like `manifest`, but a corrupt one counts as empty, and its fault is returned too.
-    pub(crate) async fn manifest_or_fault(
-        &self,
-        prefix: Prefix,
-    ) -> Result<(Stored, Option<String>), ReplicationError> {
-        let key = prefix.manifest();
-        let (bytes, condition) = self.get(&key).await?;
-        let error = match Stored::decode(&key, bytes.clone(), condition.clone()) {
-            Ok(stored) => return Ok((stored, None)),
-            Err(error) => error,
-        };
-
-        // If a second download differs, the bytes were changed on their way, and the manifest may be intact.
-        let (again, _) = self.get(&key).await?;
-        if again != bytes {
-            return Err(error);
-        }
-
-        let empty = Stored::decode(&key, None, condition)?;
-        Ok((empty, Some(format!("{key} is corrupt"))))
     }
 
     /// A partition's data objects, whether or not the manifest lists them.

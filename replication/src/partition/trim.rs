@@ -14,7 +14,9 @@ use super::{
     marks::{Boundary, Marks},
 };
 use crate::{
-    ReplicationError, lock,
+    ReplicationError,
+    archive::removed::{Expiry, Retention},
+    lock,
     raft::{
         entry::{Applied, Payload, Proposal, to_raft},
         snapshot::Members,
@@ -158,6 +160,8 @@ impl Partition {
             reason: self.retention_reason(config, &scope, log_start),
         };
 
+        self.remote
+            .note_expiry(Expiry { offsets: offsets.log_start..log_start, retention: Retention::of(config) });
         self.trim_unguarded(log_start).await?;
         Ok(Some(expired))
     }

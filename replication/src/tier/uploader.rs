@@ -6,13 +6,14 @@
 //!         └─ after any failure, because a failed write may still take effect
 //! ```
 //! `session` loads and replaces the manifest, and `schedule` decides what is due. `uploads` chooses the offsets of the
-//! objects, and `packing` reads them from the log. `repairs` checks objects, and replaces bad ones. `gaps` finds the
+//! objects, `packing` reads them from the log, and `puts` sends them. `removed` brings deleted records back. `repairs` checks objects, and replaces bad ones. `gaps` finds the
 //! objects that the log must not replace, and `patching` saves what is intact of those.
 
 mod gaps;
 mod packing;
 mod patching;
 mod puts;
+mod removed;
 mod repairs;
 mod schedule;
 mod session;
@@ -27,18 +28,23 @@ use std::{
 use log_store::LeaderEpoch;
 use tokio::{sync::MutexGuard, time::Instant};
 
+pub use self::removed::Removed;
 pub(super) use self::schedule::Circumstances;
-use self::session::Session;
+use self::session::{PAGES_LEVEL, Session};
 use super::{
     PartitionStatus, Pending, TierState,
     resources::{Problem, Resources},
 };
-use crate::{Offsets, Partition, ReplicationError, archive::manifest::LOST_START, lock};
+use crate::{
+    Offsets, Partition, ReplicationError, archive::manifest::LOST_START, lock, metadata::features::TIER,
+};
 
 /// How often a command that waits for the session checks that this node still leads.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause before work is repeated that a trim has overtaken.
 const OVERTAKEN_PAUSE: Duration = Duration::from_millis(100);
+/// A manifest with this many objects has about 280 kB.
+const LONG_MANIFEST: usize = 4096;
 
 /// The uploader of one partition in one leader epoch.
 pub(super) struct Handle {
@@ -49,6 +55,8 @@ pub(super) struct Handle {
     session: Arc<tokio::sync::Mutex<Option<Session>>>,
     /// Held from before a release asks for the topic's settings until it has ended.
     releasing: tokio::sync::Mutex<()>,
+    /// Held by a copy of removed records, so that its repeat waits for it.
+    copying: tokio::sync::Mutex<()>,
     view: Mutex<View>,
 }
 
@@ -81,6 +89,7 @@ impl Handle {
             epoch,
             session: Arc::default(),
             releasing: tokio::sync::Mutex::default(),
+            copying: tokio::sync::Mutex::default(),
             view: Mutex::default(),
         })
     }
@@ -216,6 +225,15 @@ impl Handle {
         let uploaded_end = session.stored.manifest.end;
         *slot = Some(session);
         Ok(uploaded_end)
+    }
+
+    /// Whether the manifest is so long that it needs a feature level which the cluster lacks.
+    pub(super) fn needs_pages(&self) -> bool {
+        let Some(manifest) = self.partition.remote.manifest(self.epoch) else { return false };
+        let image = self.resources.context.metadata();
+        manifest.rows.len() + manifest.removed.rows.len() >= LONG_MANIFEST
+            && image.owns_archive()
+            && image.features.level(TIER) < PAGES_LEVEL
     }
 
     /// Why a compacted topic is not compacted, if it has released records.

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::{bucket_url, detach::Detach, dispatch, is_in_bucket, is_uploaded};
 pub use super::{
     dispatch::{Item, Progress},
+    long_histories::allow_long_histories,
     status::{PartitionStatus, Status, Storage},
     work::{Outcome, Task},
 };

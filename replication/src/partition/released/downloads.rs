@@ -19,7 +19,7 @@ use crate::{
     Partition,
     Readiness::{self, Pending, Ready},
     ReplicationError,
-    archive::{manifest::Manifest, object::Row, store::Archive},
+    archive::{manifest::Manifest, object::Row, removed::Expiry, store::Archive},
     lock, tasks,
 };
 
@@ -33,6 +33,8 @@ pub(crate) struct Remote {
     paces: Mutex<Paces>,
     /// Held by a compaction and by an upload. A tombstone must not go between the uploads of two objects.
     cleaning: tokio::sync::Mutex<()>,
+    /// The latest offsets that this replica has deleted by retention.
+    expiry: Mutex<Option<Expiry>>,
 }
 
 #[derive(Default)]
@@ -81,6 +83,16 @@ impl Remote {
         known.manifest = Some(CachedManifest { epoch, manifest: Arc::clone(manifest) });
         known.published += 1;
         known.last_load = None;
+    }
+
+    /// Tells the uploader that these offsets are not deleted by a trim.
+    pub(crate) fn note_expiry(&self, expiry: Expiry) {
+        let mut latest = lock(&self.expiry);
+        *latest = Some(expiry.after(latest.take()));
+    }
+
+    pub(crate) fn expiry(&self) -> Option<Expiry> {
+        lock(&self.expiry).clone()
     }
 
     pub(crate) fn forget(&self) {

@@ -108,16 +108,19 @@ impl Packed {
         self.draft.offsets = range.start..next;
         self.draft.last_append_ms = partition.log().appended_ms(next - 1);
         self.draft.aborted = partition.ended_in(range.start..next, Waiting::ForDisk)?.unwrap_or_default();
+        self.note_outcomes(next.max(known_end));
+        Ok(())
+    }
 
-        // Below the last stable offset, a transaction that is not aborted is committed.
+    /// Below the last stable offset, a transaction that is open at `end` and not aborted is committed.
+    pub(super) fn note_outcomes(&mut self, end: i64) {
         for aborted in &self.draft.aborted {
-            if aborted.last_offset >= next.max(known_end)
+            if aborted.last_offset >= end
                 && let Some(open) = self.cut.get_mut(&aborted.producer_id)
             {
                 open.commits = false;
             }
         }
-        Ok(())
     }
 
     /// Checks the batches that were read from offset `next` on, and adds them as a block. Returns the offset after them.
@@ -172,7 +175,7 @@ impl Packed {
     }
 
     /// Updates what the manifest needs to know of the batches. `cut` already reflects those below `known_end`.
-    fn note(&mut self, header: &BatchHeader, known_end: i64) {
+    pub(super) fn note(&mut self, header: &BatchHeader, known_end: i64) {
         self.has_holes |= has_holes(header);
         self.last_crc = comparable_crc(header);
         if header.next_offset() <= known_end {

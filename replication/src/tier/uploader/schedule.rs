@@ -8,8 +8,12 @@ use super::{Handle, session::Session};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    Offsets, ReplicationError, archive::manifest::Manifest, lock, metadata::MetadataImage,
-    replicas::log_config, tier::resources::Resources,
+    Offsets, ReplicationError,
+    archive::{manifest::Manifest, removed::Retention},
+    lock,
+    metadata::MetadataImage,
+    replicas::log_config,
+    tier::resources::Resources,
 };
 
 /// A full disk does not close an active segment below one part in this many of an object.
@@ -32,6 +36,8 @@ pub(crate) struct Circumstances {
     pub(crate) is_pressed: bool,
     /// The offset that an operator waits for.
     pub(crate) flushed_upto: Option<i64>,
+    /// Whether an operator wants the deleted records erased now.
+    pub(crate) purges: bool,
 }
 
 impl Circumstances {
@@ -43,6 +49,7 @@ impl Circumstances {
             delete_delay_ms: context.metadata().remote_delete_delay_ms(context.node_id()),
             is_pressed: false,
             flushed_upto: None,
+            purges: false,
         }
     }
 
@@ -51,8 +58,13 @@ impl Circumstances {
         self.interval.saturating_mul(10).min(Duration::from_secs(30))
     }
 
+    /// The delay has passed for all that happened up to this time.
+    pub(super) fn passed_ms(self) -> i64 {
+        self.now_ms.saturating_sub(self.delete_delay_ms)
+    }
+
     fn has_delay_passed(self, since_ms: i64) -> bool {
-        self.now_ms.saturating_sub(since_ms) >= self.delete_delay_ms
+        since_ms <= self.passed_ms()
     }
 }
 
@@ -60,7 +72,7 @@ impl Circumstances {
 pub(super) struct Plan {
     /// Remove all of the partition's records from the bucket.
     discards: bool,
-    /// Write the manifest, so that unlisted objects can be deleted, or because the topic has become compacted.
+    /// Write the manifest, so that objects can be deleted, or because the topic's retention or cleanup policy has changed.
     sweeps: bool,
     /// Record the log start offset.
     trims: bool,
@@ -117,7 +129,11 @@ impl Handle {
         // A repair that loses the start of a compacted log must not take it for released.
         let has_become_backup =
             manifest.may_be_released && config.cleanup_policy.compact && log_start == offsets.local_start;
-        let mut plan = Plan { sweeps: !session.unlisted.is_empty() || has_become_backup, ..Plan::default() };
+        let has_unlisted = !session.unlisted.is_empty() || !session.unlisted_pages.is_empty();
+        let is_outdated = session.stored.exists()
+            && !self.partition.is_internal()
+            && manifest.removed.is_outdated(Retention::of(&config), circumstances.passed_ms());
+        let mut plan = Plan { sweeps: has_unlisted || has_become_backup || is_outdated, ..Plan::default() };
         if config.remote.discards() {
             plan.discards = !manifest.rows.is_empty();
             return Ok(plan);
@@ -191,7 +207,7 @@ impl Handle {
     }
 
     /// Released objects cannot be merged. The more a partition has, the longer its last small ones therefore stay local.
-    /// A quiet partition with a short local retention would otherwise reach the limit of objects within a year.
+    /// A quiet partition with a short local retention would otherwise get 100,000 objects a year.
     fn releasable_end(&self, manifest: &Manifest, now_ms: i64) -> Result<i64, ReplicationError> {
         let delay_hours = (manifest.rows.len() / OBJECTS_PER_HOUR_OF_DELAY.get()).min(MAX_DELAY_HOURS);
         if delay_hours == 0 {
@@ -276,7 +292,9 @@ impl Handle {
             coverage::mark_if("a full disk releases records", || circumstances.is_pressed);
             self.release(session, local_start).await?;
         }
-        if plan.cuts {
+        if circumstances.purges {
+            self.purge_removed(session).await?;
+        } else if plan.cuts {
             self.cut_first_object(session).await?;
         }
 

@@ -11,17 +11,24 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     Offsets, ReplicationError,
     archive::{
-        document::{Document, Writer},
+        document::Writer,
         manifest::{Manifest, comparable_crc},
-        object::Name,
+        object::{Name, Row},
+        pages,
+        removed::Removed,
         store::{Archive, Stored},
+        stored::Writing,
     },
     lock,
+    metadata::features::TIER,
 };
 
 /// A session is renewed after this long. That finds a manifest that has vanished, and objects that have arrived late.
 const MAX_AGE: Threshold<Duration> =
     Threshold::new("upload session", Duration::from_secs(2)..=Duration::from_secs(86_400));
+
+/// The level of `tier.version` from which manifests have pages.
+pub(super) const PAGES_LEVEL: i16 = 2;
 
 /// A manifest that fits the log, and since whose loading no request has failed.
 pub(super) struct Session {
@@ -33,6 +40,8 @@ pub(super) struct Session {
     pub(super) has_written: bool,
     /// The objects to delete after the next write of the manifest, unless that lists them.
     pub(super) unlisted: BTreeSet<Name>,
+    /// The same for pages, which no later manifest lists again.
+    pub(super) unlisted_pages: BTreeSet<Name>,
     /// Reported at the end of a run, so that a bucket which rejects deletes still takes uploads.
     pub(super) failed_delete: Option<ReplicationError>,
     /// When the manifest last got all that was stable.
@@ -55,6 +64,7 @@ impl Session {
             stored,
             has_written: false,
             unlisted: BTreeSet::new(),
+            unlisted_pages: BTreeSet::new(),
             failed_delete: None,
             caught_up: None,
             loaded: Instant::now(),
@@ -108,17 +118,25 @@ impl Handle {
 
     /// Uploads the missing objects again, and notes for deletion those that the manifest does not list.
     async fn compare_with_listing(&self, session: &mut Session, own: Writer) -> Result<(), ReplicationError> {
-        session.unlisted.extend(session.archive.objects(self.partition.prefix()).await?);
-        let mut missing = Vec::new();
-        for row in &session.stored.manifest.rows {
-            let exists = session.unlisted.remove(&row.name);
-            if !exists {
-                missing.push(*row);
-            }
+        for key in session.archive.list(&self.partition.prefix().directory()).await?.objects {
+            session.unlisted.extend(Name::parse(&key));
+            session.unlisted_pages.extend(key.strip_prefix(pages::KEY_PREFIX).and_then(Name::parse));
+        }
+
+        let manifest = &session.stored.manifest;
+        let missing: Vec<Row> =
+            manifest.rows.iter().filter(|row| !session.unlisted.contains(&row.name)).copied().collect();
+        for row in manifest.kept_rows() {
+            session.unlisted.remove(&row.name);
+        }
+        for name in session.stored.page_names() {
+            session.unlisted_pages.remove(&name);
         }
 
         // A later leader may be about to list its objects.
-        session.unlisted.retain(|name| (name.generation, name.epoch) <= (own.generation, own.epoch));
+        let is_own_or_earlier = |name: &Name| (name.generation, name.epoch) <= (own.generation, own.epoch);
+        session.unlisted.retain(is_own_or_earlier);
+        session.unlisted_pages.retain(is_own_or_earlier);
         coverage::mark_if("an object was uploaded but not listed", || !session.unlisted.is_empty());
 
         for row in missing {
@@ -233,12 +251,27 @@ impl Handle {
         Ok(differs)
     }
 
-    /// Replaces the manifest, and then deletes the objects that it does not list.
+    /// Replaces the manifest, and then deletes the objects that it neither lists nor keeps for the delay.
     pub(super) async fn commit(
         &self,
         session: &mut Session,
-        mut manifest: Manifest,
+        manifest: Manifest,
     ) -> Result<(), ReplicationError> {
+        let mut manifest = self.completed(session, manifest)?;
+        manifest.removed = if self.partition.is_internal() {
+            Removed::default()
+        } else {
+            Removed::after(&session.stored.manifest, manifest.log_start, &self.rules())
+        };
+        self.replace(session, manifest).await
+    }
+
+    /// Adds what the manifest says of the log, and checks it.
+    pub(super) fn completed(
+        &self,
+        session: &Session,
+        mut manifest: Manifest,
+    ) -> Result<Manifest, ReplicationError> {
         manifest.may_be_released = self.partition.log().config().releases()
             || (self.partition.has_released() && !self.partition.has_lost_start(&session.stored.manifest));
         manifest.epochs = self.partition.epochs_in(manifest.log_start..manifest.end);
@@ -257,28 +290,41 @@ impl Handle {
             "{:?} with {offsets:?} was about to get {manifest:?}",
             self.partition
         );
+        Ok(manifest)
+    }
 
+    pub(super) fn writing(&self, writer: Writer) -> Writing {
+        let may_use_pages = self.resources.context.metadata().features.level(TIER) >= PAGES_LEVEL;
+        Writing { writer, now_ms: self.partition.now_ms(), may_use_pages }
+    }
+
+    /// The write of `commit`, for a complete manifest.
+    pub(super) async fn replace(
+        &self,
+        session: &mut Session,
+        manifest: Manifest,
+    ) -> Result<(), ReplicationError> {
         let prefix = self.partition.prefix();
-        let writer = session.writer();
-        let document = Document { writer, written_ms: self.partition.now_ms(), body: manifest.encode() };
-        let condition = session.stored.condition.clone();
+        let before = session.stored.clone();
         test_hook! {
-            let condition = if planted::has(Bug::ManifestWithoutCondition) { crate::bucket::Condition::None } else { condition };
+            let before = if planted::has(Bug::ManifestWithoutCondition) { Stored { condition: crate::bucket::Condition::None, ..before } } else { before };
         }
-        let condition = session.archive.put_document(&prefix.manifest(), &document, condition).await?;
+        let (stored, old_pages) =
+            session.archive.put_manifest(prefix, &before, manifest, self.writing(session.writer())).await?;
 
-        let before = &session.stored.manifest.rows;
-        let kept = before.iter().zip(&manifest.rows).take_while(|(old, new)| old.name == new.name).count();
-        session.unlisted.extend(before[kept..].iter().map(|row| row.name));
-        for row in &manifest.rows {
+        session.unlisted.extend(dropped(&before.manifest.rows, &stored.manifest.rows));
+        session.unlisted.extend(dropped(&before.manifest.removed.rows, &stored.manifest.removed.rows));
+        for row in stored.manifest.kept_rows() {
             session.unlisted.remove(&row.name);
         }
-        session.stored = Stored { manifest: Arc::new(manifest), writer, condition, is_rebuilt: false };
+        session.unlisted_pages.extend(old_pages);
+        session.stored = stored;
         session.has_written = true;
         self.publish(&session.stored.manifest).await?;
 
-        let unlisted = std::mem::take(&mut session.unlisted);
-        let keys: Vec<_> = unlisted.into_iter().map(|name| prefix.object(name)).collect();
+        let objects = std::mem::take(&mut session.unlisted).into_iter().map(|name| prefix.object(name));
+        let pages = std::mem::take(&mut session.unlisted_pages).into_iter().map(|name| prefix.page(name));
+        let keys: Vec<_> = objects.chain(pages).collect();
         if let Err(error) = session.archive.delete(&keys).await {
             session.failed_delete = Some(error);
         }
@@ -298,4 +344,17 @@ impl Handle {
         }
         Ok(())
     }
+}
+
+/// The objects of `old` that `new` does not have at the same offset.
+fn dropped(old: &[Row], new: &[Row]) -> Vec<Name> {
+    let mut new = new.iter().peekable();
+    let mut names = Vec::new();
+    for row in old {
+        while new.next_if(|other| other.base < row.base).is_some() {}
+        if new.peek().is_none_or(|other| other.name != row.name) {
+            names.push(row.name);
+        }
+    }
+    names
 }

@@ -3,6 +3,7 @@
 
 mod bucket;
 mod readers;
+mod removed;
 
 use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
@@ -64,7 +65,7 @@ fn tier_options(bucket: &FaultyBucket) -> TierOptions {
         bucket: Arc::new(bucket.clone()),
         url: "s3://simulated".to_owned(),
         cache_bytes: Threshold::new("remote cache", 16_000..=1 << 20).get(),
-        upload_bytes: Threshold::new("upload memory", 2000..=1 << 20).get(),
+        upload_bytes: Threshold::new("upload memory", 12_000..=12 << 20).get(),
         group_topic: "__consumer_offsets",
         redact_mirror: |_, value| Some(value.clone()),
     }
@@ -101,6 +102,7 @@ impl History {
         while self.cluster.elected().await.tier().flush_metadata().await.is_err() {
             sleep_ms(100).await;
         }
+        self.allow_pages().await;
         let cluster = &self.cluster;
         let consume = |client| {
             readers::consume(
@@ -232,6 +234,7 @@ impl History {
             self.lose_an_object().await;
         }
         assert_eq!(self.drill(self.cluster.seed % 4 == 1), ends, "seed {}", self.cluster.seed);
+        self.copy_and_purge_removed().await;
         if self.cluster.seed % 6 == 2 {
             self.lose_the_manifest().await;
         }

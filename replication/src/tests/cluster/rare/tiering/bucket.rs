@@ -12,7 +12,12 @@ use log_store::batch::crc32c;
 use uuid::Uuid;
 
 use crate::{
-    archive::{manifest::Manifest, store::Stored},
+    archive::{
+        document::Document,
+        manifest::Manifest,
+        object::Row,
+        pages::{Entries, KEY_PREFIX},
+    },
     bucket::{Bucket, BucketError, Condition, Listing, Request, Version},
     lock, tasks,
     tests::cluster::{SeededRng, sleep_ms},
@@ -55,8 +60,23 @@ fn version(bytes: &[u8]) -> Version {
 
 impl State {
     fn manifest_at(&self, path: &str) -> Option<Arc<Manifest>> {
-        let bytes = self.objects.get(path)?.clone();
-        Some(Stored::decode(path.split_once('/')?.1, Some(bytes), Condition::None).unwrap().manifest)
+        let document = Document::decode(path.split_once('/')?.1, self.objects.get(path)?).unwrap();
+        let (manifest, layout) = Manifest::decode(document.body).unwrap();
+        let directory = path.rsplit_once('/')?.0;
+        let listed = self.rows_of(directory, layout.listed)?;
+        let removed = self.rows_of(directory, layout.removed)?;
+        Some(Arc::new(manifest.with_rows(listed, removed).unwrap()))
+    }
+
+    /// `None` if a page is missing.
+    fn rows_of(&self, directory: &str, mut entries: Entries) -> Option<Vec<Row>> {
+        while let Some(page) = entries.pages.pop() {
+            let path = format!("{directory}/{KEY_PREFIX}{}", page.name);
+            let content = Entries::decode_page(path.split_once('/')?.1, self.objects.get(&path)?).unwrap();
+            entries.rows.extend(content.rows);
+            entries.pages.extend(content.pages);
+        }
+        Some(entries.rows)
     }
 
     pub(super) fn manifest_path(&self, topic: Uuid) -> Option<String> {
@@ -70,14 +90,23 @@ impl State {
 
     fn check_directory_of(&mut self, key: &str) {
         let directory = key.rsplit_once('/').unwrap().0;
-        let Some(manifest) = self.manifest_at(&format!("{directory}/manifest")) else { return };
-        if let Some(row) =
-            manifest.rows.iter().find(|it| !self.objects.contains_key(&format!("{directory}/{}", it.name)))
-        {
-            self.violations
-                .entry(directory.to_owned())
-                .or_insert(format!("{row:?} is missing after a change of {key}"));
+        let path = format!("{directory}/manifest");
+        if !self.objects.contains_key(&path) {
+            return;
         }
+
+        let missing = match self.manifest_at(&path) {
+            Some(manifest) => {
+                let is_missing =
+                    |row: &&Row| !self.objects.contains_key(&format!("{directory}/{}", row.name));
+                let Some(row) = manifest.kept_rows().find(is_missing) else { return };
+                format!("{row:?}")
+            }
+            None => "a page".to_owned(),
+        };
+        self.violations
+            .entry(directory.to_owned())
+            .or_insert(format!("{missing} is missing after a change of {key}"));
     }
 
     /// Flips a bit, cuts the bytes short, or takes them from another object.

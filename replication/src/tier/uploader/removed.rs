@@ -1,0 +1,220 @@
+//! The records that a trim or a lowered retention has deleted, while the bucket still keeps them: what there is, a copy
+//! from which a topic can be made, and their erasure. `crate::archive::removed` decides which are kept.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use log_store::{EpochStart, coverage, mirror::Continuation};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::{
+    Circumstances, Handle,
+    packing::Packed,
+    puts::{ATTEMPTS, Puts},
+    session::Session,
+};
+use crate::{
+    Partition, ReplicationError,
+    archive::{
+        Prefix,
+        manifest::Manifest,
+        object::{Draft, Row},
+        removed::{self, Retention, Rules},
+        retry::retried,
+        store::Archive,
+    },
+    tier::{Pending, Tier},
+};
+
+/// A copy writes its manifest this often, so that a repeat loses little.
+const COPY_ROUND: Duration = Duration::from_secs(5);
+
+/// What can be brought back of a partition.
+#[derive(Clone, Debug)]
+pub struct Removed {
+    pub offsets: Range<i64>,
+    /// The size of their objects, which may have other records too.
+    pub bytes: u64,
+    /// When the first of them leave the bucket.
+    pub expires_ms: i64,
+}
+
+/// These are called on the partition's leader.
+impl Tier {
+    pub fn removed(&self, partition: &Arc<Partition>) -> Pending<Option<Removed>> {
+        let handle = self.uploader(partition);
+        self.spawn(async move { handle?.describe_removed().await })
+    }
+
+    /// Erases all records below the log start offset from the bucket.
+    pub fn purge(&self, partition: &Arc<Partition>) -> Pending<()> {
+        let handle = self.uploader(partition);
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move {
+            keeper.require_writable().await?;
+            handle?.purge().await
+        })
+    }
+
+    /// Writes the removed records and their manifest to the same partition of another topic's directory, and returns their
+    /// offsets. A repeat continues.
+    pub fn copy_removed(&self, partition: &Arc<Partition>, directory: Uuid) -> Pending<Range<i64>> {
+        let handle = self.uploader(partition);
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move {
+            keeper.require_writable().await?;
+            handle?.copy_removed(directory).await
+        })
+    }
+}
+
+impl Handle {
+    pub(super) fn rules(&self) -> Rules {
+        Rules {
+            retention: Retention::of(&self.partition.log().config()),
+            expiry: self.partition.remote.expiry(),
+            now_ms: self.partition.now_ms(),
+            passed_ms: Circumstances::new(&self.resources).passed_ms(),
+        }
+    }
+
+    /// The manifest, and what it keeps once it has the latest trim.
+    async fn current_removed(&self) -> Result<(Arc<Manifest>, removed::Removed), ReplicationError> {
+        let manifest = match self.partition.remote.manifest(self.epoch) {
+            Some(manifest) => manifest,
+            None => self.partition.archive()?.manifest(self.partition.prefix()).await?.manifest,
+        };
+        let log_start = self.offsets()?.log_start.max(manifest.log_start);
+        let removed = removed::Removed::after(&manifest, log_start, &self.rules());
+        Ok((manifest, removed))
+    }
+
+    async fn describe_removed(&self) -> Result<Option<Removed>, ReplicationError> {
+        let is_clone = self.resources.writer(self.epoch).is_err();
+        if is_clone || self.partition.is_internal() || !self.resources.concerns(&self.partition) {
+            return Ok(None);
+        }
+
+        let (_, removed) = self.current_removed().await?;
+        let parts = joined(&removed.rows);
+        let (Some(first), Some(last), Some(first_ms)) = (parts.first(), parts.last(), removed.first_ms())
+        else {
+            return Ok(None);
+        };
+        Ok(Some(Removed {
+            offsets: first.base..last.end,
+            bytes: parts.iter().map(|row| row.bytes).sum(),
+            expires_ms: first_ms.saturating_add(Circumstances::new(&self.resources).delete_delay_ms),
+        }))
+    }
+
+    async fn purge(&self) -> Result<(), ReplicationError> {
+        let mut slot = self.lock_session().await?;
+        let circumstances = Circumstances { purges: true, ..Circumstances::new(&self.resources) };
+        self.run(&mut slot, circumstances).await.map(drop)
+    }
+
+    pub(super) async fn purge_removed(&self, session: &mut Session) -> Result<(), ReplicationError> {
+        if !session.stored.exists() {
+            return Ok(());
+        }
+
+        let mut manifest = Manifest::clone(&session.stored.manifest);
+        manifest.trim_to(self.offsets()?.log_start, self.partition.now_ms());
+        let mut manifest = self.completed(session, manifest)?;
+        manifest.removed = removed::Removed::purged(self.rules().retention);
+        self.replace(session, manifest).await?;
+        self.cut_first_object(session).await
+    }
+
+    async fn copy_removed(&self, directory: Uuid) -> Result<Range<i64>, ReplicationError> {
+        let _turn = self.copying.lock().await;
+        let writer = self.resources.writer(self.epoch)?;
+        let archive = self.partition.archive()?;
+        let target = Prefix { topic: directory, ..self.partition.prefix() };
+        let (source, removed) = self.current_removed().await?;
+        let parts = joined(&removed.rows);
+
+        let mut stored = retried(&|| Box::pin(archive.manifest(target))).await?;
+        if !stored.exists() {
+            let start = parts.first().map_or(0, |first| first.base);
+            let empty = Manifest { may_be_released: source.may_be_released, ..Manifest::empty_at(start) };
+            (stored, _) = archive.put_manifest(target, &stored, empty, self.writing(writer)).await?;
+        }
+
+        let mut parts = parts.into_iter().peekable();
+        while parts.peek().is_some() {
+            let mut manifest = Manifest::clone(&stored.manifest);
+            let begun = Instant::now();
+            let mut puts = Puts::default();
+            while begun.elapsed() < COPY_ROUND
+                && let Some(&part) = parts.peek()
+            {
+                if part.end <= manifest.end {
+                    parts.next();
+                    continue;
+                }
+
+                coverage::mark("removed records are copied");
+                let memory = puts.during(self.resources.admit(part.bytes as usize)).await?;
+                let draft = puts.during(self.draft_from(&archive, part, manifest.end)).await??;
+                let draft = continue_with(&mut manifest, draft);
+                let put = self.prepare(&archive, target, archive.new_name(writer), draft, ATTEMPTS);
+                manifest.rows.push(put.row);
+                puts.start(put, memory);
+            }
+            puts.finish().await?;
+
+            // An append dissolves no page.
+            (stored, _) = archive.put_manifest(target, &stored, manifest, self.writing(writer)).await?;
+        }
+        Ok(stored.manifest.log_start..stored.manifest.end)
+    }
+
+    /// The batches of `part` from offset `from` on, or empty ones up to it if the offsets between were not kept.
+    async fn draft_from(&self, archive: &Archive, part: Row, from: i64) -> Result<Draft, ReplicationError> {
+        if from >= part.base {
+            let rest = Row { base: from, ..part };
+            return retried(&|| Box::pin(archive.download(self.partition.prefix(), &rest))).await;
+        }
+
+        let mut draft = Draft::default();
+        let gap = Continuation::toward(from, part.base);
+        for batch in gap.batches {
+            draft.push(batch.to_bytes());
+        }
+        draft.offsets = from..gap.next_offset;
+        draft.last_append_ms = part.last_append_ms;
+        Ok(draft)
+    }
+}
+
+/// Joins the adjacent parts of each object.
+fn joined(rows: &[Row]) -> Vec<Row> {
+    let mut parts: Vec<Row> = Vec::new();
+    for row in rows {
+        match parts.last_mut() {
+            Some(last) if last.name == row.name && last.end == row.base => last.end = row.end,
+            _ => parts.push(*row),
+        }
+    }
+    parts
+}
+
+/// Moves the manifest's end behind the draft. A log cannot end within a batch, so the draft gets the rest of its last one.
+fn continue_with(manifest: &mut Manifest, draft: Draft) -> Draft {
+    let mut packed = Packed { draft, cut: std::mem::take(&mut manifest.cut), ..Packed::default() };
+    for header in packed.draft.headers() {
+        packed.note(&header, manifest.end);
+        packed.draft.offsets.end = packed.draft.offsets.end.max(header.next_offset());
+        if manifest.last_epoch().is_none_or(|last| last < header.leader_epoch()) {
+            let start_offset = header.base_offset.max(manifest.end);
+            manifest.epochs.push(EpochStart { epoch: header.leader_epoch(), start_offset });
+        }
+    }
+
+    manifest.end = packed.draft.offsets.end;
+    packed.note_outcomes(manifest.end);
+    manifest.cut = packed.cut;
+    packed.draft
+}
