@@ -114,7 +114,7 @@ impl<'a> RunningGroup<'a> {
         let group = &self.members.group;
         let mut line = format!("group {command} {group} {arguments}").trim_end().to_owned();
         // A sink makes its first commit after a minute.
-        if group.starts_with("connect-") && command == "pause" {
+        if group.starts_with("connect-") && command != "resume" {
             line.push_str(" --uncommitted start");
         }
         self.setup.run(&line)
