@@ -12,6 +12,7 @@ mod mirrored;
 mod pauses;
 mod replay;
 mod restored;
+pub(crate) mod rewound;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},

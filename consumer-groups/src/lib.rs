@@ -41,6 +41,7 @@ pub mod transactions;
 pub use coordinator::cached::{CachedPosition, Lowered, Survivors};
 pub use coordinator::carried::{Carried, SEEK_GENERATION, Seek, first_partition_count};
 pub use coordinator::memory::{ENTRY_BYTES, MEMORY_PER_BYTE};
+pub use coordinator::rewound::{RestoredLog, RestoredTopic, Rewound};
 pub use coordinator::{Coordinator, GroupConfig, Outcome, StoredOffset};
 pub use error::{GroupError, RecordError};
 pub use producer::{Producer, ProducerId};

@@ -2,16 +2,18 @@
 //!
 //! ```text
 //!  <archive ID>/archive                       a marker: a node that does not find it writes nothing
-//!              /cluster                       the metadata
+//!              /cluster                       the metadata, and the `checkpoint` of the groups' offsets
+//!              /offsets-<name>                a snapshot that the checkpoint lists
 //!              /<topic ID>/<partition>/manifest
 //!              /<topic ID>/<partition>/<generation>-<leader epoch>-<random>      record batches
 //!              /<topic ID>/<partition>/page-<such a name>                        a part of a long manifest
 //! ```
-//! The first three are `document`s, which are replaced on a condition. A data `object` and a page never change. Each checksum also
+//! The marker, the metadata and the manifests are `document`s, which are replaced on a condition. The others never change. Each checksum also
 //! covers the key, so an object in the wrong place counts as corrupt. `crate::tier` has the rules for writers.
 
 pub(crate) mod cache;
 pub(crate) mod check;
+pub(crate) mod checkpoint;
 pub(crate) mod cluster;
 pub(crate) mod document;
 pub(crate) mod manifest;
@@ -104,7 +106,10 @@ fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: fn(&T, &mut Vec<u8>)) {
 }
 
 /// Reads a `u32` count and that many items. Memory is allocated only for those that are there.
-fn get_list<T>(bytes: &mut Bytes, get: fn(&mut Bytes) -> Result<T, Corrupt>) -> Result<Vec<T>, Corrupt> {
+pub(crate) fn get_list<T>(
+    bytes: &mut Bytes,
+    get: fn(&mut Bytes) -> Result<T, Corrupt>,
+) -> Result<Vec<T>, Corrupt> {
     let mut items = Vec::new();
     for _ in 0..bytes.try_get_u32()? {
         items.push(get(bytes)?);

@@ -23,6 +23,10 @@ pub fn archive(input: &[u8]) {
     let _ = Document::decode("", &sealed);
     let _ = Row::from_header("", &sealed);
     let _ = ClusterBackup::decode(bytes.clone());
+    let _ = crate::archive::checkpoint::Checkpoint::decode(bytes.clone());
+    let _ = crate::archive::checkpoint::split_batches(bytes.clone());
+    let _ = crate::tier::checkpoints::messages::Request::decode(bytes.clone());
+    let _ = crate::tier::checkpoints::messages::Answer::decode_all(bytes.clone());
     let _ = Name::parse(&String::from_utf8_lossy(input));
     // The iterators parse lazily, so run them to their ends.
     for _header in headers(input) {}

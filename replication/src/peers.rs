@@ -154,10 +154,12 @@ pub(crate) enum NodeRequest {
     LogEnds,
     /// The controller tells a node that the given replicas have won unclean elections.
     LeadAlone,
+    /// From the controller: a step towards a checkpoint of the offsets in the bucket.
+    Checkpoint,
 }
 
 impl NodeRequest {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::NodeHeartbeat,
         Self::Leaders,
         Self::Register,
@@ -172,6 +174,7 @@ impl NodeRequest {
         Self::ReadIndex,
         Self::LogEnds,
         Self::LeadAlone,
+        Self::Checkpoint,
     ];
 
     fn kind(self) -> u8 {

@@ -1,28 +1,31 @@
 //! `alluvium restore`: builds a cluster of one node from the bucket alone.
 //!
 //! ```text
-//!  read the metadata -> with a take-over, fence the old writers -> read the manifests -> commit the metadata
-//!                    -> fill each replica from the bucket, and let it lead -> lower the group offsets
+//!  read the metadata -> with a take-over, fence the old writers -> read the checkpoint, then the manifests
+//!  -> commit the metadata -> fill each replica from the bucket, and let it lead -> lower the group offsets
 //! ```
 //! Without a take-over, nothing is written to the bucket, and the result is a clone that only reads it. A marker file keeps
 //! the server from starting before the end. An interrupted restore starts over.
 
 mod claim;
+mod offsets;
 pub mod seeds;
 mod source;
 
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use log_store::{
-    RecordBatch, ReplicaId,
+    ReplicaId,
     config::LogConfig,
     data_directory::{RESTORING, begin_restore, check_restorable},
 };
 use uuid::Uuid;
 
+pub use self::offsets::{GroupLog, LowerOffsets, Lowered};
 use self::{
     claim::Claim,
+    offsets::{Downloaded, Found, lower_group_offsets, note_ends},
     source::{ManifestAccess, Source},
 };
 use crate::{
@@ -32,7 +35,7 @@ use crate::{
     context::NodeContext,
     metadata::{
         ArchiveInfo, Configs, Gone, MetadataImage, MetadataRecord, Moves, TopicInfo,
-        record::UNKNOWN_DIRECTORIES, slice_bytes,
+        record::UNKNOWN_DIRECTORIES,
     },
     node::{Unopened, markers},
     recover::{NO_NODE, SKIPPED_IDS, SKIPPED_METADATA_REPLICAS, new_cluster_id},
@@ -42,10 +45,6 @@ use crate::{
 /// How often the download of one partition may start over.
 const MAX_RESTARTS: u32 = 8;
 const ACCEPT_LOSS: &str = "If the objects cannot be brought back, pass --accept-loss to restore the rest";
-
-/// Gets all batches of one restored partition of the group topic, in which no transaction is open, and the time. Returns
-/// the batches that lower the groups' offsets to the ends of the restored partitions.
-pub type LowerOffsets = fn(&[RecordBatch], &[RestoredPartition], i64) -> Result<Vec<RecordBatch>, String>;
 
 /// Reads these offsets of a job topic's partition. Returns the offsets of its unfinished jobs, in ascending order.
 pub type UnfinishedJobs = fn(&Arc<Partition>, Range<i64>) -> Result<Vec<i64>, String>;
@@ -72,6 +71,11 @@ pub struct Restored {
     pub cluster_id: String,
     pub source_cluster_id: String,
     pub metadata_uploaded_ms: i64,
+    /// The time of the restored offsets, up to which each uploaded partition is complete. `None` if the archive has no
+    /// checkpoint, so that the offsets may be newer than some partitions.
+    pub checkpoint_ms: Option<i64>,
+    /// See [`Lowered::restarted`]. A dry run does not find them.
+    pub restarted_groups: BTreeSet<Arc<str>>,
     pub users: usize,
     /// What was left out, with `Restore::accepts_loss`.
     pub losses: Vec<String>,
@@ -88,6 +92,10 @@ pub struct RestoredPartition {
     /// Whether the topic stays local, so that its records are copied to the disk.
     pub is_downloaded: bool,
     pub has_manifest: bool,
+    /// Whether the topic's settings have it uploaded.
+    pub is_uploaded: bool,
+    /// The offset that the bucket had reached at the checkpoint, or 0.
+    pub checkpoint_end: i64,
     /// The offsets that the topic's job queue must deliver, even if it has finished them.
     pub unfinished_jobs: Vec<i64>,
 }
@@ -113,16 +121,16 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
     }
 
     // A take-over that would be refused must not have fenced anything.
-    let mut checked = checked_manifests(&source, request, ManifestAccess::Read).await?;
+    let mut checked = checked_contents(&mut source, request, ManifestAccess::Read).await?;
     if !request.is_dry_run {
         begin_restore(&*options.disk, &options.data_dir, &wal_dir)?;
         claim.store(&options)?;
         if request.takes_over {
             source.fence(claim).await?;
-            checked = checked_manifests(&source, request, ManifestAccess::Fence).await?;
+            checked = checked_contents(&mut source, request, ManifestAccess::Fence).await?;
         }
     }
-    let CheckedManifests { manifests, losses } = checked;
+    let Contents { checkpoint, manifests, losses } = checked;
 
     let cluster_id =
         if request.takes_over { source.image.cluster_id.clone() } else { new_cluster_id(&*options.entropy) };
@@ -133,16 +141,22 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
         cluster_id: cluster_id.clone(),
         source_cluster_id: source.image.cluster_id.clone(),
         metadata_uploaded_ms: source.document.written_ms,
+        checkpoint_ms: None,
+        restarted_groups: BTreeSet::new(),
         users: count_users(&image),
         partitions: describe(&image, &options, &manifests),
     };
+    if let Some(Downloaded { checkpoint, .. }) = &checkpoint {
+        restored.checkpoint_ms = Some(checkpoint.taken_ms);
+        note_ends(checkpoint, &mut restored.partitions);
+    }
     if request.is_dry_run {
         return Ok(restored);
     }
 
     let unopened = Unopened::offline(NodeOptions { cluster_id: Some(cluster_id), ..options.clone() })?;
     let (node, _) = unopened.open().await?;
-    let built = build(&node.context, &image, &manifests, &mut restored, request).await;
+    let built = build(&node.context, &image, &manifests, checkpoint.as_ref(), &mut restored, request).await;
     node.shutdown().await;
     built?;
 
@@ -150,24 +164,34 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
     Ok(restored)
 }
 
-struct CheckedManifests {
+struct Contents {
+    checkpoint: Option<Downloaded>,
     /// In the order of the topics' names.
     manifests: Vec<Stored>,
     losses: Vec<String>,
 }
 
-/// Loads all manifests. Fails if one has lost records, unless the request accepts that.
-async fn checked_manifests(
-    source: &Source,
+/// Loads the checkpoint and all manifests. Fails if something is lost, unless the request accepts that.
+async fn checked_contents(
+    source: &mut Source,
     request: &Restore,
     access: ManifestAccess,
-) -> Result<CheckedManifests, ReplicationError> {
+) -> Result<Contents, ReplicationError> {
+    let mut losses = Vec::new();
+    let checkpoint = match source.download_checkpoint().await? {
+        Found::Intact(downloaded) => Some(downloaded),
+        Found::Absent => None,
+        Found::Lost(loss) => {
+            losses.push(loss);
+            None
+        }
+    };
+
     let loaded = source.manifests(access).await?;
     let names =
         source.image.topics.values().flat_map(|topic| topic.indexes().map(|index| (&topic.name, index)));
 
     let mut manifests = Vec::new();
-    let mut losses = Vec::new();
     for ((topic, index), loaded) in names.zip(loaded) {
         manifests.push(loaded.stored);
         if let Some(loss) = loaded.loss {
@@ -180,7 +204,7 @@ async fn checked_manifests(
     {
         return Err(ReplicationError::Rejected(format!("{loss}. {ACCEPT_LOSS}")));
     }
-    Ok(CheckedManifests { manifests, losses })
+    Ok(Contents { checkpoint, manifests, losses })
 }
 
 /// A user has one entry for each SCRAM mechanism.
@@ -280,6 +304,8 @@ fn describe(image: &MetadataImage, options: &NodeOptions, manifests: &[Stored]) 
                 bytes: manifest.bytes(),
                 is_downloaded: is_internal || manifest.is_downloaded(&config),
                 has_manifest: manifest.end > 0,
+                is_uploaded: config.remote.uploads(),
+                checkpoint_end: 0,
                 unfinished_jobs: Vec::new(),
             });
         }
@@ -292,13 +318,16 @@ async fn build(
     context: &NodeContext,
     image: &MetadataImage,
     manifests: &[Stored],
+    checkpoint: Option<&Downloaded>,
     restored: &mut Restored,
     request: &Restore,
 ) -> Result<(), ReplicationError> {
     commit_metadata(context, image).await?;
     fill_all(context, manifests, restored, request.accepts_loss).await?;
     find_unfinished_jobs(context, restored, request.unfinished_jobs);
-    lower_group_offsets(context, &restored.partitions, request.lower_offsets).await
+    restored.restarted_groups =
+        lower_group_offsets(context, checkpoint, &restored.partitions, request.lower_offsets).await?;
+    Ok(())
 }
 
 /// Commits the image, and creates its replicas.
@@ -365,26 +394,6 @@ fn find_unfinished_jobs(context: &NodeContext, restored: &mut Restored, unfinish
     }
 }
 
-/// A group's committed offset may have been uploaded before the records below it were.
-async fn lower_group_offsets(
-    context: &NodeContext,
-    partitions: &[RestoredPartition],
-    lower_offsets: LowerOffsets,
-) -> Result<(), ReplicationError> {
-    let group_topic = context.archive()?.store.options.group_topic;
-    for replica in context.replicas.partitions().iter() {
-        if **replica.topic() != *group_topic {
-            continue;
-        }
-
-        let lowering = lower_offsets(&all_batches(replica)?, partitions, replica.now_ms());
-        for batch in lowering.map_err(ReplicationError::Storage)? {
-            replica.append_committed(batch).await?;
-        }
-    }
-    Ok(())
-}
-
 fn name_of(partition: &RestoredPartition) -> String {
     format!("{}-{}", partition.topic, partition.partition)
 }
@@ -438,13 +447,4 @@ async fn replace_with_empty(
     let image = context.store.commit(&change_lock, &[MetadataRecord::Topic(topic)]).await?;
     context.replicas.reconcile(&image, Confirmed).await.serve().await?;
     Ok(())
-}
-
-fn all_batches(partition: &Partition) -> Result<Vec<RecordBatch>, ReplicationError> {
-    let offsets = partition.offsets()?;
-    let slices = partition.read_applied(offsets.log_start, usize::MAX, offsets.high_watermark)?;
-    let mut bytes = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?.concat().into();
-
-    let batches = std::iter::from_fn(|| RecordBatch::take_first(&mut bytes).transpose());
-    batches.collect::<Result<_, _>>().map_err(|error| ReplicationError::Storage(error.to_string()))
 }

@@ -21,8 +21,9 @@
 //!
 //! Each partition that this node leads has an `uploader`. `keeper` checks the archive, and on the controller uploads the
 //! metadata. `resources` is what they share, and `pressure` finds full disks. Appends never wait for any of them.
-//! `succession` handles a take-over by a restored cluster.
+//! `succession` handles a take-over by a restored cluster. `checkpoints` keeps the offsets of groups consistent with the records.
 
+pub(crate) mod checkpoints;
 mod keeper;
 mod pressure;
 mod reports;
@@ -40,10 +41,11 @@ use futures_util::future::BoxFuture;
 use log_store::ReplicaId;
 use tokio::sync::watch;
 
-pub use self::reports::{PartitionStatus, Reset, TierState, TierStatus, Verification};
+pub use self::reports::{CheckpointStatus, PartitionStatus, Reset, TierState, TierStatus, Verification};
 pub use self::succession::SUPERSEDED;
 pub use self::uploader::Removed;
 use self::{
+    checkpoints::Checkpoints,
     keeper::Keeper,
     pressure::Pressure,
     resources::Resources,
@@ -74,6 +76,7 @@ pub struct Tier {
     resources: Arc<Resources>,
     membership: Arc<Membership>,
     keeper: Arc<Keeper>,
+    checkpoints: Arc<Checkpoints>,
     succession: Arc<Succession>,
     uploaders: Mutex<BTreeMap<ReplicaId, Arc<Handle>>>,
     /// Ends all tasks when it is set or dropped. A request that hangs must not keep the data directory locked.
@@ -118,8 +121,10 @@ impl Tier {
     ) -> Arc<Self> {
         let resources = Resources::new(context, controller_client);
         let succession = Succession::new(context, membership, controller);
-        Arc::new(Self {
-            keeper: Keeper::new(&resources, controller, &succession),
+        let keeper = Keeper::new(&resources, controller, &succession);
+        Arc::new_cyclic(|tier| Self {
+            checkpoints: Checkpoints::new(tier, &resources, membership, &keeper),
+            keeper,
             succession,
             resources,
             membership: Arc::clone(membership),
@@ -214,6 +219,22 @@ impl Tier {
         self.spawn(async move { keeper.flush().await })
     }
 
+    /// On the controller: uploads all partitions, and then a checkpoint with the offsets that were committed before this call.
+    pub fn flush_offsets(&self) -> Pending<()> {
+        let checkpoints = Arc::clone(&self.checkpoints);
+        self.spawn(async move { checkpoints.flush().await })
+    }
+
+    /// Whether this node's last check of the archive has succeeded.
+    pub fn is_bucket_usable(&self) -> bool {
+        self.keeper.is_usable()
+    }
+
+    /// `None` unless this node is the controller, and has uploaded the metadata.
+    pub fn checkpoint_status(&self) -> Option<CheckpointStatus> {
+        self.checkpoints.status()
+    }
+
     /// Checks a partition's manifest, and its objects from offset `from` on, for about two seconds.
     pub fn verify(
         &self,
@@ -284,7 +305,7 @@ impl Tier {
             store.indexes.drop_idle();
         }
 
-        for work in self.keeper.due_work() {
+        for work in self.keeper.due_work().into_iter().chain(self.checkpoints.due_work()) {
             drop(self.spawn(work));
         }
 

@@ -1,5 +1,6 @@
 //! Tiered storage: brokers with a `file://` bucket, unless a test needs S3.
 
+mod checkpoints;
 mod clients;
 mod cluster;
 mod commands;

@@ -64,16 +64,17 @@ fn a_clone_has_the_topics_offsets_schemas_jobs_and_users() {
 #[ignore = ".ci/run cluster"]
 fn groups_and_queues_beyond_a_restored_end_skip_no_new_record() {
     let tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
-    tiered.ok("topic create t other -p 1");
+    tiered.ok("topic create t -p 1");
     tiered.write("t", "a b");
     tiered.ok("tier flush");
+    tiered.ok("topic config set t remote.log.copy.disable=true");
     tiered.write("t", "lost lost lost");
     tiered.commit("ahead", "t", 5);
     tiered.commit("behind", "t", 1);
     tiered.ok("group config busy share.auto.offset.reset=earliest");
     tiered.ok("consume t --share-group busy -n 5 --ack");
     tiered.ok("queue seek unused t --to end");
-    tiered.ok("tier flush other");
+    tiered.ok("tier flush");
 
     let clone = start_clone(&tiered, "clone");
     assert_eq!(clone.write("t", "c d e f"), 2);

@@ -28,7 +28,6 @@ use crate::support::{
     cluster::{Cluster, StopMode},
     http::{each, ok, send_json},
     peer::{self, Connection},
-    toolchain::run_checked,
     wait::{DEADLINE, eventually},
 };
 use crate::{amqp::client::Client, mqtt, sqs::Queue};
@@ -611,7 +610,9 @@ fn format_22_is_restored_from_its_bucket() {
     let url = bucket_url(temporary.path()).expect("a bucket");
     let data = temporary.path().join("restored");
     let restore = ["restore", "--from", &url, "--take-over", "--force", "--yes", "--data-dir"];
-    run_checked(Command::new(program()).args(restore).arg(&data), "");
+    let restored = Command::new(program()).args(restore).arg(&data).output().unwrap();
+    let notes = String::from_utf8_lossy(&restored.stderr);
+    assert!(restored.status.success() && notes.contains("warning: the archive has no checkpoint"), "{notes}");
     let url = format!("--set=remote.log.storage.url={url}");
     let broker = Broker::on(&data, &[&url, "--set=offsets.retention.minutes=2147483647"]);
     compare(&broker.bootstrap, &expected);

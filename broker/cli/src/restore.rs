@@ -10,7 +10,7 @@ use alluvium_formats::time::Rfc3339;
 use alluvium_service::operations::{jobs::unfinished_jobs, tier::lower_offsets};
 use clap::Args;
 use log_store::disk::RealDisk;
-use replication::restore::{Restore, Restored, restore};
+use replication::restore::{Restore, Restored, RestoredPartition, restore};
 use serde_json::json;
 
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     recover::offline_options,
 };
 
-const MAX_NAMED_TOPICS: usize = 10;
+const MAX_NAMES: usize = 10;
 
 #[derive(Args)]
 #[command(
@@ -114,7 +114,11 @@ pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Ex
             note("nothing was changed");
             return report(&restored).print(&context.terminal);
         }
+        let previewed_ms = restored.checkpoint_ms;
         restored = attempt(Some(restored.archive.to_string()), false).await?;
+        if restored.checkpoint_ms != previewed_ms {
+            describe_offsets(&restored);
+        }
     }
     for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
         restore_ownership(folder).map_err(|it| failed(&it))?;
@@ -135,20 +139,69 @@ fn describe(restored: &Restored) {
         count_of(restored.users, "user"),
         Rfc3339(restored.metadata_uploaded_ms)
     ));
+    describe_offsets(restored);
+
+    let local: BTreeSet<_> =
+        partitions().filter(|partition| !partition.is_uploaded).map(|partition| &*partition.topic).collect();
+    if !local.is_empty() {
+        warn(format!("the settings disable the uploads of {}", named(&local, "topic")));
+    }
     let uploaded: BTreeSet<_> =
         partitions().filter(|partition| partition.has_manifest).map(|partition| &*partition.topic).collect();
-    let mut empty: Vec<_> = topics.difference(&uploaded).copied().collect();
-    let count = empty.len();
-    if count > MAX_NAMED_TOPICS {
-        empty.truncate(MAX_NAMED_TOPICS);
-        empty.push("..");
-    }
-    if count > 0 {
-        warn(format!("the bucket has no records of {}: {}", count_of(count, "topic"), empty.join(", ")));
+    let empty = &topics - &uploaded;
+    if !empty.is_empty() {
+        warn(format!("the bucket has no records of {}", named(&empty, "topic")));
     }
 }
 
+fn describe_offsets(restored: &Restored) {
+    let Some(checkpoint_ms) = restored.checkpoint_ms else {
+        let has_offsets =
+            |partition: &RestoredPartition| is_internal(&partition.topic) && partition.has_manifest;
+        if restored.partitions.iter().any(has_offsets) {
+            warn(
+                "the archive has no checkpoint, so the offsets of groups and queues may be newer than the records: work \
+                 whose results are lost may be skipped. See 'alluvium group seek'",
+            );
+        }
+        return;
+    };
+    note(format!(
+        "the offsets of groups and queues are as of {}, and each uploaded partition is complete up to then",
+        Rfc3339(checkpoint_ms)
+    ));
+
+    // A copy of the bucket may have older manifests than metadata.
+    let is_short = |partition: &&RestoredPartition| {
+        partition.is_uploaded
+            && !is_internal(&partition.topic)
+            && partition.offsets.end < partition.checkpoint_end
+    };
+    let short: BTreeSet<_> =
+        restored.partitions.iter().filter(is_short).map(|partition| &*partition.topic).collect();
+    if !short.is_empty() {
+        warn(format!("but the bucket has lost records from before then, of {}", named(&short, "topic")));
+    }
+}
+
+/// Such as `2 topics: a, b`.
+fn named(names: &BTreeSet<&str>, noun: &str) -> String {
+    let mut shown: Vec<_> = names.iter().copied().take(MAX_NAMES).collect();
+    if names.len() > MAX_NAMES {
+        shown.push("..");
+    }
+    format!("{}: {}", count_of(names.len(), noun), shown.join(", "))
+}
+
 fn print_next_steps(config: &Config, restored: &Restored, takes_over: bool) {
+    let restarted: BTreeSet<_> = restored.restarted_groups.iter().map(|group| &**group).collect();
+    if !restarted.is_empty() {
+        warn(format!(
+            "a group or queue that had no offset in a partition at that time reads it from its start. To repeat less, see \
+             'alluvium group seek'. This concerns {}",
+            named(&restarted, "group")
+        ));
+    }
     if takes_over {
         note(format!("restored cluster {}. Its old nodes must stay off", restored.cluster_id));
     } else {

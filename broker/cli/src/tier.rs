@@ -26,6 +26,9 @@ pub(super) enum TierCommand {
     Status(Selection),
     /// Upload the committed records, the group offsets and the metadata now; exits with 6 if an open transaction holds
     /// records back
+    #[command(
+        after_help = "With topics, a restore still gets the group offsets of the last checkpoint: newer ones need all topics."
+    )]
     Flush(Selection),
     /// Check that each object exists and has an intact index; exits with 6 if not, and replaces it if its records are local
     Verify {

@@ -38,6 +38,10 @@ struct TierStatus {
     read_only: bool,
     /// When the controller last uploaded the metadata.
     metadata_uploaded_ms: Option<i64>,
+    /// The time of the group and queue offsets that a restore would get. Null until there is a checkpoint.
+    checkpoint_ms: Option<i64>,
+    /// Why there is no newer checkpoint.
+    checkpoint_problem: Option<String>,
     /// The archive's directories that belong to no known topic. They are never deleted.
     unknown_directories: Vec<String>,
     /// The nodes that cannot use the bucket.
@@ -115,6 +119,8 @@ async fn describe_tier(user: User, Query(query): Query<StatusParams>) -> Reply<T
         archive: status.archive.map(|it| it.to_string()),
         read_only: status.is_read_only,
         metadata_uploaded_ms: status.metadata_uploaded_ms,
+        checkpoint_ms: status.checkpoint.taken_ms,
+        checkpoint_problem: status.checkpoint.holdup,
         unknown_directories: status.unknown_directories,
         problems,
         silent_nodes,

@@ -6,6 +6,7 @@
 //! ```
 
 pub mod api;
+pub(crate) mod checkpoints;
 mod detach;
 mod dispatch;
 mod long_histories;
@@ -20,6 +21,8 @@ use crate::{broker::Broker, configs::compaction::FindReleased, partitions::Topic
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(runs::Runs::default());
     rpc::register::<status::PullTierStatus>(broker);
+    rpc::register::<checkpoints::PullCheckpoint>(broker);
+    rpc::register::<checkpoints::FlushOffsets>(broker);
     rpc::register::<runs::RunTierTask>(broker);
     rpc::register::<detach::Detach>(broker);
     rpc::register::<FindReleased>(broker);

@@ -307,6 +307,21 @@ impl Ledger {
         }
     }
 
+    /// Replaces the state of a share partition by the one in `other`.
+    pub(crate) fn copy_from(
+        &mut self,
+        other: &Self,
+        group: &str,
+        partition: PartitionId,
+        records: &mut Vec<Record>,
+    ) {
+        let Some(entry) = other.groups.get(group).and_then(|entries| entries.get(&partition)) else { return };
+        self.replace(group, partition, entry.head, records);
+        for (base, page) in &entry.pages {
+            records.push(self.put_page(group, partition, *base, Some(page.clone())));
+        }
+    }
+
     /// Returns the finished records among the sorted `offsets` to the queue, also those that await their dead letter.
     pub(crate) fn reopen(&mut self, group: &str, partition: PartitionId, offsets: &[i64]) -> Vec<Record> {
         let Some(head) = self.head(group, partition) else { return Vec::new() };

@@ -2,14 +2,20 @@
 //!
 //! ```text
 //!  i64 metadata offset | u32 deleted topics { id 16 | i64 time } | u32 records { u32 bytes | a metadata record }
+//!  up to the end: sections { u8 tag | u32 bytes | body }
 //! ```
+//! Readers skip the sections that they do not know. Tag 1 is the `checkpoint`.
+
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use log_store::config::LogConfig;
 use uuid::Uuid;
 
-use super::{Corrupt, get_list};
+use super::{Corrupt, checkpoint::Checkpoint, get_list};
 use crate::metadata::{Configs, MetadataRecord};
+
+const CHECKPOINT_TAG: u8 = 1;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterBackup {
@@ -17,6 +23,7 @@ pub(crate) struct ClusterBackup {
     pub(crate) deleted: Vec<DeletedTopic>,
     /// The only settings of a single broker are the controller's `retention_defaults`.
     pub(crate) records: Vec<MetadataRecord>,
+    pub(crate) checkpoint: Option<Arc<Checkpoint>>,
 }
 
 /// A deleted topic that still has objects.
@@ -44,6 +51,13 @@ impl ClusterBackup {
             out.put_u32(record.len() as u32);
             out.put_slice(&record);
         }
+
+        if let Some(checkpoint) = &self.checkpoint {
+            let body = checkpoint.encode();
+            out.put_u8(CHECKPOINT_TAG);
+            out.put_u32(body.len() as u32);
+            out.put_slice(&body);
+        }
         out.into()
     }
 
@@ -56,7 +70,16 @@ impl ClusterBackup {
             let len = (bytes.try_get_u32()? as usize).min(bytes.len());
             MetadataRecord::decode(&bytes.split_to(len)).map_err(|_| Corrupt("a newer release wrote it"))
         })?;
-        Ok(Self { next_offset, deleted, records })
+
+        let mut checkpoint = None;
+        while let Ok(tag) = bytes.try_get_u8() {
+            let len = (bytes.try_get_u32()? as usize).min(bytes.len());
+            let body = bytes.split_to(len);
+            if tag == CHECKPOINT_TAG {
+                checkpoint = Some(Arc::new(Checkpoint::decode(body)?));
+            }
+        }
+        Ok(Self { next_offset, deleted, records, checkpoint })
     }
 }
 

@@ -19,6 +19,7 @@ use crate::{
     membership::Membership,
     metadata::MetadataRecord,
     peers::{Failure, NodeRequest, RequestHandler, TIMEOUT, cancellation::Cancellation, unreachable},
+    tier::Tier,
 };
 
 /// Handles client requests forwarded by another node. Returns `None`, without side effects, if the request needs the
@@ -35,6 +36,7 @@ pub(crate) struct Dispatcher {
     pub(crate) reconfiguration: Arc<Reconfiguration>,
     pub(crate) repair: Arc<Repair>,
     pub(crate) registration: Arc<Registration>,
+    pub(crate) tier: Arc<Tier>,
     pub(crate) clients: std::sync::OnceLock<ClientHandler>,
     /// This mutex is held while forwarding another node's registration to the controller. Without it, two nodes that
     /// each believe the other is the controller would forward the registration back and forth.
@@ -85,6 +87,7 @@ impl Dispatcher {
                 self.repair.renew(body).await.map_err(unreachable)?;
                 Ok(Bytes::new())
             }
+            NodeRequest::Checkpoint => self.tier.answer_controller(body).await.map_err(unreachable),
             NodeRequest::MoveLeader => self.move_leader(&body).await,
             NodeRequest::Client => self.handle_client(body, Cancellation::default()).await,
         }

@@ -146,6 +146,7 @@ impl Node {
         let repair = Repair::new(&context, &membership, &controller, &controller_client, &elections);
         let registration = Registration::new(&context, &membership, &controller, &controller_client, &repair);
         let isr = IsrTracker::new(&context, &membership, &reconfiguration);
+        let tier = Tier::new(&context, &membership, &controller, &controller_client);
         let dispatcher = Arc::new(Dispatcher {
             context: Arc::clone(&context),
             membership: Arc::clone(&membership),
@@ -155,12 +156,12 @@ impl Node {
             reconfiguration: Arc::clone(&reconfiguration),
             repair: Arc::clone(&repair),
             registration: Arc::clone(&registration),
+            tier: Arc::clone(&tier),
             clients: Default::default(),
             registering: Default::default(),
         });
         let cleaner = Cleaner::new(&context, &membership);
         let retention = Retention::new(&context, &membership);
-        let tier = Tier::new(&context, &membership, &controller, &controller_client);
 
         Self {
             context,

@@ -1,5 +1,7 @@
 //! Finds and reads the archive of a restore, and takes it over.
 
+use std::sync::Arc;
+
 use futures_util::{StreamExt, TryStreamExt, stream};
 use log_store::LeaderEpoch;
 
@@ -8,6 +10,7 @@ use crate::{
     NodeOptions, ReplicationError,
     archive::{
         CLUSTER, MARKER, Prefix,
+        checkpoint::Checkpoint,
         cluster::ClusterBackup,
         document::{Document, Writer},
         retry::retried,
@@ -27,6 +30,7 @@ pub(super) struct Source {
     pub(super) document: Document,
     condition: Condition,
     pub(super) image: MetadataImage,
+    pub(super) checkpoint: Option<Arc<Checkpoint>>,
 }
 
 /// A partition's manifest, which may have been rebuilt from its objects.
@@ -94,7 +98,7 @@ impl Source {
     }
 
     /// `None` if no metadata has been uploaded to the archive.
-    async fn read(archive: &Archive) -> Result<Option<Self>, ReplicationError> {
+    pub(super) async fn read(archive: &Archive) -> Result<Option<Self>, ReplicationError> {
         let (Some(document), condition) = archive.document(CLUSTER).await? else { return Ok(None) };
         let backup = ClusterBackup::decode(document.body.clone()).map_err(|corrupt| corrupt.of(CLUSTER))?;
 
@@ -109,7 +113,7 @@ impl Source {
                 archive.id
             )));
         }
-        Ok(Some(Self { archive: archive.clone(), document, condition, image }))
+        Ok(Some(Self { archive: archive.clone(), document, condition, image, checkpoint: backup.checkpoint }))
     }
 
     pub(super) fn require_stopped(&self, now_ms: i64) -> Result<(), ReplicationError> {

@@ -26,6 +26,8 @@ pub(crate) enum Bug {
     ReleaseBeforeUpload,
     /// The upload of a compacted log continues across holes, in which tombstones were.
     HolesIgnored,
+    /// A checkpoint of the offsets does not wait for the uploads of the partitions.
+    CheckpointBeforeUploads,
     /// Batches are cached without the WAL record that makes recovery look for them.
     CachedWithoutMarker,
     /// A cached tail is synced only when caching ends.

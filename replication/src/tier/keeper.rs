@@ -21,6 +21,7 @@ use crate::{
     ReplicationError, UNCLEAN_EPOCH_STEP,
     archive::{
         CLUSTER, MARKER,
+        checkpoint::Checkpoint,
         cluster::{ClusterBackup, DeletedTopic, retention_defaults},
         document::{Document, TAKEN_OVER, Writer},
         store::Archive,
@@ -49,6 +50,15 @@ pub(super) struct Keeper {
     written: Arc<tokio::sync::Mutex<Option<Written>>>,
     /// Locked while the objects of deleted topics are removed.
     deleting: Arc<tokio::sync::Mutex<()>>,
+    /// What the uploads of the metadata include. The first upload in an epoch takes it from the bucket.
+    checkpoint: Mutex<Option<CurrentCheckpoint>>,
+}
+
+#[derive(Clone)]
+pub(super) struct CurrentCheckpoint {
+    /// The controller's epoch.
+    epoch: LeaderEpoch,
+    pub(super) checkpoint: Option<Arc<Checkpoint>>,
 }
 
 #[derive(Default)]
@@ -83,6 +93,7 @@ struct Written {
     epoch: LeaderEpoch,
     condition: Condition,
     deleted: Vec<DeletedTopic>,
+    checkpoint: Option<Arc<Checkpoint>>,
     /// Why it must not be replaced.
     conflict: Option<String>,
 }
@@ -100,6 +111,7 @@ impl Keeper {
             view: Mutex::default(),
             written: Arc::default(),
             deleting: Arc::default(),
+            checkpoint: Mutex::default(),
         })
     }
 
@@ -107,6 +119,20 @@ impl Keeper {
     pub(super) fn is_usable(&self) -> bool {
         !self.resources.context.is_superseded()
             && lock(&self.view).last_check.as_ref().is_some_and(|check| check.result.is_ok())
+    }
+
+    /// `None` until this node has uploaded the metadata as the controller of `epoch`.
+    pub(super) fn checkpoint_in(&self, epoch: LeaderEpoch) -> Option<CurrentCheckpoint> {
+        lock(&self.checkpoint).clone().filter(|current| current.epoch == epoch)
+    }
+
+    /// Replaces the checkpoint, for the next uploads of the metadata.
+    pub(super) fn set_checkpoint(&self, epoch: LeaderEpoch, checkpoint: Option<Arc<Checkpoint>>) {
+        if let Some(current) = &mut *lock(&self.checkpoint)
+            && current.epoch == epoch
+        {
+            current.checkpoint = checkpoint;
+        }
     }
 
     /// Makes a new check due.
@@ -313,7 +339,8 @@ impl Keeper {
     /// Reads the metadata in the bucket, and finds out whether `writer` may replace it.
     async fn load(&self, archive: &Archive, writer: Writer) -> Result<Written, ReplicationError> {
         let (bytes, condition) = archive.get(CLUSTER).await?;
-        let mut found = Written { epoch: writer.epoch, condition, deleted: Vec::new(), conflict: None };
+        let mut found =
+            Written { epoch: writer.epoch, condition, deleted: Vec::new(), checkpoint: None, conflict: None };
         let Some(bytes) = bytes else { return Ok(found) };
 
         let decoded = Document::decode(CLUSTER, &bytes)
@@ -332,6 +359,7 @@ impl Keeper {
                     is_same_log && backup.next_offset > self.resources.context.store.advance()?.next_offset;
 
                 found.deleted = backup.deleted;
+                found.checkpoint = backup.checkpoint;
                 let reason = "it is newer than the cluster's, as after the start of an old backup";
                 writer.fenced_by(other).or_else(|| is_newer.then(|| reason.to_owned()))
             }
@@ -362,6 +390,11 @@ impl Keeper {
             return Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")));
         }
 
+        // The metadata is read after the checkpoint, so that it has all topics of that.
+        if let Some(current) = self.checkpoint_in(epoch) {
+            written.checkpoint = current.checkpoint;
+        }
+        let checkpoint = written.checkpoint.clone();
         let image = context.store.advance()?;
         let written_ms = (context.options.now)();
         self.find_deleted(archive, &image, &mut written.deleted, written_ms).await?;
@@ -375,12 +408,16 @@ impl Keeper {
             let mut records: Vec<_> =
                 image.to_records().into_iter().filter_map(|record| archived_form(record, redact)).collect();
             records.push(defaults);
-            ClusterBackup { next_offset: image.next_offset, deleted, records }.encode()
+            ClusterBackup { next_offset: image.next_offset, deleted, records, checkpoint }.encode()
         });
         let body = encoded.await.map_err(|_| ReplicationError::Stopping)?;
 
         let document = Document { writer, written_ms, body };
         written.condition = archive.put_document(CLUSTER, &document, written.condition).await?;
+        if self.checkpoint_in(epoch).is_none() {
+            *lock(&self.checkpoint) =
+                Some(CurrentCheckpoint { epoch, checkpoint: written.checkpoint.clone() });
+        }
 
         let mut view = lock(&self.view);
         view.uploaded_ms = Some(written_ms);

@@ -21,6 +21,15 @@ pub struct TierStatus {
     pub traffic: Traffic,
 }
 
+/// The offsets of groups and queues that a restore would get.
+#[derive(Clone, Debug)]
+pub struct CheckpointStatus {
+    /// Their time, in Unix milliseconds; `None` if there is no checkpoint.
+    pub taken_ms: Option<i64>,
+    /// Why there is no newer one.
+    pub holdup: Option<String>,
+}
+
 #[derive(Clone, Debug)]
 pub struct PartitionStatus {
     pub topic: Arc<str>,

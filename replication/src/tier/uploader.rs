@@ -18,6 +18,7 @@ mod repairs;
 mod schedule;
 mod session;
 mod uploads;
+mod wanted;
 
 use std::{
     ops::Range,
@@ -29,8 +30,8 @@ use log_store::LeaderEpoch;
 use tokio::{sync::MutexGuard, time::Instant};
 
 pub use self::removed::Removed;
-pub(super) use self::schedule::Circumstances;
 use self::session::{PAGES_LEVEL, Session};
+pub(super) use self::{schedule::Circumstances, wanted::Progress};
 use super::{
     PartitionStatus, Pending, TierState,
     resources::{Problem, Resources},
@@ -73,6 +74,8 @@ struct View {
     uploaded_in_segment: u64,
     /// The objects below this offset are not merged, because they may have records that the log has lost.
     merge_start: i64,
+    /// The offset that a checkpoint waits for.
+    wanted_end: i64,
     /// A disk was short of space, and nothing has been released since.
     is_pressed: bool,
 }

@@ -73,6 +73,15 @@ fn describe_archive(status: &Value, now_ms: i64) {
         None => "the controller has not reported an upload of the metadata".to_owned(),
     };
     note(format!("archive {archive} in {}: {state}", text(&status["url"])));
+    if let Some(ms) = status["checkpoint_ms"].as_i64() {
+        note(format!(
+            "a restore would get the offsets of groups and queues as of {} s ago",
+            (now_ms - ms).max(0) / 1000
+        ));
+    }
+    if let Some(problem) = status["checkpoint_problem"].as_str() {
+        warn(format!("the checkpoint of the offsets is not renewed: {problem}"));
+    }
     let unknown: Vec<_> = items(&status["unknown_directories"]).iter().map(text).collect();
     if !unknown.is_empty() {
         warn(format!(

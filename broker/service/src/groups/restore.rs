@@ -1,32 +1,33 @@
-//! Fits the restored offsets of groups and queues to the restored logs. Partitions are uploaded independently, so an offset
-//! can be ahead of its log, and its group would skip the new records that reuse the lost offsets. A job queue would
-//! also skip the jobs whose last events are lost.
+//! Fits the restored offsets of groups and queues to the restored logs. They go back to the archive's checkpoint, because
+//! the results of later work may be lost. An offset can still be ahead of its log, as in a topic that is not uploaded, and
+//! its group would skip the new records that reuse the lost offsets. A job queue would also skip the jobs whose last
+//! events are lost.
 
-use std::collections::HashMap;
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
-use consumer_groups::{Coordinator, GroupConfig, Producer, ProducerId, assigned::PartitionId};
+use consumer_groups::{
+    Coordinator, GroupConfig, Producer, ProducerId, RestoredLog, RestoredTopic, Rewound,
+    assigned::PartitionId,
+};
 use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor};
-use replication::restore::RestoredPartition;
+use replication::restore::{GroupLog, Lowered, RestoredPartition};
 
 use crate::coordinators;
 
-/// Returns the batches to append to a partition of `__consumer_offsets` that consists of `batches`.
+/// Returns the batches to append to a partition of `__consumer_offsets`.
 ///
 /// # Errors
 /// A batch is malformed.
-pub fn lower_offsets(
-    batches: &[RecordBatch],
-    ends: &[RestoredPartition],
-    now_ms: i64,
-) -> Result<Vec<RecordBatch>, String> {
-    let mut coordinator = Coordinator::new(GroupConfig::default());
-    let mut decompressor = RecordDecompressor::default();
-    for batch in batches {
-        replay(&mut coordinator, batch, &mut decompressor, now_ms)
-            .map_err(|reason| format!("the group offsets at offset {}: {reason}", batch.base_offset()))?;
-    }
+pub fn lower_offsets(log: GroupLog<'_>, ends: &[RestoredPartition], now_ms: i64) -> Result<Lowered, String> {
+    let mut coordinator = load(log.batches, now_ms)?;
+    let Rewound { mut records, restarted } = match log.at_checkpoint {
+        Some(batches) => coordinator.rewind(&load(batches, now_ms)?, &by_topic(ends)),
+        None => Rewound::default(),
+    };
 
-    let mut records = Vec::new();
     for restored in ends {
         let partition_id = PartitionId::new(restored.topic_id, restored.partition);
         records.extend(coordinator.reopen(&restored.topic, partition_id, &restored.unfinished_jobs));
@@ -40,7 +41,34 @@ pub fn lower_offsets(
     }
     records.extend(coordinator.lower_offsets(&topic_ids, &end_offsets));
 
-    Ok(coordinators::batches(&records, now_ms))
+    Ok(Lowered { batches: coordinators::batches(&records, now_ms), restarted })
+}
+
+fn by_topic(partitions: &[RestoredPartition]) -> BTreeMap<Arc<str>, RestoredTopic> {
+    let mut topics = BTreeMap::new();
+    for restored in partitions {
+        let topic = topics
+            .entry(Arc::clone(&restored.topic))
+            .or_insert_with(|| RestoredTopic { id: restored.topic_id, logs: BTreeMap::new() });
+        let log = RestoredLog {
+            start: restored.offsets.start,
+            earlier_end: restored.checkpoint_end,
+            end: restored.offsets.end,
+        };
+        topic.logs.insert(restored.partition, log);
+    }
+    topics
+}
+
+/// The offsets of a transaction without a marker stay pending, and so do not count.
+fn load(batches: &[RecordBatch], now_ms: i64) -> Result<Coordinator, String> {
+    let mut coordinator = Coordinator::new(GroupConfig::default());
+    let mut decompressor = RecordDecompressor::default();
+    for batch in batches {
+        replay(&mut coordinator, batch, &mut decompressor, now_ms)
+            .map_err(|reason| format!("the group offsets at offset {}: {reason}", batch.base_offset()))?;
+    }
+    Ok(coordinator)
 }
 
 fn replay(

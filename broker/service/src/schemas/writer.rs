@@ -30,6 +30,7 @@ use crate::{
         routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
     },
     tasks,
+    tier::checkpoints::upload_schemas,
     topics::{self, ownership::registry_topic},
 };
 
@@ -159,10 +160,22 @@ pub(super) async fn write(broker: &Arc<Broker>, user: &str, topic: Uuid, change:
     let (turn, broker) = (turn.map_err(|_| ErrorCode::RequestTimedOut)?, Arc::clone(broker));
     // The task keeps its turn until the append has ended, even if the caller gives up.
     let written = tasks::spawn(async move {
-        let _turn = turn;
-        write_in_turn(&broker, topic, change).await
+        let is_new = end_offset(&broker, topic) == Some(0);
+        let changed = write_in_turn(&broker, topic, change).await;
+        drop(turn);
+
+        // Once a producer has the ID, the bucket may get records that need the schema.
+        if let (Ok(Ok(_)), Some(topic)) = (&changed, broker.partitions.topic_by_id(topic)) {
+            upload_schemas(&broker, &topic, is_new).await;
+        }
+        changed
     });
     written.await.map_err(|_| ReplicationError::Stopping)?
+}
+
+fn end_offset(broker: &Broker, topic: Uuid) -> Option<i64> {
+    let topic = broker.partitions.topic_by_id(topic)?;
+    Some(broker.partitions.replica(&topic, 0).ok()?.offsets().ok()?.log_end)
 }
 
 async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Changed {

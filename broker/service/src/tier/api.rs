@@ -11,7 +11,7 @@ use replication::metadata::access::acl::{
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{bucket_url, detach::Detach, dispatch, is_in_bucket, is_uploaded};
+use super::{bucket_url, checkpoints, detach::Detach, dispatch, is_in_bucket, is_uploaded};
 pub use super::{
     dispatch::{Item, Progress},
     long_histories::allow_long_histories,
@@ -84,7 +84,13 @@ pub async fn run(caller: &Caller, id: Uuid, task: Task, names: &[String]) -> Res
         audit::change_requested(context, "discard conflicting objects in the bucket", subject);
     }
     let skipped = skipped.iter().filter(|it| !it.is_internal()).map(|it| it.name().to_string()).collect();
-    Ok(Progress { skipped, items: dispatch::run(broker, &context.principal, id, task, &topics).await })
+
+    let mut items = dispatch::run(broker, &context.principal, id, task, &topics).await;
+    // Newer offsets are safe only with all topics.
+    if task == Task::Flush && names.is_empty() {
+        checkpoints::finish_flush(broker, &context.principal, id, &mut items).await;
+    }
+    Ok(Progress { skipped, items })
 }
 
 /// A cluster's IDs before and after `detach`.

@@ -16,7 +16,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{bucket_url, is_uploaded};
+use super::{
+    bucket_url,
+    checkpoints::{self, Checkpoint},
+    is_uploaded,
+};
 use crate::{
     broker::Broker,
     error::ServiceError,
@@ -35,6 +39,7 @@ pub struct Status {
     pub archive: Option<Uuid>,
     pub is_read_only: bool,
     pub metadata_uploaded_ms: Option<i64>,
+    pub checkpoint: Checkpoint,
     pub unknown_directories: Vec<String>,
     /// By node: why it cannot use the bucket.
     pub problems: BTreeMap<i32, String>,
@@ -175,7 +180,8 @@ pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Statu
     ids.sort_unstable();
     let nodes: Vec<_> = image.brokers.keys().copied().collect();
     let pulls: Vec<_> = nodes.iter().map(|node| pull(broker, *node, &ids)).collect();
-    let reports = join_all(pulls).await;
+    let (reports, checkpoint) = tokio::join!(join_all(pulls), checkpoints::pull(broker));
+    status.checkpoint = checkpoint;
     let mut reported = HashMap::new();
     for (node, report) in nodes.into_iter().zip(reports) {
         match report {

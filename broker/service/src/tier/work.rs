@@ -30,6 +30,8 @@ impl Task {
 pub(super) enum Subject {
     Metadata,
     Partition(Uuid, i32),
+    /// The checkpoint at the end of a flush. It never travels, because earlier releases do not know it.
+    Offsets,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -68,6 +70,10 @@ pub(super) async fn perform(node: &Node, task: Task, subject: Subject) -> Result
     if node.metadata().archive.is_none() {
         // The sender knows the archive, so this node is behind.
         node.confirmed_metadata().await?;
+    }
+    if subject == Subject::Offsets {
+        node.tier().flush_offsets().await?;
+        return Ok(Outcome::Done);
     }
     let Subject::Partition(topic, index) = subject else { return perform_on_metadata(node, task).await };
     let topic = node.metadata().topics_by_id.get(&topic).cloned().ok_or(ErrorCode::NotLeaderOrFollower)?;

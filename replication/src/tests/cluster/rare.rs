@@ -273,6 +273,7 @@ fn bugs_of_tiered_storage_are_found() {
             (Bug::ManifestWithoutCondition, 1),
             (Bug::HolesIgnored, 21),
             (Bug::CachedRecordsUploaded, 2),
+            (Bug::CheckpointBeforeUploads, 0),
         ],
         history_with_bucket,
     );

@@ -139,7 +139,8 @@ impl Handle {
             return Ok(plan);
         }
 
-        let is_overdue = self.is_overdue(session, stable, circumstances.interval);
+        let is_overdue =
+            self.is_overdue(session, stable, circumstances.interval) || self.is_wanted(manifest.end, stable);
         plan.trims = manifest.log_start < log_start && (is_overdue || circumstances.flushed_upto.is_some());
         plan.cuts = manifest.trimmed_ms.is_some_and(|trimmed_ms| circumstances.has_delay_passed(trimmed_ms));
         if !config.remote.uploads() {

@@ -30,6 +30,21 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
         let help = "Time since the controller uploaded the metadata";
         families.add("alluvium_tier_metadata_age_seconds", "gauge", help, &[], age);
     }
+    if let Some(checkpoint) = broker.node.tier().checkpoint_status() {
+        if let Some(taken_ms) = checkpoint.taken_ms {
+            let age = (broker.clock.now_ms() - taken_ms).max(0) as f64 / 1e3;
+            let help = "Age of the group and queue offsets that a restore would get";
+            families.add("alluvium_tier_checkpoint_age_seconds", "gauge", help, &[], age);
+        }
+        let help = "Whether something keeps the controller from renewing the checkpoint of the offsets";
+        families.add(
+            "alluvium_tier_checkpoint_blocked",
+            "gauge",
+            help,
+            &[],
+            u8::from(checkpoint.holdup.is_some()),
+        );
+    }
     for state in
         [TierState::Tiered, TierState::Backup, TierState::ReadOnly, TierState::Failing, TierState::Conflict]
     {

@@ -1,7 +1,8 @@
 //! Histories with tiered storage. The first topic releases its records, and the compacted one is a backup. `bucket` is
-//! the faulty store, and `readers` has the consumers and the restore drills.
+//! the faulty store, and `readers` has the consumers and the restore drills. `offsets` checks the checkpoints.
 
 mod bucket;
+mod offsets;
 mod readers;
 mod removed;
 
@@ -23,6 +24,7 @@ pub(super) struct Tiering {
     trimmed: BTreeMap<Uuid, i64>,
     /// Whether the nodes have been started from an old backup, to which the bucket does not fit.
     pub(super) is_rewound: bool,
+    commits: offsets::Commits,
 }
 
 impl Tiering {
@@ -30,7 +32,7 @@ impl Tiering {
     pub(super) fn begin(seed: u64) -> Self {
         let bucket = FaultyBucket::new(seed + 5, Mode::Healthy, BTreeMap::new());
         BUCKET.set(Some(bucket.clone()));
-        Self { bucket, trimmed: BTreeMap::new(), is_rewound: false }
+        Self { bucket, trimmed: BTreeMap::new(), is_rewound: false, commits: Default::default() }
     }
 
     pub(super) fn allow_trim(&mut self, topic: Uuid, offset: i64) {
@@ -66,7 +68,7 @@ fn tier_options(bucket: &FaultyBucket) -> TierOptions {
         url: "s3://simulated".to_owned(),
         cache_bytes: Threshold::new("remote cache", 16_000..=1 << 20).get(),
         upload_bytes: Threshold::new("upload memory", 12_000..=12 << 20).get(),
-        group_topic: "__consumer_offsets",
+        group_topic: offsets::GROUP_TOPIC,
         redact_mirror: |_, value| Some(value.clone()),
     }
 }
@@ -103,6 +105,7 @@ impl History {
             sleep_ms(100).await;
         }
         self.allow_pages().await;
+        let committing = self.start_committing().await;
         let cluster = &self.cluster;
         let consume = |client| {
             readers::consume(
@@ -112,7 +115,7 @@ impl History {
                 cluster.seed * 16 + client,
             )
         };
-        (8..10).map(|client| tasks::spawn(consume(client))).collect()
+        (8..10).map(|client| tasks::spawn(consume(client))).chain([committing]).collect()
     }
 
     pub(super) async fn next_bucket_event(&mut self) {
@@ -192,6 +195,7 @@ impl History {
         let Some(tiering) = self.tiering.as_ref().filter(|it| !it.is_rewound) else { return };
         let seed = self.cluster.seed;
         let bucket = lock(&tiering.bucket.0);
+        self.check_checkpoint(&bucket);
         for topic in &self.cluster.topics {
             let violation =
                 bucket.violations.iter().find(|(directory, _)| directory.contains(&topic.id.to_string()));
@@ -229,6 +233,7 @@ impl History {
             attempts += 1;
             sleep_ms(500).await;
         };
+        self.check_flushed_offsets().await;
         self.check_bucket();
         if self.cluster.seed.is_multiple_of(5) {
             self.lose_an_object().await;

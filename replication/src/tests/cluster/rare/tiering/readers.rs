@@ -13,11 +13,12 @@ use super::{
         workload::{Record, Workload},
     },
     bucket::{FaultyBucket, Mode},
+    offsets::check_restored,
     tier_options,
 };
 use crate::{
     Isolation, Node, NodeOptions, Partition, Readiness, ReplicationError, Waiting, lock,
-    restore::{Restore, restore},
+    restore::{LowerOffsets, Lowered, Restore, restore},
     tests::{
         Clock, batches_of,
         cluster::{SeededRng, network::Network, sleep_ms},
@@ -146,7 +147,8 @@ impl History {
             let dir = memory_dir();
             let mut options = options_on(Arc::new(RealDisk), dir.path(), &Clock::new());
             options = NodeOptions { tier: Some(tier_options(&bucket)), wal_file_bytes: 128 << 10, ..options };
-            let lower_offsets = |_: &_, _: &_, _| Ok(Vec::new());
+            let lower_offsets: LowerOffsets =
+                if lock(model).losses == 0 { check_restored } else { |_, _, _| Ok(Lowered::default()) };
             let request = Restore {
                 archive: None,
                 takes_over,

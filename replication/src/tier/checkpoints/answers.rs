@@ -1,0 +1,167 @@
+//! A node's part in the controller's round. It keeps no state of the round, so a new leader is simply asked again.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all, ready};
+use tokio::time::{Instant, sleep};
+
+use super::messages::{Answer, Request, Step};
+use crate::{
+    Offsets, Partition, ReplicationError,
+    archive::{
+        checkpoint::{Position, snapshot_key, split_batches},
+        object::{Name, headers},
+        seal,
+    },
+    bucket::Condition,
+    metadata::slice_bytes,
+    peers::RETRY,
+    tasks,
+    tier::{
+        Pending, Tier,
+        resources::Resources,
+        uploader::{Circumstances, Progress},
+    },
+};
+
+/// A transaction is acknowledged shortly before its marker is written. A snapshot waits this long for the marker.
+const MARKER_WAIT: Duration = Duration::from_secs(1);
+
+type Answering = BoxFuture<'static, Result<Answer, ReplicationError>>;
+
+impl Tier {
+    /// Handles a `NodeRequest::Checkpoint`.
+    pub(crate) async fn answer_controller(&self, body: Bytes) -> Result<Bytes, ReplicationError> {
+        let request =
+            Request::decode(body).map_err(|corrupt| ReplicationError::Rejected(corrupt.0.to_owned()))?;
+        Ok(Answer::encode_all(&self.answer(request).await?))
+    }
+
+    pub(super) fn answer(&self, request: Request) -> Pending<Vec<Answer>> {
+        let circumstances = Circumstances::new(&self.resources);
+        let mut answers = Vec::new();
+        for position in request.partitions {
+            let answering: Answering =
+                match self.resources.context.partition(position.topic, position.partition) {
+                    None => Box::pin(ready(Err(ReplicationError::NotLeader))),
+                    Some(partition) => match request.step {
+                        Step::Survey => Box::pin(ready(Ok(survey(&partition)))),
+                        Step::Confirm => Box::pin(confirm(partition)),
+                        Step::Snapshot => {
+                            Box::pin(snapshot(Arc::clone(&self.resources), partition, position, request.name))
+                        }
+                        Step::Upload => Box::pin(ready(self.upload(&partition, position, circumstances))),
+                    },
+                };
+            answers.push(answering);
+        }
+
+        self.spawn(async move {
+            let results = join_all(answers).await.into_iter();
+            Ok(results
+                .map(|result| result.unwrap_or_else(|error| Answer::Blocked(error.to_string())))
+                .collect())
+        })
+    }
+
+    fn upload(
+        &self,
+        partition: &Arc<Partition>,
+        position: Position,
+        circumstances: Circumstances,
+    ) -> Result<Answer, ReplicationError> {
+        let offsets = offsets_since(partition, position)?;
+        if !partition.log().config().remote.uploads() {
+            return Ok(Answer::NotUploaded);
+        }
+
+        // An unclean election may have shortened the log.
+        let offset = position.offset.min(offsets.high_watermark);
+        let handle = self.uploader(partition)?;
+        match handle.upload_soon(offset)? {
+            Progress::Done => return Ok(Answer::Leads { epoch: offsets.epoch, offset }),
+            Progress::Blocked(reason) => return Ok(Answer::Blocked(reason)),
+            Progress::Due => {}
+        }
+
+        if !self.keeper.is_usable() {
+            return Ok(Answer::Blocked("its leader cannot use the bucket".to_owned()));
+        }
+        let is_archive_usable = true;
+        if let Some(work) = handle.due_work(circumstances, is_archive_usable) {
+            drop(self.spawn(work));
+        }
+        Ok(Answer::Uploading)
+    }
+}
+
+fn survey(partition: &Partition) -> Answer {
+    let term = partition.vote().map_or(0, |vote| vote.term);
+    match partition.offsets() {
+        Ok(offsets) if term <= offsets.epoch.term() => leads(offsets),
+        _ => Answer::Follows { term },
+    }
+}
+
+async fn confirm(partition: Arc<Partition>) -> Result<Answer, ReplicationError> {
+    partition.confirm_leadership().await?;
+    Ok(leads(partition.offsets()?))
+}
+
+fn leads(offsets: Offsets) -> Answer {
+    Answer::Leads { epoch: offsets.epoch, offset: offsets.high_watermark }
+}
+
+/// Fails unless this replica leads in the position's epoch or a later one.
+fn offsets_since(partition: &Partition, position: Position) -> Result<Offsets, ReplicationError> {
+    let offsets = partition.offsets()?;
+    if offsets.epoch < position.epoch { Err(ReplicationError::NotLeader) } else { Ok(offsets) }
+}
+
+/// Uploads the committed log. The offsets of a transaction that is still open in it are not restored.
+async fn snapshot(
+    resources: Arc<Resources>,
+    partition: Arc<Partition>,
+    position: Position,
+    name: Name,
+) -> Result<Answer, ReplicationError> {
+    let deadline = Instant::now() + MARKER_WAIT;
+    while offsets_since(&partition, position)?.last_stable < position.offset && Instant::now() < deadline {
+        sleep(RETRY).await;
+    }
+
+    let archive = resources.context.archive()?;
+    let _memory = resources.admit(partition.size() as usize).await;
+    let offsets = offsets_since(&partition, position)?;
+    let key = snapshot_key(name);
+    let sealed = tasks::spawn_blocking(move || {
+        let log = read_log(&partition, offsets.log_start..offsets.high_watermark)?;
+        let sealed = seal(&snapshot_key(name), log);
+        let batches = sealed.slice(..sealed.len() - size_of::<u32>());
+        split_batches(batches).map_err(|corrupt| ReplicationError::Storage(corrupt.0.to_owned()))?;
+        Ok::<_, ReplicationError>(sealed)
+    });
+    let sealed = sealed.await.map_err(|_| ReplicationError::Stopping)??;
+
+    archive.put(&key, vec![sealed], Condition::None).await?;
+    Ok(Answer::Stored(name))
+}
+
+/// Blocks.
+fn read_log(partition: &Partition, range: Range<i64>) -> Result<Vec<u8>, ReplicationError> {
+    let mut log = Vec::new();
+    let mut next = range.start;
+    while next < range.end {
+        let known = log.len();
+        for slice in partition.read_applied(next, usize::MAX, range.end)? {
+            log.extend_from_slice(&slice_bytes(slice)?);
+        }
+
+        match headers(&log[known..]).last() {
+            Some(last) if last.next_offset() > next => next = last.next_offset(),
+            _ => return Err(ReplicationError::Storage(format!("the batch at offset {next} cannot be read"))),
+        }
+    }
+    Ok(log)
+}

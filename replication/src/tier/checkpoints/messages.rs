@@ -1,0 +1,134 @@
+//! The controller's requests in a round, and their answers. They travel between nodes, so their layout may not change.
+//!
+//! ```text
+//!  request    u8 step | name | u32 partitions { position }
+//!  response   u32 answers { u8 kind | its fields }
+//! ```
+//! `crate::archive::checkpoint` has the layouts of a name and a position.
+
+use bytes::{Buf, BufMut, Bytes};
+use log_store::LeaderEpoch;
+
+use crate::archive::{
+    Corrupt,
+    checkpoint::{Position, get_name, put_name},
+    get_list,
+    object::Name,
+};
+
+const UNKNOWN: Corrupt = Corrupt("a newer release sent it");
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// To each replica: report the high watermark as the leader, or else the latest term.
+    Survey = 0,
+    /// To the leader: report the high watermark, once a majority has confirmed the leadership.
+    Confirm = 1,
+    /// To the leader of one partition: upload a copy of the log, which reaches at least the position.
+    Snapshot = 2,
+    /// To the leader: upload the records below the position soon, and report whether the bucket has them.
+    Upload = 3,
+}
+
+pub(crate) struct Request {
+    pub(crate) step: Step,
+    /// For the object that a `Step::Snapshot` writes.
+    pub(crate) name: Name,
+    pub(crate) partitions: Vec<Position>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// The high watermark, or after `Step::Upload` the offset that the bucket has reached.
+    Leads {
+        epoch: LeaderEpoch,
+        offset: i64,
+    },
+    Follows {
+        term: u64,
+    },
+    /// The snapshot is in the bucket.
+    Stored(Name),
+    Uploading,
+    NotUploaded,
+    /// Why the step cannot be done now.
+    Blocked(String),
+}
+
+impl Request {
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = vec![self.step as u8];
+        put_name(self.name, &mut out);
+        out.put_u32(self.partitions.len() as u32);
+        for position in &self.partitions {
+            position.put(&mut out);
+        }
+        out.into()
+    }
+
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Corrupt> {
+        let step = match bytes.try_get_u8()? {
+            0 => Step::Survey,
+            1 => Step::Confirm,
+            2 => Step::Snapshot,
+            3 => Step::Upload,
+            _ => return Err(UNKNOWN),
+        };
+        Ok(Self { step, name: get_name(&mut bytes)?, partitions: get_list(&mut bytes, Position::get)? })
+    }
+}
+
+impl Answer {
+    pub(super) fn encode_all(answers: &[Self]) -> Bytes {
+        let mut out = Vec::new();
+        out.put_u32(answers.len() as u32);
+        for answer in answers {
+            answer.put(&mut out);
+        }
+        out.into()
+    }
+
+    pub(crate) fn decode_all(mut bytes: Bytes) -> Result<Vec<Self>, Corrupt> {
+        get_list(&mut bytes, Self::get)
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Leads { epoch, offset } => {
+                out.put_u8(0);
+                out.put_i32(epoch.get());
+                out.put_i64(*offset);
+            }
+            Self::Follows { term } => {
+                out.put_u8(1);
+                out.put_u64(*term);
+            }
+            Self::Stored(name) => {
+                out.put_u8(2);
+                put_name(*name, out);
+            }
+            Self::Uploading => out.put_u8(3),
+            Self::NotUploaded => out.put_u8(4),
+            Self::Blocked(reason) => {
+                out.put_u8(5);
+                out.put_u32(reason.len() as u32);
+                out.put_slice(reason.as_bytes());
+            }
+        }
+    }
+
+    fn get(bytes: &mut Bytes) -> Result<Self, Corrupt> {
+        Ok(match bytes.try_get_u8()? {
+            0 => Self::Leads { epoch: LeaderEpoch::new(bytes.try_get_i32()?), offset: bytes.try_get_i64()? },
+            1 => Self::Follows { term: bytes.try_get_u64()? },
+            2 => Self::Stored(get_name(bytes)?),
+            3 => Self::Uploading,
+            4 => Self::NotUploaded,
+            5 => {
+                let len = (bytes.try_get_u32()? as usize).min(bytes.len());
+                Self::Blocked(String::from_utf8_lossy(&bytes.split_to(len)).into_owned())
+            }
+            _ => return Err(UNKNOWN),
+        })
+    }
+}
