@@ -63,6 +63,29 @@ fn a_store_that_ignores_a_condition_gets_no_object() {
 }
 
 #[test]
+fn a_store_that_wants_unquoted_etags_gets_them_if_it_enforces_them() {
+    let mock = Mock::start();
+    mock.set_fault(|request| {
+        let tag = request.headers.get_mut("if-match")?;
+        *tag = format!("\"{tag}\"");
+        None
+    });
+    let bucket = client(&mock.url);
+    let first = put(&*bucket, "a", "one", Condition::Absent).unwrap();
+    // This client has only read before its first write.
+    let other = client(&mock.url);
+    let (_, read) = wait(other.get("a")).unwrap();
+    put(&*other, "a", "two", Condition::Matches(read)).unwrap();
+    assert_eq!(put(&*bucket, "a", "x", Condition::Matches(first)), Err(BucketError::ConditionFailed));
+
+    mock.set_fault(|request| {
+        let is_quoted = request.headers.remove("if-match")?.starts_with('"');
+        is_quoted.then(|| error(412, "PreconditionFailed"))
+    });
+    assert_failed(wait(bucket.check()), "ignores conditional writes (If-Match)");
+}
+
+#[test]
 fn a_fault_of_the_store_is_neither_a_missing_object_nor_a_conflict() {
     let mock = Mock::start();
     let bucket = client(&mock.url);

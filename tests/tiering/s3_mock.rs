@@ -122,7 +122,7 @@ fn transfer(from: &mut dyn Read, to: &mut dyn Write, is_slow: bool) -> io::Resul
 fn tag_of(object: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     hasher.write(object);
-    hasher.finish().to_string()
+    format!("\"{}\"", hasher.finish())
 }
 
 fn download(object: &[u8], range: Option<&String>) -> Vec<u8> {

@@ -68,10 +68,10 @@ impl Bucket for Client {
         let class = Class::Write(parts.iter().map(Bytes::len).sum());
         let store = Arc::clone(&self.store);
         let probe = Arc::clone(&self.probe);
-        let put = store.put(key, parts, condition);
+        let key = key.to_owned();
         let checked_put = async move {
-            probe.run_unless_passed(&*store).await?;
-            put.await
+            let tag_form = probe.run_unless_passed(&*store).await?;
+            store.put(&key, parts, tag_form.apply(condition)).await
         };
         self.requests.run(class, checked_put.boxed())
     }

@@ -15,38 +15,59 @@ use crate::{
 pub(crate) struct Probe {
     /// The same for each attempt, so that interrupted ones leave at most one object.
     key: String,
-    has_passed: Mutex<bool>,
+    /// `None` until the store has passed.
+    tag_form: Mutex<Option<TagForm>>,
+}
+
+/// How a store wants an ETag in `If-Match`.
+#[derive(Clone, Copy)]
+pub(crate) enum TagForm {
+    AsReturned,
+    /// Some versions of Ceph's gateway return an ETag in quotes, and match it only without them.
+    Unquoted,
+}
+
+impl TagForm {
+    pub(crate) fn apply(self, condition: Condition) -> Condition {
+        match (self, condition) {
+            (Self::Unquoted, Condition::Matches(Version(tag))) => {
+                Condition::Matches(Version(tag.trim_matches('"').to_owned()))
+            }
+            (_, condition) => condition,
+        }
+    }
 }
 
 impl Probe {
     pub(crate) fn new() -> Self {
-        Self { key: format!("{TEMPORARY}check-{}", Uuid::new_v4()), has_passed: Mutex::new(false) }
+        Self { key: format!("{TEMPORARY}check-{}", Uuid::new_v4()), tag_form: Mutex::new(None) }
     }
 
     pub(crate) async fn run(&self, store: &dyn Store) -> Result<(), BucketError> {
-        *self.has_passed.lock().await = false;
-        self.run_unless_passed(store).await
+        *self.tag_form.lock().await = None;
+        self.run_unless_passed(store).await.map(drop)
     }
 
     /// Fails only with [`BucketError::Failed`], since the other errors would seem to be about the caller's object.
-    pub(crate) async fn run_unless_passed(&self, store: &dyn Store) -> Result<(), BucketError> {
-        let mut has_passed = self.has_passed.lock().await;
-        if *has_passed {
-            return Ok(());
+    pub(crate) async fn run_unless_passed(&self, store: &dyn Store) -> Result<TagForm, BucketError> {
+        let mut known = self.tag_form.lock().await;
+        if let Some(form) = *known {
+            return Ok(form);
         }
         store.delete(&self.key).await?;
         TURN.get().deadline.extend(deadline::BASE);
         let tested = self.test(store).await;
-        tested.and(store.delete(&self.key).await).map_err(|error| match error {
+        let deleted = store.delete(&self.key).await;
+        let form = tested.and_then(|form| deleted.map(|()| form)).map_err(|error| match error {
             BucketError::Failed(_) => error,
             BucketError::NotFound => unusable("does not find an object that it has stored"),
             BucketError::ConditionFailed => unusable("rejects a write whose condition holds"),
         })?;
-        *has_passed = true;
-        Ok(())
+        *known = Some(form);
+        Ok(form)
     }
 
-    async fn test(&self, store: &dyn Store) -> Result<(), BucketError> {
+    async fn test(&self, store: &dyn Store) -> Result<TagForm, BucketError> {
         // S3 answers AccessDenied instead if the keys may not list the bucket.
         match store.get(&self.key).await {
             Err(BucketError::NotFound) => {}
@@ -56,12 +77,21 @@ impl Probe {
         let put = |text: &'static str, condition| store.put(&self.key, vec![Bytes::from(text)], condition);
         let first = put("1", Condition::Absent).await?;
         require_rejected(put("2", Condition::Absent).await, "If-None-Match")?;
-        let last = put("3", Condition::Matches(first.clone())).await?;
-        require_rejected(put("4", Condition::Matches(first)).await, "If-Match")?;
+
+        let matches_first = Condition::Matches(first);
+        let mut form = TagForm::AsReturned;
+        let mut replaced = put("3", matches_first.clone()).await;
+        if replaced == Err(BucketError::ConditionFailed) {
+            form = TagForm::Unquoted;
+            replaced = put("3", form.apply(matches_first.clone())).await;
+        }
+        let last = replaced?;
+        require_rejected(put("4", form.apply(matches_first)).await, "If-Match")?;
+
         if store.get(&self.key).await? != (Bytes::from("3"), last) {
             return Err(unusable("does not return the object and ETag that were last written"));
         }
-        Ok(())
+        Ok(form)
     }
 }
 
