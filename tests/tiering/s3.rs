@@ -170,6 +170,24 @@ fn slow_transfers_that_make_progress_do_not_time_out() {
     assert_eq!(mock.state().objects[&format!("/bucket/prefix/{SLOW}")].len(), BYTES);
 }
 
+/// Each takes 28 s, and its size alone allows 24 s. Together they get 3 MiB/s.
+#[test]
+#[ignore = ".ci/run long"]
+fn twelve_uploads_that_share_a_slow_link_run_at_once_and_do_not_time_out() {
+    let mock = Mock::start();
+    let bucket = client(&mock.url);
+    wait(bucket.check()).unwrap();
+    let connections_before = mock.state().accepted_connections;
+
+    let object = bytes::Bytes::from(vec![1; 7 << 20]);
+    let upload = |number| bucket.put(&format!("{number}/{SLOW}"), vec![object.clone()], Condition::None);
+    wait(futures_util::future::try_join_all((0..12).map(upload)).boxed()).unwrap();
+
+    let state = mock.state();
+    assert_eq!(state.objects.len(), 12);
+    assert_eq!(state.accepted_connections - connections_before, 11, "the probe has left one open");
+}
+
 #[test]
 fn each_source_of_credentials_is_used_without_a_fallback() {
     const JSON: &str =

@@ -107,7 +107,7 @@ impl Requests {
         }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let started = Builder::new_multi_thread()
-            // The checksum of an upload blocks a thread, and two large uploads are usual.
+            // The checksum of an upload blocks a thread, so even a small machine needs several.
             .worker_threads((cores / 2).clamp(3, 8))
             .thread_name("bucket")
             .on_thread_start(|| log_store::sys::lower_thread_priority(NICE))

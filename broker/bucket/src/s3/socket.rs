@@ -15,6 +15,11 @@ use tokio::{
 
 use crate::deadline::Deadline;
 
+/// Linux otherwise buffers 4 MiB, and takes more only when a third of that has left. On a slow link that many uploads
+/// share, that is longer than a deadline waits for progress.
+#[cfg(target_os = "linux")]
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
+
 pub(super) struct Socket {
     stream: TcpStream,
     deadline: watch::Receiver<Weak<Deadline>>,
@@ -23,6 +28,9 @@ pub(super) struct Socket {
 
 impl Socket {
     pub(super) fn new(stream: TcpStream, deadline: watch::Receiver<Weak<Deadline>>) -> Self {
+        // A kernel without the option still transfers the bytes.
+        #[cfg(target_os = "linux")]
+        drop(socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES));
         Self { stream, deadline, was_full: false }
     }
 }
