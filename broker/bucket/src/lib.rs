@@ -9,11 +9,11 @@
 //! - Only a store that is there can say that an object is not.
 //! - A range that exceeds its object returns the part that exists.
 
+mod cloud;
 mod deadline;
 mod directory;
 mod probe;
 mod requests;
-mod s3;
 mod store;
 
 use std::{fmt, ops::Range, sync::Arc};
@@ -24,10 +24,10 @@ use futures_util::FutureExt;
 use replication::bucket::{Bucket, Condition, Listing, Request, Version};
 
 use self::{
+    cloud::S3,
     directory::Directory,
     probe::Probe,
     requests::{Class, Requests},
-    s3::S3,
     store::{Store, TEMPORARY},
 };
 
