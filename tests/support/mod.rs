@@ -3,6 +3,7 @@
 #[macro_use]
 mod make;
 
+pub(crate) mod azurite;
 pub(crate) mod batches;
 pub(crate) mod broker;
 pub(crate) mod cluster;

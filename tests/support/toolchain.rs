@@ -327,6 +327,12 @@ pub(crate) fn browser() -> Command {
     node
 }
 
+/// The script of Azurite's blob service, from npm.
+pub(crate) fn azurite() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    node_with(&CELL, "azurite").join("node_modules/azurite/dist/src/blob/main.js")
+}
+
 /// Installs an npm package and returns the directory that holds its `node_modules`.
 fn node_with(cell: &Fetched, package: &str) -> PathBuf {
     fetched(cell, package, || {

@@ -1,13 +1,17 @@
-//! Tiered storage: brokers with a `file://` bucket, unless a test needs S3.
+//! Tiered storage: brokers with a `file://` bucket, unless a test needs another store.
 
+mod azure;
 mod checkpoints;
 mod clients;
+mod clouds;
 mod cluster;
 mod commands;
 mod compaction;
 mod corruption;
 mod damaged_archive;
 mod deletion;
+mod gcs;
+mod gcs_mock;
 mod harness;
 mod jobs;
 mod operator;

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use replication::bucket::{Bucket, BucketError, Condition, Listing, Version};
 
 use super::{
-    s3_mock::{Mock, SLOW, error, response},
+    s3_mock::{Mock, SLOW, error, explained, response},
     store::{assert_all_requests_fail, assert_failed, open, put, wait},
 };
 use crate::support::{
@@ -92,7 +92,11 @@ fn a_fault_of_the_store_is_neither_a_missing_object_nor_a_conflict() {
     wait(bucket.check()).unwrap();
     for (reply, words) in [
         (error(403, "SignatureDoesNotMatch"), "HTTP 403 SignatureDoesNotMatch: the store rejects the keys"),
-        (error(403, "AccessDenied"), "s3:ListBucket"),
+        (explained(403, "AccessDenied", "Access Denied"), "s3:ListBucket"),
+        (
+            explained(403, "AccessDenied", "&quot;node&quot; may not perform: kms:GenerateDataKey"),
+            "HTTP 403 AccessDenied: \"node\" may not perform: kms:GenerateDataKey",
+        ),
         (error(404, "NoSuchBucket"), "the bucket does not exist"),
         (response(404, "<html>no route</html>"), "HTTP 404 Not Found"),
         (error(301, "PermanentRedirect"), "region"),

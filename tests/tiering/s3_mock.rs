@@ -1,4 +1,4 @@
-//! An HTTP server on loopback that stands in for S3, or for a source of credentials.
+//! An HTTP server on loopback that stands in for S3, for Google Cloud Storage, or for a source of credentials.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,6 +9,8 @@ use std::{
     thread,
     time::Duration,
 };
+
+use super::gcs_mock::Generations;
 
 /// An object with this name moves at 256 KiB/s for the first 44 s.
 pub(super) const SLOW: &str = "slow";
@@ -29,6 +31,8 @@ pub(super) struct State {
     pub(super) objects: BTreeMap<String, Vec<u8>>,
     pub(super) accepted_connections: usize,
     pub(super) closed_connections: usize,
+    /// With these, the mock is Google Cloud Storage.
+    pub(super) generations: Option<Generations>,
     fault: Option<Fault>,
 }
 
@@ -77,9 +81,15 @@ pub(super) fn response(status: u16, body: &str) -> String {
 
 /// Repeats a secret of the request, as S3 does.
 pub(super) fn error(status: u16, code: &str) -> String {
+    explained(status, code, "Sorry.")
+}
+
+pub(super) fn explained(status: u16, code: &str, message: &str) -> String {
     response(
         status,
-        &format!("<Error><Code>{code}</Code><Message>Sorry.</Message><Token-0>dummytoken</Token-0></Error>"),
+        &format!(
+            "<Error><Code>{code}</Code><Message>{message}</Message><Token-0>dummytoken</Token-0></Error>"
+        ),
     )
 }
 
@@ -125,11 +135,14 @@ fn tag_of(object: &[u8]) -> String {
     format!("\"{}\"", hasher.finish())
 }
 
-fn download(object: &[u8], range: Option<&String>) -> Vec<u8> {
+pub(super) fn download(object: &[u8], range: Option<&String>) -> Vec<u8> {
     let size = object.len();
     let (status, body) = match range.and_then(|it| it.strip_prefix("bytes=")?.split_once('-')) {
         Some((first, last)) => {
             let first: usize = first.parse().expect("a position");
+            if first >= size {
+                return error(416, "InvalidRange").into_bytes();
+            }
             let last = last.parse::<usize>().expect("a position").min(size - 1);
             (format!("206 Mock\r\nContent-Range: bytes {first}-{last}/{size}"), &object[first..=last])
         }
@@ -145,6 +158,11 @@ impl State {
         self.received.push(request.clone());
         if let Some(response) = self.fault.as_mut().and_then(|fault| fault(&mut request)) {
             return response.into_bytes();
+        }
+        if let Some(generations) = &mut self.generations
+            && !request.path.contains("list-type")
+        {
+            return generations.respond(&mut self.objects, &request, body);
         }
         let Received { method, path, headers } = request;
         let text = match (method.as_str(), self.objects.get(&path)) {

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use alluvium_config::{
     Config, Sources,
-    bucket::{StoreSettings, URL},
+    bucket::{ProviderSettings, StoreSettings, URL},
 };
 
 use super::{
@@ -36,8 +36,10 @@ fn a_wrong_url_is_rejected_with_its_cause() {
         (URL, "s3://bucket?secret=dummysecret", "query"),
         (URL, "s3://bucket/a/../b", "'..'"),
         (URL, "s3://bucket/a b", "a prefix can contain only"),
-        (URL, "gs://bucket", "Google Cloud Storage is not supported"),
-        (URL, "abfss://container@account/a", "Azure Blob Storage is not supported"),
+        (URL, "gcs://bucket", "expected gs://BUCKET"),
+        (URL, "az://container?sig=dummysecret", "query"),
+        (URL, "az://container@account", "AZURE_STORAGE_ACCOUNT"),
+        (URL, "abfss://container@account/a", "expected az://CONTAINER"),
         (URL, "file://relative/path", "an absolute path"),
         (ENDPOINT, "127.0.0.1:9000", "expected http://HOST"),
         (ENDPOINT, "http://127.0.0.1:90000", "expected http://HOST"),
@@ -75,6 +77,24 @@ fn missing_credentials_name_their_variable() {
 }
 
 #[test]
+fn each_cloud_takes_only_its_own_sources_and_variables() {
+    let account = ("AZURE_STORAGE_ACCOUNT", "account");
+    for (url, source, variable, words) in [
+        ("s3://bucket", "sas", account, "does not apply"),
+        ("gs://bucket", "keys", account, "needs the environment variable GOOGLE_APPLICATION_CREDENTIALS"),
+        ("gs://bucket", "web-identity", account, "instance, which includes Workload Identity"),
+        ("gs://bucket", "instance", ("GCE_METADATA_HOST", "http://127.0.0.1:1"), "expected HOST[:PORT]"),
+        ("az://bucket", "keys", ("AZURE_STORAGE_SAS_TOKEN", "sig=dummysecret"), "AZURE_STORAGE_KEY"),
+        ("az://bucket", "keys", ("AZURE_STORAGE_ACCOUNT", "a/b"), "the name of a storage account"),
+        ("az://bucket", "sas", ("AZURE_STORAGE_SAS_TOKEN", SECRET), "expected a SAS token"),
+        ("az://bucket", "web-identity", ("AZURE_CLIENT_ID", "id"), "AZURE_TENANT_ID"),
+        ("az://bucket", "container", account, "does not apply"),
+    ] {
+        assert_rejected(&[(URL, url), (CREDENTIALS, source)], &[KEYS[0], KEYS[1], account, variable], words);
+    }
+}
+
+#[test]
 fn settings_win_over_aws_variables_whose_values_are_never_shown() {
     let variables = [KEYS[0], KEYS[1], ("AWS_REGION", "a"), ("AWS_ENDPOINT_URL", "http://[::1]:1")];
     let config =
@@ -82,8 +102,9 @@ fn settings_win_over_aws_variables_whose_values_are_never_shown() {
     assert!(!format!("{config:?}").contains(SECRET));
     let bucket = config.bucket().unwrap().unwrap();
     assert_eq!(bucket.url, "s3://bucket/a/b");
-    let StoreSettings::S3(s3) = bucket.store else { panic!("not S3") };
-    assert_eq!((s3.region.as_str(), s3.endpoint.as_deref()), ("b", Some("http://[::1]:1")));
+    let StoreSettings::Cloud(cloud) = bucket.store else { panic!("a directory") };
+    let ProviderSettings::S3(s3) = cloud.provider else { panic!("not S3") };
+    assert_eq!((s3.region.as_str(), cloud.endpoint.as_deref()), ("b", Some("http://[::1]:1")));
 }
 
 #[test]

@@ -1,22 +1,27 @@
-//! S3, and the stores that are compatible with it.
+//! S3, Google Cloud Storage and Azure Blob Storage, as one `Store`.
+//!
+//! `s3`, `gcs` and `azure` each build a `client` of `object_store`, which sends its requests through `transport`.
 
+mod azure;
+mod client;
 mod errors;
+mod gcs;
+mod gcs_metadata;
+mod s3;
 mod socket;
 mod transport;
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use alluvium_config::bucket::{Credentials, S3Settings};
+use alluvium_config::bucket::CloudSettings;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use object_store::{
-    BackoffConfig, GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutPayload, RetryConfig, UpdateVersion,
-    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
-    path::Path,
+    BackoffConfig, GetOptions, ObjectStoreExt, PutMode, PutPayload, RetryConfig, UpdateVersion, path::Path,
 };
 use replication::bucket::{BucketError, Condition, Listing, Request, Version};
 
-use self::transport::Transport;
+use self::{client::Client, errors::Errors};
 use crate::store::{Store, check_key};
 
 /// Enough for a closed connection or a single SlowDown. The callers retry through an outage.
@@ -30,55 +35,39 @@ const RETRIES: RetryConfig = RetryConfig {
     retry_timeout: Duration::from_secs(5),
 };
 
-pub(crate) struct S3 {
-    client: Arc<AmazonS3>,
+pub(crate) struct Cloud {
+    client: Arc<Client>,
     prefix: String,
 }
 
-impl S3 {
-    pub(crate) fn new(settings: S3Settings) -> Result<Self, String> {
-        let S3Settings { bucket, prefix, endpoint, region, credentials, ca_bundle } = settings;
-        let mut builder = match endpoint {
-            // The signature covers the normalized host, and the library panics if there is none.
-            Some(endpoint) => AmazonS3Builder::new().with_endpoint(
-                url::Url::parse(&endpoint).map_err(|error| format!("endpoint {endpoint}: {error}"))?,
-            ),
-            // The certificates of AWS cover only a name that is one DNS label.
-            None => AmazonS3Builder::new().with_virtual_hosted_style_request(
-                bucket.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-')),
-            ),
-        };
-        for (key, value) in options_for(credentials) {
-            if let Some(value) = value {
-                builder = builder.with_config(key, value);
-            }
-        }
-        let builder = builder
-            .with_bucket_name(bucket)
-            .with_region(region)
-            // The signature needs this digest anyway.
-            .with_checksum_algorithm(Checksum::SHA256)
-            .with_disable_bulk_delete(true)
-            .with_retry(RETRIES)
-            .with_http_connector(Transport::new(ca_bundle));
-        Ok(Self { client: Arc::new(builder.build().map_err(|error| error.to_string())?), prefix })
+/// What a request for one key needs.
+struct Prepared {
+    client: Arc<Client>,
+    path: Path,
+    errors: Errors,
+}
+
+impl Cloud {
+    pub(crate) fn new(settings: CloudSettings) -> Result<Self, String> {
+        let CloudSettings { bucket, prefix, endpoint, provider } = settings;
+        Ok(Self { client: Arc::new(Client::new(bucket, endpoint.as_deref(), provider)?), prefix })
     }
 
     /// Also fetches the credentials, so that their errors are not mistaken for the store's.
-    fn prepare(&self, key: &str) -> Request<(Arc<AmazonS3>, Path)> {
+    fn prepare(&self, key: &str) -> Request<Prepared> {
         let client = Arc::clone(&self.client);
         let path = check_key(key).and_then(|()| {
             Path::parse(format!("{}/{key}", self.prefix))
                 .map_err(|error| BucketError::Failed(error.to_string()))
         });
         Box::pin(async move {
-            client.credentials().get_credential().await.map_err(errors::of_credentials)?;
-            Ok((client, path?))
+            let errors = client.authenticate().await.map_err(|error| errors::of_credentials(&error))?;
+            Ok(Prepared { client, path: path?, errors })
         })
     }
 }
 
-impl Store for S3 {
+impl Store for Cloud {
     fn create(&self) -> Request<()> {
         std::future::ready(Ok(())).boxed()
     }
@@ -88,38 +77,37 @@ impl Store for S3 {
         let mode = match condition {
             Condition::None => PutMode::Overwrite,
             Condition::Absent => PutMode::Create,
-            Condition::Matches(Version(tag)) => {
-                PutMode::Update(UpdateVersion { e_tag: Some(tag), version: None })
-            }
+            Condition::Matches(version) => PutMode::Update(self.client.precondition(version)),
         };
         Box::pin(async move {
-            let (client, path) = prepared.await?;
-            let stored = client.put_opts(&path, PutPayload::from_iter(parts), mode.into()).await;
-            version(stored.map_err(errors::of_put)?.e_tag)
+            let Prepared { client, path, errors } = prepared.await?;
+            let stored = client.objects().put_opts(&path, PutPayload::from_iter(parts), mode.into()).await;
+            client.version(stored.map_err(|error| errors.of_put(&error))?.into())
         })
     }
 
     fn get(&self, key: &str) -> Request<(Bytes, Version)> {
         let prepared = self.prepare(key);
         Box::pin(async move {
-            let (client, path) = prepared.await?;
-            let found = client.get_opts(&path, GetOptions::default()).await.map_err(errors::of_object)?;
-            let version = version(found.meta.e_tag.clone())?;
-            Ok((found.bytes().await.map_err(errors::failed)?, version))
+            let Prepared { client, path, errors } = prepared.await?;
+            let found = client.objects().get_opts(&path, GetOptions::default()).await;
+            let found = found.map_err(|error| errors.of_object(&error))?;
+
+            let meta = found.meta.clone();
+            let version = client.version(UpdateVersion { e_tag: meta.e_tag, version: meta.version })?;
+            Ok((found.bytes().await.map_err(|error| errors.failed(&error))?, version))
         })
     }
 
     fn get_range(&self, key: &str, range: Range<u64>) -> Request<Bytes> {
         let prepared = self.prepare(key);
         Box::pin(async move {
-            let (client, path) = prepared.await?;
-            match client
-                .get_opts(&path, GetOptions { range: Some(range.into()), ..GetOptions::default() })
-                .await
-            {
-                Ok(found) => found.bytes().await.map_err(errors::failed),
+            let Prepared { client, path, errors } = prepared.await?;
+            let options = GetOptions { range: Some(range.into()), ..GetOptions::default() };
+            match client.objects().get_opts(&path, options).await {
+                Ok(found) => found.bytes().await.map_err(|error| errors.failed(&error)),
                 Err(error) if errors::code(&error) == Some("InvalidRange") => Ok(Bytes::new()),
-                Err(error) => Err(errors::of_object(error)),
+                Err(error) => Err(errors.of_object(&error)),
             }
         })
     }
@@ -127,8 +115,9 @@ impl Store for S3 {
     fn list(&self, directory: &str) -> Request<Listing> {
         let prepared = self.prepare(directory);
         Box::pin(async move {
-            let (client, path) = prepared.await?;
-            let found = client.list_with_delimiter(Some(&path)).await.map_err(errors::failed)?;
+            let Prepared { client, path, errors } = prepared.await?;
+            let found = client.objects().list_with_delimiter(Some(&path)).await;
+            let found = found.map_err(|error| errors.failed(&error))?;
             // A folder that was made in a store's console is an empty object, which is listed within itself.
             let name = |entry: &Path| if *entry == path { None } else { entry.filename().map(str::to_owned) };
             Ok(Listing {
@@ -140,44 +129,18 @@ impl Store for S3 {
 
     fn delete(&self, key: &str) -> Request<()> {
         let prepared = self.prepare(key);
+        let lookup = self.get_range(key, 0..1);
         Box::pin(async move {
-            let (client, path) = prepared.await?;
-            match client.delete(&path).await.map_err(errors::of_object) {
-                Err(BucketError::NotFound) => Ok(()),
-                result => result,
-            }
+            let Prepared { client, path, errors } = prepared.await?;
+            let Err(error) = client.objects().delete(&path).await else { return Ok(()) };
+
+            // Azure deletes in a batch, whose result does not tell a missing blob from a missing container.
+            let cause = if errors::is_not_found_in_batch(&error) {
+                lookup.await.err().unwrap_or_else(|| errors.failed(&error))
+            } else {
+                errors.of_object(&error)
+            };
+            if cause == BucketError::NotFound { Ok(()) } else { Err(cause) }
         })
     }
-}
-
-fn version(tag: Option<String>) -> Result<Version, BucketError> {
-    tag.map(Version).ok_or_else(|| BucketError::Failed("the store's response has no ETag".to_owned()))
-}
-
-fn options_for(credentials: Credentials) -> Vec<(AmazonS3ConfigKey, Option<String>)> {
-    use AmazonS3ConfigKey::*;
-    let mut options = match credentials {
-        Credentials::Keys { id, secret, session_token } => {
-            vec![(AccessKeyId, Some(id)), (SecretAccessKey, Some(secret)), (Token, session_token)]
-        }
-        Credentials::WebIdentity { token_file, role, session_name, endpoint } => vec![
-            (WebIdentityTokenFile, Some(token_file)),
-            (RoleArn, Some(role)),
-            (RoleSessionName, session_name),
-            (StsEndpoint, endpoint),
-        ],
-        Credentials::Task { relative_uri } => vec![(ContainerCredentialsRelativeUri, Some(relative_uri))],
-        Credentials::Pod { uri, token_file } => {
-            vec![
-                (ContainerCredentialsFullUri, Some(uri)),
-                (ContainerAuthorizationTokenFile, Some(token_file)),
-            ]
-        }
-        Credentials::Instance { endpoint } => {
-            return vec![(MetadataEndpoint, endpoint.map(|it| it.trim_end_matches('/').to_owned()))];
-        }
-    };
-    // The library falls back to the instance metadata service if it finds the options incomplete. This leaves it no host.
-    options.push((MetadataEndpoint, Some(String::new())));
-    options
 }

@@ -1,7 +1,7 @@
-//! The object stores of tiered storage: [`Bucket`] for `s3://` and `file://`.
+//! The object stores of tiered storage: [`Bucket`] for `s3://`, `gs://`, `az://` and `file://`.
 //!
 //! ```text
-//! Bucket ─▶ requests (threads, limits, deadlines) ─▶ store ─┬▶ s3 ─▶ object_store ─▶ s3::transport
+//! Bucket ─▶ requests (threads, limits, deadlines) ─▶ store ─┬▶ cloud ─▶ object_store ─▶ cloud::transport
 //!                                                           └▶ directory
 //! ```
 //! - A request starts when it is first polled, runs on this crate's threads, and is cancelled when it is dropped.
@@ -24,7 +24,7 @@ use futures_util::FutureExt;
 use replication::bucket::{Bucket, Condition, Listing, Request, Version};
 
 use self::{
-    cloud::S3,
+    cloud::Cloud,
     directory::Directory,
     probe::Probe,
     requests::{Class, Requests},
@@ -34,13 +34,13 @@ use self::{
 /// Neither contacts the store nor starts a thread.
 ///
 /// # Errors
-/// The S3 client rejects the settings.
+/// The store's client rejects the settings or the keys.
 pub fn open(settings: BucketSettings) -> Result<Arc<dyn Bucket>, String> {
     let BucketSettings { url, store } = settings;
     let store: Arc<dyn Store> = match store {
         StoreSettings::Directory(root) => Arc::new(Directory::new(root)),
-        StoreSettings::S3(settings) => {
-            Arc::new(S3::new(settings).map_err(|reason| format!("{url}: {reason}"))?)
+        StoreSettings::Cloud(settings) => {
+            Arc::new(Cloud::new(*settings).map_err(|reason| format!("{url}: {reason}"))?)
         }
     };
     Ok(Arc::new(Client { url, store, probe: Arc::new(Probe::new()), requests: Arc::new(Requests::new()) }))

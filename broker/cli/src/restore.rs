@@ -34,7 +34,7 @@ const MAX_NAMES: usize = 10;
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     directory: DirectoryArgs,
-    /// The bucket, as s3://NAME/PREFIX or file:///DIR [default: the server's setting remote.log.storage.url]
+    /// The bucket, as s3://NAME/PREFIX, gs://NAME/PREFIX, az://NAME/PREFIX or file:///DIR [default: the server's setting remote.log.storage.url]
     #[arg(long, value_name = "BUCKET")]
     from: Option<String>,
     /// The archive ID or the cluster ID, if several clusters share the bucket

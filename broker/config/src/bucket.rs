@@ -1,13 +1,20 @@
-//! The bucket of tiered storage: the `remote.log.storage.*` settings, and the `AWS_` environment variables.
+//! The bucket of tiered storage: the `remote.log.storage.*` settings, and the environment variables of the clouds.
 //!
 //! Loading a configuration checks only the syntax, so that commands which do not use the bucket work without its keys.
 
+mod azure;
 mod credentials;
+mod gcs;
+mod variables;
 
 use std::path::{Component, Path, PathBuf};
 
-pub(crate) use self::credentials::AwsVariables;
-pub use self::credentials::Credentials;
+pub(crate) use self::variables::CloudVariables;
+pub use self::{
+    azure::{AzureCredentials, AzureSettings},
+    credentials::Credentials,
+    gcs::GcsCredentials,
+};
 use crate::{Config, ConfigError, Values, error::invalid};
 
 pub const URL: &str = "remote.log.storage.url";
@@ -23,15 +30,26 @@ pub struct BucketSettings {
 
 pub enum StoreSettings {
     Directory(PathBuf),
-    S3(S3Settings),
+    Cloud(Box<CloudSettings>),
 }
 
-pub struct S3Settings {
+pub struct CloudSettings {
+    /// Azure calls it a container.
     pub bucket: String,
     /// Empty, or without a slash at either end.
     pub prefix: String,
-    /// `None` for AWS.
+    /// `None` for the provider's own.
     pub endpoint: Option<String>,
+    pub provider: ProviderSettings,
+}
+
+pub enum ProviderSettings {
+    S3(S3Settings),
+    Gcs(GcsCredentials),
+    Azure(AzureSettings),
+}
+
+pub struct S3Settings {
     pub region: String,
     pub credentials: Credentials,
     /// Replaces the system's certificate authorities.
@@ -40,7 +58,14 @@ pub struct S3Settings {
 
 enum Location {
     Directory(PathBuf),
-    S3 { bucket: String, prefix: String },
+    Cloud { provider: Provider, bucket: String, prefix: String },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Provider {
+    S3,
+    Gcs,
+    Azure,
 }
 
 impl Config {
@@ -51,7 +76,7 @@ impl Config {
     /// `None` without `remote.log.storage.url`.
     ///
     /// # Errors
-    /// The credentials are missing, an `AWS_` variable is invalid, or the directory is inside the data directory.
+    /// The credentials are missing, an environment variable is invalid, or the directory is inside the data directory.
     pub fn bucket(&self) -> Result<Option<BucketSettings>, ConfigError> {
         if !self.has_bucket() {
             return Ok(None);
@@ -62,37 +87,53 @@ impl Config {
                 self.require_outside_data(&root)?;
                 StoreSettings::Directory(root)
             }
-            Location::S3 { bucket, prefix } => StoreSettings::S3(S3Settings {
+            Location::Cloud { provider, bucket, prefix } => StoreSettings::Cloud(Box::new(CloudSettings {
                 bucket,
                 prefix,
-                endpoint: self.or_variable(
-                    ENDPOINT,
-                    ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"],
-                    check_endpoint,
-                )?,
-                region: self
-                    .or_variable(REGION, ["AWS_REGION", "AWS_DEFAULT_REGION"], check_region)?
-                    .unwrap_or_else(|| "us-east-1".to_owned()),
-                credentials: Credentials::new(&self.values[CREDENTIALS].0, &self.aws_variables).map_err(
-                    |reason| ConfigError::Contradiction(format!("no credentials for {url}: {reason}")),
-                )?,
-                ca_bundle: self.aws_variables.get("AWS_CA_BUNDLE").map(PathBuf::from),
-            }),
+                endpoint: self.endpoint_of(provider)?,
+                provider: self.settings_of(provider, &url)?,
+            })),
         };
         Ok(Some(BucketSettings { url, store }))
+    }
+
+    fn endpoint_of(&self, provider: Provider) -> Result<Option<String>, ConfigError> {
+        let variables: &[&str] =
+            if provider == Provider::S3 { &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"] } else { &[] };
+        self.or_variable(ENDPOINT, variables, check_endpoint)
+    }
+
+    fn settings_of(&self, provider: Provider, url: &str) -> Result<ProviderSettings, ConfigError> {
+        let (source, _) = &self.values[CREDENTIALS];
+        let variables = &self.cloud_variables;
+        let missing = |reason| ConfigError::Contradiction(format!("no credentials for {url}: {reason}"));
+
+        Ok(match provider {
+            Provider::S3 => ProviderSettings::S3(S3Settings {
+                region: self
+                    .or_variable(REGION, &["AWS_REGION", "AWS_DEFAULT_REGION"], check_region)?
+                    .unwrap_or_else(|| "us-east-1".to_owned()),
+                credentials: Credentials::new(source, variables).map_err(missing)?,
+                ca_bundle: variables.get("AWS_CA_BUNDLE").map(PathBuf::from),
+            }),
+            Provider::Gcs => ProviderSettings::Gcs(GcsCredentials::new(source, variables).map_err(missing)?),
+            Provider::Azure => {
+                ProviderSettings::Azure(AzureSettings::new(source, variables).map_err(missing)?)
+            }
+        })
     }
 
     fn or_variable(
         &self,
         name: &str,
-        variables: [&str; 2],
+        variables: &[&str],
         check: Check,
     ) -> Result<Option<String>, ConfigError> {
         let (value, _) = &self.values[name];
         if !value.is_empty() {
             return Ok(Some(value.clone()));
         }
-        let first = variables.iter().find_map(|it| self.aws_variables.checked(it, check).transpose());
+        let first = variables.iter().find_map(|it| self.cloud_variables.checked(it, check).transpose());
         first.transpose().map_err(ConfigError::Contradiction)
     }
 
@@ -115,6 +156,10 @@ pub(crate) fn syntax_errors(values: &Values) -> Vec<ConfigError> {
     given.filter_map(|(name, check)| Some(rejected(values, name, check(&values[name].0).err()?))).collect()
 }
 
+fn unsupported_source(source: &str, supported: &str) -> String {
+    format!("{CREDENTIALS}={source} does not apply to this kind of store: use {supported}")
+}
+
 /// Hides a URL that may have keys in it.
 fn rejected(values: &Values, name: &'static str, reason: &str) -> ConfigError {
     let (value, _) = &values[name];
@@ -123,34 +168,40 @@ fn rejected(values: &Values, name: &'static str, reason: &str) -> ConfigError {
 
 /// Also returns the normalized URL.
 fn parse_url(url: &str) -> Result<(String, Location), &'static str> {
-    const EXPECTED: &str = "expected s3://BUCKET, s3://BUCKET/PREFIX or file:///DIRECTORY";
+    const EXPECTED: &str =
+        "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
     let (scheme, rest) = url.split_once("://").ok_or(EXPECTED)?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
     let path = parts.join("/");
-    match scheme.to_ascii_lowercase().as_str() {
-        "gs" | "gcs" => Err("Google Cloud Storage is not supported: use s3:// or file://"),
-        "az" | "azure" | "abfs" | "abfss" | "adl" | "wasb" | "wasbs" => {
-            Err("Azure Blob Storage is not supported: use s3:// or file://")
-        }
+    let scheme = scheme.to_ascii_lowercase();
+    let in_cloud = |provider| {
+        let url = format!("{scheme}://{host}/{path}").trim_end_matches('/').to_owned();
+        Ok((url, Location::Cloud { provider, bucket: host.to_owned(), prefix: path.clone() }))
+    };
+    match scheme.as_str() {
+        "gcs" => Err("expected gs://BUCKET/PREFIX for Google Cloud Storage"),
+        "azure" | "abfs" | "abfss" | "adl" | "wasb" | "wasbs" => Err(
+            "expected az://CONTAINER/PREFIX for Azure Blob Storage, with the account in AZURE_STORAGE_ACCOUNT",
+        ),
         "http" | "https" => {
-            Err("expected s3://BUCKET/PREFIX; an S3 server's address belongs in remote.log.storage.endpoint")
+            Err("expected s3://BUCKET/PREFIX; a server's address belongs in remote.log.storage.endpoint")
         }
         _ if rest.contains(['?', '#']) => Err("the URL cannot have a query or a fragment"),
         _ if parts.iter().any(|it| [".", ".."].contains(it)) => Err("the path cannot contain '.' or '..'"),
         "s3" if rest.contains('@') => {
             Err("keys belong in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, not in the URL")
         }
-        "s3" if !consists_of(host, "-._") || !host.starts_with(char::is_alphanumeric) => Err(
-            "expected a bucket's name after s3://; a server's address belongs in remote.log.storage.endpoint",
+        "az" if rest.contains('@') => Err("the account belongs in AZURE_STORAGE_ACCOUNT, not in the URL"),
+        "s3" | "gs" | "az" if !consists_of(host, "-._") || !host.starts_with(char::is_alphanumeric) => Err(
+            "expected a bucket's name after ://; a server's address belongs in remote.log.storage.endpoint",
         ),
-        "s3" if !parts.iter().all(|it| consists_of(it, "-._=")) => {
+        "s3" | "gs" | "az" if !parts.iter().all(|it| consists_of(it, "-._=")) => {
             Err("a prefix can contain only ASCII letters, digits and '-._=/'")
         }
-        "s3" => {
-            let url = format!("s3://{host}/{path}").trim_end_matches('/').to_owned();
-            Ok((url, Location::S3 { bucket: host.to_owned(), prefix: path }))
-        }
+        "s3" => in_cloud(Provider::S3),
+        "gs" => in_cloud(Provider::Gcs),
+        "az" => in_cloud(Provider::Azure),
         "file" if !host.is_empty() || path.is_empty() => {
             Err("expected an absolute path, as in file:///mnt/archive")
         }

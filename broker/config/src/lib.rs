@@ -61,7 +61,7 @@ pub use template::annotated;
 pub use toml_error::toml_error;
 
 use self::{
-    bucket::AwsVariables,
+    bucket::CloudVariables,
     listeners::listeners,
     names::shown,
     peers::peers,
@@ -164,7 +164,7 @@ pub struct Config {
     /// Every setting's value as text, and where it came from.
     pub values: Values,
     listener_overrides: ListenerOverrides,
-    aws_variables: AwsVariables,
+    cloud_variables: CloudVariables,
     /// Non-fatal configuration problems to show to the operator.
     pub warnings: Vec<String>,
 }
@@ -204,7 +204,7 @@ impl Config {
         }
         Self::from_values(values, self.listener_overrides).map(|config| Self {
             warnings: self.warnings,
-            aws_variables: self.aws_variables,
+            cloud_variables: self.cloud_variables,
             ..config
         })
     }
@@ -309,7 +309,7 @@ impl Config {
             listeners,
             security,
             listener_overrides,
-            aws_variables: AwsVariables::default(),
+            cloud_variables: CloudVariables::default(),
             peers: peers(&values, &mut errors),
             admin_listen: optional("admin.listen"),
             num_partitions: int("num.partitions"),

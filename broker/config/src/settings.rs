@@ -904,29 +904,32 @@ pub const SETTINGS: &[Setting] = &[
         bucket::URL,
         Kind::Text,
         "",
-        "The bucket for tiered storage: s3://BUCKET/PREFIX, or file:///DIRECTORY on a file system that all nodes share. \
+        "The bucket for tiered storage: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or \
+         file:///DIRECTORY on a file system that all nodes share. \
          It must be the same on every node, and cannot change later. With it, topics are uploaded by default.",
     ),
     setting(
         bucket::ENDPOINT,
         Kind::Text,
         "",
-        "The URL of an S3-compatible server, such as https://minio.example.com:9000. If empty, AWS_ENDPOINT_URL_S3 or \
-         AWS_ENDPOINT_URL is used, or else Amazon S3. AWS_CA_BUNDLE can name a PEM file with the server's CA.",
+        "The URL of the store, such as https://minio.example.com:9000. If empty, it is that of Amazon S3, Google Cloud \
+         Storage or the Azure storage account. For S3, AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL comes before that, and \
+         AWS_CA_BUNDLE can name a PEM file with the server's CA.",
     ),
     setting(
         bucket::REGION,
         Kind::Text,
         "",
-        "The region of the bucket. If empty, AWS_REGION or AWS_DEFAULT_REGION is used, or else us-east-1.",
+        "The region of an S3 bucket. If empty, AWS_REGION or AWS_DEFAULT_REGION is used, or else us-east-1.",
     ),
     setting(
         bucket::CREDENTIALS,
-        Kind::OneOf(&["keys", "web-identity", "container", "instance"]),
+        Kind::OneOf(&["keys", "sas", "web-identity", "container", "instance"]),
         "keys",
         "The only source of the bucket's credentials. keys: the environment variables AWS_ACCESS_KEY_ID and \
-         AWS_SECRET_ACCESS_KEY, and optionally AWS_SESSION_TOKEN; web-identity: the IAM role of an EKS service account; \
-         container: an ECS task role or EKS Pod Identity; instance: the role of the EC2 instance.",
+         AWS_SECRET_ACCESS_KEY, GOOGLE_APPLICATION_CREDENTIALS, or AZURE_STORAGE_KEY; sas: AZURE_STORAGE_SAS_TOKEN; \
+         web-identity: the identity of a service account on EKS or AKS; container: an ECS task role or EKS Pod \
+         Identity; instance: the metadata service of the virtual machine, or of GKE.",
     ),
     setting(
         "remote.log.cache.bytes",

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ffi::OsString, fmt, path::PathBuf};
 
 use super::{
     Config, ConfigError, SETTINGS, Values,
-    bucket::AwsVariables,
+    bucket::CloudVariables,
     environment_name, fallbacks, file, find,
     names::{canonical, setting_names, shown},
     security::{ListenerOverrides, parse_listener_override},
@@ -204,7 +204,7 @@ impl Config {
         match config {
             Ok(config) => ConfigError::join(errors).map(|()| Self {
                 warnings: [warnings, config.warnings].concat(),
-                aws_variables: AwsVariables::of(&sources.environment),
+                cloud_variables: CloudVariables::of(&sources.environment),
                 ..config
             }),
             Err(ConfigError::Several(others)) => {

@@ -148,9 +148,9 @@ impl Archive {
     }
 
     /// How an object is checked before the local records go. S3 has compared each upload with its checksum, and keeps
-    /// it intact, but a directory does neither.
+    /// it intact. The other stores get no checksum.
     pub(crate) fn release_depth(&self) -> Depth {
-        if self.store.options.url.starts_with("file:") { Depth::AllBlocks } else { Depth::LastBlock }
+        if self.store.options.url.starts_with("s3:") { Depth::LastBlock } else { Depth::AllBlocks }
     }
 
     pub(crate) async fn require_intact(

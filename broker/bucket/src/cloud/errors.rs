@@ -6,48 +6,100 @@ use std::error::Error as StdError;
 use object_store::{Error, RetryError};
 use replication::bucket::BucketError;
 
-const MAX_MESSAGE_CHARS: usize = 200;
+/// AWS names the principal, the action and the resource before it gives the reason.
+const MAX_MESSAGE_CHARS: usize = 600;
+/// A shorter text is no real secret, and would be found in ordinary words.
+const MIN_SECRET_BYTES: usize = 8;
 
-/// The status 404 alone could also be a missing bucket, or a proxy that has lost its route.
-pub(super) fn of_object(error: Error) -> BucketError {
-    if code(&error) == Some("NoSuchKey") { BucketError::NotFound } else { failed(error) }
+/// Converts the errors of one request.
+pub(super) struct Errors {
+    secrets: Vec<String>,
 }
 
-pub(super) fn of_put(error: Error) -> BucketError {
-    let status = request(&error).and_then(RetryError::status).map(|it| it.as_u16());
-    match (status, code(&error)) {
-        (Some(304 | 412), _) | (_, Some("NoSuchKey" | "ConditionalRequestConflict")) => {
-            BucketError::ConditionFailed
+impl Errors {
+    pub(super) fn hiding(mut secrets: Vec<String>) -> Self {
+        secrets.retain(|secret| secret.len() >= MIN_SECRET_BYTES);
+        Self { secrets }
+    }
+
+    /// The status 404 alone could also be a missing bucket, or a proxy that has lost its route.
+    pub(super) fn of_object(&self, error: &Error) -> BucketError {
+        if is_missing_object(error) { BucketError::NotFound } else { self.failed(error) }
+    }
+
+    pub(super) fn of_put(&self, error: &Error) -> BucketError {
+        let status = request(error).and_then(RetryError::status).map(|status| status.as_u16());
+        // Azure also answers 412 for a blob with a lease, which no retry resolves.
+        let is_leased = code(error) == Some("LeaseIdMissing");
+        let has_conflict = matches!(status, Some(304 | 412))
+            || matches!(code(error), Some("ConditionalRequestConflict" | "BlobAlreadyExists"));
+        if (has_conflict && !is_leased) || is_missing_object(error) {
+            return BucketError::ConditionFailed;
         }
-        _ => failed(error),
+        self.failed(error)
+    }
+
+    pub(super) fn failed(&self, error: &Error) -> BucketError {
+        BucketError::Failed(self.describe(error))
+    }
+
+    /// The status and the code, what they mean for the operator, and the store's own words.
+    fn describe(&self, error: &Error) -> String {
+        let own_words = ["Message", "Details"].map(|name| element(error, name).map(unescape));
+
+        let mut parts = vec![summary(error)];
+        parts.extend(advice(error).map(str::to_owned));
+        parts.extend(own_words.into_iter().flatten());
+
+        let mut lines: Vec<_> = parts.into_iter().map(|part| one_line(&self.hide(part))).collect();
+        lines.retain(|line| !line.is_empty());
+        lines.join(": ")
+    }
+
+    fn hide(&self, mut text: String) -> String {
+        for secret in &self.secrets {
+            text = text.replace(secret, "[hidden]");
+        }
+        text
     }
 }
 
-pub(super) fn of_credentials(error: Error) -> BucketError {
-    BucketError::Failed(format!("could not get credentials: {}", summary(&error)))
+pub(super) fn of_credentials(error: &Error) -> BucketError {
+    BucketError::Failed(format!("could not get credentials: {}", summary(error)))
 }
 
-pub(super) fn failed(error: Error) -> BucketError {
-    let advice = match code(&error) {
-        Some("NoSuchBucket") => Some("the bucket does not exist"),
-        Some("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "InvalidToken" | "ExpiredToken") => {
-            Some("the store rejects the keys")
-        }
-        Some("AccessDenied") => {
-            Some("the keys need s3:GetObject, s3:PutObject, s3:DeleteObject and s3:ListBucket")
-        }
-        _ => element(&error, "Message"),
-    };
-    let mut text = summary(&error);
-    if let Some(advice) = advice {
-        text = format!("{text}: {}", one_line(advice));
-    }
-    BucketError::Failed(text)
+pub(super) fn is_not_found_in_batch(error: &Error) -> bool {
+    matches!(error, Error::NotFound { .. }) && request(error).is_none()
 }
 
-/// S3's name for the error.
+/// The store's name for the error.
 pub(super) fn code(error: &Error) -> Option<&str> {
     element(error, "Code")
+}
+
+fn is_missing_object(error: &Error) -> bool {
+    matches!(code(error), Some("NoSuchKey" | "BlobNotFound"))
+}
+
+fn advice(error: &Error) -> Option<&'static str> {
+    match code(error)? {
+        "NoSuchBucket" | "ContainerNotFound" => Some("the bucket does not exist"),
+        "InvalidAccessKeyId"
+        | "SignatureDoesNotMatch"
+        | "InvalidToken"
+        | "ExpiredToken"
+        | "AuthenticationFailed" => Some("the store rejects the keys"),
+        "AccessDenied" if !gives_reason(error) => {
+            Some("the keys need s3:GetObject, s3:PutObject, s3:DeleteObject and s3:ListBucket")
+        }
+        _ => None,
+    }
+}
+
+fn gives_reason(error: &Error) -> bool {
+    let message = element(error, "Message").unwrap_or_default().trim_end_matches('.');
+    let is_bare = message.is_empty() || message.eq_ignore_ascii_case("Access Denied");
+    !is_bare || element(error, "Details").is_some()
 }
 
 fn summary(error: &Error) -> String {
@@ -58,6 +110,24 @@ fn summary(error: &Error) -> String {
         }
         None => causes(error).last().map(ToString::to_string).unwrap_or_default(),
     }
+}
+
+/// Replaces the entities that stores write into their messages.
+fn unescape(text: &str) -> String {
+    const ENTITIES: [(&str, &str); 7] = [
+        ("&quot;", "\""),
+        ("&#34;", "\""),
+        ("&apos;", "'"),
+        ("&#39;", "'"),
+        ("&lt;", "<"),
+        ("&gt;", ">"),
+        ("&amp;", "&"),
+    ];
+    let mut text = text.to_owned();
+    for (entity, character) in ENTITIES {
+        text = text.replace(entity, character);
+    }
+    text
 }
 
 fn element<'a>(error: &'a Error, name: &str) -> Option<&'a str> {

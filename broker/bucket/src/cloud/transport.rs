@@ -149,9 +149,8 @@ impl Transport {
             ClientTls { trusted: self.ca_bundle.iter().cloned().map(Pem::File).collect(), own: Vec::new() };
         let loaded = files.load().map_err(|reason| match self.ca_bundle {
             Some(_) => format!("AWS_CA_BUNDLE: {reason}"),
-            None => {
-                "the system trust store is empty: install CA certificates, or set AWS_CA_BUNDLE".to_owned()
-            }
+            None => "the system trust store is empty: install CA certificates, or for S3 set AWS_CA_BUNDLE"
+                .to_owned(),
         })?;
         Ok(Arc::clone(self.tls.get_or_init(|| loaded)))
     }

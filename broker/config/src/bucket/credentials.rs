@@ -1,8 +1,6 @@
 //! Where the keys of an S3 bucket come from. One source never falls back to another.
 
-use std::{collections::BTreeMap, fmt};
-
-use super::{CREDENTIALS, Check, check_endpoint};
+use super::{CREDENTIALS, Check, CloudVariables, check_endpoint, unsupported_source};
 
 /// Not `Debug`, because it has secrets.
 pub enum Credentials {
@@ -34,12 +32,8 @@ pub enum Credentials {
 }
 
 impl Credentials {
-    pub(super) fn new(source: &str, variables: &AwsVariables) -> Result<Self, String> {
-        let required = |name: &str, check: Check| {
-            variables.checked(name, check)?.ok_or_else(|| {
-                format!("{CREDENTIALS}={source} needs the environment variable {name}, which is not set")
-            })
-        };
+    pub(super) fn new(source: &str, variables: &CloudVariables) -> Result<Self, String> {
+        let required = |name: &str, check: Check| variables.required(source, name, check);
         let any: Check = |_| Ok(());
         Ok(match source {
             "keys" => Self::Keys {
@@ -71,7 +65,7 @@ impl Credentials {
                     endpoint: variables.checked("AWS_EC2_METADATA_SERVICE_ENDPOINT", check_endpoint)?,
                 }
             }
-            other => unreachable!("{CREDENTIALS} '{other}' should have failed validation"),
+            _ => return Err(unsupported_source(source, "keys, web-identity, container or instance")),
         })
     }
 }
@@ -86,36 +80,4 @@ fn check_header(value: &str) -> Result<(), &'static str> {
 
 fn check_path(value: &str) -> Result<(), &'static str> {
     value.starts_with('/').then_some(()).ok_or("expected a path that starts with '/'")
-}
-
-/// The `AWS_` environment variables that are not empty.
-#[derive(Clone, Default)]
-pub(crate) struct AwsVariables(BTreeMap<String, String>);
-
-impl AwsVariables {
-    pub(crate) fn of(environment: &BTreeMap<String, String>) -> Self {
-        let own =
-            environment.iter().filter(|(name, value)| name.starts_with("AWS_") && !value.trim().is_empty());
-        Self(own.map(|(name, value)| (name.clone(), value.trim().to_owned())).collect())
-    }
-
-    pub(super) fn get(&self, name: &str) -> Option<String> {
-        self.0.get(name).cloned()
-    }
-
-    pub(super) fn checked(&self, name: &str, check: Check) -> Result<Option<String>, String> {
-        let value = self.get(name);
-        value
-            .as_deref()
-            .map_or(Ok(()), check)
-            .map_err(|reason| format!("environment variable {name}: {reason}"))?;
-        Ok(value)
-    }
-}
-
-/// Shows only the names.
-impl fmt::Debug for AwsVariables {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.keys()).finish()
-    }
 }
