@@ -111,6 +111,29 @@ fn a_fault_of_the_store_is_neither_a_missing_object_nor_a_conflict() {
 }
 
 #[test]
+fn only_uploads_ask_for_encryption_and_they_sign_it() {
+    const HEADER: &str = "x-amz-server-side-encryption";
+    for (algorithm, key_id) in [("AES256", ""), ("aws:kms", "arn:aws:kms:eu-west-1:1:key/a")] {
+        let mock = Mock::start();
+        let settings = [
+            (URL, "s3://bucket"),
+            (ENDPOINT, &mock.url),
+            ("remote.log.storage.encryption", algorithm),
+            ("remote.log.storage.kms.key.id", key_id),
+        ];
+        wait(open(&settings, &KEYS).check()).unwrap();
+
+        for request in &mock.state().received {
+            let header = |name: &str| request.headers.get(name).map_or("", String::as_str);
+            let sent = [header(HEADER), header(&format!("{HEADER}-aws-kms-key-id"))];
+            let is_upload = request.method == "PUT";
+            assert_eq!(sent, if is_upload { [algorithm, key_id] } else { ["", ""] }, "{request:?}");
+            assert_eq!(header("authorization").contains(HEADER), is_upload);
+        }
+    }
+}
+
+#[test]
 fn a_throttled_request_is_retried_only_twice() {
     let mock = Mock::start();
     let mut throttled = 0..4;

@@ -95,6 +95,16 @@ fn each_cloud_takes_only_its_own_sources_and_variables() {
 }
 
 #[test]
+fn encryption_that_would_be_ignored_is_rejected() {
+    assert_rejected(
+        &[(URL, "gs://bucket"), ("remote.log.storage.encryption", "AES256")],
+        &[],
+        "only to s3://",
+    );
+    assert_rejected(&[(URL, "s3://bucket"), ("remote.log.storage.kms.key.id", "a")], &KEYS, "=aws:kms");
+}
+
+#[test]
 fn settings_win_over_aws_variables_whose_values_are_never_shown() {
     let variables = [KEYS[0], KEYS[1], ("AWS_REGION", "a"), ("AWS_ENDPOINT_URL", "http://[::1]:1")];
     let config =

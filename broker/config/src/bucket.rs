@@ -21,6 +21,8 @@ pub const URL: &str = "remote.log.storage.url";
 pub(crate) const ENDPOINT: &str = "remote.log.storage.endpoint";
 pub(crate) const REGION: &str = "remote.log.storage.region";
 pub(crate) const CREDENTIALS: &str = "remote.log.storage.credentials";
+pub(crate) const ENCRYPTION: &str = "remote.log.storage.encryption";
+pub(crate) const KMS_KEY_ID: &str = "remote.log.storage.kms.key.id";
 
 pub struct BucketSettings {
     /// Without repeated or trailing slashes, so that nodes can compare it.
@@ -54,6 +56,15 @@ pub struct S3Settings {
     pub credentials: Credentials,
     /// Replaces the system's certificate authorities.
     pub ca_bundle: Option<PathBuf>,
+    /// `None` leaves it to the bucket's default.
+    pub encryption: Option<Encryption>,
+}
+
+/// The server-side encryption that each upload asks for.
+pub struct Encryption {
+    /// The value of `x-amz-server-side-encryption`.
+    pub algorithm: String,
+    pub kms_key_id: Option<String>,
 }
 
 enum Location {
@@ -82,6 +93,10 @@ impl Config {
             return Ok(None);
         }
         let (url, location) = parse_url(&self.values[URL].0).map_err(|it| rejected(&self.values, URL, it))?;
+        let is_s3 = matches!(location, Location::Cloud { provider: Provider::S3, .. });
+        if self.encryption()?.is_some() && !is_s3 {
+            return Err(rejected(&self.values, ENCRYPTION, "it applies only to s3:// URLs"));
+        }
         let store = match location {
             Location::Directory(root) => {
                 self.require_outside_data(&root)?;
@@ -115,12 +130,27 @@ impl Config {
                     .unwrap_or_else(|| "us-east-1".to_owned()),
                 credentials: Credentials::new(source, variables).map_err(missing)?,
                 ca_bundle: variables.get("AWS_CA_BUNDLE").map(PathBuf::from),
+                encryption: self.encryption()?,
             }),
             Provider::Gcs => ProviderSettings::Gcs(GcsCredentials::new(source, variables).map_err(missing)?),
             Provider::Azure => {
                 ProviderSettings::Azure(AzureSettings::new(source, variables).map_err(missing)?)
             }
         })
+    }
+
+    fn encryption(&self) -> Result<Option<Encryption>, ConfigError> {
+        let (algorithm, _) = &self.values[ENCRYPTION];
+        let (key_id, _) = &self.values[KMS_KEY_ID];
+        let kms_key_id = (!key_id.is_empty()).then(|| key_id.clone());
+        if kms_key_id.is_some() && !algorithm.starts_with("aws:kms") {
+            return Err(rejected(
+                &self.values,
+                KMS_KEY_ID,
+                &format!("it needs {ENCRYPTION}=aws:kms or aws:kms:dsse"),
+            ));
+        }
+        Ok((algorithm != "default").then(|| Encryption { algorithm: algorithm.clone(), kms_key_id }))
     }
 
     fn or_variable(

@@ -932,6 +932,19 @@ pub const SETTINGS: &[Setting] = &[
          Identity; instance: the metadata service of the virtual machine, or of GKE.",
     ),
     setting(
+        bucket::ENCRYPTION,
+        Kind::OneOf(&["default", "AES256", "aws:kms", "aws:kms:dsse"]),
+        "default",
+        "The server-side encryption that each upload to S3 asks for, in the header x-amz-server-side-encryption. Some \
+         bucket policies require it. With default, no header is sent, and the bucket's own encryption applies.",
+    ),
+    setting(
+        bucket::KMS_KEY_ID,
+        Kind::Text,
+        "",
+        "The ID or ARN of the KMS key for remote.log.storage.encryption. If empty, S3 uses the key that AWS manages.",
+    ),
+    setting(
         "remote.log.cache.bytes",
         integer(1 << 20, i64::MAX),
         "268435456",

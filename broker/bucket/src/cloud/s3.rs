@@ -11,7 +11,7 @@ pub(super) fn client(
     endpoint: Option<Url>,
     settings: S3Settings,
 ) -> Result<AmazonS3, String> {
-    let S3Settings { region, credentials, ca_bundle } = settings;
+    let S3Settings { region, credentials, ca_bundle, encryption } = settings;
     let mut builder = match endpoint {
         Some(endpoint) => AmazonS3Builder::new().with_endpoint(endpoint),
         // The certificates of AWS cover only a name that is one DNS label.
@@ -24,6 +24,12 @@ pub(super) fn client(
             builder = builder.with_config(key, value);
         }
     }
+    if let Some(encryption) = encryption {
+        builder = builder.with_config(option("aws_server_side_encryption")?, encryption.algorithm);
+        if let Some(key_id) = encryption.kms_key_id {
+            builder = builder.with_config(option("aws_sse_kms_key_id")?, key_id);
+        }
+    }
     let builder = builder
         .with_bucket_name(bucket)
         .with_region(region)
@@ -33,6 +39,11 @@ pub(super) fn client(
         .with_retry(RETRIES)
         .with_http_connector(Transport::new(ca_bundle));
     builder.build().map_err(|error| error.to_string())
+}
+
+/// The library exports the options for encryption only by their names.
+fn option(name: &str) -> Result<AmazonS3ConfigKey, String> {
+    name.parse().map_err(|error: object_store::Error| error.to_string())
 }
 
 fn options_for(credentials: Credentials) -> Vec<(AmazonS3ConfigKey, Option<String>)> {
