@@ -50,3 +50,20 @@ fn aborted_transactions_are_hidden_across_objects_and_the_local_start() {
         tiered.ok("topic config set t local.retention.ms=100");
     }
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_flush_waits_for_a_transaction_that_is_about_to_end() {
+    let tiered = Tiered::one_node(&[]);
+    tiered.ok("topic create t -p 1");
+    tiered.ok("tier flush");
+    let mut producer = tiered.producer("job");
+    assert_eq!(tiered.write_in(&mut producer, "t", "one"), 0);
+
+    std::thread::scope(|scope| {
+        let flush = scope.spawn(|| tiered.ok("tier flush t"));
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        tiered.end(&producer, true);
+        flush.join().expect("the flush succeeds");
+    });
+}

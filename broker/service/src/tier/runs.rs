@@ -123,8 +123,7 @@ fn spawn(
     let slots = Arc::clone(slots);
     let (owner, user) = (Arc::downgrade(broker), user.clone());
     let running = tasks::run_on(broker.worker(), async move {
-        let _slot = slots.acquire().await;
-        let result = Box::pin(work::perform(&node, task, subject)).await;
+        let result = Box::pin(work::perform(&node, task, subject, &slots)).await;
         if task == (Task::Reset { is_preview: false })
             && let (Ok(outcome), Some(broker)) = (&result, owner.upgrade())
         {

@@ -1,16 +1,23 @@
 //! A flush, verification or reset of one partition or of the metadata. The types travel between nodes, so they may not change.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use replication::{Node, Partition, tier::Reset};
 use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 use uuid::Uuid;
 
 use crate::error::ServiceError;
 
 /// The verification of a partition ends after this many problems.
 const MAX_PROBLEMS: usize = 20;
+/// How long a flush waits for the transactions that are open when it begins.
+const TRANSACTION_WAIT: Duration = Duration::from_secs(2);
+const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Task {
@@ -66,7 +73,13 @@ impl From<Option<Reset>> for Outcome {
     }
 }
 
-pub(super) async fn perform(node: &Node, task: Task, subject: Subject) -> Result<Outcome, ServiceError> {
+/// The work on a partition takes one of the `slots`.
+pub(super) async fn perform(
+    node: &Node,
+    task: Task,
+    subject: Subject,
+    slots: &Semaphore,
+) -> Result<Outcome, ServiceError> {
     if node.metadata().archive.is_none() {
         // The sender knows the archive, so this node is behind.
         node.confirmed_metadata().await?;
@@ -79,9 +92,15 @@ pub(super) async fn perform(node: &Node, task: Task, subject: Subject) -> Result
     let topic = node.metadata().topics_by_id.get(&topic).cloned().ok_or(ErrorCode::NotLeaderOrFollower)?;
     let replica = node.assigned_partition(&topic, index).ok_or(ErrorCode::NotLeaderOrFollower)?;
     match task {
-        Task::Flush => flush(node, &replica).await,
-        Task::Verify { reads_records } => verify(node, &replica, reads_records).await,
-        Task::Reset { is_preview } => reset(node, &replica, is_preview).await,
+        Task::Flush => flush(node, &replica, slots).await,
+        Task::Verify { reads_records } => {
+            let _slot = slots.acquire().await;
+            verify(node, &replica, reads_records).await
+        }
+        Task::Reset { is_preview } => {
+            let _slot = slots.acquire().await;
+            reset(node, &replica, is_preview).await
+        }
     }
 }
 
@@ -96,10 +115,19 @@ async fn perform_on_metadata(node: &Node, task: Task) -> Result<Outcome, Service
     }
 }
 
-async fn flush(node: &Node, replica: &Arc<Partition>) -> Result<Outcome, ServiceError> {
-    let offsets = replica.offsets()?;
-    let uploaded_end = node.tier().flush(replica, offsets.high_watermark).await?;
-    let held_back = (offsets.high_watermark - uploaded_end.max(offsets.last_stable)).max(0);
+async fn flush(node: &Node, replica: &Arc<Partition>, slots: &Semaphore) -> Result<Outcome, ServiceError> {
+    // All partitions wait at once, without a slot.
+    let end = replica.offsets()?.high_watermark;
+    let deadline = Instant::now() + TRANSACTION_WAIT;
+    while replica.offsets()?.last_stable < end && Instant::now() < deadline {
+        sleep(TRANSACTION_POLL_INTERVAL).await;
+    }
+
+    let _slot = slots.acquire().await;
+    let last_stable = replica.offsets()?.last_stable;
+    // With the markers of the transactions that have ended meanwhile.
+    let uploaded_end = node.tier().flush(replica, end.max(last_stable)).await?;
+    let held_back = (end - uploaded_end.max(last_stable)).max(0);
     Ok(Outcome::Flushed { uploaded_end, held_back })
 }
 
