@@ -230,6 +230,8 @@ fn new_image(source: &Source, options: &NodeOptions, cluster_id: &str) -> Metada
         url: source.archive.store.options.url.clone(),
         owner: old.cluster_id.clone(),
         generation: source.document.writer.generation,
+        is_paused: false,
+        marker_token: 0,
     });
 
     // An old node that returns must not join. Metadata replica IDs start over, so theirs are not the ones to block.

@@ -21,10 +21,12 @@
 //!
 //! Each partition that this node leads has an `uploader`. `keeper` checks the archive, and on the controller uploads the
 //! metadata. `resources` is what they share, and `pressure` finds full disks. Appends never wait for any of them.
-//! `succession` handles a take-over by a restored cluster. `checkpoints` keeps the offsets of groups consistent with the records.
+//! `succession` handles a take-over by a restored cluster, and `location` the move or the removal of the bucket.
+//! `checkpoints` keeps the offsets of groups consistent with the records.
 
 pub(crate) mod checkpoints;
 mod keeper;
+mod location;
 mod pressure;
 mod reports;
 mod resources;
@@ -58,7 +60,7 @@ use crate::{
     controller::{Controller, client::ControllerClient},
     lock,
     membership::Membership,
-    metadata::MetadataError,
+    metadata::{ArchiveInfo, MetadataError},
     tasks,
 };
 pub use crate::{archive::store::Traffic, context::release_pauses::ReleasePause};
@@ -75,6 +77,7 @@ type Pending<T> = BoxFuture<'static, Result<T, ReplicationError>>;
 pub struct Tier {
     resources: Arc<Resources>,
     membership: Arc<Membership>,
+    controller: Arc<Controller>,
     keeper: Arc<Keeper>,
     checkpoints: Arc<Checkpoints>,
     succession: Arc<Succession>,
@@ -86,11 +89,13 @@ pub struct Tier {
 /// Runs until the node is dropped.
 pub(crate) async fn run_uploads(tier: Weak<Tier>) {
     let mut pressure = Pressure::default();
+    let mut known_archive = None;
     while let Some(tier) = tier.upgrade() {
         if *tier.stopped.borrow() {
             return;
         }
 
+        tier.follow_archive(&mut known_archive);
         let context = &tier.resources.context;
         let is_enabled = context.options.tier.is_some() || context.metadata().archive.is_some();
         let pause = if is_enabled {
@@ -128,6 +133,7 @@ impl Tier {
             succession,
             resources,
             membership: Arc::clone(membership),
+            controller: Arc::clone(controller),
             uploaders: Mutex::default(),
             stopped: watch::Sender::new(false),
         })
@@ -153,7 +159,7 @@ impl Tier {
 
         match &context.metadata().archive {
             Some(archive) if archive.url == options.url => Ok(()),
-            // Only a directory may have moved, and its marker shows whether it is the right one.
+            // The marker shows whether this is the archive, or a copy of it.
             Some(_) => context.archive()?.marker_generation().await.map(drop),
             None => options.bucket.check().await.map_err(|error| {
                 ReplicationError::Rejected(format!(
@@ -210,6 +216,17 @@ impl Tier {
         self.spawn(async move {
             keeper.require_writable().await?;
             handle?.flush(upto).await
+        })
+    }
+
+    /// Fails unless this node may write its bucket, and can read the marker there now.
+    pub fn require_writable(&self) -> Pending<()> {
+        let archive = self.resources.context.archive();
+        let succession = Arc::clone(&self.succession);
+        self.spawn(async move {
+            let archive = archive?;
+            archive.require_writable()?;
+            succession.require_no_take_over(&archive).await
         })
     }
 
@@ -291,6 +308,43 @@ impl Tier {
         self.spawn(async move { handle?.may_have_released().await })
     }
 
+    /// Whether uploads will not free the partition's disk space for now. Only the leader knows that for certain.
+    pub fn cannot_release(&self, partition: &Partition) -> bool {
+        let context = &self.resources.context;
+        let image = context.metadata();
+        let is_expected = image.archive.is_none() && context.options.tier.is_some();
+        let grace = Circumstances::new(&self.resources).grace();
+        if !(image.owns_archive() || is_expected)
+            || image.is_archive_paused()
+            || self.keeper.failing_for() >= grace
+        {
+            return true;
+        }
+
+        if is_led_here(partition) {
+            let handle = lock(&self.uploaders).get(&partition.replica()).cloned();
+            return handle.is_some_and(|handle| handle.failing_for(grace) >= grace);
+        }
+        let mut other_nodes = image.brokers.keys().filter(|node| **node != context.node_id());
+        other_nodes.any(|node| self.membership.faults_of(*node).contains(&NodeFault::Bucket))
+    }
+
+    /// Forgets what a pause, a resumption or the removal of the archive has outdated. `known` is that of the last call.
+    fn follow_archive(&self, known: &mut Option<ArchiveInfo>) {
+        let image = self.resources.context.metadata();
+        if *known == image.archive {
+            return;
+        }
+
+        let Some(before) = std::mem::replace(known, image.archive.clone()) else { return };
+        if image.archive.as_ref().is_some_and(|archive| archive.id == before.id) {
+            self.keeper.forget_checks();
+        } else {
+            self.forget_writers();
+            self.report_fault(false);
+        }
+    }
+
     /// Drops the sessions in which this node has written the archive.
     fn forget_writers(&self) {
         self.keeper.forget_checks();
@@ -322,8 +376,13 @@ impl Tier {
             failing_for = failing_for.max(handle.failing_for(grace));
         }
 
-        let has_fault = failing_for >= grace || context.is_superseded();
-        context.has_bucket_fault.store(has_fault, Ordering::Relaxed);
+        // A pause is no fault: the nodes are restarted during it, and each restart waits for a healthy cluster.
+        let is_failing = failing_for >= grace && !image.is_archive_paused();
+        self.report_fault(is_failing || context.is_superseded());
+    }
+
+    fn report_fault(&self, has_fault: bool) {
+        self.resources.context.has_bucket_fault.store(has_fault, Ordering::Relaxed);
         self.membership.report_fault(NodeFault::Bucket, has_fault);
     }
 

@@ -272,7 +272,7 @@ const PRINT_ROWS: [(&str, &str); 40] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 72] = [
+const PRINT_OTHERWISE: [&str; 75] = [
     "topic copy",
     "cluster export",
     "cluster apply",
@@ -291,6 +291,9 @@ const PRINT_OTHERWISE: [&str; 72] = [
     "tier verify",
     "tier reset",
     "tier detach",
+    "tier pause",
+    "tier resume",
+    "tier remove",
     "restore",
     "queue config",
     "queue delete",

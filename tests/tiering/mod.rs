@@ -14,6 +14,7 @@ mod gcs;
 mod gcs_mock;
 mod harness;
 mod jobs;
+mod location;
 mod operator;
 mod outages;
 mod read_ahead;

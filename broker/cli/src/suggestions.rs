@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue};
 
 /// A command or flag with one of these words in its name can delete or skip records, reduce redundancy, cut off clients,
 /// or bypass a safeguard.
-const DESTRUCTIVE_WORDS: [&str; 37] = [
+const DESTRUCTIVE_WORDS: [&str; 38] = [
     "abort",
     "ack",
     "adopt",
@@ -33,6 +33,7 @@ const DESTRUCTIVE_WORDS: [&str; 37] = [
     "reassign",
     "recover",
     "reject",
+    "remove",
     "repair",
     "replace",
     "replication",

@@ -1,6 +1,7 @@
 //! `alluvium tier`: shows, flushes, verifies and resets what a cluster keeps in its bucket.
 
 mod detach;
+mod location;
 mod reset;
 mod status;
 mod task;
@@ -9,7 +10,7 @@ use alluvium_client::failure::{Exit, Failure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use self::task::Tasks;
+use self::task::{Results, Tasks};
 use crate::{
     Context,
     confirmation::Consent,
@@ -60,6 +61,34 @@ pub(super) enum TierCommand {
         #[command(flatten)]
         consent: Consent,
     },
+    /// Stop all uploads, deletions and releases, so that the bucket can be copied or removed
+    Pause {
+        #[command(flatten)]
+        urls: UrlArgs,
+    },
+    /// Verify the bucket that the nodes have now, and continue in it; exits with 6 and stays paused if it lacks something
+    #[command(
+        after_help = "To move the bucket: run 'alluvium tier pause', copy the bucket, restart the nodes with the new \
+         remote.log.storage.url, and run this command."
+    )]
+    Resume {
+        #[command(flatten)]
+        urls: UrlArgs,
+        /// Continue even if objects are missing or corrupt. Their released records are lost with the former bucket
+        #[arg(long)]
+        force: bool,
+    },
+    /// Stop using the bucket, if no records are only there
+    #[command(
+        after_help = "First run 'alluvium tier pause', and restart the nodes without remote.log.storage.url. The objects stay \
+         in the bucket."
+    )]
+    Remove {
+        #[command(flatten)]
+        urls: UrlArgs,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 #[derive(Args)]
@@ -79,6 +108,9 @@ impl TierCommand {
             Self::Verify { .. } => "tier verify",
             Self::Reset { .. } => "tier reset",
             Self::Detach { .. } => "tier detach",
+            Self::Pause { .. } => "tier pause",
+            Self::Resume { .. } => "tier resume",
+            Self::Remove { .. } => "tier remove",
         }
     }
 }
@@ -101,6 +133,9 @@ pub(super) async fn run(context: &Context, command: TierCommand) -> Result<Exit,
             reset::run(&Tasks::connect(context, selection).await?, &consent).await?
         }
         TierCommand::Detach { urls, consent } => detach::run(context, &urls, &consent).await?,
+        TierCommand::Pause { urls } => location::pause(context, &urls).await?,
+        TierCommand::Resume { urls, force } => location::resume(context, urls, force).await?,
+        TierCommand::Remove { urls, consent } => location::remove(context, &urls, &consent).await?,
     };
     report.print(&context.terminal)
 }
@@ -141,8 +176,12 @@ async fn flush(tasks: &Tasks) -> Result<Report, Failure> {
 }
 
 async fn verify(tasks: &Tasks, reads_records: bool) -> Result<Report, Failure> {
-    let mut report = Report::new("tier verify", &[TOPIC, PARTITION, OBJECTS, BYTES, RESULT]);
     let results = tasks.run("verify", json!({"records": reads_records})).await?;
+    Ok(verification_report("tier verify", results))
+}
+
+fn verification_report(command: &'static str, results: Results) -> Report {
+    let mut report = Report::new(command, &[TOPIC, PARTITION, OBJECTS, BYTES, RESULT]);
     for mut row in results.rows {
         let problems = items(&row["problems"]);
         for problem in problems {
@@ -154,5 +193,5 @@ async fn verify(tasks: &Tasks, reads_records: bool) -> Result<Report, Failure> {
     for failure in results.failures {
         report.fail(failure);
     }
-    Ok(report)
+    report
 }

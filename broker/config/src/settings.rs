@@ -906,7 +906,7 @@ pub const SETTINGS: &[Setting] = &[
         "",
         "The bucket for tiered storage: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or \
          file:///DIRECTORY on a file system that all nodes share. \
-         It must be the same on every node, and cannot change later. With it, topics are uploaded by default.",
+         It must be the same on every node, except during a move. With it, topics are uploaded by default.",
     ),
     setting(
         bucket::ENDPOINT,

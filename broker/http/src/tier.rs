@@ -17,6 +17,9 @@ routes! {
     post "/v1/tier/verify" => verify_tier,
     post "/v1/tier/reset" => reset_tier,
     post "/v1/tier/detach" => detach_tier,
+    post "/v1/tier/pause" => pause_tier,
+    post "/v1/tier/resume" => resume_tier,
+    post "/v1/tier/remove" => remove_tier,
 }
 
 #[derive(Deserialize)]
@@ -222,12 +225,23 @@ async fn run(user: User, task: Task, request: TierTask) -> Reply<TierProgress> {
             ServiceError::invalid("only a verification has 'records', and only a reset 'dry_run'").into()
         );
     }
-    let id = request.id.map_or_else(|| Ok(Uuid::new_v4()), |it| it.parse());
-    let id = id.map_err(|_| ServiceError::invalid("the id is not a UUID"))?;
+    let id = task_id(request.id)?;
     let progress = tier::run(&user, id, task, &request.topics).await?;
-    let results: Vec<_> = progress.items.into_iter().map(TierResult::from).collect();
-    let done = results.iter().all(|it| it.done);
-    Ok(Json(TierProgress { id: id.to_string(), done, results, skipped: progress.skipped }))
+    Ok(Json(TierProgress::new(id, progress)))
+}
+
+/// A request without an ID starts a task.
+fn task_id(given: Option<String>) -> Result<Uuid, ServiceError> {
+    let id = given.map_or_else(|| Ok(Uuid::new_v4()), |text| text.parse());
+    id.map_err(|_| ServiceError::invalid("the id is not a UUID"))
+}
+
+impl TierProgress {
+    fn new(id: Uuid, progress: tier::Progress) -> Self {
+        let results: Vec<_> = progress.items.into_iter().map(TierResult::from).collect();
+        let done = results.iter().all(|result| result.done);
+        Self { id: id.to_string(), done, results, skipped: progress.skipped }
+    }
 }
 
 /// Upload the committed records, the group offsets and the metadata
@@ -275,4 +289,65 @@ struct TierDetachment {
 async fn detach_tier(user: User, Sent(request): Sent<TierDetach>) -> Reply<TierDetachment> {
     let tier::Detachment { former_cluster_id, cluster_id } = tier::detach(&user, request.dry_run).await?;
     Ok(Json(TierDetachment { former_cluster_id, cluster_id }))
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct TierPause {
+    /// The bucket that no longer changes.
+    url: String,
+}
+
+/// Stop all writes to the bucket, so that it can be copied
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/pause",
+    responses((status = 200, body = TierPause), (status = "default", body = crate::Failure))))]
+async fn pause_tier(user: User) -> Reply<TierPause> {
+    Ok(Json(TierPause { url: tier::pause(&user).await? }))
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct TierResume {
+    /// The UUID of the task to continue. Without it, or with a new one, a task starts.
+    id: Option<String>,
+    /// Resume even if the verification finds problems.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Verify the bucket that the nodes have now, and continue the uploads in it if no result has an error or a problem
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/resume", request_body = TierResume,
+    responses((status = 200, body = TierProgress), (status = "default", body = crate::Failure))))]
+async fn resume_tier(user: User, Sent(request): Sent<TierResume>) -> Reply<TierProgress> {
+    let id = task_id(request.id)?;
+    let progress = tier::resume(&user, id, request.force).await?;
+    Ok(Json(TierProgress::new(id, progress)))
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct TierRemove {
+    /// Only check that no records are released.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct TierRemoval {
+    url: String,
+    /// The cluster's directory in the bucket. It is not deleted.
+    archive: String,
+    /// In a dry run: the nodes that must first be restarted without `remote.log.storage.url`.
+    nodes_with_url: Vec<i32>,
+}
+
+/// Stop using the bucket, if no records are only there
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/remove", request_body = TierRemove,
+    responses((status = 200, body = TierRemoval), (status = "default", body = crate::Failure))))]
+async fn remove_tier(user: User, Sent(request): Sent<TierRemove>) -> Reply<TierRemoval> {
+    let tier::Removal { url, archive, nodes_with_url } = tier::remove(&user, request.dry_run).await?;
+    Ok(Json(TierRemoval { url, archive: archive.to_string(), nodes_with_url }))
 }

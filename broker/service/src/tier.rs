@@ -4,11 +4,13 @@
 //! `api` ──> `status`: asks each node ────────────────────────────────> `replication::tier`
 //!       └─> `dispatch`: one call for each leader ──> `runs`, there ──> `work`, for each partition
 //! ```
+//! `location` pauses, moves and removes the bucket, and `shutdown` flushes before a node stops.
 
 pub mod api;
 pub(crate) mod checkpoints;
 mod detach;
 mod dispatch;
+mod location;
 mod long_histories;
 mod runs;
 pub(crate) mod status;
@@ -25,6 +27,8 @@ pub(crate) fn register(broker: &mut Broker) {
     rpc::register::<checkpoints::FlushOffsets>(broker);
     rpc::register::<runs::RunTierTask>(broker);
     rpc::register::<detach::Detach>(broker);
+    rpc::register::<location::ChangeArchive>(broker);
+    rpc::register::<location::PullBucket>(broker);
     rpc::register::<FindReleased>(broker);
 }
 

@@ -14,6 +14,17 @@ pub struct ArchiveInfo {
     pub owner: String,
     /// Each take-over raises this. It fences the former cluster's writers, whatever their leader epochs.
     pub generation: u32,
+    /// While this is set, nothing is written, deleted or released, so that the bucket can be copied.
+    pub is_paused: bool,
+    /// What the last resumption wrote into the marker, or 0. It tells the bucket in use from the one that it was copied from.
+    pub marker_token: u64,
+}
+
+impl ArchiveInfo {
+    /// Whether `url` may name the archive's bucket. Each node can mount a directory anywhere.
+    pub fn is_at(&self, url: &str) -> bool {
+        self.url == url || (self.url.starts_with("file:") && url.starts_with("file:"))
+    }
 }
 
 impl TopicInfo {
@@ -39,6 +50,10 @@ impl TopicInfo {
 impl MetadataImage {
     pub fn owns_archive(&self) -> bool {
         self.archive.as_ref().is_some_and(|archive| archive.owner == self.cluster_id)
+    }
+
+    pub fn is_archive_paused(&self) -> bool {
+        self.owns_archive() && self.archive.as_ref().is_some_and(|archive| archive.is_paused)
     }
 
     /// Whether the cluster has owned the archive, and has continued under a new ID after a take-over.

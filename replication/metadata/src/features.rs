@@ -149,7 +149,7 @@ pub const FEATURES: &[Feature] = &[
     Feature {
         name: TIER,
         newest: 2,
-        meaning: "1: tiered storage, set once the controller has a bucket; 2: undeleted topics, long histories and removing the bucket, set on first use",
+        meaning: "1: tiered storage, set once the controller has a bucket; 2: undeleted topics, long histories and moving or removing the bucket, set on first use",
     },
     Feature { name: WRITE_CACHING, newest: 1, meaning: "1: topics with write caching; set on first use" },
     Feature {

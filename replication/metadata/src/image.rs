@@ -136,6 +136,7 @@ impl MetadataImage {
         match record {
             MetadataRecord::Cluster { id } => self.cluster_id = id,
             MetadataRecord::Archive(archive) => self.archive = Some(archive),
+            MetadataRecord::ArchiveRemoved => self.archive = None,
             MetadataRecord::Features(features) => self.features = Arc::new(features),
             MetadataRecord::ProducerIds { next } => self.next_producer_id = self.next_producer_id.max(next),
             MetadataRecord::Replicas { next } => self.allocate_replica_ids_below(next),

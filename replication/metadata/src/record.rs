@@ -30,6 +30,8 @@
 //! 19 access key       0  text id, u8 exists (0: nothing follows), text user, u64 user id, i64 creation time, bytes secret
 //! 20 mirror entry     0  text key, u8 exists, bytes value
 //! 21 archive          0  id 16, text URL, text cluster id of the owner, u32 generation
+//!                     1  the same, u8 is paused, u64 token of the marker
+//!                     2  nothing: the cluster has no archive any more
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
@@ -85,6 +87,11 @@ const MAX_CHUNK_BYTES: usize = 256 << 10;
 // The versions of a broker record.
 const STANDALONE_BROKER: u16 = 0;
 const CLUSTER_BROKER: u16 = 1;
+
+// The versions of an archive record.
+const UNMOVED_ARCHIVE: u16 = 0;
+const MOVABLE_ARCHIVE: u16 = 1;
+const REMOVED_ARCHIVE: u16 = 2;
 
 /// The type codes of the records.
 mod kind {
@@ -146,6 +153,8 @@ pub enum MetadataRecord {
     MirrorEntry { key: String, value: Option<Bytes> },
     /// The place of tiered storage.
     Archive(ArchiveInfo),
+    /// The cluster has stopped using tiered storage.
+    ArchiveRemoved,
 }
 
 impl MetadataRecord {
@@ -192,7 +201,7 @@ impl MetadataRecord {
             Self::CatalogEntry { .. } => kind::CATALOG_ENTRY,
             Self::Definition { .. } => kind::DEFINITION,
             Self::MirrorEntry { .. } => kind::MIRROR_ENTRY,
-            Self::Archive(_) => kind::ARCHIVE,
+            Self::Archive(_) | Self::ArchiveRemoved => kind::ARCHIVE,
             Self::Access(change) => access::kind_of(change),
         }
     }
@@ -203,6 +212,8 @@ impl MetadataRecord {
             Self::Broker(broker) if broker.peer.is_some() => CLUSTER_BROKER,
             Self::Broker(_) => STANDALONE_BROKER,
             Self::Topic(topic) => topic::version(topic),
+            Self::Archive(archive) if archive.is_paused || archive.marker_token != 0 => MOVABLE_ARCHIVE,
+            Self::ArchiveRemoved => REMOVED_ARCHIVE,
             _ => 0,
         }
     }
@@ -248,7 +259,12 @@ impl MetadataRecord {
                 put_text(&mut out, &archive.url);
                 put_text(&mut out, &archive.owner);
                 out.put_u32(archive.generation);
+                if version == MOVABLE_ARCHIVE {
+                    out.put_u8(archive.is_paused.into());
+                    out.put_u64(archive.marker_token);
+                }
             }
+            Self::ArchiveRemoved => {}
             Self::BrokerGone { directory, gone } => {
                 out.put_slice(directory.as_bytes());
                 out.put_i32(gone.node);
@@ -304,12 +320,15 @@ impl MetadataRecord {
             (kind::MIRROR_ENTRY, 0) => {
                 Self::MirrorEntry { key: get_text(bytes)?, value: get_optional(bytes)? }
             }
-            (kind::ARCHIVE, 0) => Self::Archive(ArchiveInfo {
+            (kind::ARCHIVE, UNMOVED_ARCHIVE | MOVABLE_ARCHIVE) => Self::Archive(ArchiveInfo {
                 id: get_uuid(bytes)?,
                 url: get_text(bytes)?,
                 owner: get_text(bytes)?,
                 generation: bytes.try_get_u32()?,
+                is_paused: version == MOVABLE_ARCHIVE && bytes.try_get_u8()? != 0,
+                marker_token: if version == MOVABLE_ARCHIVE { bytes.try_get_u64()? } else { 0 },
             }),
+            (kind::ARCHIVE, REMOVED_ARCHIVE) => Self::ArchiveRemoved,
             (kind::CREDENTIAL, 0) => Self::Access(access::get_credential_change(bytes)?),
             (kind::DECOY_KEY, 0) => Self::Access(AccessChange::DecoyKey(access::get_secret(bytes)?)),
             (kind::ACL_ADDED, 0) => Self::Access(AccessChange::AclAdded(access::get_acl(bytes)?)),

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use uuid::Uuid;
 
@@ -31,6 +31,9 @@ const CONCURRENT_REQUESTS: usize = 32;
 /// Deletes leave most of the turns to uploads.
 const CONCURRENT_DELETES: usize = CONCURRENT_REQUESTS / 4;
 
+/// Why nothing is written while the archive is paused.
+pub(crate) const PAUSED: &str = "uploads are paused until 'alluvium tier resume'";
+
 /// A node's requests since it started, without the client's own retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
@@ -49,6 +52,8 @@ pub(crate) struct Store {
     entropy: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// The cluster's archive, as of the last `learn`.
     info: Mutex<Option<ArchiveInfo>>,
+    /// The token in the marker, as of its last download.
+    marker_token: Mutex<Option<u64>>,
     traffic: Mutex<Traffic>,
     reads: Semaphore,
     others: Semaphore,
@@ -68,6 +73,7 @@ impl Store {
             options: options.clone(),
             entropy: Arc::clone(entropy),
             info: Mutex::default(),
+            marker_token: Mutex::default(),
             traffic: Mutex::default(),
             reads: Semaphore::new(CONCURRENT_REQUESTS),
             others: Semaphore::new(CONCURRENT_REQUESTS),
@@ -111,6 +117,15 @@ impl Store {
     }
 }
 
+/// The archive's marker. The document's body is the token as a `u64`, or empty for 0.
+pub(crate) struct Marker {
+    pub(crate) writer: Writer,
+    /// See `ArchiveInfo::marker_token`.
+    pub(crate) token: u64,
+    /// The condition of the write that replaces it.
+    pub(crate) condition: Condition,
+}
+
 /// One cluster's part of the bucket. Keys are relative to it.
 #[derive(Clone)]
 pub(crate) struct Archive {
@@ -119,23 +134,41 @@ pub(crate) struct Archive {
 }
 
 impl Archive {
-    /// The archive that the metadata names.
+    /// The archive that the metadata names. This node's bucket may be a copy, which can be read but not written.
     pub(crate) fn current(store: Option<&Arc<Store>>) -> Result<Self, ReplicationError> {
         let unusable = |reason: &str| ReplicationError::Bucket(reason.to_owned());
         let store = store.ok_or_else(|| unusable("this node has no remote.log.storage.url"))?;
         let info = lock(&store.info);
         let info = info.as_ref().ok_or_else(|| unusable("the controller has not created the archive yet"))?;
-
-        // A directory can be mounted or moved anywhere. The marker tells whether it is the right one.
-        let url = &store.options.url;
-        let are_directories = info.url.starts_with("file:") && url.starts_with("file:");
-        if info.url != *url && !are_directories {
-            return Err(unusable(&format!(
-                "remote.log.storage.url is {url}, but the cluster's archive is in {}, and cannot be moved",
-                info.url
-            )));
-        }
         Ok(Self { store: Arc::clone(store), id: info.id })
+    }
+
+    /// Fails if the archive is paused, or if this node's bucket is not the one that the cluster writes.
+    pub(crate) fn require_writable(&self) -> Result<(), ReplicationError> {
+        // A restore writes before it has metadata, and a new archive gets its marker before its record.
+        lock(&self.store.info).as_ref().map_or(Ok(()), |info| self.require_writable_as(info))
+    }
+
+    /// Like [`Self::require_writable`], according to metadata that may be newer than the last `learn`.
+    pub(crate) fn require_writable_as(&self, info: &ArchiveInfo) -> Result<(), ReplicationError> {
+        let url = &self.store.options.url;
+        let has_other_token = info.marker_token != 0
+            && lock(&self.store.marker_token).is_some_and(|found| found != info.marker_token);
+
+        let reason = if info.id != self.id {
+            "the cluster has begun another archive".to_owned()
+        } else if info.is_paused {
+            PAUSED.to_owned()
+        } else if !info.is_at(url) || has_other_token {
+            format!(
+                "{url} is only read, because it has a copy of the archive in {}: correct remote.log.storage.url, or move the \
+                 cluster to the copy with 'alluvium tier resume'",
+                info.url
+            )
+        } else {
+            return Ok(());
+        };
+        Err(ReplicationError::Bucket(reason))
     }
 
     fn path(&self, key: &str) -> String {
@@ -149,6 +182,11 @@ impl Archive {
         parts: Vec<Bytes>,
         condition: Condition,
     ) -> Result<Condition, ReplicationError> {
+        // Writing the marker is how a copy becomes the bucket in use.
+        if key != MARKER {
+            self.require_writable()?;
+        }
+
         let store = &self.store;
         let _turn = store.others.acquire().await;
         let bytes: usize = parts.iter().map(Bytes::len).sum();
@@ -217,6 +255,7 @@ impl Archive {
     pub(crate) async fn delete(&self, keys: &[String]) -> Result<(), ReplicationError> {
         let store = &self.store;
         for keys in keys.chunks(CONCURRENT_DELETES) {
+            self.require_writable()?;
             let _turn = store.others.acquire_many(keys.len() as u32).await;
             lock(&store.traffic).deletes += keys.len() as u64;
 
@@ -251,14 +290,32 @@ impl Archive {
 
     /// The generation in the archive's marker. Without the marker, a missing object proves nothing.
     pub(crate) async fn marker_generation(&self) -> Result<u32, ReplicationError> {
-        let (marker, _) = self.document(MARKER).await?;
-        marker.map(|marker| marker.writer.generation).ok_or_else(|| {
+        Ok(self.marker().await?.writer.generation)
+    }
+
+    /// Fails if the marker is missing.
+    pub(crate) async fn marker(&self) -> Result<Marker, ReplicationError> {
+        let (document, condition) = self.document(MARKER).await?;
+        let marker = document.map(|mut document| Marker {
+            writer: document.writer,
+            token: document.body.try_get_u64().unwrap_or(0),
+            condition,
+        });
+        *lock(&self.store.marker_token) = marker.as_ref().map(|marker| marker.token);
+
+        marker.ok_or_else(|| {
             ReplicationError::Bucket(format!(
-                "{} lacks {}: the archive was deleted, or the nodes do not share this bucket",
+                "{} lacks {}: the archive was deleted or not copied, or the nodes do not share this bucket",
                 self.store.options.url,
                 self.path(MARKER)
             ))
         })
+    }
+
+    pub(crate) async fn put_marker(&self, marker: Marker) -> Result<(), ReplicationError> {
+        let body = Bytes::copy_from_slice(&marker.token.to_be_bytes());
+        let document = Document { writer: marker.writer, written_ms: 0, body };
+        self.put_document(MARKER, &document, marker.condition).await.map(drop)
     }
 
     /// A partition's data objects, whether or not the manifest lists them.

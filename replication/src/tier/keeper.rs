@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use super::{
     Pending, TierStatus,
+    location::warn_of_other_archive,
     resources::{Problem, Resources},
     succession::{SUPERSEDED, Succession},
 };
@@ -24,7 +25,7 @@ use crate::{
         checkpoint::Checkpoint,
         cluster::{ClusterBackup, DeletedTopic, retention_defaults},
         document::{Document, TAKEN_OVER, Writer},
-        store::Archive,
+        store::{Archive, Marker, PAUSED},
     },
     bucket::Condition,
     context::NodeContext,
@@ -115,9 +116,10 @@ impl Keeper {
         })
     }
 
-    /// Whether the last check found the archive, and no restored cluster has taken it over. Uploaders wait for that.
+    /// Whether the last check found the archive, and it is neither paused nor taken over. Uploaders wait for that.
     pub(super) fn is_usable(&self) -> bool {
         !self.resources.context.is_superseded()
+            && !self.resources.context.metadata().is_archive_paused()
             && lock(&self.view).last_check.as_ref().is_some_and(|check| check.result.is_ok())
     }
 
@@ -152,6 +154,8 @@ impl Keeper {
     pub(super) fn status(&self) -> TierStatus {
         let problem = if self.resources.context.is_superseded() {
             Some(SUPERSEDED.to_owned())
+        } else if self.resources.context.metadata().is_archive_paused() {
+            Some(PAUSED.to_owned())
         } else {
             self.problem().map(|problem| problem.reason)
         };
@@ -237,6 +241,14 @@ impl Keeper {
             return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
         }
 
+        // A paused archive can only get its marker back, without which it cannot be resumed.
+        let image = context.metadata();
+        let restores_marker = marker.is_none()
+            && image.archive.as_ref().is_some_and(|info| info.is_at(&archive.store.options.url));
+        if !restores_marker {
+            archive.require_writable()?;
+        }
+
         let reason = if marker.is_none() {
             Some("the archive's marker is missing or corrupt".to_owned())
         } else {
@@ -245,7 +257,8 @@ impl Keeper {
         if reason.is_some() && !preview {
             context.metadata.confirm_leadership().await?;
             if marker.is_none() {
-                archive.put_document(MARKER, &Document { writer, ..Document::default() }, condition).await?;
+                let token = image.archive.as_ref().map_or(0, |info| info.marker_token);
+                archive.put_marker(Marker { writer, token, condition }).await?;
             }
             *written = Some(found);
             self.run(&mut written).await?;
@@ -297,6 +310,9 @@ impl Keeper {
             }
             let archive = context.archive()?;
             self.succession.require_no_take_over(&archive).await?;
+            if context.metadata().owns_archive() {
+                archive.require_writable()?;
+            }
             Ok::<_, ReplicationError>(archive)
         }
         .await;
@@ -319,6 +335,7 @@ impl Keeper {
         };
         // Write no marker if the cluster cannot use these features yet.
         feature_records()?;
+        warn_of_other_archive(&store).await?;
 
         let url = store.options.url.clone();
         let archive = Archive { id: Uuid::from_u128(store.random()), store };
@@ -327,7 +344,14 @@ impl Keeper {
         let change_lock = self.controller.change_lock().await?;
         let image = context.metadata();
         if image.archive.is_none() {
-            let info = ArchiveInfo { id: archive.id, url, owner: image.cluster_id.clone(), generation: 0 };
+            let info = ArchiveInfo {
+                id: archive.id,
+                url,
+                owner: image.cluster_id.clone(),
+                generation: 0,
+                is_paused: false,
+                marker_token: 0,
+            };
             let records: Vec<_> =
                 feature_records()?.into_iter().chain([MetadataRecord::Archive(info)]).collect();
             self.controller.commit_and_reconcile(&change_lock, &records).await?;

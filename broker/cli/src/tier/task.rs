@@ -45,7 +45,9 @@ impl Tasks {
     }
 
     pub(super) async fn run(&self, task: &str, mut body: Value) -> Result<Results, Failure> {
-        body["topics"] = self.topics.clone().into();
+        if !self.topics.is_empty() {
+            body["topics"] = self.topics.clone().into();
+        }
         body["id"] = uuid::Uuid::new_v4().to_string().into();
         let progress = Progress::start("{spinner} {pos} partitions left");
         let mut last_busy = Instant::now();

@@ -176,7 +176,10 @@ async fn require_unreleased(broker: &Arc<Broker>, topic: &TopicInfo) -> Result<(
     }
 }
 
-async fn first_released(broker: &Arc<Broker>, topic: &TopicInfo) -> Result<Option<i32>, ServiceError> {
+pub(crate) async fn first_released(
+    broker: &Arc<Broker>,
+    topic: &TopicInfo,
+) -> Result<Option<i32>, ServiceError> {
     let mut calls = Vec::new();
     for (leader, partitions) in by_leader(broker, topic, 0..topic.partitions.len() as i32).await {
         let node = leader.ok_or(ErrorCode::LeaderNotAvailable)?;

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::{bucket_url, checkpoints, detach::Detach, dispatch, is_in_bucket, is_uploaded};
 pub use super::{
     dispatch::{Item, Progress},
+    location::{Removal, pause, remove, resume},
     long_histories::allow_long_histories,
     status::{PartitionStatus, Status, Storage},
     work::{Outcome, Task},
@@ -128,7 +129,7 @@ pub async fn detach(caller: &Caller, is_preview: bool) -> Result<Detachment, Ser
     }
 }
 
-fn require_archive(broker: &Broker, task: Task) -> Result<(), ServiceError> {
+pub(super) fn require_archive(broker: &Broker, task: Task) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
     if image.archive.is_none() {
         return Err(ServiceError::new(ErrorCode::LeaderNotAvailable, super::status::NO_ARCHIVE));

@@ -28,7 +28,8 @@ impl Handle {
         let mut slot = self.lock_session().await?;
         let begun = Instant::now();
         let Inspection { mut session, conflict } = self.inspect().await?;
-        let may_write = !session.is_clone() && conflict.is_none();
+        let may_write =
+            !session.is_clone() && conflict.is_none() && session.archive.require_writable().is_ok();
         let depth = if reads_records { Depth::AllBlocks } else { Depth::LastBlock };
 
         // The conflict is reported once, and not by each continuation.

@@ -314,6 +314,9 @@ impl Handle {
         if !self.config_in(&image)?.releases() {
             return Ok(());
         }
+        // This node may not have known that the bucket is paused, moved or removed.
+        let Some(info) = &image.archive else { return Ok(()) };
+        session.archive.require_writable_as(info)?;
 
         self.merge_below(session, local_start).await?;
         self.check_before_release(session, self.offsets()?.local_start..local_start).await?;
