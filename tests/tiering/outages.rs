@@ -159,6 +159,30 @@ fn a_queue_that_restarts_during_an_outage_is_not_empty() {
     assert_drains(&tiered.urls[0], 1..10);
 }
 
+#[test]
+#[ignore = ".ci/run system"]
+fn during_an_outage_the_disk_target_trims_only_partitions_without_released_records() {
+    let disk = SmallDisk::mount(160);
+    let mut tiered = Tiered::one_node(&["log.disk.target.min.age.ms=0"]);
+    tiered.stop(0, StopMode::Stopped);
+    copy(&tiered.data(0), &disk.path().join("data"));
+    fs::remove_dir_all(tiered.data(0)).unwrap();
+    std::os::unix::fs::symlink(disk.path().join("data"), tiered.data(0)).unwrap();
+    tiered.start_all();
+    tiered.create_released("history", 10, 1);
+    tiered.ok("topic config set history disk.target.enable=true");
+    tiered.ok("topic create t -p 1 -c retention.ms=-1 -c disk.target.enable=true");
+
+    tiered.begin_outage();
+    tiered.append("history", 10..20, 50_000);
+    tiered.append("t", 0..1400, 50_000);
+    tiered.ok("cluster config set log.disk.target.percent=40 --yes");
+    eventually("the disk target trims", || tiered.offset("t", super::harness::EARLIEST) > 0);
+
+    tiered.end_outage();
+    tiered.assert_log("history", 0..20);
+}
+
 /// Without local retention, only the lack of space releases records. The disk target must not delete them instead.
 #[test]
 #[ignore = ".ci/run system"]

@@ -185,14 +185,15 @@ async fn excess(broker: &Broker) -> DiskExcess {
 }
 
 /// A trim of a tiered topic would also delete all its earlier records in the bucket. Its uploader frees the disk instead.
-fn may_trim(topic: &Topic, replica: &Partition) -> bool {
+/// While that cannot, a partition whose records are all local is trimmed as if there were no bucket.
+fn may_trim(broker: &Broker, topic: &Topic, replica: &Partition) -> bool {
     let config = &topic.config;
     config.has_disk_target
         && config.cleanup_policy.delete
         && !config.is_protected
         && !topic.is_internal()
-        && !config.releases()
         && !replica.has_released()
+        && (!config.releases() || broker.node.tier().cannot_release(replica))
 }
 
 /// What is trimmed but not yet freed in any topic, and then what may be deleted, oldest first.
@@ -211,10 +212,11 @@ async fn candidates(broker: &Broker) -> Vec<Candidate> {
             continue;
         }
 
+        let is_trimmable = may_trim(broker, &topic, &replica);
         for portion in replica.portions(step).await {
             let age_ms = now_ms.saturating_sub(portion.appended_by_ms).max(0);
             let is_deduplicating = topic.config.has_key_index && age_ms <= topic.config.dedupe_window_ms;
-            let is_deletable = may_trim(&topic, &replica) && age_ms >= min_age_ms && !is_deduplicating;
+            let is_deletable = is_trimmable && age_ms >= min_age_ms && !is_deduplicating;
             if !portion.is_trimmed && !is_deletable {
                 // Deleting a later portion would delete this one too.
                 break;
@@ -302,7 +304,7 @@ impl Call for TrimForTarget {
         let PartitionId { topic_id: topic, index } = self.partition;
         let topic = broker.partitions.topic_by_id(topic).ok_or(ErrorCode::PolicyViolation)?;
         let partition = broker.partitions.replica(&topic, index)?;
-        if !may_trim(&topic, &partition) {
+        if !may_trim(broker, &topic, &partition) {
             return Err(ErrorCode::PolicyViolation.into());
         }
         if topic.config.waits_for_groups()
