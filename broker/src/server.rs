@@ -45,6 +45,7 @@ use alluvium_service::{
     operations::{
         mirrors::host::Host,
         monitoring::{operator::Operator, shutdown},
+        tier::FinalFlush,
     },
     startup::{check_secure_is_not_omitted, tier_options},
     stopping::Stopping,
@@ -486,12 +487,14 @@ async fn wait_for_stop(
 }
 
 async fn shut_down(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     node: &Node,
     acceptors: &mut Acceptors,
     http_threads: Vec<RuntimeThread>,
     mirror_thread: RuntimeThread,
 ) {
+    let final_flush = FinalFlush::begin(broker).await;
+
     // Transfer leadership while clients are still connected to learn of it.
     node.prepare_shutdown().await;
     broker.stopping.set();
@@ -501,6 +504,7 @@ async fn shut_down(
     drain(broker).await;
     RuntimeThread::stop_all(http_threads.into_iter().chain([mirror_thread]));
 
+    final_flush.finish().await;
     node.shutdown().await;
     broker.stop_tracing();
     tracing::info!("stopped");

@@ -29,6 +29,7 @@ mod s3_mock;
 mod s3_outages;
 mod settings_broker;
 mod settings_topic;
+mod shutdown;
 mod store;
 mod take_over;
 mod transactions;

@@ -13,6 +13,7 @@ mod dispatch;
 mod location;
 mod long_histories;
 mod runs;
+mod shutdown;
 pub(crate) mod status;
 mod work;
 

@@ -16,6 +16,7 @@ pub use super::{
     dispatch::{Item, Progress},
     location::{Removal, pause, remove, resume},
     long_histories::allow_long_histories,
+    shutdown::FinalFlush,
     status::{PartitionStatus, Status, Storage},
     work::{Outcome, Task},
 };
