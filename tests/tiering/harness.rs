@@ -110,6 +110,13 @@ impl Tiered {
         self.site = running_nodes(&self.cluster);
     }
 
+    /// Stops a node cleanly while the bucket is away, so that it uploads nothing more.
+    pub(super) fn stop_without_flush(&mut self, at: usize) {
+        self.begin_outage();
+        self.stop(at, StopMode::Stopped);
+        self.end_outage();
+    }
+
     /// Starts the nodes that do not run. Their HTTP ports change.
     pub(super) fn start_all(&mut self) {
         self.cluster.start_all(&mut || self.arguments.clone());

@@ -65,7 +65,7 @@ fn a_repair_keeps_what_the_bucket_has_of_a_compacted_topic() {
         tiered.wait_until_first_segment_is_deleted(0, topic);
         tiered.write(topic, "b=2");
     }
-    tiered.stop(0, StopMode::Stopped);
+    tiered.stop_without_flush(0);
     repair_without_checkpoint(&tiered);
     tiered.start_all();
     tiered.ok("tier flush");

@@ -62,7 +62,7 @@ fn a_release_brings_back_the_uploaded_part_of_a_lost_end() {
     let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     create(&tiered, "t");
     tiered.append("t", 30..40, VALUE_BYTES);
-    tiered.stop(0, StopMode::Stopped);
+    tiered.stop_without_flush(0);
     for base in [20, 30] {
         lose_segment(&tiered, 0, "t", base);
     }
@@ -224,7 +224,7 @@ fn a_take_over_continues_the_uploads_of_a_log_that_ends_in_a_gap() {
     write_large(&tiered, "t", "b");
     tiered.ok("tier flush");
     write_large(&tiered, "t", "c");
-    tiered.stop(0, StopMode::Stopped);
+    tiered.stop_without_flush(0);
     for base in [1, 2] {
         lose_segment(&tiered, 0, "t", base);
     }
@@ -349,7 +349,7 @@ fn the_lost_end_of_a_compacted_topic_is_a_conflict_only_if_it_was_uploaded() {
     for topic in topics {
         write_large(&tiered, topic, "c");
     }
-    tiered.stop(0, StopMode::Stopped);
+    tiered.stop_without_flush(0);
     for topic in topics {
         lose_segment(&tiered, 0, topic, 4);
     }

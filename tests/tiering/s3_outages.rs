@@ -88,3 +88,18 @@ fn nothing_is_released_to_a_store_that_loses_every_object() {
     eventually("the record is released", || row(&site, "tier status", "t")["local_start"] == 1);
     assert_eq!(site.read("t").listing(), "0:a");
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_shutdown_does_not_wait_for_a_store_that_hangs() {
+    let mock = Mock::start();
+    let (mut broker, site) = start(&mock);
+    site.ok("tier flush");
+
+    // Requests hang until the sender is dropped.
+    let (_hanging, ended) = std::sync::mpsc::channel::<()>();
+    mock.set_fault(move |_| ended.recv().ok().and(None));
+    broker.terminate();
+    assert!(broker.wait().success());
+    broker.wait_for_log("the bucket does not respond");
+}
