@@ -7,10 +7,12 @@ use std::{ops::Range, time::Duration};
 
 use tokio::time::Instant;
 
-/// The horizon is the time in which a reader should use up what is downloaded ahead of it.
-const MIN_HORIZON: Duration = Duration::from_secs(1);
+/// The horizon is the time over which a reader's pace is measured.
+const MIN_HORIZON: Duration = Duration::from_millis(500);
+/// A reader's window is this multiple of what it has read within the horizon.
+const WINDOW_FACTOR: usize = 2;
 /// The horizon lasts at least this many downloads. Otherwise, a slow bucket would make a fast reader look slow.
-const DOWNLOADS_PER_HORIZON: u32 = 4;
+const DOWNLOADS_PER_HORIZON: u32 = 3;
 /// Beyond this many, the reader that has been idle for longest is forgotten.
 const MAX_READERS: usize = 32;
 
@@ -25,14 +27,14 @@ struct Reader {
     /// The first offset of the block that it reads next.
     next: i64,
     /// The size of the blocks that it has finished, as of `updated`. It decays exponentially over the horizon.
-    recent_bytes: f64,
+    bytes: usize,
     updated: Instant,
 }
 
 impl Reader {
-    fn window(&self, horizon: Duration) -> usize {
+    fn recent_bytes(&self, horizon: Duration) -> usize {
         let horizons = self.updated.elapsed().div_duration_f64(horizon);
-        (self.recent_bytes * (-horizons).exp()) as usize
+        (self.bytes as f64 * (-horizons).exp()) as usize
     }
 }
 
@@ -42,32 +44,31 @@ impl Paces {
         self.last_download = duration;
     }
 
-    /// How many bytes may be downloaded ahead of a reader of the block that begins at this offset. It is about as much as
-    /// that reader has read within the horizon, so it doubles with each round of downloads for which the reader waits.
+    /// How many bytes may be downloaded ahead of a reader of the block that begins at this offset. It triples with each
+    /// round of downloads for which the reader waits.
     pub(super) fn window(&self, block_start: i64) -> usize {
         let Some(position) = self.fastest_at(block_start) else { return 0 };
-        self.readers[position].window(self.horizon())
+        WINDOW_FACTOR * self.readers[position].recent_bytes(self.horizon())
     }
 
     /// Moves a reader past the block with these offsets, and returns its window. That block does not count yet, because
     /// one block shows no pace.
     pub(super) fn finish_block(&mut self, offsets: Range<i64>, bytes: usize) -> usize {
-        let window = self.window(offsets.start);
+        let mut recent_bytes = 0;
         if let Some(position) = self.fastest_at(offsets.start) {
-            self.readers.remove(position);
+            recent_bytes = self.readers.remove(position).recent_bytes(self.horizon());
         } else if self.readers.len() == MAX_READERS {
             self.readers.remove(0);
         }
 
-        let recent_bytes = (window + bytes) as f64;
-        self.readers.push(Reader { next: offsets.end, recent_bytes, updated: Instant::now() });
-        window
+        self.readers.push(Reader { next: offsets.end, bytes: recent_bytes + bytes, updated: Instant::now() });
+        WINDOW_FACTOR * recent_bytes
     }
 
     fn fastest_at(&self, block_start: i64) -> Option<usize> {
         let horizon = self.horizon();
         let candidates = self.readers.iter().enumerate().filter(|(_, reader)| reader.next == block_start);
-        let (position, _) = candidates.max_by_key(|(_, reader)| reader.window(horizon))?;
+        let (position, _) = candidates.max_by_key(|(_, reader)| reader.recent_bytes(horizon))?;
         Some(position)
     }
 
