@@ -4,17 +4,19 @@
 //!  <archive ID>/archive                       a marker: a node that does not find it writes nothing
 //!              /cluster                       the metadata, and the `checkpoint` of the groups' offsets
 //!              /offsets-<name>                a snapshot that the checkpoint lists
+//!              /<topic ID>/deleted            what an undelete needs besides the records
 //!              /<topic ID>/<partition>/manifest
 //!              /<topic ID>/<partition>/<generation>-<leader epoch>-<random>      record batches
 //!              /<topic ID>/<partition>/page-<such a name>                        a part of a long manifest
 //! ```
-//! The marker, the metadata and the manifests are `document`s, which are replaced on a condition. The others never change. Each checksum also
+//! The marker, the metadata, `deleted` and the manifests are `document`s, which are replaced on a condition. The others never change. Each checksum also
 //! covers the key, so an object in the wrong place counts as corrupt. `crate::tier` has the rules for writers.
 
 pub(crate) mod cache;
 pub(crate) mod check;
 pub(crate) mod checkpoint;
 pub(crate) mod cluster;
+pub(crate) mod deleted;
 pub(crate) mod document;
 pub(crate) mod manifest;
 pub(crate) mod object;
@@ -37,6 +39,7 @@ pub(crate) const CLUSTER: &str = "cluster";
 /// The directory of a partition's objects.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Prefix {
+    /// `TopicInfo::directory`, which is not the ID of an undeleted topic.
     pub(crate) topic: Uuid,
     pub(crate) partition: i32,
 }

@@ -14,6 +14,7 @@ pub(crate) mod client;
 mod definitions;
 mod feature_levels;
 mod mirrors;
+mod undelete;
 
 #[cfg(test)]
 mod tests;
@@ -204,6 +205,7 @@ impl Controller {
             moves: Moves { fixed, pinned, ..Moves::default() },
             partitions: new.partitions,
             configs: new.configs,
+            undeleted: None,
         };
         planned.apply(MetadataRecord::Topic(topic.clone()));
         Ok(Arc::new(topic))

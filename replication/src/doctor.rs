@@ -117,6 +117,7 @@ pub fn rebuild_topic_records(replicas: &[GroupState], node: i32, now_ms: i64) ->
             replicas: Vec::new(),
             configs: BTreeMap::from([("retention.ms".to_owned(), "-1".to_owned())]),
             moves: Default::default(),
+            undeleted: None,
         });
 
         let count = topic.partitions.len().max(partition + 1);

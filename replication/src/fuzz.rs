@@ -6,6 +6,7 @@ use futures_util::FutureExt;
 use crate::{
     archive::{
         cluster::ClusterBackup,
+        deleted::Description,
         document::Document,
         manifest::Manifest,
         object::{Index, Name, Row, headers},
@@ -27,6 +28,7 @@ pub fn archive(input: &[u8]) {
     let _ = crate::archive::checkpoint::split_batches(bytes.clone());
     let _ = crate::tier::checkpoints::messages::Request::decode(bytes.clone());
     let _ = crate::tier::checkpoints::messages::Answer::decode_all(bytes.clone());
+    let _ = Description::decode(bytes.clone());
     let _ = Name::parse(&String::from_utf8_lossy(input));
     // The iterators parse lazily, so run them to their ends.
     for _header in headers(input) {}

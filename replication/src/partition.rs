@@ -37,6 +37,7 @@ mod caching;
 pub(crate) mod changes;
 mod compacted;
 mod corruption;
+mod deletion;
 pub(crate) mod election;
 mod files;
 mod first_entry;
@@ -81,6 +82,7 @@ use self::{
     caching::WriteCache,
     changes::Changes,
     corruption::Damage,
+    deletion::Deletion,
     election::Election,
     files::FileState,
     hibernation::Hibernation,
@@ -218,6 +220,7 @@ pub struct Partition {
     damage: Damage,
     restart: Restart,
     mirroring: Mirroring,
+    deletion: Deletion,
     pub(crate) remote: Remote,
 }
 

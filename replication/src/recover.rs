@@ -629,6 +629,7 @@ mod tests {
             replicas: Vec::new(),
             configs: Default::default(),
             moves: Default::default(),
+            undeleted: None,
         });
         let run = |outcomes: [Outcome; 2]| {
             let mut partitions = [

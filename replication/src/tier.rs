@@ -23,14 +23,17 @@
 //! metadata. `resources` is what they share, and `pressure` finds full disks. Appends never wait for any of them.
 //! `succession` handles a take-over by a restored cluster, and `location` the move or the removal of the bucket.
 //! `checkpoints` keeps the offsets of groups consistent with the records.
+//! `deleted` keeps deleted topics for `undelete`.
 
 pub(crate) mod checkpoints;
+mod deleted;
 mod keeper;
 mod location;
 mod pressure;
 mod reports;
 mod resources;
 mod succession;
+mod undelete;
 mod uploader;
 
 use std::{
@@ -63,7 +66,10 @@ use crate::{
     metadata::{ArchiveInfo, MetadataError},
     tasks,
 };
-pub use crate::{archive::store::Traffic, context::release_pauses::ReleasePause};
+pub use crate::{
+    archive::{deleted::Description, store::Traffic},
+    context::release_pauses::ReleasePause,
+};
 
 /// How often the uploaders look for work, unless the upload interval is shorter.
 const TICK: Duration = Duration::from_secs(1);

@@ -1,5 +1,7 @@
 //! Where the cluster's tiered storage is, and who may write it.
 
+use std::sync::Arc;
+
 use log_store::ReplicaId;
 use uuid::Uuid;
 
@@ -27,7 +29,40 @@ impl ArchiveInfo {
     }
 }
 
+/// A topic that continues a deleted one, under a new ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Undeleted {
+    /// Its directory in the archive. Objects cannot be moved, because their checksums cover their keys.
+    pub directory: Uuid,
+    pub stage: UndeleteStage,
+}
+
+/// Before `Done`, the topic accepts no write and uploads nothing, so its replicas can be replaced without a loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UndeleteStage {
+    /// The offsets of its groups are being stored. No partition has a leader.
+    Groups = 0,
+    /// One replica of each partition is filled from the bucket, and then adds the others.
+    Replicas = 1,
+    Done = 2,
+}
+
 impl TopicInfo {
+    /// The topic's directory in the archive.
+    pub fn directory(&self) -> Uuid {
+        self.undeleted.map_or(self.id, |undeleted| undeleted.directory)
+    }
+
+    /// `Done` for a topic that was never deleted, too.
+    pub fn undelete_stage(&self) -> UndeleteStage {
+        self.undeleted.map_or(UndeleteStage::Done, |undeleted| undeleted.stage)
+    }
+
+    /// The topic in another stage of its undelete.
+    pub fn in_stage(&self, stage: UndeleteStage) -> Self {
+        Self { undeleted: Some(Undeleted { directory: self.directory(), stage }), ..self.clone() }
+    }
+
     /// Replaces a replica by an empty one on the same node, which is then filled from the bucket.
     pub fn replace_replica(&mut self, partition: i32, old: ReplicaId, new: ReplicaId, keeps_files: bool) {
         for replica in &mut self.replicas[partition as usize] {
@@ -48,6 +83,11 @@ impl TopicInfo {
 }
 
 impl MetadataImage {
+    /// The topic that has this directory in the archive.
+    pub fn topic_in_directory(&self, directory: Uuid) -> Option<&Arc<TopicInfo>> {
+        self.topics_by_id.values().find(|topic| topic.directory() == directory)
+    }
+
     pub fn owns_archive(&self) -> bool {
         self.archive.as_ref().is_some_and(|archive| archive.owner == self.cluster_id)
     }

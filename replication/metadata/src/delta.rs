@@ -45,9 +45,10 @@ macro_rules! combine {
 }
 
 impl TopicDelta {
-    /// The difference from `before` to `after`. `None` if partitions were removed or most of them have changed.
+    /// The difference from `before` to `after`. `None` if partitions were removed, most of them have changed, or an
+    /// undelete has advanced.
     pub(super) fn between(before: &TopicInfo, after: &TopicInfo) -> Option<Self> {
-        if after.partitions.len() < before.partitions.len() {
+        if after.partitions.len() < before.partitions.len() || after.undeleted != before.undeleted {
             return None;
         }
 
@@ -154,6 +155,7 @@ mod tests {
                         abandoned,
                         former_factor,
                     },
+                    undeleted: None,
                 }
             },
         )

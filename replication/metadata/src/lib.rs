@@ -47,7 +47,7 @@ use log_store::{ReplicaId, Threshold};
 use uuid::Uuid;
 
 pub use self::{
-    archive::ArchiveInfo,
+    archive::{ArchiveInfo, UndeleteStage, Undeleted},
     broker::{BrokerInfo, Gone, PeerInfo},
     error::{InvalidChange, UnreadableLog},
     image::MetadataImage,

@@ -10,6 +10,7 @@
 //!                     1  text name, id 16, partitions { replicas { i32 node, u64 replica } }, configs { text, text }
 //!                     2  the same, added replicas { u64 replica }, u8 replication factor is fixed
 //!                     3  the same, replicas that join { u64 replica }, replicas that leave { u64 replica }
+//!                     4  the same, directory in the archive 16, u8 stage of the undelete
 //!  4 topic deleted    0  id 16
 //!  5 producer ids     0  i64 first unallocated id
 //!  6 replicas         0  u64 first unallocated id
@@ -49,7 +50,7 @@
 //! possible:
 //! - Topic version 0 requires consecutive replica IDs, partition by partition. Version 1 is needed when partitions were
 //!   added after other topics were created, version 2 when replicas were added or the replication factor is fixed, and
-//!   version 3 during a reassignment.
+//!   version 3 during a reassignment. Version 4 is for undeleted topics, and needs level 2 of `tier.version`.
 //! - Broker version 1 is written only for cluster members.
 //! - Kind 7 appears only after a dynamic broker config change.
 //! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 21 also does.
@@ -291,7 +292,7 @@ impl MetadataRecord {
         Ok(match (kind, version) {
             (kind::CLUSTER, 0) => Self::Cluster { id: get_text(bytes)? },
             (kind::BROKER, STANDALONE_BROKER | CLUSTER_BROKER) => Self::Broker(get_broker(bytes, version)?),
-            (kind::TOPIC, 0..=topic::WITH_REASSIGNMENT) => Self::Topic(topic::get(bytes, version)?),
+            (kind::TOPIC, 0..=topic::UNDELETED) => Self::Topic(topic::get(bytes, version)?),
             (kind::TOPIC_CHANGED, 0) => Self::TopicChanged(topic::get_delta(bytes)?),
             (kind::TOPIC_DELETED, 0) => Self::TopicDeleted { id: get_uuid(bytes)? },
             (kind::PRODUCER_IDS, 0) => Self::ProducerIds { next: bytes.try_get_i64()? },

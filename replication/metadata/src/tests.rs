@@ -16,6 +16,7 @@ fn topic(name: &str, id: u128, first: u64) -> TopicInfo {
         replicas: numbers.chunks(2).map(<[_]>::to_vec).collect(),
         configs: BTreeMap::from([("retention.ms".to_owned(), "-1".to_owned())]),
         moves: Moves::default(),
+        undeleted: None,
     }
 }
 
@@ -210,7 +211,15 @@ fn planned(image: &MetadataImage, change: Change, id: u128) -> Option<MetadataRe
             let replicas = image.number(&partitions);
             let (name, id) = (Arc::from(name), Uuid::from_u128(id));
             let (configs, moves) = (Configs::new(), Moves::default());
-            MetadataRecord::Topic(TopicInfo { name, id, partitions, replicas, configs, moves })
+            MetadataRecord::Topic(TopicInfo {
+                name,
+                id,
+                partitions,
+                replicas,
+                configs,
+                moves,
+                undeleted: None,
+            })
         }
         Change::Delete(index) => MetadataRecord::TopicDeleted { id: pick(index)?.id },
         Change::Grow(index, added) => {

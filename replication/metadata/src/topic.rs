@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use log_store::{ReplicaId, config::DELETION_PROTECTION};
 use uuid::Uuid;
 
-use super::{Configs, InvalidChange};
+use super::{Configs, InvalidChange, Undeleted};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicInfo {
@@ -20,6 +20,8 @@ pub struct TopicInfo {
     pub configs: Configs,
     /// Reassignment state.
     pub moves: Moves,
+    /// Set if the topic was brought back from the bucket.
+    pub undeleted: Option<Undeleted>,
 }
 
 /// A topic's reassignment state and placement constraints.

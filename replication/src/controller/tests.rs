@@ -257,6 +257,7 @@ async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
         replicas: vec![vec![ReplicaId(image.next_replica() + 5)]],
         configs: Configs::new(),
         moves: Default::default(),
+        undeleted: None,
     }));
     node.context.replicas.reconcile(&Arc::new(image), Confirmed).await.serve().await.unwrap();
     let later = node.partition(Uuid::from_u128(9), 0).unwrap();

@@ -19,7 +19,7 @@ use crate::{
         dispatch::Dispatcher,
         elections::{
             Elections, balance_leaders,
-            unclean::{UncleanElections, lost_tails::resolve_lost_tails},
+            unclean::{UncleanElections, lost_tails::resolve_lost_tails, undeleted::fill_undeleted_topics},
             watch_leaders,
         },
         isr::{IsrTracker, watch_replicas},
@@ -195,6 +195,7 @@ impl Node {
 
         self.context.spawn_loop("progress checks", &self.membership, watch_progress);
         self.context.spawn_loop("lost tails", &self.unclean, resolve_lost_tails);
+        self.context.spawn_loop("undeleted topics", &self.unclean, fill_undeleted_topics);
         self.context.spawn_loop("hibernation", &self.context, hibernate_replicas);
         self.context.spawn_loop("segment checks", &self.context, scrub_segments);
         self.context.spawn_loop("log cleaner", &self.cleaner, compact_logs);

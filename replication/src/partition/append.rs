@@ -194,7 +194,7 @@ impl Partition {
             self.note_rejection(&header);
             return ticket.fail(&self.reject());
         };
-        if let Err(error) = self.mirroring.require_unmirrored() {
+        if let Err(error) = self.mirroring.require_unmirrored().and_then(|()| self.require_unsealed()) {
             self.note_rejection(&header);
             return ticket.fail(&error);
         }

@@ -79,6 +79,7 @@ impl Partition {
             hibernation: Default::default(),
             damage: Default::default(),
             restart: Default::default(),
+            deletion: Default::default(),
             remote: Default::default(),
             cache: Default::default(),
             lost_tail: LostTail::of(state),

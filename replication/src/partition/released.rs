@@ -66,7 +66,7 @@ impl Partition {
     }
 
     pub(crate) fn prefix(&self) -> Prefix {
-        Prefix { topic: self.id.topic_id, partition: self.id.index }
+        Prefix { topic: self.archive_directory(), partition: self.id.index }
     }
 
     pub(crate) fn archive(&self) -> Result<Archive, ReplicationError> {

@@ -95,6 +95,7 @@ impl Replicas {
             for (partition, replica) in topic.placed_on(node) {
                 let assigned = Assigned { topic, partition, replica };
                 if let Some(existing) = self.partition(topic.id, partition) {
+                    existing.follow_undelete(topic);
                     existing.reconfigure(log_config(topic, &defaults));
                 } else if let Some(found) = self.adopt_found(assigned) {
                     found.configure(log_config(topic, &defaults));
@@ -161,6 +162,7 @@ impl Replicas {
         // A replica added to an existing Raft group does not initialize it, but waits for the leader's entries.
         let voters = topic.begins(replica).then(|| topic.initial_voters(partition));
         let opening = self.create(&state, log_config(topic, defaults), voters)?;
+        opening.partition.follow_undelete(topic);
         self.insert(Arc::clone(&opening.partition));
         Ok(Some(opening))
     }
@@ -199,6 +201,7 @@ impl Replicas {
             self.lost(assigned, "this partition's state is corrupt in both the checkpoint and its copy")
         };
 
+        existing.follow_undelete(assigned.topic);
         self.insert(Arc::clone(&existing));
         Some(existing)
     }

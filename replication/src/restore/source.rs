@@ -166,7 +166,7 @@ impl Source {
     pub(super) async fn manifests(&self, access: ManifestAccess) -> Result<Vec<Loaded>, ReplicationError> {
         let mut prefixes = Vec::new();
         for topic in self.image.topics.values() {
-            prefixes.extend(topic.indexes().map(|partition| Prefix { topic: topic.id, partition }));
+            prefixes.extend(topic.indexes().map(|partition| Prefix { topic: topic.directory(), partition }));
         }
 
         let loads = stream::iter(prefixes)

@@ -260,6 +260,7 @@ impl Cluster {
                 replicas: vec![replicas],
                 configs: Configs::new(),
                 moves: Default::default(),
+                undeleted: None,
             }
         });
         let topics = topics.collect();

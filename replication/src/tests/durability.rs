@@ -1255,6 +1255,7 @@ async fn a_committed_change_applies_even_if_reported_as_failed() {
         partitions: vec![vec![1]],
         configs: Default::default(),
         moves: Default::default(),
+        undeleted: None,
     };
     let record = MetadataRecord::Topic(reported_failed);
     bench.node.context.metadata.append_committed(MetadataRecord::batch(&[record], 0)).await.unwrap();

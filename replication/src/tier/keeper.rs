@@ -2,18 +2,18 @@
 //! the metadata, and deletes the objects of deleted topics.
 
 use std::{
-    collections::HashMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
-use log_store::{LeaderEpoch, coverage};
+use log_store::LeaderEpoch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{
     Pending, TierStatus,
+    deleted::{DeletedTopics, Directories},
     location::warn_of_other_archive,
     resources::{Problem, Resources},
     succession::{SUPERSEDED, Succession},
@@ -23,7 +23,7 @@ use crate::{
     archive::{
         CLUSTER, MARKER,
         checkpoint::Checkpoint,
-        cluster::{ClusterBackup, DeletedTopic, retention_defaults},
+        cluster::{ClusterBackup, retention_defaults},
         document::{Document, TAKEN_OVER, Writer},
         store::{Archive, Marker, PAUSED},
     },
@@ -37,8 +37,6 @@ use crate::{
 
 /// A take-over tells by the age of the metadata whether the cluster still runs.
 const MAX_PERIOD: Duration = Duration::from_secs(60);
-/// The topics' directories are listed after each change of the metadata, and otherwise this often.
-const LIST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The controller creates the archive soon after the nodes have started. For this long, its absence is no problem.
 const CREATION_GRACE: Duration = Duration::from_secs(5);
 
@@ -46,6 +44,7 @@ pub(super) struct Keeper {
     resources: Arc<Resources>,
     controller: Arc<Controller>,
     succession: Arc<Succession>,
+    pub(super) deleted: Arc<DeletedTopics>,
     view: Mutex<View>,
     /// Locked by each run.
     written: Arc<tokio::sync::Mutex<Option<Written>>>,
@@ -69,7 +68,6 @@ struct View {
     problem: Option<Problem>,
     deletion_problem: Option<Problem>,
     uploaded_ms: Option<i64>,
-    listed: Option<Listed>,
     unknown_directories: Vec<String>,
     /// The deleted topics whose delay had passed at the last upload of the metadata.
     expired: Vec<Uuid>,
@@ -82,18 +80,11 @@ struct Check {
     result: Result<(), ReplicationError>,
 }
 
-/// A listing of the topics' directories.
-#[derive(Clone, Copy)]
-struct Listed {
-    at: Instant,
-    metadata_offset: i64,
-}
-
 /// The metadata in the bucket, as this controller last saw it.
 struct Written {
     epoch: LeaderEpoch,
     condition: Condition,
-    deleted: Vec<DeletedTopic>,
+    directories: Directories,
     checkpoint: Option<Arc<Checkpoint>>,
     /// Why it must not be replaced.
     conflict: Option<String>,
@@ -109,6 +100,7 @@ impl Keeper {
             resources: Arc::clone(resources),
             controller: Arc::clone(controller),
             succession: Arc::clone(succession),
+            deleted: DeletedTopics::new(resources, controller),
             view: Mutex::default(),
             written: Arc::default(),
             deleting: Arc::default(),
@@ -188,12 +180,10 @@ impl Keeper {
         {
             let this = Arc::clone(self);
             work.push(Box::pin(async move {
-                let failure = this.delete_topics(&expired).await.err().map(|error| error.to_string());
+                let failure = this.deleted.expire(&expired).await.err().map(|error| error.to_string());
                 drop(turn);
 
-                let mut view = lock(&this.view);
-                view.listed = None;
-                Problem::note(&mut view.deletion_problem, "deleted topics", failure);
+                Problem::note(&mut lock(&this.view).deletion_problem, "deleted topics", failure);
                 Ok(())
             }));
         }
@@ -363,18 +353,24 @@ impl Keeper {
     /// Reads the metadata in the bucket, and finds out whether `writer` may replace it.
     async fn load(&self, archive: &Archive, writer: Writer) -> Result<Written, ReplicationError> {
         let (bytes, condition) = archive.get(CLUSTER).await?;
-        let mut found =
-            Written { epoch: writer.epoch, condition, deleted: Vec::new(), checkpoint: None, conflict: None };
+        let mut found = Written {
+            epoch: writer.epoch,
+            condition,
+            directories: Directories::default(),
+            checkpoint: None,
+            conflict: None,
+        };
         let Some(bytes) = bytes else { return Ok(found) };
 
-        let decoded = Document::decode(CLUSTER, &bytes)
-            .and_then(|document| Ok((document.writer, ClusterBackup::decode(document.body)?)));
+        let decoded = Document::decode(CLUSTER, &bytes).and_then(|document| {
+            Ok((document.writer, document.written_ms, ClusterBackup::decode(document.body)?))
+        });
         let conflict = match decoded {
             Err(corrupt) => Some(format!("it is corrupt: {}", corrupt.0)),
-            Ok((other, _)) if other.generation > writer.generation => {
+            Ok((other, ..)) if other.generation > writer.generation => {
                 return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
             }
-            Ok((other, backup)) => {
+            Ok((other, written_ms, backup)) => {
                 // Offsets do not compare across a recovery or a take-over, which has accepted the loss of the latest changes.
                 let is_same_log = other.generation == writer.generation
                     && other.epoch != Writer::RESTORE_EPOCH
@@ -382,8 +378,8 @@ impl Keeper {
                 let is_newer =
                     is_same_log && backup.next_offset > self.resources.context.store.advance()?.next_offset;
 
-                found.deleted = backup.deleted;
-                found.checkpoint = backup.checkpoint;
+                found.checkpoint = backup.checkpoint.clone();
+                found.directories = Directories::of_backup(backup, written_ms);
                 let reason = "it is newer than the cluster's, as after the start of an old backup";
                 writer.fenced_by(other).or_else(|| is_newer.then(|| reason.to_owned()))
             }
@@ -405,10 +401,7 @@ impl Keeper {
         let writer = self.resources.writer(epoch)?;
         let mut written = match before.filter(|before| before.epoch == epoch) {
             Some(written) => written,
-            None => {
-                lock(&self.view).listed = None;
-                self.load(archive, writer).await?
-            }
+            None => self.load(archive, writer).await?,
         };
         if let Some(reason) = written.conflict {
             return Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")));
@@ -421,9 +414,9 @@ impl Keeper {
         let checkpoint = written.checkpoint.clone();
         let image = context.store.advance()?;
         let written_ms = (context.options.now)();
-        self.find_deleted(archive, &image, &mut written.deleted, written_ms).await?;
+        self.deleted.survey(archive, &image, &mut written.directories, written_ms).await?;
 
-        let deleted = written.deleted.clone();
+        let deleted = written.directories.deleted.clone();
         let defaults = defaults_record(context, &image);
         let expired_ms =
             self.resources.expiry_ms().saturating_sub(image.remote_delete_delay_ms(context.node_id()));
@@ -445,74 +438,12 @@ impl Keeper {
 
         let mut view = lock(&self.view);
         view.uploaded_ms = Some(written_ms);
-        view.expired = written
-            .deleted
-            .iter()
-            .filter(|topic| topic.since_ms <= expired_ms)
-            .map(|topic| topic.id)
-            .collect();
+        view.expired = written.directories.deleted_until(expired_ms);
+        view.unknown_directories.clone_from(&written.directories.unknown);
         if view.expired.is_empty() {
             view.deletion_problem = None;
         }
         Ok(written)
-    }
-
-    /// Updates the list of the deleted topics that have objects.
-    async fn find_deleted(
-        &self,
-        archive: &Archive,
-        image: &MetadataImage,
-        deleted: &mut Vec<DeletedTopic>,
-        now_ms: i64,
-    ) -> Result<(), ReplicationError> {
-        let is_current = |listed: Listed| {
-            listed.metadata_offset == image.next_offset && listed.at.elapsed() < LIST_INTERVAL
-        };
-        if lock(&self.view).listed.is_some_and(is_current) {
-            return Ok(());
-        }
-
-        let directories = archive.list("").await?.directories;
-        let known_since_ms: HashMap<Uuid, i64> =
-            deleted.drain(..).map(|topic| (topic.id, topic.since_ms)).collect();
-        let mut unknown = Vec::new();
-        for name in directories {
-            match name.parse() {
-                Ok(id) if image.topics_by_id.contains_key(&id) => {}
-                Ok(id) if known_since_ms.contains_key(&id) || image.has_deleted(id) => {
-                    let since_ms = known_since_ms.get(&id).copied().unwrap_or(now_ms);
-                    deleted.push(DeletedTopic { id, since_ms });
-                }
-                _ => unknown.push(name),
-            }
-        }
-
-        // A topic may have been created during the listing.
-        let current = self.resources.context.metadata();
-        unknown.retain(|name| !name.parse::<Uuid>().is_ok_and(|id| current.topics_by_id.contains_key(&id)));
-
-        let mut view = lock(&self.view);
-        view.listed = Some(Listed { at: Instant::now(), metadata_offset: image.next_offset });
-        view.unknown_directories = unknown;
-        Ok(())
-    }
-
-    async fn delete_topics(&self, topics: &[Uuid]) -> Result<(), ReplicationError> {
-        let archive = self.resources.context.archive()?;
-        for topic in topics {
-            for partition in archive.list(&topic.to_string()).await?.directories {
-                let directory = format!("{topic}/{partition}");
-                // The manifest goes first, so that it never lists a missing object.
-                archive.delete(&[format!("{directory}/manifest")]).await?;
-
-                let names = archive.list(&directory).await?.objects;
-                let keys: Vec<_> = names.iter().map(|name| format!("{directory}/{name}")).collect();
-                archive.delete(&keys).await?;
-            }
-            coverage::mark("a deleted topic leaves the bucket");
-            tracing::info!(%topic, "removed a deleted topic from the bucket");
-        }
-        Ok(())
     }
 }
 

@@ -81,7 +81,9 @@ impl Resources {
         let group_topic = self.context.options.tier.as_ref().map(|tier| tier.group_topic);
         let remote = partition.log().config().remote;
         let is_eligible = !partition.is_internal() || Some(&**partition.topic()) == group_topic;
-        is_eligible && (remote.is_enabled || remote.discards() || partition.has_released())
+        is_eligible
+            && !partition.is_being_undeleted()
+            && (remote.is_enabled || remote.discards() || partition.has_released())
     }
 
     pub(super) fn object_bytes(&self) -> usize {

@@ -9,7 +9,7 @@ use super::fields::{
     LENGTH_BYTES, get_configs, get_list, get_text, get_uuid, malformed, put_configs, put_text,
 };
 use crate::{
-    Moves, TopicInfo,
+    Moves, TopicInfo, UndeleteStage, Undeleted,
     delta::{Assignment, TopicDelta},
 };
 
@@ -17,7 +17,8 @@ use crate::{
 const CONSECUTIVE_IDS: u16 = 0;
 const LISTED_IDS: u16 = 1;
 const WITH_ADDED_REPLICAS: u16 = 2;
-pub(super) const WITH_REASSIGNMENT: u16 = 3;
+const WITH_REASSIGNMENT: u16 = 3;
+pub(super) const UNDELETED: u16 = 4;
 
 // The tags in the list of added replicas. The top byte is the tag, and the rest is its value.
 const TAG_VALUE_MASK: u64 = (1 << 56) - 1;
@@ -31,7 +32,9 @@ const REPLICA_BYTES: usize = size_of::<u64>();
 
 /// The oldest version that can express the topic.
 pub(super) fn version(topic: &TopicInfo) -> u16 {
-    if !topic.is_settled() {
+    if topic.undeleted.is_some() {
+        UNDELETED
+    } else if !topic.is_settled() {
         WITH_REASSIGNMENT
     } else if topic.moves != Moves::default() {
         WITH_ADDED_REPLICAS
@@ -66,6 +69,10 @@ pub(super) fn put(out: &mut BytesMut, topic: &TopicInfo, version: u16) {
 
     put_configs(out, &topic.configs);
     put_moves(out, &topic.moves, version);
+    if let Some(undeleted) = topic.undeleted {
+        out.put_slice(undeleted.directory.as_bytes());
+        out.put_u8(undeleted.stage as u8);
+    }
 }
 
 pub(super) fn get(bytes: &mut &[u8], version: u16) -> io::Result<TopicInfo> {
@@ -83,7 +90,19 @@ pub(super) fn get(bytes: &mut &[u8], version: u16) -> io::Result<TopicInfo> {
 
     let configs = get_configs(bytes)?;
     let moves = get_moves(bytes, version)?;
-    Ok(TopicInfo { name, id, partitions, replicas, configs, moves })
+    let undeleted = if version >= UNDELETED { Some(get_undeleted(bytes)?) } else { None };
+    Ok(TopicInfo { name, id, partitions, replicas, configs, moves, undeleted })
+}
+
+fn get_undeleted(bytes: &mut &[u8]) -> io::Result<Undeleted> {
+    let directory = get_uuid(bytes)?;
+    let stage = match bytes.try_get_u8()? {
+        0 => UndeleteStage::Groups,
+        1 => UndeleteStage::Replicas,
+        2 => UndeleteStage::Done,
+        other => return Err(malformed(format!("unknown stage {other} of an undelete"))),
+    };
+    Ok(Undeleted { directory, stage })
 }
 
 fn get_nodes(bytes: &mut &[u8]) -> io::Result<Vec<i32>> {

@@ -19,6 +19,7 @@
 //! An older node takes any flag for `CORRUPT`. The others are set only with write caching, which excludes such nodes.
 
 pub(crate) mod lost_tails;
+pub(crate) mod undeleted;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -395,7 +396,13 @@ impl UncleanElections {
             let led = led.await;
             lock(&filling).remove(&partition.replica());
             led.inspect_err(
-                |error| tracing::error!(?partition, %error, "the unclean election must be repeated; any former replica is in unclaimed/"),
+                |error| {
+                    if partition.is_being_undeleted() {
+                        tracing::warn!(?partition, %error, "an undeleted partition was not filled from the bucket; will retry");
+                    } else {
+                        tracing::error!(?partition, %error, "the unclean election must be repeated; any former replica is in unclaimed/");
+                    }
+                },
             )
         });
         led.await.unwrap_or(Err(ReplicationError::Stopping))

@@ -50,7 +50,8 @@ pub(crate) async fn manifests(
         archive.marker_generation().await?;
 
         for chunk in partitions.chunks(CONCURRENT_FILLS) {
-            let prefixes = chunk.iter().map(|&(topic, partition)| Prefix { topic, partition });
+            let directory = |id| image.topics_by_id.get(&id).map_or(id, |topic| topic.directory());
+            let prefixes = chunk.iter().map(|&(id, partition)| Prefix { topic: directory(id), partition });
             let loads: Vec<_> = prefixes
                 .map(|prefix| async move { retried(&|| Box::pin(archive.manifest_or_rebuilt(prefix))).await })
                 .collect();
@@ -89,7 +90,7 @@ impl Behind {
     ) -> Result<(), ReplicationError> {
         let Self { topic, partition, log_start, local_offsets } = self;
         let checked = async {
-            let prefix = Prefix { topic: topic.id, partition: *partition };
+            let prefix = Prefix { topic: topic.directory(), partition: *partition };
             let Stored { manifest, is_rebuilt, .. } =
                 retried(&|| Box::pin(archive.whole_manifest(prefix))).await?;
 

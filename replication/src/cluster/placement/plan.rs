@@ -707,6 +707,7 @@ mod tests {
             partitions,
             configs: BTreeMap::new(),
             moves: Moves::default(),
+            undeleted: None,
         }));
         image
     }

@@ -1,0 +1,424 @@
+//! The controller's work on the directories of deleted topics: it describes, lists and erases them.
+//!
+//! An erasure and an undelete both begin by replacing the directory's description on a condition, so only one of them
+//! succeeds, even if two nodes take themselves for the controller:
+//!
+//! ```text
+//!  erase      read it -> confirm that no topic has the directory -> mark it as erased -> delete the objects, and then it
+//!  undelete   read it -> fence the manifests -> write it again -> commit the topic, in the same controller epoch
+//! ```
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use log_store::{LeaderEpoch, coverage};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::{Pending, Tier, resources::Resources};
+use crate::{
+    ReplicationError,
+    archive::{
+        cluster::{ClusterBackup, DeletedTopic},
+        deleted::{Description, Found, description_key},
+        document::Document,
+        retry::retried,
+        store::Archive,
+    },
+    bucket::Condition,
+    controller::Controller,
+    lock,
+    metadata::{MetadataImage, UndeleteStage},
+    replicas::log_config,
+};
+
+/// The topics' directories are listed after each change of the metadata, and otherwise this often.
+const LIST_INTERVAL: Duration = Duration::from_secs(3600);
+/// How many descriptions wait in memory for the end of an outage.
+const MAX_UNWRITTEN: usize = 1000;
+/// A topic that still exists this long after its description was not deleted after all.
+const DELETION_TIMEOUT_MS: i64 = 120_000;
+pub(super) const CONCURRENT_REQUESTS: usize = 32;
+
+pub(super) struct DeletedTopics {
+    pub(super) resources: Arc<Resources>,
+    pub(super) controller: Arc<Controller>,
+    /// The descriptions that the bucket has not taken yet, by directory.
+    unwritten: Mutex<BTreeMap<Uuid, Description>>,
+    /// The directories that this node is erasing or undeleting.
+    claimed: Mutex<BTreeSet<Uuid>>,
+    listed: Mutex<Option<Listed>>,
+}
+
+/// A listing of the topics' directories.
+#[derive(Clone, Copy)]
+struct Listed {
+    at: Instant,
+    metadata_offset: i64,
+}
+
+/// What the controller knew of the directories when it last uploaded the metadata.
+#[derive(Default)]
+pub(super) struct Directories {
+    pub(super) deleted: Vec<DeletedTopic>,
+    pub(super) unknown: Vec<String>,
+    /// The metadata of that time. It describes the topics that were deleted without a description.
+    image: Arc<MetadataImage>,
+    image_ms: i64,
+    is_surveyed: bool,
+}
+
+impl Directories {
+    pub(super) fn of_backup(backup: ClusterBackup, written_ms: i64) -> Self {
+        let mut image = MetadataImage::default();
+        for record in backup.records {
+            image.apply(record);
+        }
+        Self { deleted: backup.deleted, image: Arc::new(image), image_ms: written_ms, ..Self::default() }
+    }
+
+    pub(super) fn deleted_until(&self, time_ms: i64) -> Vec<Uuid> {
+        self.deleted.iter().filter(|topic| topic.since_ms <= time_ms).map(|topic| topic.id).collect()
+    }
+}
+
+/// Frees a directory for other work when it is dropped.
+pub(super) struct Claim<'a> {
+    claimed: &'a Mutex<BTreeSet<Uuid>>,
+    directory: Uuid,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        lock(self.claimed).remove(&self.directory);
+    }
+}
+
+/// The operations of the controller.
+impl Tier {
+    /// Stores the description of a topic that is about to be deleted. After a failure, it is stored once the bucket works.
+    pub fn describe_deleted(&self, description: Description) -> Pending<()> {
+        let deleted = Arc::clone(&self.keeper.deleted);
+        let directory = description.topic.directory();
+        let mut unwritten = lock(&deleted.unwritten);
+        if unwritten.len() < MAX_UNWRITTEN {
+            unwritten.insert(directory, description.clone());
+        }
+        drop(unwritten);
+
+        self.spawn(async move { deleted.describe(&deleted.resources.context.archive()?, description).await })
+    }
+
+    /// Whether the bucket responds, and this cluster may write it.
+    pub fn probe(&self) -> Pending<()> {
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move {
+            keeper.require_writable().await?;
+            keeper.deleted.resources.context.archive()?.marker_generation().await.map(drop)
+        })
+    }
+
+    /// The deleted topics in the bucket, without the state of their groups.
+    pub fn deleted_topics(&self) -> Pending<Vec<Description>> {
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move {
+            // That describes the topics which lack a description.
+            let deleted = &keeper.deleted;
+            if !deleted.is_listing_current(&deleted.resources.context.metadata()) {
+                keeper.flush().await?;
+            }
+            deleted.list().await
+        })
+    }
+
+    /// The description in a directory, even if a topic has that directory.
+    pub fn description(&self, directory: Uuid) -> Pending<Option<Description>> {
+        let archive = self.resources.context.archive();
+        self.spawn(async move {
+            let archive = archive?;
+            Ok(retried(&|| Box::pin(archive.description(directory))).await?.description)
+        })
+    }
+
+    /// Erases a deleted topic now.
+    pub fn erase_deleted(&self, directory: Uuid) -> Pending<()> {
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move {
+            keeper.require_writable().await?;
+            let _claim = keeper.deleted.claim(directory)?;
+            if !keeper.deleted.erase(directory, i64::MAX).await? {
+                return Err(ReplicationError::Bucket("the topic has been undeleted".to_owned()));
+            }
+            Ok(())
+        })
+    }
+}
+
+impl DeletedTopics {
+    pub(super) fn new(resources: &Arc<Resources>, controller: &Arc<Controller>) -> Arc<Self> {
+        Arc::new(Self {
+            resources: Arc::clone(resources),
+            controller: Arc::clone(controller),
+            unwritten: Mutex::default(),
+            claimed: Mutex::default(),
+            listed: Mutex::default(),
+        })
+    }
+
+    pub(super) fn claim(&self, directory: Uuid) -> Result<Claim<'_>, ReplicationError> {
+        if !lock(&self.claimed).insert(directory) {
+            return Err(ReplicationError::Bucket("the topic is still being erased or undeleted".to_owned()));
+        }
+        Ok(Claim { claimed: &self.claimed, directory })
+    }
+
+    /// The controller's epoch, if no topic has the directory. A quorum confirms both.
+    pub(super) async fn confirm_unused(
+        &self,
+        directory: Uuid,
+    ) -> Result<Option<LeaderEpoch>, ReplicationError> {
+        let context = &self.resources.context;
+        context.metadata.confirm_leadership().await?;
+        let change_lock = self.controller.change_lock().await?;
+        Ok(context.metadata().topic_in_directory(directory).is_none().then_some(*change_lock))
+    }
+
+    pub(super) async fn write(
+        &self,
+        archive: &Archive,
+        directory: Uuid,
+        body: Bytes,
+        condition: Condition,
+    ) -> Result<(), ReplicationError> {
+        let context = &self.resources.context;
+        let writer = self.resources.writer(context.metadata.offsets()?.epoch)?;
+        let document = Document { writer, written_ms: (context.options.now)(), body };
+        archive.put_document(&description_key(directory), &document, condition).await.map(drop)
+    }
+
+    /// Stores a description, unless the directory has a later one or is being erased.
+    async fn describe(
+        &self,
+        archive: &Archive,
+        mut description: Description,
+    ) -> Result<(), ReplicationError> {
+        let directory = description.topic.directory();
+        let deleted_ms = description.deleted_ms;
+        let Found { description: stored, is_erased, condition } = archive.description(directory).await?;
+
+        // A topic that was deleted before its undelete had stored the groups still has them only here.
+        if let Some(stored) = &stored
+            && description.topic.undelete_stage() == UndeleteStage::Groups
+        {
+            description.groups = stored.groups.clone();
+            description.has_all_groups = stored.has_all_groups;
+        }
+
+        // The clocks of two controllers may differ, so the description of the directory's present topic always counts.
+        let is_present = self.resources.context.metadata().topics_by_id.contains_key(&description.topic.id);
+        let is_outdated = !is_present && stored.is_some_and(|stored| stored.deleted_ms > deleted_ms);
+        if !is_erased && !is_outdated {
+            self.write(archive, directory, description.encode(), condition).await?;
+        }
+
+        let mut unwritten = lock(&self.unwritten);
+        if unwritten.get(&directory).is_some_and(|waiting| waiting.deleted_ms == deleted_ms) {
+            unwritten.remove(&directory);
+        }
+        Ok(())
+    }
+
+    fn is_listing_current(&self, image: &MetadataImage) -> bool {
+        let is_current = |listed: Listed| {
+            listed.metadata_offset == image.next_offset && listed.at.elapsed() < LIST_INTERVAL
+        };
+        lock(&self.listed).is_some_and(is_current) && lock(&self.unwritten).is_empty()
+    }
+
+    async fn list(&self) -> Result<Vec<Description>, ReplicationError> {
+        let archive = &self.resources.context.archive()?;
+        let names = retried(&|| Box::pin(archive.list(""))).await?.directories;
+        let used = used_directories(&self.resources.context.metadata());
+        let unused: Vec<Uuid> =
+            names.iter().filter_map(|name| name.parse().ok()).filter(|id| !used.contains(id)).collect();
+
+        let reads = stream::iter(unused).map(|directory| async move {
+            let found = retried(&|| Box::pin(archive.description(directory))).await?;
+            let summary = found.description.map(|description| Description {
+                groups: Bytes::new(),
+                attached: Vec::new(),
+                ..description
+            });
+            Ok::<_, ReplicationError>(summary)
+        });
+        let found: Vec<_> = reads.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    /// Brings `known` up to date with `image`, which is about to be uploaded, and stores the missing descriptions.
+    pub(super) async fn survey(
+        &self,
+        archive: &Archive,
+        image: &Arc<MetadataImage>,
+        known: &mut Directories,
+        now_ms: i64,
+    ) -> Result<(), ReplicationError> {
+        if known.is_surveyed && self.is_listing_current(image) {
+            return Ok(());
+        }
+
+        let names = archive.list("").await?.directories;
+        self.write_unwritten(archive, image, &names, now_ms).await?;
+        let used = used_directories(image);
+        let since_ms: BTreeMap<Uuid, i64> =
+            known.deleted.iter().map(|topic| (topic.id, topic.since_ms)).collect();
+        let former: BTreeMap<Uuid, _> = known
+            .image
+            .topics_by_id
+            .values()
+            .filter(|topic| image.has_deleted(topic.id))
+            .map(|topic| (topic.directory(), topic))
+            .collect();
+
+        let mut deleted = Vec::new();
+        let mut unknown = Vec::new();
+        for name in names {
+            let Ok(id) = name.parse::<Uuid>() else {
+                unknown.push(name);
+                continue;
+            };
+            if used.contains(&id) {
+                continue;
+            }
+
+            if let Some(topic) = former.get(&id) {
+                let description = Description::new(&known.image, topic, now_ms);
+                self.describe_unprepared(archive, description, known.image_ms).await?;
+            }
+            let is_deleted = since_ms.contains_key(&id)
+                || former.contains_key(&id)
+                || image.has_deleted(id)
+                || archive.description(id).await?.description.is_some();
+            if is_deleted {
+                deleted.push(DeletedTopic { id, since_ms: since_ms.get(&id).copied().unwrap_or(now_ms) });
+            } else {
+                unknown.push(name);
+            }
+        }
+
+        // A topic may have been created during the listing.
+        let current = self.resources.context.metadata();
+        unknown.retain(|name| !name.parse::<Uuid>().is_ok_and(|id| current.topics_by_id.contains_key(&id)));
+
+        *known =
+            Directories { deleted, unknown, image: Arc::clone(image), image_ms: now_ms, is_surveyed: true };
+        *lock(&self.listed) = Some(Listed { at: Instant::now(), metadata_offset: image.next_offset });
+        Ok(())
+    }
+
+    /// Forgets those without a directory among `names`. Another controller may have erased it.
+    async fn write_unwritten(
+        &self,
+        archive: &Archive,
+        image: &MetadataImage,
+        names: &[String],
+        now_ms: i64,
+    ) -> Result<(), ReplicationError> {
+        lock(&self.unwritten).retain(|directory, description| {
+            if image.has_deleted(description.topic.id) {
+                names.contains(&directory.to_string())
+            } else {
+                now_ms - description.deleted_ms < DELETION_TIMEOUT_MS
+            }
+        });
+
+        let mut waiting: Vec<Description> = lock(&self.unwritten).values().cloned().collect();
+        waiting.retain(|description| image.has_deleted(description.topic.id));
+        for description in waiting {
+            self.describe(archive, description).await?;
+        }
+        Ok(())
+    }
+
+    /// Describes a topic that existed at `existed_ms`, unless its deletion has: an older release does not, and a
+    /// controller may be lost during an outage.
+    async fn describe_unprepared(
+        &self,
+        archive: &Archive,
+        description: Description,
+        existed_ms: i64,
+    ) -> Result<(), ReplicationError> {
+        let context = &self.resources.context;
+        let topic = &description.topic;
+        let is_uploaded =
+            log_config(topic, &context.replicas.log_defaults(&context.metadata())).remote.is_enabled;
+        if !is_uploaded || context.options.internal_topics.contains(&&*topic.name) {
+            return Ok(());
+        }
+
+        let stored = archive.description(topic.directory()).await?.description;
+        let is_described =
+            stored.is_some_and(|stored| stored.topic.id == topic.id || stored.deleted_ms > existed_ms);
+        if is_described { Ok(()) } else { self.describe(archive, description).await }
+    }
+
+    /// Erases those of the directories whose description is older than the delay, or that have none.
+    pub(super) async fn expire(&self, directories: &[Uuid]) -> Result<(), ReplicationError> {
+        let context = &self.resources.context;
+        for &directory in directories {
+            let Ok(_claim) = self.claim(directory) else { continue };
+            let delay_ms = context.metadata().remote_delete_delay_ms(context.node_id());
+            self.erase(directory, self.resources.expiry_ms().saturating_sub(delay_ms)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether it has: the directory stays if a topic has it, or was deleted after `until_ms`.
+    async fn erase(&self, directory: Uuid, until_ms: i64) -> Result<bool, ReplicationError> {
+        let archive = self.resources.context.archive()?;
+        let Found { description, is_erased, condition } = archive.description(directory).await?;
+        if self.confirm_unused(directory).await?.is_none() {
+            return Ok(false);
+        }
+
+        if !is_erased {
+            let waiting_ms = lock(&self.unwritten).get(&directory).map(|waiting| waiting.deleted_ms);
+            let deleted_ms = description.as_ref().map(|stored| stored.deleted_ms).max(waiting_ms);
+            if deleted_ms > Some(until_ms) {
+                return Ok(false);
+            }
+
+            let erased =
+                description.map(|stored| Description { is_erased: true, groups: Bytes::new(), ..stored });
+            let body = erased.map(|erased| erased.encode()).unwrap_or_default();
+            self.write(&archive, directory, body, condition).await?;
+        }
+        lock(&self.unwritten).remove(&directory);
+        *lock(&self.listed) = None;
+
+        for partition in archive.list(&directory.to_string()).await?.directories {
+            let partition = format!("{directory}/{partition}");
+            // The manifest goes first, so that it never lists a missing object.
+            archive.delete(&[format!("{partition}/manifest")]).await?;
+
+            let names = archive.list(&partition).await?.objects;
+            let keys: Vec<_> = names.iter().map(|name| format!("{partition}/{name}")).collect();
+            archive.delete(&keys).await?;
+        }
+        archive.delete(&[description_key(directory)]).await?;
+
+        *lock(&self.listed) = None;
+        coverage::mark("a deleted topic leaves the bucket");
+        tracing::info!(topic = %directory, "removed a deleted topic from the bucket");
+        Ok(true)
+    }
+}
+
+fn used_directories(image: &MetadataImage) -> BTreeSet<Uuid> {
+    image.topics_by_id.values().map(|topic| topic.directory()).collect()
+}

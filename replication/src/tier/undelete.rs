@@ -1,0 +1,115 @@
+//! Begins an undelete on the controller. The topic then passes through each `UndeleteStage`: the broker stores its
+//! groups, and `cluster::elections::unclean::undeleted` fills its replicas. The next controller continues either.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use log_store::LeaderEpoch;
+use uuid::Uuid;
+
+use super::{
+    Pending, Tier,
+    deleted::{CONCURRENT_REQUESTS, DeletedTopics},
+};
+use crate::{
+    ReplicationError, UNCLEAN_EPOCH_STEP,
+    archive::{
+        Prefix,
+        deleted::Found,
+        document::{Document, TAKEN_OVER, Writer},
+        retry::retried,
+        store::Archive,
+    },
+    metadata::{MetadataError, NewTopic, TopicInfo, UndeleteStage},
+};
+
+/// How far a fence lies above the epoch that last wrote a manifest. The new leader's epoch is higher still.
+const FENCE_EPOCH_STEP: u64 = UNCLEAN_EPOCH_STEP / 2;
+
+impl Tier {
+    /// Creates a topic that continues the deleted one in `directory`. If a topic of this name already does, returns that.
+    pub fn undelete(&self, directory: Uuid, new: NewTopic) -> Pending<Result<Arc<TopicInfo>, MetadataError>> {
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move {
+            keeper.require_writable().await?;
+            Ok(keeper.deleted.undelete(directory, new).await)
+        })
+    }
+
+    /// Reports that the groups of an undeleted topic are stored.
+    pub fn end_undelete_of_groups(&self, topic: Uuid) -> Pending<()> {
+        let controller = Arc::clone(&self.keeper.deleted.controller);
+        self.spawn(async move {
+            controller.advance_undelete(topic, UndeleteStage::Groups, UndeleteStage::Replicas).await
+        })
+    }
+}
+
+impl DeletedTopics {
+    async fn undelete(&self, directory: Uuid, new: NewTopic) -> Result<Arc<TopicInfo>, MetadataError> {
+        let context = &self.resources.context;
+        let archive = &context.archive()?;
+        let _claim = self.claim(directory)?;
+
+        let Some(epoch) = self.confirm_unused(directory).await? else {
+            let image = context.metadata();
+            let topic = image.topic_in_directory(directory).ok_or(ReplicationError::NotLeader)?;
+            let is_repeat = topic.undeleted.is_some() && *topic.name == *new.name;
+            return if is_repeat {
+                Ok(Arc::clone(topic))
+            } else {
+                Err(MetadataError::TopicExists(topic.name.to_string()))
+            };
+        };
+
+        let Found { description, is_erased, condition } =
+            retried(&|| Box::pin(archive.description(directory))).await?;
+        let Some(mut description) = description.filter(|_| !is_erased) else {
+            return Err(MetadataError::UnknownTopic);
+        };
+        // Nothing is written for an undelete that would be rejected.
+        self.controller.plan_undelete(&description, new.clone())?;
+
+        let fences = stream::iter(description.topic.indexes()).map(|partition| async move {
+            let prefix = Prefix { topic: directory, partition };
+            retried(&|| Box::pin(self.fence(archive, prefix, epoch))).await
+        });
+        description.ends = fences.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+
+        self.write(archive, directory, description.encode(), condition).await?;
+        self.controller.commit_undelete(&description, new, epoch).await
+    }
+
+    /// Rewrites a manifest with a later epoch, so that no former leader can change it. Returns where it ends.
+    async fn fence(
+        &self,
+        archive: &Archive,
+        prefix: Prefix,
+        controller_epoch: LeaderEpoch,
+    ) -> Result<i64, ReplicationError> {
+        let context = &self.resources.context;
+        let key = prefix.manifest();
+        let stored = archive.repaired_manifest(prefix, (context.options.now)()).await?;
+        let (document, condition) = archive.document(&key).await?;
+        let Some(document) = document.filter(|_| condition == stored.condition) else {
+            return Err(ReplicationError::Bucket(format!("{key} is still being written")));
+        };
+
+        // If a later controller undeletes the topic after this, its own fence makes the write below fail.
+        context.metadata.confirm_leadership().await?;
+        if context.metadata.offsets()?.epoch != controller_epoch {
+            return Err(ReplicationError::NotLeader);
+        }
+
+        // The epochs of a partition without records start over.
+        let last_term = if stored.manifest.end == 0 { 0 } else { document.writer.epoch.term() };
+        let epoch = LeaderEpoch::of_term(last_term + FENCE_EPOCH_STEP);
+        let writer = Writer { token: 0, ..self.resources.writer(epoch)? };
+        if writer.generation < document.writer.generation {
+            return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
+        }
+
+        archive.put_document(&key, &Document { writer, ..document }, condition).await?;
+        Ok(stored.manifest.end)
+    }
+}
