@@ -351,6 +351,21 @@ impl Transactions {
         outcome
     }
 
+    /// Aborts the ongoing transactions that include a topic, as their timeouts would.
+    pub fn abort_in(&mut self, topic: &str, now_ms: i64, outcome: &mut Outcome<Response>) {
+        let mut ongoing = Vec::new();
+        for (id, transaction) in &self.ids {
+            if transaction.state == TransactionState::Ongoing && transaction.partitions.contains_key(topic) {
+                ongoing.push((Arc::clone(id), transaction.clone()));
+            }
+        }
+
+        for (id, transaction) in ongoing {
+            let may_resume = true;
+            self.store(&id, transaction.fenced(may_resume, now_ms), outcome);
+        }
+    }
+
     /// Handles a request. The returned outcome contains the response.
     pub fn handle(&mut self, request: Request, token: Token, now_ms: i64) -> Outcome<Response> {
         let mut outcome = Outcome::default();

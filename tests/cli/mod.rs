@@ -272,8 +272,9 @@ const PRINT_ROWS: [(&str, &str); 40] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 75] = [
+const PRINT_OTHERWISE: [&str; 76] = [
     "topic copy",
+    "topic undelete",
     "cluster export",
     "cluster apply",
     "cluster compare",

@@ -33,3 +33,5 @@ mod shutdown;
 mod store;
 mod take_over;
 mod transactions;
+mod undelete;
+mod undelete_cluster;

@@ -159,7 +159,7 @@ fn commands(text: &str) -> Vec<&'static str> {
 }
 
 /// Returns a script that runs the program.
-fn in_the_manuals_environment(folder: &Path, minio: &Minio) -> PathBuf {
+pub(super) fn in_the_manuals_environment(folder: &Path, minio: &Minio) -> PathBuf {
     let variables = block("# Template for each node").replace("http://127.0.0.1:9000", &minio.endpoint);
     assert!(variables.contains(&format!("export ALLUVIUM_REMOTE_LOG_STORAGE_ENDPOINT={}", minio.endpoint)));
     let script =
@@ -170,14 +170,14 @@ fn in_the_manuals_environment(folder: &Path, minio: &Minio) -> PathBuf {
     path
 }
 
-fn site_of(cluster: &Cluster) -> Site {
+pub(super) fn site_of(cluster: &Cluster) -> Site {
     Site {
         brokers: cluster.bootstrap.clone(),
         urls: cluster.nodes.iter().flatten().map(|it| it.http.clone()).collect(),
     }
 }
 
-fn rows(site: &Site, command: &str) -> Vec<Value> {
+pub(super) fn rows(site: &Site, command: &str) -> Vec<Value> {
     site.run(&format!("{command} -O jsonl"))
         .stdout
         .lines()

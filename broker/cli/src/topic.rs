@@ -6,8 +6,11 @@ mod copy;
 mod delete;
 mod freed;
 mod named;
+mod purge;
 mod replication;
 mod trim;
+mod undelete;
+mod undo;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -68,6 +71,8 @@ pub(super) enum TopicCommand {
     /// Delete topics and all their records
     #[command(visible_alias = "rm")]
     Delete(delete::DeleteArgs),
+    /// Bring a deleted topic back from the bucket, or the records that a trim or a lowered retention removed
+    Undelete(undelete::UndeleteArgs),
     /// Show the start and end offsets of each partition
     Offsets(OffsetsArgs),
 }
@@ -84,6 +89,7 @@ impl TopicCommand {
             Self::Copy(_) => "topic copy",
             Self::Trim(_) => "topic trim",
             Self::Delete(_) => "topic delete",
+            Self::Undelete(_) => "topic undelete",
             Self::Offsets(_) => "topic offsets",
         }
     }
@@ -97,6 +103,9 @@ pub(super) struct ListArgs {
     /// Also list internal topics, such as __consumer_offsets
     #[arg(short, long)]
     internal: bool,
+    /// List the deleted topics and records that can be undeleted instead
+    #[arg(long, conflicts_with = "internal")]
+    deleted: bool,
 }
 
 #[derive(Args)]
@@ -143,6 +152,10 @@ pub(super) struct OffsetsArgs {
 
 pub(super) async fn run(context: &Context, command: TopicCommand) -> Result<Exit, CommandError> {
     match command {
+        TopicCommand::List(arguments) if arguments.deleted => {
+            undelete::list(context, &arguments.topics).await
+        }
+        TopicCommand::Undelete(arguments) => undelete::run(context, &arguments).await,
         TopicCommand::List(arguments) => list(context, &arguments).await,
         TopicCommand::Create(arguments) => create(context, &arguments).await,
         TopicCommand::Describe(arguments) if arguments.configs => config::describe(context, &arguments).await,

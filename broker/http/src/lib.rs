@@ -17,6 +17,7 @@ mod brokers;
 mod clients;
 mod console;
 mod declarations;
+mod deleted_topics;
 mod erased;
 mod exchanges;
 mod failure;
@@ -315,7 +316,7 @@ fn router(scheme: &'static str) -> Router {
 }
 
 openapi::routes! {
-    topics,
+    topics, deleted_topics,
     producing,
     reading,
     groups, pauses, seek,

@@ -8,5 +8,6 @@ pub(crate) mod mirrored;
 pub(crate) mod protection;
 pub(crate) mod queue_policy;
 pub(crate) mod queue_topic;
+pub(crate) mod safekeeping;
 pub(crate) mod tiering;
 pub(crate) mod topic_settings;

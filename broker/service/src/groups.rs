@@ -363,6 +363,17 @@ impl Groups {
         commits
     }
 
+    /// Calls `read` with the coordinator of a partition of `__consumer_offsets`. Returns once what it saw is committed.
+    pub(crate) async fn read_partition<T>(
+        &self,
+        broker: &Broker,
+        index: i32,
+        read: impl FnOnce(&Coordinator) -> T,
+    ) -> Result<T, ServiceError> {
+        let host = self.loaded_host(broker, index).await?;
+        Ok(host.execute(|groups, _, _| read(&groups.coordinator)).await.map_err(GroupError::from)?)
+    }
+
     /// The groups that have share-partition state.
     pub(crate) fn with_queues(&self, broker: &Broker) -> Vec<Arc<str>> {
         let mut names = Vec::new();

@@ -51,6 +51,7 @@ mod tier;
 mod topics;
 pub mod traces;
 mod transactions;
+mod undelete;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

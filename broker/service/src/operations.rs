@@ -30,3 +30,4 @@ pub use crate::sqs::api as sqs;
 pub use crate::tier::api as tier;
 pub use crate::topics::api as topics;
 pub use crate::transactions::api as transactions;
+pub use crate::undelete::api as undelete;

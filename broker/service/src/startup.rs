@@ -32,6 +32,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     crate::queues::register,
     crate::mirrors::register,
     crate::tier::register,
+    crate::undelete::register,
     crate::jobs::register,
     crate::amqp::register,
     crate::sqs::register,

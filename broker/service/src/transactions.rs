@@ -165,6 +165,17 @@ impl Transactions {
         responses
     }
 
+    /// Aborts the ongoing transactions of this node's coordinators that include a topic. `watch` writes their markers.
+    pub(crate) async fn abort_in(&self, broker: &Broker, topic: &str) -> Result<(), TransactionError> {
+        let hosts = self.coordinators.all(broker);
+        let aborts: Vec<_> = hosts
+            .iter()
+            .map(|host| host.execute(|machine, now_ms, outcome| machine.abort_in(topic, now_ms, outcome)))
+            .collect();
+        try_join_all(aborts).await?;
+        Ok(())
+    }
+
     /// Confirms with the other replicas that none of this node's coordinators has been deposed.
     pub(crate) async fn confirm_all(&self, broker: &Broker) -> Result<(), TransactionError> {
         try_join_all(self.coordinators.all(broker).iter().map(|host| host.confirm())).await?;

@@ -350,6 +350,48 @@ impl Ledger {
         records
     }
 
+    /// The state of each queue in a topic that is about to be deleted, with its group and its partition's index.
+    pub fn of_topic(&self, topic: Uuid) -> Vec<(Arc<str>, i32, Progress)> {
+        let mut found = Vec::new();
+        for (group, entries) in &self.groups {
+            for (partition, entry) in
+                entries.range(PartitionId::new(topic, 0)..=PartitionId::new(topic, i32::MAX))
+            {
+                let Some(Head { end, delay_ms, dead_lettered, .. }) = entry.head else { continue };
+                let pages = entry.pages.iter().map(|(base, page)| (*base, Some(page.clone()))).collect();
+                found.push((
+                    Arc::clone(group),
+                    partition.index,
+                    Progress { end, delay_ms, pages, dead_lettered },
+                ));
+            }
+        }
+        found
+    }
+
+    /// Stores a result of `of_topic` for an undeleted partition that ends at `log_end`, unless the queue has state there.
+    pub fn put_back(
+        &mut self,
+        group: &str,
+        partition: PartitionId,
+        saved: Progress,
+        log_end: i64,
+        records: &mut Vec<Record>,
+    ) {
+        if self.head(group, partition).is_some() {
+            return;
+        }
+
+        // The head comes last, so that a repeat completes a prefix of these records.
+        let Progress { end, delay_ms, pages, dead_lettered } = saved;
+        for (base, page) in pages {
+            records.push(self.put_page(group, partition, base, page));
+        }
+        let head =
+            Head { end: end.min(log_end), delay_ms, dead_lettered, has_begun: true, ..Head::default() };
+        records.push(self.put_head(group, partition, Some(head)));
+    }
+
     /// Resets a queue to offset `start`, discarding its delivery state.
     pub fn reset(&mut self, group: &str, partition: PartitionId, start: i64, records: &mut Vec<Record>) {
         let before = self.head(group, partition).unwrap_or_default();

@@ -68,6 +68,8 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("tier pause", IsDenied),
     ("tier resume", IsDenied),
     ("tier remove --dry-run", IsDenied),
+    ("topic delete private-archive --yes", IsDenied),
+    ("topic list --deleted", SeesNothing),
     ("client list", IsDenied),
     ("user create private-user", IsDenied),
     ("user key create private-user", IsDenied),

@@ -22,6 +22,8 @@ use super::{
     DescribeArgs,
     freed::{self, SpaceWatch},
     named::resolve_topics,
+    purge,
+    undo::Undo,
 };
 use crate::{
     confirmation::Consent,
@@ -60,6 +62,9 @@ pub(crate) struct SetArgs {
     settings: Vec<String>,
     #[command(flatten)]
     consent: Consent,
+    /// Also erase all deleted records of the topics from the bucket now, so that they cannot be undeleted
+    #[arg(long)]
+    purge: bool,
 }
 
 #[derive(Args)]
@@ -92,11 +97,12 @@ pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Ex
         }
         ConfigCommand::Set(arguments) => {
             let pairs = parse_changes(&arguments.settings, "retention.ms=-1")?;
-            change(context, name, &arguments.topic, &pairs, &arguments.consent).await
+            change(context, name, &arguments.topic, &pairs, &arguments.consent, arguments.purge).await
         }
         ConfigCommand::Unset(arguments) => {
             let keys: Vec<_> = arguments.keys.iter().map(|key| (key.as_str(), None)).collect();
-            change(context, name, &arguments.topic, &keys, &arguments.consent).await
+            let purges = false;
+            change(context, name, &arguments.topic, &keys, &arguments.consent, purges).await
         }
     }
 }
@@ -260,6 +266,8 @@ async fn accept_losses(
     consent: &Consent,
     topics: &[(Arc<str>, Vec<DescribeConfigsResourceResult>)],
     changes: &[(&str, Option<&str>)],
+    undo: &Undo,
+    purges: bool,
 ) -> Result<bool, Failure> {
     let mut planned = Vec::new();
     let mut suspected = Vec::new();
@@ -275,14 +283,17 @@ async fn accept_losses(
             }
         }
     }
-    preview::accept(
-        context,
-        consent,
-        &planned,
-        suspected,
-        "Change the settings? Deleted records cannot be restored.",
-    )
-    .await
+
+    let mut lines = preview::losses(context, &planned).await.unwrap_or(suspected);
+    if purges && undo.has_bucket() && !topics.is_empty() {
+        lines.push("--purge also erases the records of earlier deletions from the bucket.".to_owned());
+    }
+
+    // The bucket keeps only what a lower retention deletes.
+    let is_retention = changes.iter().all(|(key, _)| matches!(*key, "retention.ms" | "retention.bytes"));
+    let names: Vec<_> = topics.iter().map(|(topic, _)| topic.to_string()).collect();
+    let prospect = undo.prospect("Deleted records", &names, purges || !is_retention);
+    consent.accepts_loss(&lines, &format!("Change the settings? {prospect}")).await
 }
 
 /// Applies `changes` to the matching topics. A `None` value removes the topic-level override.
@@ -292,6 +303,7 @@ async fn change(
     topic: &String,
     changes: &[(&str, Option<&str>)],
     consent: &Consent,
+    purges: bool,
 ) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new(
@@ -315,7 +327,8 @@ async fn change(
         }
         invalid.is_none()
     });
-    let dry_run = !accept_losses(context, consent, &before, changes).await?;
+    let undo = Undo::before_deletion(context, purges).await?;
+    let dry_run = !accept_losses(context, consent, &before, changes, &undo, purges).await?;
 
     let topics: Vec<Arc<str>> = before.iter().map(|(topic, _)| Arc::clone(topic)).collect();
     let lowered = before.iter().filter(|(_, settings)| {
@@ -332,6 +345,17 @@ async fn change(
     let is_changed =
         |topic: &str| responses.iter().any(|it| *it.resource_name == *topic && it.error_code == 0);
     let freed = watch.finish(&|it| is_changed(&it.topic)).await;
+
+    if !purges {
+        let lowered = lowered.iter().filter(|topic| is_changed(topic));
+        undo.report_lowered_retention(lowered.map(ToString::to_string).collect()).await;
+    } else if !dry_run {
+        let changed: Vec<_> = topics.iter().filter(|topic| is_changed(topic)).cloned().collect();
+        if let Err(failure) = purge::erase_removed(&client, &undo, &changed).await {
+            report.fail(failure);
+        }
+    }
+
     let after = if dry_run || changes.iter().all(|(_, value)| value.is_some()) {
         Vec::new()
     } else {

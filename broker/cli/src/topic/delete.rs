@@ -1,6 +1,6 @@
 //! `alluvium topic delete`: deletes topics after confirmation.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_client::{
     Client, TopicPartition,
@@ -14,6 +14,7 @@ use alluvium_protocol::{
 use clap::Args;
 use log_store::config::DELETION_PROTECTION;
 use serde_json::json;
+use uuid::Uuid;
 
 use super::{
     super::{
@@ -22,6 +23,8 @@ use super::{
         output::{Column, Report, count_of},
     },
     named::resolve_topics,
+    purge,
+    undo::Undo,
 };
 use crate::{
     error::CommandError,
@@ -39,10 +42,17 @@ pub(crate) struct DeleteArgs {
     /// Show what would be deleted and delete nothing
     #[arg(long)]
     dry_run: bool,
+    /// Also erase the topics from the bucket now, so that they cannot be undeleted; works on deleted topics too
+    #[arg(long)]
+    purge: bool,
+    /// Purge only this deletion from 'topic list --deleted', and delete no topic
+    #[arg(long, value_name = "ID", requires = "purge")]
+    id: Option<Uuid>,
 }
 
 struct TopicToDelete {
     name: Arc<str>,
+    id: String,
     partitions: usize,
     /// The number of records in the topic. `None` if a partition is unavailable, which does not prevent deleting the
     /// topic.
@@ -62,8 +72,13 @@ impl TopicToDelete {
             .collect();
         let watermarks = client.each_watermarks(&partitions).await?.into_values();
         let records = watermarks.map(|watermarks| watermarks.ok().map(|(start, end)| end - start)).sum();
-        Ok(Self { name, partitions: partitions.len(), records })
+        Ok(Self { name, id: uuid_of(topic), partitions: partitions.len(), records })
     }
+}
+
+/// The topic's ID as the HTTP API writes it.
+pub(super) fn uuid_of(topic: &MetadataTopic) -> String {
+    topic.topic_id.hyphenated().to_string()
 }
 
 /// Formats a record count for a confirmation prompt.
@@ -97,7 +112,13 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             Column::left("RESULT", "result"),
         ],
     );
-    let (mut topics, missing) = resolve_topics(&client, &arguments.topics).await?;
+    let undo = Undo::before_deletion(context, arguments.purge).await?;
+    let mut selection = purge::Selection { deleted: Vec::new(), live: arguments.topics.clone() };
+    if arguments.purge {
+        selection = purge::select(&client, &undo, &arguments.topics, arguments.id).await?;
+    }
+
+    let (mut topics, missing) = resolve_topics(&client, &selection.live).await?;
     for failure in missing {
         report.fail(failure);
     }
@@ -130,20 +151,16 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
     let planned: Vec<Change> =
         to_delete.iter().map(|topic| Change::DeleteTopic { topic: topic.name.to_string() }).collect();
     preview::show(context, &planned).await;
-    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
-        let list = to_delete.iter().map(|topic| format!("{}: {}", topic.name, records_of(topic.records)));
-        let question = format!(
-            "Delete {} with {}? They cannot be restored.",
-            count_of(to_delete.len(), "topic"),
-            records_of(to_delete.iter().map(|topic| topic.records).sum()),
-        );
-        confirm(list.collect(), question, "topics").await?;
+    if !arguments.yes && !arguments.dry_run {
+        ask(&to_delete, &selection, &undo, arguments.purge).await?;
     }
+
     let mut responses = Vec::new();
     if !arguments.dry_run && !to_delete.is_empty() {
         responses = client.delete_topics(to_delete.iter().map(|topic| &*topic.name)).await?;
     }
-    for TopicToDelete { name, partitions, records } in to_delete {
+    let mut deleted = BTreeMap::new();
+    for TopicToDelete { name, id, partitions, records } in to_delete {
         let response = responses.iter().find(|response| response.name.as_deref() == Some(&name));
         if let Some(response) = response.filter(|response| response.error_code != 0) {
             let what = format!("topic '{name}' was not deleted");
@@ -156,6 +173,43 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             "records": records,
             "result": if arguments.dry_run { "would be deleted" } else { "deleted" },
         }));
+        if !arguments.dry_run {
+            deleted.insert(id, name.to_string());
+        }
     }
+
+    if !arguments.purge {
+        undo.report_deletion(&deleted).await;
+    } else if let Err(failure) = undo.purge_all(&deleted).await {
+        report.fail(failure.hint("the bucket may still have the records: repeat the command"));
+    }
+    purge::erase(&undo, &selection, arguments.dry_run, &mut report).await;
     report.print(&context.terminal)
+}
+
+async fn ask(
+    topics: &[TopicToDelete],
+    selection: &purge::Selection,
+    undo: &Undo,
+    purges: bool,
+) -> Result<(), Failure> {
+    let mut list: Vec<_> =
+        topics.iter().map(|topic| format!("{}: {}", topic.name, records_of(topic.records))).collect();
+    list.extend(selection.lines());
+    if list.is_empty() {
+        return Ok(());
+    }
+
+    let mut actions = Vec::new();
+    if !topics.is_empty() {
+        let records = records_of(topics.iter().map(|topic| topic.records).sum());
+        actions.push(format!("Delete {} with {records}?", count_of(topics.len(), "topic")));
+    }
+    if !selection.deleted.is_empty() {
+        actions
+            .push(format!("Erase {} from the bucket?", count_of(selection.deleted.len(), "deleted topic")));
+    }
+
+    let names: Vec<String> = topics.iter().map(|topic| topic.name.to_string()).collect();
+    confirm(list, format!("{} {}", actions.join(" "), undo.prospect("They", &names, purges)), "topics").await
 }

@@ -23,6 +23,8 @@ use super::{
     freed::{self, SpaceWatch},
     log_position,
     named::resolve_topics,
+    purge,
+    undo::Undo,
 };
 use crate::{
     error::CommandError,
@@ -46,6 +48,9 @@ pub(crate) struct TrimArgs {
     /// Show what would be deleted and delete nothing
     #[arg(long)]
     dry_run: bool,
+    /// Also erase all deleted records of the topics from the bucket now, so that they cannot be undeleted
+    #[arg(long)]
+    purge: bool,
 }
 
 impl TrimArgs {
@@ -87,14 +92,22 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
         .map(|(partition, then)| (partition.clone(), *then))
         .collect();
     preview::show(context, &Change::trims(&to_delete)).await;
-    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
+    let undo = Undo::before_deletion(context, arguments.purge).await?;
+    let mut selected: Vec<_> = starts.keys().map(|partition| partition.topic.clone()).collect();
+    selected.dedup();
+
+    let erases = arguments.purge && undo.has_bucket() && !selected.is_empty();
+    if (erases || !to_delete.is_empty()) && !arguments.yes && !arguments.dry_run {
+        let names: Vec<_> = selected.iter().map(ToString::to_string).collect();
         let list = to_delete
             .iter()
             .map(|(partition, then)| format!("{partition}: {}", records_of(Some(lost(partition, *then)))));
         let question = format!(
-            "Delete {} from the start of {}? They cannot be restored.",
+            "Delete {} from the start of {}{}? {}",
             records_of(Some(to_delete.iter().map(|(partition, then)| lost(partition, *then)).sum())),
             count_of(to_delete.len(), "partition"),
+            if erases { ", and erase those of earlier deletions" } else { "" },
+            undo.prospect("They", &names, arguments.purge),
         );
         confirm(list.collect(), question, "records").await?;
     }
@@ -107,6 +120,17 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
         responses = client.delete_records(&to_delete).await?;
         freed = watch.finish(&|it| responses.get(it).is_some_and(Result::is_ok)).await;
     }
+
+    if !arguments.purge {
+        let mut trimmed = to_delete.clone();
+        trimmed.retain(|partition, _| responses.get(partition).is_some_and(Result::is_ok));
+        undo.report_removal(&trimmed).await;
+    } else if !arguments.dry_run
+        && let Err(failure) = purge::erase_removed(&client, &undo, &selected).await
+    {
+        report.fail(failure);
+    }
+
     for (partition, then) in then {
         let then = match responses.remove(&partition) {
             // The response has no message, and the other causes of this error were checked above.

@@ -28,7 +28,7 @@ use super::{
 use crate::{
     broker::Broker,
     caller::Caller,
-    configs::{queue_policy::QueuePolicy, queue_topic},
+    configs::{queue_policy::QueuePolicy, queue_topic, safekeeping},
     error::ServiceError,
     groups::coordinator_of,
     lock,
@@ -262,9 +262,17 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
         groups.push(delete_group(broker, name, own.map(|it| it.id).or(id).unwrap_or_default()));
     }
     if !topics.is_empty() {
+        // Only a person's mistake is worth the upload: the queue has a chosen name, and has not ended by itself.
+        let ended = &broker.state::<Amqp>().controller.ended;
+        let mut undoable: Vec<_> =
+            topics.iter().filter_map(|id| image.topics_by_id.get(id)).cloned().collect();
+        undoable.retain(|topic| !ended.has(topic.id) && !topic.name.starts_with("amq."));
+        safekeeping::before_deletion(broker, &undoable).await;
+
         let counting: Vec<_> = topics.iter().map(|id| Loss::of(broker, *id)).collect();
         let losses = join_all(counting).await;
         let results = broker.node.delete_topics(topics).await;
+        safekeeping::after_deletion(broker, &undoable).await;
         for (loss, result) in losses.into_iter().zip(&results) {
             if let (Some(loss), Ok(())) = (loss, result) {
                 loss.record(broker);

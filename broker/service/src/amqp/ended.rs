@@ -38,6 +38,10 @@ impl EndedQueues {
         }
     }
 
+    pub(super) fn has(&self, topic_id: Uuid) -> bool {
+        lock(&self.0).contains_key(&topic_id)
+    }
+
     pub(super) fn take(&self, topic_id: Uuid) -> Option<EndedQueue> {
         lock(&self.0).remove(&topic_id)
     }

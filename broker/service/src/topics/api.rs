@@ -9,7 +9,7 @@ mod create_partitions;
 mod delete;
 mod delete_records;
 mod metadata;
-mod mutation;
+pub(crate) mod mutation;
 mod pagination;
 mod remote;
 

@@ -124,7 +124,7 @@ pub(crate) async fn add_partitions_within_limits(
 
 /// Checks new partitions against the OS resource limits of the nodes that would hold their replicas. User topics must
 /// leave capacity for the offsets topic.
-fn check_limits<'a>(
+pub(crate) fn check_limits<'a>(
     broker: &Broker,
     partitions: impl Iterator<Item = &'a Vec<i32>>,
     is_offsets: bool,

@@ -18,7 +18,9 @@ use crate::{
         dead_letter_route::{Editor, mark_author},
         group_settings, mirrored, protection,
         queue_policy::QueuePolicy,
-        queue_topic, tiering, topic_settings,
+        queue_topic,
+        safekeeping::safekeepers,
+        tiering, topic_settings,
     },
     error::ServiceError,
 };
@@ -59,6 +61,11 @@ pub(super) async fn update(
             }
 
             let planned = change(&topic.configs, find_topic_setting)?;
+            if !validate_only {
+                for safekeeper in safekeepers(broker) {
+                    safekeeper.before_settings(broker, topic.id, &planned).await;
+                }
+            }
             let releases = Survey::of_topic(broker, topic, &planned).await;
 
             let own = Arc::clone(broker);

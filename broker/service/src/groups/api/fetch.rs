@@ -10,7 +10,10 @@ use consumer_groups::{
     GroupError, Request, Response,
     request::{CommittedOffset, OffsetFetch, OffsetsByTopic},
 };
-use replication::metadata::access::acl::{Operation::Describe, ResourceType::Group};
+use replication::metadata::{
+    UndeleteStage,
+    access::acl::{Operation::Describe, ResourceType::Group},
+};
 
 use super::{ByTopic, PartitionOffset};
 use crate::{
@@ -112,6 +115,11 @@ async fn read(
     query: &OffsetQuery,
     report_unstable: bool,
 ) -> Result<ByTopic<(PartitionOffset, ErrorCode)>, GroupError> {
+    // A consumer that found no offset now would reset its position.
+    if query.topics.iter().flatten().any(|(name, _)| awaits_groups(broker, name)) {
+        return Err(GroupError::Loading);
+    }
+
     let group_id = &*query.group_id;
     let topics = query
         .topics
@@ -153,6 +161,11 @@ async fn read(
         }
         None => stored.iter().map(|(name, offsets)| topic_offsets(name, &mut offsets.keys())).collect(),
     })
+}
+
+/// Whether the offsets of an undeleted topic's groups are still being stored.
+fn awaits_groups(broker: &Broker, topic: &str) -> bool {
+    broker.partitions.topic(topic).is_some_and(|topic| topic.info.undelete_stage() == UndeleteStage::Groups)
 }
 
 /// Filters out offsets that were committed before their topic was deleted and recreated. Topic deletion also removes

@@ -20,7 +20,7 @@ use crate::{
     },
     broker::Broker,
     caller::Caller,
-    configs::queue_policy,
+    configs::{queue_policy, safekeeping},
     context::Context,
     coordinators,
     error::ServiceError,
@@ -165,8 +165,10 @@ async fn delete_all(
     let deletion = tasks::spawn({
         let (broker, context) = (Arc::clone(broker), context.clone());
         async move {
+            let incomplete = safekeeping::before_deletion(&broker, &topics).await;
             let records: Vec<_> = topics.iter().map(|info| count_records(&broker, info)).collect();
             let deleted = broker.node.delete_topics(topics.iter().map(|info| info.id).collect()).await;
+            safekeeping::after_deletion(&broker, &topics).await;
             // Clean up even after an error, because the deletion may already have been written to the metadata log.
             let image = broker.node.metadata();
             for info in topics.iter().filter(|info| !image.topics_by_id.contains_key(&info.id)) {
@@ -175,7 +177,11 @@ async fn delete_all(
 
             for ((info, records), result) in topics.iter().zip(records).zip(&deleted) {
                 if result.is_ok() {
-                    let what = format!("deleted topic '{}'", info.name);
+                    let what = if incomplete.contains(&info.id) {
+                        format!("deleted topic '{}', whose last records were not uploaded", info.name)
+                    } else {
+                        format!("deleted topic '{}'", info.name)
+                    };
                     let change = Change::new("topic_deleted", (Topic, &info.name), what).records(records);
                     trail::record(&broker, Actor::Client(&context), change);
                 }

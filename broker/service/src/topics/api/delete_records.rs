@@ -22,6 +22,7 @@ use crate::{
     configs::{
         protection::{self, confirm_unprotected},
         queue_policy,
+        safekeeping::safekeepers,
     },
     context::Context,
     error::{HasErrorCode, ServiceError},
@@ -106,6 +107,12 @@ async fn delete(
 
     let before = partition.offsets().map_err(|error| error.code())?;
     let offset = if offset == HIGH_WATERMARK { before.high_watermark } else { offset };
+
+    if before.log_start < offset && offset <= before.high_watermark {
+        for safekeeper in safekeepers(broker) {
+            safekeeper.before_trim(broker, topic, &partition, offset, deadline).await;
+        }
+    }
 
     // The deletion goes on if the client disconnects or the request times out, and so must its recording.
     let (broker, context) = (Arc::clone(broker), context.clone());

@@ -32,7 +32,7 @@ pub struct Mutations<K, T = ()> {
 
 /// Charges `partitions` to the quota. A count outside `1..=MAX_PARTITIONS` is not charged, because such a request is
 /// invalid.
-pub(super) fn charge(
+pub(crate) fn charge(
     access: &AccessCheck<'_>,
     partitions: Option<i64>,
     strict: bool,

@@ -1,0 +1,63 @@
+//! Lets a feature save records before a client's request deletes them. It can delay the request, but not fail it.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use replication::{
+    Partition,
+    metadata::{Configs, TopicInfo},
+};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::{broker::Broker, partitions::Topic};
+
+pub(crate) trait Safekeeper: Sync {
+    /// On the controller. The topics may reject writes from then on. Returns those whose last records were not saved.
+    fn before_deletion<'a>(
+        &self,
+        broker: &'a Arc<Broker>,
+        topics: &'a [Arc<TopicInfo>],
+    ) -> BoxFuture<'a, BTreeSet<Uuid>>;
+
+    /// Lets those of the topics that still exist accept writes again.
+    fn after_deletion<'a>(&self, broker: &'a Arc<Broker>, topics: &'a [Arc<TopicInfo>]) -> BoxFuture<'a, ()>;
+
+    /// On the leader, before the records below `offset` are deleted by a request with this deadline.
+    fn before_trim<'a>(
+        &self,
+        broker: &'a Broker,
+        topic: &'a Topic,
+        partition: &'a Arc<Partition>,
+        offset: i64,
+        deadline: Instant,
+    ) -> BoxFuture<'a, ()>;
+
+    /// On the controller, before a topic gets the `planned` settings.
+    fn before_settings<'a>(
+        &self,
+        broker: &'a Arc<Broker>,
+        topic: Uuid,
+        planned: &'a Configs,
+    ) -> BoxFuture<'a, ()>;
+}
+
+pub(crate) fn safekeepers(broker: &Broker) -> &[&'static dyn Safekeeper] {
+    broker.extensions()
+}
+
+/// See [`Safekeeper::before_deletion`].
+pub(crate) async fn before_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>]) -> BTreeSet<Uuid> {
+    let mut incomplete = BTreeSet::new();
+    for safekeeper in safekeepers(broker) {
+        incomplete.extend(safekeeper.before_deletion(broker, topics).await);
+    }
+    incomplete
+}
+
+/// Call this whether or not the deletion has succeeded.
+pub(crate) async fn after_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>]) {
+    for safekeeper in safekeepers(broker) {
+        safekeeper.after_deletion(broker, topics).await;
+    }
+}

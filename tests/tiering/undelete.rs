@@ -1,0 +1,230 @@
+//! `topic undelete` and `--purge` on one node. Unless a test says otherwise, only a deletion uploads.
+
+use serde_json::{Value, json};
+
+use super::{
+    harness::{Tiered, entries},
+    operator::{MANUAL_UPLOADS, fails},
+};
+use crate::support::{http::each, wait::eventually};
+
+pub(super) fn wait_for_archive(tiered: &Tiered) {
+    eventually("the archive exists", || tiered.run("tier flush").success);
+}
+
+fn start() -> Tiered {
+    let tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    wait_for_archive(&tiered);
+    tiered
+}
+
+fn create(tiered: &Tiered, topic: &str, records: i64) {
+    tiered.ok(&format!("topic create {topic} -p 2 -c retention.ms=-1"));
+    tiered.append(topic, 0..records, 1);
+}
+
+fn deleted(tiered: &Tiered, field: &str) -> Value {
+    each(&tiered.json("topic list --deleted")["data"], field)
+}
+
+#[test]
+fn a_deleted_topic_returns_with_its_records_settings_and_offsets() {
+    let mut tiered = start();
+    create(&tiered, "t", 30);
+    tiered.commit("g", "t", 20);
+    fails(&tiered, "topic delete t", 2, "can be undeleted until");
+    tiered.ok("topic delete t --yes");
+    assert_eq!(deleted(&tiered, "missing"), json!([null]));
+
+    tiered.ok("topic undelete t");
+    tiered.assert_log("t", 0..30);
+    assert_eq!(tiered.committed("g", "t"), (20, -1, "at 20".to_owned()));
+    assert_eq!(tiered.json("topic config get t retention.ms")["data"][0]["value"], "-1");
+    assert_eq!(deleted(&tiered, "name"), json!([]));
+
+    tiered.append("t", 30..40, 1);
+    tiered.ok("produce t other --partition 1");
+    tiered.ok("tier flush");
+    tiered.restart();
+    tiered.assert_log("t", 0..40);
+    tiered.ok("tier verify --records");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_name_is_deleted_twice_and_exists_again() {
+    let tiered = start();
+    for records in [10, 20] {
+        create(&tiered, "t", records);
+        tiered.ok("topic delete t --yes");
+    }
+    create(&tiered, "t", 5);
+    let ids = deleted(&tiered, "id");
+
+    fails(&tiered, "topic undelete t", 1, "--as NEW");
+    fails(&tiered, "topic undelete t --as __consumer_offsets", 2, "internal");
+    fails(&tiered, "topic undelete never", 3, "no such deletion");
+    tiered.ok("topic undelete t --as second");
+    tiered.ok(&format!("topic undelete t --as first --id {}", ids[0].as_str().unwrap()));
+    for (topic, end) in [("first", 10), ("second", 20), ("t", 5)] {
+        tiered.assert_log(topic, 0..end);
+    }
+
+    tiered.append("first", 10..20, 1);
+    tiered.ok("topic delete first --yes");
+    tiered.ok("topic undelete first");
+    tiered.assert_log("first", 0..20);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_delay_erases_a_deleted_topic_and_not_an_undeleted_one() {
+    let mut tiered = Tiered::one_node(&[]);
+    wait_for_archive(&tiered);
+    create(&tiered, "kept", 10);
+    create(&tiered, "gone", 10);
+    let [kept, gone] = ["kept", "gone"].map(|topic| tiered.prefix(topic));
+    tiered.ok("topic delete kept gone --yes");
+    tiered.ok("topic undelete kept");
+
+    tiered.ok("cluster config set remote.log.delete.delay.ms=1000");
+    eventually("the deleted topic leaves the bucket", || deleted(&tiered, "name") == json!([]));
+    assert!(entries(&gone).is_empty());
+    tiered.restart();
+    tiered.assert_log("kept", 0..10);
+
+    tiered.ok("topic delete kept --yes");
+    eventually("its directory is erased at last", || entries(kept.parent().unwrap()).is_empty());
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_purge_erases_at_once() {
+    let tiered = start();
+    create(&tiered, "now", 10);
+    create(&tiered, "later", 10);
+    let prefixes = ["now", "later"].map(|topic| tiered.prefix(topic));
+    tiered.ok("topic delete later --yes");
+
+    fails(&tiered, "topic delete now later --purge", 2, "cannot be restored");
+    tiered.ok("topic delete now later --purge --dry-run");
+    assert_eq!(deleted(&tiered, "name"), json!(["later"]));
+    tiered.ok("topic delete now later --purge --yes");
+    for prefix in prefixes {
+        assert!(entries(prefix.parent().unwrap()).is_empty(), "{}", prefix.display());
+    }
+    fails(&tiered, "topic undelete later", 3, "no such deletion");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_deletion_during_an_outage_says_so_and_keeps_what_was_uploaded() {
+    let tiered = start();
+    create(&tiered, "t", 10);
+    tiered.ok("tier flush");
+    tiered.append("t", 10..20, 1);
+    tiered.commit("g", "t", 20);
+
+    tiered.begin_outage();
+    let ran = tiered.run("topic delete t --yes");
+    assert!(ran.success && ran.stderr.contains("may not have been uploaded"), "{}", ran.stderr);
+    tiered.end_outage();
+
+    let ran = tiered.run("topic undelete t");
+    assert!(ran.success && ran.stderr.contains("may lack the last records"), "{}", ran.stderr);
+    tiered.assert_log("t", 0..10);
+    assert_eq!(tiered.committed("g", "t").0, 10);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_topic_returns_even_if_its_controller_was_lost_during_the_outage() {
+    let mut tiered = start();
+    create(&tiered, "t", 10);
+    tiered.ok("tier flush");
+    tiered.begin_outage();
+    tiered.ok("topic delete t --yes");
+    tiered.restart();
+    tiered.end_outage();
+
+    tiered.ok("topic undelete t");
+    tiered.assert_log("t", 0..10);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn an_open_transaction_is_aborted_and_the_records_behind_it_survive() {
+    let tiered = start();
+    tiered.ok("topic create t -p 1");
+    let [mut open, mut committed] = ["open", "committed"].map(|id| tiered.producer(id));
+    assert_eq!(tiered.write_in(&mut open, "t", "aborted"), 0);
+    assert_eq!(tiered.write_in(&mut committed, "t", "committed"), 0);
+    tiered.end(&committed, true);
+    tiered.ok("produce t plain");
+
+    tiered.ok("topic delete t --yes");
+    tiered.ok("topic undelete t");
+    assert_eq!(tiered.ok("consume t -e --isolation read_committed --format %v\n"), "committed\nplain\n");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_job_queue_and_a_compacted_topic_return() {
+    let tiered = start();
+    tiered.ok("queue create jobs --jobs --partitions 1");
+    tiered.ok("job submit jobs first --id done");
+    tiered.ok("work jobs --exit -- cat");
+    tiered.ok("job submit jobs second --id waiting");
+    tiered.ok("topic create table -p 1 -c cleanup.policy=compact");
+    tiered.ok("produce table value --key a");
+
+    tiered.ok("topic delete jobs table --yes");
+    tiered.ok("topic undelete table");
+    assert_eq!(tiered.read("table").listing(), "0:value");
+
+    tiered.ok("topic undelete jobs --as renamed");
+    let ran = tiered.folder.path().join("ran");
+    tiered.ok(&format!("work renamed --exit -- tee -a {}", ran.display()));
+    assert_eq!(std::fs::read_to_string(ran).unwrap(), "second");
+    assert!(tiered.ok("job wait renamed done").contains("first"));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn trimmed_and_expired_records_return_as_another_topic_unless_they_are_purged() {
+    let tiered = start();
+    create(&tiered, "t", 30);
+    fails(&tiered, "topic trim t --before 20", 2, "can be undeleted until");
+    let ran = tiered.run("topic trim t -p 0 --before 20 --yes");
+    assert!(ran.success && !ran.stderr.contains("not uploaded"), "{}", ran.stderr);
+    assert_eq!(deleted(&tiered, "kind"), json!(["records"]));
+    fails(&tiered, "topic undelete t", 1, "--as NEW");
+    tiered.ok("topic undelete t --as trimmed");
+    tiered.assert_log("trimmed", 0..20);
+    tiered.assert_log("t", 20..30);
+
+    tiered.ok("topic trim t -p 0 --before 20 --purge --yes");
+    assert_eq!(deleted(&tiered, "kind"), json!([]));
+    tiered.assert_log("trimmed", 0..20);
+
+    for topic in ["lowered", "purged"] {
+        create(&tiered, topic, 10);
+    }
+    tiered.ok("topic config set lowered retention.ms=1");
+    tiered.ok("topic config set purged retention.ms=1 --purge");
+    assert!(tiered.objects("purged").is_empty());
+    eventually("the records expire", || tiered.read("lowered").start == 10);
+    assert_eq!(deleted(&tiered, "name"), json!(["lowered"]));
+    tiered.ok("topic undelete lowered --as expired");
+    tiered.assert_log("expired", 0..10);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_deletion_outside_the_bucket_is_final() {
+    let tiered = start();
+    tiered.ok("topic create t -p 1 -c remote.storage.enable=false");
+    fails(&tiered, "topic delete t", 2, "cannot be restored");
+    tiered.ok("topic delete t --yes");
+    fails(&tiered, "topic undelete t", 3, "cannot be undeleted");
+}
