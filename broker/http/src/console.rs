@@ -43,7 +43,7 @@ const FILES: &[File] = files! {
         "live.js" "losses.js" "main.js" "mirrors.js" "overview.js" "pager.js" "palette.js" "pause.js" "produce.js"
         "queue-actions.js" "queue.js" "queues.js" "record.js" "records.js" "route.js" "schema-actions.js"
         "schemas.js" "security.js" "seek.js" "session.js" "settings.js" "subject.js" "table.js" "tier.js"
-        "topic.js" "topics.js" "transactions.js" "trend.js";
+        "topic.js" "topics.js" "transactions.js" "trend.js" "undelete.js";
 };
 
 pub(super) fn file(method: &Method, path: &str) -> Option<&'static File> {

@@ -19,11 +19,11 @@ export async function lossNotices(changes) {
 
 /**
  * Like `confirmByName`, and shows the losses of `changes` below the consequence.
- * @param {object[]} changes @param {string} title @param {string} name @param {Child} consequence @param {string} action
+ * @param {object[]} changes @param {string} title @param {string} name @param {Child | Promise<string>} consequence @param {string} action
  * @param {() => Promise<string | void>} run
  */
 export function confirmLoss(changes, title, name, consequence, action, run) {
-  whenLoaded(title, lossNotices(changes), (losses) => confirmByName(title, name, [consequence, losses], action, run));
+  whenLoaded(title, Promise.all([consequence, lossNotices(changes)]), (content) => confirmByName(title, name, content, action, run));
 }
 
 /**

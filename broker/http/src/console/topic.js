@@ -17,6 +17,7 @@ import { settingsList } from "./settings.js";
 import { listing, selected } from "./table.js";
 import { sizeFigures, watchTier } from "./tier.js";
 import { condition, retention } from "./topics.js";
+import { prospect } from "./undelete.js";
 
 /** @import { Column } from "./table.js" */
 /** @import { History, Page, Partition, Topic, View } from "./types.js" */
@@ -44,7 +45,7 @@ function trim(name) {
     const offsets = Object.fromEntries(String(before).split(",").map((pair) => pair.split(":").map(Number)));
     const losses = records ? await lossNotices([{ trim: { topic: name, before: offsets } }]) : [];
     return {
-      content: records ? [notice("warn", `This deletes ${plural(records, "record")} from ${name}. They cannot be restored.`), losses] : notice("plain", "No record is that old."),
+      content: records ? [notice("warn", `This deletes ${plural(records, "record")} from ${name}. ${await prospect(name)}`), losses] : notice("plain", "No record is that old."),
       action: records ? `Delete ${plural(records, "record")}` : undefined,
       run: async () => `${plural((await send("POST", to, { before, topic_id })).records, "record")} deleted from ${name}.`,
     };
@@ -97,8 +98,9 @@ function partitionsView(page) {
 /** @param {Page} page @returns {View} */
 function settingsView(page) {
   const { name } = page;
+  const consequence = async () => `All its records are deleted, and so are the offsets that groups have committed for it. ${await prospect(name)}`;
   const remove = () =>
-    confirmLoss([{ delete_topic: { topic: name } }], `Delete topic ${name}?`, name, "All its records are deleted, and so are the offsets that groups have committed for it.", "Delete topic", async () => {
+    confirmLoss([{ delete_topic: { topic: name } }], `Delete topic ${name}?`, name, consequence(), "Delete topic", async () => {
       await send("DELETE", path`topics/${name}`);
       go("topics");
       return `Topic ${name} was deleted.`;

@@ -7,6 +7,7 @@ import { badge, button, empty, h, link, path, search, span } from "./dom.js";
 import { count, NONE, parseSetting, rate, settingValue, size } from "./format.js";
 import { go } from "./route.js";
 import { listing } from "./table.js";
+import { undeleteTopic } from "./undelete.js";
 
 /** @import { Column } from "./table.js" */
 /** @import { History, Page, Topic, Topics, View } from "./types.js" */
@@ -90,5 +91,5 @@ export function topicsPage(page) {
     empty: () => empty("No topics yet", "Choose New topic, or produce to a new name:", h("code", {}, "alluvium produce greetings hello")),
     controls: checkbox("Show internal topics", { checked: Boolean(page.query.internal), change }),
   });
-  return { content: list.content, actions: button("New topic", newTopic, { class: "primary" }) };
+  return { content: list.content, actions: [button("Undelete", undeleteTopic), button("New topic", newTopic, { class: "primary" })] };
 }

@@ -1,0 +1,45 @@
+// What the bucket keeps of deleted topics and records, and the dialog that brings it back.
+
+import { now, read, readIfSupported, send } from "./api.js";
+import { ask, choice, dialog, field, whenLoaded } from "./dialog.js";
+import { notice, path } from "./dom.js";
+import { dateTime } from "./format.js";
+import { go } from "./route.js";
+
+/** @typedef {{ id: string, name: string, kind: string, expires_ms: number, incomplete: number[], has_all_groups: boolean }} Deleted */
+
+/** Says whether the records that are deleted from a topic now can come back. @param {string} topic */
+export async function prospect(topic) {
+  /** @type {{ delay_ms: number | null, excluded_topics: string[] } | null} */
+  const policy = await readIfSupported("undelete-policy");
+  if (policy?.delay_ms == null || policy.excluded_topics.includes(topic)) return "They cannot be restored.";
+  return `They can be undeleted until ${dateTime(now() + policy.delay_ms)}.`;
+}
+
+/** @param {Deleted} deleted */
+function summary({ name, kind, expires_ms: expires, incomplete, has_all_groups: hasGroups }) {
+  const what = kind === "records" ? `Removed records of ${name}` : name;
+  return `${what}, until ${dateTime(expires)}${incomplete.length || !hasGroups ? ", incomplete" : ""}`;
+}
+
+/** @param {string} id @param {string} name Empty for the old name. */
+async function undelete(id, name) {
+  let progress = { id, name, done: false };
+  while (!progress.done) progress = await send("POST", path`deleted-topics/${progress.id}/undelete`, { name: name || null });
+  go(path`topics/${progress.name}`);
+  return `Topic ${progress.name} was undeleted.`;
+}
+
+export function undeleteTopic() {
+  const title = "Undelete a topic";
+  whenLoaded(title, /** @type {Promise<{ deleted: Deleted[] }>} */ (read("deleted-topics")), ({ deleted }) => {
+    const choices = deleted.filter(({ kind }) => kind === "topic" || kind === "records").map((entry) => [entry.id, summary(entry)]);
+    if (!choices.length) return void dialog(title, notice("plain", "Nothing can be undeleted. Only a bucket keeps deleted topics."));
+
+    const content = [
+      choice("Deleted topic", "deleted", Object.fromEntries(choices)),
+      field("New name", "topic", { placeholder: "the old name" }, "Removed records return as another topic."),
+    ];
+    ask(title, content, "Undelete", (values) => undelete(values.deleted, values.topic.trim()));
+  });
+}
