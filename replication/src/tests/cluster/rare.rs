@@ -189,6 +189,7 @@ async fn run(seed: u64, tiering: Option<Tiering>) -> String {
     }
     if has_bucket {
         history.check_bucket_at_rest().await;
+        history.delete_and_undelete().await;
     }
     history.cluster.stop().await;
     transcript.has_passed = true;
@@ -205,7 +206,10 @@ fn report_marks(has_bucket: bool) -> Vec<String> {
         ["archive", "tier", "partition/released", "partition/released.rs", "partition/from_bucket.rs"];
     let tiered =
         tiered.map(|it| coverage::marks_in(&root.join("replication/src").join(it)).unwrap()).concat();
-    marks.retain(|mark| has_bucket == (tiered.contains(mark) || mark.contains("released records")));
+    marks.retain(|mark| {
+        has_bucket
+            == (tiered.contains(mark) || mark.contains("released records") || mark.contains("undelete"))
+    });
     assert!(!marks.is_empty(), "the source files have no marks");
     for mark in &marks {
         println!("{:8} {mark}", coverage::count(mark));

@@ -5,6 +5,7 @@ mod bucket;
 mod offsets;
 mod readers;
 mod removed;
+mod undelete;
 
 use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
