@@ -18,6 +18,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod cluster;
 pub(crate) mod deleted;
 pub(crate) mod document;
+pub(crate) mod lost;
 pub(crate) mod manifest;
 pub(crate) mod object;
 pub(crate) mod pages;

@@ -41,7 +41,7 @@ mod deletion;
 pub(crate) mod election;
 mod files;
 mod first_entry;
-mod from_bucket;
+pub(crate) mod from_bucket;
 pub(crate) mod hibernation;
 pub(crate) mod key_files;
 pub(crate) mod leader_status;

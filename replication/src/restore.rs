@@ -26,7 +26,7 @@ pub use self::offsets::{GroupLog, LowerOffsets, Lowered};
 use self::{
     claim::Claim,
     offsets::{Downloaded, Found, lower_group_offsets, note_ends},
-    source::{ManifestAccess, Source},
+    source::{Loaded, ManifestAccess, Source},
 };
 use crate::{
     NodeOptions, Partition, ReplicationError,
@@ -38,6 +38,7 @@ use crate::{
         record::UNKNOWN_DIRECTORIES,
     },
     node::{Unopened, markers},
+    partition::from_bucket::Fill,
     recover::{NO_NODE, SKIPPED_IDS, SKIPPED_METADATA_REPLICAS, new_cluster_id},
     replicas::{Confirmation::Confirmed, log_config},
 };
@@ -89,7 +90,7 @@ pub struct RestoredPartition {
     pub partition: i32,
     pub offsets: Range<i64>,
     pub bytes: u64,
-    /// Whether the topic stays local, so that its records are copied to the disk.
+    /// Whether its records are copied to the disk: the topic stays local, or a clone has to leave some out.
     pub is_downloaded: bool,
     pub has_manifest: bool,
     /// Whether the topic's settings have it uploaded.
@@ -130,7 +131,7 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
             checked = checked_contents(&mut source, request, ManifestAccess::Fence).await?;
         }
     }
-    let Contents { checkpoint, manifests, losses } = checked;
+    let Contents { checkpoint, mut manifests, losses } = checked;
 
     let cluster_id =
         if request.takes_over { source.image.cluster_id.clone() } else { new_cluster_id(&*options.entropy) };
@@ -144,7 +145,7 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
         checkpoint_ms: None,
         restarted_groups: BTreeSet::new(),
         users: count_users(&image),
-        partitions: describe(&image, &options, &manifests),
+        partitions: describe(&image, &options, &manifests, request.takes_over),
     };
     if let Some(Downloaded { checkpoint, .. }) = &checkpoint {
         restored.checkpoint_ms = Some(checkpoint.taken_ms);
@@ -153,6 +154,14 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
     if request.is_dry_run {
         return Ok(restored);
     }
+
+    // A download fills the gaps itself, and the new leader then uploads them.
+    for (loaded, partition) in manifests.iter_mut().zip(&restored.partitions) {
+        if !loaded.gaps.is_empty() && !partition.is_downloaded {
+            source.store_gaps(loaded).await?;
+        }
+    }
+    let manifests: Vec<_> = manifests.into_iter().map(|loaded| loaded.stored).collect();
 
     let unopened = Unopened::offline(NodeOptions { cluster_id: Some(cluster_id), ..options.clone() })?;
     let (node, _) = unopened.open().await?;
@@ -167,7 +176,7 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
 struct Contents {
     checkpoint: Option<Downloaded>,
     /// In the order of the topics' names.
-    manifests: Vec<Stored>,
+    manifests: Vec<Loaded>,
     losses: Vec<String>,
 }
 
@@ -187,22 +196,20 @@ async fn checked_contents(
         }
     };
 
-    let loaded = source.manifests(access).await?;
+    let manifests = source.manifests(access).await?;
     let names =
         source.image.topics.values().flat_map(|topic| topic.indexes().map(|index| (&topic.name, index)));
 
-    let mut manifests = Vec::new();
-    for ((topic, index), loaded) in names.zip(loaded) {
-        manifests.push(loaded.stored);
-        if let Some(loss) = loaded.loss {
-            losses.push(format!("{topic}-{index}: {loss}"));
-        }
+    for ((topic, index), loaded) in names.zip(&manifests) {
+        losses.extend(loaded.losses.iter().map(|loss| format!("{topic}-{index}: {loss}")));
     }
 
     if !request.accepts_loss
-        && let Some(loss) = losses.first()
+        && let Some((loss, others)) = losses.split_first()
     {
-        return Err(ReplicationError::Rejected(format!("{loss}. {ACCEPT_LOSS}")));
+        let more =
+            if others.is_empty() { "" } else { ", and more is lost, as --dry-run --accept-loss shows" };
+        return Err(ReplicationError::Rejected(format!("{loss}{more}. {ACCEPT_LOSS}")));
     }
     Ok(Contents { checkpoint, manifests, losses })
 }
@@ -289,22 +296,29 @@ fn move_to_node(image: &mut MetadataImage, topic: &TopicInfo, node: i32) {
 }
 
 /// `manifests` is in the order of the topics' names.
-fn describe(image: &MetadataImage, options: &NodeOptions, manifests: &[Stored]) -> Vec<RestoredPartition> {
+fn describe(
+    image: &MetadataImage,
+    options: &NodeOptions,
+    manifests: &[Loaded],
+    takes_over: bool,
+) -> Vec<RestoredPartition> {
     let defaults = image.log_defaults(options.broker.id, &options.log_defaults);
     let mut manifests = manifests.iter();
     let mut partitions = Vec::new();
     for topic in image.topics.values() {
         let config = log_config(topic, &defaults);
         let is_internal = options.internal_topics.contains(&&*topic.name);
-        for (partition, stored) in topic.indexes().zip(&mut manifests) {
-            let manifest = &stored.manifest;
+        for (partition, loaded) in topic.indexes().zip(&mut manifests) {
+            let manifest = &loaded.stored.manifest;
+            // A clone cannot write a gap into the bucket.
+            let has_local_gaps = !takes_over && !loaded.gaps.is_empty();
             partitions.push(RestoredPartition {
                 topic: Arc::clone(&topic.name),
                 topic_id: topic.id,
                 partition,
                 offsets: manifest.log_start..manifest.end,
                 bytes: manifest.bytes(),
-                is_downloaded: is_internal || manifest.is_downloaded(&config),
+                is_downloaded: is_internal || has_local_gaps || manifest.is_downloaded(&config),
                 has_manifest: manifest.end > 0,
                 is_uploaded: config.remote.uploads(),
                 checkpoint_end: 0,
@@ -419,7 +433,8 @@ async fn fill(
         let replica = context
             .partition(partition.topic_id, partition.partition)
             .ok_or(ReplicationError::TopicDeleted)?;
-        match replica.fill_from(&archive, &stored, accepts_loss).await {
+        let fill = Fill { accepts_loss, must_download: partition.is_downloaded };
+        match replica.fill_from(&archive, &stored, fill).await {
             // During a drill, the running cluster has replaced the objects.
             Err(ReplicationError::Rejected(_)) if restarts < MAX_RESTARTS => restarts += 1,
             Err(error) => return Err(error),

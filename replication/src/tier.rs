@@ -269,7 +269,7 @@ impl Tier {
         self.spawn(async move { handle?.verify(from, reads_records).await })
     }
 
-    /// Makes a partition's manifest fit its log. Returns `None` if it does already.
+    /// Makes a partition's manifest fit its log and its objects. Returns `None` if it does already.
     pub fn reset(&self, partition: &Arc<Partition>, preview: bool) -> Pending<Option<Reset>> {
         let handle = self.uploader(partition);
         let keeper = Arc::clone(&self.keeper);

@@ -9,7 +9,13 @@ use super::{
 };
 use crate::{
     mirrors::site::{Node, Site},
-    support::{cluster::StopMode, http::ok, toolchain::run_checked, wait::eventually},
+    support::{
+        broker::{LAST_RELEASE, earlier, program},
+        cluster::StopMode,
+        http::ok,
+        toolchain::run_checked,
+        wait::eventually,
+    },
 };
 
 fn status(site: &Site) -> Value {
@@ -187,4 +193,31 @@ fn a_schema_is_in_the_bucket_when_its_registration_returns() {
     tiered.stop(0, StopMode::Killed);
 
     assert_eq!(start_clone(&tiered, "clone").ok("schema list"), registered);
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn checkpoints_begin_when_all_nodes_are_upgraded() {
+    let mut tiered = Tiered::before_upgrade(earlier(LAST_RELEASE));
+    tiered.ok("cluster health --wait");
+    tiered.restart();
+    tiered.ok("cluster health --wait");
+    tiered.ok("topic create in -p 1");
+    tiered.write("in", "a b c");
+
+    tiered.cluster.program = program();
+    for at in 0..3 {
+        tiered.stop(at, StopMode::Stopped);
+        tiered.start_all();
+        tiered.ok("cluster health --wait");
+        let offset = at as i64 + 1;
+        tiered.commit("job", "in", offset);
+        tiered.ok("tier flush");
+
+        let directory = format!("clone-{at}");
+        let (has_succeeded, notes) = restore_notes(&tiered, &directory, "");
+        assert!(has_succeeded && notes.contains("has no checkpoint") == (at < 2), "node {at}: {notes}");
+        let clone = start_restored(&tiered, tiered.folder.path().join(directory));
+        assert_eq!(clone.committed("job", "in").0, offset);
+    }
 }

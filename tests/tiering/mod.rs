@@ -15,6 +15,7 @@ mod gcs_mock;
 mod harness;
 mod jobs;
 mod location;
+mod lost_objects;
 mod operator;
 mod outages;
 mod read_ahead;

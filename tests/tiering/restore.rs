@@ -237,9 +237,10 @@ fn an_interrupted_restore_cannot_start_and_can_be_repeated() {
 
     let data = tiered.folder.path().join("restored");
     let restore = format!("{} {TAKE_OVER}", restore_command(&tiered, &data));
-    // Without this object, no attempt can finish before it is killed.
+    // With a corrupt object, no attempt can finish before it is killed.
     let hidden = tiered.folder.path().join("hidden");
     fs::rename(&object, &hidden).expect("hiding an object");
+    fs::write(&object, "corrupt").expect("an object");
     let mut killed = site.command(&restore).stderr(Stdio::null()).spawn().expect("a process");
     eventually("the restore has begun", || !entries(&data).is_empty());
     killed.kill().and_then(|()| killed.wait()).expect("killing the restore");
@@ -318,7 +319,7 @@ fn a_restore_rebuilds_a_manifest_and_leaves_records_out_only_if_allowed() {
         ran.stderr
     );
     let restored = start_restored(&tiered, data);
-    assert_eq!(["t", "table"].map(|it| restored.read(it).listing()), ["2:3", "0:1 2:3"]);
+    assert_eq!(["t", "table"].map(|it| restored.read(it).listing()), ["0:1 2:3", "0:1 2:3"]);
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub(super) struct RestoreArgs {
     /// taken it over and its node has not run yet
     #[arg(long, requires = "take_over")]
     force: bool,
-    /// Leave out the records of missing or corrupt objects, instead of failing
+    /// Leave gaps for the records of missing or corrupt objects, instead of failing
     #[arg(long)]
     accept_loss: bool,
     /// Do nothing unless this node is the first of peer.seeds, and neither it nor another seed has data. Waits for the
@@ -166,8 +166,9 @@ fn describe_offsets(restored: &Restored) {
         }
         return;
     };
+    let exception = if restored.losses.is_empty() { "" } else { ", apart from the losses above" };
     note(format!(
-        "the offsets of groups and queues are as of {}, and each uploaded partition is complete up to then",
+        "the offsets of groups and queues are as of {}, and each uploaded partition is complete up to then{exception}",
         Rfc3339(checkpoint_ms)
     ));
 

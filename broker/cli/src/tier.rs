@@ -39,7 +39,7 @@ pub(super) enum TierCommand {
         #[arg(long)]
         records: bool,
     },
-    /// Discard the objects that conflict with this cluster, so that uploads continue
+    /// Discard the objects that conflict with this cluster, so that uploads continue, and turn lost objects into gaps
     #[command(
         after_help = "A conflict can mean that the bucket has newer records than the cluster. To keep those, use \
          'alluvium recover' or 'alluvium restore' instead."

@@ -79,6 +79,26 @@ impl Archive {
         Ok(Stored { condition, is_rebuilt: false, ..stored })
     }
 
+    /// Like [`Manifest::chained`], but continues before each hole. A hole gets a row whose object does not exist. Also
+    /// returns these rows, in order.
+    pub(crate) fn bridged(&self, rows: &[Row], end: i64) -> (Manifest, Vec<Row>) {
+        let mut manifest = Manifest::chained(rows.to_vec(), end);
+        let mut holes = Vec::new();
+        loop {
+            let start = manifest.log_start;
+            let earlier = rows.iter().filter(|row| row.end < start);
+            let Some(previous) = earlier.max_by_key(|row| row.end) else { return (manifest, holes) };
+
+            let name = self.new_name(Writer::default());
+            let hole =
+                Row { name, base: previous.end, end: start, bytes: 0, largest_timestamp: -1, ..*previous };
+            let before = Manifest::chained(rows.to_vec(), hole.base);
+            manifest.log_start = before.log_start;
+            manifest.rows.splice(..0, before.rows.into_iter().chain([hole]));
+            holes.insert(0, hole);
+        }
+    }
+
     /// Omits the objects whose header is corrupt.
     pub(crate) async fn headers(&self, prefix: Prefix, names: &[Name]) -> Result<Vec<Row>, ReplicationError> {
         coverage::mark_if("a manifest is rebuilt from its objects", || !names.is_empty());

@@ -40,6 +40,15 @@ const SNAPSHOT_END: LogId = LogId { term: 0, index: 2 };
 /// How far the epoch of the made-up transaction markers lies above that of the downloaded records.
 const MARKER_EPOCH_STEP: u64 = UNCLEAN_EPOCH_STEP / 4;
 
+/// The options of [`Partition::fill_from`].
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Fill {
+    /// Whether objects that are missing or corrupt are left out, and described in the result.
+    pub(crate) accepts_loss: bool,
+    /// Whether the records are downloaded even if the topic could leave them in the bucket.
+    pub(crate) must_download: bool,
+}
+
 /// Plays the leader of a replica that is being filled.
 struct Filling<'a> {
     partition: &'a Partition,
@@ -58,12 +67,10 @@ impl Partition {
     pub(crate) async fn fill_from_own_archive(self: &Arc<Self>) -> Result<(), ReplicationError> {
         let archive = self.archive()?;
         let stored = retried(&|| Box::pin(archive.repaired_manifest(self.prefix(), self.now_ms()))).await?;
-        let accepts_loss = false;
-        self.fill_from(&archive, &stored, accepts_loss).await.map(drop)
+        self.fill_from(&archive, &stored, Fill::default()).await.map(drop)
     }
 
     /// Makes a blank replica continue where the manifest ends. If the topic stays local, its records are downloaded.
-    /// With `accepts_loss`, objects that cannot be read are left out, and described in the result.
     ///
     /// # Errors
     /// `Rejected` if another blank replica may succeed with a newer manifest.
@@ -71,7 +78,7 @@ impl Partition {
         self: &Arc<Self>,
         archive: &Archive,
         stored: &Stored,
-        accepts_loss: bool,
+        fill: Fill,
     ) -> Result<Vec<String>, ReplicationError> {
         let manifest = &*stored.manifest;
         if manifest.end == 0 {
@@ -84,7 +91,8 @@ impl Partition {
         }
         let raft_handle = self.awake().await.ok_or_else(|| self.reject())?;
 
-        let stays_local = self.is_internal() || manifest.is_downloaded(&self.log().config());
+        let stays_local =
+            fill.must_download || self.is_internal() || manifest.is_downloaded(&self.log().config());
         let writer_term = stored.writer.epoch.term();
         let own_term = self.vote().map_or(0, |vote| vote.term);
         let term = writer_term.max(own_term) + 1;
@@ -94,7 +102,7 @@ impl Partition {
             vote: made_up_vote(term),
             last: SNAPSHOT_END,
             aborting: Vec::new(),
-            losses: accepts_loss.then(Vec::new),
+            losses: fill.accepts_loss.then(Vec::new),
         };
 
         if stays_local {

@@ -1,6 +1,6 @@
 //! Finds and reads the archive of a restore, and takes it over.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use log_store::LeaderEpoch;
@@ -13,6 +13,9 @@ use crate::{
         checkpoint::Checkpoint,
         cluster::ClusterBackup,
         document::{Document, Writer},
+        lost,
+        manifest::Manifest,
+        object::Row,
         retry::retried,
         store::{Archive, Store, Stored},
     },
@@ -36,8 +39,11 @@ pub(super) struct Source {
 /// A partition's manifest, which may have been rebuilt from its objects.
 pub(super) struct Loaded {
     pub(super) stored: Stored,
-    /// What a rebuilt manifest lacks.
-    pub(super) loss: Option<String>,
+    pub(super) prefix: Prefix,
+    /// The offsets whose objects are missing.
+    pub(super) gaps: Vec<Range<i64>>,
+    /// Describes the gaps, and what else a rebuilt manifest may lack.
+    pub(super) losses: Vec<String>,
 }
 
 /// What loading a manifest does to it.
@@ -165,21 +171,91 @@ impl Source {
     /// The manifests of all partitions, in the order of the topics' names, each with what it has lost.
     pub(super) async fn manifests(&self, access: ManifestAccess) -> Result<Vec<Loaded>, ReplicationError> {
         let mut prefixes = Vec::new();
+        let mut names = Vec::new();
         for topic in self.image.topics.values() {
             prefixes.extend(topic.indexes().map(|partition| Prefix { topic: topic.directory(), partition }));
+            names.extend(topic.indexes().map(|partition| format!("{}-{partition}", topic.name)));
         }
 
-        let loads = stream::iter(prefixes)
-            .map(|prefix| async move { retried(&|| Box::pin(self.manifest(prefix, access))).await });
+        let loads = stream::iter(prefixes.into_iter().zip(names)).map(|(prefix, name)| async move {
+            match retried(&|| Box::pin(self.manifest(prefix, access))).await {
+                Err(ReplicationError::Bucket(reason)) => {
+                    Err(ReplicationError::Bucket(format!("{name}: {reason}")))
+                }
+                result => result,
+            }
+        });
         loads.buffered(CONCURRENT_FILLS).try_collect().await
     }
 
     async fn manifest(&self, prefix: Prefix, access: ManifestAccess) -> Result<Loaded, ReplicationError> {
-        let (stored, loss) = self.archive.manifest_or_rebuilt(prefix).await?;
+        let (mut stored, loss) = self.archive.manifest_or_rebuilt(prefix).await?;
+        let mut losses = Vec::new();
+        let mut missing = Vec::new();
+        if !stored.is_rebuilt {
+            missing = self.find_missing(prefix, &mut stored).await?;
+        } else if loss.is_some() {
+            missing = self.rebuild_with_holes(prefix, &mut stored).await?;
+            let Manifest { log_start, end, .. } = *stored.manifest;
+            losses.push(format!(
+                "{} is missing or corrupt, and so are objects: the others reach from offset {log_start} to {end}",
+                prefix.manifest()
+            ));
+        }
+
+        let gaps = lost::offsets_of(&missing);
+        if !gaps.is_empty() {
+            losses.push(format!("the objects of the offsets {} are missing", lost::describe(&gaps)));
+        }
         if access == ManifestAccess::Fence {
             self.fence_manifest(prefix, &stored).await?;
         }
-        Ok(Loaded { stored, loss })
+        Ok(Loaded { stored, prefix, gaps, losses })
+    }
+
+    /// The rows without an object. A running cluster merges objects, so `stored` may become a newer manifest.
+    async fn find_missing(&self, prefix: Prefix, stored: &mut Stored) -> Result<Vec<Row>, ReplicationError> {
+        let mut missing = self.archive.missing_rows(prefix, &stored.manifest.rows).await?;
+        if !missing.is_empty() {
+            *stored = self.archive.manifest(prefix).await?;
+            let is_lost = |row: &&Row| missing.iter().any(|lost| lost.name == row.name);
+            missing = stored.manifest.rows.iter().filter(is_lost).copied().collect();
+        }
+        Ok(missing)
+    }
+
+    /// Extends a rebuilt manifest to the objects before its holes. Returns the rows of the holes.
+    async fn rebuild_with_holes(
+        &self,
+        prefix: Prefix,
+        stored: &mut Stored,
+    ) -> Result<Vec<Row>, ReplicationError> {
+        let names = self.archive.objects(prefix).await?;
+        let rows = self.archive.headers(prefix, &names).await?;
+        let (manifest, holes) = self.archive.bridged(&rows, stored.manifest.end);
+        stored.manifest = Arc::new(Manifest { may_be_released: true, ..manifest });
+        Ok(holes)
+    }
+
+    /// Replaces the missing objects of a fenced manifest by gaps.
+    pub(super) async fn store_gaps(&self, loaded: &mut Loaded) -> Result<(), ReplicationError> {
+        let Loaded { prefix, gaps, .. } = &*loaded;
+        let stored = retried(&|| Box::pin(self.try_store_gaps(*prefix, gaps))).await?;
+        loaded.stored = stored;
+        Ok(())
+    }
+
+    /// Reads the manifest again, because a failed write may have taken effect.
+    async fn try_store_gaps(&self, prefix: Prefix, gaps: &[Range<i64>]) -> Result<Stored, ReplicationError> {
+        let mut stored = self.archive.manifest(prefix).await?;
+        let mut manifest = Manifest::clone(&stored.manifest);
+        for gap in gaps {
+            self.archive.put_gap(prefix, &mut manifest, gap.clone(), stored.writer).await?;
+        }
+
+        stored.manifest = Arc::new(manifest);
+        self.fence_manifest(prefix, &stored).await?;
+        Ok(stored)
     }
 
     /// Rewrites a manifest in this restore's generation.

@@ -83,6 +83,6 @@ pub struct Reset {
     pub bytes: u64,
     /// The offsets of the discarded objects. Those that the log has are uploaded again.
     pub discarded: Range<i64>,
-    /// The released offsets that are deleted, because the bucket lacks the last of them.
+    /// The released offsets that are deleted, because the bucket lacks them: at the start of the log, or as a gap.
     pub lost: Range<i64>,
 }

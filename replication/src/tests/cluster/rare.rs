@@ -277,10 +277,15 @@ fn bugs_of_tiered_storage_are_found() {
             (Bug::ManifestWithoutCondition, 1),
             (Bug::HolesIgnored, 21),
             (Bug::CachedRecordsUploaded, 2),
-            (Bug::CheckpointBeforeUploads, 0),
         ],
         history_with_bucket,
     );
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_checkpoint_ahead_of_the_uploads_is_found() {
+    find_bugs([(Bug::CheckpointBeforeUploads, 0)], history_with_bucket);
 }
 
 /// The search for each bug begins at a seed that has found it before.

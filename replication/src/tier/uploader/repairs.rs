@@ -1,4 +1,4 @@
-//! Checks a partition's objects, and resets a manifest that conflicts with the log.
+//! Checks a partition's objects, and resets a manifest that conflicts with the log or lists lost objects.
 
 use std::{collections::HashSet, ops::Range, sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     ReplicationError,
-    archive::{check::Depth, document::TAKEN_OVER, manifest::Manifest, object::Row},
+    archive::{check::Depth, document::TAKEN_OVER, lost, manifest::Manifest, object::Row},
     lock,
     tier::{Reset, Verification},
 };
@@ -77,11 +77,13 @@ impl Handle {
     }
 
     /// Keeps the objects with released records, and discards the others. The local log is then uploaded again.
+    /// Without a conflict, turns the first lost objects into a gap.
     pub(in crate::tier) async fn reset(&self, preview: bool) -> Result<Option<Reset>, ReplicationError> {
         let writer = self.resources.writer(self.epoch)?;
         let mut slot = self.lock_session().await?;
-        let Inspection { mut session, conflict: Some(reason) } = self.inspect().await? else {
-            return Ok(None);
+        let Inspection { mut session, conflict } = self.inspect().await?;
+        let Some(mut reason) = conflict else {
+            return self.accept_first_loss(&mut slot, session, preview).await;
         };
 
         let prefix = self.partition.prefix();
@@ -102,8 +104,18 @@ impl Handle {
         } else {
             session.archive.headers(prefix, &names).await?
         };
-        let mut manifest = Manifest::chained(rows.clone(), offsets.local_start);
-        let log_start = offsets.log_start.max(listed.log_start).min(offsets.local_start);
+        let (mut manifest, holes) = session.archive.bridged(&rows, offsets.local_start);
+        let mut log_start = offsets.log_start.max(listed.log_start).min(offsets.local_start);
+
+        // A hole at the start of the log needs no gap.
+        let mut gaps = lost::offsets_of(&holes);
+        if let Some(gap) = gaps.iter().find(|gap| gap.contains(&log_start)) {
+            log_start = gap.end;
+        }
+        gaps.retain(|gap| gap.start > log_start);
+        if !gaps.is_empty() {
+            reason += &format!(", and the offsets {} have no object", lost::describe(&gaps));
+        }
         manifest.trim_to(log_start, self.partition.now_ms());
 
         // The objects with the tombstones would be discarded, and those with their keys kept.
@@ -114,21 +126,74 @@ impl Handle {
         let kept: HashSet<u128> = manifest.rows.iter().map(|row| row.name.random).collect();
         let end = rows.iter().map(|row| row.end).fold(offsets.local_start, i64::max);
         rows.retain(|row| !kept.contains(&row.name.random));
+        let lost_start = offsets.log_start..manifest.log_start;
         let reset = Reset {
             reason,
             objects: rows.len() as u64,
             bytes: rows.iter().map(|row| row.bytes).sum(),
             discarded: offsets.local_start..end,
-            lost: offsets.log_start..manifest.log_start,
+            lost: match gaps.first() {
+                Some(gap) if lost_start.is_empty() => gap.clone(),
+                _ => lost_start,
+            },
         };
 
         if !preview {
             *slot = None;
+            for gap in gaps {
+                session.archive.put_gap(prefix, &mut manifest, gap, writer).await?;
+            }
             self.partition.trim_unguarded(manifest.log_start).await?;
             session.unlisted.extend(names);
             self.commit(&mut session, manifest).await?;
             tracing::warn!(partition = ?self.partition, ?reset, "the manifest was reset");
             lock(&self.view).problem = None;
+        }
+        Ok(Some(reset))
+    }
+
+    /// Replaces the first run of released offsets whose objects are missing by a gap. Each further one needs another
+    /// reset, whose preview shows it.
+    async fn accept_first_loss(
+        &self,
+        slot: &mut Option<Session>,
+        mut session: Session,
+        preview: bool,
+    ) -> Result<Option<Reset>, ReplicationError> {
+        let offsets = self.offsets()?;
+        let prefix = self.partition.prefix();
+        let mut manifest = Manifest::clone(&session.stored.manifest);
+        let released = manifest.rows_in(offsets.log_start..offsets.local_start);
+        let missing = session.archive.missing_rows(prefix, released).await?;
+
+        // The records that are still local are uploaded again.
+        let mut gaps = lost::offsets_of(&missing);
+        for gap in &mut gaps {
+            gap.end = gap.end.min(offsets.local_start);
+        }
+        let Some((gap, later)) = gaps.split_first() else { return Ok(None) };
+
+        // To a deposed leader, the objects that its successor has replaced look lost.
+        self.partition.confirm_leadership().await?;
+        let mut reason = format!("the objects of the offsets {gap:?} are missing, and become a gap");
+        if !later.is_empty() {
+            reason += &format!("; repeat the reset for {}", lost::describe(later));
+        }
+        let rows = manifest.rows_in(gap.clone());
+        let reset = Reset {
+            reason,
+            objects: rows.len() as u64,
+            bytes: rows.iter().map(|row| row.bytes).sum(),
+            discarded: 0..0,
+            lost: gap.start.max(offsets.log_start)..gap.end,
+        };
+
+        if !preview {
+            *slot = None;
+            let writer = session.writer();
+            session.archive.put_gap(prefix, &mut manifest, gap.clone(), writer).await?;
+            self.commit(&mut session, manifest).await?;
+            tracing::warn!(partition = ?self.partition, ?reset, "lost objects were replaced by a gap");
         }
         Ok(Some(reset))
     }
