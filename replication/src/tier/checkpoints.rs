@@ -328,7 +328,7 @@ impl Checkpoints {
         let mut blocked_since = None;
         while !open.is_empty() {
             let image = self.resources.context.metadata();
-            if self.controller_epoch()? != round.writer.epoch {
+            if self.controller_epoch()? != round.writer.epoch || self.status().is_none() {
                 return Err(ReplicationError::NotLeader);
             }
             if let Some(obstacle) = self.obstacle(&image) {
@@ -377,9 +377,10 @@ impl Checkpoints {
     ) -> Vec<(Position, Answer)> {
         let mut answers = Vec::new();
         let mut by_leader: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
+        let mut is_uploaded = BTreeMap::new();
         for position in partitions {
             let Some(topic) = image.topics_by_id.get(&position.topic) else { continue };
-            if !self.is_uploaded(image, topic) {
+            if !*is_uploaded.entry(topic.id).or_insert_with(|| self.is_uploaded(image, topic)) {
                 continue;
             }
             match self.membership.leader(topic, position.partition) {

@@ -56,6 +56,7 @@ pub(super) struct Keeper {
 
 #[derive(Clone)]
 pub(super) struct CurrentCheckpoint {
+    archive: Uuid,
     /// The controller's epoch.
     epoch: LeaderEpoch,
     pub(super) checkpoint: Option<Arc<Checkpoint>>,
@@ -117,7 +118,8 @@ impl Keeper {
 
     /// `None` until this node has uploaded the metadata as the controller of `epoch`.
     pub(super) fn checkpoint_in(&self, epoch: LeaderEpoch) -> Option<CurrentCheckpoint> {
-        lock(&self.checkpoint).clone().filter(|current| current.epoch == epoch)
+        let archive = self.resources.context.metadata().archive.as_ref()?.id;
+        lock(&self.checkpoint).clone().filter(|current| current.archive == archive && current.epoch == epoch)
     }
 
     /// Replaces the checkpoint, for the next uploads of the metadata.
@@ -432,8 +434,11 @@ impl Keeper {
         let document = Document { writer, written_ms, body };
         written.condition = archive.put_document(CLUSTER, &document, written.condition).await?;
         if self.checkpoint_in(epoch).is_none() {
-            *lock(&self.checkpoint) =
-                Some(CurrentCheckpoint { epoch, checkpoint: written.checkpoint.clone() });
+            *lock(&self.checkpoint) = Some(CurrentCheckpoint {
+                archive: archive.id,
+                epoch,
+                checkpoint: written.checkpoint.clone(),
+            });
         }
 
         let mut view = lock(&self.view);

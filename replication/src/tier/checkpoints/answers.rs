@@ -48,6 +48,7 @@ impl Tier {
                     Some(partition) => match request.step {
                         Step::Survey => Box::pin(ready(Ok(survey(&partition)))),
                         Step::Confirm => Box::pin(confirm(partition)),
+                        Step::Snapshot if !self.keeper.is_usable() => Box::pin(ready(Ok(unusable()))),
                         Step::Snapshot => {
                             Box::pin(snapshot(Arc::clone(&self.resources), partition, position, request.name))
                         }
@@ -86,7 +87,7 @@ impl Tier {
         }
 
         if !self.keeper.is_usable() {
-            return Ok(Answer::Blocked("its leader cannot use the bucket".to_owned()));
+            return Ok(unusable());
         }
         let is_archive_usable = true;
         if let Some(work) = handle.due_work(circumstances, is_archive_usable) {
@@ -94,6 +95,10 @@ impl Tier {
         }
         Ok(Answer::Uploading)
     }
+}
+
+fn unusable() -> Answer {
+    Answer::Blocked("its leader cannot use the bucket".to_owned())
 }
 
 fn survey(partition: &Partition) -> Answer {
