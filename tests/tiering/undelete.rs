@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     harness::{Tiered, entries},
-    operator::{MANUAL_UPLOADS, fails},
+    operator::{MANUAL_UPLOADS, fails, start_clone},
 };
 use crate::support::{http::each, wait::eventually};
 
@@ -227,4 +227,21 @@ fn a_deletion_outside_the_bucket_is_final() {
     fails(&tiered, "topic delete t", 2, "cannot be restored");
     tiered.ok("topic delete t --yes");
     fails(&tiered, "topic undelete t", 3, "cannot be undeleted");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_restore_finds_an_undeleted_topic_in_its_old_directory() {
+    let tiered = start();
+    create(&tiered, "t", 10);
+    tiered.commit("g", "t", 5);
+    tiered.ok("topic delete t --yes");
+    tiered.ok("topic undelete t");
+    tiered.append("t", 10..20, 1);
+    tiered.ok("tier flush");
+
+    let clone = start_clone(&tiered, "clone");
+    assert_eq!(clone.read("t").records(), tiered.read("t").records());
+    assert_eq!(clone.committed("g", "t").0, 5);
+    fails(&clone, "topic delete t", 2, "cannot be restored");
 }
