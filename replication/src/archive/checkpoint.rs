@@ -58,7 +58,7 @@ impl Checkpoint {
         out.put_u32(self.snapshots.len() as u32);
         for snapshot in &self.snapshots {
             snapshot.position.put(&mut out);
-            put_name(snapshot.name, &mut out);
+            snapshot.name.put(&mut out);
         }
         out
     }
@@ -68,7 +68,7 @@ impl Checkpoint {
             taken_ms: bytes.try_get_i64()?,
             ends: get_list(&mut bytes, Position::get)?,
             snapshots: get_list(&mut bytes, |bytes| {
-                Ok(Snapshot { position: Position::get(bytes)?, name: get_name(bytes)? })
+                Ok(Snapshot { position: Position::get(bytes)?, name: Name::get(bytes)? })
             })?,
         })
     }
@@ -90,20 +90,6 @@ impl Position {
             offset: bytes.try_get_i64()?,
         })
     }
-}
-
-pub(crate) fn put_name(name: Name, out: &mut Vec<u8>) {
-    out.put_u32(name.generation);
-    out.put_i32(name.epoch.get());
-    out.put_u128(name.random);
-}
-
-pub(crate) fn get_name(bytes: &mut Bytes) -> Result<Name, Corrupt> {
-    Ok(Name {
-        generation: bytes.try_get_u32()?,
-        epoch: LeaderEpoch::new(bytes.try_get_i32()?),
-        random: bytes.try_get_u128()?,
-    })
 }
 
 /// Snapshots lie beside the metadata, because earlier releases report each directory that is not a topic's.

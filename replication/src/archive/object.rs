@@ -45,13 +45,13 @@ impl Name {
         (name.to_string() == text).then_some(name)
     }
 
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
         out.put_u32(self.generation);
         out.put_i32(self.epoch.get());
         out.put_u128(self.random);
     }
 
-    pub(super) fn get(bytes: &mut Bytes) -> Result<Self, Corrupt> {
+    pub(crate) fn get(bytes: &mut Bytes) -> Result<Self, Corrupt> {
         Ok(Self {
             generation: bytes.try_get_u32()?,
             epoch: LeaderEpoch::new(bytes.try_get_i32()?),

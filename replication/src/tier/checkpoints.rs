@@ -45,7 +45,7 @@ use crate::{
 };
 
 /// After this time, a partition that holds a round back is reported, and fails a flush.
-const PATIENCE: Duration = Duration::from_secs(5);
+const HOLDUP_TIMEOUT: Duration = Duration::from_secs(5);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const CONCURRENT_SNAPSHOTS: usize = 8;
 /// The requests share a connection with the heartbeats.
@@ -132,7 +132,7 @@ impl Checkpoints {
         // A round comes shortly before the partitions' own timers, and restarts them. So it adds no uploads.
         let period = self.resources.interval().mul_f64(0.9);
         let view = lock(&self.view);
-        if view.last_failure.is_some_and(|at| at.elapsed() < period.min(PATIENCE)) {
+        if view.last_failure.is_some_and(|at| at.elapsed() < period.min(HOLDUP_TIMEOUT)) {
             return false;
         }
 
@@ -351,7 +351,7 @@ impl Checkpoints {
 
             match holdup {
                 None => blocked_since = None,
-                Some(_) if blocked_since.get_or_insert_with(Instant::now).elapsed() < PATIENCE => {}
+                Some(_) if blocked_since.get_or_insert_with(Instant::now).elapsed() < HOLDUP_TIMEOUT => {}
                 Some(holdup) if round.is_flush => {
                     return Err(ReplicationError::Bucket(format!("the offsets wait for {holdup}")));
                 }

@@ -9,12 +9,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use log_store::LeaderEpoch;
 
-use crate::archive::{
-    Corrupt,
-    checkpoint::{Position, get_name, put_name},
-    get_list,
-    object::Name,
-};
+use crate::archive::{Corrupt, checkpoint::Position, get_list, object::Name};
 
 const UNKNOWN: Corrupt = Corrupt("a newer release sent it");
 
@@ -58,7 +53,7 @@ pub(crate) enum Answer {
 impl Request {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = vec![self.step as u8];
-        put_name(self.name, &mut out);
+        self.name.put(&mut out);
         out.put_u32(self.partitions.len() as u32);
         for position in &self.partitions {
             position.put(&mut out);
@@ -74,7 +69,7 @@ impl Request {
             3 => Step::Upload,
             _ => return Err(UNKNOWN),
         };
-        Ok(Self { step, name: get_name(&mut bytes)?, partitions: get_list(&mut bytes, Position::get)? })
+        Ok(Self { step, name: Name::get(&mut bytes)?, partitions: get_list(&mut bytes, Position::get)? })
     }
 }
 
@@ -105,7 +100,7 @@ impl Answer {
             }
             Self::Stored(name) => {
                 out.put_u8(2);
-                put_name(*name, out);
+                name.put(out);
             }
             Self::Uploading => out.put_u8(3),
             Self::NotUploaded => out.put_u8(4),
@@ -121,7 +116,7 @@ impl Answer {
         Ok(match bytes.try_get_u8()? {
             0 => Self::Leads { epoch: LeaderEpoch::new(bytes.try_get_i32()?), offset: bytes.try_get_i64()? },
             1 => Self::Follows { term: bytes.try_get_u64()? },
-            2 => Self::Stored(get_name(bytes)?),
+            2 => Self::Stored(Name::get(bytes)?),
             3 => Self::Uploading,
             4 => Self::NotUploaded,
             5 => {
