@@ -272,8 +272,14 @@ impl History {
 
     /// A verification replaces an object of the topic that stays local.
     async fn lose_an_object(&mut self) {
-        let directory = format!("{}/0/0-", self.cluster.topics[super::COMPACTED].id);
-        lock(&self.tiering().bucket.0).objects.extract_if(.., |key, _| key.contains(&directory)).next();
+        let topic = self.cluster.topics[super::COMPACTED].id;
+        {
+            // Nothing can replace an object that has only removed records.
+            let mut bucket = lock(&self.tiering().bucket.0);
+            let Some(row) = bucket.manifest(topic).rows.first().copied() else { return };
+            let suffix = format!("{topic}/0/{}", row.name);
+            bucket.objects.retain(|key, _| !key.ends_with(&suffix));
+        }
         while self.flush_and_read().await.is_err() {
             sleep_ms(500).await;
         }
