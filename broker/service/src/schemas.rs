@@ -15,7 +15,7 @@ mod follower;
 mod threads;
 mod turns;
 pub(crate) mod validation;
-mod writer;
+pub(crate) mod writer;
 
 use std::sync::Arc;
 

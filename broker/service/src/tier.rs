@@ -19,10 +19,13 @@ mod work;
 
 use alluvium_config::{bucket::URL, topic_names::TRANSACTION_STATE};
 
-use crate::{broker::Broker, configs::compaction::FindReleased, partitions::Topic, rpc};
+use crate::{
+    broker::Broker, configs::compaction::FindReleased, partitions::Topic, rpc, schemas::writer::SchemaBackup,
+};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(runs::Runs::default());
+    broker.extend::<dyn SchemaBackup>(&checkpoints::SchemasInBucket);
     rpc::register::<status::PullTierStatus>(broker);
     rpc::register::<checkpoints::PullCheckpoint>(broker);
     rpc::register::<checkpoints::FlushOffsets>(broker);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
 use alluvium_schemas::registry::{Change, Code, Decision, Image, Outcome, Record, RegistryError};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use log_store::{batch::BatchBuilder, config::SCHEMA_OWNER};
 use replication::{Acks, Completion, ReplicationError, metadata::access::Quota, metadata::features::SCHEMAS};
 use tokio::{sync::oneshot, time::timeout};
@@ -30,13 +30,18 @@ use crate::{
         routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
     },
     tasks,
-    tier::checkpoints::upload_schemas,
     topics::{self, ownership::registry_topic},
 };
 
 /// The header of the records that this registry writes.
 pub(super) const OWN_RECORD: &[u8] = b"alluvium-registry";
 const CONFIGS: [(&str, &str); 2] = [("cleanup.policy", "compact"), (SCHEMA_OWNER, "true")];
+
+/// Keeps a copy of the registry outside the cluster.
+pub(crate) trait SchemaBackup: Sync {
+    /// On the leader of the registry's topic, after a change. `is_new` says that this was the topic's first.
+    fn save<'a>(&self, broker: &'a Arc<Broker>, topic: &'a Topic, is_new: bool) -> BoxFuture<'a, ()>;
+}
 
 type Changed = Result<Result<Outcome, RegistryError>, ServiceError>;
 
@@ -166,7 +171,9 @@ pub(super) async fn write(broker: &Arc<Broker>, user: &str, topic: Uuid, change:
 
         // Once a producer has the ID, the bucket may get records that need the schema.
         if let (Ok(Ok(_)), Some(topic)) = (&changed, broker.partitions.topic_by_id(topic)) {
-            upload_schemas(&broker, &topic, is_new).await;
+            for backup in broker.extensions::<dyn SchemaBackup>() {
+                backup.save(&broker, &topic, is_new).await;
+            }
         }
         changed
     });

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -19,6 +20,7 @@ use crate::{
     error::ServiceError,
     partitions::Topic,
     rpc::{Call, CallId, routing::RouteTarget},
+    schemas::writer::SchemaBackup,
 };
 
 /// A slow bucket must not fail a registration.
@@ -102,9 +104,17 @@ pub(super) async fn finish_flush(broker: &Arc<Broker>, user: &Principal, id: Uui
     }
 }
 
+pub(super) struct SchemasInBucket;
+
+impl SchemaBackup for SchemasInBucket {
+    fn save<'a>(&self, broker: &'a Arc<Broker>, topic: &'a Topic, is_new: bool) -> BoxFuture<'a, ()> {
+        Box::pin(upload_schemas(broker, topic, is_new))
+    }
+}
+
 /// On the leader of the registry's topic: waits briefly until the bucket has its records. If that fails, the uploader
 /// tries again. A topic that `is_new` is restored only with the metadata.
-pub(crate) async fn upload_schemas(broker: &Arc<Broker>, topic: &Topic, is_new: bool) {
+async fn upload_schemas(broker: &Arc<Broker>, topic: &Topic, is_new: bool) {
     let tier = broker.node.tier();
     if !is_uploaded(topic) || !broker.node.metadata().owns_archive() || !tier.is_bucket_usable() {
         return;

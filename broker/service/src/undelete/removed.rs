@@ -179,7 +179,7 @@ async fn work_on(
             }));
         }
         Work::Purge => tier.purge(&replica).await?,
-        Work::CopyTo(directory) => drop(tier.copy_removed(&replica, directory).await?),
+        Work::CopyTo(directory) => _ = tier.copy_removed(&replica, directory).await?,
     }
     Ok(None)
 }

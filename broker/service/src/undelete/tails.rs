@@ -129,7 +129,8 @@ pub(super) async fn upload(
 
         let elapsed = begun.elapsed();
         let may_retry = (has_failure || !held_back.is_empty()) && elapsed < RETRY_TIMEOUT;
-        if !may_retry && !(is_running && elapsed < UPLOAD_TIMEOUT) {
+        let may_wait = is_running && elapsed < UPLOAD_TIMEOUT;
+        if !may_retry && !may_wait {
             return uploaded;
         }
         if is_sealed && elapsed >= TRANSACTION_GRACE {
@@ -169,8 +170,8 @@ pub(super) async fn upload_below(
     };
 
     // The trim needs time too.
-    let patience = deadline.saturating_duration_since(Instant::now()).mul_f64(0.75);
-    let _ = timeout(patience.min(UPLOAD_TIMEOUT), upload).await;
+    let limit = deadline.saturating_duration_since(Instant::now()).mul_f64(0.75);
+    let _ = timeout(limit.min(UPLOAD_TIMEOUT), upload).await;
 }
 
 pub(super) fn local_replica(broker: &Broker, partition: PartitionId) -> Result<Arc<Partition>, ServiceError> {
