@@ -150,19 +150,22 @@ impl Succession {
 
     /// Makes this node superseded, in memory and then on disk. The next call retries a failed write.
     async fn note_take_over(&self) {
-        let is_news = !self.context.knows_take_over.swap(true, Ordering::Relaxed);
-        if is_news {
-            tracing::error!("{SUPERSEDED}");
-            self.context.note("a restored cluster has superseded this one", Vec::new());
-        }
-
+        // The file comes first, so that a node which has reported the take-over still knows of it after a crash.
         let mut is_stored = self.is_stored.lock().await;
         if !*is_stored {
             let written = self.on_disk(write_file).await;
             *is_stored = written.is_ok();
-            if is_news && let Err(error) = written {
+            if !self.knows_take_over()
+                && let Err(error) = written
+            {
                 tracing::warn!(%error, "failed to store that the cluster is superseded; will retry");
             }
+        }
+
+        let is_news = !self.context.knows_take_over.swap(true, Ordering::Relaxed);
+        if is_news {
+            tracing::error!("{SUPERSEDED}");
+            self.context.note("a restored cluster has superseded this one", Vec::new());
         }
     }
 
