@@ -118,6 +118,7 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
     let claim = Claim::of(&options, request.is_forced)?;
     if request.takes_over && !request.is_forced {
         source.require_unclaimed(claim).await?;
+        source.require_unpaused().await?;
         source.require_stopped((options.now)())?;
     }
 

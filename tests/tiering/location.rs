@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use super::{
+    checkpoints::restore_notes,
     clients::wait_for_health,
     harness::{self, Tiered, entries},
     operator::{fails, files},
@@ -71,6 +72,20 @@ fn a_rolling_restart_moves_the_bucket_once_the_copy_is_complete() {
     tiered.start_all();
     eventually("the node reports its bucket", || tiered.run("tier status").stderr.contains("is only read"));
     assert!(files(&old) == left);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_paused_cluster_is_not_taken_for_lost() {
+    let tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 10, 1);
+    tiered.ok("tier flush");
+    let refusal = || restore_notes(&tiered, "successor", "--take-over --yes").1;
+
+    tiered.ok("tier pause");
+    assert!(refusal().contains("it paused its uploads"), "{}", refusal());
+    tiered.ok("tier resume");
+    assert!(refusal().contains("it wrote to the bucket"), "{}", refusal());
 }
 
 #[test]

@@ -117,13 +117,26 @@ impl Store {
     }
 }
 
-/// The archive's marker. The document's body is the token as a `u64`, or empty for 0.
+/// The archive's marker. The document's body is the token as a `u64` and the pause as a `u8`. What is absent is 0.
 pub(crate) struct Marker {
     pub(crate) writer: Writer,
     /// See `ArchiveInfo::marker_token`.
     pub(crate) token: u64,
+    /// Whether the cluster has paused its uploads to this bucket. That stays if it has moved to another one.
+    pub(crate) is_paused: bool,
     /// The condition of the write that replaces it.
     pub(crate) condition: Condition,
+}
+
+impl Marker {
+    pub(crate) fn of(mut document: Document, condition: Condition) -> Self {
+        Self {
+            writer: document.writer,
+            token: document.body.try_get_u64().unwrap_or(0),
+            is_paused: document.body.try_get_u8().unwrap_or(0) != 0,
+            condition,
+        }
+    }
 }
 
 /// One cluster's part of the bucket. Keys are relative to it.
@@ -296,11 +309,7 @@ impl Archive {
     /// Fails if the marker is missing.
     pub(crate) async fn marker(&self) -> Result<Marker, ReplicationError> {
         let (document, condition) = self.document(MARKER).await?;
-        let marker = document.map(|mut document| Marker {
-            writer: document.writer,
-            token: document.body.try_get_u64().unwrap_or(0),
-            condition,
-        });
+        let marker = document.map(|document| Marker::of(document, condition));
         *lock(&self.store.marker_token) = marker.as_ref().map(|marker| marker.token);
 
         marker.ok_or_else(|| {
@@ -313,8 +322,9 @@ impl Archive {
     }
 
     pub(crate) async fn put_marker(&self, marker: Marker) -> Result<(), ReplicationError> {
-        let body = Bytes::copy_from_slice(&marker.token.to_be_bytes());
-        let document = Document { writer: marker.writer, written_ms: 0, body };
+        let mut body = marker.token.to_be_bytes().to_vec();
+        body.push(marker.is_paused.into());
+        let document = Document { writer: marker.writer, written_ms: 0, body: body.into() };
         self.put_document(MARKER, &document, marker.condition).await.map(drop)
     }
 

@@ -17,7 +17,7 @@ use crate::{
         manifest::Manifest,
         object::Row,
         retry::retried,
-        store::{Archive, Store, Stored},
+        store::{Archive, Marker, Store, Stored},
     },
     bucket::Condition,
     cluster::elections::uploaded::CONCURRENT_FILLS,
@@ -136,8 +136,20 @@ impl Source {
     }
 
     pub(super) async fn require_unclaimed(&self, claim: Claim) -> Result<(), ReplicationError> {
-        let (marker, _) = retried(&|| Box::pin(read_marker(&self.archive))).await?;
+        let marker = retried(&|| Box::pin(read_marker(&self.archive))).await?;
         claim.require_first(marker.writer, self.document.writer)
+    }
+
+    /// A paused cluster writes nothing, so its silence says nothing.
+    pub(super) async fn require_unpaused(&self) -> Result<(), ReplicationError> {
+        if !retried(&|| Box::pin(read_marker(&self.archive))).await?.is_paused {
+            return Ok(());
+        }
+        Err(ReplicationError::Rejected(format!(
+            "cluster {} may still be running, or may have moved to another bucket: it paused its uploads to this one. Pass \
+             --force if it is gone, and has no newer bucket. For a drill, leave out --take-over",
+            self.image.cluster_id
+        )))
     }
 
     /// Rewrites the marker and the metadata in a new generation. Their time stays, so that the restore can be repeated.
@@ -153,11 +165,11 @@ impl Source {
         let known = self.document.writer;
 
         // The write's condition lets only one of several simultaneous restores pass this check.
-        let (marker, condition) = read_marker(archive).await?;
+        let marker = read_marker(archive).await?;
         claim.require_first(marker.writer, known)?;
         let generation = known.generation.max(marker.writer.generation) + 1;
         let writer = Writer { generation, epoch: Writer::RESTORE_EPOCH, token: claim.token };
-        archive.put_document(MARKER, &Document { writer, ..marker }, condition).await?;
+        archive.put_marker(Marker { writer, is_paused: false, ..marker }).await?;
 
         let mut source = Self::read(archive).await?.ok_or_else(overtaken)?;
         if source.document.writer.generation >= generation {
@@ -276,10 +288,10 @@ impl Source {
 }
 
 /// A missing or corrupt marker counts as that of the first generation.
-async fn read_marker(archive: &Archive) -> Result<(Document, Condition), ReplicationError> {
+async fn read_marker(archive: &Archive) -> Result<Marker, ReplicationError> {
     let (bytes, condition) = archive.get(MARKER).await?;
     let marker = bytes.and_then(|bytes| Document::decode(MARKER, &bytes).ok());
-    Ok((marker.unwrap_or_default(), condition))
+    Ok(Marker::of(marker.unwrap_or_default(), condition))
 }
 
 fn overtaken() -> ReplicationError {

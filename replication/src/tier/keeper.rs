@@ -250,7 +250,7 @@ impl Keeper {
             context.metadata.confirm_leadership().await?;
             if marker.is_none() {
                 let token = image.archive.as_ref().map_or(0, |info| info.marker_token);
-                archive.put_marker(Marker { writer, token, condition }).await?;
+                archive.put_marker(Marker { writer, token, is_paused: false, condition }).await?;
             }
             *written = Some(found);
             self.run(&mut written).await?;

@@ -42,6 +42,22 @@ impl Tier {
         self.change_archive(|archive| Ok(Some(ArchiveInfo { is_paused: true, ..archive }))).await
     }
 
+    /// On the controller: records in this node's bucket whether uploads are paused. A take-over could otherwise not tell a
+    /// paused cluster, or one that has moved, from a lost one.
+    pub fn mark_paused(&self, is_paused: bool) -> Pending<()> {
+        let archive = self.resources.context.archive();
+        let succession = Arc::clone(&self.succession);
+        self.spawn(async move {
+            let archive = archive?;
+            let marker = archive.marker().await?;
+            succession.require_no_take_over(&archive).await?;
+            if marker.is_paused == is_paused {
+                return Ok(());
+            }
+            archive.put_marker(Marker { is_paused, ..marker }).await
+        })
+    }
+
     /// On the controller, during a pause: writes `token` into the marker in this node's bucket.
     pub fn mark(&self, token: u64) -> Pending<()> {
         let archive = self.resources.context.archive();
@@ -111,7 +127,8 @@ pub(super) async fn warn_of_other_archive(store: &Arc<Store>) -> Result<(), Repl
     for archive in store.archives().await?.iter().take(MAX_SEARCHED_ARCHIVES) {
         // A creation that has failed leaves only a marker.
         let has_metadata = archive.list("").await?.objects.iter().any(|name| name == CLUSTER);
-        if has_metadata {
+        // A paused archive has been left, or its cluster is not lost.
+        if has_metadata && !archive.marker().await.is_ok_and(|marker| marker.is_paused) {
             tracing::warn!(
                 url = store.options.url,
                 other_archive = %archive.id,

@@ -8,6 +8,7 @@ use alluvium_security::Principal;
 use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use replication::metadata::{ArchiveInfo, TopicInfo, access::acl::Operation::Alter};
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::api::{self, Item, Outcome, Progress, Task};
@@ -25,6 +26,7 @@ use crate::{
 
 /// The leaders of this many topics are asked at once whether they have released records.
 const CONCURRENT_TOPICS: usize = 32;
+const MARK_TIMEOUT: Duration = Duration::from_secs(3);
 
 const VERIFY: Task = Task::Verify { reads_records: false };
 
@@ -177,8 +179,16 @@ impl Call for ChangeArchive {
         let tier = broker.node.tier();
         match self {
             Self::Pause => {
-                let _guard = guard().await?;
+                let guard = guard().await?;
                 tier.pause().await?;
+                drop(guard);
+
+                // A bucket that is gone must not prevent its removal.
+                if !matches!(timeout(MARK_TIMEOUT, tier.mark_paused(true)).await, Ok(Ok(()))) {
+                    tracing::warn!(
+                        "the bucket does not record the pause, so a restore may take this cluster for lost"
+                    );
+                }
             }
             Self::Mark { token } => {
                 // Without an error that is retried, so that the operator learns the cause at once.
@@ -186,6 +196,8 @@ impl Call for ChangeArchive {
                 marked.map_err(|error| ServiceError::invalid(format!("uploads stay paused: {error}")))?;
             }
             Self::Resume { url, token } => {
+                let marked = tier.mark_paused(false).await;
+                marked.map_err(|error| ServiceError::invalid(format!("uploads stay paused: {error}")))?;
                 let _guard = guard().await?;
                 tier.resume(url, token).await?;
             }
