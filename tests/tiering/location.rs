@@ -89,6 +89,19 @@ fn a_paused_cluster_is_not_taken_for_lost() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
+fn a_needless_resumption_that_fails_pauses_nothing() {
+    let mut tiered = Tiered::three_nodes(&[]);
+    tiered.create_released("t", 10, 1);
+    tiered.stop(2, StopMode::Killed);
+    assert!(!tiered.run("tier resume").success);
+
+    tiered.start_all();
+    tiered.append("t", 10..20, 1);
+    tiered.wait_until_uploaded("t", 20);
+}
+
+#[test]
 #[ignore = ".ci/run cluster"]
 fn a_forced_resumption_accepts_a_lost_object() {
     let tiered = Tiered::one_node(&[]);

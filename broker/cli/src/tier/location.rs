@@ -37,7 +37,9 @@ pub(super) async fn resume(context: &Context, urls: UrlArgs, is_forced: bool) ->
 
     let is_complete =
         results.failures.is_empty() && results.rows.iter().all(|row| items(&row["problems"]).is_empty());
-    if is_complete {
+    if is_complete && results.rows.is_empty() {
+        note("uploads are not paused");
+    } else if is_complete {
         note("the bucket has all released records, and uploads continue in it");
     } else if is_forced {
         warn("uploads continue in spite of these problems: keep the former bucket");

@@ -46,6 +46,10 @@ pub async fn pause(caller: &Caller) -> Result<String, ServiceError> {
 /// uploads are paused. It is repeated with the same ID like any task. Requires ALTER on the cluster.
 pub async fn resume(caller: &Caller, id: Uuid, is_forced: bool) -> Result<Progress, ServiceError> {
     let broker = &caller.broker;
+    let archive = archive_to_change(caller).await?;
+    if !archive.is_paused && is_in_use(broker, &archive).await? {
+        return Ok(Progress { items: Vec::new(), skipped: Vec::new() });
+    }
     pause(caller).await?;
 
     // Each repetition checks the nodes again, because one may have restarted with another URL.
@@ -62,6 +66,15 @@ pub async fn resume(caller: &Caller, id: Uuid, is_forced: bool) -> Result<Progre
         record(caller, "tier_resumed", what);
     }
     Ok(progress)
+}
+
+/// Whether every node has the bucket that the metadata names.
+async fn is_in_use(broker: &Arc<Broker>, archive: &ArchiveInfo) -> Result<bool, ServiceError> {
+    let buckets = pull_buckets(broker, PullBucket { reads_marker: true }).await?;
+    Ok(buckets.values().all(|bucket| {
+        let has_token = archive.marker_token == 0 || bucket.marker_token == Some(archive.marker_token);
+        has_token && bucket.url.as_ref().is_some_and(|url| archive.is_at(url))
+    }))
 }
 
 fn is_intact(item: &Item) -> bool {
@@ -229,6 +242,10 @@ async fn pull_buckets(
         pulls.push(async move {
             match call.send(broker, RouteTarget::Node(node)).await {
                 Ok(bucket) => Ok((node, bucket)),
+                Err(error) if !broker.node.is_alive(node) => Err(ServiceError::new(
+                    error.error,
+                    format!("node {node} is down, and this needs all nodes"),
+                )),
                 Err(error) => Err(error.of(format!("node {node}"))),
             }
         });
