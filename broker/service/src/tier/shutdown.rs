@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::api::{self, Task};
+use super::api::{self, Item, Outcome, Task};
 use crate::{broker::Broker, caller::Caller, error::ServiceError};
 
 /// A bucket that takes longer for one small download is not waited for.
@@ -86,8 +86,19 @@ async fn flush(caller: &Caller) -> Result<(), ServiceError> {
     loop {
         let items = api::run(caller, id, Task::Flush, &[]).await?.items;
         if items.iter().all(|item| !matches!(item.result, Ok(None))) {
-            return items.into_iter().try_for_each(|item| item.result.map(drop));
+            return items.into_iter().try_for_each(require_complete);
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn require_complete(item: Item) -> Result<(), ServiceError> {
+    match (item.result?, item.partition) {
+        (Some(Outcome::Flushed { held_back: 1.., .. }), Some((topic, index))) => {
+            Err(ServiceError::invalid(format!(
+                "an open transaction holds back records of {topic}-{index}, and the offsets of all groups"
+            )))
+        }
+        _ => Ok(()),
     }
 }
