@@ -90,6 +90,23 @@ fn groups_and_queues_repeat_the_work_whose_results_were_not_uploaded() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
+fn the_first_commit_of_a_group_is_uploaded_at_once() {
+    let tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    tiered.ok("topic create in -p 1");
+    tiered.write("in", "a");
+    tiered.commit("old", "in", 1);
+    tiered.ok("tier flush");
+
+    tiered.commit("new", "in", 1);
+    let mut attempts = 0..;
+    eventually("a restore knows the group", || {
+        let directory = format!("clone-{}", attempts.next().expect("a number"));
+        restore_notes(&tiered, &directory, "").1.contains("1 group: new")
+    });
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
 fn a_partition_without_a_commit_is_read_from_its_start_if_it_has_later_records() {
     let tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     tiered.ok("topic create in -p 3");

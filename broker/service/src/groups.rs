@@ -105,6 +105,19 @@ pub(crate) struct Groups {
     pub ends: EndOffsetHistory,
 }
 
+/// Whether the request is a group's first commit in a topic, and the cluster has a bucket. A restore must know that the group
+/// reads the topic, or `auto.offset.reset=latest` would skip the records that are uploaded before the next checkpoint.
+fn needs_upload(broker: &Broker, host: &Host<PartitionGroups>, request: &Request) -> bool {
+    let (Request::OffsetCommit(commit) | Request::TransactionalCommit(commit, _)) = request else {
+        return false;
+    };
+    let mut is_first = false;
+    if broker.node.tier().url().is_some() {
+        host.read(|groups| is_first = groups.coordinator.is_first_commit(commit));
+    }
+    is_first
+}
+
 impl Groups {
     pub(crate) fn new(config: &Config, node: &Arc<Node>) -> Self {
         let max_batch_bytes = config.wal_file_bytes.saturating_sub(WAL_BATCH_OVERHEAD);
@@ -156,10 +169,15 @@ impl Groups {
             host.confirm().await?;
         }
 
+        let is_urgent = needs_upload(broker, &host, &request);
         let response = host.submit(request)?;
         // The channel closes without a response if the coordinator discards its in-memory state, for example after
         // losing leadership.
-        response.await.map_err(|_| GroupError::NotCoordinator)
+        let response = response.await.map_err(|_| GroupError::NotCoordinator)?;
+        if is_urgent {
+            broker.node.tier().upload_soon(&host.partition);
+        }
+        Ok(response)
     }
 
     /// Like `Groups::submit`, but first checks the coordinator memory limit. Use it for requests that may add members or
@@ -252,8 +270,13 @@ impl Groups {
             join(host.index()).await?;
         }
 
+        let is_urgent = needs_upload(broker, &host, &request);
         let response = host.submit_in_transaction(request, verification).map_err(code)?;
-        match response.await.map_err(|_| ErrorCode::NotCoordinator)? {
+        let response = response.await.map_err(|_| ErrorCode::NotCoordinator)?;
+        if is_urgent {
+            broker.node.tier().upload_soon(&host.partition);
+        }
+        match response {
             Response::OffsetCommit(results) => results.map_err(|error| error.code()),
             other => unreachable!("unexpected response to TransactionalCommit: {other:?}"),
         }

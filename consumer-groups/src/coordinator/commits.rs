@@ -79,6 +79,12 @@ impl Coordinator {
         self.write_offsets(commit, Some(producer), &Partitions::new(), now_ms, outcome)
     }
 
+    /// Whether the commit has a topic in which its group has no offset yet.
+    pub fn is_first_commit(&self, commit: &OffsetCommit) -> bool {
+        let Some(group) = self.groups.get(&commit.group_id) else { return true };
+        commit.offsets.iter().any(|partition| !group.offsets.contains_key(&partition.topic))
+    }
+
     /// Stores those of the offsets whose partitions have none, whether or not the group has members.
     ///
     /// # Errors

@@ -1,7 +1,9 @@
-//! Uploads that do not wait for the interval: those that a checkpoint needs, and those of schemas.
+//! Uploads that do not wait for the interval: those that a checkpoint needs, and those of schemas and new groups.
+
+use std::sync::Arc;
 
 use super::Handle;
-use crate::{ReplicationError, lock};
+use crate::{Partition, ReplicationError, lock, tier::Tier};
 
 /// How far an upload that was asked for has got.
 pub(in crate::tier) enum Progress {
@@ -9,6 +11,18 @@ pub(in crate::tier) enum Progress {
     /// It runs, or is the next work.
     Due,
     Blocked(String),
+}
+
+impl Tier {
+    /// On the leader: uploads the committed records within about a second of their becoming stable.
+    pub fn upload_soon(&self, partition: &Arc<Partition>) {
+        if self.resources.concerns(partition)
+            && let Ok(handle) = self.uploader(partition)
+            && let Ok(offsets) = partition.offsets()
+        {
+            lock(&handle.view).wanted_end = offsets.high_watermark;
+        }
+    }
 }
 
 impl Handle {
