@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    harness::{Tiered, entries},
+    harness::{EARLIEST, Tiered, entries},
     operator::{MANUAL_UPLOADS, fails, start_clone},
 };
 use crate::support::{http::each, wait::eventually};
@@ -244,4 +244,20 @@ fn a_restore_finds_an_undeleted_topic_in_its_old_directory() {
     assert_eq!(clone.read("t").records(), tiered.read("t").records());
     assert_eq!(clone.committed("g", "t").0, 5);
     fails(&clone, "topic delete t", 2, "cannot be restored");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn what_a_lowered_default_retention_deletes_is_brought_back() {
+    let tiered = start();
+    tiered.ok("topic create t -p 1");
+    tiered.append("t", 0..20, 1);
+
+    let refused = tiered.run("cluster config set log.retention.ms=1");
+    assert!(!refused.success, "{}", refused.stderr);
+    tiered.ok("cluster config set log.retention.ms=1 --yes");
+    tiered.wait_until_reached("t", EARLIEST, 20);
+
+    tiered.ok("topic undelete t --as saved");
+    tiered.assert_log("saved", 0..20);
 }

@@ -10,7 +10,7 @@ mod purge;
 mod replication;
 mod trim;
 mod undelete;
-mod undo;
+pub(crate) mod undo;
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -89,6 +89,15 @@ impl Safekeeper for Bucket {
     ) -> BoxFuture<'a, ()> {
         Box::pin(removed::prepare_settings(broker, topic, planned))
     }
+
+    fn before_defaults<'a>(
+        &self,
+        broker: &'a Arc<Broker>,
+        scope: Option<i32>,
+        planned: &'a Configs,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(removed::prepare_defaults(broker, scope, planned))
+    }
 }
 
 /// Puts into the bucket what an undelete needs. Each step has a deadline. Returns the topics that lack their tails.

@@ -20,6 +20,7 @@ use crate::{
     confirmation::Consent,
     error::CommandError,
     preview::{self, Change},
+    topic::undo::Undo,
 };
 
 // Kafka's config source codes. The lowest code takes precedence.
@@ -229,13 +230,16 @@ async fn change(
     let source = if scope.node.is_some() { NODE_SOURCE } else { CLUSTER_SOURCE };
     let planned = [Change::BrokerSettings { node: scope.node, settings: preview::edits_of(changes) }];
     let suspected = suspected_losses(&before, source, changes);
-    let question = "Change the settings? Deleted records cannot be restored.";
+    let is_retention = changes.iter().all(|(key, _)| key.starts_with("log.retention."));
+    let purges = false;
+    let undo = if is_retention { Undo::before_deletion(context, purges).await? } else { Undo::default() };
+    let question = format!("Change the settings? {}", undo.prospect_of_defaults());
     let dry_run = match unchecked_node_state(changes) {
         Some(warning) => {
             preview::show(context, &planned).await;
             !scope.consent.accepts_loss(&[warning], "Change the broker's state without the checks?").await?
         }
-        None => !preview::accept(context, &scope.consent, &planned, suspected, question).await?,
+        None => !preview::accept(context, &scope.consent, &planned, suspected, &question).await?,
     };
     client.alter_brokers(scope.node, changes, dry_run).await?;
 

@@ -28,7 +28,7 @@ const MAX_NAMES: usize = 20;
 
 /// A cluster's means to undo deletions. Kafka and older releases have none.
 #[derive(Default)]
-pub(super) struct Undo {
+pub(crate) struct Undo {
     /// `None` unless the cluster writes a bucket.
     api: Option<Api>,
     until_ms: i64,
@@ -56,7 +56,7 @@ impl Undo {
     }
 
     /// For a command that deletes. Unless it is to purge, it goes on even if the policy is unknown.
-    pub(super) async fn before_deletion(context: &Context, purges: bool) -> Result<Self, Failure> {
+    pub(crate) async fn before_deletion(context: &Context, purges: bool) -> Result<Self, Failure> {
         match Self::connect(context).await {
             Err(_) if !purges => Ok(Self::default()),
             result => result,
@@ -90,6 +90,17 @@ impl Undo {
             return format!("{subject} can be undeleted until {until}.");
         }
         format!("{subject} can be undeleted until {until}, except for {}.", excluded.join(", "))
+    }
+
+    /// The end of a prompt for a change of the brokers' default retention.
+    pub(crate) fn prospect_of_defaults(&self) -> String {
+        if !self.has_bucket() {
+            return "Deleted records cannot be restored.".to_owned();
+        }
+        format!(
+            "Deleted records can be undeleted until {}, if their topic is in the bucket.",
+            Rfc3339(self.until_ms)
+        )
     }
 
     /// The entries of `GET /v1/deleted-topics` for these topics, or for all if there are none.

@@ -40,6 +40,14 @@ pub(crate) trait Safekeeper: Sync {
         topic: Uuid,
         planned: &'a Configs,
     ) -> BoxFuture<'a, ()>;
+
+    /// On the controller, before one broker or all get the `planned` settings.
+    fn before_defaults<'a>(
+        &self,
+        broker: &'a Arc<Broker>,
+        scope: Option<i32>,
+        planned: &'a Configs,
+    ) -> BoxFuture<'a, ()>;
 }
 
 pub(crate) fn safekeepers(broker: &Broker) -> &[&'static dyn Safekeeper] {

@@ -1,7 +1,11 @@
 //! Brings back the records that a trim or a lowered retention has removed. The leaders copy their objects to a new
 //! directory, which is then undeleted like that of a deleted topic, or expires like one.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
@@ -22,6 +26,7 @@ use crate::{
     broker::Broker,
     configs::tiering::log_defaults,
     error::ServiceError,
+    partitions::Topic,
     rpc::{
         self, Call, CallId,
         routing::{RetryBackoff, RouteTarget, by_leader},
@@ -44,23 +49,50 @@ pub(super) fn register(broker: &mut Broker) {
 /// Uploads a topic's last records if the `planned` settings lower its retention.
 pub(super) async fn prepare_settings(broker: &Arc<Broker>, id: Uuid, planned: &Configs) {
     let Some(topic) = broker.partitions.topic_by_id(id) else { return };
-    if !is_undoable(broker, &topic) || !topic.config.remote.uploads() {
-        return;
-    }
-
     let defaults = log_defaults(broker, &broker.node.metadata(), broker.config.node_id);
-    let lowers_retention = LogConfig::from_settings(planned, &defaults)
-        .is_ok_and(|next| next.keeps_less_than(&topic.config).is_some());
-    if !lowers_retention {
+    if keeps_less(planned, &defaults, &topic.config) {
+        upload_tails(broker, vec![topic]).await;
+    }
+}
+
+/// The same for the topics that inherit their retention from the `planned` settings of one broker or of all.
+pub(super) async fn prepare_defaults(broker: &Arc<Broker>, scope: Option<i32>, planned: &Configs) {
+    let image = broker.node.metadata();
+    let node = scope.unwrap_or(broker.config.node_id);
+    let before = log_defaults(broker, &image, node);
+    let after = log_defaults(broker, &image.with_broker_configs(scope, planned.clone()), node);
+    if after.keeps_less_than(&before).is_none() {
         return;
     }
 
-    let is_sealed = false;
-    let is_uploaded = is_bucket_reachable(broker).await
-        && tails::upload(broker, std::slice::from_ref(&topic.info), is_sealed).await.len()
-            == topic.partition_count();
-    if !is_uploaded {
-        tracing::warn!(topic = %topic.name(), "lowering the retention of a topic whose last records were not uploaded");
+    let mut topics = broker.partitions.topics();
+    topics.retain(|topic| {
+        let configs = &topic.info.configs;
+        LogConfig::from_settings(configs, &before).is_ok_and(|current| keeps_less(configs, &after, &current))
+    });
+    upload_tails(broker, topics).await;
+}
+
+fn keeps_less(configs: &Configs, defaults: &LogConfig, current: &LogConfig) -> bool {
+    LogConfig::from_settings(configs, defaults).is_ok_and(|next| next.keeps_less_than(current).is_some())
+}
+
+async fn upload_tails(broker: &Arc<Broker>, mut topics: Vec<Arc<Topic>>) {
+    topics.retain(|topic| is_undoable(broker, topic) && topic.config.remote.uploads());
+    if topics.is_empty() {
+        return;
+    }
+
+    let mut uploaded = BTreeSet::new();
+    if is_bucket_reachable(broker).await {
+        let infos: Vec<_> = topics.iter().map(|topic| Arc::clone(&topic.info)).collect();
+        let is_sealed = false;
+        uploaded = tails::upload(broker, &infos, is_sealed).await;
+    }
+    for topic in topics {
+        if topic.info.indexes().any(|index| !uploaded.contains(&PartitionId::new(topic.id(), index))) {
+            tracing::warn!(topic = %topic.name(), "lowering the retention of a topic whose last records were not uploaded");
+        }
     }
 }
 

@@ -126,6 +126,11 @@ pub(super) async fn update(
             {
                 broker.node.check_room_to_leave(node).await?;
             }
+            if !validate_only {
+                for safekeeper in safekeepers(broker) {
+                    safekeeper.before_defaults(broker, node, &planned).await;
+                }
+            }
             let releases = Survey::of_defaults(broker, node, &planned).await;
 
             let controller = Arc::clone(broker);
