@@ -58,3 +58,17 @@ fn a_cluster_that_stops_node_by_node_uploads_everything() {
     }
     assert_bucket_has_everything(&tiered);
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_node_warns_of_the_records_behind_an_open_transaction() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    write_without_uploading(&tiered);
+    let mut producer = tiered.producer("open");
+    assert_eq!(tiered.write_in(&mut producer, "a", "pending"), 0);
+
+    tiered.node(0).terminate();
+    let node = tiered.cluster.nodes[0].as_mut().expect("a node");
+    assert!(node.wait().success());
+    node.wait_for_log("an open transaction holds back records of a-0");
+}
