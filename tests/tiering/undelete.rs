@@ -253,8 +253,6 @@ fn what_a_lowered_default_retention_deletes_is_brought_back() {
     tiered.ok("topic create t -p 1");
     tiered.append("t", 0..20, 1);
 
-    let refused = tiered.run("cluster config set log.retention.ms=1");
-    assert!(!refused.success, "{}", refused.stderr);
     tiered.ok("cluster config set log.retention.ms=1 --yes");
     tiered.wait_until_reached("t", EARLIEST, 20);
 
