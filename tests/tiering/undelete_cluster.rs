@@ -182,3 +182,22 @@ fn an_undelete_outlasts_the_loss_of_the_controller_and_of_a_filling_node() {
     tiered.ok("produce t later --key b");
     tiered.ok("tier flush");
 }
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_topic_that_is_undeleted_while_a_node_is_down_survives_the_loss_of_another() {
+    let mut tiered = Tiered::three_nodes(&[MANUAL_UPLOADS]);
+    wait_for_archive(&tiered);
+    tiered.ok("topic create t -p 1 -r 3 -c retention.ms=-1");
+    tiered.append("t", 0..10, 1);
+    tiered.ok("topic delete t --yes");
+
+    tiered.stop(0, StopMode::Killed);
+    eventually("the undelete succeeds", || tiered.run("topic undelete t").success);
+    tiered.append("t", 10..20, 1);
+
+    let leader = tiered.leader_at("t");
+    tiered.start_all();
+    tiered.stop(leader, StopMode::Killed);
+    assert_eq!(wait_for(|| tiered.try_read("t", 0, 0)).end, 20);
+}

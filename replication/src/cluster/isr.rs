@@ -16,7 +16,7 @@ use crate::{
         selection::{Cursor, SharedPartitions, Subset},
     },
     membership::Membership,
-    metadata::{MetadataImage, TopicInfo},
+    metadata::{MetadataImage, TopicInfo, UndeleteStage},
     partition::{PartitionKey, ReplicationProgress},
     tasks,
 };
@@ -263,14 +263,14 @@ impl IsrTracker {
         pass: &mut IsrPass<'_>,
     ) {
         // While reassignments are paused, start no new voter change. A change that is already in joint consensus is
-        // still completed.
-        if pass.image.moves_are_paused() && partition.voter_sets().len() == 1 {
+        // still completed, and so is an undelete, which accepts no writes until its followers vote.
+        let is_paused = pass.image.moves_are_paused() && topic.undelete_stage() == UndeleteStage::Done;
+        if is_paused && partition.voter_sets().len() == 1 {
             return;
         }
 
-        let wanted = topic.wanted(partition.index());
         let committed = previous_commit_index.unwrap_or(UNREACHED_INDEX);
-        let convergence = self.reconfiguration.reconfigure_partition(partition, wanted, committed);
+        let convergence = self.reconfiguration.reconfigure_partition(partition, topic, committed);
         if let Convergence::Complete { voters } = convergence
             && topic.is_moving(partition.index())
         {

@@ -37,7 +37,7 @@ use crate::{
     controller::{Controller, client::ControllerClient},
     lock,
     membership::{Membership, room::NEGLIGIBLE_BYTES},
-    metadata::{MetadataImage, MetadataRecord, TopicInfo},
+    metadata::{MetadataImage, MetadataRecord, TopicInfo, UndeleteStage},
     partition::RaftHandle,
     peers::{NodeRequest, TIMEOUT},
     tasks,
@@ -73,6 +73,8 @@ struct Members {
 struct TargetMembers {
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
+    /// Whether a replica on a node that is down becomes a voter with the others, as it would in a new topic.
+    promotes_offline: bool,
 }
 
 /// The next step of a reconfiguration.
@@ -120,7 +122,9 @@ impl Members {
         // configuration could not commit anything, not even its own rollback.
         let is_ready = |replica: &u64| self.is_ready(replica);
         let new_voters = &wanted.voters - &self.voters;
-        if !new_voters.iter().all(is_ready) || !is_majority(&wanted.voters, is_ready) {
+        let may_vote =
+            |replica: &u64| is_ready(replica) || (wanted.promotes_offline && self.offline.contains(replica));
+        if !new_voters.iter().all(may_vote) || !is_majority(&wanted.voters, is_ready) {
             return Step::Wait;
         }
         if wanted.voters.contains(&self.own) {
@@ -492,11 +496,12 @@ impl Reconfiguration {
     pub(crate) fn reconfigure_partition(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
-        wanted: impl Iterator<Item = ReplicaId>,
+        topic: &TopicInfo,
         committed: u64,
     ) -> Convergence {
-        let voters = wanted.map(|replica| replica.0).collect();
-        let target = TargetMembers { voters, learners: BTreeSet::new() };
+        let voters = topic.wanted(partition.index()).map(|replica| replica.0).collect();
+        let promotes_offline = topic.undelete_stage() != UndeleteStage::Done;
+        let target = TargetMembers { voters, learners: BTreeSet::new(), promotes_offline };
         if !partition.is_hibernating() {
             return self.reconfigure_group(partition, committed, |_| target);
         }
@@ -537,7 +542,7 @@ impl Reconfiguration {
 
             let learners =
                 registered.chain(decommissioned).filter(|replica| !voters.contains(replica)).collect();
-            TargetMembers { voters, learners }
+            TargetMembers { voters, learners, promotes_offline: false }
         });
     }
 
@@ -665,7 +670,7 @@ mod tests {
             let learners = learners.difference(&before).copied().collect();
             let (up_to_date, offline, unfit) = (before.clone(), BTreeSet::new(), BTreeSet::new());
             let mut members = Members { voters: before, learners, is_joint, own, up_to_date, offline, unfit };
-            let wanted = TargetMembers { voters, learners: BTreeSet::new() };
+            let wanted = TargetMembers { voters, ..TargetMembers::default() };
             let mut steps = 0;
             loop {
                 steps += 1;

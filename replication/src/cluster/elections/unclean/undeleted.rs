@@ -33,15 +33,12 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// For how long a node may report nothing of a replica.
 const OFFLINE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Once all partitions have a leader, writes wait this long at most for the followers.
-const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What this controller has seen of one undelete.
 #[derive(Default)]
 struct Progress {
     asked: BTreeMap<ReplicaId, Instant>,
     offline_since: BTreeMap<ReplicaId, Instant>,
-    led_since: Option<Instant>,
 }
 
 /// A replica that is to be filled.
@@ -91,8 +88,8 @@ impl UncleanElections {
         let leaderless: Vec<i32> =
             topic.indexes().filter(|index| self.membership.leader(topic, *index).is_none()).collect();
         if leaderless.is_empty() {
-            let led_since = *progress.led_since.get_or_insert_with(Instant::now);
-            if topic.is_settled() || led_since.elapsed() >= FOLLOWER_TIMEOUT {
+            // Until the followers vote, one replica alone would acknowledge a write.
+            if topic.is_settled() {
                 self.controller
                     .advance_undelete(topic.id, UndeleteStage::Replicas, UndeleteStage::Done)
                     .await?;
@@ -100,7 +97,6 @@ impl UncleanElections {
             }
             return Ok(());
         }
-        progress.led_since = None;
         progress.asked.retain(|_, asked_at| asked_at.elapsed() < RETRY_INTERVAL);
 
         let down = self.membership.down_nodes().clone();
