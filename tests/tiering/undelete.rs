@@ -259,3 +259,18 @@ fn what_a_lowered_default_retention_deletes_is_brought_back() {
     tiered.ok("topic undelete t --as saved");
     tiered.assert_log("saved", 0..20);
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn records_that_expire_right_after_an_undelete_can_still_be_brought_back() {
+    let tiered = start();
+    tiered.ok("topic create t -p 1 -c retention.ms=4000");
+    tiered.append("t", 0..10, 1);
+    tiered.ok("topic delete t --yes");
+    tiered.ok("topic undelete t");
+    tiered.wait_until_reached("t", EARLIEST, 10);
+    tiered.ok("tier flush");
+
+    tiered.ok("topic undelete t --as saved");
+    tiered.assert_log("saved", 0..10);
+}

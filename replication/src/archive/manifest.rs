@@ -228,6 +228,13 @@ impl Manifest {
         Ok((manifest, layout))
     }
 
+    /// The body of an undeleted topic's manifest. Retention may delete all its records at once, and must not erase them.
+    pub(crate) fn undeleted(body: Bytes, now_ms: i64) -> Result<Bytes, Corrupt> {
+        let (mut manifest, layout) = Self::decode(body)?;
+        manifest.removed.note_lowering(now_ms);
+        Ok(manifest.encode_with(&layout))
+    }
+
     /// Takes the rows of the manifest itself and of all its pages, in any order.
     pub(crate) fn with_rows(mut self, listed: Vec<Row>, removed: Vec<Row>) -> Result<Self, Corrupt> {
         self.rows = listed;

@@ -125,6 +125,11 @@ impl Removed {
             || self.removals.first().is_some_and(|first| first.time_ms <= passed_ms)
     }
 
+    /// Makes what expires within the delay stay, as after a lowered retention.
+    pub(super) fn note_lowering(&mut self, now_ms: i64) {
+        self.lowered_ms = Some(now_ms);
+    }
+
     /// When the first of the rows were removed.
     pub(crate) fn first_ms(&self) -> Option<i64> {
         self.removals.first().map(|first| first.time_ms)

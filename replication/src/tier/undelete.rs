@@ -17,6 +17,7 @@ use crate::{
         Prefix,
         deleted::Found,
         document::{Document, TAKEN_OVER, Writer},
+        manifest::Manifest,
         retry::retried,
         store::Archive,
     },
@@ -109,7 +110,9 @@ impl DeletedTopics {
             return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
         }
 
-        archive.put_document(&key, &Document { writer, ..document }, condition).await?;
+        let body = Manifest::undeleted(document.body, (context.options.now)())
+            .map_err(|corrupt| corrupt.of(&key))?;
+        archive.put_document(&key, &Document { writer, body, ..document }, condition).await?;
         Ok(stored.manifest.end)
     }
 }
