@@ -274,3 +274,21 @@ fn records_that_expire_right_after_an_undelete_can_still_be_brought_back() {
     tiered.ok("topic undelete t --as saved");
     tiered.assert_log("saved", 0..10);
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_lost_object_fails_an_undelete_unless_the_loss_is_accepted() {
+    let tiered = start();
+    tiered.ok("topic create t -p 1 -c cleanup.policy=compact");
+    tiered.ok("produce t lost --key a");
+    tiered.ok("tier flush");
+    let lost = tiered.objects("t").remove(0);
+    tiered.ok("produce t kept --key b");
+    tiered.ok("topic delete t --yes");
+    std::fs::remove_file(lost).unwrap();
+
+    let refused = tiered.run("topic undelete t");
+    assert!(!refused.success && refused.stderr.contains("offsets 0..1 of partition 0"), "{}", refused.stderr);
+    tiered.ok("topic undelete t --accept-loss");
+    assert_eq!(tiered.read("t").listing(), "1:kept");
+}

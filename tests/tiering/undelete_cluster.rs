@@ -155,12 +155,13 @@ fn an_undelete_outlasts_the_loss_of_the_controller_and_of_a_filling_node() {
     let directory = tiered.prefix("t").parent().unwrap().to_owned();
     tiered.ok("topic delete t --yes");
 
-    // Without the objects, the downloads fail, and the undelete stays under way.
+    // With empty objects, the downloads fail, and the undelete stays under way.
     let objects: Vec<_> =
         (0..PARTITIONS).flat_map(|partition| entries(&directory.join(partition.to_string()))).collect();
     let objects: Vec<_> = objects.into_iter().filter(|path| !path.ends_with("manifest")).collect();
     for object in &objects {
         fs::rename(object, object.with_extension("away")).unwrap();
+        fs::write(object, "").unwrap();
     }
     let id = directory.file_name().unwrap().to_str().unwrap();
     let begun = ok(&tiered.urls[0], &format!("POST /v1/deleted-topics/{id}/undelete"), json!({}));

@@ -119,6 +119,9 @@ async fn list_deleted_topics(user: User, Query(query): Query<DeletedParams>) -> 
 struct Undelete {
     /// The name of the new topic. The default is the old name.
     name: Option<String>,
+    /// Leave out the records of objects that the bucket has lost, instead of failing.
+    #[serde(default)]
+    accept_loss: bool,
 }
 
 #[derive(Serialize)]
@@ -139,7 +142,8 @@ async fn undelete_topic(
     Path(id): Path<String>,
     Sent(request): Sent<Undelete>,
 ) -> Reply<Undeletion> {
-    let undeletion = undelete::undelete(&user, parse_id(&id)?, request.name.as_deref()).await?;
+    let undeletion =
+        undelete::undelete(&user, parse_id(&id)?, request.name.as_deref(), request.accept_loss).await?;
     Ok(Json(Undeletion { id: undeletion.id.to_string(), name: undeletion.name, done: undeletion.is_done }))
 }
 

@@ -29,11 +29,17 @@ const FENCE_EPOCH_STEP: u64 = UNCLEAN_EPOCH_STEP / 2;
 
 impl Tier {
     /// Creates a topic that continues the deleted one in `directory`. If a topic of this name already does, returns that.
-    pub fn undelete(&self, directory: Uuid, new: NewTopic) -> Pending<Result<Arc<TopicInfo>, MetadataError>> {
+    /// Missing objects fail it, or with `accepts_loss` become gaps.
+    pub fn undelete(
+        &self,
+        directory: Uuid,
+        new: NewTopic,
+        accepts_loss: bool,
+    ) -> Pending<Result<Arc<TopicInfo>, MetadataError>> {
         let keeper = Arc::clone(&self.keeper);
         self.spawn(async move {
             keeper.require_writable().await?;
-            Ok(keeper.deleted.undelete(directory, new).await)
+            Ok(keeper.deleted.undelete(directory, new, accepts_loss).await)
         })
     }
 
@@ -47,7 +53,12 @@ impl Tier {
 }
 
 impl DeletedTopics {
-    async fn undelete(&self, directory: Uuid, new: NewTopic) -> Result<Arc<TopicInfo>, MetadataError> {
+    async fn undelete(
+        &self,
+        directory: Uuid,
+        new: NewTopic,
+        accepts_loss: bool,
+    ) -> Result<Arc<TopicInfo>, MetadataError> {
         let context = &self.resources.context;
         let archive = &context.archive()?;
         let _claim = self.claim(directory)?;
@@ -73,12 +84,45 @@ impl DeletedTopics {
 
         let fences = stream::iter(description.topic.indexes()).map(|partition| async move {
             let prefix = Prefix { topic: directory, partition };
-            retried(&|| Box::pin(self.fence(archive, prefix, epoch))).await
+            let end = retried(&|| Box::pin(self.fence(archive, prefix, epoch))).await?;
+            retried(&|| Box::pin(self.check_objects(archive, prefix, accepts_loss))).await?;
+            Ok::<_, ReplicationError>(end)
         });
         description.ends = fences.buffered(CONCURRENT_REQUESTS).try_collect().await?;
 
         self.write(archive, directory, description.encode(), condition).await?;
         self.controller.commit_undelete(&description, new, epoch).await
+    }
+
+    /// Finds the missing objects of a fenced manifest. Readers would stop at one, and a download would never end.
+    async fn check_objects(
+        &self,
+        archive: &Archive,
+        prefix: Prefix,
+        accepts_loss: bool,
+    ) -> Result<(), ReplicationError> {
+        let stored = archive.manifest(prefix).await?;
+        let missing = archive.missing_rows(prefix, &stored.manifest.rows).await?;
+        let Some(first) = missing.first() else { return Ok(()) };
+        if !accepts_loss {
+            return Err(ReplicationError::Rejected(format!(
+                "the bucket lacks the object {}, with the offsets {}..{} of partition {}. If it cannot be brought back, pass \
+                 --accept-loss to undelete the rest",
+                prefix.object(first.name),
+                first.base,
+                first.end,
+                prefix.partition
+            )));
+        }
+
+        let mut manifest = Manifest::clone(&stored.manifest);
+        for row in missing {
+            tracing::warn!(directory = prefix.directory(), offsets = ?(row.base..row.end), "an undelete leaves out a missing object");
+            archive.put_gap(prefix, &mut manifest, row.base..row.end, stored.writer).await?;
+        }
+        let written_ms = (self.resources.context.options.now)();
+        let document = Document { writer: stored.writer, written_ms, body: manifest.encode() };
+        archive.put_document(&prefix.manifest(), &document, stored.condition).await.map(drop)
     }
 
     /// Rewrites a manifest with a later epoch, so that no former leader can change it. Returns where it ends.

@@ -30,6 +30,9 @@ pub(crate) struct UndeleteArgs {
     /// Which deletion of that name, from 'topic list --deleted' [default: the latest]
     #[arg(long, value_name = "ID")]
     id: Option<Uuid>,
+    /// Leave out the records of objects that the bucket has lost, instead of failing
+    #[arg(long)]
+    accept_loss: bool,
 }
 
 pub(super) async fn list(context: &Context, patterns: &[String]) -> Result<Exit, CommandError> {
@@ -89,7 +92,8 @@ pub(super) async fn run(context: &Context, arguments: &UndeleteArgs) -> Result<E
     let mut id = text(&deleted["id"]).to_owned();
     for attempt in 0.. {
         let path = format!("deleted-topics/{id}/undelete");
-        let mut request = Request::new(Method::POST, path).body(json!({"name": name}).to_string());
+        let body = json!({"name": name, "accept_loss": arguments.accept_loss});
+        let mut request = Request::new(Method::POST, path).body(body.to_string());
         request.timeout = REQUEST_TIMEOUT;
         let progress = api.call(topic, request).await.map_err(|failure| with_hint(failure, topic))?;
         if progress["done"] == true {

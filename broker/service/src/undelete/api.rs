@@ -189,7 +189,12 @@ fn still_running(topic: &str, verb: &str) -> ServiceError {
 
 /// Begins or continues an undelete, and waits a few seconds for it. Requires READ on the old name, and CREATE on the
 /// new one, which is the old one by default.
-pub async fn undelete(caller: &Caller, id: Uuid, name: Option<&str>) -> Result<Undeletion, ServiceError> {
+pub async fn undelete(
+    caller: &Caller,
+    id: Uuid,
+    name: Option<&str>,
+    accepts_loss: bool,
+) -> Result<Undeletion, ServiceError> {
     let Caller { broker, context } = caller;
     caller.confirm_metadata().await?;
     require_archive(broker)?;
@@ -222,7 +227,9 @@ pub async fn undelete(caller: &Caller, id: Uuid, name: Option<&str>) -> Result<U
 
     let strict_quota = true;
     mutation::charge(&AccessCheck::new(broker, context), Some(deleted.partitions as i64), strict_quota)?;
-    Undelete { directory: id, name: name.clone() }.send_with_retries(broker, RouteTarget::Controller).await?;
+    Undelete { directory: id, name: name.clone(), accepts_loss }
+        .send_with_retries(broker, RouteTarget::Controller)
+        .await?;
 
     let what = if deleted.is_copy {
         format!("undeleted the removed records of topic '{}' as '{name}'", deleted.name)

@@ -6,6 +6,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use log_store::config::MIRROR_SETTINGS;
 use replication::{
+    ReplicationError,
     metadata::{Configs, MetadataError, NewTopic, TopicInfo},
     tier::Description,
 };
@@ -84,6 +85,7 @@ impl Call for ListDeleted {
 pub(crate) struct Undelete {
     pub(crate) directory: Uuid,
     pub(crate) name: String,
+    pub(crate) accepts_loss: bool,
 }
 
 impl Call for Undelete {
@@ -96,9 +98,12 @@ impl Call for Undelete {
         let deleted = tier.description(self.directory).await?.ok_or_else(|| not_found(self.directory))?;
         let new = new_topic(broker, &deleted, self.name)?;
 
-        match tier.undelete(self.directory, new).await? {
+        match tier.undelete(self.directory, new, self.accepts_loss).await? {
             Ok(_) => {}
             Err(MetadataError::UnknownTopic) => return Err(not_found(self.directory)),
+            Err(MetadataError::Replication(ReplicationError::Rejected(reason))) => {
+                return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
+            }
             Err(error) => return Err(error.into()),
         }
         groups::wake(broker);

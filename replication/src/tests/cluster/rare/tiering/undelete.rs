@@ -104,7 +104,8 @@ impl History {
                 is_automatic: false,
             };
             if controller.tier().deleted_topics().await.is_ok() {
-                match controller.tier().undelete(old.id, new).await {
+                let accepts_loss = false;
+                match controller.tier().undelete(old.id, new, accepts_loss).await {
                     Ok(Ok(topic)) => return Some(topic),
                     Ok(Err(MetadataError::UnknownTopic)) => return None,
                     _ => {}
