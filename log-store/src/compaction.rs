@@ -323,6 +323,14 @@ fn without_records(batch: &RecordBatch) -> Result<RecordBatch, BatchError> {
     rewrite(batch, batch.base_offset(), None, |_| false)
 }
 
+/// The batch without its records outside `offsets`. It keeps its own offsets and sequence numbers.
+///
+/// # Errors
+/// The records cannot be read.
+pub fn only_offsets(batch: &RecordBatch, offsets: &std::ops::Range<i64>) -> Result<RecordBatch, BatchError> {
+    rewrite(batch, batch.base_offset(), None, |record| offsets.contains(&record.offset))
+}
+
 /// Rebuilds a batch with the records selected by `should_retain` and a new base offset. Sets `delete_horizon`, if it is
 /// given.
 pub(crate) fn rewrite(

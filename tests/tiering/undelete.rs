@@ -292,3 +292,20 @@ fn a_lost_object_fails_an_undelete_unless_the_loss_is_accepted() {
     tiered.ok("topic undelete t --accept-loss");
     assert_eq!(tiered.read("t").listing(), "1:kept");
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_trim_within_a_batch_is_undone_and_purged_record_by_record() {
+    let tiered = start();
+    tiered.ok("topic create t -p 1 -c retention.ms=-1");
+    tiered.write("t", "secret-0 secret-1 public-2");
+    tiered.ok("topic trim t --before 2 --yes");
+    tiered.ok("topic undelete t --as saved");
+    assert_eq!(tiered.read("saved").listing(), "0:secret-0 1:secret-1");
+
+    tiered.ok("topic trim t --before 2 --purge --yes");
+    let objects: Vec<u8> =
+        tiered.objects("t").iter().flat_map(|object| std::fs::read(object).unwrap()).collect();
+    let text = String::from_utf8_lossy(&objects);
+    assert!(text.contains("public-2") && !text.contains("secret"), "{text}");
+}

@@ -14,7 +14,10 @@
 use std::{fmt, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
-use log_store::{BatchHeader, LeaderEpoch, RecordBatch, batch::crc32c, producer_state::EndedTransaction};
+use log_store::{
+    BatchHeader, LeaderEpoch, RecordBatch, batch::crc32c, compaction::only_offsets,
+    producer_state::EndedTransaction,
+};
 
 use super::{Corrupt, Prefix, get_list, seal, unseal};
 
@@ -217,6 +220,27 @@ pub(crate) fn batches_in(block: &Bytes, range: &Range<i64>) -> Bytes {
     let end: usize = before_end.map(|header| header.size()).sum();
 
     block.slice(start..end)
+}
+
+/// Takes the records outside `kept` out of the batches that straddle its bounds.
+pub(super) fn only_records_in(batches: Bytes, kept: &Range<i64>) -> Result<Bytes, Corrupt> {
+    let straddles = |header: &BatchHeader| {
+        header.record_count > 0 && (header.base_offset < kept.start || kept.end < header.next_offset())
+    };
+    if !headers(&batches).any(|header| straddles(&header)) {
+        return Ok(batches);
+    }
+
+    let malformed = |_| Corrupt("a batch is malformed");
+    let mut rest = batches;
+    let mut out = Vec::new();
+    while let Some(mut batch) = RecordBatch::take_first(&mut rest).map_err(malformed)? {
+        if straddles(&batch.header()) {
+            batch = only_offsets(&batch, kept).map_err(malformed)?;
+        }
+        out.extend_from_slice(&batch.to_bytes());
+    }
+    Ok(out.into())
 }
 
 pub(crate) struct Index {

@@ -15,7 +15,7 @@ use super::{
     cache::Cache,
     check::BLOCKS_PER_REQUEST,
     document::{Document, Writer},
-    object::{Block, Draft, Index, Name, Row, batches_in},
+    object::{Block, Draft, Index, Name, Row, batches_in, only_records_in},
     unseal,
 };
 use crate::{
@@ -339,14 +339,21 @@ impl Archive {
         Name { generation: writer.generation, epoch: writer.epoch, random: self.store.random() }
     }
 
-    /// Downloads the batches that have the row's offsets, for another object.
-    pub(crate) async fn download(&self, prefix: Prefix, row: &Row) -> Result<Draft, ReplicationError> {
+    /// Downloads the batches that have the row's offsets, for another object. They lose their records before the row, and
+    /// those from offset `records_end` on.
+    pub(crate) async fn download(
+        &self,
+        prefix: Prefix,
+        row: &Row,
+        records_end: i64,
+    ) -> Result<Draft, ReplicationError> {
         let offsets = row.base..row.end;
         let index = self.index(prefix, row).await?;
         let mut draft = Draft::default();
         for blocks in index.blocks_in(&offsets).chunks(BLOCKS_PER_REQUEST) {
             for block in self.blocks(prefix.object(row.name), blocks.to_vec()).await {
-                draft.push(batches_in(&block?, &offsets));
+                let kept = only_records_in(batches_in(&block?, &offsets), &(row.base..records_end));
+                draft.push(kept.map_err(|corrupt| corrupt.of(&prefix.object(row.name)))?);
             }
             tokio::task::yield_now().await;
         }

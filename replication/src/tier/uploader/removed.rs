@@ -142,6 +142,7 @@ impl Handle {
             (stored, _) = archive.put_manifest(target, &stored, empty, self.writing(writer)).await?;
         }
 
+        let removed_end = parts.last().map_or(0, |last| last.end);
         let mut parts = parts.into_iter().peekable();
         while parts.peek().is_some() {
             let mut manifest = Manifest::clone(&stored.manifest);
@@ -157,7 +158,7 @@ impl Handle {
 
                 coverage::mark("removed records are copied");
                 let memory = puts.during(self.resources.admit(part.bytes as usize)).await?;
-                let draft = puts.during(self.draft_from(&archive, part, manifest.end)).await??;
+                let draft = puts.during(self.draft_from(&archive, part, manifest.end..removed_end)).await??;
                 let draft = continue_with(&mut manifest, draft);
                 let put = self.prepare(&archive, target, archive.new_name(writer), draft, ATTEMPTS);
                 manifest.rows.push(put.row);
@@ -171,11 +172,17 @@ impl Handle {
         Ok(stored.manifest.log_start..stored.manifest.end)
     }
 
-    /// The batches of `part` from offset `from` on, or empty ones up to it if the offsets between were not kept.
-    async fn draft_from(&self, archive: &Archive, part: Row, from: i64) -> Result<Draft, ReplicationError> {
+    /// The batches of `part` that are among the offsets `left`, or empty ones up to it if the offsets between were not kept.
+    async fn draft_from(
+        &self,
+        archive: &Archive,
+        part: Row,
+        left: Range<i64>,
+    ) -> Result<Draft, ReplicationError> {
+        let from = left.start;
         if from >= part.base {
             let rest = Row { base: from, ..part };
-            return retried(&|| Box::pin(archive.download(self.partition.prefix(), &rest))).await;
+            return retried(&|| Box::pin(archive.download(self.partition.prefix(), &rest, left.end))).await;
         }
 
         let mut draft = Draft::default();
@@ -201,7 +208,7 @@ fn joined(rows: &[Row]) -> Vec<Row> {
     parts
 }
 
-/// Moves the manifest's end behind the draft. A log cannot end within a batch, so the draft gets the rest of its last one.
+/// Moves the manifest's end behind the draft. A log cannot end within a batch, so the draft gets the offsets of its last one.
 fn continue_with(manifest: &mut Manifest, draft: Draft) -> Draft {
     let mut packed = Packed { draft, cut: std::mem::take(&mut manifest.cut), ..Packed::default() };
     for header in packed.draft.headers() {

@@ -295,7 +295,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Replaces the first object by one without the batches below the log start offset.
+    /// Replaces the first object by one without the records below the log start offset.
     pub(super) async fn cut_first_object(&self, session: &mut Session) -> Result<(), ReplicationError> {
         let mut manifest = Manifest::clone(&session.stored.manifest);
         if manifest.trimmed_ms.is_none() {
@@ -307,7 +307,7 @@ impl Handle {
         let memory = self.resources.admit(row.bytes as usize).await;
         let draft = session
             .archive
-            .download(self.partition.prefix(), &Row { base: manifest.log_start, ..row })
+            .download(self.partition.prefix(), &Row { base: manifest.log_start, ..row }, i64::MAX)
             .await?;
 
         manifest.trimmed_ms = None;
