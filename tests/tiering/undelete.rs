@@ -309,3 +309,15 @@ fn a_trim_within_a_batch_is_undone_and_purged_record_by_record() {
     let text = String::from_utf8_lossy(&objects);
     assert!(text.contains("public-2") && !text.contains("secret"), "{text}");
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_remote_records_of_a_topic_that_has_left_the_bucket_are_brought_back() {
+    let tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 10, 1);
+    tiered.ok("topic config set t remote.storage.enable=false remote.log.delete.on.disable=true");
+    tiered.wait_until_reached("t", EARLIEST, 10);
+
+    tiered.ok("topic undelete t --as saved");
+    tiered.assert_log("saved", 0..10);
+}

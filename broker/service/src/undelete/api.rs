@@ -141,7 +141,9 @@ pub async fn list(caller: &Caller, names: &[String]) -> Result<Vec<Deleted>, Ser
             (names.is_empty() || names.iter().any(|given| given == name)) && access.may_describe_topic(name)
         };
         summaries.retain(|summary| is_listed(&summary.name));
-        topics.retain(|topic| is_undoable(broker, topic) && is_listed(topic.name()));
+        // A topic that was taken out of the bucket has lost its remote records.
+        topics.retain(|topic| is_undoable(broker, topic) || topic.config.remote.discards());
+        topics.retain(|topic| is_listed(topic.name()));
     }
 
     // One topic that is offline must not hide the others.
