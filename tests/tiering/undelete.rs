@@ -321,3 +321,19 @@ fn the_remote_records_of_a_topic_that_has_left_the_bucket_are_brought_back() {
     tiered.ok("topic undelete t --as saved");
     tiered.assert_log("saved", 0..10);
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_deletion_of_a_queue_says_how_to_undo_all_of_it() {
+    let tiered = start();
+    tiered.ok("queue create q");
+    let deletion = tiered.run("queue delete q --yes");
+    assert!(deletion.success && deletion.stderr.contains("can be undeleted until"), "{}", deletion.stderr);
+
+    let undeletion = tiered.run("topic undelete q");
+    assert!(
+        undeletion.success && undeletion.stderr.contains("topic undelete q.dead"),
+        "{}",
+        undeletion.stderr
+    );
+}

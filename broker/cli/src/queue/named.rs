@@ -12,10 +12,11 @@ use crate::{
     Context,
     confirmation::Consent,
     error::CommandError,
-    http::{Api, Request, UrlArgs, encoded, failure},
+    http::{Api, Request, UrlArgs, encoded, failure, items, text},
     notice::{note, warn},
     output::{Column, Report},
     preview::{self, Change, Edits},
+    topic::undo::Undo,
 };
 
 #[derive(Args)]
@@ -223,6 +224,14 @@ pub(super) async fn delete(
         _ => queue.in_full(),
     };
     show_losses(context, &queue, Change::DeleteQueue { queue: name.clone() }).await;
+    let owned: Vec<String> = items(&topics).iter().map(|topic| text(topic).to_owned()).collect();
+    if !owned.is_empty() {
+        let purges = false;
+        let undo = Undo::before_deletion(context, purges).await?;
+        if undo.has_bucket() {
+            note(undo.prospect("Its topics", &owned, purges));
+        }
+    }
     if consent.confirm_deletion(vec![target], "queue").await? {
         topics = api.call(&name, request(Method::DELETE)).await?["deleted_topics"].take();
     }

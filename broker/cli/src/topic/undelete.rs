@@ -109,6 +109,12 @@ pub(super) async fn run(context: &Context, arguments: &UndeleteArgs) -> Result<E
     if let Some(missing) = missing(&deleted) {
         warn(format!("topic '{name}' may lack {missing}"));
     }
+    let dead_letters = format!("{topic}.dead");
+    let others = undo.list(std::slice::from_ref(&dead_letters)).await.unwrap_or_default();
+    if deleted["kind"] == "topic" && others.iter().any(|other| other["kind"] == "topic") {
+        warn(format!("its dead-letter topic is still deleted: alluvium topic undelete {dead_letters}"));
+    }
+
     let columns = [
         Column::left("NAME", "name"),
         Column::left("FROM", "from"),

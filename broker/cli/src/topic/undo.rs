@@ -63,7 +63,7 @@ impl Undo {
         }
     }
 
-    pub(super) fn has_bucket(&self) -> bool {
+    pub(crate) fn has_bucket(&self) -> bool {
         self.api.is_some()
     }
 
@@ -78,7 +78,7 @@ impl Undo {
     }
 
     /// The end of a prompt. `subject` is what the command deletes, such as "They".
-    pub(super) fn prospect(&self, subject: &str, topics: &[String], purges: bool) -> String {
+    pub(crate) fn prospect(&self, subject: &str, topics: &[String], purges: bool) -> String {
         let excluded: Vec<&str> =
             topics.iter().map(String::as_str).filter(|topic| !self.covers(topic)).collect();
         if purges || excluded.len() == topics.len() {
