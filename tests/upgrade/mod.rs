@@ -576,6 +576,20 @@ fn format_22_of_a_killed_node_opens_intact() {
     assert_opens_intact("format-22", "killed");
 }
 
+/// `history` has released and trimmed records, and a manifest with pages. `returned` is undeleted, and `deleted` is not. The
+/// archive was paused and resumed.
+#[test]
+fn format_25_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-25", "killed");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn format_25_is_restored_from_its_bucket() {
+    let notes = assert_is_restored("format-25");
+    assert!(notes.contains("offsets of groups and queues are as of 2027-01-05"), "{notes}");
+}
+
 /// A classic group has a member, and its partition 0 is withheld and was moved. Partition 2 was added later, and has no commit.
 #[test]
 fn format_24_of_a_killed_node_opens_intact() {
@@ -606,16 +620,23 @@ fn format_23_of_a_killed_node_opens_intact() {
 
 #[test]
 fn format_22_is_restored_from_its_bucket() {
-    let (temporary, expected) = unpack("format-22", "killed");
+    let notes = assert_is_restored("format-22");
+    assert!(notes.contains("warning: the archive has no checkpoint"), "{notes}");
+}
+
+/// Returns what the restore has printed to stderr.
+fn assert_is_restored(format: &str) -> String {
+    let (temporary, expected) = unpack(format, "killed");
     let url = bucket_url(temporary.path()).expect("a bucket");
     let data = temporary.path().join("restored");
     let restore = ["restore", "--from", &url, "--take-over", "--force", "--yes", "--data-dir"];
     let restored = Command::new(program()).args(restore).arg(&data).output().unwrap();
-    let notes = String::from_utf8_lossy(&restored.stderr);
-    assert!(restored.status.success() && notes.contains("warning: the archive has no checkpoint"), "{notes}");
+    let notes = String::from_utf8_lossy(&restored.stderr).into_owned();
+    assert!(restored.status.success(), "{notes}");
     let url = format!("--set=remote.log.storage.url={url}");
     let broker = Broker::on(&data, &[&url, "--set=offsets.retention.minutes=2147483647"]);
     compare(&broker.bootstrap, &expected);
+    notes
 }
 
 /// Format 17 wrote the queues `shadowed`, `unlimited` and `locked`, with settings beside their declarations.
