@@ -168,7 +168,7 @@ impl Pools {
 /// The pools of tiered storage have no share. They come off the total, at the expense of all pools but that of requests.
 fn divide_with_bucket(total: usize, maximum: impl Fn(Pool) -> Option<usize> + Copy) -> [usize; POOLS.len()] {
     let cache = (total / 8).min(256 * MIB);
-    let uploads = (total / 8).min(768 * MIB);
+    let uploads = (total / 32 * 3).min(768 * MIB);
 
     let mut limits = divide(total - cache - uploads, maximum);
     limits[Pool::Requests as usize] = divide(total, maximum)[Pool::Requests as usize];
@@ -243,7 +243,7 @@ mod tests {
     fn only_a_node_with_a_bucket_has_pools_for_it() {
         let url = ("remote.log.storage.url", "s3://bucket");
         let cache = ("remote.log.cache.bytes", "8388608");
-        for (total, expected) in [(256, [64, 32, 32]), (1024, [256, 128, 128]), (16_384, [256, 256, 768])] {
+        for (total, expected) in [(256, [64, 32, 24]), (1024, [256, 128, 96]), (16_384, [256, 256, 768])] {
             let tiered = pools(total * MIB, &[url]);
             assert_eq!(
                 [Pool::Requests, Pool::RemoteCache, Pool::RemoteUploads].map(|it| tiered.limit(it) / MIB),
