@@ -337,3 +337,20 @@ fn the_deletion_of_a_queue_says_how_to_undo_all_of_it() {
         undeletion.stderr
     );
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn no_undo_is_promised_while_uploads_are_paused() {
+    let tiered = start();
+    create(&tiered, "t", 10);
+    tiered.ok("tier pause");
+
+    fails(&tiered, "topic delete t", 2, "Uploads are paused");
+    fails(&tiered, "topic delete t --purge --yes", 1, "nothing was deleted");
+    let deletion = tiered.run("topic delete t --yes");
+    assert!(deletion.success && deletion.stderr.contains("uploads are paused"), "{}", deletion.stderr);
+    for line in ["topic list --deleted", "topic undelete t"] {
+        let refused = tiered.run(line);
+        assert!(!refused.success && refused.stderr.contains("out of reach"), "{}", refused.stderr);
+    }
+}

@@ -162,12 +162,14 @@ struct UndeletePolicy {
     delay_ms: Option<i64>,
     /// The topics whose deletion is final, because they are not in the bucket.
     excluded_topics: Vec<String>,
+    /// Whether uploads are paused. A deletion then loses what is not in the bucket yet.
+    paused: bool,
 }
 
 /// Show which deletions can be undone, and for how long
 #[cfg_attr(test, utoipa::path(get, path = "/v1/undelete-policy",
     responses((status = 200, body = UndeletePolicy), (status = "default", body = crate::Failure))))]
 async fn describe_undelete_policy(user: User) -> Reply<UndeletePolicy> {
-    let undelete::UndoPolicy { delay_ms, excluded_topics } = undelete::policy(&user);
-    Ok(Json(UndeletePolicy { delay_ms, excluded_topics }))
+    let undelete::UndoPolicy { delay_ms, excluded_topics, is_paused } = undelete::policy(&user);
+    Ok(Json(UndeletePolicy { delay_ms, excluded_topics, paused: is_paused }))
 }

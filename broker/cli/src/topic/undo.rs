@@ -25,6 +25,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// With more names, a request asks for all topics.
 const MAX_NAMES: usize = 20;
+const PAUSED: &str = "Uploads are paused, so the records that are not in the bucket yet cannot be restored.";
 
 /// A cluster's means to undo deletions. Kafka and older releases have none.
 #[derive(Default)]
@@ -33,6 +34,7 @@ pub(crate) struct Undo {
     api: Option<Api>,
     until_ms: i64,
     excluded_topics: Vec<String>,
+    is_paused: bool,
 }
 
 impl Undo {
@@ -47,6 +49,7 @@ impl Undo {
         let Some(delay_ms) = policy["delay_ms"].as_i64() else { return Ok(Self::default()) };
         Ok(Self {
             api: Some(api),
+            is_paused: policy["paused"] == true,
             until_ms: context.clock.now_ms().saturating_add(delay_ms),
             excluded_topics: items(&policy["excluded_topics"])
                 .iter()
@@ -59,6 +62,10 @@ impl Undo {
     pub(crate) async fn before_deletion(context: &Context, purges: bool) -> Result<Self, Failure> {
         match Self::connect(context).await {
             Err(_) if !purges => Ok(Self::default()),
+            Ok(undo) if purges && undo.is_paused => {
+                let message = "nothing was deleted: the bucket cannot be purged while uploads are paused";
+                Err(Failure::local(Exit::Failed, "PAUSED", "--purge", message).hint("alluvium tier resume"))
+            }
             result => result,
         }
     }
@@ -85,6 +92,10 @@ impl Undo {
             return format!("{subject} cannot be restored.");
         }
 
+        if self.is_paused {
+            return PAUSED.to_owned();
+        }
+
         let until = Rfc3339(self.until_ms);
         if excluded.is_empty() {
             return format!("{subject} can be undeleted until {until}.");
@@ -96,6 +107,9 @@ impl Undo {
     pub(crate) fn prospect_of_defaults(&self) -> String {
         if !self.has_bucket() {
             return "Deleted records cannot be restored.".to_owned();
+        }
+        if self.is_paused {
+            return PAUSED.to_owned();
         }
         format!(
             "Deleted records can be undeleted until {}, if their topic is in the bucket.",
@@ -150,6 +164,10 @@ impl Undo {
     async fn check(&self, mut topics: Vec<String>) -> Option<Vec<Value>> {
         topics.retain(|topic| self.covers(topic));
         if topics.is_empty() {
+            return None;
+        }
+        if self.is_paused {
+            warn("uploads are paused, so the records that were not in the bucket yet cannot be undeleted");
             return None;
         }
 

@@ -45,6 +45,8 @@ pub struct UndoPolicy {
     pub delay_ms: Option<i64>,
     /// The topics that are not in that bucket.
     pub excluded_topics: Vec<String>,
+    /// Whether uploads are paused. A deletion then loses what is not in the bucket yet.
+    pub is_paused: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -111,7 +113,7 @@ pub struct Undeletion {
 pub fn policy(Caller { broker, context }: &Caller) -> UndoPolicy {
     let image = broker.node.metadata();
     if !image.owns_archive() {
-        return UndoPolicy { delay_ms: None, excluded_topics: Vec::new() };
+        return UndoPolicy { delay_ms: None, excluded_topics: Vec::new(), is_paused: false };
     }
 
     let access = AccessCheck::new(broker, context);
@@ -120,6 +122,7 @@ pub fn policy(Caller { broker, context }: &Caller) -> UndoPolicy {
     UndoPolicy {
         delay_ms: Some(image.remote_delete_delay_ms(broker.config.node_id)),
         excluded_topics: topics.iter().map(|topic| topic.name().to_string()).collect(),
+        is_paused: image.is_archive_paused(),
     }
 }
 
@@ -131,6 +134,7 @@ pub async fn list(caller: &Caller, names: &[String]) -> Result<Vec<Deleted>, Ser
     if !broker.node.metadata().owns_archive() {
         return Ok(Vec::new());
     }
+    require_archive(broker)?;
 
     let mut summaries =
         ListDeleted { directory: None }.send_with_retries(broker, RouteTarget::Controller).await?;
@@ -246,7 +250,12 @@ pub async fn undelete(
 }
 
 fn require_archive(broker: &Broker) -> Result<(), ServiceError> {
-    if broker.node.metadata().owns_archive() {
+    let image = broker.node.metadata();
+    if image.is_archive_paused() {
+        let reason = "uploads are paused, and deleted topics are out of reach until 'alluvium tier resume'";
+        return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
+    }
+    if image.owns_archive() {
         return Ok(());
     }
     Err(ServiceError::new(
