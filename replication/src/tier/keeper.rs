@@ -151,7 +151,8 @@ impl Keeper {
         } else if self.resources.context.metadata().is_archive_paused() {
             Some(PAUSED.to_owned())
         } else {
-            self.problem().map(|problem| problem.reason)
+            // The last check may have been made during a pause that has ended.
+            self.problem().map(|problem| problem.reason).filter(|reason| !reason.ends_with(PAUSED))
         };
         let view = lock(&self.view);
         TierStatus {
