@@ -238,3 +238,17 @@ fn checkpoints_begin_when_all_nodes_are_upgraded() {
         assert_eq!(clone.committed("job", "in").0, offset);
     }
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_restore_accepts_the_environment_of_a_secured_node() {
+    let tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 10, 1);
+    tiered.ok("tier flush");
+
+    let mut restore = std::process::Command::new(program());
+    restore
+        .args(["restore", "--dry-run", "--from", &tiered.url(), "--data-dir"])
+        .arg(tiered.folder.path().join("new"));
+    run_checked(restore.env("ALLUVIUM_ADMIN_PASSWORD", "long enough password"), "");
+}

@@ -193,6 +193,10 @@ pub(super) fn load_with(
         sources.flags.extend(value.clone().map(|it| (flag, setting, it)));
     }
     sources.set = crate::server::parse_settings(pairs)?;
+    // Only a server creates the administrator. Its environment may have the password, and its command line `--secure`.
+    for setting in ["admin.password", "admin.password.file"] {
+        sources.set.push((setting.to_owned(), String::new()));
+    }
     Config::load(&sources).map_err(reject)
 }
 
