@@ -10,9 +10,10 @@ import { go } from "./route.js";
 
 /** Says whether the records that are deleted from a topic now can come back. @param {string} topic */
 export async function prospect(topic) {
-  /** @type {{ delay_ms: number | null, excluded_topics: string[] } | null} */
+  /** @type {{ delay_ms: number | null, excluded_topics: string[], paused: boolean } | null} */
   const policy = await readIfSupported("undelete-policy");
   if (policy?.delay_ms == null || policy.excluded_topics.includes(topic)) return "They cannot be restored.";
+  if (policy.paused) return "Uploads are paused, so the records that are not in the bucket yet cannot be restored.";
   return `They can be undeleted until ${dateTime(now() + policy.delay_ms)}.`;
 }
 
