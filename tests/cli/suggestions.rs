@@ -40,7 +40,8 @@ fn tips(line: &str) -> String {
 
 fn assert_harmless(line: &str) -> String {
     let tips = tips(line);
-    assert!(!DESTRUCTIVE.iter().any(|name| tips.contains(name)), "{line}: {tips}");
+    let others = tips.replace("'undelete'", "");
+    assert!(!DESTRUCTIVE.iter().any(|name| others.contains(name)), "{line}: {tips}");
     tips
 }
 
