@@ -145,7 +145,11 @@ pub const FEATURES: &[Feature] = &[
         newest: 1,
         meaning: "1: protected topics, the disk target, and freeing space within a segment; set on first use",
     },
-    Feature { name: MIRRORS, newest: 1, meaning: "1: mirrors of other clusters; set on first use" },
+    Feature {
+        name: MIRRORS,
+        newest: 2,
+        meaning: "1: mirrors of other clusters; 2: their copies of queues and ACLs, start positions, OAUTHBEARER, and the ways back; each set on first use",
+    },
     Feature {
         name: TIER,
         newest: 2,
