@@ -20,6 +20,7 @@
 pub mod api;
 mod calls;
 mod changes;
+mod exclusions;
 mod groups;
 pub(crate) mod progress;
 mod report;

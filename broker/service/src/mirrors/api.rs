@@ -68,7 +68,9 @@ pub async fn create(
         return Err(super::changes::already_exists(name));
     }
     audit::change_requested(context, "connect to a mirror's source", parsed.bootstrap_servers.join(","));
-    let survey = Mirrors::source(broker)?.survey(Arc::new(parsed)).await.map_err(source::unusable)?;
+    let parsed = Arc::new(parsed);
+    let mut survey = Mirrors::source(broker)?.survey(Arc::clone(&parsed)).await.map_err(source::unusable)?;
+    super::exclusions::leave_out(&parsed, &mut survey);
     if survey.cluster_id == broker.node.metadata().cluster_id {
         return Err(ServiceError::invalid("the source is this cluster: give the address of the other one"));
     }

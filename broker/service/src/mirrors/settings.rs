@@ -62,9 +62,19 @@ pub struct Settings {
 pub struct Selection {
     included: Option<Regex>,
     excluded: Option<Regex>,
+    /// Those of the included patterns that spell out the prefix of a provider's topics.
+    explicit: Option<Regex>,
 }
 
 impl Selection {
+    pub(super) fn excludes(&self, name: &str) -> bool {
+        self.excluded.as_ref().is_some_and(|pattern| pattern.is_match(name))
+    }
+
+    pub(super) fn names_explicitly(&self, name: &str) -> bool {
+        self.explicit.as_ref().is_some_and(|pattern| pattern.is_match(name))
+    }
+
     pub fn contains(&self, name: &str) -> bool {
         let matches = |pattern: &Option<Regex>| pattern.as_ref().is_some_and(|it| it.is_match(name));
         matches(&self.included) && !matches(&self.excluded)
@@ -92,15 +102,20 @@ impl Values<'_> {
     }
 
     fn selection(&self, name: &str) -> Result<Selection, String> {
-        let compile = |name: &str, default| {
+        let compile = |name: &str, default, is_wanted: fn(&&str) -> bool| {
             let list = self.0.get(name).map_or(default, String::as_str);
-            let alternatives: Vec<_> = split_patterns(list).map(|pattern| format!("(?:{pattern})")).collect();
+            let wanted = split_patterns(list).filter(is_wanted);
+            let alternatives: Vec<_> = wanted.map(|pattern| format!("(?:{pattern})")).collect();
             let whole = (!alternatives.is_empty()).then(|| patterns::whole(&alternatives.join("|")));
             whole
                 .transpose()
                 .map_err(|reason| format!("{name}: '{list}' is not a regular expression: {reason}"))
         };
-        Ok(Selection { included: compile(name, ".*")?, excluded: compile(&format!("{name}.exclude"), "")? })
+        Ok(Selection {
+            included: compile(name, ".*", |_| true)?,
+            excluded: compile(&format!("{name}.exclude"), "", |_| true)?,
+            explicit: compile(name, "", |pattern| super::exclusions::is_explicit(pattern))?,
+        })
     }
 
     fn bootstrap_servers(&self) -> Result<Vec<String>, String> {

@@ -54,7 +54,9 @@ pub struct SourceTopic {
 }
 
 pub(super) fn is_selected(settings: &Settings, name: &str) -> bool {
-    settings.topics.contains(name) && !topic_names::is_listed_as_internal(name)
+    settings.topics.contains(name)
+        && !topic_names::is_listed_as_internal(name)
+        && !super::exclusions::is_left_out(settings, name)
 }
 
 /// Keeps a client from creating a topic automatically before its copy exists.

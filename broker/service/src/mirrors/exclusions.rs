@@ -1,0 +1,38 @@
+//! The topics that a source's provider writes for itself. They never fall quiet, so they would block a promotion.
+
+use alluvium_config::topic_names;
+
+use super::{api::source::Survey, settings::Settings, view::Mirror};
+
+const PREFIXES: [&str; 2] = ["__", "_confluent"];
+
+/// Whether a pattern of `topics` is meant for such topics, unlike `.*`.
+pub(super) fn is_explicit(pattern: &str) -> bool {
+    pattern.starts_with('_') || PREFIXES.iter().any(|prefix| pattern.contains(prefix))
+}
+
+pub(super) fn is_left_out(settings: &Settings, topic: &str) -> bool {
+    PREFIXES.iter().any(|prefix| topic.starts_with(prefix)) && !settings.topics.names_explicitly(topic)
+}
+
+/// Removes such topics from the survey of a new mirror, and names them in a warning.
+pub(super) fn leave_out(settings: &Settings, survey: &mut Survey) {
+    let names = survey.topics.iter().map(|topic| topic.name.as_str());
+    let names = names.filter(|name| is_left_out(settings, name) && !topic_names::is_listed_as_internal(name));
+    let names: Vec<_> = names.collect();
+    if !names.is_empty() {
+        survey.warnings.push(format!(
+            "topics that begin with '__' or '_confluent' are copied only if --topics names them, so these are left out: {}",
+            names.join(", ")
+        ));
+    }
+    survey.topics.retain(|topic| !is_left_out(settings, &topic.name));
+}
+
+impl Mirror {
+    /// Whether `topics.exclude` or the default excludes a topic. Its copy may have begun before that.
+    pub fn excludes(&self, topic: &str) -> bool {
+        let Ok(settings) = &self.settings else { return false };
+        settings.topics.excludes(topic) || is_left_out(settings, topic)
+    }
+}
