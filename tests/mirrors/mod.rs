@@ -3,6 +3,7 @@
 
 mod cluster;
 mod copying;
+mod cutover;
 mod divergence;
 mod groups;
 mod guard;

@@ -2,9 +2,12 @@
 //!
 //! The brokers do the work, so an interrupted command stops only its own waiting.
 
+mod late_writes;
+mod recopy;
 mod status;
 mod switch;
 mod verify;
+mod wait;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -43,6 +46,10 @@ pub(super) enum MirrorCommand {
     },
     /// Compare the records of both clusters; exits with 6 if they differ
     Verify(Selection),
+    /// Wait until the copy is current, or until groups have stopped at the source and have the same offsets here
+    Wait(wait::WaitArgs),
+    /// Replace the offsets that groups have committed here with the source's, and copy them again
+    Recopy(recopy::RecopyArgs),
     /// Wait until nothing is missing, then stop copying and make the topics writable
     Promote {
         #[command(flatten)]
@@ -50,6 +57,9 @@ pub(super) enum MirrorCommand {
         /// Return to mirroring if something is still missing after this time
         #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = positive_duration)]
         wait: Duration,
+        /// Change nothing, and list all that the promotion would wait for; exits with 6 if there is anything
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Make the topics writable without the source, after a preview of what is lost
     Failover {
@@ -76,8 +86,13 @@ pub(super) enum MirrorCommand {
     Pause(Target),
     /// Continue to copy after a pause
     Resume(Target),
-    /// Delete a mirror whose topics are all stopped; the topics stay
-    Delete(Target),
+    /// Delete a mirror whose topics are all stopped; the topics stay. Asks if the source has late writes
+    Delete {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 #[derive(Args)]
@@ -139,12 +154,14 @@ impl MirrorCommand {
             Self::Create(_) => "mirror create",
             Self::Status { .. } => "mirror status",
             Self::Verify(_) => "mirror verify",
+            Self::Wait(_) => "mirror wait",
+            Self::Recopy(_) => "mirror recopy",
             Self::Promote { .. } => "mirror promote",
             Self::Failover { .. } => "mirror failover",
             Self::Set { .. } => "mirror set",
             Self::Pause(_) => "mirror pause",
             Self::Resume(_) => "mirror resume",
-            Self::Delete(_) => "mirror delete",
+            Self::Delete { .. } => "mirror delete",
         }
     }
 }
@@ -174,6 +191,14 @@ impl Mirror {
             }
             _ => failure,
         })
+    }
+
+    /// Like `send`, for a request that the broker answers only after it has asked the source.
+    async fn ask_source(&self, method: Method, suffix: &str, body: Value) -> Result<Value, Failure> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let mut request = self.request(method, suffix).body(body);
+        request.timeout = SOURCE_TIMEOUT;
+        self.api.call(&self.name, request).await
     }
 
     async fn status(&self) -> Result<Value, Failure> {
@@ -209,9 +234,17 @@ pub(super) async fn run(context: &Context, command: MirrorCommand) -> Result<Exi
         MirrorCommand::Create(arguments) => create(context, arguments).await?,
         MirrorCommand::Status { name, urls } => status::run(context, name, urls).await?,
         MirrorCommand::Verify(Selection { target, topics }) => {
-            verify::run(&Mirror::connect(context, target).await?, &topics).await?
+            let mirror = Mirror::connect(context, target).await?;
+            let mut report = verify::run(&mirror, &topics).await?;
+            late_writes::add_failures(&mirror, &topics, &mut report).await?;
+            report
         }
-        MirrorCommand::Promote { selection: Selection { target, topics }, wait } => {
+        MirrorCommand::Wait(arguments) => wait::run(context, arguments).await?,
+        MirrorCommand::Recopy(arguments) => recopy::run(context, arguments).await?,
+        MirrorCommand::Promote { selection: Selection { target, topics }, wait, dry_run: true } => {
+            wait::rehearse_promotion(&Mirror::connect(context, target).await?, &topics, wait).await?
+        }
+        MirrorCommand::Promote { selection: Selection { target, topics }, wait, dry_run: false } => {
             switch::promote(&Mirror::connect(context, target).await?, &topics, wait).await?
         }
         MirrorCommand::Failover { selection: Selection { target, topics }, consent } => {
@@ -226,7 +259,9 @@ pub(super) async fn run(context: &Context, command: MirrorCommand) -> Result<Exi
         MirrorCommand::Resume(target) => {
             act(context, name, target, (Method::POST, "/resume"), "resumed").await?
         }
-        MirrorCommand::Delete(target) => act(context, name, target, (Method::DELETE, ""), "deleted").await?,
+        MirrorCommand::Delete { target, consent } => {
+            late_writes::delete(&Mirror::connect(context, target).await?, &consent).await?
+        }
     };
     report.print(&context.terminal)
 }

@@ -194,6 +194,10 @@ impl Report {
         self.failures.push(failure);
     }
 
+    pub(crate) fn has_failures(&self) -> bool {
+        !self.failures.is_empty()
+    }
+
     /// Prints everything and returns the exit code.
     pub(crate) fn print(&self, terminal: &Terminal) -> Result<Exit, CommandError> {
         let mut out = io::BufWriter::new(io::stdout().lock());

@@ -29,6 +29,7 @@ pub mod guests;
 mod history;
 mod jobs;
 mod keys;
+mod mirror_cutover;
 mod mirrors;
 mod mqtt;
 mod named_queues;
@@ -333,6 +334,7 @@ openapi::routes! {
     clients,
     transactions,
     mirrors,
+    mirror_cutover,
     tier,
     history,
     group_history,

@@ -62,6 +62,26 @@ struct Mirror {
     topics: Vec<MirrorTopic>,
     /// The source's topics that match the patterns and cannot be copied, with the reason.
     skipped: BTreeMap<String, String>,
+    /// The groups that are in use in both clusters, so that their offsets here do not follow the source's.
+    uncopied_groups: Vec<MirrorUncopiedGroup>,
+    /// The stopped groups whose offsets were copied without waiting for a partition that has an error. After a failover, they
+    /// may skip input whose output is missing.
+    groups_ahead: Vec<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct MirrorUncopiedGroup {
+    group: String,
+    topics: Vec<String>,
+    /// A sentence that also says what to do.
+    reason: String,
+}
+
+impl From<mirrors::UncopiedGroup> for MirrorUncopiedGroup {
+    fn from(uncopied: mirrors::UncopiedGroup) -> Self {
+        Self { group: uncopied.group, topics: uncopied.topics, reason: uncopied.reason }
+    }
 }
 
 #[derive(Serialize)]
@@ -84,6 +104,8 @@ struct MirrorTopic {
     note: Option<String>,
     /// The partitions that are not being copied.
     problems: Vec<MirrorProblem>,
+    /// For a stopped topic, the offset at which the copy of each partition ends, by partition.
+    ends: Option<Vec<i64>>,
 }
 
 #[derive(Serialize)]
@@ -110,6 +132,8 @@ impl From<mirrors::MirrorStatus> for Mirror {
             groups: mirror.groups,
             topics: mirror.topics.into_iter().map(MirrorTopic::from).collect(),
             skipped: mirror.skipped,
+            uncopied_groups: mirror.uncopied_groups.into_iter().map(MirrorUncopiedGroup::from).collect(),
+            groups_ahead: mirror.groups_ahead,
         }
     }
 }
@@ -131,6 +155,7 @@ impl From<mirrors::TopicStatus> for MirrorTopic {
             open_transactions: topic.open_transactions,
             note: topic.note,
             problems: problems.collect(),
+            ends: topic.ends,
         }
     }
 }

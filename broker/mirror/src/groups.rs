@@ -1,6 +1,6 @@
 //! Reads the source's groups and their offsets. Each broker lists the groups that it coordinates.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use alluvium_client::connection::{Connection, ConnectionError};
 use alluvium_protocol::{
@@ -33,12 +33,16 @@ pub(crate) struct Groups {
     pub(crate) all: Vec<Group>,
     /// Why groups or offsets may be missing.
     pub(crate) problem: Option<String>,
+    /// The groups that are listed, but whose offsets may be missing.
+    pub(crate) unread: HashSet<String>,
+    pub(crate) has_silent_broker: bool,
 }
 
 impl Groups {
     fn check(&mut self, group: &str, code: i16) -> bool {
         // A group can be deleted after it was listed.
         if code != 0 && code != ErrorCode::GroupIdNotFound.number() {
+            self.unread.insert(group.to_owned());
             self.problem.get_or_insert_with(|| {
                 format!("the offsets of group '{group}' cannot be read: {}", explain(code))
             });
@@ -66,10 +70,17 @@ pub(crate) async fn read(source: &Source, cluster: &Cluster, settings: &Settings
     let reads: Vec<_> = reads.collect();
     let mut groups = Groups::default();
     for read in join_all(reads).await {
-        let Groups { all, problem } =
-            read.unwrap_or_else(|reason| Groups { all: Vec::new(), problem: Some(reason) });
-        groups.all.extend(all);
-        groups.problem = groups.problem.or(problem);
+        match read {
+            Ok(read) => {
+                groups.all.extend(read.all);
+                groups.unread.extend(read.unread);
+                groups.problem = groups.problem.or(read.problem);
+            }
+            Err(reason) => {
+                groups.has_silent_broker = true;
+                groups.problem.get_or_insert(reason);
+            }
+        }
     }
     groups
 }
@@ -91,7 +102,7 @@ async fn read_broker(
         id: it.group_id,
         offsets: Vec::new(),
     });
-    let mut groups = Groups { all: all.collect(), problem };
+    let mut groups = Groups { all: all.collect(), problem, ..Groups::default() };
     let (shares, consumers): (Vec<_>, Vec<_>) =
         (0..groups.all.len()).partition(|at| groups.all[*at].kind == GroupKind::Share);
     for positions in consumers.chunks(GROUPS_PER_REQUEST) {

@@ -3,7 +3,7 @@
 //! ```text
 //!  every node       `copier` ── places the partitions that this node leads ──> a `session` for each source broker
 //!                                                                                └ a `follower` for each partition
-//!  the controller   `supervisor` ── `topics` every 5 s;  `offsets` and `promotion` in passes
+//!  the controller   `supervisor` ── `topics` and `late_writes` every 5 s;  `offsets` and `promotion` in rounds
 //!  on request       `survey` before a creation;  `compare` for a verification
 //! ```
 //! All of it runs on one thread, and reaches the source through `source`. `alluvium_service::mirrors` has the state in
@@ -11,11 +11,14 @@
 
 mod compare;
 mod copier;
+mod copies;
 mod fingerprint;
 mod follower;
 mod groups;
+mod late_writes;
 mod offsets;
 mod promotion;
+mod readings;
 mod session;
 mod source;
 mod supervisor;
@@ -29,9 +32,10 @@ use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
     operations::mirrors::{
-        Comparison, Settings,
+        Comparison, Mirror, Settings,
         host::Host,
         source::{CompareRequest, Source, Survey},
+        stopped::StoppedCopies,
     },
 };
 use futures_util::{FutureExt, future::BoxFuture};
@@ -138,6 +142,17 @@ async fn run(host: Host) {
 struct Requests(Handle);
 
 impl Source for Requests {
+    fn late_writes(
+        &self,
+        mirror: Arc<Mirror>,
+        copies: StoppedCopies,
+    ) -> BoxFuture<'static, Result<late_writes::Counts, String>> {
+        self.0
+            .spawn(late_writes::check(mirror, copies).boxed())
+            .map(|joined| joined.map_err(|_| "this node is stopping".to_owned())?)
+            .boxed()
+    }
+
     fn survey(&self, settings: Arc<Settings>) -> BoxFuture<'static, Result<Survey, String>> {
         self.0
             .spawn(survey::run(settings).boxed())

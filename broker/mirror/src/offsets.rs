@@ -1,116 +1,86 @@
-//! Copies group offsets, in passes.
+//! Copies group offsets, in rounds. Each round:
+//! 1. reads the groups' offsets, and then the source's high watermarks,
+//! 2. approves the offsets of the newest reading whose records have arrived (`readings`),
+//! 3. commits them (`copies`),
+//! 4. tells promotions and waiting operators what is still missing (`promotion`).
 //!
-//! An application's input offset can arrive before its output records, and a failover would then skip that input for good.
-//! So each pass, in this order:
-//! 1. reads the groups' offsets,
-//! 2. reads the source's high watermarks,
-//! 3. waits until the last stable offsets here have reached them,
-//! 4. commits the offsets.
-//!
-//! Partitions that cannot be copied or have never caught up are not awaited, and their own offsets are clamped. One whose
-//! source is unreachable is awaited for as long as that lasts.
+//! No round waits for long, so a reading that is held up delays nothing else.
 //!
 //! An application may delete its input once it has committed, as Kafka Streams does. So the logs here follow only those
-//! log start offsets of the source that were seen before a completed pass began (but see `limit_start_delay`).
+//! log start offsets of the source that were seen before a fully copied reading began (but see `limit_start_delay`).
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashSet},
     sync::Arc,
     time::Duration,
 };
 
 use alluvium_service::operations::mirrors::{
-    GroupKind, GroupOffset, GroupOffsets, Mirror, MirroredTopic, PartitionId, PartitionProgress,
+    Findings, GroupKind, GroupOffsets, Mirror, Obstacle, PartitionId,
 };
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};
-use uuid::Uuid;
 
 use crate::{
     Context, TICK,
-    groups::{self, Group, Groups},
-    promotion::Promotions,
-    source::{Cluster, Key, Source},
+    copies::Copies,
+    groups,
+    promotion::{self, Promotions},
+    readings::{Arrived, Cause, Local, Progress, Reading, Readings},
+    source::Source,
     topics,
 };
 
 /// Unchanged offsets are sent again this often, because their group may have had members here, or they were deleted.
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
-/// After this time, a partition that has caught up without reaching a pass's target never will.
-const LONG_PASS: Duration = Duration::from_secs(60);
+/// How long a round waits for the records of its own reading.
+const ROUND_WAIT: Duration = Duration::from_millis(600);
 const CONCURRENT_COMMITS: usize = 128;
-/// The most offsets in one commit.
-const OFFSETS_PER_COMMIT: usize = 1000;
 /// Kafka's ID of the source of a value that is set on a group.
 const GROUP_OVERRIDE: i8 = 8;
-
-pub(crate) type Progress = HashMap<PartitionId, PartitionProgress>;
-
-/// What one pass has read from the source.
-pub(crate) struct SourceState {
-    /// When the pass began.
-    pub(crate) began: Instant,
-    /// As of before the reads.
-    pub(crate) mirror: Arc<Mirror>,
-    pub(crate) cluster: Cluster,
-    pub(crate) groups: Groups,
-    /// A partition is missing if its leader has not responded.
-    pub(crate) ends: HashMap<Key, i64>,
-}
-
-/// Why offsets were not copied.
-pub(crate) struct Problem {
-    /// The topics of those offsets, if they are known.
-    pub(crate) topics: Option<HashSet<Uuid>>,
-    pub(crate) reason: String,
-}
-
-impl From<String> for Problem {
-    fn from(reason: String) -> Self {
-        Self { topics: None, reason }
-    }
-}
 
 struct OffsetCopier<'a> {
     context: &'a Context,
     source: Source,
     promotions: Promotions,
-    /// What the coordinators here have accepted since `resent`.
-    sent: HashMap<String, GroupOffsets>,
+    readings: Readings,
+    copies: Copies,
+    /// When all copies were last sent.
     resent: Instant,
     /// The share groups whose settings have been copied.
     configured: HashSet<String>,
-    /// The source's new log start offsets, as of the last pass.
+    /// The source's new log start offsets, as of the last round.
     starts: Vec<(PartitionId, i64)>,
 }
 
 pub(crate) async fn run(context: &Context) {
+    let Context { host, name, settings, .. } = context;
     let mut copier = OffsetCopier {
         context,
         source: context.source(),
         promotions: Promotions::default(),
-        sent: HashMap::new(),
+        readings: Readings::default(),
+        copies: Copies::default(),
         resent: Instant::now(),
         configured: HashSet::new(),
         starts: Vec::new(),
     };
     loop {
+        let is_requested = host.take_reading_request(name);
         let began = Instant::now();
-        let mirror = context.host.mirror(&context.name).filter(|it| it.copied().next().is_some());
+        let mirror = host.mirror(name).filter(|mirror| is_requested || mirror.copied().next().is_some());
         let is_idle = mirror.is_none();
         if let Some(mirror) = mirror
-            && let Err(reason) = copier.run_pass(mirror).await
+            && let Err(reason) = copier.run_round(mirror, is_requested).await
         {
-            copier.report_wait(reason);
+            copier.report_failure(began, reason);
         }
-        // A promotion does not wait for the interval.
-        let is_promoting = || context.host.mirror(&context.name).is_some_and(|it| has_promotion(&it));
+
         loop {
             sleep(TICK).await;
-            if is_idle
-                || began.elapsed() + TICK / 2 >= context.settings.offset_sync_interval
-                || is_promoting()
-            {
+            let is_due = began.elapsed() + TICK / 2 >= settings.offset_sync_interval;
+            let is_promoting = host.mirror(name).is_some_and(|mirror| has_promotion(&mirror));
+            if is_idle || is_due || is_promoting || host.is_reading_requested(name) {
                 break;
             }
         }
@@ -118,87 +88,154 @@ pub(crate) async fn run(context: &Context) {
 }
 
 fn has_promotion(mirror: &Mirror) -> bool {
-    mirror.copied().any(|it| it.promotion().is_some())
-}
-
-/// Whether group offsets wait for a partition.
-fn is_awaited(topic: &MirroredTopic, index: i32, progress: Option<&PartitionProgress>) -> bool {
-    let has_caught_up = topic.caught_up_ms().is_some() || progress.is_some_and(|it| it.behind_ms.is_some());
-    has_caught_up && progress.is_none_or(|it| !it.is_uncopyable) && topic.divergence(index).is_none()
+    mirror.copied().any(|topic| topic.promotion().is_some())
 }
 
 impl OffsetCopier<'_> {
-    async fn run_pass(&mut self, mirror: Arc<Mirror>) -> Result<(), String> {
-        let Context { host, name, settings, .. } = self.context;
-        let began = Instant::now();
-        // The promotion of a whole mirror must not miss a new topic.
-        let is_closing = mirror.copied().any(|it| it.closes_mirror());
-        let names = (!is_closing).then(|| mirror.copied().map(|it| &**it.name()).collect());
-        let cluster = self.source.metadata(names, false).await?;
-        let groups = groups::read(&self.source, &cluster, settings).await;
-        let leaders = mirror.copied().flat_map(|topic| {
-            let cluster = &cluster;
-            topic.indexes().filter_map(move |index| {
-                Some((
-                    (Arc::clone(topic.name()), index),
-                    cluster.leader(topic.name(), topic.source_id, index).ok()?,
-                ))
-            })
-        });
-        let ends = self.source.ends(leaders.collect()).await;
-        let source_state = SourceState { began, mirror, cluster, groups, ends };
-        self.promotions.note_ends(&source_state);
-        let progress = self.wait_for_records(&source_state).await?;
-        let is_ready = self.promotions.any_is_ready(&source_state, &progress);
-        if is_ready || self.resent.elapsed() >= RESEND_INTERVAL {
-            self.sent.clear();
-            self.resent = began;
+    /// `is_requested` says that an operator waits for the findings.
+    async fn run_round(&mut self, mirror: Arc<Mirror>, is_requested: bool) -> Result<(), String> {
+        let context = self.context;
+        let latest = Arc::new(self.read(mirror, is_requested).await?);
+        self.promotions.note_ends(&latest);
+        let local = self.wait_for_records(&latest).await?;
+        let starts = local.progress.iter().filter_map(|(id, progress)| Some((*id, progress.new_start?)));
+        self.starts = starts.collect();
+
+        let arrived = self.readings.advance(&latest, &local);
+        self.approve(&arrived, &latest, &local).await?;
+
+        let is_checked = is_requested || has_promotion(&latest.mirror);
+        let mut obstacles = Vec::new();
+        if is_checked {
+            obstacles = self.promotions.obstacles(context, &latest, &local.progress);
         }
-        let copies: Vec<_> = source_state
-            .groups
-            .all
-            .iter()
-            .filter_map(|group| copy_of(group, &source_state, &progress))
-            .collect();
-        let count = copies.len();
-        let mut problems = self.commit(copies).await;
-        problems.extend(source_state.groups.problem.clone().map(Problem::from));
-        host.report(name, |report| {
-            report.groups = count;
-            report.offsets_read = if problems.is_empty() { Some(began) } else { report.offsets_read };
-            report.offsets_problem = problems.first().map(|it| it.reason.clone());
-        });
-        self.follow_starts(&progress, problems.is_empty()).await;
-        self.promotions.advance(self.context, &source_state, &progress, &problems).await;
+        let resends_all = is_requested
+            || promotion::any_is_ready(&latest, &obstacles)
+            || self.resent.elapsed() >= RESEND_INTERVAL;
+        if resends_all {
+            self.resent = latest.began;
+        }
+        let due = self.copies.due(resends_all);
+        self.configured.retain(|group| self.copies.has(group));
+        let settings_error = self.copy_settings(&due).await.err();
+        let errors = self.commit(due).await;
+        self.copies.update_notes(&latest);
+        self.store_notes().await?;
+
+        let error = settings_error.as_ref().or(errors.values().next()).or(latest.groups.problem.as_ref());
+        self.conclude(arrived, error.cloned()).await;
+
+        if is_checked {
+            obstacles.extend(settings_error.map(Obstacle::of_source));
+            obstacles.extend(promotion::offset_obstacles(&latest, &self.copies, &errors));
+        }
+        promotion::advance(context, &latest, &obstacles).await;
+        if is_requested {
+            self.publish(&latest, obstacles);
+        }
         Ok(())
     }
 
-    async fn follow_starts(&mut self, progress: &Progress, is_complete: bool) {
-        let new = progress.iter().filter_map(|(partition, it)| Some((*partition, it.new_start?)));
-        let earlier = std::mem::replace(&mut self.starts, new.collect());
-        if !earlier.is_empty() && is_complete {
-            self.context.host.follow_starts(&self.context.name, &earlier).await;
+    async fn read(&self, mirror: Arc<Mirror>, is_requested: bool) -> Result<Reading, String> {
+        let began = Instant::now();
+        // Neither an operator nor the promotion of a whole mirror must miss a new topic.
+        let needs_all = is_requested || mirror.copied().any(|topic| topic.closes_mirror());
+        let names = (!needs_all).then(|| mirror.copied().map(|topic| &**topic.name()).collect());
+        let cluster = self.source.metadata(names, false).await?;
+        let groups = groups::read(&self.source, &cluster, &self.context.settings).await;
+
+        let mut leaders = Vec::new();
+        for topic in mirror.copied() {
+            for index in topic.indexes() {
+                if let Ok(leader) = cluster.leader(topic.name(), topic.source_id, index) {
+                    leaders.push(((Arc::clone(topic.name()), index), leader));
+                }
+            }
         }
+        let ends = self.source.ends(leaders).await;
+        Ok(Reading {
+            began,
+            ended: Instant::now(),
+            mirror,
+            cluster,
+            groups,
+            ends,
+            starts: self.starts.clone(),
+        })
     }
 
-    /// Waits until each awaited partition has all that the source had after the offsets were read.
-    async fn wait_for_records(&self, source_state: &SourceState) -> Result<Progress, String> {
+    /// Gives the records of the latest reading a moment to arrive, as they usually do.
+    async fn wait_for_records(&self, latest: &Reading) -> Result<Local, String> {
         let Context { host, name, .. } = self.context;
         let mut interval = TICK / 10;
         loop {
+            let asked = Instant::now();
             let progress = host.progress(name).await;
-            let Some(current) = host.mirror(name) else { return Err("the mirror is deleted".to_owned()) };
-            self.store_caught_up(&current, &progress).await;
-            let Some(wait) = first_wait(source_state, &current, &progress)? else { return Ok(progress) };
-            if source_state.began.elapsed() > 5 * TICK {
-                self.report_wait(wait);
+            let mirror = host.mirror(name).ok_or("the mirror is deleted")?;
+            self.store_caught_up(&mirror, &progress).await;
+
+            let local = Local { mirror, progress, asked };
+            let wait = latest.wait(latest, &local);
+            if wait.is_none_or(|wait| wait.cause == Cause::Void) || latest.ended.elapsed() >= ROUND_WAIT {
+                return Ok(local);
             }
             sleep(interval).await;
-            interval = (2 * interval).min(5 * TICK);
+            interval *= 2;
         }
     }
 
-    fn report_wait(&self, reason: String) {
+    async fn approve(&mut self, arrived: &Arrived, latest: &Reading, local: &Local) -> Result<(), String> {
+        self.copies.notes = self.context.host.group_notes(&self.context.name);
+        if let Some(reading) = &arrived.consistent {
+            self.copies.approve(reading, &local.progress);
+        }
+        if let Some(reading) = &arrived.overdue {
+            self.copies.approve_stopped(reading, latest, &local.progress);
+            // No group may get ahead before a failover can name it.
+            if let Err(reason) = self.store_notes().await {
+                self.copies.withdraw_ahead();
+                return Err(reason);
+            }
+        }
+        self.copies.keep_copied(&local.mirror);
+        Ok(())
+    }
+
+    async fn store_notes(&self) -> Result<(), String> {
+        let stored = self.context.host.store_group_notes(&self.context.name, self.copies.notes.clone()).await;
+        stored.map_err(|error| format!("the state of the groups cannot be stored: {}", error.reason))
+    }
+
+    /// Reports on the round. If it has copied all offsets of a reading, the logs may follow the source's starts.
+    async fn conclude(&self, arrived: Arrived, error: Option<String>) {
+        let Context { host, name, .. } = self.context;
+        let copied = arrived.consistent.filter(|reading| error.is_none() && reading.groups.problem.is_none());
+        host.report(name, |report| {
+            report.groups = self.copies.count();
+            if let Some(reading) = &copied {
+                report.offsets_read = Some(reading.began);
+                report.offsets_problem = None;
+            } else if let Some(problem) = error.or(arrived.delay) {
+                report.offsets_problem = Some(problem);
+            }
+        });
+
+        if let Some(reading) = copied
+            && !reading.starts.is_empty()
+        {
+            host.follow_starts(name, &reading.starts).await;
+        }
+    }
+
+    fn publish(&self, latest: &Reading, obstacles: Vec<Obstacle>) {
+        let groups = promotion::known_groups(latest);
+        let held =
+            groups.iter().filter_map(|group| Some((group.clone(), self.copies.held(group)?))).collect();
+        let findings = Findings { began: latest.began, obstacles, groups, held };
+        self.context.host.report(&self.context.name, |report| report.findings = Some(Arc::new(findings)));
+    }
+
+    fn report_failure(&self, began: Instant, reason: String) {
         let Context { host, name, .. } = self.context;
         let promotions: Vec<_> = host
             .mirror(name)
@@ -207,7 +244,8 @@ impl OffsetCopier<'_> {
             .filter_map(|topic| topic.promotion())
             .collect();
         host.report(name, |report| {
-            report.promotions = promotions.into_iter().map(|it| (it, reason.clone())).collect();
+            report.promotions = promotions.into_iter().map(|id| (id, reason.clone())).collect();
+            report.findings = Some(Arc::new(Findings::failed(began, reason.clone())));
             report.offsets_problem = Some(reason);
         });
     }
@@ -222,51 +260,37 @@ impl OffsetCopier<'_> {
                 .collect::<Option<Vec<_>>>()?;
             Some((&**topic, now_ms - behind.into_iter().max()?))
         });
-        // The next pass tries again.
+        // The next round tries again.
         let _ = self.context.host.store_caught_up(&self.context.name, times.collect()).await;
     }
 
-    async fn commit(&mut self, mut copies: Vec<GroupOffsets>) -> Vec<Problem> {
+    /// Returns the reason of each failure, by group.
+    async fn commit(&mut self, copies: Vec<GroupOffsets>) -> BTreeMap<String, String> {
         let host = &self.context.host;
-        let current: HashSet<_> = copies.iter().map(|copy| &copy.group).collect();
-        self.sent.retain(|group, _| current.contains(group));
-        self.configured.retain(|group| current.contains(group));
-        copies.retain(|it| self.sent.get(&it.group) != Some(it));
-
-        let mut problems = Vec::new();
-        if let Err(reason) = self.copy_settings(&copies).await {
-            problems.push(Problem::from(reason));
+        let mut commits = Vec::new();
+        for copy in copies {
+            let commit = async move {
+                let result = host.commit(&copy).await;
+                (copy, result)
+            };
+            commits.push(commit.boxed());
         }
 
-        let commits = copies.into_iter().map(|copy| {
-            async move {
-                for offsets in copy.offsets.chunks(OFFSETS_PER_COMMIT) {
-                    let part = GroupOffsets {
-                        group: copy.group.clone(),
-                        kind: copy.kind,
-                        offsets: offsets.to_vec(),
-                    };
-                    host.commit(part).await.map_err(|it| Problem {
-                        topics: Some(copy.offsets.iter().map(|it| it.partition.topic_id).collect()),
-                        reason: format!(
-                            "the offsets of group '{}' cannot be stored here: {}",
-                            copy.group, it.reason
-                        ),
-                    })?;
-                }
-                Ok(copy)
-            }
-            .boxed()
-        });
-        let commits: Vec<_> = commits.collect();
+        let mut errors = BTreeMap::new();
         let mut commits = stream::iter(commits).buffer_unordered(CONCURRENT_COMMITS);
-        while let Some(result) = commits.next().await {
+        while let Some((copy, result)) = commits.next().await {
             match result {
-                Ok(copy) => _ = self.sent.insert(copy.group.clone(), copy),
-                Err(problem) => problems.push(problem),
+                Ok(held) => self.copies.deliver(copy, held),
+                Err(error) => {
+                    let reason = format!(
+                        "the offsets of group '{}' cannot be stored here: {}",
+                        copy.group, error.reason
+                    );
+                    errors.insert(copy.group, reason);
+                }
             }
         }
-        problems
+        errors
     }
 
     async fn copy_settings(&mut self, copies: &[GroupOffsets]) -> Result<(), String> {
@@ -301,83 +325,4 @@ impl OffsetCopier<'_> {
         }
         Ok(())
     }
-}
-
-/// What the pass still waits for. Fails if it can never finish.
-fn first_wait(
-    source_state: &SourceState,
-    current: &Mirror,
-    progress: &Progress,
-) -> Result<Option<String>, String> {
-    let is_copied = |topic: &MirroredTopic| {
-        current.topics.get(topic.name()).is_some_and(|it| it.id() == topic.id() && it.state.is_copying())
-    };
-    let mut wait = None;
-    for topic in source_state.mirror.copied() {
-        let name = topic.name();
-        if !is_copied(topic) {
-            return Err(format!("{name} was stopped or deleted before its records had arrived"));
-        }
-        for index in topic.indexes() {
-            let local = progress.get(&PartitionId::new(topic.id(), index));
-            if !is_awaited(&current.topics[name], index, local) {
-                continue;
-            }
-            let end = *source_state
-                .ends
-                .get(&(Arc::clone(name), index))
-                .ok_or_else(|| format!("the source does not report the end of {name}-{index}"))?;
-            let has_all =
-                local.is_some_and(|it| it.behind_ms.is_some_and(|it| it < 5000) && it.high_watermark < end);
-            if has_all && source_state.began.elapsed() > LONG_PASS {
-                return Err(format!("the source's {name}-{index} no longer reaches offset {end}"));
-            }
-            if wait.is_none() {
-                wait = match local {
-                    None => Some(format!("{name}-{index} has no leader here")),
-                    Some(local) if local.high_watermark < end => {
-                        Some(format!("{name}-{index} has not reached offset {end}"))
-                    }
-                    Some(local) if local.last_stable < end => Some(format!(
-                        "{name}-{index} has an open transaction at offset {}",
-                        local.last_stable
-                    )),
-                    Some(_) => None,
-                };
-            }
-        }
-    }
-    Ok(wait)
-}
-
-/// A group's offsets in the copied topics, if it has any.
-fn copy_of(group: &Group, source_state: &SourceState, progress: &Progress) -> Option<GroupOffsets> {
-    let offsets = group.offsets.iter().filter_map(|((name, index), offset, metadata)| {
-        let topic = source_state
-            .mirror
-            .topics
-            .get(name)
-            .filter(|it| it.state.is_copying() && it.indexes().contains(index))?;
-        // In a log that has diverged, the source's offsets mean other records.
-        let is_recreated = source_state
-            .cluster
-            .topics
-            .get(name)
-            .is_some_and(|it| !topic.source_id.is_nil() && it.id != topic.source_id);
-        if is_recreated || topic.divergence(*index).is_some() {
-            return None;
-        }
-        let local = progress.get(&PartitionId::new(topic.id(), *index))?;
-        let is_complete =
-            source_state.ends.get(&(Arc::clone(name), *index)).is_some_and(|end| local.last_stable >= *end);
-        let offset = if is_complete { *offset } else { local.last_stable.min(*offset) };
-        Some(GroupOffset {
-            partition: PartitionId::new(topic.id(), *index),
-            offset,
-            metadata: metadata.to_string(),
-        })
-    });
-    let mut offsets: Vec<_> = offsets.collect();
-    offsets.sort_unstable_by_key(|it| it.partition);
-    (!offsets.is_empty()).then(|| GroupOffsets { group: group.id.to_string(), kind: group.kind, offsets })
 }

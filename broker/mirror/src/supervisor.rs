@@ -1,17 +1,18 @@
-//! The controller's work for one mirror. The two loops have their own connections, so that neither waits for the other.
+//! The controller's work for one mirror. The loops have their own connections, so that none waits for another.
 
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::join};
 
-use crate::{Context, offsets, topics};
+use crate::{Context, late_writes, offsets, topics};
 
 const TOPICS_INTERVAL: Duration = Duration::from_secs(5);
 /// After an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(context: Arc<Context>) {
-    join(follow_topics(&context).boxed(), offsets::run(&context).boxed()).await;
+    let groups_and_writes = join(offsets::run(&context).boxed(), late_writes::watch(&context).boxed());
+    join(follow_topics(&context).boxed(), groups_and_writes).await;
 }
 
 async fn follow_topics(context: &Context) {

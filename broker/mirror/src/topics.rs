@@ -1,11 +1,11 @@
 //! Reads the source's topics and their settings.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use alluvium_protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult,
 };
-use alluvium_service::operations::mirrors::{Mirror, SourceTopic};
+use alluvium_service::operations::mirrors::SourceTopic;
 
 use crate::{
     Context,
@@ -24,8 +24,6 @@ pub(crate) async fn follow(context: &Context, source: &Source) -> Result<(), Str
     let Some(mirror) = context.host.mirror(&context.name) else { return Ok(()) };
     let topics = describe(source, &cluster, &|name| mirror.wants(name)).await?;
     context.host.sync_topics(&context.name, &topics).await;
-    let later_writes = later_writes(source, &cluster, &mirror).await;
-    context.host.report(&context.name, |report| report.later_writes = later_writes);
     Ok(())
 }
 
@@ -81,24 +79,4 @@ pub(crate) async fn describe_configs(
         results.extend(source.request(&*source.any_broker().await?, &request).await?.results);
     }
     Ok(results)
-}
-
-/// For each stopped topic, how many offsets the source has beyond the copy. Nothing fences the source's producers.
-async fn later_writes(source: &Source, cluster: &Cluster, mirror: &Mirror) -> BTreeMap<String, i64> {
-    let mut partitions = Vec::new();
-    for (name, id, ends) in mirror.stopped() {
-        let name = Arc::<str>::from(name);
-        let leaders = (0..ends.len() as i32)
-            .filter_map(|index| Some(((Arc::clone(&name), index), cluster.leader(&name, id, index).ok()?)));
-        partitions.extend(leaders);
-    }
-    let source_ends = source.ends(partitions).await;
-    let sums = mirror.stopped().filter_map(|(name, _, ends)| {
-        let key = Arc::<str>::from(name);
-        let later = (0..)
-            .zip(ends)
-            .map(|(index, end)| Some((source_ends.get(&(Arc::clone(&key), index))? - end).max(0)));
-        Some((name.to_owned(), later.sum::<Option<i64>>()?))
-    });
-    sums.collect()
 }

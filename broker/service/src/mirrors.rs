@@ -13,7 +13,8 @@
 //! 1. A record has the offset, timestamp, key, value and headers that it had at the source.
 //! 2. No client's batch precedes the final reset of a partition's producers, and no mirror's write follows a client's.
 //! 3. No copied group offset is ahead of its application's output, unless that partition cannot be copied or has never
-//!    caught up. A topic that was failed over on its own is no output any more.
+//!    caught up. A topic that was failed over on its own is no output any more. A group that has stopped at the source
+//!    does not wait for a partition with an error, but is first noted in `group_notes`, so that a failover names it.
 //! 4. The loss of a source topic deletes nothing here.
 //! 5. A failed partition or a hung source stops nothing else.
 
@@ -21,8 +22,10 @@ pub mod api;
 mod calls;
 mod changes;
 mod exclusions;
+pub(crate) mod group_notes;
 mod groups;
 pub(crate) mod progress;
+mod readiness;
 mod report;
 mod safeguards;
 mod settings;

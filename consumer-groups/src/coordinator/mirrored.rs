@@ -79,6 +79,38 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Whether a consumer in this cluster has committed the group's offset of that partition.
+    pub fn has_own_offset(&self, group_id: &str, commit: &PartitionCommit) -> bool {
+        self.find_offset(group_id, &commit.topic, commit.partition).is_some_and(|stored| !stored.is_mirrored)
+    }
+
+    /// Marks the group's offsets of these partitions as copies, so that [`Self::commit_mirrored`] replaces them.
+    ///
+    /// # Errors
+    /// The group has members, or an open transaction commits one of the offsets.
+    pub fn release_to_mirror(
+        &mut self,
+        group_id: &Arc<str>,
+        offsets: &[PartitionCommit],
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Result<(), GroupError> {
+        let key_of = |commit: &PartitionCommit| OffsetKey::new(group_id, &commit.topic, commit.partition);
+        let has_members = self.groups.get(group_id).is_some_and(|group| group.members() > 0);
+        if has_members || offsets.iter().any(|commit| self.pending.has(&key_of(commit))) {
+            return Err(GroupError::NonEmptyGroup);
+        }
+
+        for commit in offsets {
+            let stored = self.find_offset(group_id, &commit.topic, commit.partition);
+            let Some(own) = stored.filter(|stored| !stored.is_mirrored) else { continue };
+            let released = CommittedOffset { is_mirrored: true, expire_timestamp_ms: None, ..own.clone() };
+            outcome.records.push(offset_record(key_of(commit), &released));
+            self.put_offset(&key_of(commit), released, now_ms);
+        }
+        Ok(())
+    }
+
     /// Moves the start offsets of a share group forward, and creates the group if necessary. What lies below them is
     /// finished at the source. Does nothing while the group has consumers. Returns whether an offset has moved.
     ///
@@ -92,16 +124,47 @@ impl Coordinator {
         outcome: &mut Outcome,
     ) -> Result<bool, GroupError> {
         self.make(group_id, Kind::Share, now_ms, outcome)?;
-        let has_members = self.groups.get(group_id).is_some_and(|group| group.members() > 0);
-        if has_members || self.ledger.is_active(group_id) {
+        if self.has_share_consumers(group_id) {
             return Ok(false);
         }
+        Ok(self.move_starts(group_id, offsets, |current, copied| current < copied, outcome))
+    }
 
+    /// Like [`Self::advance_mirrored`], but also moves start offsets back.
+    ///
+    /// # Errors
+    /// Also if the group has consumers.
+    pub fn reset_mirrored(
+        &mut self,
+        group_id: &Arc<str>,
+        offsets: &[PartitionCommit],
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Result<bool, GroupError> {
+        if self.has_share_consumers(group_id) {
+            return Err(GroupError::NonEmptyGroup);
+        }
+        self.make(group_id, Kind::Share, now_ms, outcome)?;
+        Ok(self.move_starts(group_id, offsets, |current, copied| current != copied, outcome))
+    }
+
+    fn has_share_consumers(&self, group_id: &str) -> bool {
+        self.groups.get(group_id).is_some_and(|group| group.members() > 0) || self.ledger.is_active(group_id)
+    }
+
+    /// `should_move` gets the current start offset and the copied one.
+    fn move_starts(
+        &mut self,
+        group_id: &Arc<str>,
+        offsets: &[PartitionCommit],
+        should_move: fn(i64, i64) -> bool,
+        outcome: &mut Outcome,
+    ) -> bool {
         let progress = self.ledger.progress_by_partition(group_id);
         let mut moved: BTreeMap<_, BTreeMap<i32, i64>> = BTreeMap::new();
         for offset in offsets {
             let partition = PartitionId::new(offset.topic_id, offset.partition);
-            if progress.get(&partition).is_none_or(|current| current.start < offset.offset) {
+            if progress.get(&partition).is_none_or(|current| should_move(current.start, offset.offset)) {
                 self.ledger.reset(group_id, partition, offset.offset, &mut outcome.records);
                 moved.entry(offset.topic_id).or_default().insert(offset.partition, offset.offset);
             }
@@ -112,7 +175,7 @@ impl Coordinator {
             self.ledger.begin(group_id, *topic, starts, &mut outcome.records);
             self.note_start_epochs(group_id, *topic, outcome);
         }
-        Ok(!moved.is_empty())
+        !moved.is_empty()
     }
 }
 

@@ -62,6 +62,8 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("cluster export", IsDenied),
     ("mirror create private-copy --from SOURCE", IsDenied),
     ("mirror status", IsDenied),
+    ("mirror wait private-copy", IsDenied),
+    ("mirror delete private-copy --dry-run", IsDenied),
     ("tier flush private-orders", IsDenied),
     ("tier status", IsDenied),
     ("tier verify private-orders", IsDenied),

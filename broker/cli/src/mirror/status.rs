@@ -4,7 +4,7 @@ use alluvium_client::failure::Failure;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::{items, not_copied, number, text, unhealthy};
+use super::{items, late_writes, not_copied, number, text, unhealthy};
 use crate::{
     Context,
     http::{Api, Request, UrlArgs, encoded},
@@ -12,7 +12,7 @@ use crate::{
     output::{Column, Report, count_of},
 };
 
-const COLUMNS: [Column; 13] = [
+const COLUMNS: [Column; 14] = [
     Column::left("MIRROR", "mirror"),
     Column::left("TOPIC", "topic"),
     Column::left("STATE", "state"),
@@ -26,9 +26,10 @@ const COLUMNS: [Column; 13] = [
     Column::left("PAUSED", "paused").wide(),
     Column::left("SOURCE", "source").wide(),
     Column::left("REASON", "reason"),
+    Column::left("ENDS", "ends").wide(),
 ];
 /// The fields of a mirror that each of its rows repeats.
-const MIRROR_FIELDS: [&str; 7] = [
+const MIRROR_FIELDS: [&str; 9] = [
     "source_cluster_id",
     "paused",
     "adds_topics",
@@ -36,6 +37,8 @@ const MIRROR_FIELDS: [&str; 7] = [
     "offsets_age_ms",
     "offsets_problem",
     "groups",
+    "uncopied_groups",
+    "groups_ahead",
 ];
 
 pub(super) async fn run(context: &Context, name: Option<String>, urls: UrlArgs) -> Result<Report, Failure> {
@@ -106,6 +109,7 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
         }
         let cause = match (text(&topic["state"]), number(&topic["lag"])) {
             ("stopped", lag @ 1..) => {
+                failures.push(late_writes::failure(text(&topic["name"]), lag));
                 Some(format!("the source has {} more: is a producer still writing there?", offsets(lag)))
             }
             ("stopped", _) => None,
@@ -122,6 +126,7 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
         rows.push(json!({"topic": topic, "state": "skipped", "reason": reason}));
         failures.push(unhealthy("SKIPPED", topic, not_copied(topic, text(reason))));
     }
+    failures.extend(items(&mirror["uncopied_groups"]).iter().map(uncopied_group));
     if rows.is_empty() {
         rows.push(json!({"topic": null, "state": null, "reason": standstill.as_deref().unwrap_or("the mirror has no topics")}));
     }
@@ -133,6 +138,10 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
         }
     }
     (rows, failures)
+}
+
+pub(super) fn uncopied_group(group: &Value) -> Failure {
+    unhealthy("GROUP_NOT_COPIED", text(&group["group"]), text(&group["reason"]).to_owned())
 }
 
 pub(super) fn offsets(count: i64) -> String {
@@ -170,7 +179,8 @@ mod tests {
             (json!({"topics": topic("mirroring", problem("diverged"))}), 1, "partition 1 diverged: why"),
             (json!({"topics": fine(), "source_error": "down"}), 1, "unavailable: down"),
             (json!({"topics": fine(), "source_error": "down", "paused": true}), 0, "paused"),
-            (json!({"topics": topic("stopped", json!([])), "source_error": "down"}), 0, "2 offsets"),
+            (json!({"topics": topic("stopped", json!([])), "source_error": "down"}), 1, "2 offsets"),
+            (json!({"topics": fine(), "uncopied_groups": [{"group": "g"}]}), 1, ""),
             (json!({"skipped": {"t": "it exists"}}), 1, "it exists"),
             (json!({"adds_topics": true, "source_error": "down"}), 1, "unavailable: down"),
             (json!({}), 0, "no topics"),

@@ -8,7 +8,11 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::{Mirror, items, not_copied, number, status::offsets, text, unhealthy};
+use super::{
+    Mirror, items, not_copied, number,
+    status::{offsets, uncopied_group},
+    text, unhealthy,
+};
 use crate::{
     confirmation::Consent,
     notice::{note, warn},
@@ -23,9 +27,23 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn promote(mirror: &Mirror, names: &[String], wait: Duration) -> Result<Report, Failure> {
     let body = json!({"topics": names, "timeout_ms": wait.as_millis() as u64});
+    let before = mirror.status().await?;
     if names.is_empty() {
-        warn_of_skipped(&mirror.status().await?);
+        warn_of_skipped(&before);
     }
+    let columns =
+        [Column::left("TOPIC", "topic"), Column::left("STATE", "state"), Column::right("MISSED", "missed")];
+    let mut report = Report::new("mirror promote", &columns);
+
+    // The promotion would wait for these until its timeout.
+    let uncopied = uncopied_groups(&before, names);
+    if !uncopied.is_empty() {
+        for group in uncopied {
+            report.fail(uncopied_group(group));
+        }
+        return Ok(report);
+    }
+
     let started = mirror.send(Method::POST, "/promote", body).await?;
     let mut started = items(&started["topics"]).to_vec();
     let mut status = wait_for_stop(mirror, &started, wait + STOP_TIMEOUT).await?;
@@ -34,9 +52,6 @@ pub(super) async fn promote(mirror: &Mirror, names: &[String], wait: Duration) -
         started = items(&status["topics"]).iter().map(|it| it["name"].clone()).collect();
         status = wait_for_stop(mirror, &started, STOP_TIMEOUT).await?;
     }
-    let columns =
-        [Column::left("TOPIC", "topic"), Column::left("STATE", "state"), Column::right("MISSED", "missed")];
-    let mut report = Report::new("mirror promote", &columns);
     for topic in mirror.select(&status, names)? {
         report.row(json!({"topic": topic["name"], "state": topic["state"], "missed": topic["missed"]}));
     }
@@ -75,6 +90,7 @@ pub(super) async fn fail_over(
                  these will skip the input whose output is missing here, unless you fail all of its topics over together",
             );
         }
+        warn_of_groups(&before, names);
         consent.allows("Fail over", preview, "topic").await?
     };
     let columns = [
@@ -112,6 +128,30 @@ pub(super) async fn fail_over(
 fn warn_of_skipped(status: &Value) {
     for (topic, reason) in status["skipped"].as_object().into_iter().flatten() {
         warn(not_copied(topic, text(reason)));
+    }
+}
+
+/// The groups that are not being copied in the named topics, or in any if there is no name.
+fn uncopied_groups<'a>(status: &'a Value, names: &[String]) -> Vec<&'a Value> {
+    let is_named = |topic: &Value| names.iter().any(|name| topic == name);
+    let groups = items(&status["uncopied_groups"]).iter();
+    groups.filter(|group| names.is_empty() || items(&group["topics"]).iter().any(is_named)).collect()
+}
+
+/// Names the groups that will not simply resume at a consistent copy of their offsets.
+fn warn_of_groups(status: &Value, names: &[String]) {
+    for group in uncopied_groups(status, names) {
+        warn(format!(
+            "group '{}' resumes at the offsets that it has here, which do not follow the source's",
+            text(&group["group"])
+        ));
+    }
+    for group in items(&status["groups_ahead"]) {
+        warn(format!(
+            "group '{}' got its last offsets while a partition had an error: if it wrote to that partition, seek it back, \
+             or it skips input whose output is missing",
+            text(group)
+        ));
     }
 }
 

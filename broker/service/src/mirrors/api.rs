@@ -1,14 +1,19 @@
 //! The operations on mirrors. Changes require ALTER on the cluster, and the status requires DESCRIBE.
 
+pub mod cutover;
 pub mod host;
 pub mod replica;
 pub mod source;
+pub mod stopped;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use replication::metadata::{
-    access::acl::Operation::{Alter, Describe},
+    access::acl::{
+        Operation::{Alter, Describe},
+        ResourceType,
+    },
     features::MIRRORS,
 };
 
@@ -22,10 +27,13 @@ use super::{
 pub use consumer_groups::assigned::PartitionId;
 
 pub use super::{
-    groups::{GroupKind, GroupOffset, GroupOffsets},
+    group_notes::{GroupNote, GroupNotes},
+    groups::{GroupKind, GroupOffset, GroupOffsets, HeldOffset},
     progress::{PartitionProgress, Progress, SourceReport},
+    readiness::{Findings, Goal, HeldGroup, Obstacle, ObstacleKind},
     report::{
         Comparison, MirrorStatus, PartitionProblem, Plan, PlannedTopic, Severity, TopicState, TopicStatus,
+        UncopiedGroup,
     },
     settings::{SETTING_NAMES, Settings},
     stored::{Divergence, redact_mirror},
@@ -101,6 +109,9 @@ async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorSta
     }
     let mut mirrors =
         DescribeMirrors { name }.send_with_retries(&caller.broker, RouteTarget::Controller).await?;
+    for mirror in &mut mirrors {
+        super::status::add_stored(&caller.broker, mirror);
+    }
     if access.is_allowed(Alter, CLUSTER) {
         return Ok(mirrors);
     }
@@ -114,6 +125,17 @@ async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorSta
             topic.note = topic.note.take().map(hidden);
         }
         mirror.skipped.retain(|topic, _| access.may_describe_topic(topic));
+        let may_describe_group = |group: &str| access.is_allowed(Describe, (ResourceType::Group, group));
+        mirror.groups_ahead.retain(|group| may_describe_group(group));
+        for uncopied in &mut mirror.uncopied_groups {
+            uncopied.topics.retain(|topic| access.may_describe_topic(topic));
+            // The health check must still fail.
+            if !may_describe_group(&uncopied.group) {
+                uncopied.group = "[hidden]".to_owned();
+                uncopied.reason =
+                    "the offsets of a group that this user may not describe are not being copied".to_owned();
+            }
+        }
     }
     Ok(mirrors)
 }

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
+use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -12,8 +13,9 @@ use super::{
     Mirrors,
     api::{replica::LocalLog, source::CompareRequest},
     changes::{self, Change},
-    groups::{self, GroupOffsets},
+    groups::{self, GroupOffsets, HeldOffset},
     progress::{self, PartitionProgress},
+    readiness::CheckReadiness,
     report::{Comparison, MirrorStatus},
     status, stopping,
     stored::{self, Divergence, StoredPartition},
@@ -32,6 +34,9 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<PullProgress>(broker);
     rpc::register::<StopPartitions>(broker);
     rpc::register::<CommitMirrored>(broker);
+    rpc::register::<CheckReadiness>(broker);
+    rpc::register::<CopyOffsets>(broker);
+    rpc::register::<ReadOwnBatch>(broker);
     rpc::register::<NoteLoss>(broker);
     rpc::register::<CompareMirror>(broker);
     broker.set_state(GroupCommit::<Noted>::default());
@@ -122,7 +127,7 @@ impl Call for StopPartitions {
     }
 }
 
-/// To the group's coordinator.
+/// Nodes that lack `CopyOffsets` send and get this instead.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct CommitMirrored {
     pub(super) offsets: GroupOffsets,
@@ -134,7 +139,48 @@ impl Call for CommitMirrored {
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(10));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
-        groups::commit(broker, self.offsets).await
+        groups::commit(broker, self.offsets, false).await.map(drop)
+    }
+}
+
+/// To the group's coordinator.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct CopyOffsets {
+    pub(super) offsets: GroupOffsets,
+    /// Whether they also replace the offsets that the group has committed here.
+    pub(super) replaces: bool,
+}
+
+impl Call for CopyOffsets {
+    type Response = Vec<HeldOffset>;
+    const ID: CallId = CallId::Plain(174);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(10));
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Vec<HeldOffset>, ServiceError> {
+        groups::commit(broker, self.offsets, self.replaces).await
+    }
+}
+
+/// To the leader of a stopped topic's partition.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ReadOwnBatch {
+    pub(super) partition: PartitionId,
+    pub(super) offset: i64,
+}
+
+impl Call for ReadOwnBatch {
+    type Response = Option<Bytes>;
+    const ID: CallId = CallId::Plain(175);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Option<Bytes>, ServiceError> {
+        let topic =
+            broker.partitions.topic_by_id(self.partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+        let log = LocalLog(broker.partitions.replica(&topic, self.partition.index)?);
+        let offsets = log.0.offsets()?;
+        if !(offsets.log_start..offsets.high_watermark).contains(&self.offset) {
+            return Ok(None);
+        }
+        log.read(self.offset, 1).await.map(Some)
     }
 }
 

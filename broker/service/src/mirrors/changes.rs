@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::{
     Mirrors,
+    group_notes::{self, GroupNotes},
     settings::{SETTING_NAMES, Settings, unknown_setting},
     stored::{self, StoredMirror, StoredTopic},
     view::{self, Mirror, MirroredTopic, View},
@@ -124,6 +125,7 @@ fn plan(
             }
             let prefix = stored::stopped_key(name, "");
             edits.removed.extend(stored::under(image, &prefix).map(|(topic, _)| format!("{prefix}{topic}")));
+            group_notes::replace(image, name, &GroupNotes::new(), edits);
             edits.removed.push(stored::mirror_key(name));
         }
         Change::Promote { topics, timeout_ms } => promote(mirror?, &topics, now_ms + timeout_ms, edits)?,

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use alluvium_protocol::ErrorCode;
 use consumer_groups::{
-    GroupError,
+    Coordinator, GroupError,
     assigned::PartitionId,
     request::{OffsetCommit, PartitionCommit},
 };
@@ -11,6 +12,7 @@ use log_store::config::MirrorState;
 use replication::metadata::{Configs, features::QUEUES};
 use serde::{Deserialize, Serialize};
 
+use super::calls::{CommitMirrored, CopyOffsets};
 use crate::{
     broker::Broker,
     caller::Caller,
@@ -23,9 +25,12 @@ use crate::{
     },
     error::ServiceError,
     feature_levels,
-    groups::Groups,
+    groups::{Groups, coordinator_of},
     queues::calls::notify_leaders,
+    rpc::Call,
 };
+
+const OFFSETS_PER_COMMIT: usize = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupKind {
@@ -49,8 +54,49 @@ pub struct GroupOffsets {
     pub offsets: Vec<GroupOffset>,
 }
 
-/// Serves `CommitMirrored` on the coordinator.
-pub(super) async fn commit(broker: &Arc<Broker>, copied: GroupOffsets) -> Result<(), ServiceError> {
+impl GroupOffsets {
+    /// Each part fits into one commit.
+    pub(super) fn parts(&self) -> Vec<Self> {
+        let part = |offsets: &[GroupOffset]| Self {
+            group: self.group.clone(),
+            kind: self.kind,
+            offsets: offsets.to_vec(),
+        };
+        self.offsets.chunks(OFFSETS_PER_COMMIT).map(part).collect()
+    }
+}
+
+/// A partition in which a group keeps another offset than the source's.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HeldOffset {
+    pub partition: PartitionId,
+    pub source: i64,
+    pub here: Option<i64>,
+    /// Whether `here` is the progress of a consumer in this cluster. If not, the group's members keep the copy out.
+    pub is_own: bool,
+}
+
+/// Makes one attempt to commit a copy at its coordinator.
+pub(super) async fn send(broker: &Arc<Broker>, copy: &GroupOffsets) -> Result<Vec<HeldOffset>, ServiceError> {
+    let mut held = Vec::new();
+    for offsets in copy.parts() {
+        let call = CopyOffsets { offsets: offsets.clone(), replaces: false };
+        match call.send(broker, coordinator_of(&copy.group)).await {
+            Err(error) if error.error == ErrorCode::UnsupportedVersion => {
+                CommitMirrored { offsets }.send(broker, coordinator_of(&copy.group)).await?;
+            }
+            result => held.extend(result?),
+        }
+    }
+    Ok(held)
+}
+
+/// Serves `CopyOffsets` on the coordinator.
+pub(super) async fn commit(
+    broker: &Arc<Broker>,
+    copied: GroupOffsets,
+    replaces: bool,
+) -> Result<Vec<HeldOffset>, ServiceError> {
     let offsets = copied.offsets.into_iter().filter_map(|source| {
         let topic = broker.partitions.topic_by_id(source.partition.topic_id);
         let Some(topic) = topic else { return Some(Err(GroupError::NotAvailable)) };
@@ -81,23 +127,72 @@ pub(super) async fn commit(broker: &Arc<Broker>, copied: GroupOffsets) -> Result
     };
     if copied.kind == GroupKind::Consumer {
         groups.admit_commit(broker, &context, commit)?;
-        let committed = groups.execute(broker, &group, |it, now_ms, outcome| {
-            it.commit_mirrored(&group, &offsets, now_ms, outcome)
+        let held = groups.execute(broker, &group, |coordinator, now_ms, outcome| {
+            if replaces {
+                coordinator.release_to_mirror(&group, &offsets, now_ms, outcome)?;
+            }
+            coordinator.commit_mirrored(&group, &offsets, now_ms, outcome)?;
+            Ok(held_offsets(coordinator, &group, &offsets))
         });
-        return Ok(committed.await?);
+        return Ok(held.await?);
     }
-    if offsets.is_empty() || crate::groups::has_other_consumers(broker, &group) {
-        return Ok(());
+    if offsets.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let has_other_consumers = crate::groups::has_other_consumers(broker, &group);
+    if has_other_consumers && replaces {
+        return Err(GroupError::NonEmptyGroup.into());
     }
     feature_levels::raise(broker, (QUEUES, 1)).await?;
     groups.admit_commit(broker, &context, commit)?;
-    if groups
-        .execute(broker, &group, |it, now_ms, outcome| it.advance_mirrored(&group, &offsets, now_ms, outcome))
-        .await?
-    {
+    let advanced = groups.execute(broker, &group, |coordinator, now_ms, outcome| {
+        let has_moved = if replaces {
+            coordinator.reset_mirrored(&group, &offsets, now_ms, outcome)?
+        } else {
+            !has_other_consumers && coordinator.advance_mirrored(&group, &offsets, now_ms, outcome)?
+        };
+        Ok((has_moved, held_starts(coordinator, &group, &offsets)))
+    });
+    let (has_moved, held) = advanced.await?;
+    if has_moved {
         notify_leaders(broker, &group).await;
     }
-    Ok(())
+    Ok(held)
+}
+
+fn held_offsets(coordinator: &Coordinator, group: &str, offsets: &[PartitionCommit]) -> Vec<HeldOffset> {
+    let mut held = Vec::new();
+    for commit in offsets {
+        let here = coordinator.committed_offset(group, &commit.topic, commit.partition);
+        if here != Some(commit.offset) {
+            held.push(HeldOffset {
+                partition: PartitionId::new(commit.topic_id, commit.partition),
+                source: commit.offset,
+                here,
+                is_own: coordinator.has_own_offset(group, commit),
+            });
+        }
+    }
+    held
+}
+
+fn held_starts(coordinator: &Coordinator, group: &str, offsets: &[PartitionCommit]) -> Vec<HeldOffset> {
+    let progress = coordinator.ledger().progress_by_partition(group);
+    let mut held = Vec::new();
+    for commit in offsets {
+        let partition = PartitionId::new(commit.topic_id, commit.partition);
+        let here = progress.get(&partition).map(|progress| progress.start);
+        if here != Some(commit.offset) {
+            held.push(HeldOffset {
+                partition,
+                source: commit.offset,
+                here,
+                is_own: here > Some(commit.offset),
+            });
+        }
+    }
+    held
 }
 
 /// Applies a share group's settings, unless it has others here. A dead-letter destination is left out, because it needs a

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::{
     Mirrors,
     calls::PullProgress,
+    readiness::Findings,
     report::Severity,
     view::{self, MirroredTopic},
 };
@@ -110,6 +111,9 @@ pub struct SourceReport {
     pub offsets_problem: Option<String>,
     /// What each promotion waits for.
     pub promotions: BTreeMap<i64, String>,
+    /// Whether an operator waits for new `findings`.
+    pub(super) is_reading_requested: bool,
+    pub findings: Option<Arc<Findings>>,
     /// When this node began to supervise the mirror.
     pub(crate) since: Option<Instant>,
 }

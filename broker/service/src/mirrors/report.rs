@@ -1,4 +1,4 @@
-//! What the operations on mirrors return. Nodes exchange these types, so their fields must not change.
+//! What the operations on mirrors return. Nodes exchange these types, so their encoded fields must not change.
 
 use std::collections::BTreeMap;
 
@@ -48,6 +48,19 @@ pub struct MirrorStatus {
     pub topics: Vec<TopicStatus>,
     /// The source's topics that match the patterns and cannot be copied, with the reason.
     pub skipped: BTreeMap<String, String>,
+    #[serde(skip)]
+    pub uncopied_groups: Vec<UncopiedGroup>,
+    /// The stopped groups whose offsets were copied without waiting for a partition that has an error.
+    #[serde(skip)]
+    pub groups_ahead: Vec<String>,
+}
+
+/// A group that is in use in both clusters, so that its offsets here do not follow the source's.
+#[derive(Clone, Debug)]
+pub struct UncopiedGroup {
+    pub group: String,
+    pub topics: Vec<String>,
+    pub reason: String,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -68,6 +81,9 @@ pub struct TopicStatus {
     pub note: Option<String>,
     /// The partitions that are not being copied.
     pub problems: Vec<PartitionProblem>,
+    /// For a stopped topic, where the copy of each partition ends.
+    #[serde(skip)]
+    pub ends: Option<Vec<i64>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -6,11 +6,11 @@ use consumer_groups::assigned::PartitionId;
 use log_store::config::MirrorState;
 
 use super::{
-    Mirrors,
+    Mirrors, group_notes,
     progress::{self, PartitionProgress, SourceReport},
     report::{MirrorStatus, PartitionProblem, Severity, TopicState, TopicStatus},
     settings,
-    view::{Mirror, MirroredTopic},
+    view::{self, Mirror, MirroredTopic},
 };
 use crate::{broker::Broker, lock};
 
@@ -31,12 +31,13 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
         name: name.clone(),
         state: TopicState::Stopped,
         partitions: stopped.ends.len(),
-        lag: report.later_writes.get(name).copied(),
+        lag: report.later_writes.get(name).copied().filter(|_| !mirror.excludes(name)),
         behind_ms: None,
         missed: stopped.missed,
         open_transactions: 0,
         note: None,
         problems: Vec::new(),
+        ends: None,
     }));
     topics.sort_by(|one, next| one.name.cmp(&next.name));
     let is_held_up = report.offsets_problem.is_some() && mirror.copied().next().is_some();
@@ -56,6 +57,20 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
         groups: report.groups,
         topics,
         skipped,
+        uncopied_groups: Vec::new(),
+        groups_ahead: Vec::new(),
+    }
+}
+
+/// Fills in what the controller does not send, because each node has it in its metadata.
+pub(super) fn add_stored(broker: &Broker, status: &mut MirrorStatus) {
+    let view = view::current(broker);
+    let Some(mirror) = view.mirrors.get(&status.name) else { return };
+    let noted = group_notes::current(broker, mirror);
+    status.uncopied_groups = noted.uncopied;
+    status.groups_ahead = noted.ahead;
+    for topic in &mut status.topics {
+        topic.ends = mirror.stopped.get(&topic.name).map(|stopped| stopped.ends.clone());
     }
 }
 
@@ -94,5 +109,6 @@ fn mirrored(
         open_transactions: partitions().flatten().map(|it| it.open_transactions).sum(),
         note: note.cloned(),
         problems: problems.collect(),
+        ends: None,
     }
 }

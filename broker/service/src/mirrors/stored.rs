@@ -3,6 +3,7 @@
 //! ```text
 //!  mirror/NAME              `StoredMirror`
 //!  stopped/NAME/TOPIC       `StoppedTopic`, until the mirror is deleted
+//!  group/NAME/GROUP         `GroupNote`, likewise
 //!  topic/ID                 `StoredTopic`, while the topic is mirrored
 //!  partition/ID/INDEX       `StoredPartition`, likewise
 //! ```

@@ -10,17 +10,15 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{
-    GroupOffsets, Mirror, MirroredTopic, PartitionProgress, SourceReport, SourceTopic, View,
-    replica::Replica, source::Source,
+    GroupNotes, GroupOffsets, HeldOffset, Mirror, MirroredTopic, PartitionProgress, SourceReport,
+    SourceTopic, View, replica::Replica, source::Source, stopped::StoppedCopies,
 };
 use crate::{
     broker::Broker,
     error::ServiceError,
-    groups::coordinator_of,
     lock,
     memory::Budget,
-    mirrors::{Mirrors, calls::CommitMirrored, changes, groups, progress, topics, view},
-    rpc::Call,
+    mirrors::{Mirrors, changes, group_notes, groups, progress, topics, view},
 };
 
 /// The time at which a topic last caught up is stored this often, or four times in a compacted topic's `delete.retention.ms`.
@@ -147,12 +145,40 @@ impl Host {
         lock(&self.0.state::<Mirrors>().reports).get(mirror)?.skipped.get(topic).cloned()
     }
 
-    /// Makes one attempt.
-    pub fn commit(&self, offsets: GroupOffsets) -> BoxFuture<'_, Result<(), ServiceError>> {
-        Box::pin(async move {
-            let group = offsets.group.clone();
-            CommitMirrored { offsets }.send(&self.0, coordinator_of(&group)).await
-        })
+    /// Makes one attempt, and returns the offsets that the coordinator has not taken.
+    pub fn commit<'a>(
+        &'a self,
+        copy: &'a GroupOffsets,
+    ) -> BoxFuture<'a, Result<Vec<HeldOffset>, ServiceError>> {
+        Box::pin(groups::send(&self.0, copy))
+    }
+
+    pub fn group_notes(&self, mirror: &str) -> GroupNotes {
+        group_notes::read(&self.0.node.metadata(), mirror)
+    }
+
+    /// Replaces all notes of the mirror, if they have changed.
+    pub fn store_group_notes<'a>(
+        &'a self,
+        mirror: &'a str,
+        notes: GroupNotes,
+    ) -> BoxFuture<'a, Result<(), ServiceError>> {
+        Box::pin(group_notes::store(&self.0, mirror, notes))
+    }
+
+    /// Whether an operator waits for [`SourceReport::findings`].
+    pub fn is_reading_requested(&self, mirror: &str) -> bool {
+        lock(&self.0.state::<Mirrors>().reports).get(mirror).is_some_and(|report| report.is_reading_requested)
+    }
+
+    /// Like [`Host::is_reading_requested`], for the caller that begins the reading.
+    pub fn take_reading_request(&self, mirror: &str) -> bool {
+        let mut reports = lock(&self.0.state::<Mirrors>().reports);
+        reports.get_mut(mirror).is_some_and(|report| std::mem::take(&mut report.is_reading_requested))
+    }
+
+    pub fn stopped_copies(&self, mirror: &Mirror) -> StoppedCopies {
+        StoppedCopies::of(&self.0, mirror)
     }
 
     /// Applies a share group's settings, unless it has some here.

@@ -1,15 +1,22 @@
 //! What the operations need from the `mirror` crate, which has the Kafka client.
 
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
-use super::{Comparison, Mirror, Settings, SourceTopic, replica::LocalLog};
+use super::{Comparison, Mirror, Settings, SourceTopic, replica::LocalLog, stopped::StoppedCopies};
 use crate::error::ServiceError;
 
 pub trait Source: Send + Sync {
+    /// See [`super::cutover::late_writes`].
+    fn late_writes(
+        &self,
+        mirror: Arc<Mirror>,
+        copies: StoppedCopies,
+    ) -> BoxFuture<'static, Result<BTreeMap<String, Option<i64>>, String>>;
+
     /// Looks at a source for which there is no mirror yet.
     fn survey(&self, settings: Arc<Settings>) -> BoxFuture<'static, Result<Survey, String>>;
 

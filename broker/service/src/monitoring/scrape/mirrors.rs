@@ -4,7 +4,7 @@ use super::families::Families;
 use crate::{
     broker::Broker,
     lock,
-    mirrors::{Mirrors, Severity, progress, view},
+    mirrors::{Mirrors, Severity, group_notes, progress, view},
 };
 
 pub(super) fn add(broker: &Broker, families: &mut Families) {
@@ -12,6 +12,13 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
     let now_ms = broker.clock.now_ms();
     let is_controller = broker.node.handles_metadata_changes();
     for (name, mirror) in &view::current(broker).mirrors {
+        if is_controller && let Some(report) = lock(&state.reports).get(name) {
+            for (topic, count) in &report.later_writes {
+                let help = "Offsets that the source has beyond the copy of a stopped topic";
+                let labels = [("mirror", name.as_str()), ("topic", topic.as_str())];
+                families.add("alluvium_mirror_late_offsets", "gauge", help, &labels, *count as f64);
+            }
+        }
         if mirror.topics.is_empty() && (!mirror.adds_topics() || mirror.stopped().next().is_some()) {
             continue;
         }
@@ -55,6 +62,9 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
             continue;
         }
         gauge("alluvium_mirror_paused", "Whether a mirror is paused", &of_mirror, mirror.is_paused().into());
+        let help = "Groups that are in use in both clusters, so that their offsets are not being copied";
+        let uncopied = group_notes::current(broker, mirror).uncopied.len();
+        gauge("alluvium_mirror_uncopied_groups", help, &of_mirror, uncopied as f64);
         let Some(report) = lock(&state.reports).get(name).cloned() else { continue };
         let help = "Whether the source responded to the last request for its topics";
         gauge("alluvium_mirror_source_up", help, &of_mirror, report.error.is_none().into());

@@ -1,0 +1,63 @@
+//! The stopped topics of a mirror, for the check for late writes at the source.
+
+use std::sync::Arc;
+
+use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
+use uuid::Uuid;
+
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    mirrors::{calls::ReadOwnBatch, view::Mirror},
+    rpc::{Call, routing::RouteTarget},
+};
+
+pub struct StoppedCopy {
+    pub name: Arc<str>,
+    pub id: Uuid,
+    pub source_id: Uuid,
+    /// Where the copy of each partition ends.
+    pub ends: Vec<i64>,
+}
+
+pub struct StoppedCopies {
+    broker: Arc<Broker>,
+    /// Those that clients use here. A topic that is deleted, excluded or in a mirror's hands again is left out.
+    pub topics: Vec<StoppedCopy>,
+}
+
+impl StoppedCopies {
+    pub(super) fn of(broker: &Arc<Broker>, mirror: &Mirror) -> Self {
+        let mut topics = Vec::new();
+        for (name, stopped) in &mirror.stopped {
+            let local = broker.partitions.topic_by_id(stopped.id);
+            if local.is_some_and(|topic| topic.config.mirror.is_none()) && !mirror.excludes(name) {
+                topics.push(StoppedCopy {
+                    name: name.as_str().into(),
+                    id: stopped.id,
+                    source_id: stopped.source_id,
+                    ends: stopped.ends.clone(),
+                });
+            }
+        }
+        Self { broker: Arc::clone(broker), topics }
+    }
+
+    /// This cluster's first batch from `offset` on. `None` if its log does not contain that offset.
+    pub async fn batch_at(&self, partition: PartitionId, offset: i64) -> Result<Option<Bytes>, ServiceError> {
+        let topic =
+            self.broker.partitions.topic_by_id(partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+        if topic.check_partition(partition.index).is_err() {
+            return Ok(None);
+        }
+
+        let leader = RouteTarget::Leader(&topic.info, partition.index);
+        match (ReadOwnBatch { partition, offset }).send(&self.broker, leader).await {
+            // With a node that old, no source can be following this cluster's log.
+            Err(error) if error.error == ErrorCode::UnsupportedVersion => Ok(None),
+            result => result,
+        }
+    }
+}
