@@ -461,6 +461,29 @@ tests:
             exp_annotations:
               summary: "mirror skips has failed partitions or skipped topics"
               runbook: manual/operate/runbooks.md#alluviummirrorfailed
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_mirror_uncopied_groups{instance="a",mirror="trial"}', values: '2x10'}
+      - {series: 'alluvium_mirror_uncopied_groups{instance="a",mirror="brief"}', values: '1x2 0x8'}
+      - {series: 'alluvium_mirror_late_offsets{instance="a",mirror="old",topic="late"}', values: '0x2 50x8'}
+      - {series: 'alluvium_mirror_late_offsets{instance="a",mirror="old",topic="clean"}', values: '0x10'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: AlluviumMirrorLateWrites
+      - eval_time: 5m
+        alertname: AlluviumMirrorLateWrites
+        exp_alerts:
+          - exp_labels: {mirror: "old", topic: "late", severity: "page"}
+            exp_annotations:
+              summary: "the source of mirror old has 50 offsets beyond the stopped topic late"
+              runbook: manual/operate/runbooks.md#alluviummirrorlatewrites
+      - eval_time: 6m
+        alertname: AlluviumMirrorGroupsNotCopied
+        exp_alerts:
+          - exp_labels: {mirror: "trial", severity: "ticket"}
+            exp_annotations:
+              summary: "mirror trial does not copy the offsets of 2 groups that are in use in both clusters"
+              runbook: manual/operate/runbooks.md#alluviummirrorgroupsnotcopied
   # Offsets are missed while the controller changes. The alert ends after an hour.
   - interval: 1m
     input_series:

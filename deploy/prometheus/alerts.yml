@@ -220,6 +220,20 @@ groups:
         annotations:
           summary: "the group offsets of mirror {{ $labels.mirror }} are {{ $value | humanizeDuration }} old"
           runbook: manual/operate/runbooks.md#alluviummirroroffsetsstale
+      - alert: AlluviumMirrorGroupsNotCopied
+        expr: max by (job, cluster, namespace, service, mirror) (alluvium_mirror_uncopied_groups) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "mirror {{ $labels.mirror }} does not copy the offsets of {{ $value }} groups that are in use in both clusters"
+          runbook: manual/operate/runbooks.md#alluviummirrorgroupsnotcopied
+      - alert: AlluviumMirrorLateWrites
+        expr: max by (job, cluster, namespace, service, mirror, topic) (alluvium_mirror_late_offsets) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "the source of mirror {{ $labels.mirror }} has {{ $value }} offsets beyond the stopped topic {{ $labels.topic }}"
+          runbook: manual/operate/runbooks.md#alluviummirrorlatewrites
       - alert: AlluviumMirrorMissedOffsets
         expr: |
           # The series moves with the controller, so delta() would miss an increase during an election.
