@@ -1,9 +1,11 @@
 //! Mirrors, tested against the real binary. The source is another Alluvium, a real Kafka (`kafka`), or a scripted broker
 //! for logs and faults that neither produces on demand (`scripted`).
 
+mod acls;
 mod cluster;
 mod copying;
 mod cutover;
+mod definitions;
 mod divergence;
 mod groups;
 mod guard;

@@ -80,8 +80,9 @@ fn a_queue_without_its_dead_letter_topic_drops_nothing() {
     source.ok("queue create tasks --partitions 1 --attempts 1");
     source.ok("group config tasks share.record.ttl.ms=3600000 share.record.lock.duration.ms=600000");
     source.write("tasks", "a");
-    target.mirror(&source);
+    target.ok(&format!("mirror create m --from {} --exclude-topics tasks.dead", source.bootstrap()));
     target.wait_for_copy(&source, "tasks", 1);
+    target.wait_for_definition_problem("'tasks.dead' is not mirrored");
 
     let policy = |name: &str| {
         let rows = target.ok("group config tasks -O jsonl");

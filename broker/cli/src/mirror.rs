@@ -134,6 +134,9 @@ pub(super) struct CreateArgs {
     /// Do not copy the offsets of these groups
     #[arg(long, value_name = "REGEX,..")]
     exclude_groups: Option<String>,
+    /// Follow the source's ACLs, including their removals
+    #[arg(long)]
+    acls: bool,
     /// Any setting of a mirror, such as max.bytes.per.second=50MB
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -305,6 +308,7 @@ async fn create(context: &Context, arguments: CreateArgs) -> Result<Report, Fail
         ("topics.exclude", arguments.exclude_topics),
         ("groups", arguments.groups),
         ("groups.exclude", arguments.exclude_groups),
+        ("acls.enable", arguments.acls.then(|| true.to_string())),
     ] {
         settings.extend(value.map(|it| (name.to_owned(), it)));
     }

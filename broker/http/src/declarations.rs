@@ -1,20 +1,23 @@
-//! Lists what Kafka's protocol cannot describe, for `alluvium cluster export`.
+//! Lists what Kafka's protocol cannot describe, for `alluvium cluster export` and for the mirrors of other clusters.
 
 use std::collections::BTreeMap;
 
 use alluvium_service::operations::{
     amqp::{self, Destination},
+    mirrors::definitions::{self, DefinitionsResponse},
     queues,
     sqs::{self, attributes},
 };
 use axum::Json;
+use bytes::Bytes;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{Reply, User, exchanges::arguments_as_json, openapi::routes};
+use crate::{Reply, User, body, exchanges::arguments_as_json, openapi::routes};
 
 routes! {
     get "/v1/declarations" => list_declarations,
+    post "/v1/declarations/export" => export_declarations,
 }
 
 /// An AMQP object's `arguments` are null if one has a type that JSON lacks.
@@ -75,4 +78,13 @@ async fn list_declarations(user: User) -> Reply<Declarations> {
         })
     });
     Ok(Json(Declarations { queues, groups, exchanges: exchanges.collect(), bindings: bindings.collect() }))
+}
+
+/// Export the definitions of some queues for a mirror
+///
+/// The mirror of another cluster sends this. Both bodies are internal to Alluvium: use `GET /v1/declarations` instead.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/declarations/export", request_body = Object,
+    responses((status = 200, body = Object), (status = "default", body = crate::Failure))))]
+async fn export_declarations(user: User, request: Bytes) -> Reply<DefinitionsResponse> {
+    Ok(Json(definitions::export_definitions(&user, body::parse(&request)?).await?))
 }

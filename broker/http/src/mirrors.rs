@@ -67,6 +67,8 @@ struct Mirror {
     /// The stopped groups whose offsets were copied without waiting for a partition that has an error. After a failover, they
     /// may skip input whose output is missing.
     groups_ahead: Vec<String>,
+    /// Why definitions of queues, or ACLs, do not follow the source.
+    definition_problems: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -134,6 +136,7 @@ impl From<mirrors::MirrorStatus> for Mirror {
             skipped: mirror.skipped,
             uncopied_groups: mirror.uncopied_groups.into_iter().map(MirrorUncopiedGroup::from).collect(),
             groups_ahead: mirror.groups_ahead,
+            definition_problems: mirror.definition_problems,
         }
     }
 }

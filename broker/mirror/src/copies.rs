@@ -41,10 +41,6 @@ impl Copies {
         self.approved.len()
     }
 
-    pub(crate) fn has(&self, group: &str) -> bool {
-        self.approved.contains_key(group)
-    }
-
     /// Takes all offsets of a reading whose records are here.
     pub(crate) fn approve(&mut self, reading: &Reading, progress: &Progress) {
         let is_complete = reading.groups.problem.is_none();

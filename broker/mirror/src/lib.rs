@@ -3,15 +3,18 @@
 //! ```text
 //!  every node       `copier` ── places the partitions that this node leads ──> a `session` for each source broker
 //!                                                                                └ a `follower` for each partition
-//!  the controller   `supervisor` ── `topics` and `late_writes` every 5 s;  `offsets` and `promotion` in rounds
+//!  the controller   `supervisor` ── `topics` and `late_writes` every 5 s;  `definitions` and `acls` every 2 s;
+//!                                   `offsets` and `promotion` in rounds
 //!  on request       `survey` before a creation;  `compare` for a verification
 //! ```
 //! All of it runs on one thread, and reaches the source through `source`. `alluvium_service::mirrors` has the state in
 //! this cluster, and the invariants. `deploy/manual/operate/mirrors.md` is the manual.
 
+mod acls;
 mod compare;
 mod copier;
 mod copies;
+mod definitions;
 mod fingerprint;
 mod follower;
 mod groups;

@@ -9,15 +9,9 @@
 //! An application may delete its input once it has committed, as Kafka Streams does. So the logs here follow only those
 //! log start offsets of the source that were seen before a fully copied reading began (but see `limit_start_delay`).
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use alluvium_service::operations::mirrors::{
-    Findings, GroupKind, GroupOffsets, Mirror, Obstacle, PartitionId,
-};
+use alluvium_service::operations::mirrors::{Findings, GroupOffsets, Mirror, Obstacle, PartitionId};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
@@ -28,7 +22,6 @@ use crate::{
     promotion::{self, Promotions},
     readings::{Arrived, Cause, Local, Progress, Reading, Readings},
     source::Source,
-    topics,
 };
 
 /// Unchanged offsets are sent again this often, because their group may have had members here, or they were deleted.
@@ -36,8 +29,6 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a round waits for the records of its own reading.
 const ROUND_WAIT: Duration = Duration::from_millis(600);
 const CONCURRENT_COMMITS: usize = 128;
-/// Kafka's ID of the source of a value that is set on a group.
-const GROUP_OVERRIDE: i8 = 8;
 
 struct OffsetCopier<'a> {
     context: &'a Context,
@@ -47,8 +38,6 @@ struct OffsetCopier<'a> {
     copies: Copies,
     /// When all copies were last sent.
     resent: Instant,
-    /// The share groups whose settings have been copied.
-    configured: HashSet<String>,
     /// The source's new log start offsets, as of the last round.
     starts: Vec<(PartitionId, i64)>,
 }
@@ -62,7 +51,6 @@ pub(crate) async fn run(context: &Context) {
         readings: Readings::default(),
         copies: Copies::default(),
         resent: Instant::now(),
-        configured: HashSet::new(),
         starts: Vec::new(),
     };
     loop {
@@ -116,17 +104,20 @@ impl OffsetCopier<'_> {
             self.resent = latest.began;
         }
         let due = self.copies.due(resends_all);
-        self.configured.retain(|group| self.copies.has(group));
-        let settings_error = self.copy_settings(&due).await.err();
+        let mut definitions_error = None;
+        context.host.report(&context.name, |report| {
+            report.share_groups = latest.share_groups();
+            definitions_error = report.definitions_error.clone().or_else(|| report.acls_error.clone());
+        });
         let errors = self.commit(due).await;
         self.copies.update_notes(&latest);
         self.store_notes().await?;
 
-        let error = settings_error.as_ref().or(errors.values().next()).or(latest.groups.problem.as_ref());
+        let error = errors.values().next().or(latest.groups.problem.as_ref());
         self.conclude(arrived, error.cloned()).await;
 
         if is_checked {
-            obstacles.extend(settings_error.map(Obstacle::of_source));
+            obstacles.extend(definitions_error.map(Obstacle::of_source));
             obstacles.extend(promotion::offset_obstacles(&latest, &self.copies, &errors));
         }
         promotion::advance(context, &latest, &obstacles).await;
@@ -291,38 +282,5 @@ impl OffsetCopier<'_> {
             }
         }
         errors
-    }
-
-    async fn copy_settings(&mut self, copies: &[GroupOffsets]) -> Result<(), String> {
-        let new =
-            copies.iter().filter(|it| it.kind == GroupKind::Share && !self.configured.contains(&it.group));
-        let names: Vec<_> = new.map(|copy| copy.group.as_str()).collect();
-        for result in topics::describe_configs(&self.source, topics::GROUP, &names).await? {
-            let group = result.resource_name.to_string();
-            let own = result.configs.iter().filter(|it| it.config_source == GROUP_OVERRIDE);
-            let settings: BTreeMap<_, _> = own
-                .filter_map(|config| Some((config.name.to_string(), config.value.as_ref()?.to_string())))
-                .collect();
-            match self.context.host.copy_group_settings(&group, settings).await {
-                Err(error) if error.error.is_retriable() => return Err(error.reason),
-                Err(error) => tracing::warn!(
-                    mirror = self.context.name,
-                    group,
-                    "the group's settings are not copied: {}",
-                    error.reason
-                ),
-                Ok(()) if result.error_code != 0 => {
-                    tracing::warn!(
-                        mirror = self.context.name,
-                        group,
-                        "the group's settings are not copied: {}",
-                        crate::source::explain(result.error_code)
-                    );
-                }
-                Ok(()) => {}
-            }
-            self.configured.insert(group);
-        }
-        Ok(())
     }
 }

@@ -9,9 +9,15 @@
 //! - If only partitions with errors are missing, the reading is `overdue`. Its offsets then go to the groups that have
 //!   stopped, so that those can move. A failover names them.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
-use alluvium_service::operations::mirrors::{Mirror, MirroredTopic, PartitionId, PartitionProgress};
+use alluvium_service::operations::mirrors::{
+    GroupKind, Mirror, MirroredTopic, PartitionId, PartitionProgress,
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -42,6 +48,19 @@ pub(crate) struct Reading {
     pub(crate) ends: HashMap<Key, i64>,
     /// The source's new log start offsets, as of before the reads.
     pub(crate) starts: Vec<(PartitionId, i64)>,
+}
+
+impl Reading {
+    /// Those with offsets in the mirrored topics.
+    pub(crate) fn share_groups(&self) -> BTreeSet<String> {
+        let mut groups = BTreeSet::new();
+        for group in self.groups.all.iter().filter(|group| group.kind == GroupKind::Share) {
+            if group.offsets.iter().any(|((topic, _), ..)| self.mirror.topics.contains_key(topic)) {
+                groups.insert(group.id.to_string());
+            }
+        }
+        groups
+    }
 }
 
 /// This cluster, after the latest reading.

@@ -31,6 +31,7 @@ pub(crate) mod error;
 mod handover;
 mod owner;
 pub(crate) mod policy;
+pub(crate) mod portable;
 mod rates;
 pub(crate) mod reader;
 mod redrive;

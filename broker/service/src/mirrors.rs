@@ -18,9 +18,12 @@
 //! 4. The loss of a source topic deletes nothing here.
 //! 5. A failed partition or a hung source stops nothing else.
 
+mod acls;
 pub mod api;
 mod calls;
 mod changes;
+mod copied;
+mod definitions;
 mod exclusions;
 pub(crate) mod group_notes;
 mod groups;
@@ -50,12 +53,15 @@ use self::{
     progress::{Progress, SourceReport},
     view::View,
 };
-use crate::{broker::Broker, error::ServiceError, topics::creation::NameClaim};
+use crate::{
+    admin::api::security::AclCopier, broker::Broker, error::ServiceError, topics::creation::NameClaim,
+};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Mirrors::default());
     broker.add_task("stopping mirrors", stopping::run);
     broker.extend::<dyn NameClaim>(&topics::WantedNames);
+    broker.extend::<dyn AclCopier>(&acls::CopiedAcls);
     calls::register(broker);
 }
 

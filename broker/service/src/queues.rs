@@ -512,9 +512,15 @@ impl Queues {
         }
         let consumer = match absent {
             Absent::Leave => return Ok(None),
+            // A mirror moves the start offsets of a queue only while that is not loaded.
+            Absent::Count if topic.config.mirror.is_some() => return Ok(None),
             Absent::Load | Absent::Count => None,
             Absent::Begin(consumer) => Some(consumer),
         };
+        // Each attempt of a job is a record.
+        if topic.config.has_jobs && **topic.name() == *group {
+            topic.require_unmirrored()?;
+        }
         let anybody = matches!(absent, Absent::Load).then(Principal::anonymous);
         self.memory.check(broker, consumer.map(|it| it.user).or(anybody.as_ref()))?;
         self.unloaded.forget(group, Some(id));

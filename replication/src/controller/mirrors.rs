@@ -49,6 +49,7 @@ fn records_for(edits: MirrorEdits, image: &MetadataImage) -> Vec<MetadataRecord>
             records.push(MetadataRecord::Topic(TopicInfo { configs, ..(**topic).clone() }));
         }
     }
+    records.extend(edits.records);
     for key in edits.removed {
         records.push(MetadataRecord::MirrorEntry { key, value: None });
     }

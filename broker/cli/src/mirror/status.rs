@@ -29,7 +29,7 @@ const COLUMNS: [Column; 14] = [
     Column::left("ENDS", "ends").wide(),
 ];
 /// The fields of a mirror that each of its rows repeats.
-const MIRROR_FIELDS: [&str; 9] = [
+const MIRROR_FIELDS: [&str; 10] = [
     "source_cluster_id",
     "paused",
     "adds_topics",
@@ -39,6 +39,7 @@ const MIRROR_FIELDS: [&str; 9] = [
     "groups",
     "uncopied_groups",
     "groups_ahead",
+    "definition_problems",
 ];
 
 pub(super) async fn run(context: &Context, name: Option<String>, urls: UrlArgs) -> Result<Report, Failure> {
@@ -127,6 +128,15 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
         failures.push(unhealthy("SKIPPED", topic, not_copied(topic, text(reason))));
     }
     failures.extend(items(&mirror["uncopied_groups"]).iter().map(uncopied_group));
+    if standstill.is_none() {
+        for problem in items(&mirror["definition_problems"]) {
+            failures.push(unhealthy(
+                "DEFINITION_NOT_COPIED",
+                name,
+                format!("mirror '{name}': {}", text(problem)),
+            ));
+        }
+    }
     if rows.is_empty() {
         rows.push(json!({"topic": null, "state": null, "reason": standstill.as_deref().unwrap_or("the mirror has no topics")}));
     }

@@ -1,5 +1,7 @@
 //! The user on whose behalf the broker acts later, and the permissions that this takes.
 
+pub(crate) mod portable;
+
 use std::net::IpAddr;
 
 use alluvium_protocol::ErrorCode;

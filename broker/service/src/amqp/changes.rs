@@ -57,7 +57,7 @@ pub(crate) struct Plan {
     pub(super) ended: Vec<EndedQueue>,
 }
 
-fn encode(value: &impl Serialize) -> Bytes {
+pub(super) fn encode(value: &impl Serialize) -> Bytes {
     postcard::to_stdvec(value).expect("these types can be encoded").into()
 }
 

@@ -145,7 +145,10 @@ fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
             let used = used.entry(topic_id).or_insert(now);
             // Workers may leave because they get nothing, and the backlog must not go with them.
             let pauses = GroupSettings::of(&broker.config, &image, &queue.storage.topic).pauses();
-            if topology.consumer_count(&queue.name) > 0 || !pauses.active(now_ms).is_empty() {
+            // The consumers of a mirrored queue are at the source.
+            let is_mirrored =
+                broker.partitions.topic_by_id(topic_id).is_some_and(|topic| topic.config.mirror.is_some());
+            if is_mirrored || topology.consumer_count(&queue.name) > 0 || !pauses.active(now_ms).is_empty() {
                 *used = now + INTERVAL;
             }
             now - *used >= Duration::from_millis(ms.unsigned_abs())

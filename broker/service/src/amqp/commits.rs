@@ -13,8 +13,8 @@ use super::{
 };
 use crate::{broker::Broker, error::ServiceError, feature_levels, group_commit::GroupCommit};
 
-const MAX_DEFINITIONS: usize = 100_000;
-const MAX_DEFINITION_BYTES: usize = 4 << 10;
+pub(super) const MAX_DEFINITIONS: usize = 100_000;
+pub(super) const MAX_DEFINITION_BYTES: usize = 4 << 10;
 /// The outer error is a fault of the cluster, and the inner one a mistake of the client.
 pub(crate) type Changed<T = ()> = Result<Result<T, AmqpError>, ServiceError>;
 

@@ -10,6 +10,7 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use futures_util::future::join_all;
+use log_store::config::MIRROR_STATE;
 use replication::metadata::MetadataImage;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
@@ -247,10 +248,12 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
             };
             id.map_or_else(has_own_configs, |id| id == topic.id)
         });
-        if own.is_some_and(|it| it.require_unprotected().is_err()) {
+        if own.is_some_and(|topic| {
+            topic.require_unprotected().is_err() || topic.configs.contains_key(MIRROR_STATE)
+        }) {
             tracing::info!(
                 topic = name,
-                "a temporary queue has ended; its topic stays, because it is protected"
+                "a temporary queue has ended; its topic stays, because it is protected or mirrored"
             );
             if let Some(id) = id {
                 broker.state::<Amqp>().controller.ended.take(id);

@@ -129,7 +129,7 @@ pub(super) fn mark_author(
     set_author(next, author);
 }
 
-fn set_author(settings: &mut Configs, author: Option<Author>) {
+pub(crate) fn set_author(settings: &mut Configs, author: Option<Author>) {
     settings.retain(|name, _| !name.starts_with(AUTHOR));
     let Some(author) = author else { return };
     let marks: Vec<_> = authored_values(settings).collect();

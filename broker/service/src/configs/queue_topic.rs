@@ -21,7 +21,7 @@ const RETENTION: [(&str, &str); 4] = [
 ];
 /// The mark among a named queue's settings that has the ID of the topic that it created. It is stored when `RETENTION` is about
 /// to change, which tells the same until then.
-const OWN_TOPIC: &str = "internal.own.topic";
+pub(crate) const OWN_TOPIC: &str = "internal.own.topic";
 
 /// The settings of the topic that a queue creates.
 pub(crate) fn settings(queue: &str) -> impl Iterator<Item = (&str, &str)> {

@@ -116,6 +116,10 @@ impl Followed {
             broker.partitions.replica(topic, index).is_ok_and(|it| it.offsets().is_ok())
         };
         let Some(topic) = broker.partitions.topic_by_id(topic).filter(leads) else { return };
+        // The source's schedule submits the jobs of a mirrored queue.
+        if topic.config.mirror.is_some() {
+            return;
+        }
         let following_ms = self.ticks.after(now_ms).unwrap_or(i64::MAX);
         let from_ms = self.next_ms.load(Ordering::Relaxed).max(now_ms - catch_up_ms(&topic));
         let Some(tick_ms) = self.ticks.latest(from_ms, now_ms) else {
@@ -220,6 +224,6 @@ pub(crate) async fn run(broker: Weak<Broker>) {
 }
 
 /// The catalog entries of other features begin with a slash, which a schedule's name cannot contain.
-fn is_schedule(entry: &str) -> bool {
+pub(crate) fn is_schedule(entry: &str) -> bool {
     !entry.starts_with('/')
 }

@@ -98,6 +98,7 @@ impl Writer {
         loop {
             let topic = self.broker.partitions.topic_by_id(self.indexed.partition.topic_id());
             let topic = topic.ok_or(ErrorCode::UnknownTopicId)?;
+            topic.require_unmirrored()?;
             let end = self.catch_up(&topic).await?;
             let mut requests = self.indexed.inbox.take();
             if requests.is_empty() {

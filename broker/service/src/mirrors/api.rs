@@ -1,6 +1,7 @@
 //! The operations on mirrors. Changes require ALTER on the cluster, and the status requires DESCRIBE.
 
 pub mod cutover;
+pub mod definitions;
 pub mod host;
 pub mod replica;
 pub mod source;
@@ -71,6 +72,7 @@ pub async fn create(
         )));
     }
     let parsed = Settings::parse(&settings)?;
+    super::acls::authorize(caller, settings.get(super::acls::SETTING), is_dry_run).await?;
     caller.confirm_metadata().await?;
     if view::current(broker).mirrors.get(name).is_some_and(|it| it.stored.settings != settings) {
         return Err(super::changes::already_exists(name));
@@ -112,6 +114,7 @@ async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorSta
     for mirror in &mut mirrors {
         super::status::add_stored(&caller.broker, mirror);
     }
+    super::copied::add_problems(&caller.broker, &mut mirrors).await?;
     if access.is_allowed(Alter, CLUSTER) {
         return Ok(mirrors);
     }
@@ -120,6 +123,7 @@ async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorSta
     let hidden = |_| "the reason is shown to users with ALTER on the cluster".to_owned();
     for mirror in &mut mirrors {
         mirror.offsets_problem = mirror.offsets_problem.take().map(hidden);
+        mirror.definition_problems = mirror.definition_problems.drain(..).take(1).map(hidden).collect();
         mirror.topics.retain(|topic| access.may_describe_topic(&topic.name));
         for topic in &mut mirror.topics {
             topic.note = topic.note.take().map(hidden);
@@ -146,6 +150,8 @@ pub async fn alter(
     name: &str,
     settings: BTreeMap<String, Option<String>>,
 ) -> Result<(), ServiceError> {
+    super::acls::authorize(caller, settings.get(super::acls::SETTING).and_then(Option::as_ref), false)
+        .await?;
     change(caller, name, "alter a mirror", Change::Alter(settings)).await.map(drop)
 }
 

@@ -126,6 +126,7 @@ fn plan(
             let prefix = stored::stopped_key(name, "");
             edits.removed.extend(stored::under(image, &prefix).map(|(topic, _)| format!("{prefix}{topic}")));
             group_notes::replace(image, name, &GroupNotes::new(), edits);
+            super::copied::forget(image, name, edits);
             edits.removed.push(stored::mirror_key(name));
         }
         Change::Promote { topics, timeout_ms } => promote(mirror?, &topics, now_ms + timeout_ms, edits)?,

@@ -9,20 +9,13 @@ use consumer_groups::{
     request::{OffsetCommit, PartitionCommit},
 };
 use log_store::config::MirrorState;
-use replication::metadata::{Configs, features::QUEUES};
+use replication::metadata::features::QUEUES;
 use serde::{Deserialize, Serialize};
 
 use super::calls::{CommitMirrored, CopyOffsets};
 use crate::{
     broker::Broker,
     caller::Caller,
-    configs::{
-        api as configs,
-        group_settings::{
-            self, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELIVERY_LIMIT, LACKS_DEAD_LETTERS, TIME_TO_LIVE,
-        },
-        queue_policy::QueuePolicy,
-    },
     error::ServiceError,
     feature_levels,
     groups::{Groups, coordinator_of},
@@ -193,44 +186,4 @@ fn held_starts(coordinator: &Coordinator, group: &str, offsets: &[PartitionCommi
         }
     }
     held
-}
-
-/// Applies a share group's settings, unless it has others here. A dead-letter destination is left out, because it needs a
-/// user's permissions. So are the settings that would then drop records instead of moving them there.
-pub(super) async fn copy_settings(
-    broker: &Arc<Broker>,
-    group: &str,
-    mut settings: Configs,
-) -> Result<(), ServiceError> {
-    let has_dead_letters = settings.get(DEAD_LETTERS).is_some_and(|topic| !topic.is_empty())
-        || settings.contains_key(DEAD_LETTER_EXCHANGE);
-    settings.retain(|name, _| name.starts_with("share.") && group_settings::find(name).is_ok());
-    let mut wanted = settings.clone();
-    if has_dead_letters {
-        wanted.retain(|name, _| name != TIME_TO_LIVE && name != DELIVERY_LIMIT);
-    }
-
-    // An older version has copied all of them.
-    let mut current = QueuePolicy::of(broker, &broker.node.metadata(), group).own();
-    current.remove(replication::metadata::features::PAUSED);
-    if !current.is_empty() && current != settings && current != wanted {
-        return Ok(());
-    }
-
-    if current != wanted {
-        let values = settings
-            .keys()
-            .map(|name| (name.as_str().into(), wanted.get(name).map(|value| value.as_str().into())));
-        configs::alter(&Caller::of(broker), configs::GROUP, group, values.collect()).await?;
-    }
-
-    if has_dead_letters {
-        let mark = |current: &Configs| -> Result<Configs, ServiceError> {
-            let mut marked = current.clone();
-            marked.insert(LACKS_DEAD_LETTERS.to_owned(), true.to_string());
-            Ok(marked)
-        };
-        broker.node.alter_group(group.to_owned(), mark).await?;
-    }
-    Ok(())
 }

@@ -114,6 +114,14 @@ pub struct SourceReport {
     /// Whether an operator waits for new `findings`.
     pub(super) is_reading_requested: bool,
     pub findings: Option<Arc<Findings>>,
+    /// Those with offsets in the mirrored topics.
+    pub share_groups: std::collections::BTreeSet<String>,
+    /// Why the last attempt to copy definitions or ACLs has failed. A promotion waits for the next.
+    pub definitions_error: Option<String>,
+    pub acls_error: Option<String>,
+    /// Why single ones are not copied.
+    pub definition_problems: Vec<String>,
+    pub acl_problems: Vec<String>,
     /// When this node began to supervise the mirror.
     pub(crate) since: Option<Instant>,
 }

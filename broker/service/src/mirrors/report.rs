@@ -53,6 +53,9 @@ pub struct MirrorStatus {
     /// The stopped groups whose offsets were copied without waiting for a partition that has an error.
     #[serde(skip)]
     pub groups_ahead: Vec<String>,
+    /// Why definitions or ACLs are not copied. Another call brings them.
+    #[serde(skip)]
+    pub definition_problems: Vec<String>,
 }
 
 /// A group that is in use in both clusters, so that its offsets here do not follow the source's.

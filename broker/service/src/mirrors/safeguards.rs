@@ -1,20 +1,22 @@
-//! The settings that keep a topic's retention from deleting too much. A copy needs them as soon as it applies that retention
-//! itself, and by then the source may be lost. So the controller stores what the source has.
+//! The settings that keep a topic's retention from deleting too much, or give it a role. A copy needs them as soon as it is on
+//! its own, and by then the source may be lost. So the controller stores what the source has.
 //!
 //! | setting at the source | the copy gets it |
 //! | --- | --- |
 //! | a group in `retention.wait.for.groups` whose offsets are copied | at once |
 //! | another group there, which would keep all records | once the copy no longer follows the source's log start |
 //! | `deletion.protection`, with which it would not follow that | when the topic stops |
+//! | `jobs.enable` | once all nodes let a mirrored job queue rest, or else when the topic stops |
+//! | `schema.registry.owner` | when the topic stops |
 //!
 //! Groups that an operator lists here stay.
 
 use std::collections::HashMap;
 
-use log_store::config::{DELETION_PROTECTION, DISK_TARGET};
+use log_store::config::{DELETION_PROTECTION, DISK_TARGET, SCHEMA_OWNER};
 use replication::metadata::{
     Configs, MetadataImage, TopicInfo,
-    features::{JOBS, RETENTION},
+    features::{JOBS, MIRRORS, RETENTION, SCHEMAS},
     mirrors::MirrorEdits,
 };
 use uuid::Uuid;
@@ -32,15 +34,23 @@ use crate::{
     feature_levels,
 };
 
+const JOBS_ENABLE: &str = "jobs.enable";
+
 impl Safeguards {
     fn of(source: &SourceTopic) -> Self {
         let mut awaited_groups = awaited_groups(&source.settings);
-        // The copy of a job topic has no jobs, so it must name the group for which the original waits.
-        if is_on(&source.settings, "jobs.enable") && !awaited_groups.contains(&source.name) {
+        let has_jobs = is_on(&source.settings, JOBS_ENABLE);
+        // Until the copy is a job topic, it must name the group for which the original waits.
+        if has_jobs && !awaited_groups.contains(&source.name) {
             awaited_groups.push(source.name.clone());
         }
 
-        Self { awaited_groups, is_protected: is_on(&source.settings, DELETION_PROTECTION) }
+        Self {
+            awaited_groups,
+            is_protected: is_on(&source.settings, DELETION_PROTECTION),
+            has_jobs,
+            has_schemas: is_on(&source.settings, SCHEMA_OWNER),
+        }
     }
 
     /// For a copy that an older version has made, if the source has not responded since.
@@ -48,15 +58,19 @@ impl Safeguards {
         let is_queue =
             queue_topic::has_queue_retention(topic) || image.group_configs.contains_key(&*topic.name);
         let awaited_groups = if is_queue { vec![topic.name.to_string()] } else { Vec::new() };
-        Self { awaited_groups, is_protected: false }
+        Self { awaited_groups, ..Self::default() }
     }
 
     fn known(image: &MetadataImage, topic: &MirroredTopic) -> Self {
         topic.stored.safeguards.clone().unwrap_or_else(|| Self::guess(image, &topic.info))
     }
 
-    /// Adds the groups that a topic needs while it is mirrored.
-    fn apply_while_mirrored(&self, mirror: &Mirror, configs: &mut Configs) {
+    /// Adds what a topic needs while it is mirrored.
+    fn apply_while_mirrored(&self, image: &MetadataImage, mirror: &Mirror, configs: &mut Configs) {
+        if self.has_jobs && image.features.level(MIRRORS) >= 2 {
+            configs.insert(JOBS_ENABLE.to_owned(), true.to_string());
+        }
+
         let has_own_retention = is_on(configs, DELETION_PROTECTION);
         for group in &self.awaited_groups {
             let is_copied = mirror.settings.as_ref().is_ok_and(|settings| settings.groups.contains(group));
@@ -69,6 +83,12 @@ impl Safeguards {
     fn apply_all(&self, configs: &mut Configs) {
         for group in &self.awaited_groups {
             add_group(configs, group);
+        }
+
+        for (name, is_set) in [(JOBS_ENABLE, self.has_jobs), (SCHEMA_OWNER, self.has_schemas)] {
+            if is_set {
+                configs.insert(name.to_owned(), true.to_string());
+            }
         }
 
         // What an operator has chosen here stays.
@@ -86,9 +106,14 @@ pub(super) async fn add_to_new(
     configs: &mut Configs,
 ) {
     let safeguards = Safeguards::of(source);
+    if safeguards.has_jobs {
+        // Otherwise the topic gets its jobs later.
+        let _ = feature_levels::raise(broker, (MIRRORS, 2)).await;
+    }
+
     // While feature levels are held, the topic could not be created with the groups.
     if !safeguards.awaited_groups.is_empty() && feature_levels::raise(broker, (JOBS, 1)).await.is_ok() {
-        safeguards.apply_while_mirrored(mirror, configs);
+        safeguards.apply_while_mirrored(&broker.node.metadata(), mirror, configs);
     }
 }
 
@@ -115,11 +140,11 @@ pub(super) async fn learn(broker: &Broker, name: &str, sources: &[SourceTopic]) 
     }
 
     let name = name.to_owned();
-    let plan = move |_: &MetadataImage, view: &View, edits: &mut MirrorEdits| {
+    let plan = move |image: &MetadataImage, view: &View, edits: &mut MirrorEdits| {
         let mirror = view.mirror(&name)?;
         for topic in mirror.topics.values() {
             if let Some(safeguards) = changed.get(&topic.id()) {
-                replace(mirror, topic, safeguards, edits);
+                replace(image, mirror, topic, safeguards, edits);
             }
         }
         Ok(())
@@ -127,7 +152,13 @@ pub(super) async fn learn(broker: &Broker, name: &str, sources: &[SourceTopic]) 
     changes::commit(broker, Box::new(plan)).await
 }
 
-fn replace(mirror: &Mirror, topic: &MirroredTopic, next: &Safeguards, edits: &mut MirrorEdits) {
+fn replace(
+    image: &MetadataImage,
+    mirror: &Mirror,
+    topic: &MirroredTopic,
+    next: &Safeguards,
+    edits: &mut MirrorEdits,
+) {
     let mut configs = topic.info.configs.clone();
     if let Some(earlier) = &topic.stored.safeguards
         && !is_on(&configs, DELETION_PROTECTION)
@@ -136,7 +167,7 @@ fn replace(mirror: &Mirror, topic: &MirroredTopic, next: &Safeguards, edits: &mu
         groups.retain(|group| next.awaited_groups.contains(group) || !earlier.awaited_groups.contains(group));
         set_groups(&mut configs, &groups);
     }
-    next.apply_while_mirrored(mirror, &mut configs);
+    next.apply_while_mirrored(image, mirror, &mut configs);
 
     changes::store_topic(topic, edits, |stored| stored.safeguards = Some(next.clone()));
     edits.topics.push((topic.id(), configs));
@@ -153,7 +184,7 @@ pub(super) fn restore_missing(image: &MetadataImage, mirror: &Mirror, edits: &mu
         }
 
         let mut configs = topic.info.configs.clone();
-        safeguards.apply_while_mirrored(mirror, &mut configs);
+        safeguards.apply_while_mirrored(image, mirror, &mut configs);
         if configs != topic.info.configs {
             edits.topics.push((topic.id(), configs));
         }
@@ -180,14 +211,16 @@ pub(super) fn add_at_stop(image: &MetadataImage, topic: &MirroredTopic, configs:
 
 /// Raises the feature levels of the safeguards in `edits`.
 pub(super) async fn raise_levels(broker: &Broker, edits: &MirrorEdits) {
-    for (setting, feature) in [(AWAITED_GROUPS, JOBS), (DELETION_PROTECTION, RETENTION)] {
+    for (setting, feature) in
+        [(AWAITED_GROUPS, JOBS), (DELETION_PROTECTION, RETENTION), (SCHEMA_OWNER, SCHEMAS)]
+    {
         if edits.topics.iter().any(|(_, configs)| configs.contains_key(setting)) {
             raise_level(broker, feature).await;
         }
     }
 }
 
-/// A failover must not depend on this. Every version with mirrors knows both settings, and without its level
+/// A failover must not depend on this. Every version with mirrors knows these settings, and without its level
 /// `retention.wait.for.groups` keeps all records.
 async fn raise_level(broker: &Broker, feature: &'static str) {
     if let Err(error) = feature_levels::raise(broker, (feature, 1)).await {

@@ -15,7 +15,8 @@ use replication::metadata::access::Secret;
 use crate::error::ServiceError;
 
 /// The `ssl.*` settings hold the contents of PEM files, because a client must not make the broker open a file.
-pub const SETTING_NAMES: [&str; 17] = [
+pub const SETTING_NAMES: [&str; 18] = [
+    "acls.enable",
     "bootstrap.servers",
     "client.id",
     "consumer.offset.sync.ms",
@@ -50,6 +51,7 @@ pub struct Settings {
     pub sasl: Option<(Mechanism, String, Secret)>,
     pub topics: Selection,
     pub groups: Selection,
+    pub follows_acls: bool,
     pub offset_sync_interval: Duration,
     /// Whether a partition stops if compaction at the source may have removed tombstones that it lacks.
     pub checks_tombstones: bool,
@@ -202,6 +204,7 @@ impl Values<'_> {
             sasl: protocol.starts_with("SASL").then(|| self.sasl()).transpose()?,
             topics: self.selection("topics")?,
             groups: self.selection("groups")?,
+            follows_acls: self.get("acls.enable").is_some() && self.is_enabled("acls.enable")?,
             offset_sync_interval: milliseconds("consumer.offset.sync.ms", 1000)?,
             checks_tombstones: self.is_enabled("tombstone.check.enable")?,
             max_bytes_per_second: self.number("max.bytes.per.second", 1024..=1 << 40)?,

@@ -59,6 +59,7 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
         skipped,
         uncopied_groups: Vec::new(),
         groups_ahead: Vec::new(),
+        definition_problems: Vec::new(),
     }
 }
 

@@ -7,6 +7,7 @@
 //!  topic/ID                 `StoredTopic`, while the topic is mirrored
 //!  partition/ID/INDEX       `StoredPartition`, likewise
 //! ```
+//! `copied` has the entries of definitions and ACLs.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +52,9 @@ pub(super) struct StoredTopic {
 pub(super) struct Safeguards {
     pub(super) awaited_groups: Vec<String>,
     pub(super) is_protected: bool,
+    pub(super) has_jobs: bool,
+    /// Whether it is the topic of the source's own schema registry.
+    pub(super) has_schemas: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

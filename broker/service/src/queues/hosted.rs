@@ -576,8 +576,15 @@ impl HostedQueue {
     ) -> Result<Option<T>, ServiceError> {
         let state = &mut *lock(&self.state);
         let Some(queue) = state.queue.as_mut().map_err(|end| end.clone())? else { return Ok(None) };
-        if std::mem::replace(&mut state.version, broker.node.metadata().next_offset) != state.version {
-            state.settings = Settings::of(broker, &self.group, self.partition.topic());
+        let version = broker.node.metadata().next_offset;
+        if version != state.version {
+            let settings = Settings::of(broker, &self.group, self.partition.topic());
+            // A mirror has taken the topic over, and moves the queue from now on.
+            if settings.is_mirrored && !state.settings.is_mirrored {
+                return Err(stopped_error());
+            }
+            state.version = version;
+            state.settings = settings;
             queue.configure(state.settings.policy);
         }
         let ClockReading { now_ms, correction_ms } = broker.clock.read();

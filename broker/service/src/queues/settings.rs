@@ -9,7 +9,7 @@ use consumer_groups::{
         queue::{Policy, length::Length, locks::LockTerms},
     },
 };
-use log_store::batch::record::Record;
+use log_store::{batch::record::Record, config::MIRROR_STATE};
 use replication::Isolation;
 
 use super::{
@@ -21,7 +21,7 @@ use crate::{
     configs::{
         dead_letter_route::DeadLetterRoute,
         group_settings::{QueueKind, Reset},
-        queue_policy::{Order, QueuePolicy},
+        queue_policy::{Order, QueuePolicy, UNLIMITED},
     },
 };
 
@@ -61,6 +61,7 @@ pub(crate) struct Settings {
     pub(crate) cancelled_by: fn(&Record<'_>) -> Option<i64>,
     /// Whether sampled records get spans.
     pub(super) is_traced: bool,
+    pub(super) is_mirrored: bool,
     is_named: bool,
 }
 
@@ -112,6 +113,10 @@ impl Settings {
                 runs_jobs: false,
                 reads_backlog: false,
             },
+            is_mirrored: image
+                .topics
+                .get(topic)
+                .is_some_and(|topic| topic.configs.contains_key(MIRROR_STATE)),
             is_named: layers.group.kind != QueueKind::Plain,
 
             isolation: resolved.isolation,
@@ -124,7 +129,20 @@ impl Settings {
         for owner in owners(broker) {
             owner.configure(broker, &image, QueueName { group, topic }, &layers, &mut own);
         }
+        if own.is_mirrored {
+            own.leave_records_to_source();
+        }
         own
+    }
+
+    /// Only the source of a mirrored topic expires, drops and dead-letters its records.
+    fn leave_records_to_source(&mut self) {
+        self.policy.ttl_ms = 0;
+        self.policy.delivery_limit = UNLIMITED;
+        self.max_ready = None;
+        if self.policy.has_dead_letters {
+            self.suspension = Some("the queue's topic is mirrored".to_owned());
+        }
     }
 
     /// Whether a scan of the log has the same result under both settings.

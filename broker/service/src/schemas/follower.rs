@@ -213,7 +213,11 @@ fn apply(mut loaded: Loaded, batches: Bytes) -> Result<(Loaded, bool), String> {
                     Err(_) => (None, None, None),
                 };
                 image.apply(key, value);
-                loaded.has_foreign_tail = !headers.iter_mut().flatten().any(|it| it.0 == OWN_RECORD);
+                // Older versions write no ID.
+                let is_own = headers.iter_mut().flatten().any(|(name, topic)| {
+                    name == OWN_RECORD && topic.is_none_or(|id| id == loaded.topic.as_bytes())
+                });
+                loaded.has_foreign_tail = !is_own;
                 std::ops::ControlFlow::Continue(())
             })?;
         }

@@ -33,7 +33,7 @@ use crate::{
     topics::{self, ownership::registry_topic},
 };
 
-/// The header of the records that this registry writes.
+/// The header of the records that this registry writes. Its value is the topic's ID, which a mirror's copy does not share.
 pub(super) const OWN_RECORD: &[u8] = b"alluvium-registry";
 const CONFIGS: [(&str, &str); 2] = [("cleanup.policy", "compact"), (SCHEMA_OWNER, "true")];
 
@@ -219,7 +219,12 @@ async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Cha
         if !records.is_empty() {
             let (mut batch, (sender, committed)) = (BatchBuilder::default(), oneshot::channel());
             for Record { key, value } in &records {
-                batch.append(broker.clock.now_ms(), Some(key), value.as_deref(), &[(OWN_RECORD, None)]);
+                batch.append(
+                    broker.clock.now_ms(),
+                    Some(key),
+                    value.as_deref(),
+                    &[(OWN_RECORD, Some(loaded.topic.as_bytes()))],
+                );
             }
             partition.append_in_epoch(epoch, batch.build(), Completion::Once(sender), None);
             committed.await.map_err(|_| ReplicationError::NotLeader)??;

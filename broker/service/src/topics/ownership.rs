@@ -13,7 +13,9 @@ pub(crate) fn registry_topic(broker: &Broker) -> &str {
 
 /// Under another name, the topic is a mirror's copy with the settings of the original.
 pub(crate) fn is_owned(broker: &Broker, topic: &Topic) -> bool {
-    topic.config.schemas.is_owned && **topic.name() == *registry_topic(broker)
+    topic.config.schemas.is_owned
+        && topic.config.mirror.is_none()
+        && **topic.name() == *registry_topic(broker)
 }
 
 pub(crate) fn require_unowned(broker: &Broker, topic: Uuid) -> Result<(), ServiceError> {

@@ -10,6 +10,7 @@ mod quotas;
 mod remote;
 pub mod routed;
 
+pub(crate) use acls::AclCopier;
 pub use acls::{AclBinding, AclFilter, create_acls, delete_acls, describe_acls};
 pub use credentials::{
     CredentialDeletion, CredentialUpsertion, UserResults, alter_credentials, describe_credentials,

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::BoxFuture;
 use log_store::config::LogConfig;
-use replication::{Node, metadata::Configs};
+use replication::Node;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -26,7 +26,7 @@ const CAUGHT_UP_INTERVAL_MS: std::ops::RangeInclusive<i64> = 5000..=3_600_000;
 
 /// The identity of the mirrors, which may write mirrored topics and the offsets of any group.
 #[derive(Clone)]
-pub struct Host(Arc<Broker>);
+pub struct Host(pub(super) Arc<Broker>);
 
 impl Host {
     /// Only startup code holds the broker's `node`, so a front end cannot create this identity.
@@ -179,15 +179,6 @@ impl Host {
 
     pub fn stopped_copies(&self, mirror: &Mirror) -> StoppedCopies {
         StoppedCopies::of(&self.0, mirror)
-    }
-
-    /// Applies a share group's settings, unless it has some here.
-    pub fn copy_group_settings<'a>(
-        &'a self,
-        group: &'a str,
-        settings: Configs,
-    ) -> BoxFuture<'a, Result<(), ServiceError>> {
-        Box::pin(groups::copy_settings(&self.0, group, settings))
     }
 
     /// Stores when topics last had all of the source's records, where the stored time is old enough to matter.

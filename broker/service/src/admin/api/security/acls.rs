@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
 use alluvium_security::authorizer;
+use futures_util::future::BoxFuture;
 use replication::metadata::access::{
     AccessChange,
     acl::{Acl, Operation, Pattern, Permission, ResourceType},
@@ -19,6 +20,12 @@ use crate::{
     context::Context,
     error::ServiceError,
 };
+
+/// Adds ACLs of its own accord, and removes them later.
+pub(crate) trait AclCopier: Sync {
+    /// On the controller, when a client has created these. From then on, only a client removes them.
+    fn disown<'a>(&self, broker: &'a Broker, acls: &'a [Acl]) -> BoxFuture<'a, Result<(), ServiceError>>;
+}
 
 /// Returns the matching ACLs, sorted by resource pattern. Requires DESCRIBE on the cluster.
 pub fn describe_acls(
@@ -46,7 +53,7 @@ pub async fn create_acls(
     let local = async {
         let earlier = Arc::clone(&broker.node.metadata().access);
         let changes = acls.iter().flatten().cloned().map(AccessChange::AclAdded).collect();
-        let committed = broker.node.change_access(|_| (changes, ())).await.map_err(ServiceError::from);
+        let mut committed = broker.node.change_access(|_| (changes, ())).await.map_err(ServiceError::from);
 
         if committed.is_ok() {
             let mut denials: BTreeSet<&Acl> =
@@ -57,6 +64,11 @@ pub async fn create_acls(
             for acl in denials {
                 let change = Change::new("deny_acl_created", CLUSTER, format!("created the ACL '{acl}'"));
                 trail::record(broker, Actor::Client(context), change);
+            }
+
+            let created: Vec<_> = acls.iter().flatten().cloned().collect();
+            for copier in broker.extensions::<dyn AclCopier>() {
+                committed = committed.and(copier.disown(broker, &created).await);
             }
         }
         Ok(acls.into_iter().map(|acl| acl.and(committed.clone())).collect())

@@ -1,0 +1,106 @@
+//! Carries an author to another cluster, where the same user has another ID.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
+
+use alluvium_security::{Principal, StoredUser};
+use serde::{Deserialize, Serialize};
+
+use super::{Author, Login};
+use crate::{broker::Broker, context::Context};
+
+/// IDs are random, so an author with this one counts as deleted, and its routes are suspended.
+const NO_USER_ID: u64 = 0;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PortableAuthor {
+    name: String,
+    host: IpAddr,
+    account: Account,
+    is_exempt: bool,
+    is_subscriber: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Account {
+    /// The cluster does not store the user, who has a certificate, a token or no credentials.
+    External,
+    Stored,
+    Deleted,
+}
+
+impl PortableAuthor {
+    pub(crate) fn of(broker: &Broker, author: &Author) -> Self {
+        let account = match author.login.user_id {
+            None => Account::External,
+            Some(_) if author.is_deleted(broker) => Account::Deleted,
+            Some(_) => Account::Stored,
+        };
+        Self {
+            name: author.name.clone(),
+            host: author.login.host,
+            account,
+            is_exempt: author.is_exempt,
+            is_subscriber: author.is_subscriber,
+        }
+    }
+
+    pub(crate) fn of_client(broker: &Broker, client: &Context) -> Self {
+        let user_id = client.stored_user.as_ref().map(|user| user.id);
+        Self::of(broker, &Author::new(client.principal.name(), Login { user_id, host: client.peer.ip() }))
+    }
+}
+
+/// Finds the users of this cluster that have the names of another cluster's authors. This cluster's ACLs apply to them.
+pub(crate) struct LocalUsers<'a> {
+    broker: &'a Broker,
+    /// Those that the other cluster stores, and this one does not.
+    pub(crate) missing: BTreeSet<String>,
+}
+
+impl<'a> LocalUsers<'a> {
+    pub(crate) fn new(broker: &'a Broker) -> Self {
+        Self { broker, missing: BTreeSet::new() }
+    }
+
+    pub(crate) fn author(&mut self, other: &PortableAuthor) -> Author {
+        let login = Login { user_id: self.id_of(other), host: other.host };
+        Author {
+            name: other.name.clone(),
+            login,
+            is_exempt: other.is_exempt,
+            is_subscriber: other.is_subscriber,
+        }
+    }
+
+    pub(crate) fn authors(&mut self, others: &[PortableAuthor]) -> Vec<Author> {
+        others.iter().map(|other| self.author(other)).collect()
+    }
+
+    pub(crate) fn client(&mut self, other: &PortableAuthor) -> Context {
+        Context {
+            principal: Principal::user(&other.name),
+            stored_user: self.id_of(other).map(|id| StoredUser { name: other.name.as_str().into(), id }),
+            ..Context::new(SocketAddr::new(other.host, 0), 0)
+        }
+    }
+
+    fn id_of(&mut self, other: &PortableAuthor) -> Option<u64> {
+        match other.account {
+            Account::External => None,
+            Account::Deleted => Some(NO_USER_ID),
+            Account::Stored => {
+                let local =
+                    StoredUser::find(&self.broker.node.metadata().access, &other.name.as_str().into());
+                if local.is_none() && self.broker.config.security.authorizer.is_some() {
+                    self.missing.insert(other.name.clone());
+                    return Some(NO_USER_ID);
+                }
+                local.map(|user| user.id)
+            }
+        }
+    }
+}
