@@ -31,15 +31,11 @@ pub struct StoppedCopies {
 impl StoppedCopies {
     pub(super) fn of(broker: &Arc<Broker>, mirror: &Mirror) -> Self {
         let mut topics = Vec::new();
-        for (name, stopped) in &mirror.stopped {
-            let local = broker.partitions.topic_by_id(stopped.id);
+        for (name, source_id, ends) in mirror.stopped() {
+            let id = mirror.stopped[name].id;
+            let local = broker.partitions.topic_by_id(id);
             if local.is_some_and(|topic| topic.config.mirror.is_none()) && !mirror.excludes(name) {
-                topics.push(StoppedCopy {
-                    name: name.as_str().into(),
-                    id: stopped.id,
-                    source_id: stopped.source_id,
-                    ends: stopped.ends.clone(),
-                });
+                topics.push(StoppedCopy { name: name.into(), id, source_id, ends: ends.to_vec() });
             }
         }
         Self { broker: Arc::clone(broker), topics }
