@@ -23,7 +23,10 @@ use self::setting::list;
 pub use self::suggestions::{closest, did_you_mean};
 pub use self::{
     error::SettingError,
-    mirror::{MIRROR_NAME, MIRROR_SETTINGS, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState},
+    mirror::{
+        MIRROR_NAME, MIRROR_SETTINGS, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState,
+        RETURN_MIRROR, RETURN_STATE, ReturnState,
+    },
     remote::{REMOTE_STORAGE, RemoteConfig},
     schemas::{SCHEMA_OWNER, SCHEMA_SETTINGS, SchemaRules, SubjectStrategy},
     setting::{SettingKind, TopicSetting},
@@ -130,6 +133,8 @@ pub struct LogConfig {
     pub schemas: SchemaRules,
     /// Set while a mirror writes the topic.
     pub mirror: Option<MirrorState>,
+    /// Set from the start of a return to a mirror's source.
+    pub return_state: Option<ReturnState>,
     pub remote: RemoteConfig,
 }
 
@@ -174,6 +179,7 @@ impl Default for LogConfig {
             flush_messages: None,
             schemas: SchemaRules::default(),
             mirror: None,
+            return_state: None,
             remote: RemoteConfig::default(),
         }
     }
@@ -311,6 +317,8 @@ impl LogConfig {
             DISK_TARGET => self.has_disk_target = value == "true",
             MIRROR_NAME | MIRROR_SINCE | MIRROR_SOURCE_ID => {}
             MIRROR_STATE => self.mirror = MirrorState::parse(value),
+            RETURN_MIRROR => {}
+            RETURN_STATE => self.return_state = ReturnState::parse(value),
             WRITE_CACHING => self.write_caching = value == "true",
             "flush.messages" => self.flush_messages = flush_interval(number(value)),
             "flush.ms" => self.flush_ms = flush_interval(number(value)),

@@ -233,7 +233,7 @@ impl Cleaner {
         for partition in self.eligible_partitions() {
             let Some(log) = partition.open_log() else { continue };
             let config = log.config();
-            if partition.is_internal() || !config.cleanup_policy.compact {
+            if partition.is_internal() || !config.cleanup_policy.compact || partition.holds_records() {
                 continue;
             }
             let Some(stable) = stable_upto(&partition) else { continue };
@@ -378,7 +378,9 @@ fn compact(
     let mut throttler = Throttler::new(limits.rate);
     let mut should_continue = |bytes| {
         throttler.throttle(bytes);
-        partition.health() != Health::Inactive && aborted.get().is_none_or(Result::is_ok)
+        partition.health() != Health::Inactive
+            && !partition.holds_records()
+            && aborted.get().is_none_or(Result::is_ok)
     };
 
     // New delete horizons count from the later of the clock and the time of expiry.

@@ -89,6 +89,11 @@ pub enum ReplicationError {
         MirrorState::Promoting | MirrorState::Stopping => "the topic is a copy that is about to become writable",
     })]
     Mirrored(MirrorState),
+    /// The topic has a `ReturnState`.
+    #[error(
+        "the topic is read-only, because it returns to the source of its mirror: write there, or run 'alluvium mirror return --cancel'"
+    )]
+    Returned,
     /// The cluster rejected this node.
     #[error("{0}")]
     Rejected(String),

@@ -19,6 +19,7 @@
 //! | `trim` | moves the log start offset and the local start offset |
 //! | `released`, `from_bucket` | tiered storage: reads from the bucket, and replicas that begin from it |
 //! | `mirroring` | copies of another cluster's partitions |
+//! | `returning` | the write block for a return to a mirror's source |
 //! | `adapters`, `replica` | openraft's traits, and their callbacks into the partition |
 //! | `files` | this replica's part in the node's [`storage`](crate::storage) |
 //! | `caching`, `lost_tail` | write caching; a replica that may have lost cached entries |
@@ -60,6 +61,7 @@ mod recover;
 mod released;
 mod replica;
 mod restart;
+mod returning;
 mod saved_producers;
 mod status;
 mod trim;
@@ -220,6 +222,7 @@ pub struct Partition {
     damage: Damage,
     restart: Restart,
     mirroring: Mirroring,
+    returning: returning::Returning,
     deletion: Deletion,
     pub(crate) remote: Remote,
 }
@@ -395,6 +398,7 @@ impl Partition {
     /// Replaces the log's settings.
     pub(crate) fn configure(self: &Arc<Self>, config: LogConfig) {
         self.mirroring.set_state(&self.submit, config.mirror);
+        self.returning.set(config.return_state);
         self.configure_caching(&config);
         if let Some(log) = &*self.log.load() {
             log.set_config(config);

@@ -272,7 +272,7 @@ const PRINT_ROWS: [(&str, &str); 40] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 78] = [
+const PRINT_OTHERWISE: [&str; 79] = [
     "topic copy",
     "topic undelete",
     "cluster export",
@@ -285,6 +285,7 @@ const PRINT_OTHERWISE: [&str; 78] = [
     "mirror recopy",
     "mirror promote",
     "mirror failover",
+    "mirror return",
     "mirror set",
     "mirror pause",
     "mirror resume",

@@ -16,7 +16,7 @@ use crate::support::{
     wait::eventually,
 };
 
-fn settings(_port: u16) -> Vec<String> {
+pub(super) fn settings(_port: u16) -> Vec<String> {
     ["offsets.topic.num.partitions=1", "transaction.state.log.num.partitions=1", "log.cleaner.backoff.ms=100"]
         .map(str::to_owned)
         .into()
@@ -221,6 +221,11 @@ fn is_copied_and_promoted(kafka: &Kafka) {
         kcat(&target, "t", "read_committed", &["-f", "%o:%s\n"]),
         ["0:a", "1:b", "2:committed", "6:ours"]
     );
+
+    target.commit("g", "t", 7);
+    target.ok("mirror return m --yes");
+    assert_eq!(source.read("t").records().pop(), Some((6, "ours".to_owned())));
+    assert_eq!(source.committed("g", "t").0, 7);
 }
 
 #[test]

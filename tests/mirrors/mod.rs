@@ -11,6 +11,7 @@ mod groups;
 mod guard;
 mod kafka;
 mod queues;
+mod returning;
 mod scripted;
 pub(crate) mod site;
 mod sources;

@@ -211,7 +211,7 @@ fn command_line() -> clap::Command {
 /// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
 /// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
 /// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
-const WITHOUT_VARIABLE: [(&str, &str); 18] = [
+const WITHOUT_VARIABLE: [(&str, &str); 19] = [
     ("ca", "DIR"),
     ("fallback", "KEY=VALUE"),
     ("set", "KEY=VALUE"),
@@ -222,6 +222,7 @@ const WITHOUT_VARIABLE: [(&str, &str); 18] = [
     ("from", "BUCKET"),
     ("node-id", "N"),
     ("source-config", "PROPERTIES"),
+    ("to", "HOST:PORT,.."),
     ("topics", "REGEX,.."),
     ("unset", "KEY"),
     ("vhost", "VHOST"),

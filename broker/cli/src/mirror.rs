@@ -1,9 +1,10 @@
 //! `alluvium mirror`: copies topics and group offsets from another cluster. `deploy/manual/operate/mirrors.md` is the manual.
 //!
-//! The brokers do the work, so an interrupted command stops only its own waiting.
+//! Except in `returning`, the brokers do the work, so an interrupted command stops only its own waiting.
 
 mod late_writes;
 mod recopy;
+mod returning;
 mod status;
 mod switch;
 mod verify;
@@ -68,6 +69,8 @@ pub(super) enum MirrorCommand {
         #[command(flatten)]
         consent: Consent,
     },
+    /// Block writes here, and append the new records and the group offsets to the source, after a preview
+    Return(returning::ReturnArgs),
     /// Show or change a mirror's settings
     Set {
         #[command(flatten)]
@@ -161,6 +164,7 @@ impl MirrorCommand {
             Self::Recopy(_) => "mirror recopy",
             Self::Promote { .. } => "mirror promote",
             Self::Failover { .. } => "mirror failover",
+            Self::Return(_) => "mirror return",
             Self::Set { .. } => "mirror set",
             Self::Pause(_) => "mirror pause",
             Self::Resume(_) => "mirror resume",
@@ -227,6 +231,11 @@ fn unhealthy(name: &str, item: &str, message: String) -> Failure {
     Failure::local(Exit::Unhealthy, name, item, message)
 }
 
+/// Whether a topic in a status is no longer copied, and has ended its promotion or failover.
+fn has_stopped(topic: &Value) -> bool {
+    matches!(text(&topic["state"]), "stopped" | "returning" | "returned")
+}
+
 fn not_copied(topic: &str, reason: &str) -> String {
     format!("topic '{topic}' is not copied: {reason}")
 }
@@ -253,6 +262,7 @@ pub(super) async fn run(context: &Context, command: MirrorCommand) -> Result<Exi
         MirrorCommand::Failover { selection: Selection { target, topics }, consent } => {
             switch::fail_over(&Mirror::connect(context, target).await?, &topics, &consent).await?
         }
+        MirrorCommand::Return(arguments) => returning::run(context, arguments).await?,
         MirrorCommand::Set { target, pairs, unset, source_config } => {
             set(context, target, changes(source_config, unset, &pairs)?).await?
         }

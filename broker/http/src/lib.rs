@@ -30,6 +30,7 @@ mod history;
 mod jobs;
 mod keys;
 mod mirror_cutover;
+mod mirror_returns;
 mod mirrors;
 mod mqtt;
 mod named_queues;
@@ -335,6 +336,7 @@ openapi::routes! {
     transactions,
     mirrors,
     mirror_cutover,
+    mirror_returns,
     tier,
     history,
     group_history,

@@ -90,7 +90,7 @@ impl From<mirrors::UncopiedGroup> for MirrorUncopiedGroup {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MirrorTopic {
     name: String,
-    /// `mirroring`, `promoting`, `stopping` or `stopped`.
+    /// `mirroring`, `promoting`, `stopping`, `stopped`, `returning` or `returned`.
     state: &'static str,
     partitions: usize,
     /// The offsets that the source had at the last contact, and that are missing here. For a stopped topic, these are the

@@ -30,6 +30,7 @@ mod groups;
 pub(crate) mod progress;
 mod readiness;
 mod report;
+mod returns;
 mod safeguards;
 mod settings;
 mod status;
@@ -63,6 +64,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.extend::<dyn NameClaim>(&topics::WantedNames);
     broker.extend::<dyn AclCopier>(&acls::CopiedAcls);
     calls::register(broker);
+    returns::register(broker);
 }
 
 #[derive(Default)]

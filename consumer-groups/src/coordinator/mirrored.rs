@@ -111,6 +111,11 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Whether the group's offset in a partition is a copy that no consumer has replaced.
+    pub fn has_mirrored_offset(&self, group_id: &str, topic: &str, partition: i32) -> bool {
+        self.find_offset(group_id, topic, partition).is_some_and(|stored| stored.is_mirrored)
+    }
+
     /// Moves the start offsets of a share group forward, and creates the group if necessary. What lies below them is
     /// finished at the source. Does nothing while the group has consumers. Returns whether an offset has moved.
     ///

@@ -6,8 +6,10 @@ pub const MIRROR_NAME: &str = "internal.mirror.name";
 pub const MIRROR_SOURCE_ID: &str = "internal.mirror.source.id";
 pub const MIRROR_SINCE: &str = "internal.mirror.since.ms";
 pub const MIRROR_STATE: &str = "internal.mirror.state";
+pub const RETURN_MIRROR: &str = "internal.mirror.return.name";
+pub const RETURN_STATE: &str = "internal.mirror.return.state";
 
-/// These need the feature `mirror.version`.
+/// These need the feature `mirror.version`, and those of a return its level 2.
 pub const MIRROR_SETTINGS: &[TopicSetting] = &[
     TopicSetting::new(MIRROR_NAME, SettingKind::Text, "", "The mirror that writes the topic."),
     TopicSetting::new(MIRROR_SINCE, SettingKind::Text, "", "When the copy began."),
@@ -18,7 +20,35 @@ pub const MIRROR_SETTINGS: &[TopicSetting] = &[
         "",
         "How far the topic is from accepting writes.",
     ),
+    TopicSetting::new(RETURN_MIRROR, SettingKind::Text, "", "The mirror to whose source the topic returns."),
+    TopicSetting::new(
+        RETURN_STATE,
+        SettingKind::OneOf(&["returning", "returned"]),
+        "",
+        "Whether the source has all of the topic's records.",
+    ),
 ];
+
+/// The state of a topic that rejects writes, because its clients go back to the source of a mirror.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReturnState {
+    /// Its records are being copied, so none is removed.
+    Returning,
+    Returned,
+}
+
+impl ReturnState {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Returning => "returning",
+            Self::Returned => "returned",
+        }
+    }
+
+    pub fn parse(name: &str) -> Option<Self> {
+        [Self::Returning, Self::Returned].into_iter().find(|state| state.name() == name)
+    }
+}
 
 /// The state of a topic that only its mirror may write.
 ///

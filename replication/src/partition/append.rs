@@ -194,7 +194,8 @@ impl Partition {
             self.note_rejection(&header);
             return ticket.fail(&self.reject());
         };
-        if let Err(error) = self.mirroring.require_unmirrored().and_then(|()| self.require_unsealed()) {
+        let writable = self.mirroring.require_unmirrored().and_then(|()| self.returning.require_unblocked());
+        if let Err(error) = writable.and_then(|()| self.require_unsealed()) {
             self.note_rejection(&header);
             return ticket.fail(&error);
         }

@@ -15,6 +15,7 @@ use super::{
     lost_tail::LostTail,
     marks::{Boundary, Marks, Role},
     mirroring::Mirroring,
+    returning::Returning,
     saved_producers::{self, Saved},
 };
 use crate::{
@@ -63,6 +64,7 @@ impl Partition {
             },
             host,
             mirroring: Mirroring::new(config.as_ref().and_then(|config| config.mirror)),
+            returning: Returning::new(config.as_ref().and_then(|config| config.return_state)),
             log: ArcSwapOption::new(log),
             marks: Mutex::new(marks),
             producers: Arc::new(Mutex::new(producers)),

@@ -50,6 +50,7 @@ impl Partition {
     /// Source: KIP-107 (DeleteRecords).
     pub fn trim(self: &Arc<Self>, offset: i64) -> BoxFuture<'_, Result<i64, ReplicationError>> {
         match self.require_serving().and_then(|()| self.mirroring.require_unmirrored()) {
+            Ok(()) if self.holds_records() => Box::pin(std::future::ready(Err(ReplicationError::Returned))),
             Ok(()) => self.trim_unguarded(offset),
             Err(error) => Box::pin(std::future::ready(Err(error))),
         }
@@ -204,7 +205,9 @@ impl Partition {
             now_ms = now_ms.saturating_sub(config.timestamp_after_max_ms);
         }
 
-        let end = if config.waits_for_groups() {
+        let end = if self.holds_records() {
+            offsets.log_start
+        } else if config.waits_for_groups() {
             offsets.high_watermark.min(unfinished)
         } else {
             offsets.high_watermark

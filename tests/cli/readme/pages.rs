@@ -160,7 +160,7 @@ const DEMO_PAGES: [(&str, Check); 14] = [
 ];
 
 /// The guides whose examples need more than the demo, and have tests of their own.
-const OTHER_GUIDES: [&str; 12] = [
+const OTHER_GUIDES: [&str; 13] = [
     "bad-deployment.md",
     "copy-a-topic.md",
     "go.md",
@@ -171,6 +171,7 @@ const OTHER_GUIDES: [&str; 12] = [
     "migrate-from-rabbitmq.md",
     "mirrormaker.md",
     "python.md",
+    "return-to-kafka.md",
     "search.md",
     "testing.md",
 ];

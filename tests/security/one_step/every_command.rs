@@ -64,6 +64,8 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("mirror status", IsDenied),
     ("mirror wait private-copy", IsDenied),
     ("mirror delete private-copy --dry-run", IsDenied),
+    ("mirror return private-copy --yes", IsDenied),
+    ("mirror return private-copy --cancel", IsDenied),
     ("tier flush private-orders", IsDenied),
     ("tier status", IsDenied),
     ("tier verify private-orders", IsDenied),

@@ -78,7 +78,7 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
     };
     let mut rows = Vec::new();
     let mut failures = Vec::new();
-    let needs_source = topics.iter().any(|it| it["state"] != "stopped")
+    let needs_source = topics.iter().any(|topic| !super::has_stopped(topic))
         || topics.is_empty() && mirror["adds_topics"] == true;
     if needs_source && let Some(error) = source_error {
         failures.push(unhealthy(
@@ -113,7 +113,15 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
                 failures.push(late_writes::failure(text(&topic["name"]), lag));
                 Some(format!("the source has {} more: is a producer still writing there?", offsets(lag)))
             }
-            ("stopped", _) => None,
+            ("stopped" | "returned", _) => None,
+            ("returning", _) => {
+                let topic = text(&topic["name"]);
+                let message = format!("topic '{topic}' is still returning, and rejects writes");
+                let hint =
+                    format!("unless it is running, repeat alluvium mirror return {name}, or add --cancel");
+                failures.push(unhealthy("RETURNING", topic, message).hint(hint));
+                Some("the return has not finished".to_owned())
+            }
             _ => problem.or_else(|| standstill.clone()),
         };
         let reasons: Vec<_> = cause.as_deref().into_iter().chain(topic["note"].as_str()).collect();

@@ -72,7 +72,7 @@ pub(super) async fn fail_over(
         warn_of_skipped(&before);
     }
     let preview: Vec<_> =
-        topics.iter().filter(|topic| topic["state"] != "stopped").map(|topic| loss(topic)).collect();
+        topics.iter().filter(|topic| !super::has_stopped(topic)).map(|topic| loss(topic)).collect();
     let should_apply = if preview.is_empty() {
         // A mirror without such topics may still be looking for new ones.
         !consent.is_dry_run()
@@ -84,7 +84,8 @@ pub(super) async fn fail_over(
             ),
             None => "the age of the group offsets is unknown: they may be old or missing".to_owned(),
         });
-        if items(&before["topics"]).iter().filter(|it| it["state"] != "stopped").count() > preview.len() {
+        if items(&before["topics"]).iter().filter(|topic| !super::has_stopped(topic)).count() > preview.len()
+        {
             warn(
                 "group offsets in the other topics still follow the source: an application that reads those and writes \
                  these will skip the input whose output is missing here, unless you fail all of its topics over together",
@@ -220,6 +221,7 @@ fn unfinished(mirror: &Mirror, status: &Value, names: &[Value]) -> Vec<Failure> 
         let reason = topic["note"].as_str().unwrap_or("the time has run out");
         let cause = match text(&topic["state"]) {
             "stopped" => continue,
+            "returning" | "returned" => "read-only after a return, until `mirror return --cancel`".to_owned(),
             "mirroring" => format!("back in mirroring: {reason}"),
             "promoting" => format!("still promoting: {reason}"),
             "stopping" => {

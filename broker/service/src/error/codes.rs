@@ -19,7 +19,7 @@ impl HasErrorCode for ReplicationError {
                 ErrorCode::NotLeaderOrFollower
             }
             Self::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
-            Self::Mirrored(MirrorState::Mirroring) => ErrorCode::PolicyViolation,
+            Self::Mirrored(MirrorState::Mirroring) | Self::Returned => ErrorCode::PolicyViolation,
             Self::NotEnoughReplicas | Self::Mirrored(_) => ErrorCode::NotEnoughReplicas,
             Self::OutOfOrderSequence { .. } => ErrorCode::OutOfOrderSequenceNumber,
             Self::DuplicateSequence { .. } => ErrorCode::DuplicateSequenceNumber,

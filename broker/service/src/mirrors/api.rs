@@ -4,6 +4,7 @@ pub mod cutover;
 pub mod definitions;
 pub mod host;
 pub mod replica;
+pub mod returns;
 pub mod source;
 pub mod stopped;
 

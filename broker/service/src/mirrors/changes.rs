@@ -118,7 +118,9 @@ fn plan(
         }
         Change::Pause(is_paused) => store_mirror(mirror?, edits, |it| it.is_paused = is_paused),
         Change::Delete => {
-            if let Some(topic) = mirror?.topics.keys().next() {
+            let mirror = mirror?;
+            super::returns::forget(image, mirror, edits)?;
+            if let Some(topic) = mirror.topics.keys().next() {
                 return Err(rejected(format!(
                     "topic '{topic}' is still mirrored: promote the topics, fail them over, or pause the mirror and delete them"
                 )));

@@ -12,6 +12,9 @@ pub enum TopicState {
     Stopping,
     /// The topic is an ordinary one now.
     Stopped,
+    /// It rejects writes, and `mirror return` has not finished. These two need level 2 of the feature.
+    Returning,
+    Returned,
 }
 
 impl TopicState {
@@ -21,6 +24,8 @@ impl TopicState {
             Self::Promoting => "promoting",
             Self::Stopping => "stopping",
             Self::Stopped => "stopped",
+            Self::Returning => "returning",
+            Self::Returned => "returned",
         }
     }
 }

@@ -39,6 +39,7 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
         problems: Vec::new(),
         ends: None,
     }));
+    super::returns::add_to_status(&broker.node.metadata(), mirror, &mut topics);
     topics.sort_by(|one, next| one.name.cmp(&next.name));
     let is_held_up = report.offsets_problem.is_some() && mirror.copied().next().is_some();
     let mut skipped = report.skipped;

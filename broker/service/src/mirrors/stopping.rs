@@ -190,6 +190,7 @@ impl Step {
                     ends,
                     missed: topic.missed(),
                     has_safeguards: true,
+                    stopped_ms: self.now_ms,
                 };
                 edits.stored.push(stored::entry(stored::stopped_key(name, topic.name()), &stopped));
                 let mut configs = topic.info.configs.clone();

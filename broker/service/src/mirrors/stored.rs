@@ -6,6 +6,7 @@
 //!  group/NAME/GROUP         `GroupNote`, likewise
 //!  topic/ID                 `StoredTopic`, while the topic is mirrored
 //!  partition/ID/INDEX       `StoredPartition`, likewise
+//!  return/NAME/ID           `ReturnProducer`, from the first block until the mirror is deleted
 //! ```
 //! `copied` has the entries of definitions and ACLs.
 
@@ -76,6 +77,8 @@ pub(super) struct StoppedTopic {
     pub(super) missed: i64,
     /// False if an older version has stopped the topic.
     pub(super) has_safeguards: bool,
+    /// When it became writable; 0 if an older version has stopped it.
+    pub(super) stopped_ms: i64,
 }
 
 /// Why a partition can never be copied again.

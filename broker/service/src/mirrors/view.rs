@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
-use log_store::config::{MIRROR_NAME, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState};
+use log_store::config::{
+    MIRROR_NAME, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState, ReturnState,
+};
 use replication::metadata::{MetadataImage, TopicInfo};
 use uuid::Uuid;
 
@@ -29,6 +31,8 @@ pub struct Mirror {
     pub topics: BTreeMap<Arc<str>, Arc<MirroredTopic>>,
     pub(super) stored: StoredMirror,
     pub(super) stopped: BTreeMap<String, StoppedTopic>,
+    /// The topics that `mirror return` has blocked.
+    pub(super) returns: BTreeMap<String, ReturnState>,
 }
 
 pub struct MirroredTopic {
@@ -175,7 +179,9 @@ impl View {
             let prefix = stored::stopped_key(name, "");
             let stopped = stored::under(image, &prefix).filter(|(topic, _)| !topics.contains_key(*topic));
             let stopped = stopped.map(|(topic, it)| (topic.to_owned(), stored::decode(Some(it)))).collect();
-            (name.to_owned(), Arc::new(Mirror { name: name.to_owned(), settings, topics, stored, stopped }))
+            let returns = super::returns::states(image, name);
+            let mirror = Mirror { name: name.to_owned(), settings, topics, stored, stopped, returns };
+            (name.to_owned(), Arc::new(mirror))
         });
         Self { mirrors: mirrors.collect(), image: Arc::clone(image) }
     }

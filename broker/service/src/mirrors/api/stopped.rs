@@ -24,7 +24,7 @@ pub struct StoppedCopy {
 
 pub struct StoppedCopies {
     broker: Arc<Broker>,
-    /// Those that clients use here. A topic that is deleted, excluded or in a mirror's hands again is left out.
+    /// Those that clients use here. A topic that is deleted, excluded, returned or in a mirror's hands again is left out.
     pub topics: Vec<StoppedCopy>,
 }
 
@@ -34,7 +34,9 @@ impl StoppedCopies {
         for (name, source_id, ends) in mirror.stopped() {
             let id = mirror.stopped[name].id;
             let local = broker.partitions.topic_by_id(id);
-            if local.is_some_and(|topic| topic.config.mirror.is_none()) && !mirror.excludes(name) {
+            let is_writable = local
+                .is_some_and(|topic| topic.config.mirror.is_none() && topic.config.return_state.is_none());
+            if is_writable && !mirror.excludes(name) {
                 topics.push(StoppedCopy { name: name.into(), id, source_id, ends: ends.to_vec() });
             }
         }

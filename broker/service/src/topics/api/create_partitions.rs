@@ -100,6 +100,9 @@ async fn add(
     }
     require_unowned(broker, info.id)?;
     broker.partitions.topic_by_id(info.id).map_or(Ok(()), |it| it.require_unmirrored())?;
+    if info.configs.contains_key(log_store::config::RETURN_STATE) {
+        return Err(replication::ReplicationError::Returned.into());
+    }
     let added = assign_replicas(broker, info, topic)?;
     if validate_only {
         return Ok(());
