@@ -64,6 +64,7 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("mirror status", IsDenied),
     ("mirror wait private-copy", IsDenied),
     ("mirror delete private-copy --dry-run", IsDenied),
+    ("mirror set private-copy topics.exclude=.*", IsDenied),
     ("mirror return private-copy --yes", IsDenied),
     ("mirror return private-copy --cancel", IsDenied),
     ("tier flush private-orders", IsDenied),
