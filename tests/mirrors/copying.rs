@@ -69,7 +69,8 @@ fn high_start_offsets_and_holes_survive_a_restart_and_a_chain_of_mirrors() {
     source.script().topic("empty").start_at(700);
     source.script().topic("holes").write_with_holes().committed = Some(6);
     let mut middle = Node::start(&[]);
-    let last = Node::start(&[]);
+    // It may fetch before the middle's log start has moved, and then follows that at a retention check.
+    let last = Node::start(&["log.retention.check.interval.ms=200"]);
     middle.mirror(&source);
     last.mirror(&middle);
     for round in 0..2 {
