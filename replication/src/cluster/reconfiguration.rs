@@ -488,8 +488,14 @@ impl Reconfiguration {
         let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
         let is_joining = topic.is_some_and(|topic| topic.moves.joining.contains(&replica));
+        if !is_joining || partition.size() <= NEGLIGIBLE_BYTES {
+            return true;
+        }
 
-        !is_joining || partition.size() <= NEGLIGIBLE_BYTES || self.admission.admits(replica)
+        // A node that is down cannot admit the replica, and the topic would take no writes until it is back.
+        let node = self.context.node_of_replica(partition, replica);
+        let is_down = !node.is_some_and(|node| self.membership.is_alive(node));
+        (is_down && partition.is_being_undeleted()) || self.admission.admits(replica)
     }
 
     /// `Self::reconfigure_group` for a partition that is being reassigned.
