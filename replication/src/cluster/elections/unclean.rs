@@ -380,6 +380,12 @@ impl UncleanElections {
     /// Fills a replica from the bucket, and makes it the leader. The work is spawned, so that it goes on if the request
     /// times out.
     async fn lead_from_bucket(&self, partition: Arc<Partition>) -> Result<(), ReplicationError> {
+        // After a restart, a replica knows neither its settings nor its directory in the bucket until it is reconciled.
+        let reconciled = self.context.replicas.partition(partition.topic_id(), partition.index());
+        if !reconciled.is_some_and(|reconciled| Arc::ptr_eq(&reconciled, &partition)) {
+            return Err(ReplicationError::NotLeader);
+        }
+
         let is_first_request = lock(&self.filling).insert(partition.replica());
         if !is_first_request {
             return Err(ReplicationError::NotLeader);

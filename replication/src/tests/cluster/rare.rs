@@ -228,6 +228,15 @@ fn a_faulty_bucket_loses_nothing() {
     simulate_with_marks(seeds(0..8), "a_faulty_bucket_loses_nothing", history_with_bucket, true);
 }
 
+#[test]
+#[ignore = ".ci/run long"]
+fn an_undelete_survives_the_loss_of_a_node() {
+    // - It waited for a node that was down to admit its replica.
+    // - A replica was filled right after a restart, from a directory without records.
+    let seeds = [559, 918];
+    simulate_all(seeds.into_iter(), "a_faulty_bucket_loses_nothing", history_with_bucket);
+}
+
 fn simulate_with_marks<F: Future<Output = String>>(
     seeds: std::ops::Range<u64>,
     test: &str,
