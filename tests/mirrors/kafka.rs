@@ -1,13 +1,13 @@
 //! A real Kafka as the source, and third-party clients at both ends.
 
-use std::{fs, path::Path, process::Command, thread, time::Duration};
+use std::{fs, process::Command, thread, time::Duration};
 
 use super::{
     Running, batch,
+    guide::Guide,
     site::{Node, Site},
 };
 use crate::support::{
-    broker::program,
     cluster::StopMode,
     machine::heavy_test,
     nodes::leader_of,
@@ -52,27 +52,6 @@ fn kcat(site: &Site, topic: &str, isolation: &str, arguments: &[&str]) -> Vec<St
     lines
 }
 
-/// The shell blocks of the guide's procedure. They are split where the operator waits, and where the clients stop.
-fn procedure() -> [String; 3] {
-    let guide = include_str!("../../deploy/manual/guides/migrate-from-kafka.md");
-    let section =
-        guide.split("\n## ").find(|it| it.contains("alluvium mirror promote")).expect("the procedure");
-    let blocks = Vec::from_iter(section.split("```").filter_map(|it| it.strip_prefix("sh\n")));
-    let [status, verify] = ["mirror status", "mirror verify"]
-        .map(|words| blocks.iter().position(|it| it.contains(words)).expect(words));
-    [&blocks[..status], &blocks[status..verify], &blocks[verify..]].map(|it| it.concat())
-}
-
-fn follow(commands: &str, folder: &Path, source: &Site, target: &Site) {
-    let commands = commands
-        .replace("kafka.example:9092", &source.bootstrap())
-        .replace("alluvium.example:9092", &target.bootstrap());
-    let script = format!("cd \"$1\"\nalluvium() {{ \"$PROGRAM\" \"$@\"; }}\n{commands}");
-    let mut shell = Command::new("bash");
-    shell.args(["-euxc", &script, "guide"]).arg(folder).env("PROGRAM", program());
-    run_checked(shell.env("ALLUVIUM_BROKERS", target.bootstrap()).env("ALLUVIUM_TIMEOUT", "60s"), "");
-}
-
 /// Follows `deploy/manual/guides/migrate-from-kafka.md`. The application of `Streams.java` adds up the numbers of each key, and a librdkafka
 /// group copies them to a file. Both stop before the end of their input, and continue in the new cluster.
 #[test]
@@ -110,18 +89,18 @@ fn a_streams_application_and_a_group_move_by_the_guide_while_a_node_is_killed() 
         eventually("the group has read all", || audited().lines().count() >= count as usize);
         eventually("the application has added all", || sums(site).len() >= count as usize);
     };
-    let [preparation, check, switch] = procedure();
+    // Neither cluster has security, so the files of credentials are empty, and there are no permissions to change.
+    for name in ["admin.properties", "mirror.properties"] {
+        fs::write(file(name), "").expect("writing");
+    }
+    let mut guide = Guide::migration(folder, &source.bootstrap(), &target.bootstrap());
 
     let clients = start_clients(&source, "old-state");
     wait_for_clients(&source, feed(&source, 100));
     thread::scope(|scope| {
         let operator = scope.spawn(|| {
-            follow(&preparation, folder, &source, &target);
-            for topic in TOPICS {
-                target.wait_for_topic(topic, |it| it["behind_ms"].is_number());
-            }
-            target.wait_for_status(|it| it["offsets_age_ms"].is_number());
-            follow(&check, folder, &source, &target);
+            guide.skip("acl create");
+            guide.follow_until("--group");
             nodes.restart(leader_of(&target.urls[0], "sums-out"), StopMode::Killed, Duration::from_secs(3));
         });
         while !operator.is_finished() {
@@ -132,7 +111,10 @@ fn a_streams_application_and_a_group_move_by_the_guide_while_a_node_is_killed() 
         client.finish();
     }
     feed(&source, 50);
-    follow(&switch, folder, &source, &target);
+    guide.skip("--group");
+    guide.follow_until("acl delete");
+    guide.skip("acl delete");
+    guide.follow_to_end();
     for topic in TOPICS {
         for isolation in ["read_committed", "read_uncommitted"] {
             // The values of two topics are binary, and a line must be text.

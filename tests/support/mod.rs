@@ -17,6 +17,7 @@ pub(crate) mod peer;
 pub(crate) mod ports;
 pub(crate) mod rabbitmq;
 pub(crate) mod seed;
+pub(crate) mod slow_link;
 mod sockets;
 pub(crate) mod terminal;
 pub(crate) mod tokens;

@@ -1,13 +1,14 @@
-"""moving_group.py BOOTSTRAP TOPIC GROUP FILE: a member of a group that appends each value to FILE, until standard input ends."""
+"""moving_group.py BOOTSTRAP TOPIC GROUP FILE [KEY=VALUE..]: a member that appends each value to FILE, until standard input ends."""
 import sys
 import threading
 
 from confluent_kafka import Consumer
 
-bootstrap, topic, group, path = sys.argv[1:]
+bootstrap, topic, group, path = sys.argv[1:5]
+settings = {"auto.offset.reset": "earliest", "auto.commit.interval.ms": 200, **dict(pair.split("=", 1) for pair in sys.argv[5:])}
 waiting = threading.Thread(target=sys.stdin.read)
 waiting.start()
-consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": group, "auto.offset.reset": "earliest", "auto.commit.interval.ms": 200})
+consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": group, **settings})
 consumer.subscribe([topic])
 with open(path, "ab", buffering=0) as file:
     while waiting.is_alive():
