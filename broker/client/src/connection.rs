@@ -2,7 +2,8 @@
 //! callers by correlation ID.
 //!
 //! Each connection has a reader task and a writer task. When it closes, both stop and all pending requests fail. Each
-//! request uses the highest API version that both sides support.
+//! request uses the highest API version that both sides support. It times out only when the connection has carried no
+//! bytes for the timeout, so a large request or response may take as long as a slow link needs.
 
 use std::{
     collections::HashMap,
@@ -152,6 +153,30 @@ struct Outgoing {
 
 type Waiting = Arc<Mutex<HashMap<i32, oneshot::Sender<Bytes>>>>;
 
+/// Writing less than this shows no progress, because the socket would accept it even if the broker hung.
+const LARGE_WRITE_BYTES: usize = 64 << 10;
+/// The socket's buffers hide how the last part of a request advances. It gets the time that it needs at this rate.
+const BUFFERED_BYTES: usize = 4 << 20;
+const BUFFERED_BYTES_PER_SECOND: usize = 64 << 10;
+
+/// When the connection last received bytes, or sent a part of a large request.
+#[derive(Clone, Debug)]
+struct Activity(Arc<Mutex<Instant>>);
+
+impl Activity {
+    fn new() -> Self {
+        Self(Arc::new(Mutex::new(Instant::now())))
+    }
+
+    fn note(&self) {
+        *lock(&self.0) = Instant::now();
+    }
+
+    fn last(&self) -> Instant {
+        *lock(&self.0)
+    }
+}
+
 /// A connection to one broker, closed on drop.
 #[derive(Debug)]
 pub struct Connection {
@@ -164,6 +189,7 @@ pub struct Connection {
     outgoing: mpsc::UnboundedSender<Outgoing>,
     waiting: Waiting,
     closed: Arc<AtomicBool>,
+    activity: Activity,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -181,18 +207,39 @@ pub struct Pending<R> {
     api: &'static str,
     version: i16,
     response: oneshot::Receiver<Bytes>,
+    activity: Activity,
+    request_bytes: usize,
     request: PhantomData<fn() -> R>,
 }
 
 impl<R: Request> Pending<R> {
-    /// Waits up to `limit` for the response, and decodes it.
-    pub async fn within(self, limit: Duration) -> Result<R::Response, ConnectionError> {
+    /// Waits up to `limit` for the whole response, and decodes it.
+    pub async fn within(mut self, limit: Duration) -> Result<R::Response, ConnectionError> {
+        match tokio::time::timeout(limit, &mut self.response).await {
+            Ok(frame) => self.decode(frame.ok()),
+            Err(_) => Err(ConnectionError::TimedOut { address: self.address, api: self.api, limit }),
+        }
+    }
+
+    /// Waits for the response until the connection has carried no bytes for `limit`, and decodes it.
+    pub async fn unless_idle_for(mut self, limit: Duration) -> Result<R::Response, ConnectionError> {
+        let unseen_seconds = self.request_bytes.min(BUFFERED_BYTES) / BUFFERED_BYTES_PER_SECOND;
+        let limit = limit + Duration::from_secs(unseen_seconds as u64);
+
+        let mut left = limit;
+        while !left.is_zero() {
+            if let Ok(frame) = tokio::time::timeout(left, &mut self.response).await {
+                return self.decode(frame.ok());
+            }
+            left = limit.saturating_sub(self.activity.last().elapsed());
+        }
+        Err(ConnectionError::TimedOut { address: self.address, api: self.api, limit })
+    }
+
+    /// `frame` is `None` if the connection has closed.
+    fn decode(self, frame: Option<Bytes>) -> Result<R::Response, ConnectionError> {
         let address = self.address;
-        let frame = match tokio::time::timeout(limit, self.response).await {
-            Ok(Ok(frame)) => frame,
-            Ok(Err(_)) => return Err(ConnectionError::Closed { address }),
-            Err(_) => return Err(ConnectionError::TimedOut { address, api: self.api, limit }),
-        };
+        let Some(frame) = frame else { return Err(ConnectionError::Closed { address }) };
         decode_response::<R>(frame, self.version)
             .map(|(_, response)| response)
             .map_err(|error| ConnectionError::Malformed { address, api: self.api, reason: error.to_string() })
@@ -240,10 +287,11 @@ impl Connection {
         let waiting = Waiting::default();
         let closed = Arc::new(AtomicBool::new(false));
         let ends = (Arc::clone(&waiting), Arc::clone(&closed));
+        let activity = Activity::new();
         let tasks = match &options.tls {
             None => {
                 let (read, write) = stream.into_split();
-                serve(read, write, queue, ends, options.max_response_bytes)
+                serve(read, write, queue, ends, &activity, options.max_response_bytes)
             }
             Some(tls) => {
                 let tls = tls
@@ -254,7 +302,7 @@ impl Connection {
                     Err(_) => return Err(unreachable("the TLS handshake timed out".to_owned())),
                 };
                 let (read, write) = tokio::io::split(stream);
-                serve(read, write, queue, ends, options.max_response_bytes)
+                serve(read, write, queue, ends, &activity, options.max_response_bytes)
             }
         };
         let mut connection = Self {
@@ -267,6 +315,7 @@ impl Connection {
             outgoing,
             waiting,
             closed,
+            activity,
             tasks: tasks.into(),
         };
         connection.negotiate_versions().await?;
@@ -291,6 +340,7 @@ impl Connection {
             outgoing,
             waiting: Arc::clone(&self.waiting),
             closed: Arc::clone(&self.closed),
+            activity: self.activity.clone(),
             tasks: Vec::new(),
         };
         // A re-authentication request waits behind earlier requests, and the broker may delay those. So use a long
@@ -351,9 +401,14 @@ impl Connection {
         !self.closed.load(Ordering::Acquire)
     }
 
-    /// Sends a request and waits for the response, up to the connection's timeout.
+    /// How long the connection has carried no bytes.
+    pub fn idle_time(&self) -> Duration {
+        self.activity.last().elapsed()
+    }
+
+    /// Sends a request and waits for the response, until the connection has been idle for its timeout.
     pub async fn request<R: Request>(&self, request: &R) -> Result<R::Response, ConnectionError> {
-        self.submit(request)?.within(self.timeout).await
+        self.submit(request)?.unless_idle_for(self.timeout).await
     }
 
     /// Sends a request whose response the broker may delay for up to `hold`, and extends the timeout by that much.
@@ -362,7 +417,7 @@ impl Connection {
         request: &R,
         hold: Duration,
     ) -> Result<R::Response, ConnectionError> {
-        self.submit(request)?.within(hold + self.timeout).await
+        self.submit(request)?.unless_idle_for(hold + self.timeout).await
     }
 
     /// Queues a request without waiting for the response. Requests are pipelined in submission order.
@@ -420,6 +475,7 @@ impl Connection {
         let (sender, response) = oneshot::channel();
         lock(&self.waiting).insert(correlation, sender);
         let frame = encode_request(request, version, correlation, &self.client_id);
+        let request_bytes = frame.len();
         let sent = self.outgoing.send(Outgoing { frame, written: None });
         if sent.is_err() || !self.is_open() {
             lock(&self.waiting).remove(&correlation);
@@ -429,6 +485,8 @@ impl Connection {
             api: client_api(R::KEY).0,
             version,
             response,
+            activity: self.activity.clone(),
+            request_bytes,
             request: PhantomData,
         }
     }
@@ -454,10 +512,11 @@ fn serve(
     write: impl AsyncWrite + Unpin + Send + 'static,
     queue: mpsc::UnboundedReceiver<Outgoing>,
     (waiting, closed): (Waiting, Arc<AtomicBool>),
+    activity: &Activity,
     max_bytes: usize,
 ) -> [JoinHandle<()>; 2] {
-    let reader = read_responses(read, Arc::clone(&waiting), Arc::clone(&closed), max_bytes);
-    [tokio::spawn(reader), tokio::spawn(write_requests(write, queue, waiting, closed))]
+    let reader = read_responses(read, Arc::clone(&waiting), Arc::clone(&closed), activity.clone(), max_bytes);
+    [tokio::spawn(reader), tokio::spawn(write_requests(write, queue, waiting, closed, activity.clone()))]
 }
 
 async fn write_requests(
@@ -465,15 +524,16 @@ async fn write_requests(
     mut queue: mpsc::UnboundedReceiver<Outgoing>,
     waiting: Waiting,
     closed: Arc<AtomicBool>,
+    activity: Activity,
 ) {
     let mut requests = Vec::new();
     while queue.recv_many(&mut requests, 64).await > 0 {
         let written = match requests.as_slice() {
-            [request] => stream.write_all(&request.frame).await,
+            [request] => write_frames(&mut stream, &request.frame, &activity).await,
             many => {
                 let frames: Vec<&[u8]> = many.iter().map(|request| &request.frame[..]).collect();
                 let joined = frames.concat();
-                stream.write_all(&joined).await
+                write_frames(&mut stream, &joined, &activity).await
             }
         };
         if written.is_err() || stream.flush().await.is_err() {
@@ -487,20 +547,40 @@ async fn write_requests(
     close(&waiting, &closed);
 }
 
+async fn write_frames(
+    stream: &mut (impl AsyncWrite + Unpin),
+    mut bytes: &[u8],
+    activity: &Activity,
+) -> io::Result<()> {
+    if bytes.len() < LARGE_WRITE_BYTES {
+        return stream.write_all(bytes).await;
+    }
+
+    while !bytes.is_empty() {
+        if stream.write_buf(&mut bytes).await? == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        activity.note();
+    }
+    Ok(())
+}
+
 async fn read_responses(
     mut stream: impl AsyncRead + Unpin,
     waiting: Waiting,
     closed: Arc<AtomicBool>,
+    activity: Activity,
     max_bytes: usize,
 ) {
     // Ignore the result: a read error and EOF both close the connection, which fails all pending requests.
-    let _ = read_frames(&mut stream, &waiting, max_bytes).await;
+    let _ = read_frames(&mut stream, &waiting, &activity, max_bytes).await;
     close(&waiting, &closed);
 }
 
 async fn read_frames(
     stream: &mut (impl AsyncRead + Unpin),
     waiting: &Waiting,
+    activity: &Activity,
     max_bytes: usize,
 ) -> io::Result<()> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
@@ -517,6 +597,7 @@ async fn read_frames(
         if stream.read_buf(&mut buffer).await? == 0 {
             return Ok(());
         }
+        activity.note();
     }
 }
 

@@ -172,7 +172,7 @@ async fn fetch_one_by_one(
     let pending: Vec<_> =
         positions.iter().map(|at| (*at, connection.submit_in(&request(at), 7..=7))).collect();
     for (at, pending) in pending {
-        let response = pending?.within(source.timeout()).await?;
+        let response = pending?.unless_idle_for(source.timeout()).await?;
         if !groups.check(&groups.all[at].id.clone(), response.error_code) {
             continue;
         }
