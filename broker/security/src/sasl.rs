@@ -11,6 +11,7 @@ pub mod plain;
 pub mod scram;
 #[cfg(test)]
 mod tests;
+pub mod tokens;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

@@ -285,8 +285,14 @@ pub async fn call<S: AsyncRead + AsyncWrite + Unpin>(
 
 /// The settings of an HTTP client that trusts the system's certificate authorities.
 pub fn web_client() -> ureq::config::ConfigBuilder<ureq::typestate::AgentScope> {
+    web_client_trusting("")
+}
+
+/// Like [`web_client`], and it also trusts the certificates in this PEM text.
+pub fn web_client_trusting(pem: &str) -> ureq::config::ConfigBuilder<ureq::typestate::AgentScope> {
     use ureq::tls::{Certificate, RootCerts, TlsConfig};
-    let roots = rustls_native_certs::load_native_certs().certs;
+    let mut roots = rustls_native_certs::load_native_certs().certs;
+    roots.extend(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
     let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(provider())
