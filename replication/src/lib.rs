@@ -110,7 +110,9 @@ pub use options::{CacheBytes, ClusterOptions, NodeOptions, Tuning};
 pub use partition::election::UNCLEAN_EPOCH_STEP;
 pub use partition::key_files::SealedSegment;
 pub use partition::readers::FetchWaiter;
-pub use partition::{Isolation, MirrorWriter, Mirroring, Offsets, Partition, ReadOutcome, Readiness};
+pub use partition::{
+    CopiedBatch, Isolation, MirrorWriter, Mirroring, Offsets, Partition, ReadOutcome, Readiness,
+};
 pub use peers::cancellation::Cancellation;
 pub use storage::flusher::FlusherStats;
 pub use storage::space::{DiskExcess, DiskSpace};

@@ -103,7 +103,7 @@ pub(crate) use self::{
     status::{AwaitedCommit, ClosedSegment, ReplicationProgress},
 };
 pub use self::{
-    mirroring::{MirrorWriter, Mirroring},
+    mirroring::{CopiedBatch, MirrorWriter, Mirroring},
     read::{ReadOutcome, Readiness},
 };
 use crate::{

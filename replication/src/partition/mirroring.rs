@@ -75,6 +75,12 @@ impl Mirroring {
     }
 }
 
+/// A mirror's batch, with the time from which the source counts its retention.
+pub struct CopiedBatch {
+    pub batch: RecordBatch,
+    pub appended_ms: i64,
+}
+
 /// The phase of mirroring that a write belongs to. The write fails if the topic is in another.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -146,6 +152,12 @@ impl<'a> MirrorWriter<'a> {
     pub fn append(self, batches: Vec<RecordBatch>, completion: Completion) {
         let writes = batches.into_iter().map(Mirrored::Batch).collect();
         self.submit(Phase::Copying, writes, completion);
+    }
+
+    /// Like [`MirrorWriter::append`], with the source's append times.
+    pub fn append_dated(self, batches: Vec<CopiedBatch>, completion: Completion) {
+        let write = |CopiedBatch { batch, appended_ms }| Mirrored::Dated { batch, appended_ms };
+        self.submit(Phase::Copying, batches.into_iter().map(write).collect(), completion);
     }
 
     /// Moves the log end to `target`, the source's log start offset. The markers of open transactions may have been

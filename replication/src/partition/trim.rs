@@ -215,6 +215,28 @@ impl Partition {
         RetentionScope { offsets, segments, end, now_ms }
     }
 
+    /// The objects and segments that a read of `bytes` at `offset` can reach. Empty unless this replica leads.
+    pub fn segments_from(&self, offset: i64, bytes: u64) -> Vec<SegmentSummary> {
+        let Ok(offsets) = self.offsets() else { return Vec::new() };
+        let local = self.log().segments();
+        let manifest = self.remote.manifest(offsets.epoch);
+        let local_start = local[0].base_offset;
+        let released =
+            manifest.iter().flat_map(|manifest| manifest.summaries(offset.min(local_start)..local_start));
+
+        let mut segments = Vec::new();
+        let mut later_bytes = 0;
+        for segment in released.chain(local).filter(|segment| segment.end_offset > offset) {
+            // The read may begin at the very end of the first one.
+            later_bytes += if segments.is_empty() { 0 } else { segment.size };
+            segments.push(segment);
+            if later_bytes >= bytes {
+                break;
+            }
+        }
+        segments
+    }
+
     /// The log start offset after deleting whole segments and objects.
     fn start_by_segments(&self, config: &LogConfig, scope: &RetentionScope) -> Option<i64> {
         if config.follows_source_start() {

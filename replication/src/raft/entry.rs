@@ -118,14 +118,30 @@ pub(crate) enum Proposal {
 #[derive(Debug)]
 pub(crate) enum Mirrored {
     Batch(RecordBatch),
-    ResetProducers { next_offset: i64 },
+    /// A batch that counts as appended at an earlier time.
+    Dated {
+        batch: RecordBatch,
+        appended_ms: i64,
+    },
+    ResetProducers {
+        next_offset: i64,
+    },
 }
 
 impl Mirrored {
+    pub(crate) fn appended_ms(&self) -> Option<i64> {
+        match self {
+            Self::Dated { appended_ms, .. } => Some(*appended_ms),
+            Self::Batch(_) | Self::ResetProducers { .. } => None,
+        }
+    }
+
     /// The entry to store in a log that ends at `log_end`.
     pub(crate) fn resolve(self, log_end: i64) -> Payload {
         match self {
-            Self::Batch(batch) if batch.base_offset() == log_end => Payload::Batch { batch, ticket: None },
+            Self::Batch(batch) | Self::Dated { batch, .. } if batch.base_offset() == log_end => {
+                Payload::Batch { batch, ticket: None }
+            }
             Self::ResetProducers { next_offset } if next_offset == log_end => Payload::ResetProducers,
             _ => {
                 coverage::mark("a mirror's write does not continue the log");
@@ -217,9 +233,9 @@ impl Payload {
     /// The batch size in bytes, or 0 if the entry carries no record data.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Self::Batch { batch, .. } | Self::Copy { batch, .. } | Self::Mirrored(Mirrored::Batch(batch)) => {
-                batch.size()
-            }
+            Self::Batch { batch, .. }
+            | Self::Copy { batch, .. }
+            | Self::Mirrored(Mirrored::Batch(batch) | Mirrored::Dated { batch, .. }) => batch.size(),
             _ => 0,
         }
     }

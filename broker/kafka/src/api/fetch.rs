@@ -16,7 +16,8 @@ use std::{collections::BTreeSet, time::Duration};
 use alluvium_protocol::{
     ErrorCode,
     messages::fetch::{
-        AbortedTransaction, EpochEndOffset, FetchRequest, FetchResponse, PartitionRecords, TopicRecords,
+        AbortedTransaction, AppendTime, EpochEndOffset, FetchRequest, FetchResponse, PartitionRecords,
+        TopicRecords,
     },
     primitive::Records,
 };
@@ -25,7 +26,7 @@ use alluvium_service::{
     broker::Context,
     operations::read::{self, FetchOptions, FetchedPartition, Throttled, TopicKey},
 };
-use log_store::{EpochEnd, producer_state};
+use log_store::{EpochEnd, producer_state, segment::SegmentSummary};
 
 use self::session::FinishedFetch;
 use super::produce::{current_leader, node_endpoints, topic_fields};
@@ -74,7 +75,15 @@ pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: Fet
 
         // Consecutive partitions of a topic share one entry.
         let key = &target.fetch.topic;
-        let partition = encode(context.version, result);
+        let mut partition = encode(context.version, result);
+        if request.include_append_times && !partition.records.is_empty() {
+            let segments = read::segments_read(broker, &target.fetch, partition.records.len());
+            let time = |segment: &SegmentSummary| AppendTime {
+                end_offset: segment.end_offset,
+                last_append_ms: segment.last_append_ms,
+            };
+            partition.append_times = segments.iter().map(time).collect();
+        }
         if previous_key == Some(key)
             && let Some(topic) = response.responses.last_mut()
         {

@@ -24,6 +24,8 @@ message! {
         topics: Vec<FetchTopic> = ..;
         forgotten_topics: Vec<ForgottenTopic> = 7..;
         rack_id: Str = 11..;
+        /// Alluvium extension, for mirrors.
+        include_append_times: bool = 12.., tag 10000;
     }
 }
 
@@ -103,6 +105,15 @@ message! {
         aborted_transactions: Option<Vec<AbortedTransaction>> = 4..;
         preferred_read_replica: i32 = 11.., default -1;
         records: Records = ..;
+        append_times: Vec<AppendTime> = 12.., tag 10000;
+    }
+}
+
+message! {
+    /// Alluvium extension: a segment that has some of the records, and the time from which retention counts its age.
+    AppendTime {
+        end_offset: i64 = ..;
+        last_append_ms: i64 = ..;
     }
 }
 

@@ -16,6 +16,7 @@ pub mod search;
 pub use alluvium_config::topic_names::MAX_NAME;
 pub use cursor::{Cursor, rotate_randomly};
 pub use fetch::{FetchOptions, FetchTarget, FetchedPartition, PartitionFetch, Throttled, fetch};
+use log_store::segment::SegmentSummary;
 pub use offsets::{
     ByTopic, ListedOffset, OffsetQuery, PartitionQuery, PartitionResult, epoch_end_offsets, list_offsets,
 };
@@ -34,6 +35,13 @@ pub use crate::{
 /// responses, any client may see it.
 pub fn node_address(broker: &Broker, listener: usize, node: i32) -> Option<BrokerAddress> {
     broker.address_of(broker.node.metadata().brokers.get(&node)?, listener)
+}
+
+/// The segments from which `fetch` has just read `bytes` for this target, and so has authorized it.
+pub fn segments_read(broker: &Broker, target: &FetchTarget, bytes: usize) -> Vec<SegmentSummary> {
+    let topic = broker.partitions.authorized_topic(&target.topic, |_| Ok(()));
+    let replica = topic.and_then(|topic| broker.partitions.replica(&topic, target.wanted.partition));
+    replica.map(|replica| replica.segments_from(target.wanted.offset, bytes as u64)).unwrap_or_default()
 }
 
 pub fn isolation(reads_committed: bool) -> Isolation {

@@ -538,7 +538,9 @@ impl RaftLog {
         // `Log::append` collects this iterator, which saves a second vector. It ends before an entry that does not
         // continue the log.
         let stored = entries.into_iter().enumerate().map_while(|(place, mut entry)| {
+            let mut source_append_ms = None;
             if let Payload::Mirrored(write) = entry.payload {
+                source_append_ms = write.appended_ms();
                 entry.payload = write.resolve(end.next_offset);
             }
             continuity = end.advance(&mut entry);
@@ -547,6 +549,12 @@ impl RaftLog {
             }
 
             let (entry, ticket) = self.to_stored(entry);
+            let entry = match (entry, source_append_ms) {
+                (Entry::Batch { log_id, batch }, Some(appended_ms)) => {
+                    Entry::Copy { log_id, batch, appended_ms }
+                }
+                (entry, _) => entry,
+            };
             if let Some(ticket) = ticket {
                 tickets.push((place, ticket));
             }
