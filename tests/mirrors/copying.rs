@@ -72,6 +72,10 @@ fn high_start_offsets_and_holes_survive_a_restart_and_a_chain_of_mirrors() {
     // It may fetch before the middle's log start has moved, and then follows that at a retention check.
     let last = Node::start(&["log.retention.check.interval.ms=200"]);
     middle.mirror(&source);
+    // Until its start has moved, a copy begins with empty batches, which the next mirror would keep for a while.
+    for topic in ["high", "empty"] {
+        middle.wait_for_copy(&source, topic, 1);
+    }
     last.mirror(&middle);
     for round in 0..2 {
         for topic in ["high", "empty", "holes"] {

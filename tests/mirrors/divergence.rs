@@ -86,7 +86,7 @@ fn nothing_is_copied_from_another_cluster_at_the_same_address() {
 
 #[test]
 #[ignore = ".ci/run long"]
-fn a_missing_last_record_is_divergence_unless_compaction_explains_it() {
+fn a_missing_last_record_fails_until_compaction_explains_it() {
     let source = Scripted::start();
     let target = Node::start(&[]);
     let topics = ["plain", "compacted"];
@@ -105,9 +105,47 @@ fn a_missing_last_record_is_divergence_unless_compaction_explains_it() {
             script.topic(topic).write("b=3").batches.remove(1);
         }
     }
-    target.wait_for_problem("plain", "diverged", "is missing");
+    target.wait_for_problem("plain", "failed", "is missing");
     eventually("the compacted topic continues", || target.read("compacted").listing() == "0:1 1:2 2:3");
     assert_eq!(target.read("plain").listing(), "0:1 1:2");
+
+    source.script().topic("plain").settings.push(("cleanup.policy", "compact"));
+    eventually("the other topic continues", || target.read("plain").listing() == "0:1 1:2 2:3");
+}
+
+#[test]
+fn offset_out_of_range_within_the_source_log_is_retried() {
+    let source = Scripted::start();
+    let target = Node::start(&[]);
+    source.script().topic("t").write("a");
+    target.mirror(&source);
+    target.wait_for_copy(&source, "t", 1);
+
+    source.script().topic("t").write("b").error_code = 1;
+    target.wait_for_problem("t", "retrying", "OFFSET_OUT_OF_RANGE");
+    source.script().topic("t").error_code = 0;
+    target.wait_for_copy(&source, "t", 1);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_broker_with_stale_metadata_proves_no_divergence() {
+    let stale = Scripted::start();
+    let current = Scripted::start();
+    let target = Node::start(&[]);
+    stale.script().topic("t").write("a").write("b");
+    current.script().topic("t");
+    current.script().is_hung = true;
+    target.ok(&format!("mirror create m --from {},{}", stale.bootstrap(), current.bootstrap()));
+    target.wait_for_copy(&stale, "t", 1);
+    current.script().is_hung = false;
+
+    {
+        let mut script = stale.script();
+        script.topic("t").id = uuid::Uuid::from_u128(1);
+        script.topic("t").error_code = 6;
+    }
+    target.wait_for_problem("t", "retrying", "disagree");
 }
 
 #[test]

@@ -7,17 +7,22 @@ mod copying;
 mod cutover;
 mod definitions;
 mod divergence;
+mod expiry;
 mod groups;
 mod guard;
 mod guide;
 mod kafka;
+mod links;
 mod migration;
+mod oauth;
 mod queues;
 mod returning;
 mod scripted;
 pub(crate) mod site;
 mod sources;
+mod start;
 mod switching;
+mod verifying;
 
 use std::{
     fs::File,

@@ -54,7 +54,7 @@ const MAX_VERSIONS: [(ApiKey, i16); 8] = [
 /// A topic with one partition.
 #[derive(Default)]
 pub(super) struct Topic {
-    id: Uuid,
+    pub(super) id: Uuid,
     start: i64,
     pub(super) end: i64,
     /// Each batch, after the offset that follows it.

@@ -13,7 +13,12 @@ mod wait;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use alluvium_client::failure::{Exit, Failure};
+use alluvium_formats::{
+    offset_spec::OffsetSpec,
+    time::{Rfc3339, UTC_ASSUMED},
+};
 use alluvium_protocol::ErrorCode;
+use alluvium_service::operations::mirrors::StartPosition;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -32,6 +37,8 @@ use super::{
 
 /// For a request that the broker answers only after it has asked the source.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The settings of all topics can take minutes on a slow link. The broker gives up sooner if no bytes arrive.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Copy topics and group offsets from Kafka or another Alluvium, at the same offsets
 #[derive(Subcommand)]
@@ -140,6 +147,10 @@ pub(super) struct CreateArgs {
     /// Follow the source's ACLs, including their removals
     #[arg(long)]
     acls: bool,
+    /// Leave out the earlier records of the topics that exist now: start, end, or @TIME as for `consume --offset`.
+    /// Compacted topics and queues are copied whole [default: start]
+    #[arg(long, value_name = "POSITION")]
+    start: Option<String>,
     /// Any setting of a mirror, such as max.bytes.per.second=50MB
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -309,10 +320,25 @@ fn parse_pairs(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     Ok(settings)
 }
 
+/// The value of `start.position`, in which a time is absolute. `None` for the default, which needs no feature level.
+fn start_setting(text: &str, now_ms: i64) -> Result<Option<String>, Failure> {
+    let position = StartPosition::parse(text, now_ms);
+    if matches!(OffsetSpec::parse(text, now_ms), Ok((_, true))) {
+        note(format!("--start {text}: {UTC_ASSUMED}"));
+    }
+    Ok(match position.map_err(|reason| Failure::usage("--start", format!("--start: {reason}")))? {
+        StartPosition::Start => None,
+        StartPosition::End => Some("end".to_owned()),
+        StartPosition::Time(time_ms) => Some(format!("@{}", Rfc3339(time_ms))),
+    })
+}
+
 async fn create(context: &Context, arguments: CreateArgs) -> Result<Report, Failure> {
     let mut settings =
         arguments.source_config.as_deref().map(properties::read_for_mirror).transpose()?.unwrap_or_default();
+    let start = arguments.start.map(|text| start_setting(&text, context.clock.now_ms())).transpose()?;
     for (name, value) in [
+        ("start.position", start.flatten()),
         ("bootstrap.servers", arguments.from),
         ("topics", arguments.topics),
         ("topics.exclude", arguments.exclude_topics),
@@ -326,7 +352,7 @@ async fn create(context: &Context, arguments: CreateArgs) -> Result<Report, Fail
     let mirror = Mirror::connect(context, arguments.target).await?;
     let request = mirror.request(Method::PUT, "").with("dry_run", arguments.dry_run.then_some(true));
     let mut request = request.body(json!({"settings": settings}).to_string());
-    request.timeout = SOURCE_TIMEOUT;
+    request.timeout = SURVEY_TIMEOUT;
     let plan = mirror.api.call(&mirror.name, request).await?;
 
     let columns = [

@@ -27,7 +27,9 @@ pub(super) const KEY: &str = "ssl.keystore.key";
 /// Comma-separated absolute paths. Only a command gets these two.
 pub(super) const TRUSTED_FILES: &str = "ssl.truststore.location";
 pub(super) const OWN_FILES: &str = "ssl.keystore.location";
-const SUPPORTED: &str = "use PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or a client certificate";
+const SUPPORTED: &str = "use PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER or a client certificate";
+const CLIENT_ID: &str = "sasl.oauthbearer.client.credentials.client.id";
+const CLIENT_SECRET: &str = "sasl.oauthbearer.client.credentials.client.secret";
 
 /// Who connects with the settings.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -87,7 +89,10 @@ pub(super) fn decode(
     let (settings, ignored) = convert(&text, path.parent().unwrap_or(path), purpose).map_err(invalid)?;
 
     warnings.extend(ignored.iter().map(|warning| format!("{file}: {warning}")));
-    if settings.contains_key("sasl.password") || text.contains("PRIVATE KEY") {
+    if settings.contains_key("sasl.password")
+        || settings.contains_key(CLIENT_SECRET)
+        || text.contains("PRIVATE KEY")
+    {
         warnings.extend(exposure(path));
     }
     Ok(settings)
@@ -106,7 +111,7 @@ fn parse(text: &str) -> Settings {
     let mut rest = String::new();
     for line in text.replace("\r\n", "\n").split(['\r', '\n']) {
         match line.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
-            Some((name @ ("sasl.username" | "sasl.password"), value)) => {
+            Some((name @ ("sasl.username" | "sasl.password" | "sasl.oauthbearer.client.secret"), value)) => {
                 verbatim.insert(name.to_owned(), value.to_owned());
             }
             _ => rest.extend([line, "\n"]),
@@ -186,16 +191,23 @@ fn add(
         _ if value.is_empty() && !SETTING_NAMES.contains(&name) => {}
         "metadata.broker.list" => insert(settings, "bootstrap.servers", value)?,
         "sasl.mechanism" | "sasl.mechanisms" => match value.to_ascii_uppercase().as_str() {
-            known @ ("PLAIN" | "SCRAM-SHA-256" | "SCRAM-SHA-512") => {
+            known @ ("PLAIN" | "SCRAM-SHA-256" | "SCRAM-SHA-512" | "OAUTHBEARER") => {
                 insert(settings, "sasl.mechanism", known)?
             }
-            "OAUTHBEARER" if is_command => insert(settings, "sasl.mechanism", "OAUTHBEARER")?,
             _ => return Err(format!("{value:.40} is not supported: {SUPPORTED}")),
         },
         "sasl.jaas.config" if is_command && value.contains("OAuthBearerLoginModule") => {
             return Ok(Some("the token comes from ALLUVIUM_SASL_TOKEN or -X token".to_owned()));
         }
         "sasl.jaas.config" => add_login(settings, value)?,
+        _ if is_command && (name.starts_with("sasl.oauthbearer.") || name.starts_with("sasl.login.")) => {
+            return Ok(Some(format!("{} has no such setting", purpose.subject())));
+        }
+        "sasl.oauthbearer.client.id" => insert(settings, CLIENT_ID, value)?,
+        "sasl.oauthbearer.client.secret" => insert(settings, CLIENT_SECRET, value)?,
+        // These two select the client credentials grant in librdkafka and Java.
+        "sasl.oauthbearer.method" if value.eq_ignore_ascii_case("oidc") => {}
+        "sasl.login.callback.handler.class" if value.ends_with(".OAuthBearerLoginCallbackHandler") => {}
         // For librdkafka, this stands for the system's trust store.
         "ssl.ca.location" if value == "probe" => {}
         "ssl.truststore.location" | "ssl.ca.location" => add_file(settings, TRUSTED, value, folder, purpose)?,
@@ -215,7 +227,11 @@ fn add(
 
 fn add_login(settings: &mut Settings, text: &str) -> Result<(), String> {
     let mut login = jaas::parse(text)?;
-    for (part, name) in [("Krb5", "Kerberos"), ("OAuthBearer", "OAUTHBEARER"), ("IAM", "AWS IAM")] {
+    if login.module.contains("OAuthBearer") {
+        add_oauth_login(settings, login.options);
+        return Ok(());
+    }
+    for (part, name) in [("Krb5", "Kerberos"), ("IAM", "AWS IAM")] {
         if login.module.contains(part) {
             return Err(format!("{name} is not supported: {SUPPORTED}"));
         }
@@ -228,6 +244,27 @@ fn add_login(settings: &mut Settings, text: &str) -> Result<(), String> {
         settings.insert(format!("sasl.{option}"), value);
     }
     Ok(())
+}
+
+/// The names with `oauth.` are those of Strimzi's callback handler. As in Java, a property of its own wins over an option.
+fn add_oauth_login(settings: &mut Settings, options: Settings) {
+    let mut extensions = Vec::new();
+    for (option, value) in options {
+        let name = match option.as_str() {
+            "clientId" | "oauth.client.id" => CLIENT_ID,
+            "clientSecret" | "oauth.client.secret" => CLIENT_SECRET,
+            "scope" | "oauth.scope" => "sasl.oauthbearer.scope",
+            "oauth.token.endpoint.uri" => "sasl.oauthbearer.token.endpoint.url",
+            _ => {
+                extensions.extend(option.strip_prefix("extension_").map(|name| format!("{name}={value}")));
+                continue;
+            }
+        };
+        settings.entry(name.to_owned()).or_insert(value);
+    }
+    if !extensions.is_empty() {
+        settings.insert("sasl.oauthbearer.extensions".to_owned(), extensions.join(","));
+    }
 }
 
 /// Adds a PEM file to the setting `name`. A command keeps the path, so that a profile follows a renewed certificate.

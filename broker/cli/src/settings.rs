@@ -246,7 +246,10 @@ fn security(
         Mechanism::OauthBearer => (String::new(), needed(&TOKEN)?),
         Mechanism::Plain | Mechanism::Scram(_) => (needed(&USER)?, needed(&PASSWORD)?),
     };
-    Ok((has_tls.then_some(tls), Some(Credentials { mechanism, user, secret: Secret(secret.into()) })))
+    Ok((
+        has_tls.then_some(tls),
+        Some(Credentials { mechanism, user, secret: Secret(secret.into()), tokens: None }),
+    ))
 }
 
 /// Whether an item of `ca` or `certificate` is PEM text instead of a path.

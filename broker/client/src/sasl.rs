@@ -9,7 +9,7 @@ use alluvium_protocol::{
         sasl_handshake::SaslHandshakeRequest,
     },
 };
-use alluvium_security::sasl::{Mechanism, scram};
+use alluvium_security::sasl::{Mechanism, scram, tokens::Tokens};
 use bytes::Bytes;
 use metadata::access::Secret;
 use tokio::time::Instant;
@@ -23,13 +23,32 @@ pub struct Credentials {
     pub user: String,
     /// The password or the token.
     pub secret: Secret,
+    /// For OAUTHBEARER, a token that changes. It replaces `secret`, and each authentication uses the current one.
+    pub tokens: Option<Tokens>,
 }
 
 impl Credentials {
     /// Authenticates the connection. If the SASL session has a limited lifetime, returns the time to re-authenticate,
     /// which is halfway through that lifetime.
     pub async fn authenticate(&self, connection: &Connection) -> Result<Option<Instant>, ConnectionError> {
-        let Self { mechanism, user, secret: Secret(secret) } = self;
+        let Some(tokens) = &self.tokens else { return self.exchange(connection, &self.secret, &[]).await };
+        let failed = ErrorCode::SaslAuthenticationFailed.number();
+        let token = tokens.current().await.map_err(|reason| rejected(connection, failed, Some(&reason)))?;
+
+        let result = self.exchange(connection, &token, tokens.extensions()).await;
+        if matches!(result, Err(ConnectionError::Rejected(_))) {
+            tokens.discard(&token);
+        }
+        result
+    }
+
+    async fn exchange(
+        &self,
+        connection: &Connection,
+        Secret(secret): &Secret,
+        extensions: &[String],
+    ) -> Result<Option<Instant>, ConnectionError> {
+        let Self { mechanism, user, .. } = self;
         let handshake = connection
             .request(&SaslHandshakeRequest { mechanism: Str::from_static(mechanism.name()) })
             .await?;
@@ -45,7 +64,13 @@ impl Credentials {
         let (last, expected) = match *mechanism {
             Mechanism::Plain => ([b"\0", user.as_bytes(), b"\0", secret].concat(), String::new()),
             Mechanism::OauthBearer => {
-                ([b"n,,\x01auth=Bearer ", &secret[..], b"\x01\x01"].concat(), String::new())
+                let mut message = [b"n,,\x01auth=Bearer ", &secret[..], b"\x01"].concat();
+                for extension in extensions {
+                    message.extend_from_slice(extension.as_bytes());
+                    message.push(b'\x01');
+                }
+                message.push(b'\x01');
+                (message, String::new())
             }
             Mechanism::Scram(hash) => {
                 let first = scram::first_message(user, &scram::random_text());

@@ -342,9 +342,9 @@ struct MirrorComparison {
     equal: u64,
     /// The records of a compacted topic that only one cluster still has.
     compacted: u64,
-    /// The offset at which the next request continues. Null if the partition is finished.
+    /// The offset at which the next request continues, which can be the same as before. Null if the partition is finished.
     next: Option<i64>,
-    /// Where the comparison ends: the lower of the two high watermarks at the first request.
+    /// Where the comparison ends: the lower of the two high watermarks, or last stable offsets in a compacted topic.
     end: i64,
     /// The source's offsets beyond this cluster's end. Those are not compared.
     lag: i64,

@@ -1,202 +1,109 @@
-//! Compares a partition's records with the source's, at the same offsets.
+//! Serves the calls of a verification, each of which compares a partition with the source for a few seconds.
+//!
+//! One batch can take longer to arrive than a call may last, and a compacted topic needs state. So a comparison is a
+//! future that stays here between calls, while its connection goes on receiving. If a call finds none, for example at a
+//! new leader, it starts one that counts from the call's offset.
+//!
+//! `scan` compares, `logs` reads the two clusters, and `last_values` follows the keys of a compacted topic.
 
-use std::{cmp::Ordering, ops::Range, sync::Arc, time::Duration};
+mod last_values;
+mod logs;
+mod scan;
 
-use alluvium_client::connection::{Connection, wait_for_throttle};
-use alluvium_protocol::{
-    ErrorCode,
-    messages::fetch::{FetchPartition, FetchRequest, FetchTopic},
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
 };
+
+use alluvium_client::lock;
 use alluvium_service::{
     error::ServiceError,
-    operations::mirrors::{
-        Comparison,
-        source::{CompareRequest, unusable},
-    },
+    operations::mirrors::{Comparison, source::CompareRequest},
 };
-use bytes::Bytes;
-use tokio::time::Instant;
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::{
-    fingerprint::{self, Fingerprint},
-    source::{EARLIEST, LATEST, Source, Unavailable, describe, explain, list_offsets},
-};
-
-/// One call returns after about this time, well within the timeout of a call between nodes.
+/// One call returns after this time, well within the timeout of a call between nodes.
 const WORK_TIME: Duration = Duration::from_secs(2);
-const CHUNK_BYTES: usize = 1 << 20;
+/// How many comparisons may wait for their next call, and for how long.
+const MAX_SUSPENDED: usize = 8;
+const MAX_SUSPENSION: Duration = Duration::from_secs(30);
 
-pub(crate) async fn run(request: CompareRequest) -> Result<Comparison, ServiceError> {
-    let settings = request.mirror.settings.clone().map_err(unusable)?;
-    let source = Source::new(&settings, Some(request.mirror.source_cluster_id().to_owned()));
-    let cluster = source.metadata(Some(vec![&request.topic]), false).await.map_err(unusable)?;
-    let leader = match cluster.leader(&request.topic, request.source_id, request.partition) {
-        Ok(leader) => leader,
-        Err(Unavailable::Error(code)) => return Err(unusable(explain(code))),
-        Err(Unavailable::Recreated) => {
-            return Ok(Comparison {
-                difference: Some("the source's topic was deleted and recreated".to_owned()),
-                ..Default::default()
-            });
+/// What a call has to name to continue a comparison.
+#[derive(PartialEq)]
+struct Position {
+    mirror: String,
+    topic: Arc<str>,
+    partition: i32,
+    /// The `next` and `end` of the last response.
+    rest: Option<(i64, i64)>,
+}
+
+struct Running {
+    position: Position,
+    work: BoxFuture<'static, Result<(), ServiceError>>,
+    /// The next response, which `work` keeps current.
+    result: Arc<Mutex<Comparison>>,
+    suspended: Instant,
+}
+
+/// The comparisons that wait for their next call, oldest first.
+#[derive(Default)]
+pub(crate) struct Comparisons(Mutex<Vec<Running>>);
+
+impl Comparisons {
+    pub(crate) async fn advance(
+        self: Arc<Self>,
+        request: CompareRequest,
+    ) -> Result<Comparison, ServiceError> {
+        let mut running = self.resume(request);
+        let finished = timeout(WORK_TIME, &mut running.work).await;
+
+        let mut result = lock(&running.result);
+        let mut response = result.clone();
+        result.equal = 0;
+        result.compacted = 0;
+        drop(result);
+
+        if let Ok(finished) = finished {
+            response.next = None;
+            return finished.map(|()| response);
         }
-    };
-    let connection = source.connection(leader.address).await.map_err(unusable)?;
-    let comparer = Comparer { request, connection, epoch: leader.epoch };
-    let CompareRequest { range: local, rest, .. } = &comparer.request;
-    let remote = comparer.offset(EARLIEST).await?..comparer.offset(LATEST).await?;
-    let (from, end) = rest.unwrap_or((0, local.end.min(remote.end)));
-    let mut comparison = Comparison { end, lag: (remote.end - local.end).max(0), ..Default::default() };
-    comparer.compare(from.max(local.start).max(remote.start)..end.min(local.end), &mut comparison).await?;
-    if comparison.next.is_none() && comparison.difference.is_none() && remote.end < local.end {
-        comparison.difference =
-            Some(format!("the source's log ends at offset {}, and the copy at {}", remote.end, local.end));
-    }
-    Ok(comparison)
-}
-
-struct Comparer {
-    request: CompareRequest,
-    connection: Arc<Connection>,
-    epoch: i32,
-}
-
-impl Comparer {
-    async fn offset(&self, timestamp: i64) -> Result<i64, ServiceError> {
-        let key = (Arc::clone(&self.request.topic), self.request.partition);
-        let offsets = list_offsets(&self.connection, &[(key.clone(), self.epoch)], timestamp).await;
-        let result = offsets.map_err(|it| unusable(describe(it)))?.remove(&key);
-        result.unwrap_or(Err(ErrorCode::OffsetNotAvailable.number())).map_err(source_error)
+        running.position.rest = response.next.map(|next| (next, response.end));
+        self.suspend(running);
+        Ok(response)
     }
 
-    async fn fetch(&self, fetch_offset: i64) -> Result<Bytes, ServiceError> {
-        let partition = FetchPartition {
-            partition: self.request.partition,
-            current_leader_epoch: self.epoch,
-            fetch_offset,
-            partition_max_bytes: CHUNK_BYTES as i32,
-            ..Default::default()
+    fn resume(&self, request: CompareRequest) -> Running {
+        let position = Position {
+            mirror: request.mirror.name.clone(),
+            topic: Arc::clone(&request.topic),
+            partition: request.partition,
+            rest: request.rest,
         };
-        let topic = FetchTopic {
-            name: (*self.request.topic).into(),
-            partitions: vec![partition],
-            ..Default::default()
-        };
-        let request =
-            FetchRequest { max_wait_ms: 100, min_bytes: 1, topics: vec![topic], ..Default::default() };
-        let response = self.connection.request(&request).await.map_err(|it| unusable(describe(it)))?;
-        wait_for_throttle(response.throttle_time_ms.min(WORK_TIME.as_millis() as i32)).await;
-        match response.responses.into_iter().flat_map(|it| it.partitions).next() {
-            Some(partition) if partition.error_code != 0 => Err(source_error(partition.error_code)),
-            partition => Ok(partition.map(|it| it.records.into_bytes()).unwrap_or_default()),
+        let mut suspended = lock(&self.0);
+        if let Some(index) = suspended.iter().position(|running| running.position == position) {
+            return suspended.remove(index);
         }
+
+        let (from, end) = request.rest.unwrap_or((0, request.range.end));
+        let result = Arc::new(Mutex::new(Comparison { next: Some(from), end, ..Default::default() }));
+        let work = scan::run(request, from..end, Arc::clone(&result)).boxed();
+        Running { position, work, result, suspended: Instant::now() }
     }
 
-    async fn compare(&self, range: Range<i64>, comparison: &mut Comparison) -> Result<(), ServiceError> {
-        let began = Instant::now();
-        let mut remote = Side::at(range.start);
-        let mut local = Side::at(range.start);
-        loop {
-            let compared = remote.reached.min(local.reached);
-            self.merge(remote.take_below(compared), local.take_below(compared), comparison);
-            if compared >= range.end || comparison.difference.is_some() {
-                return Ok(());
-            }
-            if began.elapsed() >= WORK_TIME {
-                comparison.next = Some(compared);
-                return Ok(());
-            }
-            if remote.reached <= local.reached {
-                remote.extend(self.fetch(remote.reached).await?, range.end).await.map_err(unusable)?;
-            } else {
-                let records = self.request.log.read(local.reached, CHUNK_BYTES).await;
-                let records = records.map_err(|error| {
-                    if error.error == ErrorCode::OffsetOutOfRange { moved() } else { error }
-                })?;
-                local
-                    .extend(records, range.end)
-                    .await
-                    .map_err(|reason| ServiceError::new(ErrorCode::KafkaStorageError, reason))?;
-            }
+    fn suspend(self: Arc<Self>, mut running: Running) {
+        running.suspended = Instant::now();
+        let mut suspended = lock(&self.0);
+        if suspended.len() == MAX_SUSPENDED {
+            suspended.remove(0);
         }
-    }
+        suspended.push(running);
+        drop(suspended);
 
-    fn merge(&self, remote: Vec<Fingerprint>, local: Vec<Fingerprint>, comparison: &mut Comparison) {
-        let mut remote = remote.into_iter().peekable();
-        let mut local = local.into_iter().peekable();
-        while comparison.difference.is_none() {
-            let [there, here] = [remote.peek(), local.peek()].map(|it| it.map_or(i64::MAX, |it| it.offset));
-            let lacking = match there.cmp(&here) {
-                Ordering::Equal if there == i64::MAX => return,
-                Ordering::Equal if remote.next() == local.next() => {
-                    comparison.equal += 1;
-                    continue;
-                }
-                Ordering::Equal => {
-                    return comparison.difference = Some(format!("the record at offset {there} differs"));
-                }
-                Ordering::Less => {
-                    remote.next().map(|_| format!("the record at offset {there} is missing here"))
-                }
-                Ordering::Greater => {
-                    local.next().map(|_| format!("the record at offset {here} is missing at the source"))
-                }
-            };
-            if self.request.is_compacted {
-                comparison.compacted += 1;
-            } else {
-                comparison.difference = lacking;
-            }
-        }
-    }
-}
-
-/// The records of one cluster that have been read and not yet compared.
-struct Side {
-    records: Vec<Fingerprint>,
-    reached: i64,
-}
-
-impl Side {
-    fn at(offset: i64) -> Self {
-        Self { records: Vec::new(), reached: offset }
-    }
-
-    fn take_below(&mut self, offset: i64) -> Vec<Fingerprint> {
-        let later = self.records.split_off(self.records.partition_point(|it| it.offset < offset));
-        std::mem::replace(&mut self.records, later)
-    }
-
-    /// Decompresses on a blocking thread, so that the copying goes on meanwhile.
-    async fn extend(&mut self, batches: Bytes, end: i64) -> Result<(), String> {
-        let from = self.reached;
-        let read = tokio::task::spawn_blocking(move || {
-            let mut records = Vec::new();
-            fingerprint::of_range(batches, from..end, &mut |it| records.push(it))
-                .map(|reached| (records, reached))
+        tokio::spawn(async move {
+            sleep(MAX_SUSPENSION).await;
+            lock(&self.0).retain(|running| running.suspended.elapsed() < MAX_SUSPENSION);
         });
-        let read = read.await.map_err(|error| error.to_string())?;
-        let (records, reached) =
-            read.map_err(|error| format!("a batch after offset {from} is unreadable: {error}"))?;
-        self.records.extend(records);
-        self.reached = reached;
-        Ok(())
-    }
-}
-
-/// A retriable error, after which the comparison goes on at the new log start offset.
-fn moved() -> ServiceError {
-    ServiceError::new(
-        ErrorCode::OffsetNotAvailable,
-        "retention has deleted the records that were being compared",
-    )
-}
-
-fn source_error(code: i16) -> ServiceError {
-    match ErrorCode::from_number(code) {
-        Some(ErrorCode::OffsetOutOfRange) => moved(),
-        Some(error) if error.is_retriable() => {
-            ServiceError::new(ErrorCode::LeaderNotAvailable, explain(code))
-        }
-        _ => unusable(explain(code)),
     }
 }

@@ -8,7 +8,9 @@ use std::{
 
 use alluvium_client::lock;
 use alluvium_protocol::ErrorCode;
-use alluvium_service::operations::mirrors::{Divergence, PartitionId, Severity, replica::Replica};
+use alluvium_service::operations::mirrors::{
+    Divergence, MirroredTopic, PartitionId, Severity, replica::Replica,
+};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
 
@@ -26,9 +28,11 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_FAILED_BACKOFF: Duration = Duration::from_secs(10);
 /// How many logs are read at once to find their last records.
 const CONCURRENT_OPENS: usize = 16;
+const NO_EPOCH: i32 = -1;
 
 /// A partition in one local leader epoch.
 struct Slot {
+    shared: Arc<Shared>,
     replica: Replica,
     retry: Mutex<Retry>,
 }
@@ -45,6 +49,16 @@ pub(crate) struct Lease(Arc<Slot>);
 impl Lease {
     pub(crate) fn replica(&self) -> &Replica {
         &self.0.replica
+    }
+
+    pub(crate) fn source(&self) -> &Source {
+        &self.0.shared.source
+    }
+
+    /// The offset at which the mirror's start position lets the copy begin.
+    pub(crate) fn start_offset(&self, topic: &MirroredTopic) -> Option<i64> {
+        let Context { host, name, .. } = &*self.0.shared.context;
+        host.mirror(name)?.start_offset(topic.name(), self.replica().id().index)
     }
 
     pub(crate) fn succeed(&self) {
@@ -100,11 +114,10 @@ impl Copier {
         let slots = &self.slots;
         // Without a controller, the next attempt follows.
         let opened = host.open_replicas(name, &|id| slots.contains_key(&id)).await.unwrap_or_default();
-        self.slots.extend(
-            opened
-                .into_iter()
-                .map(|replica| (replica.id(), Arc::new(Slot { replica, retry: Mutex::default() }))),
-        );
+        for replica in opened {
+            let slot = Slot { shared: Arc::clone(&self.shared), replica, retry: Mutex::default() };
+            self.slots.insert(slot.replica.id(), Arc::new(slot));
+        }
     }
 
     async fn place(&mut self) {
@@ -148,12 +161,12 @@ impl Copier {
                     );
                 }
                 Err(Unavailable::Recreated) => {
-                    follower::conclude(lease, topic, End::Diverged(Divergence::Recreated))
+                    follower::conclude(lease, topic, NO_EPOCH, End::Diverged(Divergence::Recreated))
                 }
                 Err(Unavailable::Error(code)) if code == ErrorCode::UnknownTopicOrPartition.number() => {
                     lease.fail(Severity::Failed, explain(code));
                 }
-                Err(Unavailable::Error(code)) => follower::conclude(lease, topic, End::of(code)),
+                Err(Unavailable::Error(code)) => follower::conclude(lease, topic, NO_EPOCH, End::of(code)),
             }
         }
         let opened: Vec<_> = stream::iter(openings).buffer_unordered(CONCURRENT_OPENS).collect().await;

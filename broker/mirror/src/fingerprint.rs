@@ -6,13 +6,27 @@ use std::{
 };
 
 use bytes::Bytes;
-use log_store::{RecordBatch, batch::BatchError};
+use log_store::{
+    RecordBatch,
+    batch::{BatchError, record::Record},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     pub(crate) offset: i64,
     /// Of the timestamp, the key, the value and the headers.
     digest: u64,
+}
+
+impl Fingerprint {
+    pub(crate) fn of(record: Record<'_>) -> Self {
+        let mut hasher = DefaultHasher::new();
+        (record.timestamp, record.key, record.value).hash(&mut hasher);
+        for header in record.headers {
+            header.hash(&mut hasher);
+        }
+        Self { offset: record.offset, digest: hasher.finish() }
+    }
 }
 
 /// Visits the records of a batch, or its transaction marker.
@@ -22,13 +36,7 @@ pub(crate) fn of_batch(batch: &RecordBatch, visit: &mut dyn FnMut(Fingerprint)) 
     }
     let mut records = batch.stream()?;
     while let Some(record) = records.next_record() {
-        let record = record?;
-        let mut hasher = DefaultHasher::new();
-        (record.timestamp, record.key, record.value).hash(&mut hasher);
-        for header in record.headers {
-            header.hash(&mut hasher);
-        }
-        visit(Fingerprint { offset: record.offset, digest: hasher.finish() });
+        visit(Fingerprint::of(record?));
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! Raft cannot take back committed records, so a divergence must be found before anything is appended. A follower
 //! therefore begins by fetching the last local record again.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, messages::fetch::PartitionRecords};
 use alluvium_service::operations::mirrors::{Divergence, MirroredTopic, Severity, replica::Replica};
@@ -13,16 +13,17 @@ use log_store::{RecordBatch, mirror::Continuation};
 use uuid::Uuid;
 
 use crate::{
+    append_times::AppendTimes,
     copier::Lease,
     fingerprint::{self, Fingerprint},
-    source::{Key, explain},
+    source::{Cluster, Key, explain},
 };
 
 /// Why a follower ends.
 pub(crate) enum End {
     /// The copier tries again later.
     Error(Severity, String),
-    /// The source's log starts at this offset, which is above the local log end.
+    /// The source's log, or the mirror's start position, begins at this offset, which is above the local log end.
     Overtaken(i64),
     Diverged(Divergence),
 }
@@ -59,6 +60,7 @@ pub(crate) struct Follower {
     pub(crate) committed: i64,
     /// The submitted bytes that are not committed yet.
     pub(crate) in_flight: usize,
+    pub(crate) append_times: AppendTimes,
     /// The last local record, until the source has confirmed it.
     unverified: Option<Fingerprint>,
     /// Whether the local log has records, so that a missed tombstone would matter.
@@ -77,6 +79,11 @@ impl Follower {
         source_epoch: i32,
     ) -> Option<Self> {
         let end = lease.replica().settled_offsets()?.log_end;
+        if let Some(start) = lease.start_offset(&topic).filter(|start| *start > end) {
+            conclude(lease, topic, source_epoch, End::Overtaken(start));
+            return None;
+        }
+
         let mut last = None;
         let read = match lease.replica().log().last_records(end, Duration::ZERO).await {
             // The copier's other partitions must not wait. It places this one again.
@@ -99,6 +106,7 @@ impl Follower {
             next_offset: end,
             committed: end,
             in_flight: 0,
+            append_times: AppendTimes::default(),
             unverified: last,
             has_records: last.is_some(),
             source_end: None,
@@ -132,7 +140,7 @@ impl Follower {
         self.source_end = Some(response.high_watermark);
         let records = response.records.into_bytes();
         if let Some(last) = self.unverified {
-            match (fetched_at == last.offset).then(|| self.verify(last, records.clone())) {
+            match (fetched_at == last.offset).then(|| self.verify(last, records.clone(), checks_tombstones)) {
                 Some(Ok(true)) => self.unverified = None,
                 Some(Ok(false)) | None => return Fetched::default(),
                 Some(Err(end)) => return Fetched { batches: Vec::new(), end: Some(end) },
@@ -161,7 +169,7 @@ impl Follower {
     }
 
     /// Returns whether `records` settle the matter.
-    fn verify(&self, last: Fingerprint, records: Bytes) -> Result<bool, End> {
+    fn verify(&self, last: Fingerprint, records: Bytes, checks_tombstones: bool) -> Result<bool, End> {
         let offset = last.offset;
         let mut found = None;
         let reached = fingerprint::of_range(records, offset..offset + 1, &mut |it| found = Some(it));
@@ -175,8 +183,15 @@ impl Follower {
             Some(found) if found == last => Ok(true),
             Some(_) => Err(End::Diverged(Divergence::RecordDiffers { offset })),
             None if reached == offset => Ok(false),
-            None if self.replica().tombstone_retention_ms().is_some() => Ok(true),
-            None => Err(End::Diverged(Divergence::RecordIsMissing { offset })),
+            None if self.replica().tombstone_retention_ms().is_some() || !checks_tombstones => Ok(true),
+            // A truncation leaves no hole. The source may have been compacted under a setting that is not known here.
+            None => {
+                let reason = format!(
+                    "the copied record at offset {offset} is missing at the source, and the topic is not compacted. If it \
+                     was for a while, set the mirror's tombstone.check.enable=false; otherwise delete the topic to copy it again"
+                );
+                Err(End::Error(Severity::Failed, reason))
+            }
         }
     }
 
@@ -189,10 +204,16 @@ impl Follower {
         limits.is_some_and(|(current_ms, retention_ms)| now_ms - current_ms > retention_ms)
     }
 
-    /// Handles OFFSET_OUT_OF_RANGE, given the source's log start offset.
-    pub(crate) fn out_of_range(&mut self, start: i64) -> Option<End> {
-        if start <= self.fetch_offset() {
+    /// Handles OFFSET_OUT_OF_RANGE, given the source's log start offset and high watermark.
+    pub(crate) fn out_of_range(&mut self, Range { start, end }: Range<i64>) -> Option<End> {
+        let offset = self.fetch_offset();
+        if end < offset {
             Some(End::Diverged(Divergence::SourceIsShorter { end: self.next_offset }))
+        } else if start <= offset {
+            // Kafka's tiered storage responds so while it cannot find a remote segment.
+            Some(End::retry(format!(
+                "the source responds with OFFSET_OUT_OF_RANGE at offset {offset}, although its log has {start} to {end}"
+            )))
         } else if start > self.next_offset {
             Some(End::Overtaken(start))
         } else {
@@ -239,13 +260,13 @@ impl Follower {
 
     /// Does what the end asks for, and then returns the partition to the copier.
     pub(crate) fn end(self, end: End) {
-        let Self { lease, topic, .. } = self;
-        conclude(lease, topic, end);
+        let Self { lease, topic, source_epoch, .. } = self;
+        conclude(lease, topic, source_epoch, end);
     }
 }
 
-/// See [`Follower::end`].
-pub(crate) fn conclude(lease: Lease, topic: Arc<MirroredTopic>, end: End) {
+/// See [`Follower::end`]. `source_epoch` is that of the source's leader, or -1.
+pub(crate) fn conclude(lease: Lease, topic: Arc<MirroredTopic>, source_epoch: i32, end: End) {
     /// Lets the appends in flight finish, so that the log end is settled.
     const SETTLE_TIME: Duration = Duration::from_millis(20);
     if let End::Error(severity, reason) = end {
@@ -258,7 +279,12 @@ pub(crate) fn conclude(lease: Lease, topic: Arc<MirroredTopic>, end: End) {
                 tokio::time::sleep(SETTLE_TIME).await;
                 lease.replica().skip_to(&topic, start).await
             }
-            End::Diverged(divergence) => lease.replica().diverge(divergence).await,
+            End::Diverged(divergence) => {
+                if let Some(reason) = contradiction(&lease, &topic, source_epoch, divergence).await {
+                    return lease.fail(Severity::Retrying, reason);
+                }
+                lease.replica().diverge(divergence).await
+            }
             End::Error(..) => Ok(()),
         };
         if let Err(error) = result {
@@ -267,4 +293,26 @@ pub(crate) fn conclude(lease: Lease, topic: Arc<MirroredTopic>, end: End) {
             lease.fail(if is_stuck { Severity::Failed } else { Severity::Retrying }, error.reason);
         }
     }) as futures_util::future::BoxFuture<'static, ()>);
+}
+
+/// Why the evidence for a divergence is no proof. A broker that is cut off from its cluster may still take itself for the
+/// leader of a shorter log, or know a topic under an earlier ID. So all brokers that respond have to agree.
+async fn contradiction(
+    lease: &Lease,
+    topic: &MirroredTopic,
+    source_epoch: i32,
+    divergence: Divergence,
+) -> Option<String> {
+    let views = lease.source().metadata_of_each_broker(topic.name()).await;
+    let contradicts = |view: &Cluster| {
+        let leader = view.leader(topic.name(), topic.source_id, lease.replica().id().index);
+        leader.is_ok_and(|leader| divergence == Divergence::Recreated || leader.epoch > source_epoch)
+    };
+    if views.is_empty() {
+        return Some(
+            "the source seems to differ from the copy, and no broker responds to confirm that".to_owned(),
+        );
+    }
+    let reason = "the source's brokers disagree about the partition's leader or the topic's ID";
+    views.iter().any(contradicts).then(|| reason.to_owned())
 }

@@ -5,16 +5,18 @@
 //!                                                                                └ a `follower` for each partition
 //!  the controller   `supervisor` ── `topics` and `late_writes` every 5 s;  `definitions` and `acls` every 2 s;
 //!                                   `offsets` and `promotion` in rounds
-//!  on request       `survey` before a creation;  `compare` for a verification
+//!  on request       `survey` and `start` before a creation;  `compare` for a verification
 //! ```
 //! All of it runs on one thread, and reaches the source through `source`. `alluvium_service::mirrors` has the state in
 //! this cluster, and the invariants. `deploy/manual/operate/mirrors.md` is the manual.
 
 mod acls;
+mod append_times;
 mod compare;
 mod copier;
 mod copies;
 mod definitions;
+mod fetch_size;
 mod fingerprint;
 mod follower;
 mod groups;
@@ -24,12 +26,17 @@ mod promotion;
 mod readings;
 mod session;
 mod source;
+mod start;
 mod supervisor;
 mod survey;
 mod throttle;
 mod topics;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
@@ -37,7 +44,7 @@ use alluvium_service::{
     operations::mirrors::{
         Comparison, Mirror, Settings,
         host::Host,
-        source::{CompareRequest, Source, Survey},
+        source::{CompareRequest, Source, Starts, Survey},
         stopped::StoppedCopies,
     },
 };
@@ -50,7 +57,7 @@ const IDLE_TICK: Duration = Duration::from_millis(500);
 
 /// Runs this node's part of all mirrors until `runtime` stops.
 pub fn start(host: Host, runtime: &Handle) {
-    host.set_source(Box::new(Requests(runtime.clone())));
+    host.set_source(Box::new(Requests(runtime.clone(), Arc::default())));
     runtime.spawn(replication::supervise("mirrors", move || run(host.clone())).boxed());
 }
 
@@ -142,7 +149,7 @@ async fn run(host: Host) {
 }
 
 /// Runs the operations' requests on the mirrors' thread.
-struct Requests(Handle);
+struct Requests(Handle, Arc<compare::Comparisons>);
 
 impl Source for Requests {
     fn late_writes(
@@ -163,9 +170,18 @@ impl Source for Requests {
             .boxed()
     }
 
+    fn find_starts(
+        &self,
+        settings: Arc<Settings>,
+        topics: BTreeSet<String>,
+    ) -> BoxFuture<'static, Result<Starts, String>> {
+        let task = self.0.spawn(start::find(settings, topics).boxed());
+        task.map(|joined| joined.map_err(|_| "this node is stopping".to_owned())?).boxed()
+    }
+
     fn compare(&self, request: CompareRequest) -> BoxFuture<'static, Result<Comparison, ServiceError>> {
         self.0
-            .spawn(compare::run(request).boxed())
+            .spawn(Arc::clone(&self.1).advance(request).boxed())
             .map(|it| it.map_err(|_| ErrorCode::NotLeaderOrFollower)?)
             .boxed()
     }

@@ -133,7 +133,8 @@ impl OffsetCopier<'_> {
         let needs_all = is_requested || mirror.copied().any(|topic| topic.closes_mirror());
         let names = (!needs_all).then(|| mirror.copied().map(|topic| &**topic.name()).collect());
         let cluster = self.source.metadata(names, false).await?;
-        let groups = groups::read(&self.source, &cluster, &self.context.settings).await;
+        let mut groups = groups::read(&self.source, &cluster, &self.context.settings).await;
+        crate::start::raise_offsets(&mut groups, &mirror);
 
         let mut leaders = Vec::new();
         for topic in mirror.copied() {

@@ -10,31 +10,32 @@ use std::{
     time::Duration,
 };
 
-use alluvium_client::{connection::Connection, millis};
+use alluvium_client::{
+    connection::{Connection, Pending},
+    millis,
+};
 use alluvium_protocol::{
     ErrorCode,
     messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic},
 };
 use alluvium_service::memory::{Budget, Share};
-use log_store::RecordBatch;
-use replication::{Completion, CompletionQueue};
+use replication::{Completion, CompletionQueue, CopiedBatch};
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep_until, timeout},
 };
 use uuid::Uuid;
 
 use crate::{
     TICK,
+    append_times::{self, SourceKind},
     copier::Shared,
+    fetch_size::{FetchSize, MIN_FETCH_BYTES},
     follower::{End, Fetched, Follower},
-    source::{EARLIEST, Key, describe, list_offsets},
+    source::{EARLIEST, Key, LATEST, describe, list_offsets},
 };
 
-/// One fetch per round trip has to fill a long link.
-const MAX_FETCH_BYTES: usize = 16 << 20;
 const MAX_PARTITION_BYTES: usize = 8 << 20;
-const MIN_FETCH_BYTES: usize = 64 << 10;
 /// A partition with this many uncommitted bytes is not fetched.
 const MAX_IN_FLIGHT_BYTES: usize = 12 << 20;
 /// The source holds a fetch for this long, or for the shorter time while a partition is about to return to the session.
@@ -44,6 +45,10 @@ const SHORT_WAIT: Duration = Duration::from_millis(10);
 const LINGER: Duration = Duration::from_millis(5);
 /// Without topic IDs, a partition that has not been fetched for this long is verified again.
 const MAX_ABSENCE: Duration = Duration::from_secs(2);
+/// How often the progress is reported while a response is on its way.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// A response that is still arriving after this time shows that the errors before it have passed.
+const LONG_TRANSFER: Duration = Duration::from_secs(5);
 
 /// An append whose result has not arrived.
 struct InFlight {
@@ -80,6 +85,8 @@ struct Session {
     /// Numbers followers and appends.
     counter: u64,
     published: Instant,
+    size: FetchSize,
+    source_kind: SourceKind,
 }
 
 pub(crate) async fn run(
@@ -100,6 +107,8 @@ pub(crate) async fn run(
         in_flight: HashMap::new(),
         counter: 0,
         published: Instant::now(),
+        size: FetchSize::default(),
+        source_kind: SourceKind::Alluvium,
     };
     let Err(reason) = session.serve(&address, &mut incoming).await else { return };
     incoming.close();
@@ -117,6 +126,7 @@ impl Session {
         incoming: &mut mpsc::UnboundedReceiver<Follower>,
     ) -> Result<(), String> {
         let connection = self.shared.source.connect(address).await?;
+        self.source_kind = append_times::source_kind(&connection).await.map_err(describe)?;
         loop {
             while let Ok(follower) = incoming.try_recv() {
                 self.add(follower);
@@ -129,7 +139,7 @@ impl Session {
             let next = if room > 0 && self.members.values().any(Member::is_ready) {
                 self.fetch(&connection, room).await?
             } else {
-                self.publish(false);
+                self.publish(None);
                 began + SHORT_WAIT
             };
             if next > Instant::now() {
@@ -171,14 +181,12 @@ impl Session {
         let version = connection.common_version::<FetchRequest>(11..=newest).map_err(describe)?;
         // The other sessions of this node need room too.
         let max_bytes =
-            (room / 2).clamp(MIN_FETCH_BYTES, MAX_FETCH_BYTES).min(self.shared.throttle.max_fetch_bytes());
+            (room / 2).clamp(MIN_FETCH_BYTES, self.size.bytes()).min(self.shared.throttle.max_fetch_bytes());
         let request = self.request(max_bytes, version >= 13);
         let sent = Instant::now();
         let pending = connection.submit_in(&request, version..=version).map_err(describe)?;
-        let response = self
-            .while_reaping(pending.within(MAX_WAIT + self.shared.source.timeout()))
-            .await
-            .map_err(describe)?;
+        let response = self.receive(connection, pending).await?;
+        let elapsed = sent.elapsed();
         let pause = Duration::from_millis(response.throttle_time_ms.max(0).unsigned_abs().into());
         if response.error_code != 0 {
             return match ErrorCode::from_number(response.error_code) {
@@ -197,13 +205,39 @@ impl Session {
         self.id = response.session_id;
         // A throttled response is empty, whatever the source has.
         let is_complete = pause.is_zero();
+        // The source's offsets are as old as the transfer has taken.
+        let as_of_ms = self.shared.context.now_ms() - i64::from(millis(elapsed.saturating_sub(MAX_WAIT)));
         let (bytes, out_of_range) = self.append(response);
+        self.size.adapt(bytes, elapsed);
         if !out_of_range.is_empty() {
-            self.find_starts(connection, out_of_range).await?;
+            self.find_ranges(connection, out_of_range).await?;
         }
-        self.publish(is_complete);
+        self.publish(is_complete.then_some(as_of_ms));
         let linger = if bytes < MIN_FETCH_BYTES { LINGER } else { Duration::ZERO };
         Ok(self.shared.throttle.charge(bytes).max(sent + linger).max(Instant::now() + pause))
+    }
+
+    /// Waits for as long as bytes arrive. One batch can take minutes on a slow link, so the reports go on meanwhile.
+    async fn receive(
+        &mut self,
+        connection: &Connection,
+        pending: Pending<FetchRequest>,
+    ) -> Result<FetchResponse, String> {
+        let began = Instant::now();
+        let mut response = pin!(pending.unless_idle_for(MAX_WAIT + self.shared.source.timeout()));
+        loop {
+            if let Ok(response) = self.while_reaping(timeout(REPORT_INTERVAL, &mut response)).await {
+                return response.map_err(describe);
+            }
+
+            let is_arriving = began.elapsed() > LONG_TRANSFER && connection.idle_time() < REPORT_INTERVAL;
+            for member in self.members.values_mut() {
+                if is_arriving {
+                    member.follower.replica().progress().end_retries();
+                }
+                member.follower.publish(None);
+            }
+        }
     }
 
     fn request(&mut self, max_bytes: usize, has_ids: bool) -> FetchRequest {
@@ -277,6 +311,7 @@ impl Session {
             session_epoch: if is_full { 0 } else { self.epoch },
             topics,
             forgotten_topics: forgotten.collect(),
+            include_append_times: self.source_kind == SourceKind::Alluvium,
             ..Default::default()
         }
     }
@@ -292,7 +327,7 @@ impl Session {
             } else {
                 Arc::from(&*topic.name)
             };
-            for partition in topic.partitions {
+            for mut partition in topic.partitions {
                 bytes += partition.records.len();
                 let key = (Arc::clone(&name), partition.partition_index);
                 let member = self.members.get_mut(&key);
@@ -301,11 +336,14 @@ impl Session {
                 };
                 match partition.error_code {
                     0 => {
+                        let times = std::mem::take(&mut partition.append_times);
                         let Fetched { batches, end } = member.follower.fetched(
                             partition,
                             now_ms,
                             self.shared.context.settings.checks_tombstones,
                         );
+                        let batches =
+                            member.follower.append_times.date(batches, self.source_kind, &times, now_ms);
                         self.changed.insert(key.clone());
                         if let Some(end) = self.submit(&key, batches).or(end) {
                             self.end(&key, end);
@@ -321,12 +359,12 @@ impl Session {
         (bytes, out_of_range)
     }
 
-    fn submit(&mut self, key: &Key, batches: Vec<RecordBatch>) -> Option<End> {
+    fn submit(&mut self, key: &Key, batches: Vec<CopiedBatch>) -> Option<End> {
         let member = self.members.get_mut(key)?;
         if batches.is_empty() {
             return None;
         }
-        let bytes = batches.iter().map(RecordBatch::size).sum();
+        let bytes = batches.iter().map(|copied| copied.batch.size()).sum();
         self.counter += 1;
         let completion = Completion::Queue(Arc::clone(&self.completions), self.counter);
         if let Err(error) = member.follower.replica().append(batches, completion) {
@@ -345,19 +383,22 @@ impl Session {
         None
     }
 
-    async fn find_starts(
+    /// Handles OFFSET_OUT_OF_RANGE, which does not tell on which side of the log an offset is, if on any.
+    async fn find_ranges(
         &mut self,
         connection: &Connection,
         partitions: Vec<(Key, i32)>,
     ) -> Result<(), String> {
         let starts =
             self.while_reaping(list_offsets(connection, &partitions, EARLIEST)).await.map_err(describe)?;
+        let ends =
+            self.while_reaping(list_offsets(connection, &partitions, LATEST)).await.map_err(describe)?;
         for (key, _) in partitions {
             let Some(member) = self.members.get_mut(&key) else { continue };
-            let end = match starts.get(&key) {
-                Some(Ok(start)) => member.follower.out_of_range(*start),
-                Some(Err(code)) => Some(End::of(*code)),
-                None => Some(End::of(ErrorCode::OffsetNotAvailable.number())),
+            let end = match (starts.get(&key), ends.get(&key)) {
+                (Some(Ok(start)), Some(Ok(end))) => member.follower.out_of_range(*start..*end),
+                (Some(Err(code)), _) | (_, Some(Err(code))) => Some(End::of(*code)),
+                _ => Some(End::of(ErrorCode::OffsetNotAvailable.number())),
             };
             match end {
                 Some(end) => self.end(&key, end),
@@ -401,15 +442,15 @@ impl Session {
     }
 
     /// Now and then, reports the progress of all partitions, and drops those that this node no longer copies.
-    fn publish(&mut self, is_current: bool) {
+    /// `as_of_ms` is when the source has confirmed the end offsets of its session.
+    fn publish(&mut self, as_of_ms: Option<i64>) {
         if self.published.elapsed() < TICK {
             return;
         }
         self.published = Instant::now();
-        let now_ms = self.shared.context.now_ms();
         let mut ended = Vec::new();
         for (key, member) in &mut self.members {
-            member.follower.publish((is_current && member.sent.is_some()).then_some(now_ms));
+            member.follower.publish(if member.sent.is_some() { as_of_ms } else { None });
             ended.extend((!member.follower.replica().is_current()).then(|| key.clone()));
         }
         for key in &ended {

@@ -1,7 +1,7 @@
 //! Connections to the source cluster, and the requests that several tasks share. Errors are messages for the operator.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -21,6 +21,7 @@ use alluvium_protocol::{
 };
 use alluvium_service::operations::mirrors::Settings;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use replication::Isolation;
 use uuid::Uuid;
 
 /// Above Kafka's default limit for a request, and so for a batch, plus a full fetch.
@@ -127,6 +128,7 @@ impl Source {
                 mechanism,
                 user,
                 secret,
+                tokens: settings.tokens.clone(),
             }),
             max_response_bytes: MAX_RESPONSE_BYTES,
             warn: drop,
@@ -224,6 +226,28 @@ impl Source {
         Ok(cluster)
     }
 
+    /// What each broker that responds knows about a topic.
+    pub(crate) async fn metadata_of_each_broker(&self, name: &str) -> Vec<Cluster> {
+        let topic = MetadataRequestTopic { name: Some(Str::from(name)), ..Default::default() };
+        let request = MetadataRequest {
+            topics: Some(vec![topic]),
+            allow_auto_topic_creation: false,
+            ..Default::default()
+        };
+        let mut addresses: BTreeSet<String> = lock(&self.known).iter().cloned().collect();
+        addresses.extend(self.options.brokers.iter().cloned());
+
+        let mut views = Vec::new();
+        for address in &addresses {
+            let request = &request;
+            views.push(async move {
+                let connection = self.connection(address).await.ok()?;
+                self.request(&connection, request).await.ok().map(Cluster::of)
+            });
+        }
+        join_all(views).await.into_iter().flatten().collect()
+    }
+
     /// The high watermarks of the partitions whose leaders respond.
     pub(crate) async fn ends(&self, partitions: Vec<(Key, Leader<'_>)>) -> HashMap<Key, i64> {
         let mut by_leader: BTreeMap<&str, Vec<(Key, i32)>> = BTreeMap::new();
@@ -249,6 +273,16 @@ pub(crate) async fn list_offsets(
     partitions: &[(Key, i32)],
     timestamp: i64,
 ) -> Result<HashMap<Key, Result<i64, i16>>, ConnectionError> {
+    list_visible_offsets(connection, partitions, timestamp, Isolation::ReadUncommitted).await
+}
+
+/// Like [`list_offsets`], at an isolation level. A time after the last record has the offset -1.
+pub(crate) async fn list_visible_offsets(
+    connection: &Connection,
+    partitions: &[(Key, i32)],
+    timestamp: i64,
+    isolation: Isolation,
+) -> Result<HashMap<Key, Result<i64, i16>>, ConnectionError> {
     let mut topics: BTreeMap<&str, Vec<ListOffsetsPartition>> = BTreeMap::new();
     for ((topic, index), epoch) in partitions {
         topics.entry(topic).or_default().push(ListOffsetsPartition {
@@ -259,14 +293,15 @@ pub(crate) async fn list_offsets(
     }
     let topics =
         topics.into_iter().map(|(name, partitions)| ListOffsetsTopic { name: name.into(), partitions });
-    let response =
-        connection.request(&ListOffsetsRequest { topics: topics.collect(), ..Default::default() }).await?;
+    let isolation_level = i8::from(isolation == Isolation::ReadCommitted);
+    let request = ListOffsetsRequest { isolation_level, topics: topics.collect(), ..Default::default() };
+    let response = connection.request(&request).await?;
     let mut offsets = HashMap::new();
     for topic in response.topics {
         let name: Arc<str> = Arc::from(&*topic.name);
         for partition in topic.partitions {
             let result = match partition.error_code {
-                0 if partition.offset >= 0 => Ok(partition.offset),
+                0 if partition.offset >= 0 || timestamp >= 0 => Ok(partition.offset),
                 0 => Err(ErrorCode::OffsetNotAvailable.number()),
                 code => Err(code),
             };
@@ -281,6 +316,10 @@ pub(crate) fn describe(error: ConnectionError) -> String {
         ConnectionError::Closed { address } => {
             format!("{address} closed the connection; if that persists, check security.protocol")
         }
+        ConnectionError::TimedOut { address, api, limit } => format!(
+            "no bytes of the response to {api} have arrived from {address} for {} ms: check the link and that broker",
+            limit.as_millis()
+        ),
         ConnectionError::Unsupported { address, api } => {
             format!("{address} does not support {api}: a mirror needs Kafka 2.8 or later")
         }

@@ -33,6 +33,7 @@ mod report;
 mod returns;
 mod safeguards;
 mod settings;
+mod start;
 mod status;
 mod stopping;
 mod stored;

@@ -23,6 +23,8 @@ use super::{
     Mirrors,
     calls::{ChangeMirror, CompareMirror, DescribeMirrors},
     changes::{self, Change},
+    settings::needs_level_2,
+    start::StoreStarts,
     topics, view,
 };
 
@@ -38,6 +40,7 @@ pub use super::{
         UncopiedGroup,
     },
     settings::{SETTING_NAMES, Settings},
+    start::StartPosition,
     stored::{Divergence, redact_mirror},
     topics::SourceTopic,
     view::{Mirror, MirroredTopic, View},
@@ -72,22 +75,34 @@ pub async fn create(
             "a mirror's name has 1 to {MAX_NAME_BYTES} letters, digits, '.', '_' or '-', and does not start with '.'"
         )));
     }
-    let parsed = Settings::parse(&settings)?;
+    let parsed = Arc::new(Settings::parse(&settings)?);
     super::acls::authorize(caller, settings.get(super::acls::SETTING), is_dry_run).await?;
     caller.confirm_metadata().await?;
     if view::current(broker).mirrors.get(name).is_some_and(|it| it.stored.settings != settings) {
         return Err(super::changes::already_exists(name));
     }
     audit::change_requested(context, "connect to a mirror's source", parsed.bootstrap_servers.join(","));
-    let parsed = Arc::new(parsed);
     let mut survey = Mirrors::source(broker)?.survey(Arc::clone(&parsed)).await.map_err(source::unusable)?;
     super::exclusions::leave_out(&parsed, &mut survey);
     if survey.cluster_id == broker.node.metadata().cluster_id {
         return Err(ServiceError::invalid("the source is this cluster: give the address of the other one"));
     }
-    let plan = topics::plan(broker, name, survey);
+    let mut plan = topics::plan(broker, name, survey);
+    let mut starts = None;
+    if parsed.start != StartPosition::Start && !view::current(broker).mirrors.contains_key(name) {
+        let names = plan.topics.iter().map(|topic| topic.name.clone()).collect();
+        let found = Mirrors::source(broker)?.find_starts(parsed, names).await.map_err(source::unusable)?;
+        plan.warnings.extend(found.warnings);
+        starts = Some(StoreStarts { mirror: name.to_owned(), topics: found.topics });
+    }
     if !is_dry_run {
         feature_levels::raise_for(broker, context, (MIRRORS, 1)).await?;
+        if settings.keys().any(|setting| needs_level_2(setting)) {
+            feature_levels::raise_for(broker, context, (MIRRORS, 2)).await?;
+        }
+        if let Some(starts) = starts {
+            starts.send_with_retries(broker, RouteTarget::Controller).await?;
+        }
         let source_cluster_id = plan.source_cluster_id.clone();
         change(caller, name, "create a mirror", Change::Create { settings, source_cluster_id }).await?;
     }
@@ -149,10 +164,19 @@ async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorSta
 pub async fn alter(
     caller: &Caller,
     name: &str,
-    settings: BTreeMap<String, Option<String>>,
+    mut settings: BTreeMap<String, Option<String>>,
 ) -> Result<(), ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(Alter, CLUSTER)?;
     super::acls::authorize(caller, settings.get(super::acls::SETTING).and_then(Option::as_ref), false)
         .await?;
+    caller.confirm_metadata().await?;
+    if settings.iter().any(|(setting, value)| value.is_some() && needs_level_2(setting)) {
+        view::current(&caller.broker).mirror(name)?;
+        feature_levels::raise_for(&caller.broker, &caller.context, (MIRRORS, 2)).await?;
+    } else if caller.broker.node.metadata().features.level(MIRRORS) < 2 {
+        // A controller of an older version rejects even the removal of a setting that it does not know.
+        settings.retain(|setting, _| !needs_level_2(setting));
+    }
     change(caller, name, "alter a mirror", Change::Alter(settings)).await.map(drop)
 }
 

@@ -40,6 +40,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<NoteLoss>(broker);
     rpc::register::<CompareMirror>(broker);
     rpc::register::<super::copied::DescribeDefinitions>(broker);
+    rpc::register::<super::start::StoreStarts>(broker);
     broker.set_state(GroupCommit::<Noted>::default());
     broker.add_task("losses of mirrors", |broker| {
         GroupCommit::run(broker, |broker, losses| Box::pin(store_losses(broker, losses)))

@@ -104,6 +104,7 @@ fn plan(
         Change::Alter(changes) => {
             let mirror = mirror?;
             let mut settings = mirror.stored.settings.clone();
+            super::settings::check_changes(&settings, &changes)?;
             for (name, value) in changes {
                 if !SETTING_NAMES.contains(&&*name) {
                     return Err(ServiceError::new(ErrorCode::InvalidConfig, unknown_setting(&name)));
@@ -129,6 +130,7 @@ fn plan(
             edits.removed.extend(stored::under(image, &prefix).map(|(topic, _)| format!("{prefix}{topic}")));
             group_notes::replace(image, name, &GroupNotes::new(), edits);
             super::copied::forget(image, name, edits);
+            edits.removed.extend(super::start::keys(image, name));
             edits.removed.push(stored::mirror_key(name));
         }
         Change::Promote { topics, timeout_ms } => promote(mirror?, &topics, now_ms + timeout_ms, edits)?,

@@ -61,6 +61,11 @@ impl Progress {
         self.problem = None;
     }
 
+    /// Forgets an error that a retry may resolve. A failure stays.
+    pub fn end_retries(&mut self) {
+        self.problem.take_if(|(_, severity, _)| *severity == Severity::Retrying);
+    }
+
     /// The source's log start offset that has been waiting for too long, if the replica follows `followed`.
     pub(super) fn overdue_start(&mut self, followed: i64, now: Instant) -> Option<i64> {
         let held = self.held_start.filter(|(start, _)| *start > followed);

@@ -5,17 +5,21 @@ use std::{collections::BTreeMap, time::Duration};
 use alluvium_formats::patterns;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
-    sasl::Mechanism,
+    sasl::{
+        Mechanism,
+        tokens::{ClientCredentials, Tokens, parse_extensions},
+    },
     tls::{ClientTls, Pem},
 };
 use log_store::config::closest;
 use regex::Regex;
 use replication::metadata::access::Secret;
 
+use super::start::StartPosition;
 use crate::error::ServiceError;
 
 /// The `ssl.*` settings hold the contents of PEM files, because a client must not make the broker open a file.
-pub const SETTING_NAMES: [&str; 18] = [
+pub const SETTING_NAMES: [&str; 24] = [
     "acls.enable",
     "bootstrap.servers",
     "client.id",
@@ -25,17 +29,27 @@ pub const SETTING_NAMES: [&str; 18] = [
     "max.bytes.per.second",
     "request.timeout.ms",
     "sasl.mechanism",
+    CLIENT_ID,
+    CLIENT_SECRET,
+    "sasl.oauthbearer.extensions",
+    "sasl.oauthbearer.scope",
+    TOKEN_URL,
     "sasl.password",
     "sasl.username",
     "security.protocol",
     "ssl.keystore.certificate.chain",
     "ssl.keystore.key",
     "ssl.truststore.certificates",
+    START_POSITION,
     "tombstone.check.enable",
     "topics",
     "topics.exclude",
 ];
-const SECRETS: [&str; 2] = ["sasl.password", "ssl.keystore.key"];
+const CLIENT_ID: &str = "sasl.oauthbearer.client.credentials.client.id";
+const CLIENT_SECRET: &str = "sasl.oauthbearer.client.credentials.client.secret";
+const TOKEN_URL: &str = "sasl.oauthbearer.token.endpoint.url";
+const START_POSITION: &str = "start.position";
+const SECRETS: [&str; 3] = [CLIENT_SECRET, "sasl.password", "ssl.keystore.key"];
 /// Stands for a secret in the bucket, and so in a restored cluster.
 const NOT_RESTORED: &str = "[not restored]";
 /// The settings are one metadata record.
@@ -47,8 +61,11 @@ pub struct Settings {
     pub client_id: String,
     pub request_timeout: Duration,
     pub tls: Option<ClientTls>,
-    /// The mechanism, the user and the password.
+    /// The mechanism, the user and the password. OAUTHBEARER has `tokens` instead of the last two.
     pub sasl: Option<(Mechanism, String, Secret)>,
+    /// All connections of the mirror on this node share them.
+    pub tokens: Option<Tokens>,
+    pub start: StartPosition,
     pub topics: Selection,
     pub groups: Selection,
     pub follows_acls: bool,
@@ -152,15 +169,43 @@ impl Values<'_> {
     fn sasl(&self) -> Result<(Mechanism, String, Secret), String> {
         let required =
             |name: &str| self.0.get(name).ok_or_else(|| format!("{name} is missing, and SASL needs it"));
-        let mechanism = match Mechanism::parse(required("sasl.mechanism")?.trim()) {
-            Ok(Mechanism::OauthBearer) | Err(_) => {
-                return Err(
-                    "sasl.mechanism: a mirror supports PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512".to_owned()
-                );
-            }
-            Ok(mechanism) => mechanism,
-        };
+        let mechanism = Mechanism::parse(required("sasl.mechanism")?.trim()).map_err(
+            |_| "sasl.mechanism: a mirror supports PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER",
+        )?;
+        if mechanism == Mechanism::OauthBearer {
+            return Ok((mechanism, String::new(), Secret::default()));
+        }
         Ok((mechanism, required("sasl.username")?.clone(), Secret(required("sasl.password")?.clone().into())))
+    }
+
+    fn tokens(&self, timeout: Duration) -> Result<Tokens, String> {
+        let required =
+            |name: &str| self.get(name).ok_or_else(|| format!("{name} is missing, and OAUTHBEARER needs it"));
+        let extensions = parse_extensions(self.get("sasl.oauthbearer.extensions").unwrap_or_default());
+        let credentials = ClientCredentials {
+            url: required(TOKEN_URL)?.to_owned(),
+            client_id: required(CLIENT_ID)?.to_owned(),
+            client_secret: Secret(required(CLIENT_SECRET)?.into()),
+            scope: self.get("sasl.oauthbearer.scope").map(str::to_owned),
+            trusted: self.get("ssl.truststore.certificates").unwrap_or_default().to_owned(),
+            timeout,
+        };
+        credentials.check_url().map_err(|reason| format!("{TOKEN_URL}: {reason}"))?;
+        let extensions = extensions.map_err(|reason| format!("sasl.oauthbearer.extensions: {reason}"))?;
+        Ok(Tokens::new(credentials, extensions))
+    }
+
+    fn start(&self) -> Result<StartPosition, String> {
+        /// A time that depends on which of these is now is relative.
+        const TWO_TIMES_MS: [i64; 2] = [1 << 50, 1 << 51];
+        let text = self.get(START_POSITION).unwrap_or("start");
+        let [position, later] = TWO_TIMES_MS.map(|now_ms| StartPosition::parse(text, now_ms));
+        if position != later {
+            return Err(format!(
+                "{START_POSITION}: '{text}' is relative: give a date, or use 'mirror create --start'"
+            ));
+        }
+        position.map_err(|reason| format!("{START_POSITION}: {reason}"))
     }
 
     fn parse(&self) -> Result<Settings, String> {
@@ -196,12 +241,17 @@ impl Values<'_> {
         let milliseconds = |name, default| {
             self.number(name, 100..=3_600_000).map(|it| Duration::from_millis(it.unwrap_or(default)))
         };
+        let request_timeout = milliseconds("request.timeout.ms", 10_000)?;
+        let sasl = protocol.starts_with("SASL").then(|| self.sasl()).transpose()?;
+        let has_tokens = matches!(sasl, Some((Mechanism::OauthBearer, ..)));
         Ok(Settings {
             bootstrap_servers: self.bootstrap_servers()?,
             client_id: self.get("client.id").unwrap_or("alluvium-mirror").chars().take(255).collect(),
-            request_timeout: milliseconds("request.timeout.ms", 10_000)?,
+            request_timeout,
             tls: protocol.ends_with("SSL").then(|| self.tls()),
-            sasl: protocol.starts_with("SASL").then(|| self.sasl()).transpose()?,
+            sasl,
+            tokens: has_tokens.then(|| self.tokens(request_timeout)).transpose()?,
+            start: self.start()?,
             topics: self.selection("topics")?,
             groups: self.selection("groups")?,
             follows_acls: self.get("acls.enable").is_some() && self.is_enabled("acls.enable")?,
@@ -210,6 +260,30 @@ impl Values<'_> {
             max_bytes_per_second: self.number("max.bytes.per.second", 1024..=1 << 40)?,
         })
     }
+}
+
+/// Whether a version without level 2 of `mirror.version` would stop the mirror for this setting, or show its secret.
+pub(super) fn needs_level_2(name: &str) -> bool {
+    name.starts_with("sasl.oauthbearer.") || name == START_POSITION
+}
+
+/// Rejects the changes that are wrong even if their result is valid. `None` restores a default.
+pub(super) fn check_changes(
+    current: &BTreeMap<String, String>,
+    changes: &BTreeMap<String, Option<String>>,
+) -> Result<(), ServiceError> {
+    let is_changed = |name: &str| changes.get(name).is_some_and(|value| value.as_ref() != current.get(name));
+    let reason = if is_changed(START_POSITION) {
+        format!("{START_POSITION}: it applies at the creation, and cannot be changed")
+    } else if is_changed(TOKEN_URL)
+        && current.contains_key(CLIENT_SECRET)
+        && !changes.contains_key(CLIENT_SECRET)
+    {
+        format!("{TOKEN_URL}: the stored secret is not sent to another address: give {CLIENT_SECRET} with it")
+    } else {
+        return Ok(());
+    };
+    Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
 }
 
 pub(super) fn unknown_setting(name: &str) -> String {

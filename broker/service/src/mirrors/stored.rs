@@ -4,6 +4,7 @@
 //!  mirror/NAME              `StoredMirror`
 //!  stopped/NAME/TOPIC       `StoppedTopic`, until the mirror is deleted
 //!  group/NAME/GROUP         `GroupNote`, likewise
+//!  start/NAME/TOPIC         `start::TopicStart`, until the mirror is deleted
 //!  topic/ID                 `StoredTopic`, while the topic is mirrored
 //!  partition/ID/INDEX       `StoredPartition`, likewise
 //!  return/NAME/ID           `ReturnProducer`, from the first block until the mirror is deleted

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::{
     Mirrors,
     settings::Settings,
+    start::{self, TopicStart},
     stored::{self, StoppedTopic, StoredMirror, StoredPartition, StoredTopic},
 };
 use crate::{broker::Broker, error::ServiceError, lock};
@@ -33,6 +34,7 @@ pub struct Mirror {
     pub(super) stopped: BTreeMap<String, StoppedTopic>,
     /// The topics that `mirror return` has blocked.
     pub(super) returns: BTreeMap<String, ReturnState>,
+    pub(super) starts: BTreeMap<String, TopicStart>,
 }
 
 pub struct MirroredTopic {
@@ -179,8 +181,10 @@ impl View {
             let prefix = stored::stopped_key(name, "");
             let stopped = stored::under(image, &prefix).filter(|(topic, _)| !topics.contains_key(*topic));
             let stopped = stopped.map(|(topic, it)| (topic.to_owned(), stored::decode(Some(it)))).collect();
+            let starts =
+                settings.as_ref().map(|parsed| start::load(image, name, parsed.start)).unwrap_or_default();
             let returns = super::returns::states(image, name);
-            let mirror = Mirror { name: name.to_owned(), settings, topics, stored, stopped, returns };
+            let mirror = Mirror { name: name.to_owned(), settings, topics, stored, stopped, returns, starts };
             (name.to_owned(), Arc::new(mirror))
         });
         Self { mirrors: mirrors.collect(), image: Arc::clone(image) }

@@ -9,8 +9,8 @@ use alluvium_formats::records;
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
-use log_store::{LeaderEpoch, RecordBatch, log::Waiting};
-use replication::{Acks, Completion, Isolation, Offsets, Partition};
+use log_store::{LeaderEpoch, RecordBatch, log::Waiting, producer_state::AbortedTransaction};
+use replication::{Acks, Completion, CopiedBatch, Isolation, Offsets, Partition};
 
 use super::{Divergence, MirroredTopic, Progress};
 use crate::{
@@ -38,6 +38,24 @@ impl LocalLog {
     /// At least one whole batch from `offset` on, unless that is the high watermark.
     pub async fn read(&self, offset: i64, max_bytes: usize) -> Result<Bytes, ServiceError> {
         run_downloading(&self.0, DOWNLOAD_TIMEOUT, move |partition| read(partition, offset, max_bytes)).await
+    }
+
+    /// Like [`LocalLog::read`], up to the last stable offset, and with the aborted transactions among the batches.
+    pub async fn read_stable(
+        &self,
+        offset: i64,
+        max_bytes: usize,
+    ) -> Result<(Bytes, Vec<AbortedTransaction>), ServiceError> {
+        let read = move |partition: &Arc<Partition>| {
+            let read = partition.read(offset, max_bytes, true, Isolation::ReadCommitted, Waiting::ForDisk)?;
+            let read = require_ready(read)?;
+            Ok((records::joined(&read.slices).map_err(corrupt)?, read.aborted.unwrap_or_default()))
+        };
+        run_downloading(&self.0, DOWNLOAD_TIMEOUT, read).await
+    }
+
+    pub fn offsets(&self) -> Result<Offsets, ServiceError> {
+        Ok(self.0.offsets()?)
     }
 
     /// The last batch below `end` that has a record. If it has been released, waits up to `wait` for the bucket.
@@ -121,16 +139,19 @@ impl Replica {
         Ok(self.broker.partitions.topic_by_id(self.partition.topic_id()).ok_or(ErrorCode::UnknownTopicId)?)
     }
 
-    /// See [`replication::MirrorWriter::append`].
-    pub fn append(&self, batches: Vec<RecordBatch>, completion: Completion) -> Result<(), ServiceError> {
+    /// See [`replication::MirrorWriter::append_dated`].
+    pub fn append(&self, batches: Vec<CopiedBatch>, completion: Completion) -> Result<(), ServiceError> {
         let topic = self.local_topic()?;
         check_writable(&self.broker, &topic, &self.partition, Acks::All)?;
         TopicCounters::add(
             &topic.counters.messages_in,
-            batches.iter().map(|it| it.record_count() as u64).sum(),
+            batches.iter().map(|copied| copied.batch.record_count() as u64).sum(),
         );
-        TopicCounters::add(&topic.counters.bytes_in, batches.iter().map(|it| it.size() as u64).sum());
-        self.partition.mirror_writer(self.epoch).append(batches, completion);
+        TopicCounters::add(
+            &topic.counters.bytes_in,
+            batches.iter().map(|copied| copied.batch.size() as u64).sum(),
+        );
+        self.partition.mirror_writer(self.epoch).append_dated(batches, completion);
         Ok(())
     }
 

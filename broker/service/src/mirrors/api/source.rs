@@ -1,6 +1,6 @@
 //! What the operations need from the `mirror` crate, which has the Kafka client.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{collections::BTreeMap, collections::BTreeSet, ops::Range, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use futures_util::future::BoxFuture;
@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::{Comparison, Mirror, Settings, SourceTopic, replica::LocalLog, stopped::StoppedCopies};
 use crate::error::ServiceError;
+pub use crate::mirrors::start::{Starts, TopicStart};
 
 pub trait Source: Send + Sync {
     /// See [`super::cutover::late_writes`].
@@ -19,6 +20,13 @@ pub trait Source: Send + Sync {
 
     /// Looks at a source for which there is no mirror yet.
     fn survey(&self, settings: Arc<Settings>) -> BoxFuture<'static, Result<Survey, String>>;
+
+    /// Finds the offsets of a new mirror's start position in these topics.
+    fn find_starts(
+        &self,
+        settings: Arc<Settings>,
+        topics: BTreeSet<String>,
+    ) -> BoxFuture<'static, Result<Starts, String>>;
 
     /// Compares records for a few seconds.
     fn compare(&self, request: CompareRequest) -> BoxFuture<'static, Result<Comparison, ServiceError>>;

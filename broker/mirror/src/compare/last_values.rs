@@ -1,0 +1,146 @@
+//! The keys of a compacted topic whose last values may differ.
+//!
+//! The clusters have the same offsets, so a key is in doubt only from a record that one of them lacks to its next record
+//! that both have. If more keys are in doubt than fit into memory, those with the highest hashes are left to another pass.
+
+use std::collections::BTreeMap;
+
+use super::logs::{Entry, Side};
+
+/// They take about 30 MB.
+const MAX_KEYS: usize = 500_000;
+
+/// A key's last record in one cluster.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Last {
+    /// There is none, or the other cluster has it too.
+    #[default]
+    Shared,
+    Value {
+        offset: i64,
+    },
+    Tombstone {
+        offset: i64,
+    },
+}
+
+#[derive(Default)]
+struct Doubt {
+    source: Last,
+    here: Last,
+}
+
+impl Doubt {
+    /// If the key ends with a tombstone in only one cluster: its offset, and the key's last record in the other.
+    fn lone_tombstone(&mut self) -> Option<(i64, &mut Last)> {
+        match (self.source, self.here) {
+            (Last::Tombstone { offset }, Last::Shared | Last::Value { .. }) => Some((offset, &mut self.here)),
+            (Last::Shared | Last::Value { .. }, Last::Tombstone { offset }) => {
+                Some((offset, &mut self.source))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A value that is the last of its key in only one cluster. It is a difference if that cluster still has it.
+#[derive(Clone, Copy)]
+pub(super) struct Suspect {
+    pub(super) side: Side,
+    pub(super) offset: i64,
+    /// Whether the other cluster has a later value.
+    pub(super) is_outdated: bool,
+}
+
+/// The state of one pass.
+pub(super) struct LastValues {
+    /// By the hash of the key.
+    doubts: BTreeMap<u64, Doubt>,
+    first_hash: u64,
+    /// Where the next pass begins, if one is needed.
+    end_hash: Option<u64>,
+}
+
+impl LastValues {
+    pub(super) fn from_hash(first_hash: u64) -> Self {
+        Self { doubts: BTreeMap::new(), first_hash, end_hash: None }
+    }
+
+    pub(super) fn next_hash(&self) -> Option<u64> {
+        self.end_hash
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.doubts.is_empty()
+    }
+
+    /// Notes a record that both clusters have, or that replaces the compared ones.
+    pub(super) fn settle(&mut self, entry: &Entry) {
+        if let Some(update) = entry.update {
+            self.doubts.remove(&update.key_hash);
+        }
+    }
+
+    /// Notes a record that only one cluster has.
+    pub(super) fn doubt(&mut self, side: Side, entry: &Entry) {
+        let Some(update) = entry.update else { return };
+        let hash = update.key_hash;
+        if hash < self.first_hash || self.end_hash.is_some_and(|end| hash >= end) {
+            return;
+        }
+
+        let offset = entry.offset();
+        let last = if update.is_tombstone { Last::Tombstone { offset } } else { Last::Value { offset } };
+        let doubt = self.doubts.entry(hash).or_default();
+        // The source lacks a value and its tombstone, so it has compacted the key away.
+        let is_compacted_away =
+            update.is_tombstone && doubt.source == Last::Shared && matches!(doubt.here, Last::Value { .. });
+        match side {
+            Side::Source => doubt.source = last,
+            Side::Here if is_compacted_away => _ = self.doubts.remove(&hash),
+            Side::Here => doubt.here = last,
+        }
+
+        if self.doubts.len() > MAX_KEYS {
+            self.end_hash = self.doubts.pop_last().map(|(hash, _)| hash);
+        }
+    }
+
+    /// The offset of the last tombstone that only one cluster has. A value before it, which both have, would be the last in
+    /// the other cluster. [`LastValues::recall`] finds those.
+    pub(super) fn last_lone_tombstone(&mut self) -> Option<i64> {
+        self.doubts.values_mut().filter_map(|doubt| Some(doubt.lone_tombstone()?.0)).max()
+    }
+
+    /// Notes a record of the log here, which is read again from its start.
+    pub(super) fn recall(&mut self, entry: &Entry) {
+        let Some(update) = entry.update else { return };
+        let doubt = self.doubts.get_mut(&update.key_hash);
+        let Some((tombstone_offset, other)) = doubt.and_then(Doubt::lone_tombstone) else { return };
+
+        let offset = entry.offset();
+        let has_later_value = matches!(*other, Last::Value { offset: known } if known > offset);
+        if offset < tombstone_offset && !has_later_value {
+            *other = if update.is_tombstone { Last::Shared } else { Last::Value { offset } };
+        }
+    }
+
+    /// In the order of their offsets.
+    pub(super) fn into_suspects(self) -> Vec<Suspect> {
+        let mut suspects = Vec::new();
+        for doubt in self.doubts.into_values() {
+            let (side, offset, is_outdated) = match (doubt.source, doubt.here) {
+                (Last::Value { offset: source }, Last::Value { offset: here }) if source < here => {
+                    (Side::Source, source, true)
+                }
+                (Last::Value { .. }, Last::Value { offset }) => (Side::Here, offset, true),
+                (Last::Value { offset }, _) => (Side::Source, offset, false),
+                (_, Last::Value { offset }) => (Side::Here, offset, false),
+                _ => continue,
+            };
+            suspects.push(Suspect { side, offset, is_outdated });
+        }
+        suspects.sort_unstable_by_key(|suspect| suspect.offset);
+        suspects
+    }
+}

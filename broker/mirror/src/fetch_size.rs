@@ -1,0 +1,47 @@
+//! Adapts the size of a session's fetches to its link.
+//!
+//! A session has one fetch in flight. So a large one fills a long link, but on a slow link it delays the session's other
+//! partitions. The size is therefore what the link carries in about a second.
+
+use std::time::Duration;
+
+pub(crate) const MIN_FETCH_BYTES: usize = 64 << 10;
+const MAX_FETCH_BYTES: usize = 16 << 20;
+const TRANSFER_TIME: Duration = Duration::from_secs(1);
+/// A small response says little about the link, so the size grows to at most this multiple of it.
+const MAX_GROWTH: usize = 4;
+
+pub(crate) struct FetchSize {
+    bytes: usize,
+    /// The time of the quickest fetch. It stands for the latency, which a smaller fetch would not reduce.
+    quickest: Duration,
+}
+
+impl Default for FetchSize {
+    fn default() -> Self {
+        Self { bytes: MIN_FETCH_BYTES, quickest: Duration::MAX }
+    }
+}
+
+impl FetchSize {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Notes that a fetch has brought `received` bytes of records after `elapsed`.
+    pub(crate) fn adapt(&mut self, received: usize, elapsed: Duration) {
+        self.quickest = self.quickest.min(elapsed);
+        if received == 0 {
+            return;
+        }
+
+        let target = TRANSFER_TIME + self.quickest;
+        let fitting = (received as f64 * target.div_duration_f64(elapsed)) as usize;
+        let bytes = if elapsed > target {
+            self.bytes.min(fitting)
+        } else {
+            self.bytes.max(fitting.min(MAX_GROWTH * received))
+        };
+        self.bytes = bytes.clamp(MIN_FETCH_BYTES, MAX_FETCH_BYTES);
+    }
+}
