@@ -484,6 +484,18 @@ tests:
             exp_annotations:
               summary: "mirror trial does not copy the offsets of 2 groups that are in use in both clusters"
               runbook: manual/operate/runbooks.md#alluviummirrorgroupsnotcopied
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_mirror_definition_problems{instance="a",mirror="conflict"}', values: '1x10'}
+      - {series: 'alluvium_mirror_definition_problems{instance="a",mirror="brief"}', values: '1x2 0x8'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: AlluviumMirrorDefinitionsNotCopied
+        exp_alerts:
+          - exp_labels: {mirror: "conflict", severity: "ticket"}
+            exp_annotations:
+              summary: "definitions or ACLs do not follow the source of mirror conflict"
+              runbook: manual/operate/runbooks.md#alluviummirrordefinitionsnotcopied
   # Offsets are missed while the controller changes. The alert ends after an hour.
   - interval: 1m
     input_series:

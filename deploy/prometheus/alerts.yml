@@ -227,6 +227,13 @@ groups:
         annotations:
           summary: "mirror {{ $labels.mirror }} does not copy the offsets of {{ $value }} groups that are in use in both clusters"
           runbook: manual/operate/runbooks.md#alluviummirrorgroupsnotcopied
+      - alert: AlluviumMirrorDefinitionsNotCopied
+        expr: max by (job, cluster, namespace, service, mirror) (alluvium_mirror_definition_problems) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "definitions or ACLs do not follow the source of mirror {{ $labels.mirror }}"
+          runbook: manual/operate/runbooks.md#alluviummirrordefinitionsnotcopied
       - alert: AlluviumMirrorLateWrites
         expr: max by (job, cluster, namespace, service, mirror, topic) (alluvium_mirror_late_offsets) > 0
         for: 1m

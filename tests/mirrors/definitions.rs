@@ -10,6 +10,7 @@ use crate::{
     amqp::client::Client,
     sqs::{Queue, bodies, redrive_to},
     support::{
+        cluster::StopMode,
         http::{each, ok, send, send_json},
         peer::now_ms,
         ports::free_addresses,
@@ -158,6 +159,7 @@ fn definitions_follow_the_source_and_those_made_here_stay() {
 
     target.mirror(&source);
     target.wait_for_definition_problem("exchange 'clash'");
+    eventually("the conflict is counted", || target.metric("definition_problems") == Some(1.0));
     target.call("DELETE /v1/amqp/exchanges", json!({"name": "clash"}));
     target.wait_for_declarations(&source);
     target.wait_for_definitions();
@@ -236,4 +238,56 @@ fn a_source_that_exports_nothing_gives_its_settings_and_the_status_names_the_res
     assert_eq!(target.work("reports", "ack", json!({})), "first");
     assert_eq!(target.work("tasks", "reject", json!({})), "a");
     eventually("the record is dead-lettered", || target.read("tasks.dead").end > 0);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn definitions_wait_for_an_older_node_and_outlast_each_controller() {
+    let mut source = Node::start(&[]);
+    let (mut nodes, target) = Site::three_nodes();
+    nodes.downgrade_feature(2, "mirror.version", 1);
+    target.ok("cluster health --wait");
+    source.ok("queue create tasks --attempts 2");
+    source.ok("job submit reports first --id waiting");
+    source.ok("job schedule set reports nightly @daily");
+    target.mirror(&source);
+    target.wait_for_copy(&source, "reports", 1);
+    eventually("the settings are copied", || target.ok("group config tasks").contains("tasks.dead"));
+    assert!(!target.schedules("reports").contains("nightly"));
+
+    for node in 0..3 {
+        let exchange = json!({"name": format!("events-{node}"), "type": "topic"});
+        source.call("POST /v1/amqp/exchanges", exchange);
+        nodes.restart(node, StopMode::Killed, Duration::from_secs(2));
+        target.ok("cluster health --wait");
+    }
+    source.call("DELETE /v1/amqp/exchanges", json!({"name": "events-0"}));
+    target.wait_for_declarations(&source);
+    target.wait_for_definitions();
+    assert!(target.schedules("reports").contains("nightly"));
+
+    source.broker.kill();
+    target.fail_over();
+    assert_eq!(target.work("reports", "ack", json!({})), "first");
+}
+
+/// More than one commit can hold.
+#[test]
+#[ignore = ".ci/run long"]
+fn many_bindings_are_copied_and_removed() {
+    let source = Node::start(&[]);
+    let target = Node::start(&[]);
+    source.call("POST /v1/amqp/exchanges", json!({"name": "events", "type": "direct"}));
+    source.call("POST /v1/amqp/queues", json!({"name": "mail"}));
+    for key in 0..700 {
+        let mut binding = binding("events", "mail");
+        binding["routing_key"] = format!("{key:0200}").into();
+        source.call("POST /v1/amqp/bindings", binding);
+    }
+
+    target.mirror(&source);
+    target.wait_for_declarations(&source);
+    source.call("DELETE /v1/amqp/exchanges", json!({"name": "events"}));
+    target.wait_for_declarations(&source);
+    target.wait_for_definitions();
 }

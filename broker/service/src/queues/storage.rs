@@ -160,6 +160,10 @@ pub(super) async fn repair(broker: Weak<Broker>) {
             let Some(topic) = is_owned.then(|| broker.partitions.topic_by_id(info.id)).flatten() else {
                 continue;
             };
+            // Its settings follow the source's, and `mirrors::safeguards` adds the group in time.
+            if topic.config.mirror.is_some() {
+                continue;
+            }
             let groups = [&topic.config.awaited_groups[..], &[info.name.to_string()]].concat().join(",");
             let missing = values((!topic.has_queue()).then_some((AWAITED_GROUPS, &*groups)).as_slice());
             if configs::alter(&Caller::of(&broker), TOPIC, &info.name, missing).await.is_err() {

@@ -70,6 +70,11 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
         gauge("alluvium_mirror_source_up", help, &of_mirror, report.error.is_none().into());
         let help = "Topics of the source that match a mirror's patterns and cannot be copied";
         gauge("alluvium_mirror_skipped_topics", help, &of_mirror, report.skipped.len() as f64);
+        if !mirror.is_paused() && report.error.is_none() {
+            let help = "Definitions of queues, and ACLs, that do not follow a mirror's source";
+            let problems = report.definition_problems.len() + report.acl_problems.len();
+            gauge("alluvium_mirror_definition_problems", help, &of_mirror, problems as f64);
+        }
         if let Some(read) = report.offsets_read.or(report.since) {
             let help = "Time since the copied group offsets were read at the source";
             gauge("alluvium_mirror_offsets_age_seconds", help, &of_mirror, read.elapsed().as_secs_f64());
