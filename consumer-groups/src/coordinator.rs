@@ -1,5 +1,6 @@
 //! The groups and offsets of one partition of `__consumer_offsets`.
 
+mod adopted;
 mod assigned;
 pub(crate) mod cached;
 pub(crate) mod carried;

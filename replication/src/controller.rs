@@ -14,6 +14,7 @@ pub(crate) mod client;
 mod definitions;
 mod feature_levels;
 mod mirrors;
+mod replacement;
 mod undelete;
 
 #[cfg(test)]

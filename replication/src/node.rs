@@ -469,6 +469,10 @@ impl Node {
         Box::pin(self.controller.change_mirrors(plan))
     }
 
+    pub fn replace_topic(&self, topic: Uuid, partitions: usize) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(self.controller.replace_topic(topic, partitions))
+    }
+
     pub fn add_partitions(
         &self,
         topic: Uuid,

@@ -272,7 +272,7 @@ const PRINT_ROWS: [(&str, &str); 40] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 79] = [
+const PRINT_OTHERWISE: [&str; 80] = [
     "topic copy",
     "topic undelete",
     "cluster export",
@@ -286,6 +286,7 @@ const PRINT_OTHERWISE: [&str; 79] = [
     "mirror promote",
     "mirror failover",
     "mirror return",
+    "mirror reverse",
     "mirror set",
     "mirror pause",
     "mirror resume",

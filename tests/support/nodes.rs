@@ -43,6 +43,13 @@ impl Nodes {
         self.cluster.start_all(&mut || settings(self.protocol, &self.addresses[at]));
     }
 
+    /// Starts the nodes that are not running.
+    pub(crate) fn start_all(&mut self) {
+        let missing: Vec<usize> = (0..3).filter(|at| self.cluster.nodes[*at].is_none()).collect();
+        let mut each = missing.iter().map(|at| settings(self.protocol, &self.addresses[*at]));
+        self.cluster.start_nodes(&missing, &mut || each.next().expect("an address"));
+    }
+
     /// Restarts a node so that it supports `feature` only up to `level`, until its next restart.
     pub(crate) fn downgrade_feature(&mut self, at: usize, feature: &str, level: i16) {
         let mut arguments = settings(self.protocol, &self.addresses[at]);

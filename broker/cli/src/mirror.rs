@@ -5,8 +5,10 @@
 mod late_writes;
 mod recopy;
 mod returning;
+mod reverse;
 mod status;
 mod switch;
+mod tails;
 mod verify;
 mod wait;
 
@@ -78,6 +80,8 @@ pub(super) enum MirrorCommand {
     },
     /// Block writes here, and append the new records and the group offsets to the source, after a preview
     Return(returning::ReturnArgs),
+    /// Follow the cluster that took over from this one: keep the records that both have, and copy what is new
+    Reverse(reverse::ReverseArgs),
     /// Show or change a mirror's settings
     Set {
         #[command(flatten)]
@@ -176,6 +180,7 @@ impl MirrorCommand {
             Self::Promote { .. } => "mirror promote",
             Self::Failover { .. } => "mirror failover",
             Self::Return(_) => "mirror return",
+            Self::Reverse(_) => "mirror reverse",
             Self::Set { .. } => "mirror set",
             Self::Pause(_) => "mirror pause",
             Self::Resume(_) => "mirror resume",
@@ -274,6 +279,7 @@ pub(super) async fn run(context: &Context, command: MirrorCommand) -> Result<Exi
             switch::fail_over(&Mirror::connect(context, target).await?, &topics, &consent).await?
         }
         MirrorCommand::Return(arguments) => returning::run(context, arguments).await?,
+        MirrorCommand::Reverse(arguments) => reverse::run(context, arguments).await?,
         MirrorCommand::Set { target, pairs, unset, source_config } => {
             set(context, target, changes(source_config, unset, &pairs)?).await?
         }

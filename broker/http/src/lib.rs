@@ -45,6 +45,7 @@ mod redrive;
 mod registry;
 pub mod relay;
 mod rest_proxy;
+mod reversed_mirrors;
 mod schedules;
 mod search;
 mod seek;
@@ -337,6 +338,7 @@ openapi::routes! {
     mirrors,
     mirror_cutover,
     mirror_returns,
+    reversed_mirrors,
     tier,
     history,
     group_history,

@@ -178,13 +178,13 @@ async fn describe_mirror(user: User, Path(name): Path<String>) -> Reply<Mirror> 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-struct MirrorSettings {
+pub(crate) struct MirrorSettings {
     /// Values by setting name. Null stands for the default.
     #[cfg_attr(test, schema(value_type = BTreeMap<String, serde_json::Value>))]
     settings: Values,
 }
 
-fn parse_settings(body: &[u8]) -> Result<BTreeMap<String, Option<String>>, ServiceError> {
+pub(crate) fn parse_settings(body: &[u8]) -> Result<BTreeMap<String, Option<String>>, ServiceError> {
     // The parser's own error quotes a misplaced value, which may be a password or a key.
     let MirrorSettings { settings } = body::parse(body).map_err(|_| {
         ServiceError::invalid(r#"the body: expected JSON of the form {"settings": {"NAME": "VALUE", ..}}"#)

@@ -19,6 +19,7 @@ mod definitions;
 mod fetch_size;
 mod fingerprint;
 mod follower;
+mod forks;
 mod groups;
 mod late_writes;
 mod offsets;
@@ -44,6 +45,7 @@ use alluvium_service::{
     operations::mirrors::{
         Comparison, Mirror, Settings,
         host::Host,
+        reverse::{ForkRequest, FoundFork, Lineage},
         source::{CompareRequest, Source, Starts, Survey},
         stopped::StoppedCopies,
     },
@@ -177,6 +179,24 @@ impl Source for Requests {
     ) -> BoxFuture<'static, Result<Starts, String>> {
         let task = self.0.spawn(start::find(settings, topics).boxed());
         task.map(|joined| joined.map_err(|_| "this node is stopping".to_owned())?).boxed()
+    }
+
+    fn lineage(
+        &self,
+        settings: Arc<Settings>,
+        topics: Vec<String>,
+    ) -> BoxFuture<'static, Result<Lineage, String>> {
+        let task = self.0.spawn(forks::lineage(settings, topics).boxed());
+        task.map(|result| result.map_err(|_| "this node is stopping".to_owned())?).boxed()
+    }
+
+    fn forks(
+        &self,
+        settings: Arc<Settings>,
+        requests: Vec<ForkRequest>,
+    ) -> BoxFuture<'static, Result<Vec<Result<FoundFork, String>>, String>> {
+        let task = self.0.spawn(forks::find_all(settings, requests).boxed());
+        task.map(|result| result.map_err(|_| "this node is stopping".to_owned())?).boxed()
     }
 
     fn compare(&self, request: CompareRequest) -> BoxFuture<'static, Result<Comparison, ServiceError>> {

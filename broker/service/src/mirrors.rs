@@ -31,6 +31,7 @@ pub(crate) mod progress;
 mod readiness;
 mod report;
 mod returns;
+pub(crate) mod reverse;
 mod safeguards;
 mod settings;
 mod start;
@@ -66,6 +67,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.extend::<dyn AclCopier>(&acls::CopiedAcls);
     calls::register(broker);
     returns::register(broker);
+    reverse::register(broker);
 }
 
 #[derive(Default)]

@@ -124,6 +124,13 @@ impl Partition {
         if is_settled { Ok(offsets) } else { Err(ReplicationError::NotLeader) }
     }
 
+    /// Whether compaction may have removed records in favor of those from `offset` on. It leaves the active segment alone.
+    pub fn may_be_compacted_at(&self, offset: i64) -> bool {
+        let log = self.log();
+        let is_active = log.segments().last().is_some_and(|active| active.base_offset <= offset);
+        log.config().cleanup_policy.compact && (!is_active || log.cleaned_upto() > offset)
+    }
+
     /// The producers that have an open transaction, sorted by ID.
     pub fn open_transactions(&self) -> Vec<(i64, log_store::producer_state::Producer)> {
         if lock(&self.marks).unstable.is_none() {

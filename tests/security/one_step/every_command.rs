@@ -61,6 +61,7 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("cluster quorum", IsDenied),
     ("cluster export", IsDenied),
     ("mirror create private-copy --from SOURCE", IsDenied),
+    ("mirror reverse private-copy --from SOURCE --dry-run", IsDenied),
     ("mirror status", IsDenied),
     ("mirror wait private-copy", IsDenied),
     ("mirror delete private-copy --dry-run", IsDenied),

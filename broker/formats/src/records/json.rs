@@ -360,8 +360,8 @@ fn unexpected_byte(number: u64, found: u8, wanted: &str) -> InputError {
 /// `FIELDS` lists the known fields of a JSON record. `IGNORED_FIELDS` are accepted but unused, and include the extra
 /// fields printed by `kcat -J`, `alluvium dump segment` and `alluvium consume --decode`.
 const FIELDS: [&str; 7] = ["value", "key", "headers", "timestamp", "partition", "topic", "offset"];
-const IGNORED_FIELDS: [&str; 7] =
-    ["topic", "offset", "tstype", "broker", "file", "key_schema_id", "value_schema_id"];
+const IGNORED_FIELDS: [&str; 8] =
+    ["topic", "offset", "tstype", "broker", "file", "key_schema_id", "value_schema_id", "uncommitted"];
 
 /// Parses one record.
 ///

@@ -5,6 +5,7 @@ pub mod definitions;
 pub mod host;
 pub mod replica;
 pub mod returns;
+pub mod reverse;
 pub mod source;
 pub mod stopped;
 
@@ -68,13 +69,7 @@ pub async fn create(
 ) -> Result<Plan, ServiceError> {
     let Caller { broker, context } = caller;
     AccessCheck::new(broker, context).require(Alter, CLUSTER)?;
-    let is_legal = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
-    if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with('.') || !name.chars().all(is_legal)
-    {
-        return Err(ServiceError::invalid(format!(
-            "a mirror's name has 1 to {MAX_NAME_BYTES} letters, digits, '.', '_' or '-', and does not start with '.'"
-        )));
-    }
+    check_name(name)?;
     let parsed = Arc::new(Settings::parse(&settings)?);
     super::acls::authorize(caller, settings.get(super::acls::SETTING), is_dry_run).await?;
     caller.confirm_metadata().await?;
@@ -107,6 +102,17 @@ pub async fn create(
         change(caller, name, "create a mirror", Change::Create { settings, source_cluster_id }).await?;
     }
     Ok(plan)
+}
+
+pub(super) fn check_name(name: &str) -> Result<(), ServiceError> {
+    let is_legal = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+    if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with('.') || !name.chars().all(is_legal)
+    {
+        return Err(ServiceError::invalid(format!(
+            "a mirror's name has 1 to {MAX_NAME_BYTES} letters, digits, '.', '_' or '-', and does not start with '.'"
+        )));
+    }
+    Ok(())
 }
 
 /// The status of all mirrors, sorted by name. It omits the topics that the caller may not describe.

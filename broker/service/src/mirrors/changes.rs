@@ -21,7 +21,7 @@ use super::{
 use crate::{broker::Broker, error::ServiceError};
 
 /// Each has its own connections and polls its source.
-const MAX_MIRRORS: usize = 64;
+pub(super) const MAX_MIRRORS: usize = 64;
 
 /// An operator's request.
 #[derive(Clone, Serialize, Deserialize)]
@@ -126,6 +126,7 @@ fn plan(
                     "topic '{topic}' is still mirrored: promote the topics, fail them over, or pause the mirror and delete them"
                 )));
             }
+            super::reverse::plan_deletion(image, view.mirror(name)?, edits)?;
             let prefix = stored::stopped_key(name, "");
             edits.removed.extend(stored::under(image, &prefix).map(|(topic, _)| format!("{prefix}{topic}")));
             group_notes::replace(image, name, &GroupNotes::new(), edits);

@@ -44,6 +44,7 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
     let is_held_up = report.offsets_problem.is_some() && mirror.copied().next().is_some();
     let mut skipped = report.skipped;
     skipped.retain(|name, _| mirror.wants(name));
+    super::reverse::explain_skipped(broker, mirror, &mut skipped);
     MirrorStatus {
         name: mirror.name.clone(),
         settings: settings::shown(&mirror.stored.settings),

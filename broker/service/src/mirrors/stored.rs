@@ -5,6 +5,8 @@
 //!  stopped/NAME/TOPIC       `StoppedTopic`, until the mirror is deleted
 //!  group/NAME/GROUP         `GroupNote`, likewise
 //!  start/NAME/TOPIC         `start::TopicStart`, until the mirror is deleted
+//!  origin/ID                `reverse::origin::Origin`, from then on until the topic is deleted
+//!  adoption/TOPIC           `reverse::Adoption`, while a reversed mirror holds the topic
 //!  topic/ID                 `StoredTopic`, while the topic is mirrored
 //!  partition/ID/INDEX       `StoredPartition`, likewise
 //!  return/NAME/ID           `ReturnProducer`, from the first block until the mirror is deleted

@@ -17,6 +17,7 @@ use crate::{
     context::Context,
     error::ServiceError,
     items::{Results, single, split_denied, truncated, with_api},
+    mirrors::reverse::origin,
 };
 
 #[derive(Clone, Copy)]
@@ -109,7 +110,11 @@ fn entries_of(
             let topic = image.topics.get(name.as_str()).ok_or_else(|| {
                 ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{name}'"))
             })?;
-            Ok(topic_entries(broker, &topic.configs, keys.as_ref()))
+            let mut entries = topic_entries(broker, &topic.configs, keys.as_ref());
+            if keys.is_some_and(|keys| keys.contains(origin::ORIGIN_SETTING)) {
+                entries.extend(origin::describe(broker, &image, topic));
+            }
+            Ok(entries)
         }
         BROKER if name.is_empty() => Ok(cluster_default_entries(broker, keys.as_ref())),
         // Accept only the canonical form of the node ID. Other spellings (`01`, `+1`) would bypass deduplication and

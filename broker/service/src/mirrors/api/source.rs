@@ -7,8 +7,11 @@ use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
 use super::{Comparison, Mirror, Settings, SourceTopic, replica::LocalLog, stopped::StoppedCopies};
-use crate::error::ServiceError;
 pub use crate::mirrors::start::{Starts, TopicStart};
+use crate::{
+    error::ServiceError,
+    mirrors::reverse::plan::{ForkRequest, FoundFork, Lineage},
+};
 
 pub trait Source: Send + Sync {
     /// See [`super::cutover::late_writes`].
@@ -27,6 +30,20 @@ pub trait Source: Send + Sync {
         settings: Arc<Settings>,
         topics: BTreeSet<String>,
     ) -> BoxFuture<'static, Result<Starts, String>>;
+
+    /// Asks the source about the topics of these names, which this cluster has too.
+    fn lineage(
+        &self,
+        settings: Arc<Settings>,
+        topics: Vec<String>,
+    ) -> BoxFuture<'static, Result<Lineage, String>>;
+
+    /// Finds up to where the logs of partitions agree. Each request has its own result.
+    fn forks(
+        &self,
+        settings: Arc<Settings>,
+        requests: Vec<ForkRequest>,
+    ) -> BoxFuture<'static, Result<Vec<Result<FoundFork, String>>, String>>;
 
     /// Compares records for a few seconds.
     fn compare(&self, request: CompareRequest) -> BoxFuture<'static, Result<Comparison, ServiceError>>;
