@@ -427,3 +427,10 @@ fn a_paused_job_queue_is_marked_on_every_page() {
 fn an_amqp_queue_is_shown_under_its_own_name() {
     browse("amqpNames", &start(&[]).http, &[]);
 }
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_mirror_is_created_checked_and_promoted() {
+    let source = start(&[]);
+    browse("migrate", &start(&[]).http, &[&source.bootstrap, &source.http]);
+}

@@ -163,9 +163,12 @@ fn a_secured_kafka_is_left_and_returned_to_by_the_guides_through_a_slow_link() {
     at_kafka("produce scans", &scans(0, 24));
 
     let password = format!("--set=admin.password={PASSWORD}");
-    let cluster = Cluster::start(&mut || ["--secure", "--certs", &certs, &password].map(str::to_owned).into());
+    let cluster =
+        Cluster::start(&mut || ["--secure", "--certs", &certs, &password].map(str::to_owned).into());
     let alluvium = cluster.brokers();
-    let here = |line: &str| command(&alluvium, &format!("{line} --command-config {}", company.file("alluvium.properties")));
+    let here = |line: &str| {
+        command(&alluvium, &format!("{line} --command-config {}", company.file("alluvium.properties")))
+    };
     eventually("the cluster is ready", || run(&mut here("cluster health"), "").success);
 
     let producers = company.producers(&near, "before");

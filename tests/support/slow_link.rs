@@ -45,7 +45,8 @@ impl SlowLink {
     /// Forwards connections from `address` to `server`. `delay` applies to each direction.
     pub(crate) fn open(address: &str, server: &str, bytes_per_second: u32, delay: Duration) -> Self {
         let listener = TcpListener::bind(address).expect("the link's port");
-        let direction = || Arc::new(Direction { bytes_per_second, delay, free_at: Mutex::new(Instant::now()) });
+        let direction =
+            || Arc::new(Direction { bytes_per_second, delay, free_at: Mutex::new(Instant::now()) });
         let up = direction();
         let down = direction();
         let link = Self { address: address.to_owned(), is_closed: Arc::default() };

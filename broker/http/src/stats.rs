@@ -124,6 +124,8 @@ struct TopicStats {
     under_replicated: usize,
     /// Whether records are acknowledged before they are synced. Null without DESCRIBE_CONFIGS.
     write_caching: Option<bool>,
+    /// Why a mirror makes the topic read-only: `mirroring`, `promoting`, `stopping`, `returning` or `returned`.
+    mirror_state: Option<&'static str>,
 }
 
 impl TopicStats {
@@ -143,6 +145,7 @@ impl TopicStats {
             retention_ms: retention.as_ref().map(|it| it.ms.unwrap_or(-1)),
             keeps_unfinished: retention.as_ref().map(|it| it.keeps_unfinished),
             write_caching: retention.as_ref().map(|retention| retention.caches_writes),
+            mirror_state: topic.mirror_state(),
             compacted: retention.map(|it| it.is_compacted),
             offline: partitions.iter().filter(|it| it.is_offline).count(),
             under_replicated: partitions.iter().filter(|it| it.is_under_replicated).count(),

@@ -100,6 +100,12 @@ impl Topic {
         topic_names::is_internal(&self.info.name)
     }
 
+    /// The name of the state in which a mirror makes the topic read-only.
+    pub fn mirror_state(&self) -> Option<&'static str> {
+        let returning = self.config.return_state.map(|state| state.name());
+        self.config.mirror.map(|state| state.name()).or(returning)
+    }
+
     /// Whether the topic keeps the unfinished records of the share group that has its name.
     pub(crate) fn has_queue(&self) -> bool {
         self.config.has_jobs || self.config.awaited_groups.iter().any(|group| **group == **self.name())

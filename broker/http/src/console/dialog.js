@@ -121,7 +121,7 @@ export function confirmByName(title, name, consequence, action, run) {
 /**
  * Opens a dialog whose action is previewed first. Changing a field discards the preview.
  * @param {string} title @param {Child} content
- * @param {(values: Record<string, string>) => Promise<{ content: Child, action?: string, run: () => Promise<string> }>} preview
+ * @param {(values: Record<string, string>) => Promise<{ content: Child, action?: string, tone?: string, run: () => Promise<string> }>} preview
  * Without an `action`, the preview cannot be confirmed.
  */
 export function askWithPreview(title, content, preview) {
@@ -129,7 +129,7 @@ export function askWithPreview(title, content, preview) {
   let edits = 0;
   const first = form(content, h("button", {}, "Preview"), async (values) => {
     replace(result, null);
-    const [version, { content, action, run }] = [edits, await preview(values)];
+    const [version, { content, action, tone = "danger", run }] = [edits, await preview(values)];
     const confirm = async () => {
       // An edit would discard the place of the outcome, and so would closing the dialog.
       first.inert = true;
@@ -143,7 +143,7 @@ export function askWithPreview(title, content, preview) {
         first.inert = false;
       }
     };
-    if (version === edits) replace(result, [content, action && form(null, h("button", { class: "danger" }, action), confirm)]);
+    if (version === edits) replace(result, [content, action && form(null, h("button", { class: tone }, action), confirm)]);
   });
   first.addEventListener("input", () => {
     edits += 1;

@@ -4,10 +4,12 @@ import { read, readIfSupported, send } from "./api.js";
 import { ask } from "./dialog.js";
 import { badge, button, empty, figures, h, link, notice, path } from "./dom.js";
 import { capitalized, count, duration, label, NONE, plural, printable, sum } from "./format.js";
+import { live } from "./live.js";
+import { newMirror, promote } from "./mirror-actions.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Mirror, MirrorTopic, Page, View } from "./types.js" */
+/** @import { Child, Mirror, MirrorTopic, Page, View } from "./types.js" */
 
 /** The number of problems of a topic, and of skipped topics of a mirror, that are shown. */
 const SHOWN_PROBLEMS = 5;
@@ -15,7 +17,7 @@ const SHOWN_PROBLEMS = 5;
 /** @param {MirrorTopic} topic */
 const failedPartitions = (topic) => topic.problems.filter((it) => it.severity !== "retrying").length;
 /** @param {Mirror} mirror */
-const mirrored = (mirror) => mirror.topics.filter((it) => it.state !== "stopped");
+const mirrored = (mirror) => mirror.topics.filter((it) => ["mirroring", "promoting", "stopping"].includes(it.state));
 /** @param {Mirror} mirror */
 const isActive = (mirror) => mirror.adds_topics || mirrored(mirror).length > 0;
 /** @param {Mirror} mirror */
@@ -30,13 +32,46 @@ function mostBehind(mirror) {
   return !topics.length || topics.some((it) => it.behind_ms === null) ? null : topics.reduce((most, it) => Math.max(most, it.behind_ms ?? 0), 0);
 }
 
+/** @param {MirrorTopic} topic */
+const hasLateWrites = (topic) => topic.state === "stopped" && (topic.lag ?? 0) > 0;
+
+/** The worst of what makes `alluvium mirror status` fail, or null. @param {Mirror} mirror */
+function failureOf(mirror) {
+  const isRunning = isActive(mirror) && !mirror.paused;
+  if (isRunning && mirror.source_error !== null) return "Source unavailable";
+  if (mirror.topics.some(failedPartitions)) return "Failed partitions";
+  if (mirror.topics.some(hasLateWrites)) return "Late writes at the source";
+  if (mirror.topics.some((it) => it.state === "returning")) return "Return not finished";
+  if (Object.keys(mirror.skipped).length) return "Skipped topics";
+  if (mirror.uncopied_groups?.length) return "Groups not copied";
+  if (isRunning && mirror.offsets_stale) return "Group offsets stale";
+  return isRunning && mirror.definition_problems?.length ? "Definitions not copied" : null;
+}
+
 /** @param {Mirror} mirror */
 function mirrorBadge(mirror) {
+  const failure = failureOf(mirror);
+  if (failure) return badge("bad", failure);
   if (!isActive(mirror)) return badge("plain", "Stopped");
-  if (mirror.paused) return badge("warn", "Paused");
-  if (mirror.source_error !== null) return badge("bad", "Source unavailable");
-  if (mirror.topics.some(failedPartitions)) return badge("bad", "Failed partitions");
-  return Object.keys(mirror.skipped).length ? badge("bad", "Skipped topics") : badge("good", "Mirroring");
+  return mirror.paused ? badge("warn", "Paused") : badge("good", "Mirroring");
+}
+
+/**
+ * Keeps a notice for each failing mirror current, apart from the page's own data, so that a slow controller does not delay that.
+ * @param {AbortSignal} signal @param {() => void} changed @returns {() => Child}
+ */
+export function watchFailingMirrors(signal, changed) {
+  /** @type {Mirror[]} */
+  let failing = [];
+  /** @param {AbortSignal} signal @returns {Promise<{ mirrors: Mirror[] } | null>} */
+  const load = (signal) => read("mirrors", { signal }).catch(() => null);
+  live(signal, load, (data) => {
+    const before = failing;
+    failing = data?.mirrors.filter(failureOf) ?? [];
+    if (before.length || failing.length) changed();
+    return null;
+  });
+  return () => failing.map((it) => notice("bad", h("strong", {}, "Mirror ", link(path`mirrors/${it.name}`, label(it.name)), ": "), `${failureOf(it)}.`));
 }
 
 /** @param {Mirror} mirror */
@@ -73,15 +108,16 @@ export function mirrorsPage(page) {
     columns: () => columns,
     key: (it) => it.name,
     empty: (data) => (data
-      ? empty("No mirrors yet", "A mirror copies topics and group offsets from Kafka or another Alluvium:", h("code", {}, "alluvium mirror create NAME --from HOST:PORT"))
+      ? empty("No mirrors yet", "A mirror copies topics and group offsets from Kafka or another Alluvium. Choose New mirror, or run:", h("code", {}, "alluvium mirror create NAME --from HOST:PORT"))
       : empty("Not available", "This broker runs an older version, which has no mirrors.")),
   });
-  return { content: list.content };
+  return { content: list.content, actions: button("New mirror", newMirror, { class: "primary" }) };
 }
 
 /** @param {MirrorTopic} topic @param {Mirror} mirror */
 function topicBadge(topic, mirror) {
-  if (topic.state !== "mirroring") return badge(topic.state === "stopped" ? "plain" : "warn", capitalized(topic.state));
+  if (hasLateWrites(topic)) return badge("bad", "Late writes");
+  if (topic.state !== "mirroring") return badge(["stopped", "returned"].includes(topic.state) ? "plain" : "warn", capitalized(topic.state));
   if (failedPartitions(topic)) return badge("bad", `${count(failedPartitions(topic))} of ${count(topic.partitions)} failed`);
   if (mirror.paused) return badge("warn", "Paused");
   return topic.problems.length || mirror.source_error !== null ? badge("warn", "Retrying") : badge("good", "Mirroring");
@@ -102,6 +138,8 @@ function details({ state, lag, note, problems }) {
 /** @param {Mirror} mirror */
 function summary(mirror) {
   const skipped = Object.entries(mirror.skipped);
+  const promoteButton = isActive(mirror) && button("Promote", () => promote(mirror.name));
+  const uncopied = [...(mirror.uncopied_groups ?? []).map((it) => it.reason), ...(mirror.definition_problems ?? [])];
   return [
     figures({
       State: mirrorBadge(mirror),
@@ -110,9 +148,11 @@ function summary(mirror) {
       Groups: count(mirror.groups),
       "Age of group offsets": duration(mirror.offsets_age_ms),
     }),
-    h("p", {}, `The source is ${sourceOf(mirror)}, cluster ${label(mirror.source_cluster_id)}. `, !mirror.adds_topics && "Its new topics are not copied. ", pauseButton(mirror)),
+    h("p", {}, `The source is ${sourceOf(mirror)}, cluster ${label(mirror.source_cluster_id)}. `, !mirror.adds_topics && "Its new topics are not copied. ", pauseButton(mirror), " ", promoteButton),
     mirror.source_error !== null && isActive(mirror) && !mirror.paused && notice("bad", h("strong", {}, "The source is unavailable: "), printable(mirror.source_error)),
     mirror.offsets_problem !== null && notice("warn", h("strong", {}, "Group offsets: "), printable(mirror.offsets_problem)),
+    uncopied.slice(0, SHOWN_PROBLEMS).map((reason) => notice("bad", capitalized(printable(reason)))),
+    uncopied.length > SHOWN_PROBLEMS && notice("bad", `${count(uncopied.length - SHOWN_PROBLEMS)} more groups or definitions are not being copied.`),
     skipped.slice(0, SHOWN_PROBLEMS).map(([topic, reason]) => notice("bad", h("strong", {}, `Topic ${label(topic)} is skipped: `), printable(reason))),
     skipped.length > SHOWN_PROBLEMS && notice("bad", `${count(skipped.length)} topics are skipped. To list them, run `, h("code", {}, `alluvium mirror status ${label(mirror.name)}`), "."),
   ];

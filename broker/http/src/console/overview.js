@@ -8,6 +8,7 @@ import { eventsTable, marksOf, readEvents } from "./events.js";
 import { count, duration, label, short } from "./format.js";
 import { groupColumns, groupLink, incomplete, lagOf } from "./groups.js";
 import { live } from "./live.js";
+import { watchFailingMirrors } from "./mirrors.js";
 import { readPaused } from "./pause.js";
 import { queueColumns } from "./queues.js";
 import { table } from "./table.js";
@@ -70,12 +71,14 @@ export function overviewPage(page) {
       readEvents(signal, { limit: 50 }),
       readPaused(signal),
     ]);
+  const failingMirrors = watchFailingMirrors(page.signal, () => void view.redraw());
   const view = live(page.signal, load, ([cluster, history, { topics }, groups, { groups: queues }, events, paused]) => {
     const marks = marksOf(events.filter((it) => it.kind !== "rebalance"));
     const [topic, group, queue] = [topicColumns(history), groupColumns(history), queueColumns(history, queues, () => view.redraw())];
     const noTopics = empty("No topics yet", "Create one, or produce to a new name:", h("code", {}, "alluvium produce greetings hello"));
     const noGroups = empty("No consumer groups yet", h("code", {}, "alluvium consume TOPIC --group NAME"));
     return [
+      failingMirrors(),
       pausedNotice(paused),
       h("div", { class: "charts" }, trafficCharts(history, history.total, marks), latencyChart(history, marks), lagChart(history, groups, marks)),
       brokersCard(cluster),

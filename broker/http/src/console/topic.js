@@ -108,12 +108,20 @@ function settingsView(page) {
   return { content: settingsList(page, path`topics/${name}`), actions: button("Delete topic", remove, { class: "destructive" }) };
 }
 
+/** @param {Topic} topic */
+function mirrorNotice({ mirror_state: state }) {
+  if (!state) return null;
+  const reason = state.startsWith("return") ? "Its clients go back to the source of a " : "It is copied from another cluster by a ";
+  return notice("plain", h("strong", {}, "This topic is read-only. "), reason, link("mirrors", "mirror"), ".");
+}
+
 /** @param {Page} page @returns {View} */
 export function topicPage(page) {
   /** @type {string[]} */
   let subjects = [];
   const tier = watchTier(page.signal, path`tier?topics=${page.name}`, () => void summary.redraw());
-  const summary = live(page.signal, (signal) => readTopic(page.name, signal), ({ topic }) =>
+  const summary = live(page.signal, (signal) => readTopic(page.name, signal), ({ topic }) => [
+    mirrorNotice(topic),
     figures({
       Records: count(topic.records),
       ...sizeFigures(topic.bytes, tier()),
@@ -124,7 +132,8 @@ export function topicPage(page) {
       Retention: retention(topic),
       ...(topic.write_caching ? { "Write caching": "on" } : {}),
       ...subjectsFigure(page.name, subjects),
-    }));
+    }),
+  ]);
   void subjectNames(`${page.name}-`, page.signal).then((names) => {
     subjects = names;
     summary.redraw();

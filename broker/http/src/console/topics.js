@@ -23,6 +23,9 @@ export function retention({ retention_ms: ms, compacted, keeps_unfinished: waits
 export const condition = ({ offline, under_replicated: behind }) =>
   offline ? badge("bad", `${count(offline)} offline`) : behind > 0 && badge("warn", `${count(behind)} under-replicated`);
 
+/** Marks a topic that rejects writes because of a mirror. @param {Topic} topic */
+const mirrorMark = ({ mirror_state: state }) => state && badge("plain", state === "mirroring" ? "mirrored" : state);
+
 /** The size on one replica, and below it the size in the bucket. @param {Topic} topic */
 const sizes = ({ bytes, remote_bytes: remote }) => [size(bytes), Boolean(remote) && h("small", { class: "description" }, `${size(remote)} in the bucket`)];
 
@@ -30,7 +33,7 @@ const sizes = ({ bytes, remote_bytes: remote }) => [size(bytes), Boolean(remote)
 export function topicColumns(history) {
   const trend = (/** @type {Topic} */ { name }) => sparkline(history, history.topics.find((it) => it.name === name)?.records_in);
   return {
-    name: { title: "Topic", style: "name", sort: "name", cell: (it) => [link(path`topics/${it.name}`, it.name), it.offline > 0 && condition(it)] },
+    name: { title: "Topic", style: "name", sort: "name", cell: (it) => [link(path`topics/${it.name}`, it.name), mirrorMark(it), it.offline > 0 && condition(it)] },
     trend: { title: "Trend", style: "minor", cell: trend },
     into: { title: "In", style: "number", sort: "records_in", cell: (it) => rate(it.rates.records_in) },
     out: { title: "Out", style: "number minor", sort: "records_out", cell: (it) => rate(it.rates.records_out) },

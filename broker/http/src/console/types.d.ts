@@ -92,6 +92,7 @@ export interface Topic {
   compacted: boolean | null;
   keeps_unfinished?: boolean | null;
   write_caching?: boolean | null;
+  mirror_state?: string | null;
   offline: number;
   under_replicated: number;
 }
@@ -298,6 +299,9 @@ export interface Mirror {
   groups: number;
   topics: MirrorTopic[];
   skipped: Record<string, string>;
+  offsets_stale: boolean;
+  uncopied_groups?: { group: string; reason: string }[];
+  definition_problems?: string[];
 }
 
 export interface TierPartition {

@@ -1,0 +1,138 @@
+// The dialogs that create a mirror and promote its topics. Both show what will happen first.
+
+import { read, send } from "./api.js";
+import { askWithPreview, checkbox, choice, field, row, textField } from "./dialog.js";
+import { h, notice, path } from "./dom.js";
+import { capitalized, count, label, plural, position, printable } from "./format.js";
+import { go } from "./route.js";
+
+/** @import { Mirror } from "./types.js" */
+/** @typedef {{ topics: { name: string, problem: string | null }[], groups: string[], warnings: string[] }} Plan */
+
+const SHOWN_LINES = 8;
+const PROMOTION_TIMEOUT_MS = 60_000;
+const POLL_INTERVAL_MS = 300;
+
+/** @param {"warn" | "bad"} tone @param {string[]} lines */
+function notices(tone, lines) {
+  const shown = lines.slice(0, SHOWN_LINES).map((line) => notice(tone, capitalized(printable(line))));
+  return [shown, lines.length > SHOWN_LINES && notice(tone, `And ${count(lines.length - SHOWN_LINES)} more.`)];
+}
+
+/** @param {string[]} names */
+const listed = (names) => names.slice(0, SHOWN_LINES).map(label).join(", ") + (names.length > SHOWN_LINES ? ", …" : "");
+
+/** @param {Record<string, string>} values @returns {Record<string, string>} */
+function settingsOf(values) {
+  const usesSasl = values.protocol.startsWith("SASL");
+  const all = [
+    ["bootstrap.servers", values.source.trim()],
+    ["topics", values.topics.trim()],
+    ["groups", values.groups.trim()],
+    ["start.position", position(values.start)],
+    ["acls.enable", values.acls && "true"],
+    ["security.protocol", values.protocol],
+    ["sasl.mechanism", usesSasl && values.mechanism],
+    ["sasl.username", usesSasl && values.user],
+    ["sasl.password", usesSasl && values.password],
+    ["ssl.truststore.certificates", values.protocol.endsWith("SSL") && values.ca.trim()],
+  ];
+  const settings = Object.fromEntries(all.filter(([, value]) => value));
+
+  for (const [index, line] of values.settings.split("\n").entries()) {
+    if (!line.trim()) continue;
+    const [, name, value] = /^\s*([^=\s]+)\s*=(.*)$/.exec(line) ?? [];
+    // The line may hold a secret, so the message does not quote it.
+    if (!name) throw new Error(`Line ${index + 1} of the other settings is not NAME=VALUE.`);
+    settings[name] = value.trim();
+  }
+  return settings;
+}
+
+/** @param {Plan} plan */
+function planContent({ topics, groups, warnings }) {
+  const copied = topics.filter((topic) => topic.problem === null).map((topic) => topic.name);
+  const skipped = topics.filter((topic) => topic.problem !== null).map((topic) => `Topic ${topic.name} cannot be copied: ${topic.problem}`);
+  const summary = `The mirror copies ${plural(copied.length, "topic")} and the offsets of ${plural(groups.length, "group")}`;
+  return [notice("plain", copied.length ? `${summary}: ${listed(copied)}` : `${summary}.`), notices("bad", skipped), notices("warn", warnings)];
+}
+
+/** The fields for TLS and SASL, of which only those show that the chosen protocol uses. */
+function securityFields() {
+  const protocol = choice("Security protocol", "protocol", ["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]);
+  const sasl = h("div", {}, row(
+    choice("SASL mechanism", "mechanism", ["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER"]),
+    field("User", "user"),
+    field("Password", "password", { type: "password", autocomplete: "new-password" }),
+  ));
+  const tls = h("div", {}, textField("CA certificate", "ca", "", { placeholder: "the nodes' trust stores" }, "As PEM text"));
+  const reveal = () => {
+    const chosen = protocol.querySelector("select")?.value ?? "";
+    sasl.hidden = !chosen.startsWith("SASL");
+    tls.hidden = !chosen.endsWith("SSL");
+  };
+  protocol.addEventListener("change", reveal);
+  reveal();
+  return [protocol, sasl, tls];
+}
+
+export function newMirror() {
+  const content = [
+    row(field("Name", "mirror", { required: true }), field("Source", "source", { required: true, placeholder: "HOST:PORT" })),
+    row(field("Topics", "topics", { placeholder: "all" }, "Regular expressions, with commas"), field("Groups", "groups", { placeholder: "all" })),
+    field("Copy from", "start", { placeholder: "start" }, "start, end, a local time such as 2026-02-14 08:00, or 2d ago"),
+    securityFields(),
+    checkbox("Follow the source's ACLs", { name: "acls" }),
+    textField("Other settings", "settings", "", { placeholder: "topics.exclude=scratch-.*" }, "One NAME=VALUE per line"),
+  ];
+  askWithPreview("New mirror", content, async (values) => {
+    const name = values.mirror.trim();
+    const body = { settings: settingsOf(values) };
+    /** @type {Plan} */
+    const plan = await read(path`mirrors/${name}?dry_run=true`, { method: "PUT", body });
+    async function run() {
+      await send("PUT", path`mirrors/${name}`, body);
+      go(path`mirrors/${name}`);
+      return `Mirror ${name} was created.`;
+    }
+    return { content: planContent(plan), action: "Create", tone: "primary", run };
+  });
+}
+
+/** Returns when all of these topics are writable. @param {string} name @param {string[]} started */
+async function waitForPromotion(name, started) {
+  const deadline = performance.now() + 2 * PROMOTION_TIMEOUT_MS;
+  for (;;) {
+    /** @type {Mirror} */
+    const mirror = await read(path`mirrors/${name}`);
+    const topics = mirror.topics.filter((topic) => started.includes(topic.name));
+    const refused = topics.find((topic) => topic.state === "mirroring");
+    if (refused) throw new Error(`Topic ${refused.name} was not promoted: ${refused.note ?? "the time has run out"}`);
+
+    const pending = topics.find((topic) => topic.state !== "stopped");
+    if (!pending) return;
+    if (performance.now() > deadline) throw new Error(`Topic ${pending.name} is still ${pending.state}. The mirror's page shows why.`);
+    await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
+  }
+}
+
+/** @param {string} name */
+export function promote(name) {
+  const content = [
+    h("p", {}, "A promotion makes the topics writable here, and ends their copy for good. First stop their producers and consumers at the source."),
+    field("Topics", "topics", { placeholder: "all" }, "Names, with commas"),
+  ];
+  askWithPreview(`Promote mirror ${label(name)}`, content, async (values) => {
+    const topics = values.topics.split(",").map((topic) => topic.trim()).filter(Boolean);
+    /** @type {{ obstacles: { reason: string }[] }} */
+    const { obstacles } = await read(path`mirrors/${name}/readiness`, { method: "POST", body: { promote: topics } });
+    async function run() {
+      /** @type {{ topics: string[] }} */
+      const started = await send("POST", path`mirrors/${name}/promote`, { topics, timeout_ms: PROMOTION_TIMEOUT_MS });
+      await waitForPromotion(name, started.topics);
+      return `${plural(started.topics.length, "topic")} promoted.`;
+    }
+    if (obstacles.length) return { content: [h("p", {}, "The promotion would wait for this:"), notices("warn", obstacles.map((it) => it.reason))], run };
+    return { content: notice("good", "Nothing is missing, and no client uses these topics at the source."), action: "Promote", run };
+  });
+}

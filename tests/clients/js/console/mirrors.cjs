@@ -1,0 +1,58 @@
+// A migration from the mirror's creation to a late write at its source.
+const assert = require("node:assert/strict");
+const { user: userOf } = require("./user.cjs");
+
+exports.migrate = async ({ page, open, sees, press, type, inspect, api }, sourceBootstrap, sourceBase) => {
+  const source = userOf(page, sourceBase).api;
+  const write = (to, value) => to("topics/orders/records", { records: [{ value }] });
+  await source("topics", { name: "orders", partitions: 1 });
+  await source("topics", { name: "scratch", partitions: 1 });
+  await write(source, "first");
+
+  await open("mirrors");
+  await press("New mirror");
+  await type("Name", "old");
+  await type("Source", sourceBootstrap);
+  await type("Copy from", "yesterday-ish");
+  await press("Preview");
+  await sees(/is not start, end or a time/);
+  await type("Copy from", "2d ago");
+  await type("Other settings", "topics.exclude=scr.*");
+  await press("Preview");
+  await sees("The mirror copies 1 topic and the offsets of 0 groups: orders");
+  assert.deepEqual((await api("mirrors")).mirrors, []);
+  await inspect("new-mirror");
+  await press("Create");
+  await page.getByRole("link", { name: "orders" }).waitFor();
+
+  await open("topics");
+  await page.getByRole("row").filter({ hasText: "orders" }).getByText("mirrored").waitFor();
+  await open("topics/orders");
+  await sees("This topic is read-only.");
+  await inspect("mirrored-topic");
+
+  await api("mirrors/old/pause", {});
+  await write(source, "second");
+  await open("mirrors/old");
+  await press("Promote");
+  await press("Preview");
+  await page.getByRole("dialog").getByText(/paused/).waitFor();
+  assert.equal(await page.getByRole("dialog").getByRole("button", { name: "Promote" }).count(), 0);
+
+  await api("mirrors/old/resume", {});
+  while ((await api("mirrors/old/readiness", { promote: [] })).obstacles.length) await page.waitForTimeout(200);
+  await press("Preview");
+  await sees("Nothing is missing");
+  await inspect("promote-mirror");
+  await press("Promote");
+  await sees("1 topic promoted.");
+  await write(api, "third");
+  assert.equal((await api("stats/topics/orders")).topic.mirror_state, null);
+
+  await write(source, "late");
+  await open("overview");
+  await sees("Late writes at the source.");
+  await inspect("failing-mirror");
+  await press("old");
+  await sees("Is a producer still writing there?");
+};
