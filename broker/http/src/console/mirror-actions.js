@@ -1,6 +1,6 @@
 // The dialogs that create a mirror and promote its topics. Both show what will happen first.
 
-import { read, send } from "./api.js";
+import { now, read, send } from "./api.js";
 import { askWithPreview, checkbox, choice, field, row, textField } from "./dialog.js";
 import { h, notice, path } from "./dom.js";
 import { capitalized, count, label, plural, position, printable } from "./format.js";
@@ -22,6 +22,13 @@ function notices(tone, lines) {
 /** @param {string[]} names */
 const listed = (names) => names.slice(0, SHOWN_LINES).map(label).join(", ") + (names.length > SHOWN_LINES ? ", …" : "");
 
+/** A mirror stores its start position, so a relative time must become a date. @param {string} typed */
+function startPosition(typed) {
+  const text = position(typed);
+  const ago = /^@-(\d+)ms$/.exec(text);
+  return ago ? `@${new Date(now() - Number(ago[1])).toISOString()}` : text;
+}
+
 /** @param {Record<string, string>} values @returns {Record<string, string>} */
 function settingsOf(values) {
   const usesSasl = values.protocol.startsWith("SASL");
@@ -29,7 +36,7 @@ function settingsOf(values) {
     ["bootstrap.servers", values.source.trim()],
     ["topics", values.topics.trim()],
     ["groups", values.groups.trim()],
-    ["start.position", position(values.start)],
+    ["start.position", startPosition(values.start)],
     ["acls.enable", values.acls && "true"],
     ["security.protocol", values.protocol],
     ["sasl.mechanism", usesSasl && values.mechanism],
