@@ -119,12 +119,13 @@ fn two_sites_fail_over_and_back_with_queues_and_jobs() {
     let file = folder.path().join("lost.jsonl");
     first.ok(&reverse_line(&second, &format!("--yes --save-to {}", file.display())));
     work.submit(&second, "reversed", 10);
-    // A worker that is no member of its group counts as active for 30 s.
-    first.ok("mirror promote m --wait 90s");
-    first.ok("mirror verify m");
+    first.ok("mirror wait m");
     let bytes = copied_bytes(&first_nodes);
     println!("the reversed mirror copied {bytes} bytes");
     assert!((1..BULK_BYTES as u64).contains(&bytes), "{bytes} bytes were copied");
+    // A worker that is no member of its group counts as active for 30 s.
+    first.ok("mirror promote m --wait 90s");
+    first.ok("mirror verify m");
 
     second.ok(&reverse_line(&first, "--yes"));
     work.submit(&first, "back", 10);

@@ -89,9 +89,9 @@ fn a_streams_application_and_a_group_move_by_the_guide_while_a_node_is_killed() 
         eventually("the group has read all", || audited().lines().count() >= count as usize);
         eventually("the application has added all", || sums(site).len() >= count as usize);
     };
-    // Neither cluster has security, so the files of credentials are empty, and there are no permissions to change.
+    // Neither cluster has security, so there are no credentials, and no permissions to change.
     for name in ["admin.properties", "mirror.properties"] {
-        fs::write(file(name), "").expect("writing");
+        fs::write(file(name), "security.protocol=PLAINTEXT").expect("writing");
     }
     let mut guide = Guide::migration(folder, &source.bootstrap(), &target.bootstrap());
 

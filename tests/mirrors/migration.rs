@@ -14,7 +14,7 @@ use crate::{
         ports::free_addresses,
         slow_link::SlowLink,
         toolchain::{self, Kafka, run, run_checked},
-        wait::eventually,
+        wait::{eventually, poll},
     },
 };
 
@@ -212,9 +212,13 @@ fn a_secured_kafka_is_left_and_returned_to_by_the_guides_through_a_slow_link() {
     producers.finish();
     let acknowledged = company.sorted_lines("acknowledged");
     for (group, member) in ["billing", "audit"].into_iter().zip(members) {
-        eventually("the group has read all", || company.sorted_lines(group).len() >= acknowledged.len());
+        poll(|| (company.sorted_lines(group).len() >= acknowledged.len()).then_some(()));
         member.finish();
-        assert!(company.sorted_lines(group) == acknowledged, "{group} has skipped or repeated records");
+        let read = company.sorted_lines(group);
+        let skipped: Vec<_> =
+            acknowledged.iter().filter(|value| read.binary_search(value).is_err()).collect();
+        assert!(skipped.is_empty(), "{group} has skipped {} records: {skipped:?}", skipped.len());
+        assert_eq!(read.len(), acknowledged.len(), "{group} has repeated records");
     }
 
     let in_kafka = |topic: &str| {

@@ -266,7 +266,7 @@ fn schemas_and_amqp_queues_outlast_the_truncation() {
     register(&first, "last", "\"float\"");
     assert_eq!(ok(&first.urls[0], "GET /subjects", Value::Null), json!(["last", "new", "shared"]));
 
-    let queues = first.ok("queue list -O csv");
-    assert!(queues.lines().any(|row| row.contains("mail") && row.contains("amqp")), "{queues}");
+    let queues = ok(&first.urls[0], "GET /v1/amqp/queues", Value::Null);
+    assert_eq!(each(&queues["queues"], "name"), json!(["mail"]));
     assert_eq!(first.read("mail").listing(), "0:a 1:b");
 }
