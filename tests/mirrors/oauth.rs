@@ -15,7 +15,7 @@ use std::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::json;
 
-use super::site::Node;
+use super::site::{Node, Site};
 use crate::support::{peer::now_ms, ports::free_addresses, tokens::Issuer, wait::eventually};
 
 const LIFETIME_SECONDS: i64 = 8;
@@ -114,6 +114,7 @@ fn tokens_are_shared_and_renewed_and_the_secret_stays_hidden() {
         assert!(created.success && !created.stderr.contains("ignored"), "{}", created.stderr);
     }
     target.wait_for_copy(&source, "t", 1);
+    assert!(Site::at(&secured).ok(&format!("topic list --command-config {properties}")).contains("\nt "));
 
     let began = Instant::now();
     let issued_before = endpoint.issued.load(Ordering::Relaxed);

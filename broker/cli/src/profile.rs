@@ -5,7 +5,8 @@ pub(crate) mod store;
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{
-    BROKERS, CA, CERTIFICATE, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, PASSWORD, TIMEOUT, TOKEN, USER,
+    BROKERS, CA, CERTIFICATE, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD, TIMEOUT,
+    TOKEN, USER,
 };
 use clap::Subcommand;
 use serde_json::json;
@@ -184,7 +185,13 @@ fn given_values(flags: &GlobalArgs) -> Result<Values, Failure> {
 
     if let Some(path) = properties {
         let mut warnings = Vec::new();
-        layers.push(Layer::of_properties(&path, &mut warnings)?);
+        let properties = Layer::of_properties(&path, &mut warnings)?;
+        if properties.get(&MECHANISM).is_some_and(|mechanism| mechanism.tokens.is_some()) {
+            warnings.push(
+                "a profile does not keep client credentials: use --command-config for those".to_owned(),
+            );
+        }
+        layers.push(properties);
         for warning in warnings {
             warn(warning);
         }

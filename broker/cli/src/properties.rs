@@ -10,12 +10,17 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use alluvium_client::failure::Failure;
 use alluvium_formats::text_input::decode_properties;
-use alluvium_security::tls::Pem;
+use alluvium_security::{
+    sasl::tokens::{ClientCredentials, Tokens, parse_extensions},
+    tls::Pem,
+};
 use alluvium_service::operations::mirrors::SETTING_NAMES;
+use replication::metadata::access::Secret;
 
 use crate::{notice::warn, settings::exposure};
 
@@ -30,6 +35,8 @@ pub(super) const OWN_FILES: &str = "ssl.keystore.location";
 const SUPPORTED: &str = "use PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER or a client certificate";
 const CLIENT_ID: &str = "sasl.oauthbearer.client.credentials.client.id";
 const CLIENT_SECRET: &str = "sasl.oauthbearer.client.credentials.client.secret";
+const TOKEN_URL: &str = "sasl.oauthbearer.token.endpoint.url";
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Who connects with the settings.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -96,6 +103,33 @@ pub(super) fn decode(
         warnings.extend(exposure(path));
     }
     Ok(settings)
+}
+
+/// A command's tokens, if its settings name an endpoint for the client credentials grant.
+pub(super) fn tokens(settings: &Settings) -> Result<Option<Tokens>, String> {
+    let value = |name: &str| settings.get(name).filter(|value| !value.is_empty()).cloned();
+    let (Some(url), Some(client_id), Some(secret)) =
+        (value(TOKEN_URL), value(CLIENT_ID), value(CLIENT_SECRET))
+    else {
+        return Ok(None);
+    };
+
+    let mut trusted = value(TRUSTED).unwrap_or_default();
+    for path in value(TRUSTED_FILES).iter().flat_map(|paths| paths.split(',')) {
+        trusted.push_str(&String::from_utf8_lossy(&Pem::File(path.into()).read()?));
+    }
+    let credentials = ClientCredentials {
+        url,
+        client_id,
+        client_secret: Secret(secret.into()),
+        scope: value("sasl.oauthbearer.scope"),
+        trusted,
+        timeout: TOKEN_TIMEOUT,
+    };
+    credentials.check_url().map_err(|reason| format!("{TOKEN_URL}: {reason}"))?;
+    let extensions = parse_extensions(&value("sasl.oauthbearer.extensions").unwrap_or_default());
+    let extensions = extensions.map_err(|reason| format!("sasl.oauthbearer.extensions: {reason}"))?;
+    Ok(Some(Tokens::new(credentials, extensions)))
 }
 
 /// Reads the input as a `client.properties`, without opening the files that it names.
@@ -179,7 +213,6 @@ fn add(
 ) -> Result<Option<String>, String> {
     let always_verified =
         || format!("{} always verifies the broker's certificate and host name", purpose.subject());
-    let is_command = purpose == Purpose::Command;
 
     match name {
         "ssl.endpoint.identification.algorithm" => {
@@ -196,13 +229,7 @@ fn add(
             }
             _ => return Err(format!("{value:.40} is not supported: {SUPPORTED}")),
         },
-        "sasl.jaas.config" if is_command && value.contains("OAuthBearerLoginModule") => {
-            return Ok(Some("the token comes from ALLUVIUM_SASL_TOKEN or -X token".to_owned()));
-        }
         "sasl.jaas.config" => add_login(settings, value)?,
-        _ if is_command && (name.starts_with("sasl.oauthbearer.") || name.starts_with("sasl.login.")) => {
-            return Ok(Some(format!("{} has no such setting", purpose.subject())));
-        }
         "sasl.oauthbearer.client.id" => insert(settings, CLIENT_ID, value)?,
         "sasl.oauthbearer.client.secret" => insert(settings, CLIENT_SECRET, value)?,
         // These two select the client credentials grant in librdkafka and Java.
@@ -254,7 +281,7 @@ fn add_oauth_login(settings: &mut Settings, options: Settings) {
             "clientId" | "oauth.client.id" => CLIENT_ID,
             "clientSecret" | "oauth.client.secret" => CLIENT_SECRET,
             "scope" | "oauth.scope" => "sasl.oauthbearer.scope",
-            "oauth.token.endpoint.uri" => "sasl.oauthbearer.token.endpoint.url",
+            "oauth.token.endpoint.uri" => TOKEN_URL,
             _ => {
                 extensions.extend(option.strip_prefix("extension_").map(|name| format!("{name}={value}")));
                 continue;

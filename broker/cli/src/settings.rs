@@ -23,7 +23,7 @@ use alluvium_config::{
 };
 use alluvium_formats::time::parse_duration;
 use alluvium_security::{
-    sasl::Mechanism,
+    sasl::{Mechanism, tokens::Tokens},
     tls::{ClientTls, Pem},
 };
 use log_store::config::closest;
@@ -189,8 +189,10 @@ impl Settings {
             let given = find(key).filter(|(_, value)| !value.is_empty());
             settings.security_variables.extend(given.map(|(_, value)| (key.variable, Secret(value.into()))));
         }
+        let tokens =
+            layers.iter().find_map(|layer| layer.get(&MECHANISM)).and_then(|given| given.tokens.clone());
         (settings.tls, settings.credentials) =
-            security(|key| find(key).filter(|(_, value)| !value.is_empty()))?;
+            security(|key| find(key).filter(|(_, value)| !value.is_empty()), tokens)?;
 
         for pem in settings.tls.iter().flat_map(|tls| &tls.own) {
             if let Pem::File(path) = pem
@@ -218,6 +220,7 @@ pub(crate) fn exposure(path: &Path) -> Option<String> {
 /// SASL.
 fn security(
     find: impl Fn(&ClientSetting) -> Option<(String, String)>,
+    tokens: Option<Tokens>,
 ) -> Result<(Option<ClientTls>, Option<Credentials>), Failure> {
     let value = |key| find(key).map(|(_, value)| value);
     let invalid = |origin: &str, reason: &str| Failure::usage(origin, format!("{origin}: {reason}"));
@@ -241,15 +244,14 @@ fn security(
         value(key)
             .ok_or_else(|| invalid(mechanism.name(), &format!("needs {} or -X {}", key.variable, key.name)))
     };
+    let tokens = tokens.filter(|_| mechanism == Mechanism::OauthBearer && value(&TOKEN).is_none());
     let (user, secret) = match mechanism {
         _ if !has_sasl => return Ok((has_tls.then_some(tls), None)),
+        Mechanism::OauthBearer if tokens.is_some() => (String::new(), String::new()),
         Mechanism::OauthBearer => (String::new(), needed(&TOKEN)?),
         Mechanism::Plain | Mechanism::Scram(_) => (needed(&USER)?, needed(&PASSWORD)?),
     };
-    Ok((
-        has_tls.then_some(tls),
-        Some(Credentials { mechanism, user, secret: Secret(secret.into()), tokens: None }),
-    ))
+    Ok((has_tls.then_some(tls), Some(Credentials { mechanism, user, secret: Secret(secret.into()), tokens })))
 }
 
 /// Whether an item of `ca` or `certificate` is PEM text instead of a path.

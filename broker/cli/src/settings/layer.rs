@@ -8,6 +8,7 @@ use alluvium_config::{
     SECURITY, TIMEOUT, TOKEN, USER,
 };
 use alluvium_formats::text_input::decode_text;
+use alluvium_security::sasl::tokens::Tokens;
 
 use super::{GlobalArgs, exposure, known, parse_client_table, read_client_table, value_name};
 use crate::properties::{self, Purpose};
@@ -27,6 +28,8 @@ pub(crate) struct Given {
     /// The flag, variable or file, for error messages.
     pub(crate) origin: String,
     pub(crate) value: String,
+    /// With the mechanism OAUTHBEARER, the tokens that the same source provides.
+    pub(crate) tokens: Option<Tokens>,
 }
 
 #[derive(Clone, Default)]
@@ -123,6 +126,12 @@ impl Layer {
         add(&CA, &[properties::TRUSTED_FILES, properties::TRUSTED]);
         add(&CERTIFICATE, &[properties::OWN_FILES, properties::CHAIN, properties::KEY]);
 
+        if let Some(mechanism) = layer.0.get_mut(MECHANISM.name) {
+            let file = path.display().to_string();
+            mechanism.tokens = properties::tokens(&properties)
+                .map_err(|reason| Failure::usage(&file, format!("{file}: {reason}")))?;
+        }
+
         // Kafka's clients ignore a listener's name, as in `SASL_SSL://host:9092`.
         if let Some(brokers) = layer.0.get_mut(BROKERS.name) {
             let addresses: Vec<&str> =
@@ -150,7 +159,7 @@ impl Layer {
     }
 
     pub(crate) fn set(&mut self, key: &ClientSetting, origin: String, value: String) {
-        self.0.insert(key.name, Given { origin, value });
+        self.0.insert(key.name, Given { origin, value, tokens: None });
     }
 
     pub(crate) fn remove(&mut self, keys: &[&ClientSetting]) {
