@@ -15,6 +15,7 @@ use crate::support::{
     http::{each, ok, send},
     nodes::{Nodes, random},
     seed::seed,
+    toolchain::run_checked,
     wait::{eventually, wait_for},
 };
 
@@ -148,6 +149,11 @@ fn two_sites_fail_over_and_back_with_queues_and_jobs() {
     events.sort();
     assert!(events.iter().eq(kept.iter().filter(|name| name.starts_with("events"))), "{events:?}");
 
+    let lost_jobs =
+        saved(&file).into_iter().filter(|line| line["topic"] == "reports" && line["job_state"].is_null());
+    let lost_jobs: Vec<String> = lost_jobs.map(|line| line.to_string()).collect();
+    assert_eq!(lost_jobs.len(), 10);
+
     // A job whose result was truncated must run again.
     eventually("all messages and jobs are finished", || {
         work.work_on_both(&first, 100);
@@ -159,6 +165,8 @@ fn two_sites_fail_over_and_back_with_queues_and_jobs() {
         kept.iter().filter(|name| !name.starts_with("events")).all(is_finished)
     });
     assert_eq!(send(&first.urls[0], "GET /v1/jobs/reports/reports-lost-0", &[], b"").0, 404);
+    run_checked(&mut first.command("produce reports --jsonl"), &lost_jobs.join("\n"));
+    ok(&first.urls[0], "GET /v1/jobs/reports/reports-lost-0", Value::Null);
 
     for (topic, partitions) in [("events", 3), ("tasks", 1), ("reports", 1)] {
         second.wait_for_copy(&first, topic, partitions);

@@ -24,6 +24,8 @@ use log_store::{Marker, RecordBatch};
 use tokio::time::{Instant, sleep};
 
 const FETCH_BYTES: i32 = 1 << 20;
+/// Only a broker may write a record with such a header.
+const JOB_STATE_HEADER: &[u8] = b"alluvium-job";
 
 /// The end of one partition's log.
 #[derive(Clone, PartialEq, Eq)]
@@ -133,9 +135,14 @@ impl Scanned {
 
             let mut written = Ok(());
             let decoded = records::for_each(&batch, |record| {
+                let mut headers = record.headers;
+                let is_job_state = headers.any(|(name, _)| name.starts_with(JOB_STATE_HEADER));
                 let mut line = to_json(&ConsumedRecord::new(topic, *partition, record));
                 if let Some(outcome) = uncommitted {
                     line["uncommitted"] = outcome.into();
+                }
+                if is_job_state {
+                    line["job_state"] = true.into();
                 }
                 if written.is_ok() {
                     written = writeln!(out, "{line}");
