@@ -84,7 +84,14 @@ async fn check<'a>(
     let copy_end = topic.copy_end(partition.partition);
     if held.start > copy_end {
         let reason = format!("its records at offsets {copy_end} to {} have expired here", held.start - 1);
-        return Err(transfer::refusal(&partition, "RECORDS_EXPIRED", &reason));
+        let refusal = transfer::refusal(&partition, "RECORDS_EXPIRED", &reason);
+        if partition.topic.ends_with("-repartition") {
+            return Err(refusal.hint(
+                "Kafka Streams deletes the records that it has processed: let it process all, and add .*-repartition to \
+                 the mirror's topics.exclude",
+            ));
+        }
+        return Err(refusal);
     }
 
     let mut first_marker = copy_end;
