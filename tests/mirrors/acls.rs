@@ -15,7 +15,7 @@ use crate::support::{
 const PASSWORD: &str = "a-password";
 
 /// A site with an authorizer, on which the tests' own commands may do everything.
-struct Secured {
+pub(super) struct Secured {
     node: Node,
     /// The address of the listener that needs a user.
     sasl: String,
@@ -30,7 +30,7 @@ impl Deref for Secured {
 }
 
 impl Secured {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let sasl = free_addresses(1).remove(0);
         let settings = [
             "http.listener.name=PLAINTEXT",
@@ -56,7 +56,7 @@ impl Secured {
     }
 
     /// Mirrors `source` as a user with the permissions that the manual lists.
-    fn follow(&self, source: &Self) {
+    pub(super) fn follow(&self, source: &Self) {
         source.add_user("mirror");
         source.ok("acl create mirror read,describe-configs topic:*");
         source.ok("acl create mirror describe,describe-configs group:*");
@@ -121,28 +121,51 @@ fn acls_follow_the_source_until_the_failover_and_those_created_here_stay() {
 
 #[test]
 #[ignore = ".ci/run long"]
-fn producers_that_are_fenced_at_the_source_may_write_after_the_promotion() {
+fn a_fence_at_the_source_is_not_copied_and_a_promotion_restores_nothing() {
     let source = Secured::start();
     let target = Secured::start();
-    for topic in ["denied", "revoked", "shared"] {
+    for topic in ["denied", "revoked"] {
         source.ok(&format!("topic create {topic} -p 1"));
     }
-    source.ok("acl create ann write topic:denied topic:shared");
-    source.ok("acl create bob write topic:revoked");
-    source.ok("acl create eve write topic:shared");
-    target.add_user("ann");
+    source.ok("acl create ann write topic:denied");
+    source.ok("acl create eve write topic:revoked");
     target.follow(&source);
     target.wait_for_acls("eve", 1);
-    target.wait_for_copy(&source, "shared", 1);
+    target.wait_for_copy(&source, "revoked", 1);
 
     source.ok("acl create * write topic:denied --deny --yes");
-    source.ok("acl delete bob write topic:revoked --yes");
-    source.ok("acl delete eve write topic:shared --yes");
+    source.ok("acl delete eve write topic:revoked --yes");
     target.wait_for_acls("eve", 0);
-    assert_eq!(target.acls_of("bob"), 0);
 
     target.ok("mirror promote m");
-    assert_eq!(["ann", "bob", "eve", "deny"].map(|word| target.acls_of(word)), [2, 1, 0, 0]);
+    assert_eq!(["ann", "eve", "deny"].map(|word| target.acls_of(word)), [1, 0, 0]);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_failback_brings_the_acls_of_the_second_site_to_the_first() {
+    let first = Secured::start();
+    let second = Secured::start();
+    first.ok("topic create orders -p 1");
+    first.ok("acl create bob write topic:orders");
+    first.ok("acl create * write topic:orders --deny --yes");
+    second.follow(&first);
+    second.wait_for_acls("bob", 1);
+    second.ok("mirror promote m");
+    second.ok("acl delete bob write topic:orders --yes");
+    second.ok("acl create carl write topic:orders");
+
+    let reverse = format!("mirror reverse m --from {}", second.bootstrap());
+    assert!(first.run(&format!("{reverse} --dry-run")).stderr.contains("--acls makes them follow"));
+    let reversed = first.run(&format!("{reverse} --acls --yes"));
+    assert!(
+        reversed.stderr.contains("'allow User:bob write topic:orders' is deleted"),
+        "{}",
+        reversed.stderr
+    );
+    for (word, count) in [("bob", 0), ("carl", 1), ("deny", 0)] {
+        first.wait_for_acls(word, count);
+    }
 }
 
 #[test]

@@ -19,7 +19,7 @@ const NO_REBALANCE_DELAY: &str = "group.initial.rebalance.delay.ms=0";
 
 /// Runs a command, and checks its exit code and a part of its output.
 #[track_caller]
-fn expect(site: &Site, line: &str, code: i32, words: &str) {
+pub(super) fn expect(site: &Site, line: &str, code: i32, words: &str) {
     let ran = site.run(line);
     let printed = format!("{}{}", ran.stdout, ran.stderr);
     assert!(ran.code == Some(code) && printed.contains(words), "{line}: {:?}\n{printed}", ran.code);

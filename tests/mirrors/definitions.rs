@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::site::{Node, Site};
 use crate::{
-    amqp::client::Client,
+    amqp::client::{AUTO_DELETE, Client, DURABLE, EXCLUSIVE},
     sqs::{Queue, bodies, redrive_to},
     support::{
         cluster::StopMode,
@@ -290,4 +290,20 @@ fn many_bindings_are_copied_and_removed() {
     source.call("DELETE /v1/amqp/exchanges", json!({"name": "events"}));
     target.wait_for_declarations(&source);
     target.wait_for_definitions();
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn temporary_amqp_queues_are_not_copied() {
+    let amqp = free_addresses(1).remove(0);
+    let source = Node::start(&[&format!("amqp.listen={amqp}")]);
+    let target = Node::start(&[]);
+    let mut client = Client::open(&format!("amqp://{amqp}"));
+    for (queue, flags) in [("lasting", DURABLE), ("own", EXCLUSIVE), ("fleeting", AUTO_DELETE), ("", 0)] {
+        client.declare(queue, flags, []).expect("a queue");
+    }
+
+    target.mirror(&source);
+    target.ok("mirror wait m");
+    assert_eq!(each(&target.status()["topics"], "name"), json!(["lasting"]));
 }

@@ -9,6 +9,7 @@ mod definitions;
 mod divergence;
 mod expiry;
 mod failback;
+mod false_safety;
 mod groups;
 mod guard;
 mod guide;

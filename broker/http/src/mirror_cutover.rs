@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use alluvium_service::{
     error::ServiceError,
-    operations::mirrors::{Goal, cutover},
+    operations::mirrors::{Goal, ObstacleKind, cutover},
 };
 use axum::Json;
 use serde::{Deserialize, Serialize};
@@ -38,13 +38,15 @@ struct MirrorGoal {
 struct MirrorReadiness {
     /// Empty if the goal is reached. Those that need an operator come first.
     obstacles: Vec<MirrorObstacle>,
+    /// What a promotion would not wait for, and the operator should know.
+    warnings: Vec<String>,
 }
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MirrorObstacle {
-    /// `source`, `excluded_topic`, `missing_topic`, `uncopied_group`, `moved_group`, `failed`, `active_group`,
-    /// `open_transaction`, `writes`, `lag` or `offsets`.
+    /// `source`, `excluded_topic`, `missing_topic`, `uncopied_group`, `moved_group`, `behind_start`, `failed`,
+    /// `active_group`, `open_transaction`, `writes`, `lag` or `offsets`.
     kind: &'static str,
     topics: Vec<String>,
     partition: Option<i32>,
@@ -67,6 +69,9 @@ async fn check_mirror_readiness(
         Some(_) => return Err(ServiceError::invalid("pass either 'groups' or 'promote'").into()),
     };
     let obstacles = cutover::obstacles(&user, &name, goal, Duration::from_millis(request.max_age_ms)).await?;
+    let (warnings, obstacles): (Vec<_>, Vec<_>) =
+        obstacles.into_iter().partition(|obstacle| obstacle.kind == ObstacleKind::Warning);
+    let warnings = warnings.into_iter().map(|warning| warning.reason).collect();
     let obstacles = obstacles.into_iter().map(|obstacle| MirrorObstacle {
         kind: obstacle.kind.name(),
         topics: obstacle.topics,
@@ -74,7 +79,7 @@ async fn check_mirror_readiness(
         group: obstacle.group,
         reason: obstacle.reason,
     });
-    Ok(Json(MirrorReadiness { obstacles: obstacles.collect() }))
+    Ok(Json(MirrorReadiness { obstacles: obstacles.collect(), warnings }))
 }
 
 #[derive(Deserialize)]

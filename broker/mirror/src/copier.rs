@@ -164,7 +164,9 @@ impl Copier {
                     follower::conclude(lease, topic, NO_EPOCH, End::Diverged(Divergence::Recreated))
                 }
                 Err(Unavailable::Error(code)) if code == ErrorCode::UnknownTopicOrPartition.number() => {
-                    lease.fail(Severity::Failed, explain(code));
+                    let remedy =
+                        "if it was deleted on purpose, delete it here too; to keep the copy, fail it over";
+                    lease.fail(Severity::Failed, format!("{}: {remedy}", explain(code)));
                 }
                 Err(Unavailable::Error(code)) => follower::conclude(lease, topic, NO_EPOCH, End::of(code)),
             }

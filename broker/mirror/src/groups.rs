@@ -1,11 +1,15 @@
 //! Reads the source's groups and their offsets. Each broker lists the groups that it coordinates.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use alluvium_client::connection::{Connection, ConnectionError};
 use alluvium_protocol::{
     ErrorCode, Str,
     messages::{
+        describe_cluster::DescribeClusterRequest,
         describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup},
         list_groups::ListGroupsRequest,
         offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
@@ -13,10 +17,16 @@ use alluvium_protocol::{
 };
 use alluvium_service::operations::mirrors::{GroupKind, Settings};
 use futures_util::future::join_all;
+use replication::metadata::access::acl::Operation;
 
-use crate::source::{Cluster, Key, Source, explain};
+use crate::{
+    source::{Cluster, Key, Source, explain},
+    survey::denies,
+};
 
 const GROUPS_PER_REQUEST: usize = 200;
+/// Patterns that match this name were not written for particular groups.
+const ANY_GROUP: &str = "any-group";
 
 pub(crate) struct Group {
     pub(crate) id: Str,
@@ -24,8 +34,14 @@ pub(crate) struct Group {
     pub(crate) is_streams: bool,
     /// Whether it had members before its offsets were read.
     pub(crate) is_active: bool,
+    /// Whether its consumers assign partitions themselves, so that only their commits show that they run.
+    pub(crate) is_simple: bool,
     /// With their metadata strings.
     pub(crate) offsets: Vec<(Key, i64, Str)>,
+    /// By topic, how far it is behind the mirror's start position. `offsets` then has that position.
+    pub(crate) behind_start: HashMap<Arc<str>, i64>,
+    /// A share group's numbers of unfinished records, where the source reports them.
+    pub(crate) unfinished: HashMap<Key, i64>,
 }
 
 #[derive(Default)]
@@ -82,7 +98,23 @@ pub(crate) async fn read(source: &Source, cluster: &Cluster, settings: &Settings
             }
         }
     }
+
+    let wants_all = settings.groups.contains(ANY_GROUP);
+    if groups.all.is_empty() && groups.problem.is_none() && wants_all && may_hide_groups(source).await {
+        let problem = "the source lists no group, and its user lacks DESCRIBE on the cluster: grant that and DESCRIBE on the \
+                       groups, or set groups.exclude=.*";
+        groups.problem = Some(problem.to_owned());
+    }
     groups
+}
+
+/// Without DESCRIBE on the cluster, a broker leaves out the groups that the user may not describe, and reports no error.
+pub(crate) async fn may_hide_groups(source: &Source) -> bool {
+    let Ok(connection) = source.any_broker().await else { return false };
+    let request =
+        DescribeClusterRequest { include_cluster_authorized_operations: true, ..Default::default() };
+    let response = connection.request(&request).await;
+    response.is_ok_and(|response| denies(response.cluster_authorized_operations, Operation::Describe))
 }
 
 async fn read_broker(
@@ -99,8 +131,11 @@ async fn read_broker(
         kind: if &*it.protocol_type == "share" { GroupKind::Share } else { GroupKind::Consumer },
         is_streams: &*it.protocol_type == "streams",
         is_active: !["Empty", "Dead"].iter().any(|state| it.group_state.eq_ignore_ascii_case(state)),
+        is_simple: it.protocol_type.is_empty(),
         id: it.group_id,
         offsets: Vec::new(),
+        behind_start: HashMap::new(),
+        unfinished: HashMap::new(),
     });
     let mut groups = Groups { all: all.collect(), problem, ..Groups::default() };
     let (shares, consumers): (Vec<_>, Vec<_>) =
@@ -210,7 +245,11 @@ async fn fetch_start_offsets(
         for topic in group.topics {
             let name = Arc::<str>::from(&*topic.topic_name);
             for it in topic.partitions {
-                groups.add(at, (Arc::clone(&name), it.partition_index), it.error_code, it.start_offset, None);
+                let key = (Arc::clone(&name), it.partition_index);
+                if it.lag >= 0 {
+                    groups.all[at].unfinished.insert(key.clone(), it.lag);
+                }
+                groups.add(at, key, it.error_code, it.start_offset, None);
             }
         }
     }

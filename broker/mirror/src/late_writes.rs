@@ -12,9 +12,10 @@ use alluvium_protocol::{
     ErrorCode,
     messages::fetch::{FetchPartition, FetchRequest, FetchTopic},
 };
-use alluvium_service::operations::mirrors::{Mirror, PartitionId, stopped::StoppedCopies};
+use alluvium_service::operations::mirrors::{Mirror, PartitionId, Settings, stopped::StoppedCopies};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
+use tokio::{net::TcpStream, time::timeout};
 
 use crate::{
     Context,
@@ -29,26 +30,46 @@ const CONCURRENT_PROBES: usize = 4;
 /// For each topic, how many offsets the source has beyond the copy. `None` if that is unknown.
 pub(crate) type Counts = BTreeMap<String, Option<i64>>;
 
-/// Keeps the mirror's report current. A count stays while the source cannot be read.
+/// Keeps the mirror's report current. Late writes that are known stay while the source cannot be read.
 pub(crate) async fn watch(context: &Context) {
     let source = context.source();
     let mut following = HashSet::new();
     loop {
         if let Some(mirror) = context.host.mirror(&context.name) {
             let copies = context.host.stopped_copies(&mirror);
-            let counts = count(&source, &copies, &mut following).await.unwrap_or_default();
+            let counted = count(&source, &copies, &mut following).await;
+            // A source that is down takes no writes. That is how a migration or a failover ends.
+            let obstacle = match &counted {
+                Ok(_) => Some("the source's user may not read it, or a partition has no leader there"),
+                Err(reason) => is_up(&context.settings).await.then_some(reason.as_str()),
+            };
+
             context.host.report(&context.name, |report| {
                 let earlier = std::mem::take(&mut report.later_writes);
-                for topic in &copies.topics {
-                    let count = counts.get(&*topic.name).copied().flatten();
-                    if let Some(count) = count.or(earlier.get(&*topic.name).copied()) {
-                        report.later_writes.insert(topic.name.to_string(), count);
+                report.unchecked.clear();
+                for name in copies.topics.iter().map(|topic| &*topic.name) {
+                    let count = counted.as_ref().ok().and_then(|counts| *counts.get(name)?);
+                    let known = earlier.get(name).copied().filter(|count| *count > 0);
+                    if let Some(count) = count.or(known) {
+                        report.later_writes.insert(name.to_owned(), count);
+                    } else if let Some(obstacle) = obstacle {
+                        report.unchecked.insert(name.to_owned(), obstacle.to_owned());
                     }
                 }
             });
         }
         tokio::time::sleep(INTERVAL).await;
     }
+}
+
+/// Whether a bootstrap server accepts connections.
+async fn is_up(settings: &Settings) -> bool {
+    for address in &settings.bootstrap_servers {
+        if let Ok(Ok(_)) = timeout(settings.request_timeout, TcpStream::connect(address)).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// Serves an operator's request.

@@ -25,11 +25,13 @@ mod late_writes;
 mod offsets;
 mod promotion;
 mod readings;
+mod repeats;
 mod session;
 mod source;
 mod start;
 mod supervisor;
 mod survey;
+mod temporary;
 mod throttle;
 mod topics;
 

@@ -84,7 +84,7 @@ impl OffsetCopier<'_> {
     async fn run_round(&mut self, mirror: Arc<Mirror>, is_requested: bool) -> Result<(), String> {
         let context = self.context;
         let latest = Arc::new(self.read(mirror, is_requested).await?);
-        self.promotions.note_ends(&latest);
+        self.promotions.note_changes(&latest);
         let local = self.wait_for_records(&latest).await?;
         let starts = local.progress.iter().filter_map(|(id, progress)| Some((*id, progress.new_start?)));
         self.starts = starts.collect();

@@ -19,15 +19,20 @@ use crate::{
     copies::{Copies, differing_topics},
     groups::Group,
     readings::{Progress, Reading},
+    repeats,
     source::Key,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
+/// Longer than the default interval of automatic commits.
+const COMMIT_PERIOD: Duration = Duration::from_millis(5500);
 
 #[derive(Default)]
 pub(crate) struct Promotions {
     /// Each partition's end at the source, and since when it is known to have that end.
     ends: HashMap<Key, (i64, Instant)>,
+    /// The sum of the offsets of each group whose consumers are not members, and since when it is known to have that sum.
+    commits: HashMap<String, (i64, Instant)>,
 }
 
 /// The topics that stop together.
@@ -89,12 +94,19 @@ pub(crate) async fn advance(context: &Context, reading: &Reading, obstacles: &[O
 }
 
 impl Promotions {
-    pub(crate) fn note_ends(&mut self, reading: &Reading) {
+    pub(crate) fn note_changes(&mut self, reading: &Reading) {
         self.ends.retain(|key, (end, _)| reading.ends.get(key) == Some(end));
         for (key, end) in &reading.ends {
             if !self.ends.contains_key(key) {
                 self.ends.insert(key.clone(), (*end, reading.ended));
             }
+        }
+
+        let earlier = std::mem::take(&mut self.commits);
+        for group in reading.groups.all.iter().filter(|group| group.is_simple) {
+            let sum = group.offsets.iter().fold(0_i64, |sum, (_, offset, _)| sum.wrapping_add(*offset));
+            let unchanged = earlier.get(&*group.id).filter(|(earlier_sum, _)| *earlier_sum == sum);
+            self.commits.insert(group.id.to_string(), unchanged.copied().unwrap_or((sum, reading.ended)));
         }
     }
 
@@ -133,11 +145,39 @@ impl Promotions {
             }
         }
 
-        for group in reading.groups.all.iter().filter(|group| group.is_active) {
-            let reason = format!("group '{}' still has members at the source", group.id);
-            obstacles.push(of_group(ObstacleKind::ActiveGroup, group, wanted_topics(group, reading), reason));
+        for group in &reading.groups.all {
+            obstacles.extend(self.check_group(group, reading));
         }
+        obstacles.extend(repeats::warnings(reading));
         obstacles
+    }
+
+    fn check_group(&self, group: &Group, reading: &Reading) -> Vec<Obstacle> {
+        let id = &*group.id;
+        let mut found = Vec::new();
+        let has_committed =
+            |(_, since): &(i64, Instant)| reading.began.saturating_duration_since(*since) < COMMIT_PERIOD;
+        if group.is_active {
+            let reason = format!("group '{id}' still has members at the source");
+            found.push(of_group(ObstacleKind::ActiveGroup, group, wanted_topics(group, reading), reason));
+        } else if self.commits.get(id).is_some_and(has_committed) {
+            let reason = format!(
+                "group '{id}' has to be without commits at the source for 5 s, because its consumers are not members"
+            );
+            found.push(of_group(ObstacleKind::Offsets, group, wanted_topics(group, reading), reason));
+        }
+
+        let mut topics: BTreeSet<_> = group.behind_start.keys().cloned().collect();
+        topics.retain(|topic| reading.mirror.wants(topic));
+        if !topics.is_empty() {
+            let unread: i64 = topics.iter().map(|topic| group.behind_start[topic]).sum();
+            let reason = format!(
+                "group '{id}' has yet to read {unread} offsets below the mirror's start position: let it read them at the \
+                 source, or add it to groups.exclude"
+            );
+            found.push(of_group(ObstacleKind::BehindStart, group, topics, reason));
+        }
+        found
     }
 
     fn check_partition(
@@ -183,6 +223,9 @@ fn missing_topics(context: &Context, reading: &Reading) -> Vec<Obstacle> {
     let mut obstacles = Vec::new();
     for (name, topic) in &reading.cluster.topics {
         if topic.is_internal || !mirror.wants(name) || mirror.topics.contains_key(name) {
+            continue;
+        }
+        if context.host.is_temporary(&context.name, name) {
             continue;
         }
         let reason = match context.host.skip_reason(&context.name, name) {

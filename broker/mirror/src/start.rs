@@ -132,7 +132,11 @@ async fn look_up(
 pub(crate) fn raise_offsets(groups: &mut Groups, mirror: &Mirror) {
     for group in &mut groups.all {
         for ((topic, index), offset, _) in &mut group.offsets {
-            *offset = mirror.start_offset(topic, *index).unwrap_or(0).max(*offset);
+            let start = mirror.start_offset(topic, *index).unwrap_or(0);
+            if start > *offset {
+                *group.behind_start.entry(Arc::clone(topic)).or_default() += start - *offset;
+                *offset = start;
+            }
         }
     }
 }

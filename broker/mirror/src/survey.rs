@@ -4,24 +4,22 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::{
     ErrorCode,
-    messages::{
-        describe_acls::DescribeAclsRequest, describe_cluster::DescribeClusterRequest, fetch::FetchRequest,
-    },
+    messages::{describe_acls::DescribeAclsRequest, fetch::FetchRequest},
 };
 use alluvium_service::operations::mirrors::{Settings, source::Survey};
 use replication::metadata::access::acl::Operation;
 
 use crate::{
-    groups,
+    acls, groups,
     source::{Source, describe, explain},
-    topics,
+    temporary, topics,
 };
 
 /// In an ACL filter, this matches every value.
 const ANY: i8 = 1;
 
 /// Whether Kafka's bit field of authorized operations lacks one. A source that does not report the field sets its sign bit.
-fn denies(operations: i32, operation: Operation) -> bool {
+pub(crate) fn denies(operations: i32, operation: Operation) -> bool {
     operations >= 0 && operations & (1 << operation as i32) == 0
 }
 
@@ -31,18 +29,15 @@ pub(crate) async fn run(settings: Arc<Settings>) -> Result<Survey, String> {
     connection.common_version::<FetchRequest>(11..=13).map_err(describe)?;
     let cluster = source.metadata(None, true).await?;
     let mut topics = topics::describe(&source, &cluster, &|name| settings.topics.contains(name)).await?;
+    let names: Vec<_> = topics.iter().map(|topic| topic.name.as_str()).collect();
+    let temporary = temporary::among(&source, &names).await?;
+    topics.retain(|topic| !temporary.contains(&topic.name));
     for topic in topics.iter_mut().filter(|it| denies(cluster.topics[&*it.name].operations, Operation::Read))
     {
         topic.problem = Some(explain(ErrorCode::TopicAuthorizationFailed.number()));
     }
     let mut warnings = Vec::new();
-    let request =
-        DescribeClusterRequest { include_cluster_authorized_operations: true, ..Default::default() };
-    if connection
-        .request(&request)
-        .await
-        .is_ok_and(|it| denies(it.cluster_authorized_operations, Operation::Describe))
-    {
+    if groups::may_hide_groups(&source).await {
         warnings.push("the source's user lacks DESCRIBE on the cluster, so groups that it may not describe are left out without notice".to_owned());
     }
     let found = groups::read(&source, &cluster, &settings).await;
@@ -65,7 +60,10 @@ pub(crate) async fn run(settings: Arc<Settings>) -> Result<Survey, String> {
     let resources = connection.request(&request).await.map(|it| it.resources).unwrap_or_default();
     let principals: BTreeSet<_> =
         resources.iter().flat_map(|resource| &resource.acls).map(|acl| acl.principal.to_string()).collect();
+    let acls =
+        if settings.follows_acls { Some(acls::read(&source).await.map(|acls| acls.valid)) } else { None };
     Ok(Survey {
+        acls,
         cluster_id: cluster.id,
         groups: groups.iter().map(|it| it.id.to_string()).collect(),
         topics,

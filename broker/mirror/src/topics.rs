@@ -10,19 +10,27 @@ use alluvium_service::operations::mirrors::SourceTopic;
 use crate::{
     Context,
     source::{Cluster, Source, explain},
+    temporary,
 };
 
 /// Kafka's IDs of config resources, and of the source of a value that is set on the topic itself.
-const TOPIC: i8 = 2;
+pub(crate) const TOPIC: i8 = 2;
 pub(crate) const GROUP: i8 = 32;
 const TOPIC_OVERRIDE: i8 = 1;
-const RESOURCES_PER_REQUEST: usize = 500;
+pub(crate) const RESOURCES_PER_REQUEST: usize = 500;
 
 /// Makes this cluster's topics follow the source's.
 pub(crate) async fn follow(context: &Context, source: &Source) -> Result<(), String> {
     let cluster = source.metadata(None, false).await?;
     let Some(mirror) = context.host.mirror(&context.name) else { return Ok(()) };
-    let topics = describe(source, &cluster, &|name| mirror.wants(name)).await?;
+    let mut topics = describe(source, &cluster, &|name| mirror.wants(name)).await?;
+
+    let names = topics.iter().map(|topic| topic.name.as_str());
+    let new: Vec<_> = names.filter(|name| !mirror.topics.contains_key(*name)).collect();
+    let temporary = temporary::among(source, &new).await?;
+    topics.retain(|topic| !temporary.contains(&topic.name));
+    context.host.report(&context.name, |report| report.temporary = temporary);
+
     context.host.sync_topics(&context.name, &topics).await;
     Ok(())
 }

@@ -24,7 +24,7 @@ mod calls;
 mod changes;
 mod copied;
 mod definitions;
-mod exclusions;
+pub(crate) mod exclusions;
 pub(crate) mod group_notes;
 mod groups;
 pub(crate) mod progress;

@@ -68,6 +68,9 @@ pub(crate) struct ReverseArgs {
     /// Do not copy the offsets of these groups
     #[arg(long, value_name = "REGEX,..")]
     exclude_groups: Option<String>,
+    /// Make the ACLs here equal to that cluster's, and follow them
+    #[arg(long)]
+    acls: bool,
     /// Any setting of a mirror, such as max.bytes.per.second=50MB
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -92,6 +95,9 @@ impl ReverseArgs {
             if let Some(value) = value {
                 settings.insert(name.to_owned(), value.clone());
             }
+        }
+        if self.acls {
+            settings.insert("acls.enable".to_owned(), true.to_string());
         }
         settings.extend(parse_pairs(&self.set)?);
         Ok(settings)

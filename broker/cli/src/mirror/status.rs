@@ -113,6 +113,13 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
                 failures.push(late_writes::failure(text(&topic["name"]), lag));
                 Some(format!("the source has {} more: is a producer still writing there?", offsets(lag)))
             }
+            ("stopped", _) if topic["note"].is_string() => {
+                let message = format!("topic '{}': {}", text(&topic["name"]), text(&topic["note"]));
+                let hint =
+                    format!("if nobody can write to the source any more, run alluvium mirror pause {name}");
+                failures.push(unhealthy("NOT_COMPARED", text(&topic["name"]), message).hint(hint));
+                None
+            }
             ("stopped" | "returned", _) => None,
             ("returning", _) => {
                 let topic = text(&topic["name"]);

@@ -44,6 +44,7 @@ pub(super) async fn promote(mirror: &Mirror, names: &[String], wait: Duration) -
         return Ok(report);
     }
 
+    super::wait::warn_before_promotion(mirror, names).await;
     let started = mirror.send(Method::POST, "/promote", body).await?;
     let mut started = items(&started["topics"]).to_vec();
     let mut status = wait_for_stop(mirror, &started, wait + STOP_TIMEOUT).await?;

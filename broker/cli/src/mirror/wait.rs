@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{Mirror, Target, items, text, unhealthy};
 use crate::{
     Context,
-    notice::note,
+    notice::{note, warn},
     output::{Column, Report, count_of},
     produce::positive_duration,
 };
@@ -47,7 +47,7 @@ pub(super) async fn run(context: &Context, arguments: WaitArgs) -> Result<Report
     let mut next_note = began + NOTE_INTERVAL;
     while let Ok(result) = timeout_at(deadline, check(&mirror, json!({"groups": groups}), began)).await {
         match result {
-            Ok(found) => obstacles = found,
+            Ok(readiness) => obstacles = items(&readiness["obstacles"]).to_vec(),
             // The wait continues while a controller is elected.
             Err(failure) if failure.exit() == Exit::Unreachable => {
                 obstacles = vec![json!({"reason": failure.message})];
@@ -90,9 +90,11 @@ pub(super) async fn rehearse_promotion(
 ) -> Result<Report, Failure> {
     let began = Instant::now();
     let obstacles = loop {
-        let obstacles = check(mirror, json!({"promote": topics}), began).await?;
+        let readiness = check(mirror, json!({"promote": topics}), began).await?;
+        let obstacles = items(&readiness["obstacles"]).to_vec();
         let may_pass = obstacles.iter().any(|obstacle| PASSING.contains(&text(&obstacle["kind"])));
         if !may_pass || began.elapsed() >= wait.min(OBSERVATION_TIME) {
+            print_warnings(&readiness);
             break obstacles;
         }
         sleep(POLL_INTERVAL).await;
@@ -121,11 +123,23 @@ pub(super) async fn rehearse_promotion(
     Ok(report)
 }
 
-/// The obstacles to a goal, by a reading of the source that began after `began`.
-async fn check(mirror: &Mirror, mut goal: Value, began: Instant) -> Result<Vec<Value>, Failure> {
+/// Names what a promotion does not wait for. If that cannot be found out, the promotion itself says why.
+pub(super) async fn warn_before_promotion(mirror: &Mirror, topics: &[String]) {
+    if let Ok(readiness) = check(mirror, json!({"promote": topics}), Instant::now()).await {
+        print_warnings(&readiness);
+    }
+}
+
+fn print_warnings(readiness: &Value) {
+    for warning in items(&readiness["warnings"]) {
+        warn(text(warning));
+    }
+}
+
+/// The obstacles to a goal and its warnings, by a reading of the source that began after `began`.
+async fn check(mirror: &Mirror, mut goal: Value, began: Instant) -> Result<Value, Failure> {
     goal["max_age_ms"] = (began.elapsed().as_millis() as u64).into();
-    let readiness = mirror.ask_source(Method::POST, "/readiness", goal).await?;
-    Ok(items(&readiness["obstacles"]).to_vec())
+    mirror.ask_source(Method::POST, "/readiness", goal).await
 }
 
 fn summary(obstacles: &[Value]) -> Option<String> {

@@ -32,6 +32,7 @@ function startPosition(typed) {
 /** @param {Record<string, string>} values @returns {Record<string, string>} */
 function settingsOf(values) {
   const usesSasl = values.protocol.startsWith("SASL");
+  const usesTokens = usesSasl && values.mechanism === "OAUTHBEARER";
   const all = [
     ["bootstrap.servers", values.source.trim()],
     ["topics", values.topics.trim()],
@@ -40,8 +41,9 @@ function settingsOf(values) {
     ["acls.enable", values.acls && "true"],
     ["security.protocol", values.protocol],
     ["sasl.mechanism", usesSasl && values.mechanism],
-    ["sasl.username", usesSasl && values.user],
-    ["sasl.password", usesSasl && values.password],
+    [usesTokens ? "sasl.oauthbearer.client.credentials.client.id" : "sasl.username", usesSasl && values.user],
+    [usesTokens ? "sasl.oauthbearer.client.credentials.client.secret" : "sasl.password", usesSasl && values.password],
+    ["sasl.oauthbearer.token.endpoint.url", usesTokens && values.endpoint.trim()],
     ["ssl.truststore.certificates", values.protocol.endsWith("SSL") && values.ca.trim()],
   ];
   const settings = Object.fromEntries(all.filter(([, value]) => value));
@@ -67,11 +69,9 @@ function planContent({ topics, groups, warnings }) {
 /** The fields for TLS and SASL, of which only those show that the chosen protocol uses. */
 function securityFields() {
   const protocol = choice("Security protocol", "protocol", ["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]);
-  const sasl = h("div", {}, row(
-    choice("SASL mechanism", "mechanism", ["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER"]),
-    field("User", "user"),
-    field("Password", "password", { type: "password", autocomplete: "new-password" }),
-  ));
+  const sasl = h("div", {}, h("div", { class: "stack" },
+    row(choice("SASL mechanism", "mechanism", ["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER"]), field("Token endpoint", "endpoint", { placeholder: "only for OAUTHBEARER" })),
+    row(field("User or client ID", "user"), field("Password or client secret", "password", { type: "password", autocomplete: "new-password" }))));
   const tls = h("div", {}, textField("CA certificate", "ca", "", { placeholder: "the nodes' trust stores" }, "As PEM text"));
   const reveal = () => {
     const chosen = protocol.querySelector("select")?.value ?? "";
@@ -131,8 +131,8 @@ export function promote(name) {
   ];
   askWithPreview(`Promote mirror ${label(name)}`, content, async (values) => {
     const topics = values.topics.split(",").map((topic) => topic.trim()).filter(Boolean);
-    /** @type {{ obstacles: { reason: string }[] }} */
-    const { obstacles } = await read(path`mirrors/${name}/readiness`, { method: "POST", body: { promote: topics } });
+    /** @type {{ obstacles: { reason: string }[], warnings: string[] }} */
+    const { obstacles, warnings } = await read(path`mirrors/${name}/readiness`, { method: "POST", body: { promote: topics } });
     async function run() {
       /** @type {{ topics: string[] }} */
       const started = await send("POST", path`mirrors/${name}/promote`, { topics, timeout_ms: PROMOTION_TIMEOUT_MS });
@@ -140,6 +140,6 @@ export function promote(name) {
       return `${plural(started.topics.length, "topic")} promoted.`;
     }
     if (obstacles.length) return { content: [h("p", {}, "The promotion would wait for this:"), notices("warn", obstacles.map((it) => it.reason))], run };
-    return { content: notice("good", "Nothing is missing, and no client uses these topics at the source."), action: "Promote", run };
+    return { content: [notice("good", "Nothing is missing, and no client uses these topics at the source."), notices("warn", warnings)], action: "Promote", run };
   });
 }

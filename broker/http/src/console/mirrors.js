@@ -41,6 +41,7 @@ function failureOf(mirror) {
   if (isRunning && mirror.source_error !== null) return "Source unavailable";
   if (mirror.topics.some(failedPartitions)) return "Failed partitions";
   if (mirror.topics.some(hasLateWrites)) return "Late writes at the source";
+  if (mirror.topics.some((it) => it.state === "stopped" && it.note)) return "Late writes cannot be checked";
   if (mirror.topics.some((it) => it.state === "returning")) return "Return not finished";
   if (Object.keys(mirror.skipped).length) return "Skipped topics";
   if (mirror.uncopied_groups?.length) return "Groups not copied";

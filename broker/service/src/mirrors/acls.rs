@@ -1,22 +1,14 @@
 //! Makes this cluster's ACLs follow the source's, on the controller, for a mirror with `acls.enable`.
 //!
-//! Only an ACL that the mirror has added is marked, and only a marked one is removed.
+//! Only a marked ACL is removed. The mirror marks those that it adds, and a reversed mirror also those that it finds here.
 //!
-//! Before a promotion, the operator keeps the producers from writing to the source. That must not lock them out here:
-//!
-//! | at the source | here |
-//! | --- | --- |
-//! | WRITE on topics is denied to `User:*` | that ACL is never copied |
-//! | every WRITE ACL of a topic is deleted | they are removed too, but the topic's promotion within an hour restores them |
+//! Before a promotion, the operator may deny WRITE on topics to `User:*` at the source. That must not lock the producers out
+//! here, so such an ACL is never copied.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use futures_util::future::BoxFuture;
-use log_store::config::MirrorState;
 use replication::metadata::{
     MetadataImage, MetadataRecord,
     access::{
@@ -49,8 +41,6 @@ use crate::{
 
 pub(super) const SETTING: &str = "acls.enable";
 const KIND: &str = "acl";
-/// How long after their deletion a promotion restores the WRITE ACLs of a topic.
-const RESTORE_WINDOW_MS: i64 = 3_600_000;
 
 /// Call this before a mirror's `acls.enable` is stored with this value.
 pub(super) async fn authorize(
@@ -89,12 +79,10 @@ struct Mark {
     host: String,
     operation: i8,
     permission: i8,
-    /// For a WRITE ACL that a promotion may restore, when the mirror found it deleted at the source.
-    revoked_ms: Option<i64>,
 }
 
 impl Mark {
-    fn new(acl: &Acl, revoked_ms: Option<i64>) -> Self {
+    fn new(acl: &Acl) -> Self {
         Self {
             resource_type: acl.resource_type as i8,
             pattern: acl.pattern as i8,
@@ -103,7 +91,6 @@ impl Mark {
             host: acl.host.to_string(),
             operation: acl.operation as i8,
             permission: acl.permission as i8,
-            revoked_ms,
         }
     }
 
@@ -122,7 +109,7 @@ impl Mark {
 }
 
 fn mark_key(mirror: &str, acl: &Acl) -> String {
-    let identity = serde_json::to_vec(&Mark::new(acl, None)).expect("a mark can be encoded");
+    let identity = serde_json::to_vec(&Mark::new(acl)).expect("a mark can be encoded");
     copied::prefix(mirror, KIND) + &digest(&identity)
 }
 
@@ -154,9 +141,8 @@ async fn remove_marks(broker: &Broker, acls: &[Acl]) -> Result<(), ServiceError>
 pub(super) async fn follow(broker: &Broker, name: &str, source: BTreeSet<Acl>) -> Result<(), ServiceError> {
     let source = Arc::new(source);
     loop {
-        let now_ms = broker.clock.now_ms();
         let mirror = Arc::clone(view::current(broker).mirror(name)?);
-        if steps(&broker.node.metadata(), &mirror, &source, now_ms).is_empty() {
+        if steps(&broker.node.metadata(), &mirror, &source).is_empty() {
             return Ok(());
         }
         feature_levels::raise(broker, (access::FEATURE, 1)).await?;
@@ -164,7 +150,7 @@ pub(super) async fn follow(broker: &Broker, name: &str, source: BTreeSet<Acl>) -
         let (sender, mut planned) = oneshot::channel();
         let source = Arc::clone(&source);
         let plan = move |image: &MetadataImage, view: &View, edits: &mut MirrorEdits| {
-            let steps = steps(image, view.mirror(&mirror.name)?, &source, now_ms);
+            let steps = steps(image, view.mirror(&mirror.name)?, &source);
             let _ = sender.send(add_first_steps(&mirror.name, steps, edits));
             Ok(())
         };
@@ -177,8 +163,6 @@ pub(super) async fn follow(broker: &Broker, name: &str, source: BTreeSet<Acl>) -
 struct Step {
     acl: Acl,
     action: Action,
-    /// The mark afterwards.
-    mark: Option<Mark>,
 }
 
 /// In the order of their commits, so that no state in between allows more than the states before and after.
@@ -188,22 +172,15 @@ enum Action {
     RemoveGrant,
     AddGrant,
     RemoveDenial,
-    /// Only the mark changes.
-    Keep,
-}
-
-fn is_topic_write(acl: &Acl) -> bool {
-    acl.resource_type == ResourceType::Topic && acl.operation == Operation::Write
-}
-
-fn is_write_grant(acl: &Acl) -> bool {
-    acl.permission == Permission::Allow
-        && acl.resource_type == ResourceType::Topic
-        && matches!(acl.operation, Operation::Write | Operation::All)
+    /// The ACL is gone already.
+    RemoveMark,
 }
 
 fn is_fence(acl: &Acl) -> bool {
-    is_topic_write(acl) && acl.permission == Permission::Deny && &*acl.principal == "User:*"
+    acl.resource_type == ResourceType::Topic
+        && acl.operation == Operation::Write
+        && acl.permission == Permission::Deny
+        && &*acl.principal == "User:*"
 }
 
 /// The ACLs of topics that have moved here are this cluster's own.
@@ -219,61 +196,54 @@ fn covers_stopped(mirror: &Mirror, acl: &Acl) -> bool {
     names.any(|name| acl.covers(name))
 }
 
-/// The topics that are being promoted, and to which the source has no WRITE ACL left.
-fn fenced_topics<'a>(mirror: &'a Mirror, source: &BTreeSet<Acl>) -> Vec<&'a str> {
-    let grants: Vec<_> = source.iter().filter(|acl| is_topic_write(acl) && is_write_grant(acl)).collect();
-    let promoting = mirror.topics.values().filter(|topic| topic.state == MirrorState::Promoting);
-    promoting.map(|topic| &**topic.name()).filter(|name| !grants.iter().any(|acl| acl.covers(name))).collect()
-}
-
-fn steps(image: &MetadataImage, mirror: &Mirror, source: &BTreeSet<Acl>, now_ms: i64) -> Vec<Step> {
+fn steps(image: &MetadataImage, mirror: &Mirror, source: &BTreeSet<Acl>) -> Vec<Step> {
     if !mirror.follows_source() || !mirror.settings.as_ref().is_ok_and(|settings| settings.follows_acls) {
         return Vec::new();
     }
 
     let here: BTreeSet<&Acl> = image.access.acls.iter().collect();
-    let prefix = copied::prefix(&mirror.name, KIND);
-    let marks =
-        stored::under(image, &prefix).filter_map(|(_, value)| serde_json::from_slice::<Mark>(value).ok());
-    let marks: BTreeMap<Acl, Mark> = marks.filter_map(|mark| Some((mark.acl()?, mark))).collect();
     let mut steps = Vec::new();
-    let mut add_step = |acl: &Acl, should_exist: bool, mark: Option<Mark>| {
-        let action = match (here.contains(acl), should_exist, acl.permission) {
-            (false, true, Permission::Deny) => Action::AddDenial,
-            (false, true, Permission::Allow) => Action::AddGrant,
-            (true, false, Permission::Deny) => Action::RemoveDenial,
-            (true, false, Permission::Allow) => Action::RemoveGrant,
-            (false, false, _) | (true, true, _) => Action::Keep,
+    for acl in source.iter().filter(|acl| !is_fence(acl) && !here.contains(acl)) {
+        let action = if acl.permission == Permission::Deny { Action::AddDenial } else { Action::AddGrant };
+        steps.push(Step { acl: acl.clone(), action });
+    }
+
+    let prefix = copied::prefix(&mirror.name, KIND);
+    let marked = stored::under(image, &prefix)
+        .filter_map(|(_, value)| serde_json::from_slice::<Mark>(value).ok()?.acl());
+    for acl in marked.filter(|acl| is_fence(acl) || !source.contains(acl)) {
+        let action = match acl.permission {
+            _ if !here.contains(&acl) => Action::RemoveMark,
+            Permission::Deny => Action::RemoveDenial,
+            Permission::Allow => Action::RemoveGrant,
         };
-        let is_mark_same =
-            marks.get(acl).map(|old| old.revoked_ms) == mark.as_ref().map(|new| new.revoked_ms);
-        if (action != Action::Keep || !is_mark_same) && !has_moved(mirror, acl) {
-            steps.push(Step { acl: acl.clone(), action, mark });
-        }
-    };
-
-    for acl in source.iter().filter(|acl| !is_fence(acl)) {
-        if !here.contains(acl) || marks.contains_key(acl) {
-            add_step(acl, true, Some(Mark::new(acl, None)));
-        }
+        steps.push(Step { acl, action });
     }
 
-    let fenced = fenced_topics(mirror, source);
-    for (acl, mark) in marks.iter().filter(|(acl, _)| !source.contains(*acl)) {
-        let revoked_ms = mark.revoked_ms.unwrap_or(now_ms);
-        let was_restored = mark.revoked_ms.is_some() && here.contains(acl);
-        if was_restored && covers_stopped(mirror, acl) {
-            add_step(acl, true, None);
-        } else if is_write_grant(acl) && now_ms - revoked_ms < RESTORE_WINDOW_MS {
-            let is_restored = fenced.iter().any(|topic| acl.covers(topic));
-            add_step(acl, is_restored, Some(Mark::new(acl, Some(revoked_ms))));
-        } else {
-            add_step(acl, false, None);
-        }
-    }
-
+    steps.retain(|step| !has_moved(mirror, &step.acl));
     steps.sort_by_key(|step| step.action);
     steps
+}
+
+/// Makes all of this cluster's ACLs follow the source of a reversed mirror, which has changed them since the failover.
+pub(super) fn mark_all(image: &MetadataImage, mirror: &str, edits: &mut MirrorEdits) {
+    for acl in image.access.acls.iter() {
+        edits.stored.push(stored::entry(mark_key(mirror, acl), &Mark::new(acl)));
+    }
+}
+
+/// What a reversed mirror does to the ACLs, for its preview. `source` is `None` if it does not follow them.
+pub(super) fn reversal_warnings(image: &MetadataImage, source: Option<&BTreeSet<Acl>>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for acl in image.access.acls.iter() {
+        let Some(source) = source else {
+            return vec!["the ACLs here stay as they are, also those that the source has revoked: --acls makes them follow".to_owned()];
+        };
+        if is_fence(acl) || !source.contains(acl) {
+            warnings.push(format!("the ACL '{acl}' is deleted, because the source lacks it"));
+        }
+    }
+    warnings
 }
 
 /// Adds the steps that fit into one commit, and returns them.
@@ -284,17 +254,17 @@ fn add_first_steps(mirror: &str, steps: Vec<Step>, edits: &mut MirrorEdits) -> V
         let acl = &step.acl;
         let key = mark_key(mirror, acl);
         bytes += key.len() + 2 * (acl.name.len() + acl.principal.len() + acl.host.len());
-        match &step.mark {
-            Some(mark) => edits.stored.push(stored::entry(key, mark)),
-            None => edits.removed.push(key),
+        match step.action {
+            Action::AddDenial | Action::AddGrant => {
+                edits.stored.push(stored::entry(key, &Mark::new(acl)));
+                edits.records.push(MetadataRecord::Access(AccessChange::AclAdded(acl.clone())));
+            }
+            Action::RemoveDenial | Action::RemoveGrant => {
+                edits.removed.push(key);
+                edits.records.push(MetadataRecord::Access(AccessChange::AclRemoved(acl.clone())));
+            }
+            Action::RemoveMark => edits.removed.push(key),
         }
-
-        let change = match step.action {
-            Action::AddDenial | Action::AddGrant => Some(AccessChange::AclAdded(acl.clone())),
-            Action::RemoveDenial | Action::RemoveGrant => Some(AccessChange::AclRemoved(acl.clone())),
-            Action::Keep => None,
-        };
-        edits.records.extend(change.map(MetadataRecord::Access));
 
         added.push(step);
         if bytes >= MAX_STEP_BYTES {
@@ -306,21 +276,17 @@ fn add_first_steps(mirror: &str, steps: Vec<Step>, edits: &mut MirrorEdits) -> V
 
 fn audit(broker: &Broker, mirror: &str, steps: &[Step]) {
     let reason = format!("mirror '{mirror}' follows its source");
-    for Step { acl, action, mark } in steps {
-        let is_restored = mark.as_ref().is_some_and(|mark| mark.revoked_ms.is_some());
+    for Step { acl, action } in steps {
         let change = match action {
             Action::AddDenial => Change::new("deny_acl_created", CLUSTER, format!("created the ACL '{acl}'")),
             Action::RemoveDenial | Action::RemoveGrant => {
                 Change::new("acl_deleted", CLUSTER, format!("deleted the ACL '{acl}'"))
             }
-            Action::AddGrant if is_restored => {
-                Change::new("acl_restored", CLUSTER, format!("restored the ACL '{acl}' for a promotion"))
-            }
             Action::AddGrant => {
                 tracing::info!(target: "audit", mirror, acl = acl.to_string(), "copied an ACL");
                 continue;
             }
-            Action::Keep => continue,
+            Action::RemoveMark => continue,
         };
         trail::record(broker, Actor::Broker(&reason), change);
     }

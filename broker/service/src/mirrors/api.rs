@@ -32,6 +32,7 @@ use super::{
 pub use consumer_groups::assigned::PartitionId;
 
 pub use super::{
+    exclusions::TEMPORARY_SETTING,
     group_notes::{GroupNote, GroupNotes},
     groups::{GroupKind, GroupOffset, GroupOffsets, HeldOffset},
     progress::{PartitionProgress, Progress, SourceReport},

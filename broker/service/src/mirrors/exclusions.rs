@@ -1,10 +1,22 @@
-//! The topics that a source's provider writes for itself. They never fall quiet, so they would block a promotion.
+//! The topics that a mirror leaves out by default, because they would block a promotion. Those that a source's provider writes
+//! for itself never fall quiet, and those of temporary AMQP queues disappear.
 
 use alluvium_config::topic_names;
 
 use super::{api::source::Survey, settings::Settings, view::Mirror};
+use crate::{amqp, broker::Broker};
 
 const PREFIXES: [&str; 2] = ["__", "_confluent"];
+/// DescribeConfigs returns this for the topic of a temporary queue, if the request names it.
+pub const TEMPORARY_SETTING: &str = "internal.mirror.temporary";
+
+/// Whether the topic ends with an exclusive, server-named or auto-delete queue.
+pub(crate) fn is_temporary(broker: &Broker, topic: &str) -> bool {
+    let topology = amqp::known_topology(broker);
+    let Some(queue) = topology.by_topic.get(topic) else { return false };
+    let is_lasting = amqp::portable::lasting_queue(&topology, topic).is_some();
+    !queue.storage.is_adopted && (!is_lasting || queue.declaration.is_auto_delete)
+}
 
 /// Whether a pattern of `topics` is meant for such topics, unlike `.*`.
 pub(super) fn is_explicit(pattern: &str) -> bool {

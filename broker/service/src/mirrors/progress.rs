@@ -110,6 +110,10 @@ pub struct SourceReport {
     pub notes: BTreeMap<String, String>,
     /// For each stopped topic, how many offsets the source has beyond the copy.
     pub later_writes: BTreeMap<String, i64>,
+    /// For each stopped topic that cannot be checked although the source is up, the reason.
+    pub unchecked: BTreeMap<String, String>,
+    /// The topics of the source's temporary queues, which are not copied.
+    pub temporary: HashSet<String>,
     pub groups: usize,
     /// When the last offsets that were copied completely had been read.
     pub offsets_read: Option<Instant>,

@@ -24,6 +24,7 @@ use super::{
 use crate::{
     broker::Broker,
     error::ServiceError,
+    jobs::schedules::is_schedule,
     lock,
     rpc::{Call, CallId},
 };
@@ -53,12 +54,16 @@ pub enum ObstacleKind {
     UncopiedGroup,
     /// The group has stopped at the source, and continues here. Only `Goal::Groups` minds that.
     MovedGroup,
+    /// The group has not read all records below the mirror's start position.
+    BehindStart,
     Failed,
     ActiveGroup,
     OpenTransaction,
     Writes,
     Lag,
     Offsets,
+    /// The operator should know this before a promotion, which does not wait for it.
+    Warning,
 }
 
 impl ObstacleKind {
@@ -69,12 +74,14 @@ impl ObstacleKind {
             Self::MissingTopic => "missing_topic",
             Self::UncopiedGroup => "uncopied_group",
             Self::MovedGroup => "moved_group",
+            Self::BehindStart => "behind_start",
             Self::Failed => "failed",
             Self::ActiveGroup => "active_group",
             Self::OpenTransaction => "open_transaction",
             Self::Writes => "writes",
             Self::Lag => "lag",
             Self::Offsets => "offsets",
+            Self::Warning => "warning",
         }
     }
 }
@@ -103,7 +110,7 @@ impl Obstacle {
     pub fn holds_up(&self, is_promoted: impl Fn(&str) -> bool) -> bool {
         match self.kind {
             ObstacleKind::Source => true,
-            ObstacleKind::MovedGroup => false,
+            ObstacleKind::MovedGroup | ObstacleKind::Warning => false,
             _ => self.topics.iter().any(|topic| is_promoted(topic)),
         }
     }
@@ -185,7 +192,7 @@ impl Call for CheckReadiness {
         let mut readiness = match &self.goal {
             Goal::CaughtUp => caught_up(broker, &mirror, &findings, since).await,
             Goal::Groups(groups) => of_groups(&mirror, &findings, groups)?,
-            Goal::Promotion(topics) => of_promotion(&mirror, &findings, topics),
+            Goal::Promotion(topics) => of_promotion(broker, &mirror, &findings, topics),
         };
         readiness.obstacles.sort_by_key(|obstacle| obstacle.kind);
         Ok(readiness)
@@ -242,7 +249,7 @@ async fn findings_since(broker: &Broker, mirror: &str, since: Instant) -> Option
     None
 }
 
-fn of_promotion(mirror: &Mirror, findings: &Findings, topics: &[String]) -> Readiness {
+fn of_promotion(broker: &Broker, mirror: &Mirror, findings: &Findings, topics: &[String]) -> Readiness {
     let named: HashSet<&str> = topics.iter().map(String::as_str).collect();
     let is_promoted = |topic: &str| named.is_empty() || named.contains(topic);
     let mut obstacles = findings.obstacles.clone();
@@ -250,6 +257,20 @@ fn of_promotion(mirror: &Mirror, findings: &Findings, topics: &[String]) -> Read
 
     if obstacles.is_empty() && mirror.topics.is_empty() && mirror.stopped.is_empty() {
         obstacles.push(Obstacle::of_source(format!("mirror '{}' has no topics yet", mirror.name)));
+    }
+
+    let warnings = findings.obstacles.iter().filter(|obstacle| obstacle.kind == ObstacleKind::Warning);
+    obstacles
+        .extend(warnings.filter(|warning| warning.topics.iter().any(|topic| is_promoted(topic))).cloned());
+    let image = broker.node.metadata();
+    for topic in mirror.copied().filter(|topic| is_promoted(topic.name())) {
+        if image.catalog.of_topic(topic.id()).any(|(name, _)| is_schedule(name)) {
+            let reason = format!(
+                "the schedules of job queue '{}' go on at the source too: after the promotion, delete them there, or reverse the mirror",
+                topic.name()
+            );
+            obstacles.push(Obstacle::of_topic(ObstacleKind::Warning, topic.name(), reason));
+        }
     }
     Readiness { obstacles, held: Vec::new() }
 }

@@ -85,7 +85,8 @@ pub struct TopicStatus {
     pub missed: i64,
     /// The open transactions, counted in each partition. A failover aborts them.
     pub open_transactions: usize,
-    /// What a promotion waits for, why the last one ended, or which of the source's settings are not copied.
+    /// What a promotion waits for, why the last one ended, or which of the source's settings are not copied. For a stopped
+    /// topic, why it cannot be checked for late writes although the source is up.
     pub note: Option<String>,
     /// The partitions that are not being copied.
     pub problems: Vec<PartitionProblem>,

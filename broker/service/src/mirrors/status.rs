@@ -27,17 +27,23 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
     let now_ms = broker.clock.now_ms();
     let mut topics: Vec<_> =
         mirror.topics.values().map(|topic| mirrored(topic, &progress, &report, now_ms)).collect();
-    topics.extend(mirror.stopped.iter().map(|(name, stopped)| TopicStatus {
-        name: name.clone(),
-        state: TopicState::Stopped,
-        partitions: stopped.ends.len(),
-        lag: report.later_writes.get(name).copied().filter(|_| !mirror.excludes(name)),
-        behind_ms: None,
-        missed: stopped.missed,
-        open_transactions: 0,
-        note: None,
-        problems: Vec::new(),
-        ends: None,
+    topics.extend(mirror.stopped.iter().map(|(name, stopped)| {
+        TopicStatus {
+            name: name.clone(),
+            state: TopicState::Stopped,
+            partitions: stopped.ends.len(),
+            lag: report.later_writes.get(name).copied().filter(|_| !mirror.excludes(name)),
+            behind_ms: None,
+            missed: stopped.missed,
+            open_transactions: 0,
+            note: report
+                .unchecked
+                .get(name)
+                .filter(|_| !mirror.is_paused() && !mirror.excludes(name))
+                .map(|reason| format!("it cannot be checked for late writes: {reason}")),
+            problems: Vec::new(),
+            ends: None,
+        }
     }));
     super::returns::add_to_status(&broker.node.metadata(), mirror, &mut topics);
     topics.sort_by(|one, next| one.name.cmp(&next.name));

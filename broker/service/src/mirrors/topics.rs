@@ -153,7 +153,7 @@ fn prepare(broker: &Broker, source: &SourceTopic) -> Result<Followed, String> {
 
 /// What a mirror of this name would do with the surveyed source.
 pub(super) fn plan(broker: &Broker, name: &str, survey: Survey) -> Plan {
-    let Survey { cluster_id, topics, groups, mut warnings, principals } = survey;
+    let Survey { cluster_id, topics, groups, mut warnings, principals, .. } = survey;
     let view = view::current(broker);
     let mut planned = Vec::new();
     for topic in topics.iter().filter(|it| !topic_names::is_listed_as_internal(&it.name)) {

@@ -17,7 +17,10 @@ use crate::{
     context::Context,
     error::ServiceError,
     items::{Results, single, split_denied, truncated, with_api},
-    mirrors::reverse::origin,
+    mirrors::{
+        exclusions::{self, TEMPORARY_SETTING},
+        reverse::origin,
+    },
 };
 
 #[derive(Clone, Copy)]
@@ -111,8 +114,12 @@ fn entries_of(
                 ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{name}'"))
             })?;
             let mut entries = topic_entries(broker, &topic.configs, keys.as_ref());
-            if keys.is_some_and(|keys| keys.contains(origin::ORIGIN_SETTING)) {
+            let is_requested = |name: &str| keys.as_ref().is_some_and(|keys| keys.contains(name));
+            if is_requested(origin::ORIGIN_SETTING) {
                 entries.extend(origin::describe(broker, &image, topic));
+            }
+            if is_requested(TEMPORARY_SETTING) && exclusions::is_temporary(broker, &topic.name) {
+                entries.push(origin::entry_for_mirrors(TEMPORARY_SETTING, "true"));
             }
             Ok(entries)
         }

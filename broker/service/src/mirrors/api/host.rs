@@ -145,6 +145,13 @@ impl Host {
         lock(&self.0.state::<Mirrors>().reports).get(mirror)?.skipped.get(topic).cloned()
     }
 
+    /// Whether the source's topic is known to belong to a temporary queue.
+    pub fn is_temporary(&self, mirror: &str, topic: &str) -> bool {
+        lock(&self.0.state::<Mirrors>().reports)
+            .get(mirror)
+            .is_some_and(|report| report.temporary.contains(topic))
+    }
+
     /// Makes one attempt, and returns the offsets that the coordinator has not taken.
     pub fn commit<'a>(
         &'a self,

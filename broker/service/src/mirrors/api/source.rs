@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, collections::BTreeSet, ops::Range, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use futures_util::future::BoxFuture;
+use replication::metadata::access::acl::Acl;
 use uuid::Uuid;
 
 use super::{Comparison, Mirror, Settings, SourceTopic, replica::LocalLog, stopped::StoppedCopies};
@@ -58,6 +59,8 @@ pub struct Survey {
     pub warnings: Vec<String>,
     /// Those that the source's ACLs name.
     pub principals: Vec<String>,
+    /// Only for a mirror that follows them.
+    pub acls: Option<Result<BTreeSet<Acl>, String>>,
 }
 
 pub struct CompareRequest {

@@ -12,9 +12,10 @@ use crate::{
     broker::Broker,
     error::ServiceError,
     mirrors::{
-        Mirrors,
+        Mirrors, acls,
         changes::{self, MAX_MIRRORS},
         group_notes::{self, GroupNotes},
+        settings::Settings,
         stored::{self, StoredMirror},
         view::{Mirror, View},
     },
@@ -113,6 +114,9 @@ fn create(
         None => {}
     }
 
+    if Settings::parse(&new.settings)?.follows_acls {
+        acls::mark_all(image, name, edits);
+    }
     edits.stored.push(stored::entry(stored::mirror_key(name), new));
     Ok(())
 }

@@ -79,15 +79,20 @@ fn key(id: Uuid) -> String {
 /// The topic's `ORIGIN_SETTING`, if it was a copy.
 pub(crate) fn describe(broker: &Broker, image: &MetadataImage, topic: &TopicInfo) -> Option<ConfigEntry> {
     let origin = Origin::find(image, &view::current(broker), topic)?;
-    Some(ConfigEntry {
-        name: ORIGIN_SETTING.into(),
-        value: Some(serde_json::to_string(&origin).ok()?.as_str().into()),
+    Some(entry_for_mirrors(ORIGIN_SETTING, &serde_json::to_string(&origin).ok()?))
+}
+
+/// A fact about a topic that only a mirror asks for.
+pub(crate) fn entry_for_mirrors(name: &'static str, value: &str) -> ConfigEntry {
+    ConfigEntry {
+        name: name.into(),
+        value: Some(value.into()),
         source: Source::Topic,
         read_only: true,
         synonyms: Vec::new(),
         kind: STRING,
         documentation: None,
-    })
+    }
 }
 
 /// Keeps the origins of a mirror's stopped topics, whose entries are about to be removed.

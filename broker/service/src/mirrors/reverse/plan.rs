@@ -33,7 +33,7 @@ use crate::{
     error::ServiceError,
     feature_levels,
     mirrors::{
-        Mirrors,
+        Mirrors, acls,
         api::{self, GroupKind, Settings, SourceTopic, source::unusable},
         topics, view,
     },
@@ -160,16 +160,20 @@ pub async fn reverse(
     access.require(Alter, CLUSTER)?;
     api::check_name(name)?;
     let parsed = Arc::new(Settings::parse(&settings)?);
+    acls::authorize(caller, settings.get(acls::SETTING), is_dry_run).await?;
     caller.confirm_metadata().await?;
 
     audit::change_requested(context, "connect to a mirror's source", parsed.bootstrap_servers.join(","));
-    let survey = Mirrors::source(broker)?.survey(Arc::clone(&parsed)).await.map_err(unusable)?;
+    let mut survey = Mirrors::source(broker)?.survey(Arc::clone(&parsed)).await.map_err(unusable)?;
     if survey.cluster_id == broker.node.metadata().cluster_id {
         return Err(ServiceError::invalid("the source is this cluster: give the address of the other one"));
     }
     if let Some(existing) = view::current(broker).mirrors.get(name) {
         blocking::reuse(existing, &settings, &survey.cluster_id)?;
     }
+
+    let source_acls = survey.acls.take().transpose().map_err(unusable)?;
+    survey.warnings.extend(acls::reversal_warnings(&broker.node.metadata(), source_acls.as_ref()));
 
     let mut sources = survey.topics.clone();
     sources.retain(|topic| !topic_names::is_listed_as_internal(&topic.name));
