@@ -569,6 +569,17 @@ fn format_21_of_a_killed_node_opens_intact() {
     assert_eq!(crate::support::http::send_json(&broker.http, line, json!([{"value": "a"}])).0, 403);
 }
 
+/// A paused mirror has copied `copied` from offset 3, and the job queue `reports` with its schedule. `returned` went back to the source.
+#[test]
+fn format_26_of_a_killed_node_opens_intact() {
+    let (_data, broker) = open_killed("format-26");
+    let status = ok(&broker.http, "GET /v1/mirrors/old", Value::Null);
+    let states = crate::support::http::each(&status["topics"], "state");
+    assert_eq!(states, json!(["mirroring", "mirroring", "returned"]));
+    assert_eq!(status["settings"]["start.position"], "end");
+    ok(&broker.http, "GET /v1/jobs/reports/schedules/tick", Value::Null);
+}
+
 /// `history` has released records of two leader epochs, with an aborted transaction and the log start inside an object,
 /// and local records after them. `table` is compacted, and `deleted` is still in the bucket.
 #[test]
