@@ -24,7 +24,8 @@ mod calls;
 mod changes;
 mod copied;
 mod definitions;
-pub(crate) mod exclusions;
+mod exclusions;
+mod facts;
 pub(crate) mod group_notes;
 mod groups;
 pub(crate) mod progress;
@@ -57,7 +58,8 @@ use self::{
     view::View,
 };
 use crate::{
-    admin::api::security::AclCopier, broker::Broker, error::ServiceError, topics::creation::NameClaim,
+    admin::api::security::AclCopier, broker::Broker, configs::api::TopicFacts, error::ServiceError,
+    topics::creation::NameClaim,
 };
 
 pub(crate) fn register(broker: &mut Broker) {
@@ -65,6 +67,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.add_task("stopping mirrors", stopping::run);
     broker.extend::<dyn NameClaim>(&topics::WantedNames);
     broker.extend::<dyn AclCopier>(&acls::CopiedAcls);
+    broker.extend::<dyn TopicFacts>(&facts::ForMirrors);
     calls::register(broker);
     returns::register(broker);
     reverse::register(broker);

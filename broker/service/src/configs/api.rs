@@ -17,6 +17,7 @@ pub use alter::{ConfigValues, alter, alter_configs, replace_configs};
 pub(crate) use alter::{alter_one, authorize_changes};
 pub(crate) use changes::{APPEND, SUBTRACT};
 pub use changes::{ChangeKind, ConfigChange};
+pub(crate) use describe::TopicFacts;
 pub use describe::{DescribeOptions, describe, describe_configs};
 pub(crate) use entries::topic_entries;
 pub use entries::{ConfigEntry, Source};

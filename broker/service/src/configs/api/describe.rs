@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use alluvium_config::topic_names;
 use alluvium_protocol::{ErrorCode, Str};
-use replication::metadata::access::acl::Operation::DescribeConfigs;
+use replication::metadata::{MetadataImage, TopicInfo, access::acl::Operation::DescribeConfigs};
 
 use super::{
     BROKER, CLIENT_METRICS, ConfigEntry, ConfigResource, GROUP, ResourceKind, TOPIC,
@@ -17,11 +17,18 @@ use crate::{
     context::Context,
     error::ServiceError,
     items::{Results, single, split_denied, truncated, with_api},
-    mirrors::{
-        exclusions::{self, TEMPORARY_SETTING},
-        reverse::origin,
-    },
 };
+
+/// Adds read-only entries to a topic's settings, for a request that names them.
+pub(crate) trait TopicFacts: Sync {
+    fn describe(
+        &self,
+        broker: &Broker,
+        image: &MetadataImage,
+        topic: &TopicInfo,
+        name: &str,
+    ) -> Option<ConfigEntry>;
+}
 
 #[derive(Clone, Copy)]
 pub struct DescribeOptions {
@@ -114,12 +121,10 @@ fn entries_of(
                 ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{name}'"))
             })?;
             let mut entries = topic_entries(broker, &topic.configs, keys.as_ref());
-            let is_requested = |name: &str| keys.as_ref().is_some_and(|keys| keys.contains(name));
-            if is_requested(origin::ORIGIN_SETTING) {
-                entries.extend(origin::describe(broker, &image, topic));
-            }
-            if is_requested(TEMPORARY_SETTING) && exclusions::is_temporary(broker, &topic.name) {
-                entries.push(origin::entry_for_mirrors(TEMPORARY_SETTING, "true"));
+            for facts in broker.extensions::<dyn TopicFacts>() {
+                entries.extend(
+                    keys.iter().flatten().filter_map(|key| facts.describe(broker, &image, topic, key)),
+                );
             }
             Ok(entries)
         }

@@ -9,7 +9,6 @@ use uuid::Uuid;
 
 use crate::{
     broker::Broker,
-    configs::api::{ConfigEntry, Source},
     mirrors::{
         stored::{self, StoppedTopic},
         view::{self, Mirror, View},
@@ -19,8 +18,6 @@ use crate::{
 /// A read-only topic setting, which is described only if a request names it. Its value is an `Origin` in JSON.
 pub const ORIGIN_SETTING: &str = "internal.mirror.origin";
 const ORIGINS: &str = "origin/";
-/// Kafka's `ConfigType` of a string.
-const STRING: i8 = 2;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -77,22 +74,9 @@ fn key(id: Uuid) -> String {
 }
 
 /// The topic's `ORIGIN_SETTING`, if it was a copy.
-pub(crate) fn describe(broker: &Broker, image: &MetadataImage, topic: &TopicInfo) -> Option<ConfigEntry> {
+pub(crate) fn describe(broker: &Broker, image: &MetadataImage, topic: &TopicInfo) -> Option<String> {
     let origin = Origin::find(image, &view::current(broker), topic)?;
-    Some(entry_for_mirrors(ORIGIN_SETTING, &serde_json::to_string(&origin).ok()?))
-}
-
-/// A fact about a topic that only a mirror asks for.
-pub(crate) fn entry_for_mirrors(name: &'static str, value: &str) -> ConfigEntry {
-    ConfigEntry {
-        name: name.into(),
-        value: Some(value.into()),
-        source: Source::Topic,
-        read_only: true,
-        synonyms: Vec::new(),
-        kind: STRING,
-        documentation: None,
-    }
+    serde_json::to_string(&origin).ok()
 }
 
 /// Keeps the origins of a mirror's stopped topics, whose entries are about to be removed.
