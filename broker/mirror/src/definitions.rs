@@ -44,7 +44,10 @@ struct Round {
 }
 
 enum Export {
-    Response(DefinitionsResponse),
+    Response {
+        digest: String,
+        definitions: Option<Box<Definitions>>,
+    },
     /// With the reason.
     Unavailable(&'static str),
 }
@@ -63,10 +66,8 @@ impl DefinitionCopier {
 
         let (definitions, digest) = match export(source, &request, known_digest).await? {
             Export::Unavailable(reason) => (describe_groups(source, mirror, &request, reason).await?, None),
-            Export::Response(DefinitionsResponse { digest, definitions: Some(definitions) }) => {
-                (definitions, Some(digest))
-            }
-            Export::Response(DefinitionsResponse { digest, definitions: None }) => {
+            Export::Response { digest, definitions: Some(definitions) } => (*definitions, Some(digest)),
+            Export::Response { digest, definitions: None } => {
                 let last = self.last.take().ok_or("the source's response has no definitions")?;
                 if last.is_complete && last.request == request && last.metadata_offset == metadata_offset {
                     self.last = Some(last);
@@ -105,7 +106,10 @@ async fn export(
         return Err(explain(response.error_code));
     }
     match response.status {
-        200 => DefinitionsResponse::from_json(&response.body).map(Export::Response),
+        200 => {
+            let DefinitionsResponse { digest, definitions } = DefinitionsResponse::from_json(&response.body)?;
+            Ok(Export::Response { digest, definitions: definitions.map(Box::new) })
+        }
         401 | 403 => Ok(Export::Unavailable("the source's user needs DESCRIBE on the cluster")),
         404 | 405 => Ok(Export::Unavailable(TOO_OLD)),
         status => Err(format!(
