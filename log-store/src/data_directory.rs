@@ -60,6 +60,8 @@ pub const SUPERSEDED: &str = "metadata-superseded";
 pub const REJOINING: &str = "rejoining";
 /// Marks a node that knows that a restored cluster has taken its cluster's archive over.
 pub const TAKEN_OVER: &str = "taken-over";
+/// A directory in which the broker caches the public keys of token issuers.
+pub const ISSUER_KEYS: &str = "issuer-keys";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
 
@@ -427,7 +429,8 @@ fn check_meta(dir: &Path, meta: &Meta, opener: &Opener) -> Result<(), LogStoreEr
 
 /// A directory without `meta.toml` may contain only the leftovers of an interrupted first start.
 fn check_new(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
-    const ALLOWED: [&str; 6] = [LOCK, CHECKPOINT, CHECKPOINT_COPY, RESTORING, "wal", "lost+found"];
+    const ALLOWED: [&str; 7] =
+        [LOCK, CHECKPOINT, CHECKPOINT_COPY, RESTORING, ISSUER_KEYS, "wal", "lost+found"];
 
     for entry in list_if_exists(disk, dir)? {
         let name = entry.name.to_string_lossy();

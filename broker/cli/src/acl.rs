@@ -17,6 +17,7 @@ use alluvium_protocol::messages::{
 };
 use alluvium_security::{
     authorizer::{Authorizer, CLUSTER, Requester},
+    groups::{DirectoryGroups, GROUP},
     lockout::Change,
 };
 use alluvium_service::operations::security::{AclBinding, AclFilter};
@@ -34,6 +35,7 @@ use crate::{error::CommandError, notice::warn};
 #[derive(Subcommand)]
 #[command(after_help = "\
     alluvium acl create ann read,write topic:orders 'group:billing-*'\n\
+    alluvium acl create Group:payments read,write 'topic:payments-*'\n\
     alluvium acl create '*' write topic:prices --deny\n\
     alluvium acl check ann read topic:orders")]
 pub(super) enum AclCommand {
@@ -46,7 +48,7 @@ pub(super) enum AclCommand {
     },
     /// List the ACLs
     List {
-        /// List only the ACLs of this user
+        /// List only the ACLs of this user, or of Group:NAME
         #[arg(value_parser = principal)]
         user: Option<Arc<str>>,
     },
@@ -63,7 +65,7 @@ pub(super) enum AclCommand {
 
 #[derive(Args)]
 pub(super) struct Rules {
-    /// User name, or * for all users
+    /// User name, * for all users, or Group:NAME for a directory group
     #[arg(value_parser = principal)]
     user: Arc<str>,
     /// Comma-separated operations: read, write, create, delete, alter, describe, describe-configs, alter-configs, all,
@@ -95,9 +97,18 @@ pub(super) struct CheckArgs {
     /// Client address; if omitted, only ACLs for all hosts apply
     #[arg(long, value_name = "IP")]
     from_host: Option<IpAddr>,
+    /// The directory groups in the user's token
+    #[arg(long, value_name = "GROUP,..", value_delimiter = ',')]
+    member_of: Vec<String>,
 }
 
 fn principal(text: &str) -> Result<Arc<str>, String> {
+    match text.strip_prefix(GROUP) {
+        Some("") => return Err("the group's name is empty".to_owned()),
+        Some("*") => return Err("there is no Group:*; use * for all users".to_owned()),
+        Some(_) => return Ok(text.into()),
+        None => {}
+    }
     match text.strip_prefix("User:").unwrap_or(text) {
         "" => Err("the user name is empty".to_owned()),
         name => Ok(format!("User:{name}").into()),
@@ -311,12 +322,13 @@ async fn authorizer(client: &Client) -> Result<Authorizer, Failure> {
 }
 
 async fn check(context: &Context, client: &Client, arguments: &CheckArgs) -> Result<Exit, CommandError> {
-    let CheckArgs { user, operation, resource: (resource_type, name), from_host } = arguments;
+    let CheckArgs { user, operation, resource: (resource_type, name), from_host, member_of } = arguments;
+    let groups = DirectoryGroups::new(member_of.iter().map(|name| name.strip_prefix(GROUP).unwrap_or(name)));
     let acls = all(client).await?;
     let authorizer = authorizer(client).await?;
     let decision = authorizer.decide(
         &acls,
-        Requester { principal: user, host: *from_host },
+        Requester { principal: user, groups: &groups, host: *from_host },
         *operation,
         (*resource_type, name),
     );

@@ -9,7 +9,12 @@ use alluvium_protocol::{
         sasl_handshake::SaslHandshakeRequest,
     },
 };
-use alluvium_security::sasl::{Mechanism, scram, tokens::Tokens};
+use alluvium_security::sasl::{
+    Mechanism,
+    oauth::{INQUIRY, SignOn},
+    scram,
+    tokens::Tokens,
+};
 use bytes::Bytes;
 use metadata::access::Secret;
 use tokio::time::Instant;
@@ -49,16 +54,7 @@ impl Credentials {
         extensions: &[String],
     ) -> Result<Option<Instant>, ConnectionError> {
         let Self { mechanism, user, .. } = self;
-        let handshake = connection
-            .request(&SaslHandshakeRequest { mechanism: Str::from_static(mechanism.name()) })
-            .await?;
-        if handshake.error_code != 0 {
-            let reason = match handshake.mechanisms.iter().map(Str::as_str).collect::<Vec<_>>().join(", ") {
-                none if none.is_empty() => "this listener does not use SASL authentication".to_owned(),
-                enabled => format!("the enabled mechanisms are {enabled}; choose one with -X mechanism=NAME"),
-            };
-            return Err(rejected(connection, handshake.error_code, Some(&reason)));
-        }
+        handshake(connection, *mechanism).await?;
         let failed =
             |reason: &str| rejected(connection, ErrorCode::SaslAuthenticationFailed.number(), Some(reason));
         let (last, expected) = match *mechanism {
@@ -96,6 +92,28 @@ impl Credentials {
         }
         Err(failed("the broker cannot prove that it knows the password"))
     }
+}
+
+/// Asks a broker where people sign in. That ends the connection.
+pub async fn inquire(connection: &Connection) -> Result<Option<SignOn>, ConnectionError> {
+    handshake(connection, Mechanism::OauthBearer).await?;
+    let challenge = send_auth_bytes(connection, Bytes::from_static(INQUIRY)).await;
+    // The broker expects an acknowledgement, and then fails the exchange.
+    let _ = send_auth_bytes(connection, Bytes::from_static(b"\x01")).await;
+    Ok(challenge.ok().and_then(|challenge| SignOn::of_challenge(&challenge.auth_bytes)))
+}
+
+async fn handshake(connection: &Connection, mechanism: Mechanism) -> Result<(), ConnectionError> {
+    let handshake =
+        connection.request(&SaslHandshakeRequest { mechanism: Str::from_static(mechanism.name()) }).await?;
+    if handshake.error_code == 0 {
+        return Ok(());
+    }
+    let reason = match handshake.mechanisms.iter().map(Str::as_str).collect::<Vec<_>>().join(", ") {
+        none if none.is_empty() => "this listener does not use SASL authentication".to_owned(),
+        enabled => format!("the enabled mechanisms are {enabled}; choose one with -X mechanism=NAME"),
+    };
+    Err(rejected(connection, handshake.error_code, Some(&reason)))
 }
 
 async fn send_auth_bytes(

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use alluvium_security::{
     Principal,
     lockout::Rules,
-    sasl::{Mechanism, SaslSettings},
+    sasl::{Mechanism, SaslSettings, oauth::OauthSettings},
     tls::ClientCertificates,
 };
 use log_store::data_directory::META;
@@ -139,7 +139,17 @@ impl Config {
             let possible = rules.possible_administrators();
             rules.users.extend(possible);
         }
-        rules.administrators().is_empty().then_some(Lockout::NoAdministrator)
+        let has_group = self.reads_token_groups() && rules.has_administering_group();
+        (rules.administrators().is_empty() && !has_group).then_some(Lockout::NoAdministrator)
+    }
+
+    fn token_settings(&self) -> impl Iterator<Item = &OauthSettings> {
+        self.listeners.iter().filter_map(|listener| listener.security.sasl.as_ref()?.oauth.as_ref())
+    }
+
+    /// Whether a listener takes directory groups from tokens.
+    pub fn reads_token_groups(&self) -> bool {
+        self.token_settings().any(|oauth| oauth.groups_claim.is_some())
     }
 
     /// What a secured broker leaves unprotected, with the remedy.
@@ -163,6 +173,15 @@ impl Config {
                     listener.name
                 ));
             }
+        }
+
+        let has_super_groups =
+            self.security.authorizer.iter().any(|authorizer| authorizer.super_groups().next().is_some());
+        if has_super_groups && !self.reads_token_groups() {
+            gaps.push("super.users names a group, but no listener takes groups from tokens: set sasl.oauthbearer.groups.claim.name".to_owned());
+        }
+        if self.security.wants_tokens && self.token_settings().next().is_none() {
+            gaps.push("single sign-on and groups have no effect, because no listener accepts tokens: add OAUTHBEARER to sasl.enabled.mechanisms".to_owned());
         }
 
         gaps.extend(self.certificate_directory_problems());

@@ -6,7 +6,11 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use alluvium_security::{
     authorizer::Authorizer,
-    sasl::{Mechanism, SaslSettings, oauth::OauthSettings, plain::FixedUsers},
+    sasl::{
+        Mechanism, SaslSettings,
+        oauth::{OauthSettings, SignOn, discovery::origin_of},
+        plain::FixedUsers,
+    },
     tls::{ClientCertificates, TlsSettings, principal::MappingRules},
 };
 use rustls::version::{TLS12, TLS13};
@@ -33,6 +37,8 @@ pub struct Security {
     pub max_stored_bytes: u64,
     /// `max.connection.creation.rate`.
     pub connection_rate: Option<f64>,
+    /// Whether `oidc.client.id` or the claim of groups is set.
+    pub(crate) wants_tokens: bool,
 }
 
 /// The TLS and SASL settings of one listener.
@@ -124,9 +130,10 @@ impl<'a> Checked<'a> {
     fn sasl(self) -> Result<SaslSettings, ConfigError> {
         let parse = |text: &str| text.split(',').map(|name| Mechanism::parse(name.trim())).collect();
         let mechanisms: Vec<Mechanism> = self.parse("sasl.enabled.mechanisms", parse)?;
+        let has_tokens = mechanisms.contains(&Mechanism::OauthBearer);
         Ok(SaslSettings {
             fixed_users: self.parse("sasl.jaas.config", FixedUsers::parse)?,
-            oauth: mechanisms.contains(&Mechanism::OauthBearer).then(|| self.oauth()).transpose()?,
+            oauth: has_tokens.then(|| self.oauth()).transpose()?,
             session: Some(Duration::from_millis(self.number("connections.max.reauth.ms")))
                 .filter(|it| !it.is_zero()),
             failure_delay: Duration::from_millis(self.number("connection.failed.authentication.delay.ms")),
@@ -137,15 +144,35 @@ impl<'a> Checked<'a> {
 
     fn oauth(self) -> Result<OauthSettings, ConfigError> {
         const URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
-        if !["file:", "https://", "http://"].iter().any(|scheme| self.text(URL).starts_with(scheme)) {
+        const ISSUER: &str = "sasl.oauthbearer.expected.issuer";
+        let optional = |name: &str| Some(self.text(name).trim().to_owned()).filter(|text| !text.is_empty());
+        let is_discoverable = origin_of(self.text(ISSUER)).is_some();
+        let has_keys =
+            ["file:", "https://", "http://"].iter().any(|scheme| self.text(URL).starts_with(scheme));
+        if !has_keys && !(self.text(URL).is_empty() && is_discoverable) {
             return Err(self.invalid(URL, "OAUTHBEARER needs the issuer's keys: file:PATH or https://.."));
+        }
+
+        let scopes: Vec<_> =
+            self.text("oidc.scopes").split([' ', ',']).filter(|scope| !scope.is_empty()).collect();
+        let sign_on = optional("oidc.client.id").map(|client_id| SignOn {
+            issuer: self.text(ISSUER).to_owned(),
+            client_id,
+            scopes: scopes.join(" "),
+        });
+        if sign_on.is_some() && !is_discoverable {
+            return Err(self.invalid(
+                ISSUER,
+                "oidc.client.id needs the provider's URL here, such as https://id.example/realms/acme",
+            ));
         }
         Ok(OauthSettings {
             url: self.text(URL).to_owned(),
             refresh: Duration::from_millis(self.number("sasl.oauthbearer.jwks.endpoint.refresh.ms")),
             audiences: self.list("sasl.oauthbearer.expected.audience").map(str::to_owned).collect(),
-            issuer: Some(self.text("sasl.oauthbearer.expected.issuer").to_owned())
-                .filter(|it| !it.is_empty()),
+            issuer: Some(self.text(ISSUER).to_owned()).filter(|it| !it.is_empty()),
+            groups_claim: optional("sasl.oauthbearer.groups.claim.name"),
+            sign_on,
             user_claim: self.text("sasl.oauthbearer.sub.claim.name").to_owned(),
             skew_seconds: self.number("sasl.oauthbearer.clock.skew.seconds"),
         })
@@ -182,6 +209,7 @@ impl Security {
         const RATE: &str = "max.connection.creation.rate";
         Ok(Self {
             authorizer,
+            wants_tokens: is_set("oidc.client.id") || is_set("sasl.oauthbearer.groups.claim.name"),
             peer_tls: tls("the peer port", "peer.", ClientCertificates::Required)?,
             is_peer_tls_required: !is_set("peer.ssl.required") || checked.flag("peer.ssl.required"),
             admin_tls: tls("the admin port", "admin.", scrapers)?,

@@ -290,7 +290,7 @@ pub const SETTINGS: &[Setting] = &[
         "sasl.oauthbearer.jwks.endpoint.url",
         Kind::Text,
         "",
-        "The location of the token issuer's public keys (JWKS): file:PATH or a URL.",
+        "The location of the token issuer's public keys (JWKS): file:PATH or a URL. If empty, the discovery document of the expected issuer names it.",
     ),
     setting(
         "sasl.oauthbearer.jwks.endpoint.refresh.ms",
@@ -315,6 +315,24 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Text,
         "sub",
         "The token claim that contains the user name.",
+    ),
+    setting(
+        "sasl.oauthbearer.groups.claim.name",
+        Kind::Text,
+        "",
+        "The token claim with the user's directory groups, which ACLs name as Group:NAME. A JSON pointer, such as /realm_access/roles, selects a nested claim.",
+    ),
+    setting(
+        "oidc.client.id",
+        Kind::Text,
+        "",
+        "The public client with which the console and `alluvium login` sign people in at the expected issuer. If empty, there is no single sign-on.",
+    ),
+    setting(
+        "oidc.scopes",
+        Kind::Text,
+        "openid profile offline_access",
+        "The scopes that single sign-on asks for.",
     ),
     setting(
         "sasl.oauthbearer.clock.skew.seconds",

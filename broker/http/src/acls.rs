@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{authorizer::CLUSTER, lockout::Change};
+use alluvium_security::{authorizer::Requester, groups::DirectoryGroups};
 use alluvium_service::{
     error::ServiceError,
     operations::security::{self, AclFilter, routed},
@@ -167,8 +168,10 @@ async fn delete_acl(user: User, Query(acl): Query<Acl>) -> Result<StatusCode, Ht
 #[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct Access {
-    /// `User:NAME`.
+    /// `User:NAME`, or `Group:NAME` for the ACLs of that group alone.
     principal: String,
+    /// The user's directory groups, separated by commas.
+    member_of: Option<String>,
     operation: String,
     resource_type: String,
     name: Option<String>,
@@ -191,7 +194,10 @@ async fn check_access(user: User, Query(access): Query<Access>) -> Reply<Decisio
     check_principal(&access.principal)?;
     let (kind, name) = resource(&access.resource_type, access.name)?;
     let operation = named("operation", &access.operation, Operation::VALUES, Operation::name)?;
-    let (allowed, rule) = routed::check(&user, &access.principal, access.host, operation, (kind, &name))?;
+    let groups =
+        DirectoryGroups::new(access.member_of.iter().flat_map(|names| names.split(',')).map(str::trim));
+    let requester = Requester { principal: &access.principal, groups: &groups, host: access.host };
+    let (allowed, rule) = routed::check(&user, requester, operation, (kind, &name))?;
     Ok(Json(Decision { allowed, rule }))
 }
 

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use alluvium_service::{broker::Broker, operations::monitoring};
+use alluvium_service::{access::listener::Authenticator, broker::Broker, operations::monitoring};
 use axum::{
     http::{
         HeaderValue, Method,
@@ -42,7 +42,7 @@ const FILES: &[File] = files! {
         "export.js" "format.js" "forwarding.js" "group.js" "groups.js" "headers.js" "health.js" "job.js" "jobs.js"
         "live.js" "losses.js" "main.js" "mirror-actions.js" "mirrors.js" "overview.js" "pager.js" "palette.js" "pause.js"
         "produce.js" "queue-actions.js" "queue.js" "queues.js" "record.js" "records.js" "route.js" "schema-actions.js"
-        "schemas.js" "security.js" "seek.js" "session.js" "settings.js" "subject.js" "table.js" "tier.js"
+        "schemas.js" "security.js" "seek.js" "session.js" "settings.js" "sign-on.js" "subject.js" "table.js" "tier.js"
         "topic.js" "topics.js" "transactions.js" "trend.js" "undelete.js";
 };
 
@@ -57,7 +57,11 @@ impl File {
         self.path == PAGE.path
     }
 
-    pub(super) async fn respond(&self, broker: &Arc<Broker>) -> Response {
+    pub(super) async fn respond(
+        &self,
+        broker: &Arc<Broker>,
+        authenticator: Option<&Arc<Authenticator>>,
+    ) -> Response {
         if !self.is_page() {
             return ([(CONTENT_TYPE, self.kind)], self.text).into_response();
         }
@@ -68,7 +72,8 @@ impl File {
         let page =
             self.text.replace(r#""brokers" content="""#, &format!(r#""brokers" content="{attribute}""#));
         let mut response = ([(CONTENT_TYPE, self.kind)], page).into_response();
-        if let Ok(policy) = HeaderValue::try_from(format!("{POLICY}; connect-src 'self'{peers}")) {
+        let provider = crate::sign_on::provider_origins(authenticator);
+        if let Ok(policy) = HeaderValue::try_from(format!("{POLICY}; connect-src 'self'{peers}{provider}")) {
             response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
         }
         response

@@ -53,15 +53,26 @@ pub(crate) struct Route {
     routing_key: Option<String>,
     /// The route works while one of them has its permissions.
     users: Vec<String>,
+    /// The directory groups whose permissions those users rely on. They are those of the users' tokens at the time.
+    groups: Vec<String>,
     /// Why it forwards nothing, or null.
     suspended: Option<String>,
 }
 
 impl From<forwarding::Route> for Route {
     fn from(route: forwarding::Route) -> Self {
-        let forwarding::Route { kind, queue, source, destination, routing_key, users, suspension, .. } =
-            route;
-        Self { kind, queue, source, destination, routing_key, users, suspended: suspension }
+        let forwarding::Route {
+            kind,
+            queue,
+            source,
+            destination,
+            routing_key,
+            users,
+            groups,
+            suspension,
+            ..
+        } = route;
+        Self { kind, queue, source, destination, routing_key, users, groups, suspended: suspension }
     }
 }
 

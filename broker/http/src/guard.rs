@@ -32,7 +32,7 @@ use crate::{
     console,
     failure::{self, HttpError},
     guests::{Guests, OfGuest},
-    mqtt, registry,
+    mqtt, registry, sign_on,
 };
 
 /// The client that sent a request.
@@ -210,7 +210,7 @@ impl Guard {
     }
 
     async fn handle(&self, mut user: User, request: Request, next: Next) -> Result<Response, HttpError> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         let body = UnreadBody::new(body, &head.headers, Arc::clone(&user.connection.buffered));
         self.check_host_and_origin(&user.broker, &head.headers)
             .map_err(|reason| ServiceError::new(ErrorCode::PolicyViolation, reason))?;
@@ -234,6 +234,14 @@ impl Guard {
             return Ok(mqtt::upgrade(head, user, self.authenticator.clone(), serve).await);
         }
         describe_connection(&user, "http", &head.headers);
+        if head.method == Method::GET && head.uri.path() == sign_on::PATH {
+            if let Some(authenticator) = &self.authenticator {
+                head.extensions.insert(Arc::clone(authenticator));
+            }
+            return Ok(next.run(Request::from_parts(head, Body::empty())).await);
+        }
+
+        let authenticator = self.authenticator.as_ref();
         let file = if self.is_registry_only { None } else { console::file(&head.method, head.uri.path()) };
         if file.is_none_or(console::File::is_page)
             && let Err(error) = self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await
@@ -242,12 +250,13 @@ impl Guard {
                 && error.error == ErrorCode::SaslAuthenticationFailed
                 && has_own_form(&head.headers)
             {
-                return Ok((StatusCode::UNAUTHORIZED, page.respond(&user.broker).await).into_response());
+                return Ok((StatusCode::UNAUTHORIZED, page.respond(&user.broker, authenticator).await)
+                    .into_response());
             }
             return Err(error.into());
         }
         if let Some(file) = file {
-            return Ok(file.respond(&user.broker).await);
+            return Ok(file.respond(&user.broker, authenticator).await);
         }
         run_authenticated(user, head, body, next).await
     }

@@ -50,6 +50,7 @@ mod schedules;
 mod search;
 mod seek;
 mod settings;
+mod sign_on;
 mod sqs_queues;
 mod stats;
 mod tier;
@@ -342,7 +343,7 @@ openapi::routes! {
     tier,
     history,
     group_history,
-    users,
+    users, sign_on,
     access_keys,
     acls,
     registry,

@@ -38,6 +38,10 @@ pub(super) fn check_text(what: &str, text: &str) -> Result<(), ServiceError> {
 struct Session {
     /// Null if the client has not authenticated.
     user: Option<String>,
+    /// The directory groups of its token that ACLs apply to.
+    groups: Vec<String>,
+    /// Whether any ACL or setting allows it something.
+    has_permissions: bool,
     /// The node ID of the broker that responds.
     broker: i32,
     /// Whether ACLs are enforced.
@@ -49,7 +53,13 @@ struct Session {
 async fn describe_session(user: User) -> Reply<Session> {
     let (principal, config) = (&user.context.principal, &user.broker.config);
     let name = (!principal.is_anonymous()).then(|| principal.name().to_owned());
-    Ok(Json(Session { user: name, broker: config.node_id, acls: config.security.authorizer.is_some() }))
+    Ok(Json(Session {
+        user: name,
+        groups: routed::own_groups(&user).names().map(str::to_owned).collect(),
+        has_permissions: routed::has_permissions(&user),
+        broker: config.node_id,
+        acls: config.security.authorizer.is_some(),
+    }))
 }
 
 #[derive(Serialize)]

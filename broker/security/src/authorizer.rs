@@ -5,10 +5,14 @@
 //! 3. Allowing `read`, `write`, `delete` or `alter` implies `describe`, and allowing `alter-configs` implies
 //!    `describe-configs`. Deny ACLs imply nothing.
 //! 4. Anything else is denied, except that `allow.everyone.if.no.acl.found` opens resources that have no ACLs.
+//!
+//! Beyond Kafka's rules, a client also has the ACLs of its directory groups, and is a super user if one of those is.
 
 use std::{fmt, net::IpAddr};
 
 use metadata::access::acl::{Acl, Acls, ByPrincipal, EVERY, Operation, Pattern, Permission, ResourceType};
+
+use crate::groups::{DirectoryGroups, GROUP};
 
 /// The name of the single `cluster` resource.
 pub const CLUSTER: &str = "kafka-cluster";
@@ -22,13 +26,20 @@ pub struct Authorizer {
     is_open_without_acls: bool,
 }
 
-/// The principal and host that ACLs are matched against.
+/// The principals and host that ACLs are matched against.
 #[derive(Clone, Copy, Debug)]
 pub struct Requester<'a> {
     /// `User:NAME`.
     pub principal: &'a str,
+    pub groups: &'a DirectoryGroups,
     /// The client's address. If `None`, only ACLs with the wildcard host match.
     pub host: Option<IpAddr>,
+}
+
+impl<'a> Requester<'a> {
+    pub fn without_groups(principal: &'a str, host: Option<IpAddr>) -> Self {
+        Self { principal, groups: DirectoryGroups::NONE, host }
+    }
 }
 
 /// The result of an authorization check, with its reason.
@@ -83,8 +94,21 @@ impl Authorizer {
         self.super_users.iter().filter_map(|principal| principal.strip_prefix(crate::USER))
     }
 
+    /// As `Group:NAME`.
+    pub fn super_groups(&self) -> impl Iterator<Item = &str> {
+        self.super_users.iter().map(String::as_str).filter(|principal| principal.starts_with(GROUP))
+    }
+
     fn is_super_user(&self, requester: Requester<'_>) -> bool {
-        self.super_users.iter().any(|user| user == requester.principal)
+        self.super_users.iter().any(|user| user == requester.principal || requester.groups.contains(user))
+    }
+
+    /// Whether anything at all is allowed, leaving deny ACLs aside. Visits all ACLs.
+    pub fn allows_anything(&self, acls: &Acls, requester: Requester<'_>) -> bool {
+        let mut own = acls.patterns().flat_map(|acls| own_acls(acls, requester));
+        self.is_super_user(requester)
+            || self.is_open_without_acls
+            || own.any(|acl| acl.permission == Permission::Allow)
     }
 
     /// Authorizes one operation on one resource.
@@ -143,16 +167,29 @@ fn applicable_acls<'a>(
     wanted: Operation,
 ) -> impl Iterator<Item = &'a Acl> {
     use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
-    [acls.get(requester.principal), acls.get(WILDCARD_PRINCIPAL)].into_iter().flatten().flatten().filter(
-        move |acl| {
-            let implies = matches!(
-                (acl.operation, wanted),
-                (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
-            );
-            ([All, wanted].contains(&acl.operation) || (implies && acl.permission == Permission::Allow))
-                && (&*acl.host == EVERY || requester.host.is_some_and(|host| acl.host.parse() == Ok(host)))
-        },
-    )
+    own_acls(acls, requester).filter(move |acl| {
+        let implies = matches!(
+            (acl.operation, wanted),
+            (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
+        );
+        ([All, wanted].contains(&acl.operation) || (implies && acl.permission == Permission::Allow))
+            && (&*acl.host == EVERY || requester.host.is_some_and(|host| acl.host.parse() == Ok(host)))
+    })
+}
+
+/// One resource pattern's ACLs for the client's user, for everybody, and for its groups.
+fn own_acls<'a>(acls: &'a ByPrincipal, requester: Requester<'_>) -> impl Iterator<Item = &'a Acl> {
+    let of_user = [acls.get(requester.principal), acls.get(WILDCARD_PRINCIPAL)];
+    of_user.into_iter().flatten().chain(of_groups(acls, requester.groups)).flatten()
+}
+
+/// Looks the shorter list up in the longer one, because a token may have hundreds of groups and a pattern thousands of principals.
+fn of_groups<'a>(acls: &'a ByPrincipal, groups: &DirectoryGroups) -> Vec<&'a Vec<Acl>> {
+    let principals = groups.principals();
+    if principals.len() < acls.len() {
+        return principals.iter().filter_map(|principal| acls.get(&**principal)).collect();
+    }
+    acls.iter().filter(|(principal, _)| groups.contains(principal)).map(|(_, acls)| acls).collect()
 }
 
 #[cfg(test)]
@@ -162,6 +199,9 @@ mod tests {
     use super::*;
 
     const NAMES: [&str; 10] = ["*", "a", "aa", "ab", "aba", "abb", "b", "a\u{e9}", "a\u{e8}", "a\u{e9}b"];
+    /// Ann is in the first two groups. A user and a group of one name have nothing in common.
+    const PRINCIPALS: [&str; 8] =
+        ["User:ann", "User:*", "Group:sales", "Group:eu", "User:bob", "User:sales", "Group:ann", "Group:*"];
 
     /// Picks an element, consuming part of the random number `rng`.
     fn pick<T: Copy>(rng: &mut u64, among: &[T]) -> T {
@@ -175,7 +215,7 @@ mod tests {
             resource_type: pick(rng, &ResourceType::VALUES[..2]),
             pattern: pick(rng, Pattern::VALUES),
             name: pick(rng, &NAMES).into(),
-            principal: pick(rng, &["User:ann", "User:bob", "User:*"]).into(),
+            principal: pick(rng, &PRINCIPALS).into(),
             host: pick(rng, &["*", "*", "127.0.0.1", "127.0.0.2"]).into(),
             operation: pick(rng, &Operation::VALUES[..10]),
             permission: pick(rng, &[Permission::Allow, Permission::Allow, Permission::Deny]),
@@ -187,8 +227,8 @@ mod tests {
         let of_topic =
             || all.iter().filter(|acl| acl.resource_type == ResourceType::Topic && acl.covers(name));
         let has = |permission, operation: &str| {
-            let mut hers =
-                of_topic().filter(|acl| &*acl.principal != "User:bob" && &*acl.host != "127.0.0.2");
+            let mut hers = of_topic()
+                .filter(|acl| PRINCIPALS[..4].contains(&&*acl.principal) && &*acl.host != "127.0.0.2");
             hers.any(|acl| acl.permission == permission && ["all", operation].contains(&acl.operation.name()))
         };
         let enough: &[&str] = match operation.name() {
@@ -203,8 +243,9 @@ mod tests {
 
     /// Each step adds or removes an ACL and compares a decision with the reference model.
     fn follows_the_model(steps: Vec<u64>, is_open: bool) -> Result<(), TestCaseError> {
-        let authorizer = Authorizer::new("User:root", is_open).unwrap();
-        let ann = Requester { principal: "User:ann", host: Some([127, 0, 0, 1].into()) };
+        let authorizer = Authorizer::new("User:root;Group:root", is_open).unwrap();
+        let groups = DirectoryGroups::new(["sales", "eu"]);
+        let ann = Requester { principal: "User:ann", groups: &groups, host: Some([127, 0, 0, 1].into()) };
         let mut acls = Acls::default();
         let mut all = Vec::new();
         for mut rng in steps {
@@ -235,6 +276,18 @@ mod tests {
         all.sort();
         prop_assert!(acls.iter().eq(&all));
         Ok(())
+    }
+
+    #[test]
+    fn a_member_of_a_group_in_super_users_is_a_super_user() {
+        let authorizer = Authorizer::new("Group:sre", false).unwrap();
+        let acls = Acls::default();
+        for (principal, group, is_allowed) in [("User:ann", "sre", true), ("User:sre", "SRE", false)] {
+            let requester = Requester { principal, groups: &DirectoryGroups::new([group]), host: None };
+            let decision =
+                authorizer.decide(&acls, requester, Operation::Alter, (ResourceType::Cluster, CLUSTER));
+            assert_eq!(decision.allows(), is_allowed, "{principal}");
+        }
     }
 
     // A million steps, in two tests that run at once.

@@ -1,13 +1,14 @@
 //! TLS, SASL and ACL evaluation. Quotas, the audit log and the permissions that each operation requires are in the
 //! `service` crate.
 //!
-//! A client's principal comes from its TLS certificate, or from a SASL password or token. Users and ACLs are part of
+//! A client's principal comes from its TLS certificate, or from a SASL password or token, which may also name its groups. Users and ACLs are part of
 //! the cluster metadata, and each request is checked against the latest local metadata image.
 //!
 //! Requests that change metadata are authorized twice. The receiving broker checks them first, but its copy of the ACLs
 //! may be stale, so the controller checks them again. Requests that brokers send on their own behalf are trusted.
 
 pub mod authorizer;
+pub mod groups;
 pub mod lockout;
 pub mod log_limit;
 pub mod sasl;
@@ -19,6 +20,10 @@ use std::{fmt, sync::Arc};
 use metadata::access::Access;
 
 const USER: &str = "User:";
+
+pub fn sha256(bytes: &[u8]) -> Vec<u8> {
+    aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes).as_ref().to_vec()
+}
 
 /// A client's identity, in the form `User:NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

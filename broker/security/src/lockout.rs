@@ -13,12 +13,16 @@ use metadata::access::{
     acl::{Acl, Acls, Operation, Pattern, ResourceType},
 };
 
-use crate::authorizer::{Authorizer, CLUSTER, Decision, Requester};
+use crate::{
+    authorizer::{Authorizer, CLUSTER, Decision, Requester},
+    groups::{DirectoryGroups, GROUP},
+};
 
 /// Who makes a change. A client does not know all that the broker sees of it, and each possibility is then tried.
 pub struct Administrator {
     /// The user's name. Unknown to a client if the broker takes it from a token or a certificate.
     pub user: Option<String>,
+    pub groups: DirectoryGroups,
     pub host: Option<IpAddr>,
     pub client_id: String,
 }
@@ -122,7 +126,8 @@ impl Rules {
 
         let mut lockouts = Vec::new();
         for principal in &principals {
-            let requesters = hosts.iter().map(|host| Requester { principal, host: *host });
+            let requesters =
+                hosts.iter().map(|host| Requester { principal, groups: &administrator.groups, host: *host });
             let administrators: Vec<_> =
                 requesters.filter(|requester| self.allows(*requester, Operation::Alter)).collect();
             let keeps_an_address =
@@ -153,7 +158,7 @@ impl Rules {
         let mut closed = BTreeSet::new();
         let Some(authorizer) = &self.authorizer else { return closed };
 
-        let anybody = Requester { principal: "", host: None };
+        let anybody = Requester::without_groups("", None);
         for change in changes {
             let Change::AddAcl(acl) = change else { continue };
             if authorizer.decide(&self.acls, anybody, acl.operation, (acl.resource_type, &acl.name))
@@ -183,6 +188,17 @@ impl Rules {
         super_users.chain(named).chain(["*"]).map(str::to_owned).collect()
     }
 
+    /// Whether the members of some directory group may change ACLs from some address.
+    pub fn has_administering_group(&self) -> bool {
+        let super_groups = self.authorizer.iter().flat_map(Authorizer::super_groups);
+        let named =
+            self.cluster_acls().map(|acl| &*acl.principal).filter(|principal| principal.starts_with(GROUP));
+        let hosts = self.hosts();
+        super_groups.chain(named).any(|group| {
+            hosts.iter().any(|host| self.allows(Requester::without_groups(group, *host), Operation::Alter))
+        })
+    }
+
     /// Those of `users` who may change ACLs from some address.
     pub fn administrators(&self) -> Vec<&str> {
         let hosts = self.hosts();
@@ -190,7 +206,7 @@ impl Rules {
             let principal = format!("User:{user}");
             hosts
                 .iter()
-                .any(|host| self.allows(Requester { principal: &principal, host: *host }, Operation::Alter))
+                .any(|host| self.allows(Requester::without_groups(&principal, *host), Operation::Alter))
         };
         self.users.iter().map(String::as_str).filter(is_administrator).collect()
     }

@@ -21,6 +21,7 @@ use self::{
     oauth::{Issuer, OauthSettings},
     plain::{FixedUsers, Passwords},
 };
+use crate::groups::DirectoryGroups;
 
 /// An upper bound on the memory of an exchange in which the client has sent `bytes`. The mechanisms take up to two thirds,
 /// and the rest is for the front end's buffers.
@@ -94,6 +95,13 @@ pub struct Authenticated {
     pub is_stored: bool,
     /// When the client's token expires, in milliseconds since the epoch.
     pub expires_ms: Option<i64>,
+    pub groups: DirectoryGroups,
+}
+
+impl Authenticated {
+    fn by_password(user: Arc<str>, is_stored: bool) -> Self {
+        Self { user, is_stored, expires_ms: None, groups: DirectoryGroups::default() }
+    }
 }
 
 /// The SASL message that the broker expects next.
@@ -109,17 +117,30 @@ pub enum Next {
 }
 
 impl Sasl {
+    /// The token issuer's keys may be kept in `key_directory`.
+    ///
     /// # Errors
     /// The JWKS file cannot be read.
-    pub fn start(settings: SaslSettings, runtime: &tokio::runtime::Handle) -> Result<Self, String> {
-        let issuer = settings.oauth.clone().map(|oauth| Issuer::start(oauth, runtime)).transpose()?;
+    pub fn start(
+        settings: SaslSettings,
+        key_directory: &std::path::Path,
+        runtime: &tokio::runtime::Handle,
+    ) -> Result<Self, String> {
+        let issuer =
+            settings.oauth.clone().map(|oauth| Issuer::start(oauth, key_directory, runtime)).transpose()?;
         Ok(Self { passwords: Passwords::new(), issuer, settings })
+    }
+
+    /// Set if OAUTHBEARER is enabled.
+    pub fn issuer(&self) -> Option<&Issuer> {
+        self.issuer.as_deref()
     }
 
     /// Processes one client message. Returns the server's reply and the next state.
     ///
     /// # Errors
-    /// The reason that authentication failed. It is meant only for the log, and contains no secrets.
+    /// The reason that authentication failed. It contains no secrets. For a password it is meant only for the log, because
+    /// it tells whether the user exists.
     pub async fn step(
         &self,
         access: &Access,
@@ -136,7 +157,7 @@ impl Sasl {
             }
             Expected::Proof(challenge) => {
                 let (response, user) = challenge.check(access, message)?;
-                (response, Next::Done(Authenticated { user, is_stored: true, expires_ms: None }))
+                (response, Next::Done(Authenticated::by_password(user, true)))
             }
             Expected::First(Mechanism::Plain) => (
                 String::new(),

@@ -1,11 +1,13 @@
 //! Authentication, authorization, quotas and the audit log.
 
+pub(crate) mod account;
 pub mod audit;
 pub(crate) mod author;
 pub mod authorization;
 pub(crate) mod byte_rate;
 pub(crate) mod caps;
 pub mod connections;
+pub(crate) mod directory_groups;
 pub mod keys;
 pub mod listener;
 pub mod metered;
@@ -26,6 +28,7 @@ use alluvium_protocol::{ErrorCode, Str};
 use alluvium_security::{
     authorizer,
     authorizer::{Authorizer, Decision, Requester},
+    groups::DirectoryGroups,
 };
 use replication::metadata::access::{
     Access,
@@ -38,6 +41,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(quotas::Quotas::new(broker.config.security.quota_burst));
     broker.set_state(connections::ByUser::default());
     broker.set_state(registry::Registry::new());
+    directory_groups::register(broker);
     keys::register(broker);
     trail::register(broker);
 }
@@ -51,19 +55,30 @@ pub(crate) struct AccessCheck<'a> {
     pub context: &'a Context,
     /// `None` if everything is allowed, because no authorizer is configured or the request comes from a broker.
     rules: Option<(&'a Authorizer, Arc<Access>)>,
+    groups: &'a DirectoryGroups,
     /// Number of authorization decisions passed to the audit log so far.
     logged: AtomicU64,
 }
 
 impl<'a> AccessCheck<'a> {
     pub(crate) fn new(broker: &'a Broker, context: &'a Context) -> Self {
-        let rules = match &broker.config.security.authorizer {
-            Some(authorizer) if !context.is_broker_request => {
-                Some((authorizer, Arc::clone(&broker.node.metadata().access)))
-            }
-            _ => None,
-        };
-        Self { broker, context, rules, logged: AtomicU64::new(0) }
+        let mut check =
+            Self { broker, context, rules: None, groups: DirectoryGroups::NONE, logged: AtomicU64::new(0) };
+        if let Some(authorizer) = &broker.config.security.authorizer
+            && !context.is_broker_request
+        {
+            let image = broker.node.metadata();
+            check.rules = Some((authorizer, Arc::clone(&image.access)));
+            check.groups = directory_groups::in_effect(&image, &context.groups);
+        }
+        check
+    }
+
+    /// Whether any ACL or setting lets the client do something. Visits all ACLs.
+    pub(crate) fn allows_anything(&self) -> bool {
+        self.rules
+            .as_ref()
+            .is_none_or(|(authorizer, access)| authorizer.allows_anything(&access.acls, self.requester()))
     }
 
     /// Whether ACLs apply to this client.
@@ -86,7 +101,11 @@ impl<'a> AccessCheck<'a> {
     }
 
     fn requester(&self) -> Requester<'_> {
-        Requester { principal: self.context.principal.as_str(), host: Some(self.context.peer.ip()) }
+        Requester {
+            principal: self.context.principal.as_str(),
+            groups: self.groups,
+            host: Some(self.context.peer.ip()),
+        }
     }
 
     /// `None` if ACLs do not apply to this client, which may then do anything.

@@ -7,12 +7,14 @@ pub(crate) mod trace;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use alluvium_protocol::Str;
-use alluvium_security::{Principal, StoredUser};
+use alluvium_security::{Principal, StoredUser, groups::DirectoryGroups};
 
 /// The header fields and connection details of a request.
 #[derive(Clone, Debug)]
 pub struct Context {
     pub principal: Principal,
+    /// The groups of the client's token. `directory_groups::in_effect` says whether they apply.
+    pub groups: DirectoryGroups,
     /// The client's user, if it authenticated with a stored credential.
     pub stored_user: Option<StoredUser>,
     /// The ID of the access key with which the request is signed.
@@ -60,6 +62,7 @@ impl Context {
     pub fn new(peer: SocketAddr, listener: usize) -> Self {
         Self {
             principal: Principal::anonymous(),
+            groups: DirectoryGroups::default(),
             api: "",
             version: i16::MAX,
             client_id: Str::default(),

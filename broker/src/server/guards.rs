@@ -39,7 +39,9 @@ impl PortSecurity {
             if security.is_open() {
                 return Ok(None);
             }
-            let sasl = security.sasl.clone().map(|sasl| Sasl::start(sasl, &admin.runtime)).transpose()?;
+            let keys = config.data_dir.join(log_store::data_directory::ISSUER_KEYS);
+            let sasl =
+                security.sasl.clone().map(|sasl| Sasl::start(sasl, &keys, &admin.runtime)).transpose()?;
             let runtime = auth_thread
                 .expect("the authentication thread runs if any listener is secured")
                 .runtime

@@ -70,6 +70,9 @@ pub const TIER: &str = "tier.version";
 /// Enables the topic setting `write.caching`, and the WAL record that marks a replica with unsynced batches.
 pub const WRITE_CACHING: &str = "write.caching.version";
 
+/// Makes the directory groups in tokens apply. An older version would ignore a group's deny ACL.
+pub const ACL_GROUPS: &str = "acl.groups.version";
+
 /// Enables the group setting [`PAUSED`], and the record of a group's withheld partitions.
 pub const PAUSES: &str = "pause.version";
 /// The group setting that lists a group's pauses. An older version would ignore it.
@@ -160,6 +163,11 @@ pub const FEATURES: &[Feature] = &[
         name: PAUSES,
         newest: 1,
         meaning: "1: paused groups and queues, and live seeks; set on first use",
+    },
+    Feature {
+        name: ACL_GROUPS,
+        newest: 1,
+        meaning: "1: ACLs for the groups in tokens; set once a node has the claim's name",
     },
 ];
 

@@ -62,7 +62,7 @@ pub(crate) fn administrator(settings: &Settings) -> Administrator {
         Some(credentials) => (!credentials.user.is_empty()).then(|| credentials.user.clone()),
         None => (!has_certificate).then(|| "ANONYMOUS".to_owned()),
     };
-    Administrator { user, host: None, client_id: settings.client_id.clone() }
+    Administrator { user, groups: Default::default(), host: None, client_id: settings.client_id.clone() }
 }
 
 pub(crate) fn entity(parts: &[EntityData]) -> Entity {

@@ -14,7 +14,7 @@ use crate::{
     output::{Column, Report},
 };
 
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 8] = [
     Column::left("SOURCE", "source"),
     Column::left("DESTINATION", "destination"),
     Column::left("KIND", "kind"),
@@ -22,6 +22,7 @@ const COLUMNS: [Column; 7] = [
     Column::left("VHOST", "vhost").optional(),
     Column::left("ROUTING-KEY", "routing_key").in_csv("routing_key"),
     Column::left("USERS", "users"),
+    Column::left("GROUPS", "groups").optional(),
 ];
 
 #[derive(Args)]
@@ -63,10 +64,13 @@ impl RoutesArgs {
             .with("user", self.of_user.as_ref())
             .with("kind", self.kind.as_ref())
             .with("suspended", Some(self.suspended));
-        Ok(api.call("routes", request).await?["routes"]
-            .as_array_mut()
-            .map(std::mem::take)
-            .unwrap_or_default())
+        let mut response = api.call("routes", request).await?;
+        let mut routes = response["routes"].as_array_mut().map(std::mem::take).unwrap_or_default();
+        // A null leaves the column out.
+        for route in routes.iter_mut().filter(|route| route["groups"].as_array().is_some_and(Vec::is_empty)) {
+            route["groups"].take();
+        }
+        Ok(routes)
     }
 }
 

@@ -4,9 +4,9 @@
 //! [ApiVersions] -> SaslHandshake v1 -> SaslAuthenticate, until the mechanism is done
 //!                  SaslHandshake v0 -> raw length-prefixed SASL messages
 //! ```
-//! Any other request closes the connection. Every authentication failure has the same message and is sent
+//! Any other request closes the connection. Every rejected password has the same message, which is sent
 //! `connection.failed.authentication.delay.ms` after the client's message arrived, so neither the text nor the
-//! timing reveals whether the user exists.
+//! timing reveals whether the user exists. For a token, the message has the reason.
 
 use std::{sync::Arc, time::Duration};
 
@@ -148,6 +148,7 @@ impl Authentication<'_> {
                     if before.is_none_or(|before| before.user == authenticated.user) =>
                 {
                     self.context.principal = Principal::user(&authenticated.user);
+                    self.context.groups = authenticated.groups.clone();
                     self.context.stored_user =
                         if authenticated.is_stored { credentials.user(&authenticated.user) } else { None };
                     audit::authenticated(self.broker, self.context, mechanism.name());
@@ -166,9 +167,11 @@ impl Authentication<'_> {
                 Err(reason) => reason,
             };
 
-            audit::rejected(self.broker, self.context, mechanism.name(), &reason);
+            if message != oauth::INQUIRY {
+                audit::rejected(self.broker, self.context, mechanism.name(), &reason);
+            }
             sleep_until(arrived + self.sasl.settings.failure_delay).await;
-            self.send_failure(header, mechanism, framing).await?;
+            self.send_failure(header, mechanism, framing, &reason).await?;
             return Err(Close::Credentials);
         }
     }
@@ -179,15 +182,18 @@ impl Authentication<'_> {
         mut header: Option<RequestHeader>,
         mechanism: Mechanism,
         framing: Framing,
+        reason: &str,
     ) -> Result<(), Close> {
-        if mechanism == Mechanism::OauthBearer {
+        let mut message =
+            format!("authentication failed: the credentials for {} are wrong", mechanism.name());
+        if let Some(issuer) = self.sasl.issuer().filter(|_| mechanism == Mechanism::OauthBearer) {
             // The client must acknowledge this error challenge before the server fails the exchange (RFC 7628, 3.2.3).
-            self.send_sasl_response(header, oauth::REJECTION.to_owned(), None).await?;
+            self.send_sasl_response(header, issuer.rejection(), None).await?;
             (header, _) = self.message(framing).await?;
+            message = format!("authentication failed: {reason}");
         }
 
         let Some(header) = header else { return Ok(()) };
-        let message = format!("authentication failed: the credentials for {} are wrong", mechanism.name());
         let response = SaslAuthenticateResponse {
             error_code: ErrorCode::SaslAuthenticationFailed.number(),
             error_message: Some(Str::from(message)),

@@ -1,22 +1,33 @@
 //! OAUTHBEARER (RFC 7628, KIP-768): the client sends a JWT, which must verify against one of the issuer's public keys.
 //!
-//! The keys come from a JWKS file or URL. They are reloaded periodically, and when a token has an unknown key ID. If a
-//! reload fails, the old keys stay in use. An unreachable issuer does not prevent the broker from starting.
+//! The keys come from a JWKS file or URL, which the issuer's discovery document may name. Both are reloaded periodically, and
+//! when a token has an unknown key ID. If a reload fails, the old ones stay in use. An unreachable issuer does not prevent
+//! the broker from starting.
 
+pub mod discovery;
+mod groups_claim;
+mod key_cache;
 mod keys;
 
-use std::{sync::Arc, time::Duration};
+use std::{io::ErrorKind, path::Path, sync::Arc, time::Duration};
 
 use alluvium_formats::text_input::decode_text;
 use arc_swap::ArcSwap;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use self::keys::{Key, header_of};
+use self::{
+    discovery::Endpoints,
+    key_cache::KeyCache,
+    keys::{Key, header_of},
+};
 use super::{AUTHZID_MISMATCH, Authenticated, gs2_header};
+use crate::groups::DirectoryGroups;
 
-/// The error challenge sent for a rejected token.
-pub const REJECTION: &str = r#"{"status":"invalid_token"}"#;
+/// A message without a token, which asks where to get one (RFC 7628, 4.3).
+pub const INQUIRY: &[u8] = b"n,,\x01auth=\x01\x01";
+/// How soon a failed reload is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between key reloads, however many tokens have unknown key IDs.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for downloading the keys.
@@ -25,7 +36,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The settings `sasl.oauthbearer.*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OauthSettings {
-    /// Where to load the issuer's public keys from (`sasl.oauthbearer.jwks.endpoint.url`).
+    /// Where to load the issuer's public keys from (`sasl.oauthbearer.jwks.endpoint.url`). If empty, the discovery
+    /// document of `issuer` says.
     pub url: String,
     /// How often to reload the keys (`sasl.oauthbearer.jwks.endpoint.refresh.ms`).
     pub refresh: Duration,
@@ -37,15 +49,39 @@ pub struct OauthSettings {
     pub user_claim: String,
     /// The tolerated clock skew (`sasl.oauthbearer.clock.skew.seconds`).
     pub skew_seconds: u64,
+    /// The claim that holds the directory groups (`sasl.oauthbearer.groups.claim.name`).
+    pub groups_claim: Option<String>,
+    pub sign_on: Option<SignOn>,
+}
+
+/// What the console and the command line need to sign a person in: the issuer, and the settings `oidc.*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SignOn {
+    pub issuer: String,
+    pub client_id: String,
+    /// Separated by spaces.
+    pub scopes: String,
+}
+
+impl SignOn {
+    /// Reads a broker's error challenge.
+    pub fn of_challenge(challenge: &[u8]) -> Option<Self> {
+        let challenge: Value = serde_json::from_slice(challenge).ok()?;
+        let text = |name: &str| challenge[name].as_str().map(str::to_owned);
+        Some(Self { issuer: text("issuer")?, client_id: text("client_id")?, scopes: text("scope")? })
+    }
 }
 
 /// (key ID, public key) pairs. For an unusable key, the `Err` says why it was rejected.
 type Keys = Vec<(Option<String>, Result<Key, String>)>;
 
 /// Verifies tokens against an issuer's cached public keys.
-pub(super) struct Issuer {
+pub struct Issuer {
     settings: OauthSettings,
     keys: ArcSwap<Keys>,
+    cache: Option<KeyCache>,
+    /// From the discovery document, or why it has never been read.
+    endpoints: ArcSwap<Result<Endpoints, String>>,
     /// When the issuer's keys were last loaded. This mutex is held during a reload, so that only one runs at a time.
     read_at: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -53,42 +89,119 @@ pub(super) struct Issuer {
 impl Issuer {
     pub(super) fn start(
         settings: OauthSettings,
+        cache_directory: &Path,
         runtime: &tokio::runtime::Handle,
     ) -> Result<Arc<Self>, String> {
-        let keys = if settings.url.starts_with("file:") { read(&settings.url)? } else { Vec::new() };
+        let cache = KeyCache::of(&settings, cache_directory);
+        let keys = if settings.url.starts_with("file:") {
+            parse(&read(&settings.url)?)?
+        } else {
+            cache.as_ref().and_then(|cache| parse(&cache.read()?).ok()).unwrap_or_default()
+        };
         let issuer = Arc::new(Self {
             settings,
             keys: ArcSwap::from_pointee(keys),
+            cache,
+            endpoints: ArcSwap::from_pointee(Err("the provider has not responded yet".to_owned())),
             read_at: tokio::sync::Mutex::default(),
         });
         let watched = Arc::clone(&issuer);
         runtime.spawn(async move {
             loop {
-                watched.refresh().await;
-                tokio::time::sleep(watched.settings.refresh.max(MIN_REFRESH_INTERVAL)).await;
+                let interval = watched.settings.refresh.max(MIN_REFRESH_INTERVAL);
+                let is_complete = watched.refresh().await;
+                tokio::time::sleep(if is_complete { interval } else { interval.min(RETRY_INTERVAL) }).await;
             }
         });
         Ok(issuer)
     }
 
-    async fn refresh(&self) {
+    pub fn sign_on(&self) -> Option<&SignOn> {
+        self.settings.sign_on.as_ref()
+    }
+
+    pub fn known_endpoints(&self) -> Option<Endpoints> {
+        self.endpoints.load().as_ref().clone().ok()
+    }
+
+    /// Asks the provider if it has never responded.
+    pub async fn endpoints(&self) -> Result<Endpoints, String> {
+        if self.endpoints.load().is_err() {
+            self.refresh().await;
+        }
+        self.endpoints.load().as_ref().clone()
+    }
+
+    /// The error challenge for a rejected token (RFC 7628, 3.2.2). With single sign-on, it says where to get one.
+    pub fn rejection(&self) -> String {
+        let mut challenge = json!({"status": "invalid_token"});
+        if let Some(SignOn { issuer, client_id, scopes }) = self.sign_on() {
+            challenge["openid-configuration"] = discovery::document_url(issuer).into();
+            challenge["scope"] = scopes.as_str().into();
+            challenge["issuer"] = issuer.as_str().into();
+            challenge["client_id"] = client_id.as_str().into();
+        }
+        challenge.to_string()
+    }
+
+    /// Returns false if a download has failed.
+    async fn refresh(&self) -> bool {
         let mut read_at = self.read_at.lock().await;
         if read_at.is_some_and(|at| at.elapsed() < MIN_REFRESH_INTERVAL) {
-            return;
+            return false;
         }
         // Set `read_at` before the reload as well as after it, so that reloads stay rate-limited even if this future is
         // cancelled.
         *read_at = Some(Instant::now());
-        let url = self.settings.url.clone();
-        match tokio::task::spawn_blocking(move || read(&url))
-            .await
-            .map_err(|error| error.to_string())
-            .flatten()
-        {
-            Ok(keys) => self.keys.store(Arc::new(keys)),
-            Err(reason) => tracing::warn!("failed to reload the JWKS; keeping the current keys: {reason}"),
-        }
+        let is_complete = if self.settings.url.is_empty() {
+            self.load_endpoints().await & self.load_keys().await
+        } else {
+            let (has_endpoints, has_keys) = tokio::join!(self.load_endpoints(), self.load_keys());
+            has_endpoints && has_keys
+        };
         *read_at = Some(Instant::now());
+        is_complete
+    }
+
+    async fn load_endpoints(&self) -> bool {
+        let is_needed = self.settings.url.is_empty() || self.settings.sign_on.is_some();
+        let Some(issuer) = self.settings.issuer.clone().filter(|_| is_needed) else { return true };
+
+        let loaded = blocking(move || discovery::fetch(&issuer, "", TIMEOUT)).await;
+        let is_loaded = loaded.is_ok();
+        if let Err(reason) = &loaded {
+            tracing::warn!("failed to load the identity provider's endpoints: {reason}");
+        }
+        if is_loaded || self.endpoints.load().is_err() {
+            self.endpoints.store(Arc::new(loaded));
+        }
+        is_loaded
+    }
+
+    async fn load_keys(&self) -> bool {
+        let configured = Some(self.settings.url.clone()).filter(|url| !url.is_empty());
+        let Some(url) = configured.or_else(|| self.known_endpoints()?.keys) else { return false };
+        let cache = self.cache.clone();
+        let loaded = blocking(move || {
+            let bytes = read(&url)?;
+            let keys = parse(&bytes)?;
+            Ok((keys, cache.map_or(Ok(()), |cache| cache.write(&bytes))))
+        });
+        match loaded.await {
+            Ok((keys, cached)) => {
+                self.keys.store(Arc::new(keys));
+                match cached {
+                    Err(error) if error.kind() == ErrorKind::NotFound => return false,
+                    Err(error) => tracing::warn!("failed to keep the JWKS for the next start: {error}"),
+                    Ok(()) => {}
+                }
+                true
+            }
+            Err(reason) => {
+                tracing::warn!("failed to reload the JWKS; keeping the current keys: {reason}");
+                false
+            }
+        }
     }
 
     /// Authenticates a client's OAUTHBEARER message.
@@ -100,6 +213,9 @@ impl Issuer {
         };
         if !self.keys.load().iter().any(|key| matches_key_id(&key)) {
             self.refresh().await;
+        }
+        if self.keys.load().is_empty() {
+            return Err("this broker could not load the issuer's keys yet: see its log".to_owned());
         }
         let mut claims = Err("the issuer has no key with the token's id".to_owned());
         for (_, key) in self.keys.load().iter().filter(matches_key_id) {
@@ -117,7 +233,11 @@ impl Issuer {
             return Err(AUTHZID_MISMATCH.to_owned());
         }
         let expires_ms = claims["exp"].as_f64().map(|seconds| (seconds * 1e3) as i64);
-        Ok(Authenticated { user: user.into(), is_stored: false, expires_ms })
+        let groups = match &self.settings.groups_claim {
+            Some(claim) => groups_claim::read(&claims, claim)?,
+            None => DirectoryGroups::default(),
+        };
+        Ok(Authenticated { user: user.into(), is_stored: false, expires_ms, groups })
     }
 
     fn check_claims(&self, claims: &Value, now_seconds: f64) -> Result<(), String> {
@@ -149,6 +269,12 @@ impl Issuer {
     }
 }
 
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+}
+
 /// Extracts the authorization ID, if any, and the bearer token.
 fn token(message: &str) -> Option<(Option<String>, &str)> {
     let (authzid, pairs) = gs2_header(message)?;
@@ -156,14 +282,20 @@ fn token(message: &str) -> Option<(Option<String>, &str)> {
     scheme.eq_ignore_ascii_case("bearer").then_some((authzid, token.trim()))
 }
 
-/// Loads the JWKS, skipping encryption keys.
-fn read(url: &str) -> Result<Keys, String> {
-    let failed = |reason: String| format!("sasl.oauthbearer.jwks.endpoint.url: {reason}");
-    let bytes = match url.strip_prefix("file://").or_else(|| url.strip_prefix("file:")) {
-        Some(path) => std::fs::read(path).map_err(|error| format!("{path}: {error}")),
-        None => download(url).map_err(|error| error.to_string()),
-    };
-    let text = bytes.and_then(|bytes| decode_text(&bytes)).map_err(failed)?;
+fn failed(reason: String) -> String {
+    format!("sasl.oauthbearer.jwks.endpoint.url: {reason}")
+}
+
+fn read(url: &str) -> Result<Vec<u8>, String> {
+    match url.strip_prefix("file://").or_else(|| url.strip_prefix("file:")) {
+        Some(path) => std::fs::read(path).map_err(|error| failed(format!("{path}: {error}"))),
+        None => download(url).map_err(|error| failed(error.to_string())),
+    }
+}
+
+/// Parses a JWKS, skipping encryption keys.
+fn parse(bytes: &[u8]) -> Result<Keys, String> {
+    let text = decode_text(bytes).map_err(failed)?;
     let set: Value = serde_json::from_str(&text)
         .map_err(|error| failed(alluvium_formats::records::json_errors::explain::<Value>(&text, &error)))?;
     let keys = set["keys"].as_array().into_iter().flatten().filter(|key| key["use"] != "enc");

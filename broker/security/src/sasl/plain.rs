@@ -101,7 +101,7 @@ impl Passwords {
         };
         let fixed = fixed.0.get(&*user);
         if fixed.is_some_and(|right| constant_time_eq(&right.0, &password)) {
-            return Ok(Authenticated { user, is_stored: false, expires_ms: None });
+            return Ok(Authenticated::by_password(user, false));
         }
         // Do the same work for an unknown user, so that timing does not reveal which users exist.
         let usual = access.users.get_min().map_or(Scram::Sha256, |((_, scram), _)| *scram);
@@ -122,7 +122,7 @@ impl Passwords {
             }
             self.verified().insert(Arc::clone(&user), mark);
         }
-        Ok(Authenticated { user, is_stored: true, expires_ms: None })
+        Ok(Authenticated::by_password(user, true))
     }
 }
 

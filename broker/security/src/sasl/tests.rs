@@ -23,6 +23,8 @@ proptest! {
         let point = BASE64_URL_SAFE_NO_PAD.encode([9; 32]);
         std::fs::write(&keys, format!(r#"{{"keys":[{{"kty":"OKP","crv":"Ed25519","x":"{point}"}}]}}"#)).unwrap();
         let oauth = OauthSettings {
+            groups_claim: None,
+            sign_on: None,
             url: format!("file:{}", keys.path().display()),
             refresh: Duration::from_secs(3600),
             audiences: Vec::new(),
@@ -38,7 +40,7 @@ proptest! {
             failure_delay: Duration::ZERO,
             frame_bytes: usize::MAX,
         };
-        let sasl = Sasl::start(settings, runtime.handle()).unwrap();
+        let sasl = Sasl::start(settings, std::path::Path::new(""), runtime.handle()).unwrap();
         let access = Access::default();
         let list = |item: &str| format!("[{}]", vec![item; count].join(","));
         let long = "=2Caaaaaaa".repeat(count);

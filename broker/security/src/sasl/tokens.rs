@@ -220,7 +220,8 @@ impl TokenSource for ClientCredentials {
     }
 }
 
-fn token_of(status: u16, body: &[u8], now_seconds: u64) -> Result<Token, String> {
+/// Reads a token endpoint's response.
+pub fn token_of(status: u16, body: &[u8], now_seconds: u64) -> Result<Token, String> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     if status != 200 {
         let error = ERRORS.iter().find(|error| body["error"] == **error);
@@ -242,7 +243,7 @@ fn token_of(status: u16, body: &[u8], now_seconds: u64) -> Result<Token, String>
 }
 
 /// The claim `exp`, if the token is a JWT.
-fn expiry_of(token: &str) -> Option<u64> {
+pub fn expiry_of(token: &str) -> Option<u64> {
     let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     serde_json::from_slice::<Value>(&claims).ok()?["exp"].as_u64()
 }

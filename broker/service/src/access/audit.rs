@@ -28,7 +28,8 @@ pub fn authenticated(broker: &Broker, context: &Context, mechanism: &str) {
     if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
         let principal = short(context.principal.as_str());
         let peer = context.peer;
-        tracing::info!(target: "audit", principal, %peer, mechanism, suppressed, "signed in");
+        let groups = (!context.groups.is_empty()).then(|| context.groups.to_string());
+        tracing::info!(target: "audit", principal, groups, %peer, mechanism, suppressed, "signed in");
     }
 }
 

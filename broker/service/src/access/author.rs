@@ -2,12 +2,13 @@
 
 pub(crate) mod portable;
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
-    Principal, StoredUser,
+    Principal,
     authorizer::{Decision, Requester},
+    groups::GROUP,
 };
 use replication::metadata::{
     access::acl::{Operation, ResourceType},
@@ -15,15 +16,33 @@ use replication::metadata::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::AccessCheck;
+use super::{AccessCheck, account::Account, directory_groups};
 use crate::{broker::Broker, context::Context, error::ServiceError, feature_levels};
 
-/// What identifies a client besides its user's name. It is stored with `postcard`, and so cannot change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A client's account and address. It is stored with `postcard`, and so cannot change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Login {
-    /// Set for a stored user, and tells it from a later one of the same name.
-    user_id: Option<u64>,
+    account: Account,
     host: IpAddr,
+}
+
+impl Login {
+    fn of(broker: &Broker, context: &Context) -> Self {
+        Self { account: storable(broker, Account::of(context)), host: context.peer.ip() }
+    }
+
+    /// For a client on whose behalf nothing is done later, so that only its user counts.
+    pub(crate) fn without_groups(self) -> Self {
+        match self.account {
+            Account::Member(_) => Self { account: Account::External, ..self },
+            Account::External | Account::Stored(_) => self,
+        }
+    }
+}
+
+fn storable(broker: &Broker, account: Account) -> Account {
+    let Account::Member(groups) = &account else { return account };
+    Account::with_groups(&directory_groups::to_store(broker, groups))
 }
 
 /// Stored like a `Login`.
@@ -68,9 +87,8 @@ impl Author {
 
     /// `None` if ACLs do not apply to the client.
     pub(crate) fn of(broker: &Broker, context: &Context) -> Option<Self> {
-        let login =
-            Login { user_id: context.stored_user.as_ref().map(|user| user.id), host: context.peer.ip() };
-        AccessCheck::new(broker, context).is_checked().then(|| Self::new(context.principal.name(), login))
+        let is_checked = AccessCheck::new(broker, context).is_checked();
+        is_checked.then(|| Self::new(context.principal.name(), Login::of(broker, context)))
     }
 
     /// Call this before an AMQP or SQS definition is stored. It gets no author while a node runs an older version.
@@ -85,29 +103,59 @@ impl Author {
         }
     }
 
-    /// The form in a group's settings: `HOST USER-ID IS-EXEMPT NAME`.
+    /// The form in a group's settings: `HOST ACCOUNT IS-EXEMPT NAME`.
     pub(crate) fn to_text(&self) -> String {
-        let id = self.login.user_id.map(|id| id.to_string()).unwrap_or_default();
-        format!("{} {id} {} {}", self.login.host, self.is_exempt, self.name)
+        format!("{} {} {} {}", self.login.host, self.login.account, self.is_exempt, self.name)
     }
 
     pub(crate) fn from_text(text: &str) -> Option<Self> {
         let (host, rest) = text.split_once(' ')?;
-        let (id, rest) = rest.split_once(' ')?;
+        let (account, rest) = rest.split_once(' ')?;
         let (is_exempt, name) = rest.split_once(' ')?;
-        let login = Login { user_id: id.parse().ok(), host: host.parse().ok()? };
+        let login = Login { account: Account::parse(account), host: host.parse().ok()? };
         Some(Self { is_exempt: is_exempt.parse().ok()?, ..Self::new(name, login) })
     }
 
     pub(crate) fn is_deleted(&self, broker: &Broker) -> bool {
-        let user = self.login.user_id.map(|id| StoredUser { name: self.name.as_str().into(), id });
+        let user = self.login.account.stored_user(&self.name);
         user.is_some_and(|user| user.is_deleted(&broker.node.metadata().access))
+    }
+
+    fn requester<'a>(&'a self, principal: &'a Principal) -> Requester<'a> {
+        Requester {
+            principal: principal.as_str(),
+            groups: self.login.account.groups(),
+            host: Some(self.login.host),
+        }
+    }
+
+    /// Those of the author's groups whose ACLs, or whose place in `super.users`, decide about these needs.
+    fn deciding_groups(&self, broker: &Broker, needs: &[Need]) -> Vec<String> {
+        let Some(authorizer) = &broker.config.security.authorizer else { return Vec::new() };
+        let image = broker.node.metadata();
+        let principal = Principal::user(&self.name);
+        let requester = self.requester(&principal);
+
+        let mut deciding: Vec<&str> =
+            authorizer.super_groups().filter(|group| requester.groups.contains(group)).collect();
+        for Need { operation, kind, name, .. } in needs {
+            if let Decision::By(acl) =
+                authorizer.decide(&image.access.acls, requester, *operation, (*kind, name))
+            {
+                deciding.push(&acl.principal);
+            }
+        }
+        deciding
+            .into_iter()
+            .filter_map(|principal| principal.strip_prefix(GROUP))
+            .map(str::to_owned)
+            .collect()
     }
 
     pub(crate) fn may_read_any_topic(&self, broker: &Broker) -> bool {
         let image = broker.node.metadata();
         let principal = Principal::user(&self.name);
-        let requester = Requester { principal: principal.as_str(), host: Some(self.login.host) };
+        let requester = self.requester(&principal);
         let authorizer = broker.config.security.authorizer.as_ref();
         authorizer.is_none_or(|authorizer| {
             authorizer.allows_on_any_topic(&image.access.acls, requester, Operation::Read)
@@ -123,7 +171,7 @@ impl Author {
 
         let image = broker.node.metadata();
         let principal = Principal::user(&self.name);
-        let requester = Requester { principal: principal.as_str(), host: Some(self.login.host) };
+        let requester = self.requester(&principal);
         for Need { operation, kind, name, is_waivable } in needs {
             let decision = authorizer.decide(&image.access.acls, requester, *operation, (*kind, name));
             let is_waived = *is_waivable && self.is_exempt && decision == Decision::NotAllowed;
@@ -147,6 +195,13 @@ pub(crate) fn suspension(broker: &Broker, authors: &[Author], needs: &[Need]) ->
     if denials.is_empty() { None } else { Some(denials.join("; ")) }
 }
 
+/// The directory groups on which a route depends, sorted.
+pub(crate) fn deciding_groups(broker: &Broker, authors: &[Author], needs: &[Need]) -> Vec<String> {
+    let groups: BTreeSet<_> =
+        authors.iter().flat_map(|author| author.deciding_groups(broker, needs)).collect();
+    groups.into_iter().collect()
+}
+
 impl AccessCheck<'_> {
     pub(crate) fn require_all(&self, needs: &[Need]) -> Result<(), ErrorCode> {
         for need in needs {
@@ -165,7 +220,9 @@ mod tests {
     proptest! {
         #[test]
         fn an_author_survives_its_text_form(name in "[ a-z0-9=,é]{0,12}", user_id: Option<u64>, host: IpAddr, is_exempt: bool) {
-            let author = Author { is_exempt, ..Author::new(&name, Login { user_id, host }) };
+            let groups = alluvium_security::groups::DirectoryGroups::new([&*name]);
+            let account = user_id.map_or(Account::with_groups(&groups), Account::Stored);
+            let author = Author { is_exempt, ..Author::new(&name, Login { account, host }) };
             prop_assert_eq!(Author::from_text(&author.to_text()), Some(author));
         }
     }

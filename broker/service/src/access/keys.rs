@@ -216,6 +216,7 @@ impl Claim<'_> {
         }
 
         caller.context.principal = Principal::user(&stored.name);
+        caller.context.groups = Default::default();
         caller.context.stored_user = Some(stored);
         caller.context.access_key = Some(self.id);
 

@@ -119,18 +119,22 @@ impl Authenticator {
             // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.
             Ok((_, Next::Done(known))) if known.is_stored || settings.mechanisms.contains(&mechanism) => {
                 context.principal = Principal::user(&known.user);
+                context.groups = known.groups;
                 context.stored_user = if known.is_stored { credentials.user(&known.user) } else { None };
                 Ok(known.expires_ms)
             }
             failed => {
-                audit::rejected(
-                    broker,
-                    context,
-                    mechanism.name(),
-                    failed.err().as_deref().unwrap_or("PLAIN is not enabled"),
-                );
+                let reason = failed.err().unwrap_or_else(|| "PLAIN is not enabled".to_owned());
+                audit::rejected(broker, context, mechanism.name(), &reason);
                 sleep_until(arrived + settings.failure_delay).await;
-                Err(ServiceError::new(ErrorCode::SaslAuthenticationFailed, "invalid credentials"))
+
+                // Unlike the reason for a password, that for a token does not tell whether a user exists.
+                let shown = if mechanism == Mechanism::OauthBearer {
+                    reason
+                } else {
+                    "invalid credentials".to_owned()
+                };
+                Err(ServiceError::new(ErrorCode::SaslAuthenticationFailed, shown))
             }
         }
     }

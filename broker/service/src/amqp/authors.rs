@@ -21,7 +21,7 @@ use super::{
     topology::{Binding, Destination, Key, Name, Queue, Topology},
 };
 use crate::{
-    access::author::{Author, Need, suspension},
+    access::author::{Author, Need, deciding_groups, suspension},
     broker::Broker,
     configs::dead_letter_route::DeadLetterRoute,
     queues::routes::{Route, RouteKind},
@@ -129,6 +129,7 @@ impl Hop {
             destination,
             routing_key: binding.map(|it| it.routing_key.clone()),
             users: authors.iter().map(|it| it.name.clone()).collect(),
+            groups: deciding_groups(broker, authors, &needs),
             suspension: suspension(broker, authors, &needs),
             needs,
             key: Some(Box::new(self)),

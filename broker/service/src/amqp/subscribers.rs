@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use alluvium_security::groups::GROUP;
 use replication::metadata::access::acl::{
     Acl, Acls, EVERY,
     Operation::{All, Create, Read},
@@ -66,7 +67,10 @@ fn private_queue<'a>(topology: &'a Topology, destination: &Destination) -> Optio
 fn is_named_reader(caller: &Caller, destination: &Destination) -> bool {
     let image = caller.broker.node.metadata();
     let acls = read_acls(&image.access.acls, Topic, &resource_of(destination));
-    acls.iter().any(|it| &*it.name != EVERY && &*it.principal == caller.context.principal.as_str())
+    let context = &caller.context;
+    let is_own =
+        |acl: &Acl| &*acl.principal == context.principal.as_str() || context.groups.contains(&acl.principal);
+    acls.iter().any(|acl| &*acl.name != EVERY && is_own(acl))
 }
 
 /// Whether the ACLs suggest that such a user consumes the queue. One who may read every topic also needs the queue's group, which
@@ -76,7 +80,10 @@ fn has_reader(broker: &Broker, queue: &Destination, is_wanted: impl Fn(&str) -> 
     let name = resource_of(queue);
     let on_topic = read_acls(&image.access.acls, Topic, &name);
     let on_group = read_acls(&image.access.acls, Group, &name);
-    let is_for = |acl: &Acl| acl.principal.strip_prefix("User:").is_some_and(&is_wanted);
+    // A directory group may have any user.
+    let is_for = |acl: &Acl| {
+        acl.principal.starts_with(GROUP) || acl.principal.strip_prefix("User:").is_some_and(&is_wanted)
+    };
     let is_for_all = |acl: &Acl| acl.principal.strip_prefix("User:") == Some(EVERY);
     let is_worker = |topic: &Acl, group: &Acl| {
         is_for(group)

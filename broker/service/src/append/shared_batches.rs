@@ -15,7 +15,7 @@ use std::{
 
 use alluvium_formats::records::{json::ProducedRecord, pack};
 use alluvium_protocol::ErrorCode;
-use alluvium_security::Principal;
+use alluvium_security::{Principal, groups::DirectoryGroups};
 use consumer_groups::assigned::PartitionId;
 use futures_util::{FutureExt, future::join_all};
 use replication::metadata::TopicInfo;
@@ -43,6 +43,8 @@ const MAX_WAIT: Duration = Duration::from_millis(2);
 struct Source {
     partition: PartitionId,
     principal: Principal,
+    /// Two tokens of one user may have different groups.
+    groups: DirectoryGroups,
     address: IpAddr,
     /// Waking a request on another thread would cost a system call.
     thread: ThreadId,
@@ -95,6 +97,7 @@ pub(super) async fn try_append(
     let source = Source {
         partition: PartitionId::new(topic.id(), index),
         principal: context.principal.clone(),
+        groups: context.groups.clone(),
         address: context.peer.ip(),
         thread: std::thread::current().id(),
     };

@@ -139,7 +139,7 @@ fn encode(value: &impl Serialize) -> Result<Bytes, ServiceError> {
 
 impl Stored {
     fn encode(&self) -> Result<Bytes, ServiceError> {
-        match self.login {
+        match &self.login {
             Some(login) => encode(&(self, self.page_count, login)),
             None if self.page_count == 0 => encode(self),
             None => encode(&(self, self.page_count)),
@@ -347,7 +347,10 @@ impl Record {
 
     /// The user of the last connection. A client ID cannot contain a NUL.
     fn author(&self) -> Option<Author> {
-        Some(Author::new(str::from_utf8(&self.key).ok()?.rsplit_once('\0')?.0, self.stored.as_ref()?.login?))
+        Some(Author::new(
+            str::from_utf8(&self.key).ok()?.rsplit_once('\0')?.0,
+            self.stored.as_ref()?.login.clone()?,
+        ))
     }
 
     /// Whether the session belongs to a user who was deleted, and whose name another one may have now.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{api::routed::share_offsets, owner::owners};
 use crate::{
-    access::author::Need,
+    access::author::{Need, deciding_groups},
     broker::Broker,
     caller::Caller,
     configs::{
@@ -60,6 +60,8 @@ pub struct Route {
     pub destination: String,
     pub routing_key: Option<String>,
     pub users: Vec<String>,
+    /// The directory groups whose permissions the users rely on.
+    pub groups: Vec<String>,
     /// Why it forwards nothing.
     pub suspension: Option<String>,
     pub(crate) needs: Vec<Need>,
@@ -147,6 +149,7 @@ fn of_dead_letters(broker: &Broker, group: &str, topic: Option<&str>) -> Option<
         queue: Some(group.to_owned()),
         source: topic.unwrap_or_default().to_owned(),
         suspension: route.suspension(broker),
+        groups: deciding_groups(broker, &route.authors, &route.needs),
         destination: route.destination,
         routing_key: None,
         users: route.authors.into_iter().map(|it| it.name).collect(),

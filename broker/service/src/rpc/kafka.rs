@@ -4,16 +4,16 @@
 use std::{net::SocketAddr, time::Duration};
 
 use alluvium_protocol::{Request, Str, apis::APIS, decode_response, encode_request};
-use alluvium_security::{Principal, StoredUser};
+use alluvium_security::Principal;
 use bytes::Bytes;
 use replication::ReplicationError;
 
 use super::routing::REQUEST_TIMEOUT;
-use crate::{broker::Broker, context::Context};
+use crate::{access::account::Account, broker::Broker, context::Context};
 
 /// The client id of a broker's own requests.
 const BROKER: &str = "broker";
-/// The client ID prefix of a request forwarded on behalf of a client: `for ADDRESS USER-ID USER`.
+/// The client ID prefix of a request forwarded on behalf of a client: `for ADDRESS ACCOUNT USER`.
 const FORWARDED_PREFIX: &str = "for ";
 /// The length that precedes a Kafka request or response.
 const SIZE_PREFIX_BYTES: usize = 4;
@@ -27,9 +27,15 @@ pub(crate) fn context_of(client_id: &str) -> Option<Context> {
     }
 
     let client = client_id.strip_prefix(FORWARDED_PREFIX)?;
-    let [peer, id, name] = client.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
-    let stored_user = id.parse().ok().map(|id| StoredUser { name: name.into(), id });
-    Some(Context { peer: peer.parse().ok()?, principal: Principal::user(name), stored_user, ..context })
+    let [peer, account, name] = client.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
+    let account = Account::parse(account);
+    Some(Context {
+        peer: peer.parse().ok()?,
+        principal: Principal::user(name),
+        groups: account.groups().clone(),
+        stored_user: account.stored_user(name),
+        ..context
+    })
 }
 
 /// Forwards a client's request to the controller, under the client's identity.
@@ -49,9 +55,9 @@ pub(crate) fn client_id_for(context: &Context) -> Result<Str, ReplicationError> 
         return Ok(Str::from_static(BROKER));
     }
 
-    let id = context.stored_user.as_ref().map(|user| user.id.to_string()).unwrap_or_default();
+    let account = Account::of(context);
     let client_id =
-        Str::from(format!("{FORWARDED_PREFIX}{} {id} {}", context.peer, context.principal.name()));
+        Str::from(format!("{FORWARDED_PREFIX}{} {account} {}", context.peer, context.principal.name()));
 
     // The request header stores the client ID's length as an i16.
     i16::try_from(client_id.len()).map_err(|_| ReplicationError::NotLeader)?;

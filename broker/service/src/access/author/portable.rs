@@ -5,11 +5,11 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use alluvium_security::{Principal, StoredUser};
+use alluvium_security::{Principal, StoredUser, groups::DirectoryGroups};
 use serde::{Deserialize, Serialize};
 
-use super::{Author, Login};
-use crate::{broker::Broker, context::Context};
+use super::{Author, Login, storable};
+use crate::{access::account::Account, broker::Broker, context::Context};
 
 /// IDs are random, so an author with this one counts as deleted, and its routes are suspended.
 const NO_USER_ID: u64 = 0;
@@ -18,14 +18,16 @@ const NO_USER_ID: u64 = 0;
 pub(crate) struct PortableAuthor {
     name: String,
     host: IpAddr,
-    account: Account,
+    account: Kind,
+    #[serde(default)]
+    groups: DirectoryGroups,
     is_exempt: bool,
     is_subscriber: bool,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Account {
+enum Kind {
     /// The cluster does not store the user, who has a certificate, a token or no credentials.
     External,
     Stored,
@@ -34,23 +36,23 @@ enum Account {
 
 impl PortableAuthor {
     pub(crate) fn of(broker: &Broker, author: &Author) -> Self {
-        let account = match author.login.user_id {
-            None => Account::External,
-            Some(_) if author.is_deleted(broker) => Account::Deleted,
-            Some(_) => Account::Stored,
+        let account = match author.login.account {
+            Account::External | Account::Member(_) => Kind::External,
+            Account::Stored(_) if author.is_deleted(broker) => Kind::Deleted,
+            Account::Stored(_) => Kind::Stored,
         };
         Self {
             name: author.name.clone(),
             host: author.login.host,
             account,
+            groups: author.login.account.groups().clone(),
             is_exempt: author.is_exempt,
             is_subscriber: author.is_subscriber,
         }
     }
 
     pub(crate) fn of_client(broker: &Broker, client: &Context) -> Self {
-        let user_id = client.stored_user.as_ref().map(|user| user.id);
-        Self::of(broker, &Author::new(client.principal.name(), Login { user_id, host: client.peer.ip() }))
+        Self::of(broker, &Author::new(client.principal.name(), Login::of(broker, client)))
     }
 }
 
@@ -67,7 +69,8 @@ impl<'a> LocalUsers<'a> {
     }
 
     pub(crate) fn author(&mut self, other: &PortableAuthor) -> Author {
-        let login = Login { user_id: self.id_of(other), host: other.host };
+        let account = self.id_of(other).map_or_else(|| Account::with_groups(&other.groups), Account::Stored);
+        let login = Login { account: storable(self.broker, account), host: other.host };
         Author {
             name: other.name.clone(),
             login,
@@ -83,6 +86,7 @@ impl<'a> LocalUsers<'a> {
     pub(crate) fn client(&mut self, other: &PortableAuthor) -> Context {
         Context {
             principal: Principal::user(&other.name),
+            groups: other.groups.clone(),
             stored_user: self.id_of(other).map(|id| StoredUser { name: other.name.as_str().into(), id }),
             ..Context::new(SocketAddr::new(other.host, 0), 0)
         }
@@ -90,9 +94,9 @@ impl<'a> LocalUsers<'a> {
 
     fn id_of(&mut self, other: &PortableAuthor) -> Option<u64> {
         match other.account {
-            Account::External => None,
-            Account::Deleted => Some(NO_USER_ID),
-            Account::Stored => {
+            Kind::External => None,
+            Kind::Deleted => Some(NO_USER_ID),
+            Kind::Stored => {
                 let local =
                     StoredUser::find(&self.broker.node.metadata().access, &other.name.as_str().into());
                 if local.is_none() && self.broker.config.security.authorizer.is_some() {

@@ -15,7 +15,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{Eviction, Exchanges, Feed, Publisher, feed::Subscriber};
 use crate::{
-    access::{author::Author, byte_rate},
+    access::{
+        author::{Author, Login},
+        byte_rate,
+    },
     broker::Broker,
     caller::Caller,
     error::ServiceError,
@@ -147,7 +150,9 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             let feed = Feed::open(caller, &registration, subscriber, topic, &record).await?;
             let (position, pages) = feed.to_stored();
             let exchanges = resumed.clone().unwrap_or_default();
-            let login = Author::of(broker, &caller.context).map(|it| it.login);
+            let login = Author::of(broker, &caller.context).map(|author| author.login);
+            // Only a will needs the groups, which would otherwise enlarge each write of the session.
+            let login = if will.is_some() { login } else { login.map(Login::without_groups) };
             let next =
                 Stored { owner, login, expiry, will: will.clone(), position, exchanges, ..Stored::default() };
             let confirmed = Instant::now();
@@ -230,8 +235,13 @@ impl Session {
                 feed.growth.note_stored();
                 return Ok(());
             }
-            let next =
-                Stored { position, exchanges: exchanges.clone(), will: stored.will.clone(), ..*stored };
+            let next = Stored {
+                position,
+                exchanges: exchanges.clone(),
+                will: stored.will.clone(),
+                login: stored.login.clone(),
+                ..*stored
+            };
             if self.record.store(&self.broker, next, pages).await? {
                 self.confirmed = begun;
                 feed.growth.note_stored();
@@ -251,6 +261,7 @@ impl Session {
                 let will = if keeps_will { stored.will.clone() } else { None };
                 let expiry = self.expiry.min(broker.config.mqtt.max_session_expiry);
                 let next = Stored {
+                    login: stored.login.clone(),
                     position: position.clone(),
                     exchanges: exchanges.clone(),
                     will,

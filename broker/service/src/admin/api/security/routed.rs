@@ -1,10 +1,9 @@
 //! Security administration for a `Caller`, one change at a time.
 
-use std::net::IpAddr;
-
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
     authorizer::Requester,
+    groups::DirectoryGroups,
     lockout::{Administrator, Change, Rules},
     sasl::scram::{self, ITERATIONS},
 };
@@ -15,7 +14,7 @@ use replication::metadata::access::{
 
 use super::{AclBinding, AclFilter, CredentialDeletion, CredentialUpsertion, QuotaAlteration};
 use crate::{
-    access::{AccessCheck, CLUSTER, Resource},
+    access::{AccessCheck, CLUSTER, Resource, directory_groups},
     caller::{Caller, only},
     error::ServiceError,
     items::with_api,
@@ -90,12 +89,11 @@ pub async fn delete_acl(caller: &Caller, acl: &Acl) -> Result<bool, ServiceError
     with_api(caller, "DeleteAcls", 3).run(operation).await
 }
 
-/// Returns whether this broker would allow an operation to `principal`, and the rule that decides. Requires DESCRIBE on
+/// Returns whether this broker would allow an operation to `requester`, and the rule that decides. Requires DESCRIBE on
 /// the cluster.
 pub fn check(
     caller: &Caller,
-    principal: &str,
-    host: Option<IpAddr>,
+    requester: Requester<'_>,
     operation: Operation,
     resource: Resource<'_>,
 ) -> Result<(bool, String), ServiceError> {
@@ -104,8 +102,18 @@ pub fn check(
         return Ok((true, "ACLs are not enabled".to_owned()));
     };
     let image = caller.broker.node.metadata();
-    let decision = authorizer.decide(&image.access.acls, Requester { principal, host }, operation, resource);
+    let decision = authorizer.decide(&image.access.acls, requester, operation, resource);
     Ok((decision.allows(), decision.to_string()))
+}
+
+/// The groups of the caller's token, if they apply.
+pub fn own_groups(caller: &Caller) -> DirectoryGroups {
+    directory_groups::in_effect(&caller.broker.node.metadata(), &caller.context.groups).clone()
+}
+
+/// Whether the caller is allowed anything at all.
+pub fn has_permissions(caller: &Caller) -> bool {
+    AccessCheck::new(&caller.broker, &caller.context).allows_anything()
 }
 
 pub async fn alter_quotas(caller: &Caller, alteration: QuotaAlteration) -> Result<(), ServiceError> {
@@ -145,6 +153,7 @@ fn lockouts(caller: &Caller, changes: &[Change]) -> Vec<String> {
 
     let administrator = Administrator {
         user: Some(caller.context.principal.name().to_owned()),
+        groups: own_groups(caller),
         host: Some(caller.context.peer.ip()),
         client_id: caller.context.client_id.to_string(),
     };

@@ -1,0 +1,78 @@
+//! The endpoint that tells the console where people sign in. It needs no authentication.
+
+use std::sync::Arc;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::sasl::oauth::{SignOn, discovery::origin_of};
+use alluvium_service::{access::listener::Authenticator, error::ServiceError};
+use axum::{Json, extract::Request};
+use serde::Serialize;
+
+use super::Reply;
+use crate::openapi::routes;
+
+pub(crate) const PATH: &str = "/v1/login";
+
+routes! {
+    get "/v1/login" => describe_login,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Login {
+    issuer: String,
+    /// Of a public client, which has no secret.
+    client_id: String,
+    /// Separated by spaces.
+    scopes: String,
+    authorization_endpoint: Option<String>,
+    token_endpoint: String,
+    device_authorization_endpoint: Option<String>,
+    revocation_endpoint: Option<String>,
+    end_session_endpoint: Option<String>,
+}
+
+/// Show the identity provider at which people sign in. This needs no credentials
+#[cfg_attr(test, utoipa::path(get, path = "/v1/login", security(()), responses((status = 200, body = Login), (status = "default", body = crate::Failure))))]
+async fn describe_login(request: Request) -> Reply<Login> {
+    let authenticator = request.extensions().get::<Arc<Authenticator>>().cloned();
+    let Some(issuer) = authenticator.as_ref().and_then(|authenticator| authenticator.sasl.as_ref()?.issuer())
+    else {
+        return Err(not_configured().into());
+    };
+    let SignOn { issuer: url, client_id, scopes } = issuer.sign_on().ok_or_else(not_configured)?.clone();
+
+    let unavailable = |reason| ServiceError::new(ErrorCode::BrokerNotAvailable, reason);
+    let endpoints = issuer.endpoints().await.map_err(unavailable)?;
+    Ok(Json(Login {
+        issuer: url,
+        client_id,
+        scopes,
+        authorization_endpoint: endpoints.authorization,
+        token_endpoint: endpoints.token,
+        device_authorization_endpoint: endpoints.device_authorization,
+        revocation_endpoint: endpoints.revocation,
+        end_session_endpoint: endpoints.end_session,
+    }))
+}
+
+fn not_configured() -> ServiceError {
+    ServiceError::new(ErrorCode::ResourceNotFound, "this port has no single sign-on: see oidc.client.id")
+}
+
+/// The origins from which the console gets its tokens, each after a space.
+pub(crate) fn provider_origins(authenticator: Option<&Arc<Authenticator>>) -> String {
+    let issuer = authenticator.and_then(|authenticator| authenticator.sasl.as_ref()?.issuer());
+    let Some((issuer, sign_on)) = issuer.and_then(|issuer| Some((issuer, issuer.sign_on()?))) else {
+        return String::new();
+    };
+
+    let mut urls = vec![sign_on.issuer.clone()];
+    if let Some(endpoints) = issuer.known_endpoints() {
+        urls.push(endpoints.token);
+        urls.extend(endpoints.revocation);
+    }
+    let mut origins: Vec<_> = urls.iter().filter_map(|url| origin_of(url)).collect();
+    origins.dedup();
+    origins.iter().map(|origin| format!(" {origin}")).collect()
+}
