@@ -272,7 +272,7 @@ const PRINT_ROWS: [(&str, &str); 40] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 80] = [
+const PRINT_OTHERWISE: [&str; 83] = [
     "topic copy",
     "topic undelete",
     "cluster export",
@@ -332,6 +332,9 @@ const PRINT_OTHERWISE: [&str; 80] = [
     "profile show",
     "profile set",
     "profile delete",
+    "login",
+    "logout",
+    "whoami",
     "client list",
     "client close",
     "queue routes",

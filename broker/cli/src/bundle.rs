@@ -105,7 +105,9 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
         }
     }
     for (name, line) in COMMANDS {
-        parts.push(Part { name: name.to_owned(), content: output_of(line, &context.settings) });
+        // A part that needs the token reports that it is missing.
+        let token = context.settings.current_token().await.unwrap_or_default();
+        parts.push(Part { name: name.to_owned(), content: output_of(line, &context.settings, token) });
     }
     for address in &arguments.admin {
         for path in PATHS {
@@ -169,7 +171,7 @@ fn without_passwords(journal: &[u8]) -> Vec<u8> {
 }
 
 /// Runs an `alluvium` subcommand and returns its standard output.
-fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
+fn output_of(line: &str, settings: &Settings, token: Option<String>) -> Result<Vec<u8>, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new(program);
     command.args(line.split(' '));
@@ -183,6 +185,7 @@ fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
         command.envs(
             settings.security_variables.iter().map(|(name, value)| (name, OsStr::from_bytes(&value.0))),
         );
+        command.envs(token.map(|token| (alluvium_config::TOKEN.variable, token)));
     }
     let ran = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
     if ran.stdout.is_empty() {

@@ -122,7 +122,9 @@ fn describe(mismatch: &Mismatch, failure: Failure) -> Failure {
         Mismatch::NeedsSasl { mechanisms } => {
             let message =
                 format!("{address} requires SASL authentication ({}), and closed the connection", mechanisms.join(", "));
-            failure.with_message(message).hint(format!("{}; {SAVE}", credential_flags(mechanisms)))
+            let has_tokens = mechanisms.iter().any(|mechanism| mechanism == "OAUTHBEARER");
+            let login = if has_tokens { "; with single sign-on, run `alluvium login`" } else { "" };
+            failure.with_message(message).hint(format!("{}; {SAVE}{login}", credential_flags(mechanisms)))
         }
     }
 }

@@ -45,7 +45,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-#[derive(Args, Clone)]
+#[derive(Args, Clone, Default)]
 pub(super) struct UrlArgs {
     /// The brokers' HTTP addresses [default: go through the Kafka port]
     #[arg(long, value_name = "URL,..", value_delimiter = ',')]
@@ -156,7 +156,6 @@ pub(super) struct Api {
     /// Open connections to that URL.
     idle: RefCell<Vec<Link>>,
     tls: Option<Arc<rustls::ClientConfig>>,
-    authorization: Option<String>,
     has_warned_of_password: Cell<bool>,
     /// How long a request is retried.
     timeout: Duration,
@@ -197,12 +196,6 @@ impl Api {
     }
 
     fn new(settings: &Settings, urls: Vec<Uri>, discovered: Option<Instant>) -> Result<Self, Failure> {
-        let authorization = settings.credentials.as_ref().map(|credentials| {
-            match (&*credentials.user, String::from_utf8_lossy(&credentials.secret.0)) {
-                ("", token) => format!("Bearer {token}"),
-                (user, password) => format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))),
-            }
-        });
         let tls = settings.tls.as_ref().map(tls::ClientTls::load).transpose();
 
         // Only the first relay is known to be reachable from here.
@@ -216,7 +209,6 @@ impl Api {
             discovered: discovered.map(Cell::new),
             idle: RefCell::default(),
             tls: tls.map_err(|cause| Failure::usage("-X", cause))?,
-            authorization,
             has_warned_of_password: Cell::new(false),
             timeout: Duration::from_millis(settings.timeout_ms),
         })
@@ -224,7 +216,7 @@ impl Api {
 
     /// Whether requests carry the password or token over HTTP, without TLS.
     pub(super) fn exposes_password(&self) -> bool {
-        self.authorization.is_some() && self.tls.is_none() && !relay::is_relay(&self.urls.borrow()[0])
+        self.settings.credentials.is_some() && self.tls.is_none() && !relay::is_relay(&self.urls.borrow()[0])
     }
 
     /// Sends a request, and fails unless it succeeds. `item` names what it concerns.
@@ -320,7 +312,9 @@ impl Api {
         connected.set(Some(Instant::now()));
 
         let RawResponse { status, body } = match &mut link {
-            Link::Http(connection) => self.exchange(connection, url, request).await?,
+            Link::Http(connection) => {
+                self.exchange(connection, url, request, self.authorization().await?).await?
+            }
             Link::Kafka(connection) => relay::exchange(connection, request).await?,
         };
         if self.is_current(url) {
@@ -335,18 +329,35 @@ impl Api {
         }
     }
 
+    /// The value of the header `Authorization`.
+    async fn authorization(&self) -> Result<Option<String>, AttemptError> {
+        let token = self
+            .settings
+            .current_token()
+            .await
+            .map_err(|failure| AttemptError::Rejected(Box::new(failure)))?;
+        if let Some(token) = token {
+            return Ok(Some(format!("Bearer {token}")));
+        }
+
+        let Some(credentials) = &self.settings.credentials else { return Ok(None) };
+        let pair = [credentials.user.as_bytes(), b":", &credentials.secret.0].concat();
+        Ok(Some(format!("Basic {}", BASE64_STANDARD.encode(pair))))
+    }
+
     async fn exchange(
         &self,
         connection: &mut SendRequest<Full<Bytes>>,
         url: &Uri,
         request: &Request,
+        authorization: Option<String>,
     ) -> Result<RawResponse, String> {
         let mut head = hyper::Request::builder()
             .method(&request.method)
             .uri(format!("{}/{}", url.path().trim_end_matches('/'), request.path))
             .header(header::HOST, url.authority().map_or("", |it| it.as_str()))
             .header("idempotency-key", &request.idempotency_key);
-        if let Some(authorization) = &self.authorization {
+        if let Some(authorization) = authorization {
             head = head.header(header::AUTHORIZATION, authorization);
         }
         let sent = head.body(Full::new(request.body.clone())).map_err(|it| it.to_string())?;

@@ -32,6 +32,7 @@ mod group;
 mod hazards;
 mod http;
 mod job;
+mod login;
 mod mirror;
 mod notice;
 mod output;
@@ -91,7 +92,7 @@ struct Arguments {
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 malformed command line or input, 3 no such topic or group, 4 no broker responded \
  in time, 5 access denied, 6 unhealthy or over a threshold, 7 no record matches, 130 interrupted.\nLong options can also be set as \
  environment variables, such as ALLUVIUM_BROKERS for --brokers, except for --port, partition lists, KEY=VALUE \
- pairs, record filters, and the options of `mirror`, `restore` and `generate` whose names other commands use differently. Each server setting has its own variable.";
+ pairs, record filters, and the options of `login`, `mirror`, `restore` and `generate` whose names other commands use differently. Each server setting has its own variable.";
 
 #[derive(Subcommand)]
 enum Command {
@@ -146,6 +147,10 @@ enum Command {
     Quota(quota::QuotaCommand),
     #[command(subcommand)]
     Profile(profile::ProfileCommand),
+    Login(login::LoginArgs),
+    /// Delete a profile's tokens, and revoke them at the identity provider
+    Logout,
+    Whoami(login::WhoamiArgs),
     /// Benchmark any Kafka-compatible broker
     #[command(subcommand)]
     Bench(bench::BenchCommand),
@@ -172,13 +177,15 @@ enum Command {
 }
 
 impl Command {
-    /// Whether the command works without a cluster's address and credentials.
+    /// Whether the command works without a cluster's credentials. One that needs the address gathers it itself.
     fn is_local(&self) -> bool {
         matches!(
             self,
             Self::Server(_)
                 | Self::Demo(_)
                 | Self::Profile(_)
+                | Self::Login(_)
+                | Self::Logout
                 | Self::Dump(_)
                 | Self::Doctor(_)
                 | Self::Recover(_)
@@ -211,7 +218,7 @@ fn command_line() -> clap::Command {
 /// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
 /// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
 /// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
-const WITHOUT_VARIABLE: [(&str, &str); 19] = [
+const WITHOUT_VARIABLE: [(&str, &str); 20] = [
     ("ca", "DIR"),
     ("fallback", "KEY=VALUE"),
     ("set", "KEY=VALUE"),
@@ -221,6 +228,7 @@ const WITHOUT_VARIABLE: [(&str, &str); 19] = [
     ("from", "HOST:PORT,.."),
     ("from", "BUCKET"),
     ("node-id", "N"),
+    ("oidc-client-id", "CLIENT"),
     ("source-config", "PROPERTIES"),
     ("to", "HOST:PORT,.."),
     ("topics", "REGEX,.."),
@@ -377,6 +385,9 @@ async fn dispatch(context: &Context, flags: &GlobalArgs, command: Command) -> Ex
         Command::Profile(command) => {
             (command.name(), interruptible(profile::run(context, flags, command)).await)
         }
+        Command::Login(arguments) => ("login", interruptible(login::login(context, flags, arguments)).await),
+        Command::Logout => ("logout", interruptible(login::logout(context, flags)).await),
+        Command::Whoami(arguments) => ("whoami", interruptible(login::whoami(context, arguments)).await),
         Command::Bench(command) => (command.name(), bench::run(context, command).await),
         Command::Dump(command) => (command.name(), dump::run(context, command)),
         Command::Doctor(arguments) => ("doctor", doctor::run(context, &arguments).await),
@@ -469,6 +480,9 @@ mod tests {
                 "acl",
                 "quota",
                 "profile",
+                "login",
+                "logout",
+                "whoami",
                 "bench",
                 "dump",
                 "doctor",

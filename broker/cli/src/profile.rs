@@ -1,6 +1,7 @@
 //! `alluvium profile`: named sets of client settings, one for each cluster. No command here prints a secret or
 //! connects to a broker.
 
+pub(crate) mod for_login;
 pub(crate) mod store;
 
 use alluvium_client::failure::{Exit, Failure};
@@ -325,6 +326,7 @@ async fn delete(
             store.selected.take_if(|selected| *selected == name);
             Ok(())
         })?;
+        crate::login::store::remove(&process_env, name)?;
     }
 
     let mut report = Report::new(title, &[Column::left("NAME", "name"), Column::left("RESULT", "result")]);

@@ -16,7 +16,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use alluvium_client::{failure::Failure, sasl::Credentials};
+use alluvium_client::{
+    failure::{Exit, Failure},
+    sasl::Credentials,
+};
 use alluvium_config::{
     BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD,
     SECURITY, TIMEOUT, TOKEN, USER, client_text, toml_error,
@@ -32,7 +35,7 @@ use replication::metadata::access::{Scram, Secret};
 use self::sources::Sources;
 pub(crate) use self::{
     layer::{Layer, SECURITY_KEYS, is_secret},
-    sources::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, PROFILE_VARIABLE, ProfileUse},
+    sources::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, PROFILE_VARIABLE, ProfileUse, are_among},
 };
 use crate::{
     notice::warn,
@@ -136,6 +139,36 @@ impl Settings {
         Ok(settings)
     }
 
+    /// Like `gather`, for a connection that does not authenticate.
+    pub(crate) fn gather_anonymous(
+        flags: &GlobalArgs,
+        env: &dyn Fn(&str) -> Option<String>,
+        files: &[PathBuf],
+    ) -> Result<Self, Failure> {
+        let Sources { mut layers, profile, .. } = Sources::gather(flags, env, files)?;
+        for layer in &mut layers {
+            layer.remove(&[&USER, &PASSWORD, &TOKEN, &MECHANISM]);
+            if let Some(given) = layer.get(&SECURITY).cloned() {
+                layer.set(&SECURITY, given.origin, given.value.to_ascii_uppercase().replace("SASL_", ""));
+            }
+        }
+        Ok(Self { profile, ..Self::of(&layers)? })
+    }
+
+    /// The token to authenticate with now, if the mechanism is OAUTHBEARER.
+    pub(crate) async fn current_token(&self) -> Result<Option<String>, Failure> {
+        let token = match &self.credentials {
+            Some(Credentials { tokens: Some(tokens), .. }) => {
+                let unavailable =
+                    |reason| Failure::local(Exit::Denied, "SASL_AUTHENTICATION_FAILED", "token", reason);
+                tokens.current().await.map_err(unavailable)?
+            }
+            Some(Credentials { mechanism: Mechanism::OauthBearer, secret, .. }) => secret.clone(),
+            _ => return Ok(None),
+        };
+        Ok(Some(String::from_utf8_lossy(&token.0).into_owned()))
+    }
+
     /// The settings of a command that connects to no cluster, which a broken profile must not stop.
     pub(crate) fn gather_local(
         flags: &GlobalArgs,
@@ -189,8 +222,7 @@ impl Settings {
             let given = find(key).filter(|(_, value)| !value.is_empty());
             settings.security_variables.extend(given.map(|(_, value)| (key.variable, Secret(value.into()))));
         }
-        let tokens =
-            layers.iter().find_map(|layer| layer.get(&MECHANISM)).and_then(|given| given.tokens.clone());
+        let tokens = layers.iter().find_map(|layer| layer.get(&MECHANISM)?.tokens.clone());
         (settings.tls, settings.credentials) =
             security(|key| find(key).filter(|(_, value)| !value.is_empty()), tokens)?;
 

@@ -32,6 +32,7 @@ use Stranger::{IsDenied, SeesNothing};
 const COMMANDS: &[(&str, Stranger)] = &[
     ("topic create private-orders -p 3", IsDenied),
     ("topic list", SeesNothing),
+    ("whoami", SeesNothing),
     ("produce private-orders one", IsDenied),
     ("consume private-orders -g private-billing -o start -n 1", IsDenied),
     ("search private-orders --text one", IsDenied),
@@ -88,8 +89,10 @@ const COMMANDS: &[(&str, Stranger)] = &[
 ];
 
 /// The commands that use no Kafka listener of a running cluster.
-const LOCAL_COMMANDS: [&str; 9] =
-    ["server", "demo", "dump", "doctor", "recover", "restore", "generate", "profile", "help"];
+const LOCAL_COMMANDS: [&str; 11] = [
+    "login", "logout", "server", "demo", "dump", "doctor", "recover", "restore", "generate", "profile",
+    "help",
+];
 
 pub(super) fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))

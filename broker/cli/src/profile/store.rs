@@ -87,16 +87,7 @@ impl Store {
     }
 
     fn write(&self) -> io::Result<()> {
-        let text = toml::to_string(self).map_err(io::Error::other)?;
-        let temporary = self.path.with_extension("toml.new");
-
-        // An interrupted command may have left one.
-        let _ = fs::remove_file(&temporary);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-
-        fs::rename(&temporary, &self.path)
+        write_privately(&self.path, &toml::to_string(self).map_err(io::Error::other)?)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -117,15 +108,28 @@ impl Store {
     }
 }
 
+/// Replaces a file by one that only its owner can read. The directory must be locked.
+pub(crate) fn write_privately(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension("toml.new");
+
+    // An interrupted command may have left one.
+    let _ = fs::remove_file(&temporary);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+
+    fs::rename(&temporary, path)
+}
+
 /// `None` for a user without a home directory.
-fn location(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
+pub(crate) fn location(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
     let for_everybody = config_files(&|_| None);
     let of_user = config_files(env).into_iter().find(|file| !for_everybody.contains(file))?;
     Some(of_user.with_file_name("profiles.toml"))
 }
 
 /// Creates the directory, makes it private, and locks it until the result is dropped.
-fn lock_directory(path: &Path) -> io::Result<File> {
+pub(crate) fn lock_directory(path: &Path) -> io::Result<File> {
     fs::create_dir_all(path)?;
     fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE))?;
 

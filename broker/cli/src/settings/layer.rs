@@ -126,11 +126,11 @@ impl Layer {
         add(&CA, &[properties::TRUSTED_FILES, properties::TRUSTED]);
         add(&CERTIFICATE, &[properties::OWN_FILES, properties::CHAIN, properties::KEY]);
 
-        if let Some(mechanism) = layer.0.get_mut(MECHANISM.name) {
-            let file = path.display().to_string();
-            mechanism.tokens = properties::tokens(&properties)
-                .map_err(|reason| Failure::usage(&file, format!("{file}: {reason}")))?;
-        }
+        let file = path.display().to_string();
+        layer.set_tokens(
+            properties::tokens(&properties)
+                .map_err(|reason| Failure::usage(&file, format!("{file}: {reason}")))?,
+        );
 
         // Kafka's clients ignore a listener's name, as in `SASL_SSL://host:9092`.
         if let Some(brokers) = layer.0.get_mut(BROKERS.name) {
@@ -160,6 +160,13 @@ impl Layer {
 
     pub(crate) fn set(&mut self, key: &ClientSetting, origin: String, value: String) {
         self.0.insert(key.name, Given { origin, value, tokens: None });
+    }
+
+    /// Does nothing if the layer names no mechanism.
+    pub(super) fn set_tokens(&mut self, tokens: Option<Tokens>) {
+        if let Some(mechanism) = self.0.get_mut(MECHANISM.name) {
+            mechanism.tokens = tokens;
+        }
     }
 
     pub(crate) fn remove(&mut self, keys: &[&ClientSetting]) {

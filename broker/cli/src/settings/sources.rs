@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - a profile's settings go only to its own addresses, unless `--profile` names it;
+//! - the tokens of its login go to no other address in any case;
 //! - no variable redirects `--profile`, or changes its TLS and SASL settings;
 //! - a profile or a `client.properties` is never mixed with the credentials of an `alluvium.toml`.
 
@@ -10,8 +11,8 @@ use std::path::PathBuf;
 use alluvium_client::failure::Failure;
 use alluvium_config::{BROKERS, CA, CERTIFICATE, MECHANISM, PASSWORD, SECURITY, TOKEN, USER};
 
-use super::{GlobalArgs, Layer, SECURITY_KEYS, parse_brokers};
-use crate::profile::store::Store;
+use super::{GlobalArgs, Layer, SECURITY_KEYS, parse_brokers, pems};
+use crate::{login, profile::store::Store};
 
 pub(crate) const PROFILE_VARIABLE: &str = "ALLUVIUM_PROFILE";
 pub(crate) const COMMAND_CONFIG_VARIABLE: &str = "ALLUVIUM_COMMAND_CONFIG";
@@ -154,6 +155,7 @@ impl Sources {
             }
         }
 
+        add_login(&mut profile, &self.layers[0], env);
         if profile.choice == Choice::Flag {
             drop_other_credentials(&mut profile.layer, &self.layers);
             self.layers.extend([profile.layer, variables]);
@@ -237,9 +239,34 @@ fn find_profile(
 
 /// Whether all of `addresses` are the profile's own.
 fn has_addresses(profile: &Layer, addresses: &str) -> bool {
+    are_among(addresses, profile.value(&BROKERS).unwrap_or(BROKERS.default))
+}
+
+/// Both are lists of brokers.
+pub(crate) fn are_among(addresses: &str, others: &str) -> bool {
     let parse = |text: &str| parse_brokers(&text.to_ascii_lowercase());
-    let own = parse(profile.value(&BROKERS).unwrap_or(BROKERS.default)).unwrap_or_default();
-    parse(addresses).is_ok_and(|addresses| addresses.iter().all(|address| own.contains(address)))
+    let others = parse(others).unwrap_or_default();
+    parse(addresses).is_ok_and(|addresses| addresses.iter().all(|address| others.contains(address)))
+}
+
+/// Gives a profile the tokens of its login, unless the command goes to another address.
+fn add_login(profile: &mut Profile, flags: &Layer, env: &dyn Fn(&str) -> Option<String>) {
+    let has_mechanism =
+        profile.layer.value(&MECHANISM).is_some_and(|name| name.eq_ignore_ascii_case("OAUTHBEARER"));
+    if !has_mechanism
+        || flags.value(&BROKERS).is_some_and(|addresses| !has_addresses(&profile.layer, addresses))
+    {
+        return;
+    }
+
+    let brokers = profile.layer.value(&BROKERS).unwrap_or(BROKERS.default);
+    let tokens = login::store::tokens(
+        env,
+        &profile.name,
+        brokers,
+        pems(&CA, profile.layer.value(&CA).unwrap_or_default()),
+    );
+    profile.layer.set_tokens(tokens);
 }
 
 /// Removes the profile's credentials if a layer above it names another identity.
