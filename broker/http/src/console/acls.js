@@ -14,7 +14,7 @@ const OPERATIONS = ["read", "write", "create", "delete", "alter", "describe", "d
 const RESOURCES = ["topic", "group", "transactional-id", "cluster"];
 
 /** @param {string} user */
-const principalOf = (user) => (user.startsWith("User:") ? user : `User:${user}`);
+const principalOf = (user) => (/^(User|Group):/.test(user) ? user : `User:${user}`);
 
 /** @param {AbortSignal} signal @returns {Promise<Acl[] | null>} Null if ACLs are not enabled. */
 export const readAcls = (signal) =>
@@ -56,7 +56,7 @@ async function createAcls(acls) {
 /** Grants what a producer or a consumer of a topic needs. @param {string} [user] */
 export function grant(user) {
   const content = [
-    field("User", "user", { required: true, value: user }),
+    field("User", "user", { required: true, value: user }, "Or Group:NAME for a directory group."),
     field("Topic", "topic", { required: true, autofocus: Boolean(user) }, "End the name with * to grant every topic that begins with it."),
     row(checkbox("May produce", { name: "write", checked: true }), checkbox("May consume", { name: "read" })),
     field("Consumer group or queue", "group", { placeholder: "none" }, "A consumer needs its group too, unless it assigns partitions itself."),
@@ -74,7 +74,7 @@ export function grant(user) {
 
 function newAcl() {
   const content = [
-    row(field("User", "user", { required: true }, "* is everyone."), choice("Permission", "permission", ["allow", "deny"])),
+    row(field("User", "user", { required: true }, "* is everyone, and Group:NAME a directory group."), choice("Permission", "permission", ["allow", "deny"])),
     row(choice("Operation", "operation", OPERATIONS), choice("Resource type", "type", RESOURCES)),
     row(field("Resource name", "name", {}, "End it with * for a prefix."), field("From address", "host", { placeholder: "any" })),
   ];
@@ -128,15 +128,16 @@ export function checkView(page) {
   const [{ query }, result] = [page, h("div", { role: "status" })];
   const fields = row(
     field("User", "user", { required: true, value: query.user }),
+    field("Directory groups", "groups", { placeholder: "none", value: query.groups }),
     choice("Operation", "operation", OPERATIONS.slice(0, -1), query.operation),
     choice("Resource type", "type", RESOURCES, query.type),
     field("Resource name", "name", { value: query.name }),
     field("From address", "host", { placeholder: "any", value: query.host }),
   );
   const element = form(fields, h("button", { class: "primary" }, "Check"), async (values) => {
-    const { user, operation, type, name, host } = values;
+    const { user, groups, operation, type, name, host } = values;
     remember(page, values);
-    const access = { principal: principalOf(user), operation, resource_type: type, name: type !== "cluster" && name.trim(), host: host.trim() };
+    const access = { principal: principalOf(user), member_of: groups.trim(), operation, resource_type: type, name: type !== "cluster" && name.trim(), host: host.trim() };
     const { allowed, rule } = await read(`acls/check${search(access)}`);
     replace(result, notice(allowed ? "good" : "bad", h("strong", {}, allowed ? "Allowed." : "Denied."), " Deciding rule: ", h("code", {}, label(rule))));
   });

@@ -1,5 +1,7 @@
 // Calls the HTTP API, and continues with another broker if the current one fails.
 
+import { accessToken, forgetTokens, isSignedOn } from "./sign-on.js";
+
 /** @import { Cluster } from "./types.js" */
 
 const CREDENTIALS = "alluvium.authorization";
@@ -30,10 +32,11 @@ export class ApiError extends Error {
   }
 }
 
-export const hasCredentials = () => sessionStorage.getItem(CREDENTIALS) !== null;
+export const hasCredentials = () => sessionStorage.getItem(CREDENTIALS) !== null || isSignedOn();
 
-/** Stores the Authorization header for this tab, or removes it. @param {string | null} header */
+/** Stores the Authorization header for this tab, or removes it. That ends single sign-on. @param {string | null} header */
 export function setCredentials(header) {
+  forgetTokens();
   if (header === null) sessionStorage.removeItem(CREDENTIALS);
   else sessionStorage.setItem(CREDENTIALS, header);
   latest = undefined;
@@ -61,7 +64,8 @@ function moveOn(failed) {
  * @param {string} to @param {Options} options @param {AbortSignal[]} signals @param {string} [broker]
  */
 async function request(to, { method = "GET", body }, signals, broker = base) {
-  const authorization = sessionStorage.getItem(CREDENTIALS);
+  const token = await accessToken();
+  const authorization = token ? `Bearer ${token}` : sessionStorage.getItem(CREDENTIALS);
   const response = await fetch(`${broker && `${broker}/`}${to.startsWith("/") ? to.slice(1) : `v1/${to}`}`, {
     method,
     ...(body !== undefined && { body: body instanceof Blob ? body : JSON.stringify(body) }),
@@ -74,7 +78,7 @@ async function request(to, { method = "GET", body }, signals, broker = base) {
   if (response.ok) return result;
   // Without JSON, the response is that of a proxy whose broker has failed.
   if (!isJson && response.status >= 502) throw new TypeError(response.statusText);
-  if (response.status === 401) dispatchEvent(new Event("unauthenticated"));
+  if (response.status === 401) dispatchEvent(new CustomEvent("unauthenticated", { detail: authorization?.startsWith("Bearer") ? result?.message : undefined }));
   throw new ApiError(result?.message ?? `The request failed with status ${response.status}.`, response.status, result?.error);
 }
 

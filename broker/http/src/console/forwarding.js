@@ -15,7 +15,7 @@ const COLUMNS = [
   { title: "Kind", cell: (it) => capitalized(it.kind.replaceAll("-", " ")) },
   { title: "Source", cell: (it) => label(it.source) },
   { title: "Destination", cell: (it) => label(it.destination) },
-  { title: "On behalf of", cell: (it) => and(it.users.map(label)) },
+  { title: "On behalf of", cell: (it) => and(it.users.map(label)) + (it.groups?.length ? `, as a member of ${and(it.groups.map(label))}` : "") },
   { title: "State", style: "wide", cell: (it) => (it.suspended ? [badge("warn", "Suspended"), " ", printable(it.suspended)] : badge("good", "Active")) },
 ];
 

@@ -4,7 +4,7 @@
 //               mirrors, clients, transactions, brokers, broker-settings, security, acls, events
 //   dialogs     record, produce, export, seek, pause, add-partitions, queue-actions, schema-actions, mirror-actions, settings, palette, session
 //   components  table, pager, chart, bytes, headers, diff, dialog, losses, health, diagnosis, tier
-//   basics      api (requests, failover), live (refreshing), route, dom, format, amqp (decoding)
+//   basics      api (requests, failover), sign-on (OpenID Connect), live (refreshing), route, dom, format, amqp (decoding)
 //
 // A page returns its elements at once, and `live` fills them in.
 
@@ -14,7 +14,7 @@ import { clientsPage } from "./clients.js";
 import { button, h, link, notice, replace, span, update } from "./dom.js";
 import { eventsPage } from "./events.js";
 import { exchangePage, exchangesPage } from "./exchanges.js";
-import { count, label } from "./format.js";
+import { and, count, label, plural, printable } from "./format.js";
 import { groupPage } from "./group.js";
 import { groupsPage } from "./groups.js";
 import { banner } from "./health.js";
@@ -27,6 +27,7 @@ import { queuesPage } from "./queues.js";
 import { schemasPage } from "./schemas.js";
 import { securityPage } from "./security.js";
 import { signInForm } from "./session.js";
+import { endSignOn, finishSignOn } from "./sign-on.js";
 import { subjectPage } from "./subject.js";
 import { topicPage } from "./topic.js";
 import { topicsPage } from "./topics.js";
@@ -56,8 +57,15 @@ const [main, navigation, footer, heading, actions, health, content] = ["main", "
 );
 let [pageEnd, sessionEnd] = [new AbortController(), new AbortController()];
 let [section, isSignedOut] = ["", false];
-/** @type {{ cluster?: Cluster, error?: unknown, session?: { user: string | null, broker: number, base: string } }} */
+/** @typedef {{ user: string | null, groups?: string[], has_permissions?: boolean, broker: number, base: string }} Session */
+/** @type {{ cluster?: Cluster, error?: unknown, session?: Session }} */
 let status = {};
+
+/** Explains why every list is empty. @param {Session} session */
+function withoutPermissions({ user, groups = [] }) {
+  const membership = groups.length ? `in the directory groups ${and(groups.map(label))}` : "in no directory group";
+  return notice("warn", h("strong", {}, "You have no permissions. "), `You are ${label(user ?? "ANONYMOUS")}, ${membership}. Ask an administrator for an ACL.`);
+}
 
 function drawFrame() {
   const { cluster, error, session } = status;
@@ -69,21 +77,26 @@ function drawFrame() {
   update(navigation, !isSignedOut && [...SECTIONS].map(([name, { title }]) =>
     h("a", { href: `#/${name}`, "aria-current": name === section && "page" }, span("", title), figures[name] && h("small", {}, figures[name]))));
   const problem = error ? notice("bad", h("strong", {}, "The cluster's status is unknown."), ` ${messageOf(error)} Retrying.`) : cluster && banner(cluster, section !== "brokers");
-  update(health, !isSignedOut && problem);
+  update(health, !isSignedOut && [session?.has_permissions === false && withoutPermissions(session), problem]);
   const [tone, word] = error ? ["bad", "Disconnected"] : !cluster?.healthy || cluster.stale ? ["warn", "Degraded"] : problem ? ["warn", "Incomplete"] : ["good", "Healthy"];
   update(footer, !isSignedOut && (cluster || Boolean(error)) && [
     h("p", { class: tone }, h("i", { class: "dot" }), word),
     // Reloading this page fails while the broker that served it is down.
     session && !error && h("p", { class: "faint" }, "Connected to ", session.base ? h("a", { href: `${session.base}/${location.hash}` }, `broker ${session.broker}`) : `broker ${session.broker}`),
     session?.user && h("p", {}, label(session.user)),
-    hasCredentials() && button("Sign out", () => signOut(false)),
+    session?.groups?.length ? h("p", { class: "faint", title: session.groups.map(label).join("\n") }, plural(session.groups.length, "directory group")) : null,
+    hasCredentials() && button("Sign out", () => {
+      endSignOn();
+      signOut("");
+    }),
   ]);
 }
 
 async function readStatus() {
   try {
     const current = await cluster();
-    const session = status.session?.base === currentBase() ? status.session : { ...(await read("session")), base: currentBase() };
+    const isKnown = status.session?.base === currentBase() && status.session.has_permissions !== false;
+    const session = isKnown ? status.session : { ...(await read("session")), base: currentBase() };
     return { cluster: current, session };
   } catch (error) {
     return { error };
@@ -140,14 +153,14 @@ function show(event) {
   if (event) (document.getElementById(focused) ?? main).focus({ preventScroll: true });
 }
 
-/** @param {boolean} hasExpired */
-function signOut(hasExpired) {
+/** @param {string} problem Empty unless the credentials have failed. */
+function signOut(problem) {
   if (isSignedOut) return;
   [isSignedOut, status] = [true, {}];
   setCredentials(null);
   sessionEnd.abort();
   leave();
-  draw("Sign in", { content: signInForm(hasExpired, start) });
+  draw("Sign in", { content: signInForm(problem, start) });
 }
 
 function start() {
@@ -163,7 +176,10 @@ function start() {
 addEventListener("hashchange", show);
 // After following a link, the user has typed nothing that a reload would lose.
 addEventListener("hashchange", (event) => event.isTrusted && reloadForNewBrokers());
-addEventListener("unauthenticated", () => signOut(hasCredentials()));
+addEventListener("unauthenticated", (event) => {
+  const reason = event instanceof CustomEvent && event.detail;
+  signOut(reason ? `The broker rejected your token: ${printable(reason)}.` : hasCredentials() ? "Your credentials are no longer valid." : "");
+});
 addEventListener("keydown", (event) => {
   const isTyping = event.target instanceof Element && event.target.closest("input, textarea, select, dialog");
   if (event.key !== "/" || isTyping || isSignedOut || event.ctrlKey || event.metaKey) return;
@@ -171,6 +187,7 @@ addEventListener("keydown", (event) => {
   openPalette();
 });
 document.getElementById("skip")?.addEventListener("click", () => main.focus());
+await finishSignOn().catch((error) => signOut(messageOf(error)));
 // Find out first whether the user must sign in, so that the page's requests are not all rejected.
 await read("session").catch(() => {});
 if (!isSignedOut) start();

@@ -1,15 +1,31 @@
-// Signing in with a password or a token, and signing out. The credentials are kept until the tab closes.
+// The form for signing in: through the identity provider, with a password or with a token. The credentials are kept until the tab closes.
 
 import { ApiError, read, setCredentials } from "./api.js";
 import { field, form } from "./dialog.js";
 import { button, h, notice, replace } from "./dom.js";
+import { messageOf } from "./live.js";
+import { beginSignOn } from "./sign-on.js";
+
+/** @import { Provider } from "./sign-on.js" */
 
 /** @param {string} text */
 const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
 
-/** @param {boolean} hasExpired Whether the stored credentials were rejected. @param {() => void} done */
-export function signInForm(hasExpired, done) {
-  const element = h("div", { class: "card sign-in" });
+/** Fills in later, so that a provider that is down does not keep anybody from using a password. */
+function signOnChoice() {
+  const element = h("div", { class: "sign-on" });
+  /** @param {Provider} provider */
+  const offer = (provider) =>
+    replace(element, form(null, h("button", { class: "primary" }, `Sign in with ${new URL(provider.issuer).host}`), () => beginSignOn(provider)));
+  /** @param {unknown} error */
+  const explain = (error) => error instanceof ApiError && error.status === 503 && replace(element, notice("warn", "Single sign-on is unavailable. ", messageOf(error)));
+  read("login").then(offer, explain);
+  return element;
+}
+
+/** @param {string} problem Why the user must sign in again, if that is so. @param {() => void} done */
+export function signInForm(problem, done) {
+  const ownCredentials = h("div", {});
   /** @param {Record<string, string>} values */
   async function submit({ user, password, token }) {
     if (token !== undefined && !/^[!-~]+$/.test(token.trim())) throw new Error("A token consists of ASCII characters without spaces.");
@@ -18,7 +34,8 @@ export function signInForm(hasExpired, done) {
       await read("session");
     } catch (error) {
       setCredentials(null);
-      throw error instanceof ApiError && error.status === 401 ? new Error(`The broker rejected this ${token === undefined ? "user name or password" : "token"}.`) : error;
+      if (!(error instanceof ApiError && error.status === 401)) throw error;
+      throw new Error(token === undefined ? "The broker rejected this user name or password." : `The broker rejected this token. ${messageOf(error)}`, { cause: error });
     }
     done();
   }
@@ -28,9 +45,9 @@ export function signInForm(hasExpired, done) {
       ? field("Token", "token", { type: "password", required: true })
       : [field("User", "user", { required: true, autocomplete: "username" }), field("Password", "password", { type: "password", required: true, autocomplete: "current-password" })];
     const buttons = [button(usesToken ? "Use a password" : "Use a token", () => draw(!usesToken)), h("button", { class: "primary" }, "Sign in")];
-    replace(element, [hasExpired && notice("warn", "Your credentials are no longer valid."), form(fields, buttons, submit)]);
-    queueMicrotask(() => element.querySelector("input")?.focus());
+    replace(ownCredentials, form(fields, buttons, submit));
+    queueMicrotask(() => ownCredentials.querySelector("input")?.focus());
   }
   draw(false);
-  return element;
+  return h("div", { class: "card sign-in" }, problem && notice("warn", problem), signOnChoice(), ownCredentials);
 }

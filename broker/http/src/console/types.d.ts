@@ -136,7 +136,7 @@ export interface Group {
   counts?: Counts;
 }
 
-export type QueueRoute = { kind: string; source: string; destination: string; users: string[]; suspended: string | null };
+export type QueueRoute = { kind: string; source: string; destination: string; users: string[]; groups?: string[]; suspended: string | null };
 
 export interface Queue {
   name: string;
