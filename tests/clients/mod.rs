@@ -11,7 +11,7 @@ mod deleted_offsets;
 mod follower_reads;
 mod franz_go;
 mod grpc;
-mod java;
+pub(crate) mod java;
 mod kafkajs;
 mod kcat;
 mod live_seeks;

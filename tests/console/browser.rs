@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Runs a scenario. Its screenshots go to `target/tmp/console`.
-fn browse(scenario: &str, base: &str, arguments: &[&str]) {
+pub(crate) fn browse(scenario: &str, base: &str, arguments: &[&str]) {
     let mut node = toolchain::browser();
     node.arg(toolchain::sources().join("js/console/run.cjs"));
     node.args([scenario, base, concat!(env!("CARGO_TARGET_TMPDIR"), "/console")]).args(arguments);

@@ -1,7 +1,7 @@
 //! The console, and the parts of the HTTP API that exist for it.
 
 mod administration;
-mod browser;
+pub(crate) mod browser;
 mod search;
 mod settings;
 mod statistics;

@@ -64,6 +64,8 @@ pub(crate) struct Connect<'a> {
     /// A retained will with QoS 1: its topic, which is also its payload, and its delay.
     pub(crate) will: Option<(&'a str, u32)>,
     pub(crate) credentials: Option<(&'a str, &'a str)>,
+    /// A password without a user.
+    pub(crate) token: Option<&'a str>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,7 +112,8 @@ impl Client {
         let mut client = Self { socket, is_v3: connect.is_v3, is_resumed: false, skipped: VecDeque::new() };
         let flags = u8::from(connect.expiry == 0) << 1
             | connect.will.map_or(0, |_| 0x2c)
-            | connect.credentials.map_or(0, |_| 0xc0);
+            | connect.credentials.map_or(0, |_| 0xc0)
+            | connect.token.map_or(0, |_| 0x40);
         let mut body = [
             string("MQTT"),
             vec![u8::from(connect.is_bridge) << 7 | if connect.is_v3 { 4 } else { 5 }, flags],
@@ -130,6 +133,7 @@ impl Client {
         body.extend(
             connect.credentials.iter().flat_map(|(user, password)| [string(user), string(password)].concat()),
         );
+        body.extend(connect.token.into_iter().flat_map(string));
         client.send(0x10, &body)?;
         match client.expect(0x20)?.1[..] {
             [is_resumed, 0, ..] => Ok(Self { is_resumed: is_resumed == 1, ..client }),

@@ -21,6 +21,7 @@ mod requests;
 mod revocation;
 mod sasl;
 mod schemas;
+mod sign_on;
 mod sqs;
 mod storage;
 mod tier;

@@ -327,6 +327,14 @@ pub(crate) fn browser() -> Command {
     node
 }
 
+/// A `node` command that can import `oidc-provider`.
+pub(crate) fn oidc_provider() -> Command {
+    static CELL: Fetched = OnceLock::new();
+    let mut node = Command::new("node");
+    node.env("NODE_PATH", node_with(&CELL, "oidc-provider").join("node_modules"));
+    node
+}
+
 /// The script of Azurite's blob service, from npm.
 pub(crate) fn azurite() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
