@@ -30,7 +30,10 @@ use super::{
     confirmation::Consent,
     output::{Column, Report},
 };
-use crate::{error::CommandError, notice::warn};
+use crate::{
+    error::CommandError,
+    notice::{note, warn},
+};
 
 #[derive(Subcommand)]
 #[command(after_help = "\
@@ -107,6 +110,11 @@ fn principal(text: &str) -> Result<Arc<str>, String> {
         Some("") => return Err("the group's name is empty".to_owned()),
         Some("*") => return Err("there is no Group:*; use * for all users".to_owned()),
         Some(_) => return Ok(text.into()),
+        None if text.to_ascii_lowercase().starts_with("group:") => {
+            return Err(format!(
+                "write a directory group as Group:NAME, and a user of this name as User:{text}"
+            ));
+        }
         None => {}
     }
     match text.strip_prefix("User:").unwrap_or(text) {
@@ -332,6 +340,16 @@ async fn check(context: &Context, client: &Client, arguments: &CheckArgs) -> Res
         *operation,
         (*resource_type, name),
     );
+    let mut principals = acls.covering(*resource_type, name).flat_map(|acls| acls.keys());
+    if groups.is_empty()
+        && !user.starts_with(GROUP)
+        && principals.any(|principal| principal.starts_with(GROUP))
+    {
+        note(
+            "directory groups have ACLs on this resource too: pass the user's with --member-of, as `alluvium whoami` shows them",
+        );
+    }
+
     let (result, exit) =
         if decision.allows() { ("allowed", Exit::Success) } else { ("denied", Exit::Denied) };
     let mut report =

@@ -176,6 +176,10 @@ impl Api {
             return Self::new(settings, discover(settings).await?, Some(Instant::now()));
         }
 
+        if settings.uses_login() {
+            let failure = Failure::usage("--url", "the token of a login goes only to its profile's brokers");
+            return Err(failure.hint("leave out --url, or pass a token in ALLUVIUM_SASL_TOKEN"));
+        }
         check_urls(settings, &arguments.url)?;
         Self::new(settings, arguments.url.clone(), None)
     }

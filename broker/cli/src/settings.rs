@@ -130,7 +130,12 @@ impl Settings {
         files: &[PathBuf],
     ) -> Result<Self, Failure> {
         let Sources { layers, profile, variables, warnings } = Sources::gather(flags, env, files)?;
-        let mut settings = Self::of(&layers)?;
+        let mut settings = Self::of(&layers).map_err(|failure| match &profile {
+            ProfileUse::InUse(name) if failure.item == Mechanism::OauthBearer.name() => {
+                failure.hint(format!("a login goes only to the addresses of profile '{name}': leave out -B"))
+            }
+            _ => failure,
+        })?;
 
         settings.has_timeout_flag = flags.timeout.is_some();
         settings.source_variables = variables;
@@ -153,6 +158,11 @@ impl Settings {
             }
         }
         Ok(Self { profile, ..Self::of(&layers)? })
+    }
+
+    pub(crate) fn uses_login(&self) -> bool {
+        let has_tokens = self.credentials.as_ref().is_some_and(|credentials| credentials.tokens.is_some());
+        has_tokens && matches!(self.profile, ProfileUse::InUse(_))
     }
 
     /// The token to authenticate with now, if the mechanism is OAUTHBEARER.

@@ -164,7 +164,7 @@ fn a_login_outlasts_its_tokens_and_goes_to_no_other_address() {
         });
     }
     assert_eq!(consumer.join().expect("the consumer").matches('x').count(), 24);
-    company.ok(&format!("whoami --url {}", company.consoles[1]));
+    assert_eq!(company.run(&format!("whoami --url {}", company.consoles[1])).code, Some(2));
 
     let file = company.home.path().join("bundle.tar.zst");
     company.ok(&format!("bundle --file {}", file.display()));
