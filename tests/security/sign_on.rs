@@ -2,7 +2,11 @@
 
 mod provider;
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    io::Write,
+    process::{Command, Stdio},
+};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -159,8 +163,39 @@ fn a_group_has_acls_and_its_deny_wins() {
             .contains("Group:payments")
     );
     assert_eq!(admin.run(node, "acl check ann write payments-eu --member-of payments,interns").code, Some(5));
-    assert_eq!(admin.run(node, "acl create Group:* read topic:t").code, Some(2));
+    assert!(admin.run(node, "acl check ann write payments-eu").stderr.contains("--member-of"));
+    for mistake in ["Group:*", "group:interns"] {
+        assert_eq!(admin.run(node, &format!("acl create {mistake} read topic:t --deny")).code, Some(2));
+    }
+    node.wait_for_log("a token has no groups");
     assert!(node.log().contains("groups=\"eu,payments\"") && !node.log().contains("nobody can administer"));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_new_deny_for_a_group_stops_a_running_producer() {
+    let directory = Directory::new();
+    let node = &directory.start_broker();
+    let admin = directory.admin();
+    admin.ok(node, "topic create orders -p 1");
+    admin.ok(node, "acl create Group:shop write topic:orders");
+
+    let mut command = directory.person("ann", json!(["shop", "eu"])).command(node, "produce orders");
+    let mut producer = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("a producer");
+    let mut input = producer.stdin.take().expect("its input");
+    writeln!(input, "first").expect("writing");
+    admin.ok(node, "consume orders -o start -n 1");
+
+    admin.ok(node, "acl create Group:eu write topic:* --deny");
+    writeln!(input, "second").expect("writing");
+    drop(input);
+    assert_eq!(producer.wait().expect("a status").code(), Some(5));
+    assert!(!admin.ok(node, "consume orders -o start -e").contains("second"));
 }
 
 #[test]
@@ -232,8 +267,7 @@ fn routes_schedules_and_wills_keep_the_groups_of_their_author() {
     let node = &directory.start_broker();
     let admin = directory.admin();
     admin.ok(node, "acl create Group:shop all topic:* group:*");
-    let ann = directory.person("ann", json!(["shop", "eu"]));
-    directory.person("max", many_groups(&["shop"])).ok(node, "job schedule set yearly tick @yearly");
+    let ann = directory.person("ann", many_groups(&["shop", "eu"]));
     ann.ok(node, "queue create tasks --attempts 1");
     ann.ok(node, "queue create mail --protocol amqp");
     assert_eq!(

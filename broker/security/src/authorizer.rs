@@ -185,8 +185,7 @@ fn own_acls<'a>(acls: &'a ByPrincipal, requester: Requester<'_>) -> impl Iterato
 
 /// Looks the shorter list up in the longer one, because a token may have hundreds of groups and a pattern thousands of principals.
 fn of_groups<'a>(acls: &'a ByPrincipal, groups: &DirectoryGroups) -> Vec<&'a Vec<Acl>> {
-    let principals = groups.principals();
-    if principals.len() < acls.len() {
+    if let Some(principals) = groups.principals().filter(|principals| principals.len() < acls.len()) {
         return principals.iter().filter_map(|principal| acls.get(&**principal)).collect();
     }
     acls.iter().filter(|(principal, _)| groups.contains(principal)).map(|(_, acls)| acls).collect()

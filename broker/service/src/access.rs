@@ -1,6 +1,5 @@
 //! Authentication, authorization, quotas and the audit log.
 
-pub(crate) mod account;
 pub mod audit;
 pub(crate) mod author;
 pub mod authorization;
@@ -130,7 +129,18 @@ impl<'a> AccessCheck<'a> {
 
     /// Authorizes an operation that the client explicitly requested, and passes the decision to the audit log.
     pub(crate) fn require(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
-        self.audit_and_enforce(operation, resource, self.decide(operation, resource))
+        let decide = || self.audit_and_enforce(operation, resource, self.decide(operation, resource));
+        let (Some(allowed), Some((_, access))) = (&self.context.allowed_writes, &self.rules) else {
+            return decide();
+        };
+        let (Operation::Write, (ResourceType::Topic, topic)) = (operation, resource) else { return decide() };
+
+        let has_groups = !self.groups.is_empty();
+        if !allowed.contains(access, has_groups, topic) {
+            decide()?;
+            allowed.add(access, has_groups, topic);
+        }
+        Ok(())
     }
 
     /// Like `require`, for an operation that needs no ACL, so that only a deny ACL prevents it.

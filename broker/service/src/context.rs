@@ -1,5 +1,7 @@
 //! The identity and the connection of the client that sent a request.
 
+pub(crate) mod account;
+mod allowed_writes;
 pub(crate) mod connection;
 pub(crate) mod sources;
 pub(crate) mod trace;
@@ -9,12 +11,16 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use alluvium_protocol::Str;
 use alluvium_security::{Principal, StoredUser, groups::DirectoryGroups};
 
+use self::allowed_writes::AllowedWrites;
+
 /// The header fields and connection details of a request.
 #[derive(Clone, Debug)]
 pub struct Context {
     pub principal: Principal,
     /// The groups of the client's token. `directory_groups::in_effect` says whether they apply.
     pub groups: DirectoryGroups,
+    /// For a Kafka connection with SASL. Each authentication replaces it.
+    pub allowed_writes: Option<Arc<AllowedWrites>>,
     /// The client's user, if it authenticated with a stored credential.
     pub stored_user: Option<StoredUser>,
     /// The ID of the access key with which the request is signed.
@@ -63,6 +69,7 @@ impl Context {
         Self {
             principal: Principal::anonymous(),
             groups: DirectoryGroups::default(),
+            allowed_writes: None,
             api: "",
             version: i16::MAX,
             client_id: Str::default(),

@@ -149,6 +149,7 @@ impl Authentication<'_> {
                 {
                     self.context.principal = Principal::user(&authenticated.user);
                     self.context.groups = authenticated.groups.clone();
+                    self.context.allowed_writes = Some(Arc::default());
                     self.context.stored_user =
                         if authenticated.is_stored { credentials.user(&authenticated.user) } else { None };
                     audit::authenticated(self.broker, self.context, mechanism.name());

@@ -7,7 +7,7 @@
 
 use std::fmt::Display;
 
-use alluvium_security::{authorizer::Decision, log_limit::LineLimit};
+use alluvium_security::{authorizer::Decision, log_limit::LineLimit, sasl::Mechanism};
 use replication::metadata::access::acl::{Operation, ResourceType};
 
 use crate::{broker::Broker, context::Context};
@@ -25,6 +25,9 @@ fn short(name: &str) -> &str {
 pub fn authenticated(broker: &Broker, context: &Context, mechanism: &str) {
     static LIMIT: LineLimit = LineLimit::new(LINES);
     broker.metrics.authentications.with_label_values(&[mechanism, "ok"]).inc();
+    if mechanism == Mechanism::OauthBearer.name() {
+        super::directory_groups::warn_if_missing(broker, context);
+    }
     if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
         let principal = short(context.principal.as_str());
         let peer = context.peer;

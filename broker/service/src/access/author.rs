@@ -16,8 +16,13 @@ use replication::metadata::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{AccessCheck, account::Account, directory_groups};
-use crate::{broker::Broker, context::Context, error::ServiceError, feature_levels};
+use super::{AccessCheck, directory_groups};
+use crate::{
+    broker::Broker,
+    context::{Context, account::Account},
+    error::ServiceError,
+    feature_levels,
+};
 
 /// A client's account and address. It is stored with `postcard`, and so cannot change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

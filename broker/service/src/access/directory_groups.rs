@@ -1,18 +1,22 @@
 //! Decides whether the groups in tokens apply, and which are stored. They need a feature level, because an older node would ignore a group's deny ACL.
 
-use std::{sync::Weak, time::Duration};
+use std::{
+    sync::{
+        Weak,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 
 use alluvium_protocol::ErrorCode;
-use alluvium_security::{
-    authorizer::Authorizer,
-    groups::{DirectoryGroups, GROUP},
-};
-use replication::metadata::{MetadataImage, features::ACL_GROUPS};
+use alluvium_security::groups::{DirectoryGroups, GROUP};
+use replication::metadata::{MetadataImage, access::acl::Permission, features::ACL_GROUPS};
 
-use crate::{broker::Broker, feature_levels};
+use crate::{broker::Broker, context::Context, feature_levels};
 
-/// A schedule or an SQS queue has 6 KiB in the metadata.
-const MAX_WHOLE_LIST_BYTES: usize = 1024;
+/// A check visits all ACLs.
+const CHECK_INTERVAL_MS: i64 = 5000;
+const WARNING_INTERVAL_MS: i64 = 600_000;
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const MAX_RETRY: Duration = Duration::from_secs(5);
 
@@ -27,18 +31,37 @@ pub(crate) fn in_effect<'a>(image: &MetadataImage, groups: &'a DirectoryGroups) 
     if groups.is_empty() || image.features.level(ACL_GROUPS) > 0 { groups } else { DirectoryGroups::NONE }
 }
 
-/// The groups that a route, a schedule or a will keeps of its author's. Of a long list, those that no ACL names are left out.
+/// The form in which a route, a schedule or a will keeps its author's groups. A schedule has only 6 KiB in the metadata.
 pub(crate) fn to_store(broker: &Broker, groups: &DirectoryGroups) -> DirectoryGroups {
-    let image = broker.node.metadata();
-    let groups = in_effect(&image, groups);
-    if groups.to_string().len() <= MAX_WHOLE_LIST_BYTES {
-        return groups.clone();
+    in_effect(&broker.node.metadata(), groups).shortened()
+}
+
+/// Call this when a token has authenticated a client. A wrong name of the claim would otherwise go unnoticed.
+pub(super) fn warn_if_missing(broker: &Broker, context: &Context) {
+    static NEXT_CHECK_MS: AtomicI64 = AtomicI64::new(0);
+    let now_ms = broker.clock.now_ms();
+    if !context.groups.is_empty() || now_ms < NEXT_CHECK_MS.load(Ordering::Relaxed) {
+        return;
     }
 
-    let in_acls = image.access.acls.patterns().flat_map(|acls| acls.keys()).map(|principal| &**principal);
-    let super_groups = broker.config.security.authorizer.iter().flat_map(Authorizer::super_groups);
-    let named = in_acls.chain(super_groups).filter(|principal| groups.contains(principal));
-    DirectoryGroups::new(named.filter_map(|principal| principal.strip_prefix(GROUP)))
+    let image = broker.node.metadata();
+    let denial = image
+        .access
+        .acls
+        .iter()
+        .find(|acl| acl.permission == Permission::Deny && acl.principal.starts_with(GROUP));
+    NEXT_CHECK_MS.store(
+        now_ms + if denial.is_some() { WARNING_INTERVAL_MS } else { CHECK_INTERVAL_MS },
+        Ordering::Relaxed,
+    );
+    if let Some(denial) = denial {
+        tracing::warn!(
+            user = context.principal.name(),
+            acl = denial.to_string(),
+            "a token has no groups, so no group's deny ACL applies to it: if its user has some, check \
+             sasl.oauthbearer.groups.claim.name on this node"
+        );
+    }
 }
 
 async fn raise_level(broker: Weak<Broker>) {

@@ -5,7 +5,7 @@ use std::fmt;
 use alluvium_security::{StoredUser, groups::DirectoryGroups};
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
+use super::Context;
 
 const GROUPS_PREFIX: &str = "groups=";
 

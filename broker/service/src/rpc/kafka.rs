@@ -9,7 +9,10 @@ use bytes::Bytes;
 use replication::ReplicationError;
 
 use super::routing::REQUEST_TIMEOUT;
-use crate::{access::account::Account, broker::Broker, context::Context};
+use crate::{
+    broker::Broker,
+    context::{Context, account::Account},
+};
 
 /// The client id of a broker's own requests.
 const BROKER: &str = "broker";

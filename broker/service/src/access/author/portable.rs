@@ -9,7 +9,10 @@ use alluvium_security::{Principal, StoredUser, groups::DirectoryGroups};
 use serde::{Deserialize, Serialize};
 
 use super::{Author, Login, storable};
-use crate::{access::account::Account, broker::Broker, context::Context};
+use crate::{
+    broker::Broker,
+    context::{Context, account::Account},
+};
 
 /// IDs are random, so an author with this one counts as deleted, and its routes are suspended.
 const NO_USER_ID: u64 = 0;
