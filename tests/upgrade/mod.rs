@@ -580,6 +580,22 @@ fn format_26_of_a_killed_node_opens_intact() {
     ok(&broker.http, "GET /v1/jobs/reports/schedules/tick", Value::Null);
 }
 
+/// Members of `shop` have created two queues. The groups of `large`'s creator are stored as hashes.
+#[test]
+fn format_27_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-27", "killed");
+    let (temporary, _) = unpack("format-27", "killed");
+    let settings = [
+        "--set=authorizer.class.name=StandardAuthorizer",
+        "--set=super.users=User:ANONYMOUS",
+        "--set=http.listen=127.0.0.1:0",
+    ];
+    let broker = Broker::on(&temporary.path().join("data"), &settings);
+    let routes = &ok(&broker.http, "GET /v1/routes", Value::Null)["routes"];
+    assert_eq!(crate::support::http::each(routes, "groups"), json!([["shop"], ["shop"]]));
+    assert_eq!(crate::support::http::each(routes, "suspended"), json!([null, null]));
+}
+
 /// `history` has released records of two leader epochs, with an aborted transaction and the log start inside an object,
 /// and local records after them. `table` is compacted, and `deleted` is still in the bucket.
 #[test]
