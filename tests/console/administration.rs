@@ -69,7 +69,7 @@ fn a_user_is_created_granted_limited_and_deleted() {
 }
 
 #[test]
-fn only_the_static_files_are_served_without_authentication() {
+fn only_the_static_files_and_the_identity_provider_are_served_without_authentication() {
     let broker = start_secured(&[]);
     let status =
         |line: &str| send(&broker.http, line, &[("Accept", "text/html"), ("X-Requested-With", "x")], b"").0;
@@ -81,7 +81,9 @@ fn only_the_static_files_are_served_without_authentication() {
     for (path, operations) in described["paths"].as_object().expect("paths") {
         for method in operations.as_object().expect("operations").keys() {
             let line = format!("{} {}", method.to_uppercase(), path.replace(['{', '}'], ""));
-            assert_eq!(status(&line), 401, "{line}");
+            // This broker has no provider.
+            let expected = if line == "GET /v1/login" { 404 } else { 401 };
+            assert_eq!(status(&line), expected, "{line}");
         }
     }
 }
