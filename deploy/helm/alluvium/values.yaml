@@ -32,6 +32,8 @@ priorityClassName: ""
 
 podAnnotations: {}
 podLabels: {}
+# Replaces fields of the pods' securityContext, such as runAsUser and fsGroup (65532). "" leaves one out, as OpenShift needs for those two.
+podSecurityContext: {}
 
 # The pods' identity, for a role in EKS or a workload identity in GKE and AKS. The brokers get no token for the Kubernetes API.
 serviceAccount:
@@ -46,6 +48,7 @@ storage:
   persistentVolume:
     # If disabled, the data is deleted with the pod. Only a single broker may disable it.
     enabled: true
+    # To change this later, see "Expand the volumes" in deploy/manual/operate/kubernetes.md.
     size: 100Gi
     # If empty, the default storage class is used.
     storageClass: ""
@@ -117,6 +120,11 @@ external:
   annotations: {}
   # The enabled protocols that the load balancers serve besides Kafka: any of http, amqp, mqtt and registry.
   protocols: []
+  # Adds a load balancer for all brokers, so that Kafka clients need only RELEASE.DOMAIN:9094.
+  bootstrap: false
+  # If not 0, this port of each broker's host replaces the load balancers, and needs no domain. It requires
+  # security.adminSecret, and a host for each broker.
+  nodePort: 0
 
 # A ServiceMonitor for the Prometheus operator, with the labels that your Prometheus selects.
 monitoring:
@@ -124,3 +132,5 @@ monitoring:
   labels: {}
   # Makes the label job alluvium/NAMESPACE/RELEASE instead of alluvium.
   jobPerRelease: false
+  # The text of a PrometheusRule: --set-file monitoring.rules=deploy/prometheus/alerts.yml. One release in a cluster is enough.
+  rules: ""

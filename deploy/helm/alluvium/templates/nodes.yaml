@@ -57,6 +57,17 @@
 {{- fail "restore.mode requires the chart's cluster.bootstrap=all: the other pods could form a cluster without the restored one" }}
 {{- end }}
 {{- end }}
+{{- $nodePort := and .Values.external.enabled .Values.external.nodePort | default 0 | int }}
+{{- if and $nodePort (not $security.adminSecret) }}
+{{- fail "external.nodePort requires security.adminSecret, because no source ranges protect a node port" }}
+{{- end }}
+{{- if and $nodePort .Values.external.protocols }}
+{{- fail "external.protocols: a node port serves only Kafka" }}
+{{- end }}
+{{- if and $nodePort (hasKey (.Values.affinity | default dict) "podAntiAffinity") (not .Values.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution) }}
+{{- fail "external.nodePort requires a podAntiAffinity that gives each broker its own host" }}
+{{- end }}
+{{- $externalAddress := $nodePort | empty | ternary (printf "$(POD).%s:9094" .Values.external.domain) (printf "$(HOST_IP):%d" $nodePort) }}
 {{- $wait := dig "rollout" "maxWaitSeconds" 86400 .Values.AsMap | int64 }}
 {{- if and .Release.IsUpgrade (dig "rollout" "checkReady" true .Values.AsMap) }}
 {{- include "alluvium.checkUpgrade" . }}
@@ -83,11 +94,18 @@ spec:
       # After SIGTERM, a broker keeps serving until the others can do without it.
       terminationGracePeriodSeconds: {{ add $wait 120 }}
       automountServiceAccountToken: false
+      {{- /* Without the policy, each start would visit every file of the volume. */}}
+      {{- $identity := dict "runAsNonRoot" true "runAsUser" 65532 "fsGroup" 65532 "fsGroupChangePolicy" "OnRootMismatch"
+                            "seccompProfile" (dict "type" "RuntimeDefault") }}
+      {{- range $field, $value := .Values.podSecurityContext }}
+      {{- $_ := set $identity $field $value }}
+      {{- end }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        fsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
+        {{- range $field, $value := $identity }}
+        {{- if ne (toJson $value) `""` }}
+        {{ $field }}: {{ toJson $value }}
+        {{- end }}
+        {{- end }}
       {{- range $field := list "nodeSelector" "tolerations" "priorityClassName" "topologySpreadConstraints" }}
       {{- with index $.Values $field }}
       {{ $field }}: {{ toJson . }}
@@ -97,7 +115,14 @@ spec:
         {{- range $kind, $rules := .Values.affinity }}
         {{ $kind }}: {{ toJson $rules }}
         {{- end }}
-        {{- if not (hasKey (.Values.affinity | default dict) "podAntiAffinity") }}
+        {{- if hasKey (.Values.affinity | default dict) "podAntiAffinity" }}
+        {{- else if $nodePort }}
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{ include "labels" . }}
+        {{- else }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -134,7 +159,7 @@ spec:
             - --advertise={{ $protocol }}://$(POD).{{ $name }}-nodes.$(NAMESPACE).svc:9092
             {{- if .Values.external.enabled }}
             - --listen=EXTERNAL://0.0.0.0:9094
-            - --advertise=EXTERNAL://$(POD).{{ .Values.external.domain }}:9094
+            - --advertise=EXTERNAL://{{ $externalAddress }}
             - --set=listener.security.protocol.map={{ $protocol }}:{{ $protocol }},EXTERNAL:{{ $protocol }}
             {{- end }}
             - --admin-listen=0.0.0.0:9644
@@ -151,6 +176,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            {{- if $nodePort }}
+            - name: HOST_IP
+              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+            {{- end }}
             - name: ALLUVIUM_PEER_SEEDS
               valueFrom: {configMapKeyRef: {name: {{ $name }}-seeds, key: seeds}}
             # Variables rather than flags, so that an older image still starts.
@@ -276,7 +305,7 @@ spec:
             {{- $advertised := print $protocol "://$(POD)." $name "-nodes.$(NAMESPACE).svc:9092" }}
             {{- if .Values.external.enabled }}
             {{- $listeners = print $listeners ",EXTERNAL://0.0.0.0:9094" }}
-            {{- $advertised = print $advertised ",EXTERNAL://$(POD)." .Values.external.domain ":9094" }}
+            {{- $advertised = print $advertised ",EXTERNAL://" $externalAddress }}
             - --set=listener.security.protocol.map={{ $protocol }}:{{ $protocol }},EXTERNAL:{{ $protocol }}
             {{- end }}
             - --set=listeners={{ $listeners }}
