@@ -657,7 +657,7 @@ fn assert_is_restored(format: &str) -> String {
     let url = bucket_url(temporary.path()).expect("a bucket");
     let data = temporary.path().join("restored");
     let restore = ["restore", "--from", &url, "--take-over", "--force", "--yes", "--data-dir"];
-    let restored = Command::new(program()).args(restore).arg(&data).output().unwrap();
+    let restored = Command::new(program()).args(restore).arg(&data).output().expect("the command");
     let notes = String::from_utf8_lossy(&restored.stderr).into_owned();
     assert!(restored.status.success(), "{notes}");
     let url = format!("--set=remote.log.storage.url={url}");

@@ -149,7 +149,8 @@ impl<'a> Checked<'a> {
         let is_discoverable = origin_of(self.text(ISSUER)).is_some();
         let has_keys =
             ["file:", "https://", "http://"].iter().any(|scheme| self.text(URL).starts_with(scheme));
-        if !has_keys && !(self.text(URL).is_empty() && is_discoverable) {
+        let discovers_keys = self.text(URL).is_empty() && is_discoverable;
+        if !has_keys && !discovers_keys {
             return Err(self.invalid(URL, "OAUTHBEARER needs the issuer's keys: file:PATH or https://.."));
         }
 
