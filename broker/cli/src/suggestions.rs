@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue};
 
 /// A command or flag with one of these words in its name can delete or skip records, reduce redundancy, cut off clients,
 /// or bypass a safeguard.
-const DESTRUCTIVE_WORDS: [&str; 38] = [
+const DESTRUCTIVE_WORDS: [&str; 42] = [
     "abort",
     "ack",
     "adopt",
@@ -23,6 +23,7 @@ const DESTRUCTIVE_WORDS: [&str; 38] = [
     "failover",
     "force",
     "ignore",
+    "logout",
     "loss",
     "maintenance",
     "new",
@@ -31,6 +32,7 @@ const DESTRUCTIVE_WORDS: [&str; 38] = [
     "promote",
     "purge",
     "reassign",
+    "recopy",
     "recover",
     "reject",
     "remove",
@@ -39,6 +41,8 @@ const DESTRUCTIVE_WORDS: [&str; 38] = [
     "replication",
     "reset",
     "restore",
+    "return",
+    "reverse",
     "rm",
     "seek",
     "tombstone",
