@@ -1,5 +1,6 @@
 //! Clients cannot exhaust the broker's resources, and deleted records are erased from disk.
 
+mod consumers;
 mod coordinators;
 mod decoding;
 mod erasure;

@@ -20,7 +20,7 @@ use alluvium_service::{
     caller::Caller,
     error::ServiceError,
     lock,
-    memory::Share,
+    memory::{Share, is_exhausted},
     operations::queues::{
         HoldTerms, Lock, LockHolder, NOTE_INTERVAL, Receipt, Unrenewed, find_resumed, give_back,
         note_resumed, release_unless_resumed,
@@ -267,13 +267,18 @@ impl Worker<'_> {
                 wait_ms: WAIT_MS,
                 lock_ms: Some(LOCK_MS),
             };
-            let deliveries = match receive(self.user, request).await.map_err(Status::from) {
+            let deliveries = match receive(self.user, request).await {
                 Ok(received) => received.deliveries,
-                Err(status) if status.code == Code::Unavailable && self.locks.count() > 0 => {
+                Err(error) => {
+                    let lacks_memory = is_exhausted(&error);
+                    let status = Status::from(error);
+                    let keeps_locks = status.code == Code::Unavailable && self.locks.count() > 0;
+                    if !lacks_memory && !keeps_locks {
+                        return Err(status);
+                    }
                     sleep(RETRY_INTERVAL).await;
                     continue;
                 }
-                Err(status) => return Err(status),
             };
             // The worker is authorized now. It does not poll while it has no credit.
             consuming.get_or_insert_with(|| self.user.context.connection.consume_queue(&self.queue));

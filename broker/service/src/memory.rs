@@ -42,6 +42,7 @@ const LARGE_GROWTH: usize = 512 << 10;
 /// How long an HTTP request waits for memory before it is rejected.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+const EXHAUSTED: &str = "the broker's memory for clients, or this user's share of it, is exhausted (queued.max.request.bytes): try again";
 
 /// How much of the budget may be in use for one kind of allocation to be granted.
 #[derive(Clone, Copy)]
@@ -300,8 +301,12 @@ async fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> Result<T, ServiceEr
 
 /// The error returned when the memory budget is exhausted.
 pub fn exhausted() -> ServiceError {
-    let reason = "the broker's memory for clients, or this user's share of it, is exhausted (queued.max.request.bytes): try again";
-    ServiceError::new(ErrorCode::RequestTimedOut, reason)
+    ServiceError::new(ErrorCode::RequestTimedOut, EXHAUSTED)
+}
+
+/// Whether an operation has failed only for lack of memory, on this node or another. A consumer then waits.
+pub fn is_exhausted(error: &ServiceError) -> bool {
+    error.reason.ends_with(EXHAUSTED)
 }
 
 impl Share {

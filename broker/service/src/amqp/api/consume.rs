@@ -25,12 +25,12 @@ use crate::{
     context::{connection::Consuming, sources::SourceKind},
     error::ServiceError,
     lock,
-    memory::Share,
+    memory::{Share, is_exhausted},
     queues::CATCH_UP_TIMEOUT,
     rpc::routing::RetryBackoff,
 };
 
-/// A consumer gets an error if its queue cannot serve it for this long.
+/// A consumer gets an error if its queue cannot serve it for this long. For memory, it waits without a limit.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// What a consumer's registration and its removal add to the metadata log.
 const CONSUMER_BYTES: usize = 256;
@@ -71,7 +71,7 @@ impl Reader {
         self.member.wait().await;
     }
 
-    /// Takes up to `limit` messages for a consumer. Takes none during a failover, or while the quota is exceeded.
+    /// Takes up to `limit` messages for a consumer. Takes none during a failover, or without quota or memory.
     /// Do not cancel this call, or the messages stay locked for ten seconds.
     pub async fn take(&self, limit: usize) -> Result<Taken, AmqpError> {
         self.authorize()?;
@@ -104,6 +104,11 @@ impl Reader {
     }
 
     async fn back_off(&self, error: ServiceError) -> Result<(), AmqpError> {
+        if is_exhausted(&error) {
+            *lock(&self.failures) = None;
+            return Ok(RetryBackoff::new().back_off(error).await?);
+        }
+
         let now = Instant::now();
         let since = lock(&self.failures)
             .filter(|(_, last)| now - *last < 2 * UNAVAILABLE_TIMEOUT)
