@@ -161,7 +161,7 @@ fn a_string_of_a_megabyte_is_malformed() {
 /// disconnected.
 #[test]
 fn incomplete_frames_time_out_without_blocking_others() {
-    let broker = Broker::ephemeral();
+    let broker = Broker::ephemeral_with(&["--set=node.memory.bytes=4294967296"]);
     assert_still_serving(&broker);
     let before = broker.peak_resident_bytes();
     let mut greedy: Vec<Wire> = (0..8).map(|_| Wire::open(&broker.bootstrap)).collect();

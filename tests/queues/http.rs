@@ -90,7 +90,7 @@ fn a_stream_begins_with_its_position_as_data() {
 
 #[test]
 fn large_bodies_do_not_block_small_ones_and_quotas_apply() {
-    let broker = start(&[]);
+    let broker = start(&["node.memory.bytes=4294967296"]);
     let base = &broker.http;
     run_ok(&broker.bootstrap, "topic create t", "");
     // Eight stalled uploads use up the memory budget for large bodies.

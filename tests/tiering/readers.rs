@@ -192,7 +192,7 @@ fn fetch_until_served(connection: &mut Connection, offset: i64) {
 fn a_thousand_cold_readers_share_a_small_cache() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more descriptors");
-    let mut tiered = Tiered::one_node(&["remote.log.cache.bytes=67108864"]);
+    let mut tiered = Tiered::one_node(&["remote.log.cache.bytes=67108864", "node.memory.bytes=4294967296"]);
     tiered.create_released("t", 10_000, 50_000);
     tiered.ok("topic create tail -p 1 -c retention.ms=-1");
     tiered.restart();
@@ -214,7 +214,7 @@ fn a_thousand_cold_readers_share_a_small_cache() {
 #[test]
 #[ignore = ".ci/run long"]
 fn clients_that_stop_reading_do_not_occupy_the_cache() {
-    let tiered = Tiered::one_node(&[SMALL_CACHE]);
+    let tiered = Tiered::one_node(&[SMALL_CACHE, "node.memory.bytes=4294967296"]);
     tiered.create_released("t", 1200, 50_000);
     let mut stalled = Vec::from_iter((0..50).map(|_| Connection::open_from("127.0.0.2", &tiered.brokers[0])));
     for (number, connection) in (0..).zip(&mut stalled) {

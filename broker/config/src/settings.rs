@@ -530,7 +530,7 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Integer { min: 1 << 16, max: i64::MAX },
         "134217728",
         "The memory for the subscriptions of this broker's MQTT clients. The retained messages may take as much \
-         again. If unset, node.memory.bytes may lower it.",
+         again. If unset, it follows node.memory.bytes.",
     ),
     setting(
         "mqtt.max.subscriptions",
@@ -638,7 +638,7 @@ pub const SETTINGS: &[Setting] = &[
         "queued.max.request.bytes",
         integer(16 << 20, i64::MAX),
         "268435456",
-        "The memory budget in bytes for all client requests and responses. If unset, it is capped at a quarter of \
+        "The memory budget in bytes for all client requests and responses. If unset, it grows and shrinks with \
          node.memory.bytes.",
     ),
     setting(

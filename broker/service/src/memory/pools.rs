@@ -1,7 +1,8 @@
 //! Divides the node's memory (`node.memory.bytes`) into pools. `deploy/manual/reference/memory.md` has the resulting table.
 //!
-//! Each pool gets its share of the total, up to its maximum. What a pool leaves goes to the others. An explicit setting
-//! then replaces the limits of its pools, and takes nothing from the rest.
+//! Each pool gets its share of the total, up to its maximum. The maximums of most pools that clients fill grow with the
+//! total. What a pool leaves goes to the others. An explicit setting then replaces the limits of its pools, and takes
+//! nothing from the rest.
 //!
 //! Limits differ between nodes and between restarts. So they decide only what a client may add and what a cache keeps,
 //! and never what is replicated. Stored MQTT state borrows from the other pools (`mqtt::borrowing`).
@@ -14,6 +15,8 @@ use crate::limits::Limits;
 const MIB: usize = 1 << 20;
 /// A smaller total counts as this one, because an HTTP body of the maximum size needs 64 MiB for requests.
 const MIN_TOTAL: usize = 256 * MIB;
+/// The defaults of the settings for pools are meant for this total. On a larger node, they grow in proportion.
+const DEFAULTS_TOTAL_MIB: usize = 4096;
 /// The estimated memory of a connection, without its requests and responses.
 pub(crate) const CONNECTION_BYTES: usize = 12 << 10;
 
@@ -78,15 +81,16 @@ impl Pool {
         share
     }
 
-    fn maximum(self, config: &Config, workers: usize) -> Option<usize> {
-        let requests = config.queued_max_bytes;
+    fn maximum(self, config: &Config, total: usize, workers: usize) -> Option<usize> {
+        let requests = explicit(config, "queued.max.request.bytes")
+            .unwrap_or_else(|| scaled(config.queued_max_bytes, total));
         Some(match self {
             Self::Connections | Self::FetchSessions | Self::RemoteCache | Self::RemoteUploads => return None,
             Self::Requests | Self::MqttShared => requests,
             Self::Coordinators => requests.saturating_mul(16),
             Self::Producers => requests.saturating_mul(10),
             Self::Queues | Self::KeyIndexes => requests / 2,
-            Self::MqttSubscriptions | Self::MqttRetained => config.mqtt.max_state_bytes,
+            Self::MqttSubscriptions | Self::MqttRetained => mqtt_state_bytes(config, total),
             Self::MqttSessions => 1024 * MIB,
             Self::Schemas => 256 * MIB,
             Self::SchemaCache | Self::Compaction => 64 * MIB,
@@ -116,6 +120,15 @@ impl Pool {
     }
 }
 
+fn scaled(default: usize, total: usize) -> usize {
+    (default / DEFAULTS_TOTAL_MIB).saturating_mul(total / MIB).max(default)
+}
+
+/// `mqtt.max.state.bytes`, or its default for a node with this total.
+pub(crate) fn mqtt_state_bytes(config: &Config, total: usize) -> usize {
+    explicit(config, "mqtt.max.state.bytes").unwrap_or_else(|| scaled(config.mqtt.max_state_bytes, total))
+}
+
 /// The value of a numeric setting, unless it is the default.
 fn explicit(config: &Config, name: &str) -> Option<usize> {
     let (value, origin) = &config.values[name];
@@ -141,7 +154,7 @@ impl Pools {
         let total =
             explicit(config, "node.memory.bytes").filter(|bytes| *bytes > 0).unwrap_or(system.usable());
         let workers = config.threads.unwrap_or_else(|| limits.threads());
-        let maximum = |pool: Pool| pool.maximum(config, workers);
+        let maximum = |pool: Pool| pool.maximum(config, total, workers);
         let derived = if config.has_bucket() {
             divide_with_bucket(total.max(MIN_TOTAL), maximum)
         } else {
@@ -243,7 +256,7 @@ mod tests {
     fn only_a_node_with_a_bucket_has_pools_for_it() {
         let url = ("remote.log.storage.url", "s3://bucket");
         let cache = ("remote.log.cache.bytes", "8388608");
-        for (total, expected) in [(256, [64, 32, 24]), (1024, [256, 128, 96]), (16_384, [256, 256, 768])] {
+        for (total, expected) in [(256, [64, 32, 24]), (1024, [256, 128, 96]), (16_384, [1024, 256, 768])] {
             let tiered = pools(total * MIB, &[url]);
             assert_eq!(
                 [Pool::Requests, Pool::RemoteCache, Pool::RemoteUploads].map(|it| tiered.limit(it) / MIB),

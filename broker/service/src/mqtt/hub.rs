@@ -26,7 +26,10 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     lock,
-    memory::{Budget, Share, pools::Pool},
+    memory::{
+        Budget, Share,
+        pools::{Pool, mqtt_state_bytes},
+    },
     tasks,
 };
 
@@ -237,7 +240,7 @@ impl Hub {
         let state = &mut *lock(&self.state);
         let bytes = size_of_filter(filter);
         // A stored session may exceed the pool: see `borrowing`.
-        state.check_room(inbox, bytes, broker.config.mqtt.max_state_bytes)?;
+        state.check_room(inbox, bytes, mqtt_state_bytes(&broker.config, broker.pools.total()))?;
         match state.topic {
             Some(tailed) if tailed != topic => return Err(ErrorCode::LeaderNotAvailable.into()),
             Some(_) => {}

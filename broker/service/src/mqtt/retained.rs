@@ -16,7 +16,12 @@ use super::{
     borrowing,
     logs::{Entry, Log, Query},
 };
-use crate::{broker::Broker, error::ServiceError, lock, memory::pools::Pool};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    lock,
+    memory::pools::{Pool, mqtt_state_bytes},
+};
 
 /// An index that is older is loaded again, because compaction may have removed tombstones that it has not seen.
 const MAX_AGE: Duration = Duration::from_secs(600);
@@ -56,7 +61,7 @@ fn size_of_entry(message: &Message) -> usize {
 
 /// The sizes that the index may always have, and with borrowed memory.
 fn limits(broker: &Broker) -> (usize, usize) {
-    let setting = broker.config.mqtt.max_state_bytes;
+    let setting = mqtt_state_bytes(&broker.config, broker.pools.total());
     let pool = broker.pools.limit(Pool::MqttRetained);
     let ceiling = setting.saturating_mul(2);
     (if pool < setting { pool } else { ceiling }, ceiling)

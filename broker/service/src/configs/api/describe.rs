@@ -65,7 +65,8 @@ pub fn describe_configs(
     );
     let mut seen = HashSet::new();
     resources.retain(|(resource, _)| seen.insert(resource.clone()));
-    let mut memory_left = broker.budget.total() / 2;
+    // The default budget grows with the node, but one response must not.
+    let mut memory_left = broker.budget.total().min(broker.config.queued_max_bytes) / 2;
     let results = resources.into_iter().map(|(resource, keys)| {
         let mut result = match memory_left {
             0 => Err(ServiceError::new(
