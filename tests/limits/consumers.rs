@@ -39,6 +39,7 @@ fn consumers_wait_until_their_user_has_memory_again() {
     consumer.publish(["", "mail"], "hello");
     // Longer than a consumer waits for an unavailable queue.
     thread::sleep(Duration::from_secs(20));
+    assert!(broker.metric(r#"alluvium_memory_rejections_total{pool="requests"}"#) > 10);
     drop(publishers);
 
     assert_eq!(consumer.receive().body, "hello");

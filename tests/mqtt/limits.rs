@@ -45,9 +45,11 @@ fn a_malformed_packet_ends_only_its_connection() {
 
 #[test]
 fn subscriptions_and_retained_messages_have_a_memory_limit() {
-    let (_broker, mut client) = start(&["--set=mqtt.max.state.bytes=65536"]);
+    let (broker, mut client) = start(&["--set=mqtt.max.state.bytes=65536"]);
     let granted = (0..1000).take_while(|it| client.subscribe(&format!("none/{it}"), 0) == 0).count();
     assert!((50..200).contains(&granted) && client.subscribe("none/more", 0) == 0x97, "{granted}");
+    assert_eq!(broker.metric(r#"alluvium_memory_rejections_total{pool="mqtt_subscriptions"}"#), 2);
+    broker.wait_for_log("rejected for lack of memory: the subscriptions exceed mqtt.max.state.bytes");
     client.unsubscribe("none/0");
     assert_eq!(client.subscribe("none/x", 0), 0);
     let large = "x".repeat(40_000);

@@ -28,8 +28,14 @@ pub(crate) async fn reserve(
     let bytes = (COMMAND_BYTES + FRAME_COPIES * frame_bytes + record_bytes).min(budget.largest());
     match budget.try_take(bytes) {
         Some(memory) => Ok(memory),
-        None => Box::pin(timeout(MEMORY_TIMEOUT, budget.take(bytes))).await.map_err(|_| exhausted()),
+        None => Box::pin(timeout(MEMORY_TIMEOUT, budget.take(bytes))).await.map_err(|_| reject(budget)),
     }
+}
+
+/// Counts and logs that a connection has waited too long for memory.
+pub(crate) fn reject(budget: &Budget) -> AmqpError {
+    budget.reject();
+    exhausted()
 }
 
 pub(crate) fn exhausted() -> AmqpError {

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use crate::{
-    content::{MEMORY_TIMEOUT, exhausted},
+    content::{MEMORY_TIMEOUT, exhausted, reject},
     frame::{End, Fault, Frame, MAX_FRAME_BYTES, OVERHEAD},
 };
 
@@ -60,7 +60,7 @@ impl Frames {
         let mut since = None;
         while !self.make_room(reserved) {
             if since.get_or_insert_with(Instant::now).elapsed() > MEMORY_TIMEOUT {
-                return Err(exhausted().into());
+                return Err(self.budget.as_ref().map_or_else(exhausted, reject).into());
             }
             sleep(MEMORY_INTERVAL).await;
         }

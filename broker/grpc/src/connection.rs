@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Duration};
 use alluvium_service::{
     access::{authorization::ConnectionUser, listener::Authenticator},
     caller::Caller,
-    memory::exhausted,
 };
 use bytes::Bytes;
 use h2::{Ping, PingPong, server::Builder};
@@ -71,7 +70,10 @@ pub(crate) async fn serve(
                         calls.spawn(call::run(Arc::clone(&connection), connection.inflow.busy(), memory, request, respond));
                     }
                     None if admission.is_overdrawn() => break,
-                    None => call::count(&connection, outbox::reject(respond, &exhausted().into())),
+                    None => {
+                        let error = connection.caller.budget().reject();
+                        call::count(&connection, outbox::reject(respond, &error.into()));
+                    }
                 }
                 false
             }

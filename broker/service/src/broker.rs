@@ -22,6 +22,7 @@ use crate::{
     memory::{
         Budget,
         pools::{Pool, Pools},
+        rejections::Rejections,
     },
     metrics::Metrics,
     partitions::Partitions,
@@ -39,6 +40,7 @@ pub struct Broker {
     pub(crate) partitions: Partitions,
     pub metrics: Metrics,
     pub pools: Pools,
+    pub(crate) rejections: Arc<Rejections>,
     /// Limits the memory used by client requests and responses.
     pub budget: Budget,
     pub fetch_session_budget: Budget,
@@ -67,13 +69,15 @@ impl Broker {
         metrics: Metrics,
     ) -> Self {
         let pools = Pools::new(&config, &limits);
+        let rejections = Arc::new(Rejections::new());
         Self {
             partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
             exporter: self::options::exporter(&config, &metrics),
             metrics,
-            budget: Budget::new(pools.limit(Pool::Requests)),
+            budget: Budget::for_requests(pools.limit(Pool::Requests), &rejections),
             fetch_session_budget: Budget::new(pools.limit(Pool::FetchSessions)),
             pools,
+            rejections,
             next_worker: AtomicUsize::new(0),
             registry: Registry::default(),
             config,

@@ -17,6 +17,7 @@
 //! other members.
 
 pub mod pools;
+pub(crate) mod rejections;
 pub(crate) mod state;
 mod total;
 
@@ -33,6 +34,7 @@ use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use tokio::{sync::Notify, time::Instant};
 
+use self::{pools::Pool, rejections::Rejections};
 use crate::{context::Context, error::ServiceError, lock};
 
 /// Frames of at least this size are subject to the stricter limits for large requests.
@@ -90,8 +92,15 @@ impl Transfer {
 #[derive(Clone, Debug)]
 pub struct Budget {
     shared: Arc<Shared>,
-    /// If this handle is scoped to a user, the number of bytes that the user has reserved.
-    user: Option<Arc<AtomicUsize>>,
+    /// Set if this handle is scoped to a user.
+    user: Option<Arc<User>>,
+}
+
+#[derive(Debug)]
+struct User {
+    name: String,
+    /// The number of bytes that the user has reserved.
+    held: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -105,7 +114,9 @@ struct Shared {
     /// Whether a `Budget::take` may be waiting for `returned`.
     waiting: AtomicBool,
     returned: Notify,
-    users: Mutex<HashMap<String, Weak<AtomicUsize>>>,
+    users: Mutex<HashMap<String, Weak<User>>>,
+    /// Set for the node's budget for requests.
+    rejections: Option<Arc<Rejections>>,
 }
 
 impl Shared {
@@ -129,6 +140,12 @@ impl Budget {
         Self { shared: Arc::new(Shared { total, ..Shared::default() }), user: None }
     }
 
+    /// The node's budget for requests.
+    pub(crate) fn for_requests(total: usize, rejections: &Arc<Rejections>) -> Self {
+        let shared = Shared { total, rejections: Some(Arc::clone(rejections)), ..Shared::default() };
+        Self { shared: Arc::new(shared), user: None }
+    }
+
     /// Returns a handle that also enforces the per-user limits for the client in `context`.
     pub fn of(&self, context: &Context) -> Self {
         self.of_user(context.user_or_address())
@@ -144,15 +161,26 @@ impl Budget {
             users.reserve(count);
         }
 
-        let known = users.entry(name).or_default();
-        let held = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&held);
-        Self { shared: Arc::clone(&self.shared), user: Some(held) }
+        let user = users.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let user = Arc::new(User { name: name.clone(), held: AtomicUsize::new(0) });
+            users.insert(name, Arc::downgrade(&user));
+            user
+        });
+        Self { shared: Arc::clone(&self.shared), user: Some(user) }
+    }
+
+    /// Counts and logs that a request is rejected for lack of memory, and returns its error.
+    pub fn reject(&self) -> ServiceError {
+        if let Some(rejections) = &self.shared.rejections {
+            let user = self.user.as_ref().map_or("", |user| user.name.as_str());
+            rejections.record(Pool::Requests, user, EXHAUSTED);
+        }
+        exhausted()
     }
 
     /// 0 if this handle is not scoped to a user.
     fn held_by_user(&self) -> usize {
-        self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst))
+        self.user.as_ref().map_or(0, |user| user.held.load(Ordering::SeqCst))
     }
 
     /// Returns how many more bytes can be reserved within `limit`. A user that holds nothing is subject only to the
@@ -226,7 +254,7 @@ impl Budget {
             let _admitting = self.shared.lock_if_large(bytes);
             if bytes <= self.available(PROCESSING_LIMIT) { Some(self.charge(bytes)) } else { None }
         };
-        retry(try_reserve).await
+        retry(try_reserve).await.ok_or_else(|| self.reject())
     }
 
     fn max_reservation(&self) -> usize {
@@ -288,12 +316,12 @@ impl Budget {
 
 /// Retries `attempt` for up to `MEMORY_WAIT`. It polls, because notifications would wake thousands of waiting requests
 /// on every release.
-async fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> Result<T, ServiceError> {
+async fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
     let end = Instant::now() + MEMORY_WAIT;
     loop {
         match attempt() {
-            Some(done) => return Ok(done),
-            None if Instant::now() >= end => return Err(exhausted()),
+            Some(done) => return Some(done),
+            None if Instant::now() >= end => return None,
             None => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
@@ -322,8 +350,8 @@ impl Share {
     /// Adds memory that is already allocated, without checking the limits.
     pub fn charge(&mut self, bytes: usize) {
         self.bytes += bytes;
-        if let Some(held) = &self.budget.user {
-            held.fetch_add(bytes, Ordering::SeqCst);
+        if let Some(user) = &self.budget.user {
+            user.held.fetch_add(bytes, Ordering::SeqCst);
         }
         self.budget.shared.used.fetch_add(bytes, Ordering::SeqCst);
     }
@@ -347,7 +375,8 @@ impl Share {
 
     /// Like `try_grow`, but waits up to `MEMORY_WAIT` for memory.
     pub async fn grow(&mut self, bytes: usize) -> Result<(), ServiceError> {
-        retry(|| self.try_grow(bytes).then_some(())).await
+        let grown = retry(|| self.try_grow(bytes).then_some(())).await;
+        grown.ok_or_else(|| self.budget.reject())
     }
 
     /// Ties the reservation to `bytes`: it is released when the last slice of the returned buffer is dropped.
@@ -368,8 +397,8 @@ impl Drop for Share {
         if self.large > 0 {
             shared.large_used.fetch_sub(self.large, Ordering::SeqCst);
         }
-        if let Some(held) = user {
-            held.fetch_sub(self.bytes, Ordering::SeqCst);
+        if let Some(user) = user {
+            user.held.fetch_sub(self.bytes, Ordering::SeqCst);
         }
         shared.used.fetch_sub(self.bytes, Ordering::SeqCst);
 

@@ -18,6 +18,7 @@ pub(crate) mod coordinator;
 pub(crate) mod hub;
 pub(crate) mod logs;
 mod owner;
+mod rejection;
 pub(crate) mod retained;
 pub(crate) mod sessions;
 mod subscriptions;

@@ -9,7 +9,7 @@ use std::{
 use alluvium_security::{Principal, log_limit::WarningLimiter};
 use tokio::time::Instant;
 
-use crate::{broker::Broker, lock};
+use crate::{broker::Broker, lock, memory::pools::Pool};
 
 /// Connection counts per client IP address, across all listeners.
 pub type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
@@ -100,6 +100,7 @@ fn check_broker_limits(broker: &Broker) -> Result<(), String> {
         ));
     }
     if open >= broker.pools.connections() {
+        broker.rejections.count(Pool::Connections);
         return Err(format!(
             "{open} connections are open, the maximum for node.memory.bytes; raise it, or set max.connections"
         ));

@@ -23,7 +23,11 @@ use alluvium_security::log_limit::LineLimit;
 use log_store::config::{MIRROR_STATE, MirrorState};
 use replication::Partition;
 
-use crate::{broker::Broker, context::Context, memory::state::StateMemory};
+use crate::{
+    broker::Broker,
+    context::Context,
+    memory::{pools, state::StateMemory},
+};
 
 /// Estimated memory per producer entry. It includes the overhead of a half-full hash table, and the copy of the entry
 /// in a snapshot.
@@ -107,6 +111,7 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     if broker.state::<ProducerMemory>().0.try_add(&context.user_or_address(), weight, count) {
         return true;
     }
+    broker.rejections.count(pools::Pool::Producers);
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
         let fullest =
             broker.node.partitions().into_iter().map(|(.., it)| it).max_by_key(|it| it.producer_count());

@@ -36,6 +36,7 @@ pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<
         return Ok(());
     }
 
+    broker.rejections.count(Pool::Coordinators);
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
         tracing::warn!(
             user = ?context.user_or_address(),

@@ -43,8 +43,10 @@ pub enum Pool {
     RemoteUploads,
 }
 
+pub(super) const POOL_COUNT: usize = 19;
+
 /// Each pool, its name, and its share in 1024ths of the total. The remainder is for memory that belongs to no pool.
-const POOLS: [(Pool, &str, usize); 19] = [
+const POOLS: [(Pool, &str, usize); POOL_COUNT] = [
     (Pool::Requests, "requests", 256),
     (Pool::Connections, "connections", 160),
     (Pool::Coordinators, "coordinators", 80),

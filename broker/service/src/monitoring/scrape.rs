@@ -107,6 +107,13 @@ fn memory(broker: &Broker, families: &mut Families) {
             let labels = [("pool", pool.name()), ("kind", kind)];
             families.add("alluvium_memory_pool_bytes", "gauge", help, &labels, bytes);
         }
+        families.add(
+            "alluvium_memory_rejections_total",
+            "counter",
+            "Requests and new state that were rejected because a memory pool, or a user's share of it, was full",
+            &[("pool", pool.name())],
+            broker.rejections.total(pool),
+        );
     }
 }
 

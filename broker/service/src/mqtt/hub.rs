@@ -20,6 +20,7 @@ use super::{
     Mqtt,
     connections::{Connection, Eviction},
     logs::{Entry, Query},
+    rejection::reject,
 };
 use crate::{
     broker::Broker,
@@ -173,11 +174,19 @@ struct State {
 }
 
 impl State {
-    fn check_room(&self, inbox: &Inbox, bytes: usize, max: usize) -> Result<(), ServiceError> {
+    fn check_room(
+        &self,
+        broker: &Broker,
+        inbox: &Inbox,
+        bytes: usize,
+        max: usize,
+    ) -> Result<(), ServiceError> {
         if self.bytes + bytes > max || self.bytes_by_user.get(&inbox.user).unwrap_or(&0) + bytes > max / 4 * 3
         {
-            return Err(ServiceError::new(
-                ErrorCode::ThrottlingQuotaExceeded,
+            return Err(reject(
+                broker,
+                Pool::MqttSubscriptions,
+                &inbox.user,
                 "the subscriptions exceed mqtt.max.state.bytes (or its default for node.memory.bytes), or this user's three quarters of it",
             ));
         }
@@ -223,6 +232,7 @@ impl Hub {
         filter: &str,
     ) -> Result<(), ServiceError> {
         lock(&self.state).check_room(
+            broker,
             inbox,
             size_of_filter(filter),
             broker.pools.limit(Pool::MqttSubscriptions),
@@ -240,7 +250,7 @@ impl Hub {
         let state = &mut *lock(&self.state);
         let bytes = size_of_filter(filter);
         // A stored session may exceed the pool: see `borrowing`.
-        state.check_room(inbox, bytes, mqtt_state_bytes(&broker.config, broker.pools.total()))?;
+        state.check_room(broker, inbox, bytes, mqtt_state_bytes(&broker.config, broker.pools.total()))?;
         match state.topic {
             Some(tailed) if tailed != topic => return Err(ErrorCode::LeaderNotAvailable.into()),
             Some(_) => {}

@@ -8,16 +8,17 @@ use std::{
 };
 
 use alluvium_formats::mqtt::{self, Message};
-use alluvium_protocol::ErrorCode;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{
     borrowing,
     logs::{Entry, Log, Query},
+    rejection::reject,
 };
 use crate::{
     broker::Broker,
+    caller::Caller,
     error::ServiceError,
     lock,
     memory::pools::{Pool, mqtt_state_bytes},
@@ -201,7 +202,8 @@ impl Retained {
     }
 
     /// Fails if the message would make the retained ones exceed their limit.
-    pub(crate) fn check_room(&self, broker: &Broker, message: &Message) -> Result<(), ServiceError> {
+    pub(crate) fn check_room(&self, caller: &Caller, message: &Message) -> Result<(), ServiceError> {
+        let broker = &caller.broker;
         let mut index = lock(&self.index);
         let limit = broker.pools.limit(Pool::MqttRetained);
         if index.bytes + size_of_entry(message) > limit {
@@ -213,8 +215,10 @@ impl Retained {
         );
         let fits = message.payload.is_empty() || new <= old || index.bytes + new - old <= limit;
         if !fits {
-            return Err(ServiceError::new(
-                ErrorCode::ThrottlingQuotaExceeded,
+            return Err(reject(
+                broker,
+                Pool::MqttRetained,
+                &caller.context.user_or_address(),
                 "the retained messages exceed mqtt.max.state.bytes (or its default for node.memory.bytes)",
             ));
         }

@@ -90,6 +90,9 @@ impl Memory {
         let reason = format!(
             "{who} has as many queues loaded as memory allows (node.memory.bytes, queued.max.request.bytes): try again"
         );
+        if let Some(user) = user {
+            broker.rejections.record(Pool::Queues, user.as_str(), &reason);
+        }
         Err(ServiceError::new(ErrorCode::RequestTimedOut, reason))
     }
 

@@ -6,7 +6,7 @@ use crate::{
     broker::Broker,
     context::Context,
     error::ServiceError,
-    memory::{Share, Transfer, exhausted},
+    memory::{Share, Transfer},
 };
 
 /// A login of up to this size counts as part of its connection, so that a flood cannot lock others out.
@@ -32,7 +32,7 @@ impl LoginMemory {
         // Not the user's, whose own traffic would prevent its re-authentication.
         let budget = broker.budget.of_user(context.peer.ip().to_string());
         if !budget.has_room_for(Transfer::LargePacket) {
-            return Err(exhausted());
+            return Err(budget.reject());
         }
         self.share = Some(budget.charge(working_memory(self.received)));
         Ok(())

@@ -33,12 +33,13 @@ use crate::{
     broker::Broker,
     caller::Caller,
     error::ServiceError,
-    memory::{Budget, Share, Transfer},
+    memory::{Budget, Share, Transfer, pools::Pool},
     mqtt::{
         Mqtt, borrowing,
         connections::Registration,
         hub::{Inbox, Taken, size_of_filter},
         logs::{self, Chunk, Entry, Log, Query},
+        rejection::reject,
         retained::Found,
         sessions::{Page, Position, Record, Subscription},
         subscriptions::Subscriptions,
@@ -209,8 +210,10 @@ impl Feed {
             if name.starts_with(SHARED) { WAIT_BYTES.min(members) } else { size_of_filter(name).min(filters) }
         });
         match bytes.sum::<usize>() {
-            1.. if borrowing::balance(&self.caller.broker) < 0 => Err(ServiceError::new(
-                ErrorCode::ThrottlingQuotaExceeded,
+            1.. if borrowing::balance(&self.caller.broker) < 0 => Err(reject(
+                &self.caller.broker,
+                Pool::MqttSubscriptions,
+                &self.caller.context.user_or_address(),
                 "this node has no memory for the session's subscriptions (node.memory.bytes)",
             )),
             bytes => Ok(bytes),

@@ -108,7 +108,7 @@ impl<T> Publisher<T> {
                 (broker.partitions.topic_by_id(topic).ok_or_else(logs::deleted)?, None);
             if message.retain {
                 broker.state::<Mqtt>().retained.catch_up(broker, Duration::from_millis(250)).boxed().await?;
-                broker.state::<Mqtt>().retained.check_room(broker, &message)?;
+                broker.state::<Mqtt>().retained.check_room(caller, &message)?;
                 retained = Some(Log::Retained.open(broker).await?);
             }
             let record = message.into_record();

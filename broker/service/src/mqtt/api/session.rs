@@ -23,11 +23,13 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     feature_levels,
+    memory::pools::Pool,
     mqtt::{
         Mqtt,
         calls::TakeOver,
         connections::Registration,
         logs::Log,
+        rejection::reject,
         sessions::{Owner, Record, Stored, Will},
         usage::{Growth, min_session_bytes},
     },
@@ -122,8 +124,10 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             && record.stored.is_none()
             && broker.state::<Mqtt>().connections.is_full.load(Ordering::Relaxed)
         {
-            return Err(ServiceError::new(
-                ErrorCode::ThrottlingQuotaExceeded,
+            return Err(reject(
+                broker,
+                Pool::MqttSessions,
+                &caller.context.user_or_address(),
                 "the cluster has its maximum of MQTT sessions, which depends on node.memory.bytes",
             ));
         }

@@ -8,7 +8,6 @@ use std::{
 };
 
 use alluvium_formats::{mqtt::Message, records::json::ConsumedRecord};
-use alluvium_protocol::ErrorCode;
 use replication::metadata::features::QUEUES;
 use tokio::{
     sync::mpsc,
@@ -24,10 +23,11 @@ use crate::{
     error::ServiceError,
     feature_levels,
     groups::{Groups, coordinator_of},
-    memory::{Share, Transfer},
+    memory::{Share, Transfer, pools::Pool},
     mqtt::{
         Mqtt,
         logs::{Entry, Log},
+        rejection::reject,
     },
     queues::{
         api::{Delivery, Disposition, HoldTerms, Lock, LockHolder, ReceiveOptions, WAIT_BYTES, receive},
@@ -140,8 +140,10 @@ impl Member {
     fn admit(caller: &Caller, free_bytes: usize) -> Result<Self, ServiceError> {
         let budget = caller.broker.state::<Mqtt>().member_budget.of(&caller.context);
         if budget.used() >= free_bytes && !budget.has_capacity() {
-            return Err(ServiceError::new(
-                ErrorCode::ThrottlingQuotaExceeded,
+            return Err(reject(
+                &caller.broker,
+                Pool::MqttShared,
+                &caller.context.user_or_address(),
                 "the shared subscriptions exceed their pool (node.memory.bytes, queued.max.request.bytes), or this user's five eighths of it",
             ));
         }

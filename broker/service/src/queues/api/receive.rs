@@ -27,7 +27,7 @@ use crate::{
     configs::{group_settings::QueueKind, queue_policy::QueuePolicy},
     context::sources::SourceKind,
     error::ServiceError,
-    memory::{Share, exhausted},
+    memory::Share,
     partitions::{Topic, local_log::corrupt},
     queues::{
         AcquiredBatches, ShareConsumer,
@@ -178,7 +178,7 @@ pub async fn receive(
         report_consumer(caller, &consumer.group).await;
         match failed {
             _ if !records.is_empty() => break,
-            _ if bytes_left == 0 => return Err(exhausted()),
+            _ if bytes_left == 0 => return Err(budget.reject()),
             Some(error) => retries.back_off(error).await?,
             None if Instant::now() >= deadline => break,
             None => tokio::select! {

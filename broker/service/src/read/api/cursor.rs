@@ -300,7 +300,7 @@ impl Cursor {
         charge(caller, Quota::Fetch, bytes);
 
         if found.lacks_memory {
-            return Err(crate::memory::exhausted());
+            return Err(found.budget.reject());
         }
         match reader.too_large {
             Some(offset) => Err(record_too_large(offset)),

@@ -30,7 +30,7 @@ use crate::{
     access::{AccessCheck, byte_rate::throttle},
     caller::{Caller, END, START},
     error::ServiceError,
-    memory::{Share, exhausted},
+    memory::Share,
     partitions::Topic,
 };
 
@@ -196,7 +196,7 @@ async fn merge(
         let reads: Vec<_> = due_scans.map(|(_, scan)| scan.advance(caller, topic, search)).collect();
         let bytes = try_join_all(reads).await?.into_iter().sum();
         if !budget.has_capacity_for_record(bytes) {
-            return Err(exhausted());
+            return Err(budget.reject());
         }
 
         memory.charge(bytes);
