@@ -84,6 +84,24 @@ fn a_setting_above_the_detected_total_wins_with_a_warning() {
     broker.wait_for_log(WARNING);
 }
 
+#[test]
+fn subscriptions_borrow_half_of_the_unused_pools() {
+    let broker = Broker::ephemeral_with(&[PORTS[1], SMALL]);
+    let mut clients = Vec::new();
+    let mut is_granted = true;
+    while is_granted {
+        let mut client = Client::open(&broker.mqtt, "");
+        is_granted = (0..60).all(|it| client.subscribe(&deep_filter(it), 0) == 0);
+        clients.push(client);
+    }
+
+    let limits = pools(&broker, "limit");
+    let lenders = limits.values().sum::<u64>() - limits["requests"] - limits["mqtt_subscriptions"];
+    let of_user = (limits["mqtt_subscriptions"] + lenders / 2) / 4 * 3;
+    let used = pools(&broker, "used")["mqtt_subscriptions"];
+    assert!((of_user - (1 << 20)..=of_user).contains(&used), "{used} of {of_user}");
+}
+
 /// Stores more than the pools of a `SMALL` node hold.
 fn store(large: &Broker) {
     let mut client = Client::persistent(&large.mqtt, "stored");
@@ -92,7 +110,7 @@ fn store(large: &Broker) {
     client.disconnect();
 }
 
-fn assert_serves_but_adds_nothing(small: &Broker) {
+fn assert_serves_but_stores_no_more(small: &Broker) {
     assert_eq!(ok(&small.http, "GET /subjects", Value::Null).as_array().map(Vec::len), Some(20));
     assert_eq!(register(small, 19), 200, "a known schema");
     assert!((400..500).contains(&register(small, 20)));
@@ -103,7 +121,6 @@ fn assert_serves_but_adds_nothing(small: &Broker) {
     let mut resumed = Client::persistent(&small.mqtt, "stored");
     reader.publish(QOS_1, &deep_filter(299), "delivered");
     assert_eq!(resumed.take().payload, "delivered");
-    assert_eq!(resumed.subscribe("more", 1), 0x97);
 }
 
 #[test]
@@ -113,7 +130,7 @@ fn stored_state_loads_after_a_restart_with_less_memory() {
     let mut broker = Broker::on(data.path(), &[PORTS[0], PORTS[1], LARGE]);
     store(&broker);
     broker.kill();
-    assert_serves_but_adds_nothing(&Broker::restart(
+    assert_serves_but_stores_no_more(&Broker::restart(
         data.path(),
         &broker.bootstrap,
         &[PORTS[0], PORTS[1], SMALL],
@@ -128,7 +145,7 @@ fn a_small_node_serves_what_large_ones_accepted() {
     store(cluster.nodes[0].as_ref().expect("a node"));
     cluster.end(2, StopMode::Killed);
     cluster.start_all(&mut || settings(SMALL));
-    assert_serves_but_adds_nothing(cluster.nodes[2].as_ref().expect("a node"));
+    assert_serves_but_stores_no_more(cluster.nodes[2].as_ref().expect("a node"));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The state that all modules share.
 
+pub(crate) mod lending;
 pub(crate) mod options;
 mod registry;
 
@@ -14,7 +15,7 @@ use alluvium_tracing::Exporter;
 pub use options::node_options;
 use replication::{Node, metadata::BrokerInfo};
 
-use self::registry::Registry;
+use self::{lending::Lending, registry::Registry};
 pub use crate::context::Context;
 use crate::{
     clock::Clock,
@@ -53,6 +54,7 @@ pub struct Broker {
     /// Counts the calls of [`Broker::worker`].
     next_worker: AtomicUsize,
     registry: Registry,
+    lending: Lending,
     /// Set with `otlp.endpoint`.
     pub(crate) exporter: Option<Exporter>,
 }
@@ -80,6 +82,7 @@ impl Broker {
             rejections,
             next_worker: AtomicUsize::new(0),
             registry: Registry::default(),
+            lending: Lending::default(),
             config,
             clock,
             node,

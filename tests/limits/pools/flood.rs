@@ -214,13 +214,17 @@ impl Flood<'_> {
         let url = &self.broker.mqtt;
         let mut publisher = Client::open(url, "publisher");
         self.fill("mqtt_retained", 90, |_, at| _ = retain(&mut publisher, at));
-        self.fill("mqtt_subscriptions", 70, |flood, at| {
+        let subscribe = |flood: &mut Self, at: usize| {
             let mut client = Client::open(url, "");
             for number in 0..32 {
                 client.subscribe(&deep_filter(32 * at + number), 0);
             }
             flood.held.push(client.socket);
-        });
+        };
+        let steps = self.reach("mqtt_subscriptions", 70, subscribe);
+        self.reach("mqtt_subscriptions", 150, |flood, at| subscribe(flood, steps + at));
+        // What is borrowed does not last.
+        self.filled.pop();
     }
 
     fn members(&mut self) {

@@ -5,7 +5,7 @@
 //! nothing from the rest.
 //!
 //! Limits differ between nodes and between restarts. So they decide only what a client may add and what a cache keeps,
-//! and never what is replicated. Stored MQTT state borrows from the other pools (`mqtt::borrowing`).
+//! and never what is replicated. Some pools borrow from the others (`broker::lending`, `mqtt::borrowing`).
 
 use alluvium_config::{Config, Origin};
 
@@ -145,6 +145,7 @@ fn explicit(config: &Config, name: &str) -> Option<usize> {
 pub struct Pools {
     total: usize,
     limits: [usize; POOLS.len()],
+    max_subscription_bytes: usize,
 }
 
 impl Pools {
@@ -164,7 +165,9 @@ impl Pools {
         };
 
         let limit = |pool: Pool| pool.configured(config, limits, system).unwrap_or(derived[pool as usize]);
-        Self { total, limits: POOLS.map(|(pool, ..)| limit(pool)) }
+        let max_subscription_bytes =
+            explicit(config, "mqtt.max.state.bytes").unwrap_or(config.mqtt.max_state_bytes.max(total / 8));
+        Self { total, limits: POOLS.map(|(pool, ..)| limit(pool)), max_subscription_bytes }
     }
 
     pub fn total(&self) -> usize {
@@ -173,6 +176,11 @@ impl Pools {
 
     pub fn limit(&self, pool: Pool) -> usize {
         self.limits[pool as usize]
+    }
+
+    /// How far `mqtt_subscriptions` can grow by borrowing.
+    pub(crate) fn max_subscription_bytes(&self) -> usize {
+        self.max_subscription_bytes
     }
 
     pub(crate) fn connections(&self) -> usize {

@@ -1,5 +1,6 @@
 //! Stored state can exceed its pool: a larger node may have accepted it, offline sessions are not counted, and other
 //! protocols can write retained messages. It then borrows what the other pools do not use, and is unloaded when they do.
+//! New subscriptions borrow less (`broker::lending`), and are unloaded in the same way.
 
 use std::{sync::Weak, time::Duration};
 
@@ -29,7 +30,7 @@ pub(super) fn of_sessions(broker: &Broker) -> [usize; 2] {
         .map(|(pool, used)| used.saturating_sub(broker.pools.limit(pool)))
 }
 
-/// Disconnects sessions first, because they miss nothing meanwhile.
+/// Disconnects sessions first, because persistent ones miss nothing meanwhile.
 pub(super) async fn reclaim(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(INTERVAL).await;

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 
@@ -23,14 +23,11 @@ use super::{
     rejection::reject,
 };
 use crate::{
-    broker::Broker,
+    broker::{Broker, lending::limit_with_loan},
     caller::Caller,
     error::ServiceError,
     lock,
-    memory::{
-        Budget, Share,
-        pools::{Pool, mqtt_state_bytes},
-    },
+    memory::{Budget, Share, pools::Pool},
     tasks,
 };
 
@@ -174,6 +171,12 @@ struct State {
 }
 
 impl State {
+    /// Whether the subscriptions stay within `max`, and those of the inbox's user within three quarters of it.
+    fn has_room(&self, inbox: &Inbox, bytes: usize, max: usize) -> bool {
+        let of_user = self.bytes_by_user.get(&inbox.user).copied().unwrap_or(0);
+        self.bytes + bytes <= max && of_user + bytes <= max / 4 * 3
+    }
+
     fn check_room(
         &self,
         broker: &Broker,
@@ -181,16 +184,11 @@ impl State {
         bytes: usize,
         max: usize,
     ) -> Result<(), ServiceError> {
-        if self.bytes + bytes > max || self.bytes_by_user.get(&inbox.user).unwrap_or(&0) + bytes > max / 4 * 3
-        {
-            return Err(reject(
-                broker,
-                Pool::MqttSubscriptions,
-                &inbox.user,
-                "the subscriptions exceed mqtt.max.state.bytes (or its default for node.memory.bytes), or this user's three quarters of it",
-            ));
+        if self.has_room(inbox, bytes, max) {
+            return Ok(());
         }
-        Ok(())
+        let reason = "the subscriptions exceed mqtt.max.state.bytes (or what node.memory.bytes leaves for them), or this user's three quarters of it";
+        Err(reject(broker, Pool::MqttSubscriptions, &inbox.user, reason))
     }
 }
 
@@ -224,19 +222,27 @@ impl Hub {
         lock(&self.state).bytes
     }
 
-    /// Fails if the pool has no room for a new subscription.
+    /// Fails if a new subscription fits neither into the pool nor into what it can borrow.
     pub(crate) fn check_room(
         &self,
         broker: &Broker,
         inbox: &Inbox,
         filter: &str,
     ) -> Result<(), ServiceError> {
-        lock(&self.state).check_room(
-            broker,
-            inbox,
-            size_of_filter(filter),
-            broker.pools.limit(Pool::MqttSubscriptions),
-        )
+        let bytes = size_of_filter(filter);
+        let own_limit = broker.pools.limit(Pool::MqttSubscriptions);
+        if lock(&self.state).has_room(inbox, bytes, own_limit) {
+            return Ok(());
+        }
+
+        let limit =
+            limit_with_loan(broker, Pool::MqttSubscriptions).min(broker.pools.max_subscription_bytes());
+        let state = lock(&self.state);
+        state.check_room(broker, inbox, bytes, limit)?;
+        if state.bytes + bytes > own_limit {
+            inbox.connection.borrowed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Adds a filter that the inbox does not have yet. `end` is the log's end. Returns the offset from which the filter applies.
@@ -250,7 +256,7 @@ impl Hub {
         let state = &mut *lock(&self.state);
         let bytes = size_of_filter(filter);
         // A stored session may exceed the pool: see `borrowing`.
-        state.check_room(broker, inbox, bytes, mqtt_state_bytes(&broker.config, broker.pools.total()))?;
+        state.check_room(broker, inbox, bytes, broker.pools.max_subscription_bytes())?;
         match state.topic {
             Some(tailed) if tailed != topic => return Err(ErrorCode::LeaderNotAvailable.into()),
             Some(_) => {}
@@ -274,6 +280,8 @@ impl Hub {
             return;
         }
         state.bytes -= size_of_filter(filter);
+        let repay = |borrowed: usize| Some(borrowed.saturating_sub(size_of_filter(filter)));
+        let _ = inbox.connection.borrowed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, repay);
         if let Some((user, bytes)) = state.bytes_by_user.remove_entry(&inbox.user) {
             state.bytes_by_user.extend(Some((user, bytes - size_of_filter(filter))).filter(|it| it.1 > 0));
         }
