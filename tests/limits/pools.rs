@@ -1,6 +1,7 @@
 //! The memory pools follow one total.
 
 mod flood;
+mod idle;
 
 use std::collections::BTreeMap;
 

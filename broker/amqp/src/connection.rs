@@ -12,7 +12,7 @@ use std::{
 };
 
 use alluvium_service::{
-    access::{listener::Authenticator, port::Stream},
+    access::{idle::Charge, listener::Authenticator, port::Stream},
     caller::Caller,
     lock,
     memory::Budget,
@@ -47,7 +47,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The published messages of one connection that are not committed yet take at most this much memory.
 const MAX_UNCONFIRMED_BYTES: usize = 8 << 20;
 const COMMANDS_PER_CHANNEL: usize = 256;
-const CHANNEL_BYTES: usize = 16 << 10;
+/// An idle channel without its readers. `tests/bench/idle-clients` measures it.
+const CHANNEL_BYTES: usize = 8 << 10;
 
 pub(crate) async fn serve(
     stream: Box<dyn Stream>,
@@ -301,7 +302,8 @@ impl Connection<'_> {
             return Err(NotAllowed
                 .because(format!("channel {number} is above channel_max {}", self.client.max_channel)));
         }
-        let memory = content::reserve(&self.budget, 0, CHANNEL_BYTES).await?;
+        let memory = Charge::for_channel(&self.client.session.caller, CHANNEL_BYTES)
+            .map_err(|error| ResourceError.because(error.reason))?;
         self.client.outbox.wait_until(Outbox::has_room_for_replies).await;
         while self.tasks.try_join_next().is_some() {}
         let (sender, commands) = mpsc::channel(COMMANDS_PER_CHANNEL);

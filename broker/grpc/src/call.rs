@@ -109,10 +109,10 @@ pub(crate) async fn run(
         user.caller.context.trace = alluvium_service::traces::RequestTrace::of(|name| {
             head.headers.get_all(name).into_iter().map(|it| it.as_bytes())
         });
-        let _memory = user.budget().reserve(CALL_BYTES + metadata_memory(&head.headers)).await?;
+        let mut memory = user.budget().reserve(CALL_BYTES + metadata_memory(&head.headers)).await?;
         drop(waiting);
         let inbox = Inbox::new(body, Arc::clone(&connection.inflow), busy, user.budget());
-        route(head.uri.path(), &user, inbox, &outbox.with(user.budget())).await
+        route(head.uri.path(), &user, inbox, &outbox.with(user.budget()), &mut memory).await
     };
     let in_time = async {
         match timeout_of(deadline) {
@@ -142,12 +142,29 @@ async fn unary<Q: Message + Default, R: Message, F: Future<Output = Result<R, Se
     outbox.send(response).await
 }
 
-async fn route(path: &str, user: &User, inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
+/// Releases `CALL_BYTES` of the call's `memory` meanwhile, because the charge of a long poll covers its call.
+async fn long_poll<T>(memory: &mut Share, poll: impl Future<Output = T>) -> T {
+    drop(memory.split_off(CALL_BYTES));
+    let result = poll.await;
+    memory.charge(CALL_BYTES);
+    result
+}
+
+async fn route(
+    path: &str,
+    user: &User,
+    inbox: Inbox,
+    outbox: &Outbox,
+    memory: &mut Share,
+) -> Result<(), Status> {
     match path.strip_prefix("/alluvium.v1.").unwrap_or(path) {
         "Topics/Produce" => Box::pin(topics::produce(user, inbox, outbox, false)).await,
         "Topics/ProduceStream" => Box::pin(topics::produce(user, inbox, outbox, true)).await,
         "Topics/Read" => Box::pin(topics::read(user, inbox, outbox)).await,
-        "Queues/Receive" => Box::pin(unary(inbox, outbox, |it| queues::receive(user, it))).await,
+        "Queues/Receive" => {
+            Box::pin(unary(inbox, outbox, move |it| long_poll(memory, Box::pin(queues::receive(user, it)))))
+                .await
+        }
         "Queues/Settle" => Box::pin(unary(inbox, outbox, |it| queues::settle(user, it))).await,
         "Queues/Work" => Box::pin(work::work(user, inbox, outbox)).await,
         "Jobs/Submit" => Box::pin(jobs::submit(user, inbox, outbox)).await,

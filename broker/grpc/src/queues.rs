@@ -43,7 +43,7 @@ pub(crate) async fn receive(user: &User, request: ReceiveRequest) -> Result<Rece
     let mut received = loop {
         let max_wait = POLL_INTERVAL.min(deadline - Instant::now());
         let options = ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait, lock_ms };
-        let acquired = acquire(user, queue.clone(), topic, options).await?;
+        let acquired = acquire(user, queue.clone(), topic, options, || true).await?;
         if !acquired.records.is_empty() || Instant::now() >= deadline || user.check().is_err() {
             break acquired;
         }

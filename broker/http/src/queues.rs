@@ -84,7 +84,7 @@ async fn receive(
         lock_ms: query.lock.map(|it| duration_ms("lock", &it)).transpose()?,
     };
     let topic = query.topic.unwrap_or_else(|| group.clone());
-    let mut received = queues::receive(&user, group, &topic, options, || user.may_continue()).await?;
+    let mut received = queues::acquire(&user, group, &topic, options, || user.may_continue()).await?;
     let to_decode = if query.decode {
         received.records.iter_mut().map(|delivery| &mut delivery.record).collect()
     } else {

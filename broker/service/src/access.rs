@@ -7,6 +7,7 @@ pub(crate) mod byte_rate;
 pub(crate) mod caps;
 pub mod connections;
 pub(crate) mod directory_groups;
+pub mod idle;
 pub mod keys;
 pub mod listener;
 pub mod metered;
@@ -41,6 +42,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(connections::ByUser::default());
     broker.set_state(registry::Registry::new());
     directory_groups::register(broker);
+    idle::register(broker);
     keys::register(broker);
     trail::register(broker);
 }

@@ -44,6 +44,7 @@ const LARGE_GROWTH: usize = 512 << 10;
 /// How long an HTTP request waits for memory before it is rejected.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const NO_ROOM_TO_WAIT: &str = "the broker's memory for long polls, or this user's share of it, is exhausted (node.memory.bytes): try again";
 const EXHAUSTED: &str = "the broker's memory for clients, or this user's share of it, is exhausted (queued.max.request.bytes): try again";
 
 /// How much of the budget may be in use for one kind of allocation to be granted.
@@ -334,7 +335,7 @@ pub fn exhausted() -> ServiceError {
 
 /// Whether an operation has failed only for lack of memory, on this node or another. A consumer then waits.
 pub fn is_exhausted(error: &ServiceError) -> bool {
-    error.reason.ends_with(EXHAUSTED)
+    error.reason.ends_with(EXHAUSTED) || error.reason.ends_with(NO_ROOM_TO_WAIT)
 }
 
 impl Share {
@@ -345,6 +346,13 @@ impl Share {
     /// Releases the whole reservation now.
     pub fn release(&mut self) {
         *self = self.budget.charge(0);
+    }
+
+    /// Moves up to `bytes` into a reservation of their own. Not for the reservation of a request frame.
+    pub fn split_off(&mut self, bytes: usize) -> Self {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        Self { budget: self.budget.clone(), bytes, large: 0 }
     }
 
     /// Adds memory that is already allocated, without checking the limits.

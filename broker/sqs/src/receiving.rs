@@ -83,7 +83,7 @@ pub(crate) async fn receive(request: &Request) -> Result<Value> {
         max_wait: Duration::from_secs(wait.into()),
         lock_ms: Some(i64::from(timeout.max(1)) * 1000),
     };
-    let mut acquired = acquire(request, queue.name().to_owned(), queue.name(), options).await?;
+    let mut acquired = acquire(request, queue.name().to_owned(), queue.name(), options, || true).await?;
     let _memory =
         request.budget().charge(acquired.records.iter().map(|it| attributes_memory(&it.record)).sum());
     let (messages, receipts): (Vec<_>, Vec<_>) = acquired

@@ -160,7 +160,11 @@ pub async fn serve(
         // Until now, the body counted against the client's address.
         let bytes = of_address.into_iter().map(|it| it.bytes()).sum::<usize>();
         budget = caller.budget();
-        let _memory = budget.reserve(working_memory(&body)? + bytes).await?;
+        let mut memory = budget.reserve(working_memory(&body)? + bytes).await?;
+        if target == "AmazonSQS.ReceiveMessage" {
+            // `acquire` charges this part, to another pool while it waits.
+            drop(memory.split_off(REQUEST_BYTES));
+        }
         let is_secure =
             authenticator.is_some_and(|it| it.tls.is_some()) || header(&head, "x-forwarded-proto") == "https";
         let origin = format!("{}://{:.300}", if is_secure { "https" } else { "http" }, header(&head, "host"));

@@ -9,7 +9,12 @@ use std::{
 use alluvium_security::{Principal, log_limit::WarningLimiter};
 use tokio::time::Instant;
 
-use crate::{broker::Broker, lock, memory::pools::Pool};
+use super::idle;
+use crate::{
+    broker::Broker,
+    lock,
+    memory::pools::{CONNECTION_BYTES, Pool},
+};
 
 /// Connection counts per client IP address, across all listeners.
 pub type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
@@ -99,10 +104,10 @@ fn check_broker_limits(broker: &Broker) -> Result<(), String> {
             broker.limits.descriptors
         ));
     }
-    if open >= broker.pools.connections() {
+    if open + idle::channel_bytes(broker) / CONNECTION_BYTES >= broker.pools.connections() {
         broker.rejections.count(Pool::Connections);
         return Err(format!(
-            "{open} connections are open, the maximum for node.memory.bytes; raise it, or set max.connections"
+            "{open} connections are open, which with their channels is the maximum for node.memory.bytes; raise it, or set max.connections"
         ));
     }
     Ok(())
@@ -129,6 +134,10 @@ impl Drop for ConnectionSlot {
 #[derive(Default)]
 pub(super) struct ByUser(Mutex<HashMap<String, usize>>);
 
+pub(super) fn count_of_user(broker: &Broker, user: &str) -> usize {
+    lock(&broker.state::<ByUser>().0).get(user).copied().unwrap_or(0)
+}
+
 /// The share of a broker-wide limit that a single user may use: 90%.
 pub fn per_user_limit(max: usize) -> usize {
     max - max / 10
@@ -148,12 +157,21 @@ impl UserConnectionSlot {
             return Ok(None);
         }
         let all = broker.max_connections();
+        let for_channels = idle::channel_bytes_of_user(broker, user.as_str()) / CONNECTION_BYTES;
         let mut counts = lock(&broker.state::<ByUser>().0);
         let count = counts.entry(user.as_str().to_owned()).or_default();
         if *count >= per_user_limit(all) {
             count_rejection(broker, "user");
             return Err(format!(
                 "the user {:?} has {count} of the broker's {all} connections (max.connections)",
+                user.name()
+            ));
+        }
+        if *count + for_channels >= per_user_limit(broker.pools.connections()) {
+            count_rejection(broker, "user");
+            broker.rejections.count(Pool::Connections);
+            return Err(format!(
+                "the connections and channels of the user {:?} have its share of their memory (node.memory.bytes)",
                 user.name()
             ));
         }

@@ -110,7 +110,7 @@ async fn move_back(
         require_user(caller)?;
         require_queue(caller, Operation::Write, &queue.name, Some(queue))?;
         require_queue(caller, Operation::Read, &holder.name, Some(holder))?;
-        let mut received = queues::acquire(&own, topic.clone(), topic, RECEIVE).await?;
+        let mut received = Box::pin(queues::receive(&own, topic.clone(), topic, RECEIVE, || true)).await?;
         if received.records.is_empty() {
             break;
         }

@@ -164,7 +164,12 @@ impl Pools {
             divide(total.max(MIN_TOTAL), maximum)
         };
 
-        let limit = |pool: Pool| pool.configured(config, limits, system).unwrap_or(derived[pool as usize]);
+        let limit = |pool: Pool| match pool.configured(config, limits, system) {
+            // The pool also holds channels and long polls, which a low `max.connections` is not to limit.
+            Some(configured) if pool == Pool::Connections => configured.max(derived[pool as usize]),
+            Some(configured) => configured,
+            None => derived[pool as usize],
+        };
         let max_subscription_bytes =
             explicit(config, "mqtt.max.state.bytes").unwrap_or(config.mqtt.max_state_bytes.max(total / 8));
         Self { total, limits: POOLS.map(|(pool, ..)| limit(pool)), max_subscription_bytes }
@@ -281,6 +286,11 @@ mod tests {
     #[test]
     fn one_user_can_connect_12_000_devices_to_a_node_with_1_gib() {
         assert!(crate::access::connections::per_user_limit(pools(1024 * MIB, &[]).connections()) >= 12_000);
+    }
+
+    #[test]
+    fn few_connections_still_have_room_for_channels() {
+        assert_eq!(pools(1024 * MIB, &[("max.connections", "10")]).limit(Pool::Connections), 160 * MIB);
     }
 
     #[test]

@@ -2,16 +2,12 @@
 
 use std::{sync::Weak, time::Duration};
 
-use crate::{
-    broker::Broker,
-    memory::pools::{CONNECTION_BYTES, Pool},
-};
+use crate::{broker::Broker, memory::pools::Pool};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) fn register(broker: &mut Broker) {
     broker.add_meter(Pool::Requests, |it| it.budget.used());
-    broker.add_meter(Pool::Connections, |it| it.metrics.connections.get().max(0) as usize * CONNECTION_BYTES);
     broker.add_meter(Pool::FetchSessions, |it| it.fetch_session_budget.used());
     broker.add_meter(Pool::Compaction, |it| it.node.compaction_bytes());
     broker.add_meter(Pool::SegmentIndexes, |it| it.node.cached_bytes().segment_indexes);

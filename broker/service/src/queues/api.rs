@@ -29,8 +29,8 @@ pub use manage::{
     CreatedQueue, PurgeRanges, QueueSpec, check_declarable, check_declared_spec, create, purge, purge_ranges,
 };
 pub use pause_warnings::pause_warnings;
-pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};
-pub(crate) use receive::{WAIT_BYTES, deliveries};
+pub use receive::{Delivery, ReceiveOptions, Received, acquire};
+pub(crate) use receive::{WAIT_BYTES, deliveries, receive};
 pub use resume::{NOTE_INTERVAL, find_resumed, note_resumed, release_unless_resumed};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
 pub use share_offsets::{

@@ -10,11 +10,11 @@ use replication::metadata::access::{Access, Quota};
 use tokio::time::Instant;
 
 use super::{
-    AmqpError, Disposition, Lock, Mailbox, REPLY_QUEUE, Session, Taken,
+    AmqpError, Disposition, Lock, Mailbox, REPLY_QUEUE, ReplyCode, Session, Taken,
     access::{Operation, require_not_denied, require_queue, require_user},
 };
 use crate::{
-    access::{byte_rate, caps::slots::Slot},
+    access::{byte_rate, caps::slots::Slot, idle::Charge},
     amqp::{
         changes::Change,
         depth::{depth, wait_for_dead_letters},
@@ -34,6 +34,8 @@ use crate::{
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// What a consumer's registration and its removal add to the metadata log.
 const CONSUMER_BYTES: usize = 256;
+/// An idle reader with its consumer. `tests/bench/idle-clients` measures it.
+const READER_BYTES: usize = 6 << 10;
 
 /// Takes messages from a queue, and keeps them locked until they get a disposition or it is dropped.
 pub struct Reader {
@@ -42,6 +44,7 @@ pub struct Reader {
     failures: Mutex<Option<(Instant, Instant)>>,
     /// Whether the client may finish messages, and the users and ACLs that this follows from.
     verdict: Mutex<(Weak<Access>, bool)>,
+    _memory: Charge,
 }
 
 impl Reader {
@@ -182,8 +185,16 @@ impl Subscription {
 
 impl Session {
     pub async fn open_reader(&self, queue: &str) -> Result<Arc<Reader>, AmqpError> {
-        let member = Member::start(&self.caller, self.queue(queue, Operation::Read).await?);
-        Ok(Arc::new(Reader { member, failures: Mutex::default(), verdict: Mutex::default() }))
+        let queue = self.queue(queue, Operation::Read).await?;
+        let memory = Charge::for_channel(&self.caller, READER_BYTES)
+            .map_err(|error| ReplyCode::ResourceError.because(error.reason))?;
+        let member = Member::start(&self.caller, queue);
+        Ok(Arc::new(Reader {
+            member,
+            failures: Mutex::default(),
+            verdict: Mutex::default(),
+            _memory: memory,
+        }))
     }
 
     /// Takes one message, and counts those that are left. Finds none only if the queue is empty.

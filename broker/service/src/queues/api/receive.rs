@@ -22,7 +22,10 @@ use super::{
     sessionless::{authorize, check_lock, report_consumer},
 };
 use crate::{
-    access::byte_rate,
+    access::{
+        byte_rate,
+        idle::{Charge, reject_poll},
+    },
     caller::Caller,
     configs::{group_settings::QueueKind, queue_policy::QueuePolicy},
     context::sources::SourceKind,
@@ -76,20 +79,35 @@ pub struct Delivery {
     pub receipt: Receipt,
 }
 
-/// Like `receive`, and counts the wait against the memory budget.
+/// Like `receive`, and charges the wait to the `connections` pool. If that has no room, it takes only the records that
+/// are ready, and fails if there are none.
 pub async fn acquire(
     caller: &Caller,
     group: String,
     topic: &str,
     options: ReceiveOptions,
+    may_continue: impl Fn() -> bool,
 ) -> Result<Received, ServiceError> {
+    let is_long_poll = !options.max_wait.is_zero();
+    if is_long_poll && let Some(memory) = Charge::for_poll(caller) {
+        return tokio::select! {
+            received = Box::pin(receive(caller, group, topic, options, may_continue)) => received,
+            () = memory.revoked() => Err(reject_poll(caller)),
+        };
+    }
+
     let _memory = caller.budget().charge(WAIT_BYTES);
-    Box::pin(receive(caller, group, topic, options, || true)).await
+    let at_once = ReceiveOptions { max_wait: Duration::ZERO, ..options };
+    let received = Box::pin(receive(caller, group, topic, at_once, may_continue)).await?;
+    if is_long_poll && received.records.is_empty() {
+        return Err(reject_poll(caller));
+    }
+    Ok(received)
 }
 
 /// Acquires records from the share group under a new member ID. After each wait for records, checks the caller's
 /// permissions and `may_continue` again. Cancel-safe: the records go back without a delivery attempt.
-pub async fn receive(
+pub(crate) async fn receive(
     caller: &Caller,
     group: String,
     topic: &str,
