@@ -81,7 +81,7 @@ class Server:
         if not line:
             raise RuntimeError(f"{binary} did not start: code {self.process.wait()}")
         ready = json.loads(line)
-        self.binary, self.http, self.amqp = binary, ready.get("http"), ready.get("amqp")
+        self.binary, self.http, self.amqp, self.mqtt = binary, ready.get("http"), ready.get("amqp"), ready.get("mqtt")
         self.bootstrap, self.admin, self.pid = ready["bootstrap"], ready["admin"], self.process.pid
 
     def __enter__(self):
