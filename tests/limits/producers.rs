@@ -1,5 +1,7 @@
 //! The memory used for producer state is bounded.
 
+use std::{thread, time::Duration};
+
 use alluvium::protocol::messages::{
     create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest},
     find_coordinator::FindCoordinatorRequest,
@@ -78,31 +80,60 @@ fn memory_limit_rejects_only_new_producers() {
     assert_eq!(produce(1000..1001, 1).0, 0);
 }
 
+/// Adds producers in thousands, until a retry is rejected too. Returns how many thousands were admitted.
+fn fill(connection: &mut Connection, partition: i32) -> i64 {
+    for thousand in 1000..1263 {
+        let mut is_admitted = || {
+            let mut code = 0;
+            eventually("the leader accepts or rejects the producer", || {
+                code = produce(connection, partition, thousand * 1000..(thousand + 1) * 1000, 0).0;
+                matches!(code, 0 | 56)
+            });
+            code == 0
+        };
+        if is_admitted() {
+            continue;
+        }
+        // The leader asks its followers every 2 s, and counts every second.
+        thread::sleep(Duration::from_millis(3500));
+        if !is_admitted() {
+            return thousand - 1000;
+        }
+    }
+    panic!("the user's share has no limit");
+}
+
+/// Each node has memory for 24,576 entries.
+fn small_cluster() -> Cluster {
+    Cluster::start(&mut || vec!["--set=node.memory.bytes=268435456".to_owned()])
+}
+
 #[test]
-#[ignore = ".ci/run cluster"]
-fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
-    let cluster = Cluster::start(&mut || SMALL_BUDGET.map(str::to_owned).into());
+#[ignore = ".ci/run long"]
+fn leaders_share_a_follower_by_need_and_leave_room_for_other_users() {
+    let cluster = small_cluster();
     let first = cluster.nodes[0].as_ref().expect("a node");
     run_ok(first, "topic create t -p 2 -r 2", "");
-    run_ok(first, "cluster reassign t 0:1,3 1:3,2", "");
-    let [mut leader, mut follower] = [(0, 0), (1, 2)].map(|(partition, node)| {
-        let mut connection = Connection::open(&cluster.bootstrap[node]).expect("a connection");
+    run_ok(first, "cluster reassign t 0:1,3 1:2,3", "");
+    let mut leaders = [0, 1].map(|partition| {
+        let mut connection = Connection::open(&cluster.bootstrap[partition as usize]).expect("a connection");
         eventually("the preferred replica leads", || produce(&mut connection, partition, 0..1, 0).0 == 0);
         connection
     });
-    let rejected = (1..=88).find(|at| {
-        let mut code = 0;
-        eventually("the leader accepts or rejects the producer", || {
-            code = produce(&mut leader, 0, at * 1000..(at + 1) * 1000, 0).0;
-            matches!(code, 0 | 56)
-        });
-        code == 56
-    });
-    assert!(matches!(rejected, Some(60..)), "{rejected:?}");
-    eventually("the follower admits producers", || produce(&mut follower, 1, 1..5000, 0).0 == 0);
+
+    // More than a third of node 3, which is a leader's quota.
+    for thousand in 1..=12 {
+        let producers = thousand * 1000..(thousand + 1) * 1000;
+        eventually("they are admitted", || produce(&mut leaders[0], 0, producers.clone(), 0).0 == 0);
+    }
+    let thousands = fill(&mut leaders[1], 1);
+    assert!((4..=7).contains(&thousands), "{thousands}");
+
+    let mut other_user = Connection::open_from("127.0.0.2", &cluster.bootstrap[1]);
+    eventually("another user is admitted", || produce(&mut other_user, 1, 1..100, 0).0 == 0);
 }
 
-/// Node 3 has memory for 87,381 producer state entries. One user fills its share of that, and then writes 90,000
+/// Node 3 has memory for 262,144 producer state entries. One user fills its share of that, and then writes 90,000
 /// markers with empty transactions. Node 3 must still admit another user's new producers. Node 1 coordinates the
 /// transactions and has no replica of the topic.
 #[test]
@@ -124,8 +155,7 @@ fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
     assert_eq!(wire.call(&create, 7).topics[0].error_code, 0);
     let mut connection = Connection::open(&cluster.bootstrap[2]).expect("a connection");
     eventually("node 3 leads", || produce(&mut connection, 0, 0..1, 0).0 == 0);
-    let is_rejected = |at: i64| produce(&mut connection, 0, at * 1000..(at + 1) * 1000, 0).0 == 56;
-    assert!((1000..1088).any(is_rejected), "the user's share has no limit");
+    fill(&mut connection, 0);
     let mut other_user = Connection::open_from("127.0.0.2", &cluster.bootstrap[2]);
     let mut ended = 0;
     for id in (0..).map(|number| format!("id-{number}")) {

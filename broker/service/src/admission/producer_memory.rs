@@ -1,9 +1,8 @@
 //! Limits the memory used by idempotent and transactional producer state, which has one entry per producer and
 //! partition.
 //!
-//! Only a partition's leader can reject a new producer, but the followers must store the producer's entry too. Each
-//! node therefore splits its limit into shares by preferred leader: a third for the partitions that prefer this node,
-//! and the rest equally among the other nodes. Failovers do not change these shares.
+//! Only a partition's leader can reject a new producer, but the followers must store the producer's entry too. A leader
+//! therefore goes by the fullest of the nodes that have replicas of its partitions (see `followers`).
 //!
 //! Under memory pressure, idle producers expire early, starting with the partitions that have the most producers. If
 //! that is not enough, new producers are rejected by the same rules as coordinator state (see `StateMemory`).
@@ -12,9 +11,10 @@
 //! partition. Such marker-only entries never count against the limit, because one user could then lock out the others.
 //! They have an allowance of their own, a quarter of the limit, and are removed regardless of age when they exceed it.
 
+mod followers;
+
 use std::{
     cmp::Reverse,
-    collections::BTreeMap,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -23,10 +23,11 @@ use alluvium_security::log_limit::LineLimit;
 use log_store::config::{MIRROR_STATE, MirrorState};
 use replication::Partition;
 
+use self::followers::{Followers, quota};
 use crate::{
     broker::Broker,
     context::Context,
-    memory::{pools, state::StateMemory},
+    memory::{pools::Pool, state::StateMemory},
 };
 
 /// Estimated memory per producer entry. It includes the overhead of a half-full hash table, and the copy of the entry
@@ -39,59 +40,42 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) const EXHAUSTED: &str = "the broker's memory for producer state, or this user's share of it, is exhausted: reuse producers, or try again later";
 
-pub(super) struct ProducerMemory(pub(super) StateMemory);
+struct ProducerMemory(StateMemory);
 
-/// A set of local replicas that share a producer state limit.
-struct Pool {
-    replicas: Vec<Arc<Partition>>,
-    /// Maximum number of producer entries.
-    limit: usize,
+pub(super) fn register(broker: &mut Broker) {
+    // The last fifth is for the entries of transaction markers.
+    let limit = broker.pools.limit(Pool::Producers) / 5 * 4;
+    broker.set_state(ProducerMemory(StateMemory::new(limit)));
+    broker.add_meter(Pool::Producers, used);
+    broker.add_task("producer memory", watch);
+    followers::register(broker);
 }
 
-impl Pool {
-    fn entries(&self) -> usize {
-        self.replicas.iter().map(|it| it.producer_count()).sum()
-    }
+fn max_entries(broker: &Broker) -> usize {
+    broker.state::<ProducerMemory>().0.limit() / ENTRY_BYTES
 }
 
-/// Returns how many producer entries a node may hold for one set of partitions. A set consists of all partitions with
-/// the same preferred leader. `is_own` is true if that preferred leader is the node itself.
-fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
-    let own = limit / nodes.clamp(1, 3);
-    if is_own { own } else { (limit - own) / (nodes.max(2) - 1) }
+/// The local replicas whose entries count against the limit.
+fn counted_replicas(broker: &Broker) -> Vec<Arc<Partition>> {
+    let replicas = broker.node.partitions().into_iter().map(|(.., replica)| replica);
+    replicas.filter(|replica| is_counted(replica)).collect()
 }
 
-/// Groups the local replicas into pools. The replicas in a pool share one limit on producer state entries. One pool
-/// contains all local replicas. There is also a pool for each limit that this node enforces as a partition leader (see
-/// `quota`).
-fn pools(broker: &Broker) -> Vec<Pool> {
-    let (limit, nodes) =
-        (broker.state::<ProducerMemory>().0.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
-    let mut partitions = broker.node.partitions();
-    partitions.retain(|(.., it)| it.producer_count() > 0 && it.mirroring().state().is_none());
-    let mut placed: BTreeMap<(i32, i32), Vec<Arc<Partition>>> = BTreeMap::new();
-    if nodes > 1 {
-        for (topic, index, partition) in &partitions {
-            let assigned = topic.partitions.get(*index as usize).map_or(&[][..], Vec::as_slice);
-            for node in assigned {
-                placed.entry((assigned[0], *node)).or_default().push(Arc::clone(partition));
-            }
-        }
-    }
-    placed.retain(|_, replicas| replicas.iter().any(|it| !it.has_remote_leader()));
-    let quotas = placed
-        .into_iter()
-        .map(|((leader, node), replicas)| Pool { replicas, limit: quota(limit, nodes, leader == node) });
-    quotas.chain([Pool { replicas: partitions.into_iter().map(|(.., it)| it).collect(), limit }]).collect()
+fn is_counted(replica: &Partition) -> bool {
+    replica.producer_count() > 0 && replica.mirroring().state().is_none()
 }
 
-/// Returns how full the fullest `Pool` of replicas is: its number of producer entries divided by its limit. 1.0 means
-/// full.
+fn entries(broker: &Broker) -> usize {
+    counted_replicas(broker).iter().map(|replica| replica.producer_count()).sum()
+}
+
+/// Returns how full this node is, or a node that follows it if that is fuller. 1.0 means full.
 pub(crate) fn usage(broker: &Broker) -> f64 {
-    pools(broker).iter().map(|pool| pool.entries() as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
+    let own = entries(broker) as f64 / max_entries(broker).max(1) as f64;
+    own.max(broker.state::<Followers>().usage(broker))
 }
 
-pub(super) fn used(broker: &Broker) -> usize {
+fn used(broker: &Broker) -> usize {
     let replicas = broker.node.partitions().into_iter();
     replicas.map(|(.., it)| ENTRY_BYTES * (it.producer_count() + it.marker_only_producers())).sum()
 }
@@ -111,7 +95,7 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     if broker.state::<ProducerMemory>().0.try_add(&context.user_or_address(), weight, count) {
         return true;
     }
-    broker.rejections.count(pools::Pool::Producers);
+    broker.rejections.count(Pool::Producers);
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
         let fullest =
             broker.node.partitions().into_iter().map(|(.., it)| it).max_by_key(|it| it.producer_count());
@@ -182,10 +166,10 @@ async fn expire_mirrored(broker: &Broker) {
     }
 }
 
-/// Periodically checks each `Pool` of replicas. If a pool holds more than half its limit of producer entries, idle
-/// producers are expired before `producer.id.expiration.ms`.
-pub(crate) async fn watch(broker: Weak<Broker>) {
-    // The number of consecutive checks with no write and no pool above half its limit.
+/// Asks the followers for their usage. If this node holds more than half its limit of producer entries, idle producers
+/// are expired before `producer.id.expiration.ms`.
+async fn watch(broker: Weak<Broker>) {
+    // The number of consecutive checks with no write and no node above half its limit.
     let (mut quiet_checks, mut written) = (0_u32, None);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -201,19 +185,22 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
         expire_mirrored(&broker).await;
         let now_ms = broker.clock.expiry_ms();
         let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
-        let pools = pools(&broker);
-        if pools.iter().any(|pool| pool.entries() > pool.limit / 2) {
-            quiet_checks = 0;
-        }
-        let expired: usize = pools
-            .into_iter()
-            .map(|pool| expire_idle(pool.replicas, pool.limit / 2, |it| it.producer_count(), expire))
-            .sum();
+        let expired = expire_idle(
+            counted_replicas(&broker),
+            max_entries(&broker) / 2,
+            |it| it.producer_count(),
+            expire,
+        );
         if expired > 0 {
             tracing::warn!(
                 expired,
                 "idle producers expired before producer.id.expiration.ms, because memory is short"
             );
+        }
+
+        broker.state::<Followers>().refresh(&broker).await;
+        if usage(&broker) > 0.5 {
+            quiet_checks = 0;
         }
     }
 }
@@ -223,13 +210,6 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
-
-    #[test]
-    fn the_quotas_on_a_node_add_up_to_its_limit() {
-        for nodes in 1..=7 {
-            assert_eq!(quota(900, nodes, true) + (nodes - 1) * quota(900, nodes, false), 900);
-        }
-    }
 
     /// Each producer is represented by its idle time in minutes.
     #[test]
