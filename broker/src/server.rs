@@ -7,7 +7,7 @@
 //! thread "admin"           runtime for metrics, signals, clock correction and housekeeping
 //! thread "mirror"          runtime for the connections to the sources of mirrors
 //! threads "http-N"         runtimes for the HTTP API and gRPC, if enabled
-//! thread "authentication"  runtime for TLS and SASL handshakes, if a listener uses them
+//! threads "auth-N"         runtimes for TLS and SASL handshakes, if a listener uses them
 //! threads "bucket"         runtime for the requests of tiered storage, from its first use
 //! other threads            the flusher in `replication`; Tokio's blocking pool for disk reads
 //! ```
@@ -168,17 +168,14 @@ fn run_on_until(
         rustix::process::setrlimit(rustix::process::Resource::Core, none)
             .context("could not disable core dumps")?;
     }
-    let auth_thread = is_guarded
-        .then(|| RuntimeThread::start("authentication", PASSWORD_NICE))
-        .transpose()
-        .context("could not start the authentication thread")?;
-    let workers = RuntimeThread::start_workers(config.threads.unwrap_or_else(|| limits.threads()))
-        .context("could not start the worker threads")?;
+    let worker_count = config.threads.unwrap_or_else(|| limits.threads());
+    let auth = if is_guarded { start_auth_threads(worker_count)? } else { Vec::new() };
+    let workers = RuntimeThread::start_workers(worker_count).context("could not start the worker threads")?;
     let heartbeat = (config.peers.is_some())
         .then(|| RuntimeThread::start("heartbeat", READER_NICE))
         .transpose()
         .context("could not start the heartbeat thread")?;
-    let threads = Threads { admin, auth: auth_thread, heartbeat, workers };
+    let threads = Threads { admin, auth, heartbeat, workers };
     let admin = &threads.admin;
     let stopping = Arc::new(Stopping::default());
     match stop {
@@ -220,10 +217,19 @@ fn run_on_until(
     result
 }
 
+/// Starts one thread for two workers, so that unauthenticated clients leave cores to the others. Two or three workers get two.
+fn start_auth_threads(workers: usize) -> anyhow::Result<Vec<RuntimeThread>> {
+    let count = (workers / 2).max(workers.min(2));
+    (0..count)
+        .map(|number| RuntimeThread::start(&format!("auth-{number}"), PASSWORD_NICE))
+        .collect::<Result<Vec<_>, _>>()
+        .context("could not start the authentication threads")
+}
+
 /// The threads that run for as long as the server, besides the one that started it.
 struct Threads {
     admin: RuntimeThread,
-    auth: Option<RuntimeThread>,
+    auth: Vec<RuntimeThread>,
     heartbeat: Option<RuntimeThread>,
     workers: Vec<RuntimeThread>,
 }
@@ -282,8 +288,8 @@ async fn serve(
 
     config.check_certificates_exist()?;
     let admin_password = config.admin_password()?;
-    let mut security = PortSecurity::start(&config, &metrics, &threads.admin, threads.auth.as_ref())
-        .map_err(anyhow::Error::msg)?;
+    let mut security =
+        PortSecurity::start(&config, &metrics, &threads.admin, &threads.auth).map_err(anyhow::Error::msg)?;
     let tier = tier_options(&config, &limits).map_err(anyhow::Error::msg)?;
 
     let ports = Ports::bind(&config, &limits, &clock, given.as_deref(), &mut security, &threads.admin)?;

@@ -7,7 +7,11 @@ use alluvium_security::{
     sasl::Sasl,
     tls::{Tls, TlsSettings},
 };
-use alluvium_service::{access::listener::Authenticator, metrics::Metrics, startup::peer_encryption};
+use alluvium_service::{
+    access::listener::{AuthenticationThreads, Authenticator},
+    metrics::Metrics,
+    startup::peer_encryption,
+};
 use replication::PeerEncryption;
 use tokio::net::TcpSocket;
 
@@ -27,7 +31,7 @@ impl PortSecurity {
         config: &Config,
         metrics: &Metrics,
         admin: &RuntimeThread,
-        auth_thread: Option<&RuntimeThread>,
+        auth_threads: &[RuntimeThread],
     ) -> Result<Self, String> {
         let tls = |port: &str, settings: &Option<TlsSettings>| {
             let start = |settings| {
@@ -42,11 +46,10 @@ impl PortSecurity {
             let keys = config.data_dir.join(log_store::data_directory::ISSUER_KEYS);
             let sasl =
                 security.sasl.clone().map(|sasl| Sasl::start(sasl, &keys, &admin.runtime)).transpose()?;
-            let runtime = auth_thread
-                .expect("the authentication thread runs if any listener is secured")
-                .runtime
-                .clone();
-            Ok(Some(Arc::new(Authenticator { tls: tls(name, &security.tls)?, sasl, runtime })))
+            let threads = AuthenticationThreads::new(
+                auth_threads.iter().map(|thread| thread.runtime.clone()).collect(),
+            );
+            Ok(Some(Arc::new(Authenticator { tls: tls(name, &security.tls)?, sasl, threads })))
         });
         let Security { peer_tls, is_peer_tls_required, admin_tls, .. } = &config.security;
         Ok(Self {

@@ -35,7 +35,7 @@ impl Admitted {
     }
 }
 
-/// Sets up a connection on the authenticator's thread. Gives up if the server shuts down.
+/// Sets up a connection on one of the authenticator's threads. Gives up if the server shuts down.
 pub(super) async fn admit(
     authenticator: &Arc<Authenticator>,
     broker: &Arc<KafkaBroker>,
@@ -44,7 +44,7 @@ pub(super) async fn admit(
 ) -> Result<Admitted, Close> {
     let task_authenticator = Arc::clone(authenticator);
     let broker = Arc::clone(broker);
-    let task = authenticator.runtime.spawn(async move {
+    let task = authenticator.threads.pick().spawn(async move {
         tokio::select! {
             admitted = establish(&task_authenticator, &broker, stream, context) => admitted,
             () = broker.stopping.wait() => Err(Close::Stopping),

@@ -5,7 +5,10 @@ mod login;
 use std::{
     future::poll_fn,
     net::IpAddr,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     task::Poll,
 };
 
@@ -32,8 +35,26 @@ use crate::{broker::Broker, caller::Caller, context::Context, error::ServiceErro
 pub struct Authenticator {
     pub tls: Option<Arc<Tls>>,
     pub sasl: Option<Sasl>,
-    /// The runtime of the authentication thread.
-    pub runtime: Handle,
+    pub threads: AuthenticationThreads,
+}
+
+/// The runtimes of the authentication threads, which take turns.
+pub struct AuthenticationThreads {
+    runtimes: Vec<Handle>,
+    turn: AtomicUsize,
+}
+
+impl AuthenticationThreads {
+    /// # Panics
+    /// If there is no runtime.
+    pub fn new(runtimes: Vec<Handle>) -> Self {
+        assert!(!runtimes.is_empty(), "the authentication threads run if any listener is secured");
+        Self { runtimes, turn: AtomicUsize::new(0) }
+    }
+
+    pub fn pick(&self) -> &Handle {
+        &self.runtimes[self.turn.fetch_add(1, Ordering::Relaxed) % self.runtimes.len()]
+    }
 }
 
 pub enum HandshakeError {
@@ -113,7 +134,7 @@ impl Authenticator {
                 Some(credentials.step(sasl, address, Expected::First(mechanism), &message).await)
             }
         };
-        let outcome = tasks::run_on(&replication::Worker::on(&self.runtime), step).await.flatten();
+        let outcome = tasks::run_on(&replication::Worker::on(self.threads.pick()), step).await.flatten();
 
         match outcome.ok_or(ErrorCode::BrokerNotAvailable)? {
             // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.
