@@ -10,6 +10,7 @@ use super::{
 use crate::support::{
     cluster::Cluster,
     toolchain::{self, Printed, run, run_checked},
+    wait::eventually,
 };
 
 /// Runs one of Kafka's tools against the broker.
@@ -169,7 +170,7 @@ fn franz_go() {
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// Kafka's tools move replicas, elect preferred leaders and show the quorum of three brokers.
+/// Kafka's tools move replicas and move them back, elect preferred leaders and show the quorum of three brokers.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafkas_tools_move_replicas() {
@@ -201,6 +202,14 @@ fn kafkas_tools_move_replicas() {
     assert_eq!(verified.matches("is completed").count(), 2, "{verified}");
     let described = run("TopicCommand", &["--describe", "--topic", "moved"]);
     assert!(described.contains("Replicas: 3,1") && described.contains("Replicas: 1,2"), "{described}");
+
+    // The plan for a rollback names the directory of each replica.
+    let rollback = begun.lines().find(|line| line.starts_with('{')).expect("the current assignment");
+    assert!(rollback.contains(r#""log_dirs":["/"#), "{rollback}");
+    std::fs::write(plan[1], rollback).expect("the plan");
+    reassign(&["--execute"]);
+    eventually("the replicas are back", || reassign(&["--verify"]).matches("is completed").count() == 2);
+
     run("LeaderElectionCommand", &["--election-type", "preferred", "--all-topic-partitions"]);
     let quorum = run("MetadataQuorumCommand", &["describe", "--status"]);
     assert!(quorum.contains("CurrentVoters") && quorum.contains("LeaderId"), "{quorum}");

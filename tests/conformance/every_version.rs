@@ -13,6 +13,9 @@ use alluvium::{
             alter_partition_reassignments::{
                 AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
             },
+            alter_replica_log_dirs::{
+                AlterReplicaLogDir, AlterReplicaLogDirTopic, AlterReplicaLogDirsRequest,
+            },
             api_versions::ApiVersionsRequest,
             create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic},
             create_topics::CreateTopicsRequest,
@@ -113,6 +116,7 @@ const CALLS: &[Calls] = &[
     (AlterConfigsRequest::KEY, 0..=2, replaces_configs),
     (IncrementalAlterConfigsRequest::KEY, 0..=1, alters_configs),
     (CreatePartitionsRequest::KEY, 0..=3, adds_partitions),
+    (AlterReplicaLogDirsRequest::KEY, 1..=2, accepts_its_own_log_dir),
     (DescribeLogDirsRequest::KEY, 1..=4, describes_log_dirs),
     (ListPartitionReassignmentsRequest::KEY, 0..=0, lists_reassignments),
     (DescribeClientQuotasRequest::KEY, 0..=1, describes_quotas),
@@ -868,6 +872,23 @@ fn deletes_records(wire: &mut Wire, version: i16) {
     let rows: Vec<_> =
         response.partitions.iter().map(|p| (p.partition_index, p.low_watermark, p.error_code)).collect();
     assert_eq!(rows, [(1, 2, 0), (1, -1, 1), (7, -1, 3)]);
+}
+
+fn accepts_its_own_log_dir(wire: &mut Wire, version: i16) {
+    let topic = fresh("placed");
+    create(wire, &topic, 2, &[]);
+    let own = wire.call(&DescribeLogDirsRequest::default(), 4).results.remove(0).log_dir;
+    let mut codes = |path: &str, name: &str| {
+        let topics = vec![AlterReplicaLogDirTopic { name: name.into(), partitions: vec![1, 2] }];
+        let dirs = vec![AlterReplicaLogDir { path: path.into(), topics }];
+        let result = wire.call(&AlterReplicaLogDirsRequest { dirs }, version).results.remove(0);
+        assert_eq!(&*result.topic_name, name);
+        result.partitions.iter().map(|it| (it.partition_index, it.error_code)).collect::<Vec<_>>()
+    };
+
+    assert_eq!(codes(&own, &topic), [(1, 0), (2, 3)]);
+    assert_eq!(codes(&own, "no-such-topic"), [(1, 3), (2, 3)]);
+    assert_eq!(codes(&format!("{own}/other"), &topic), [(1, 57), (2, 57)]);
 }
 
 fn describes_log_dirs(wire: &mut Wire, version: i16) {

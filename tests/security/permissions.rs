@@ -549,6 +549,12 @@ impl AccessProbe {
             "log_dir",
             self.who.may(describes[0]),
         );
+        let topics = vec![make!(alter_replica_log_dirs::AlterReplicaLogDirTopic {
+            name: "t".into(),
+            partitions: one()
+        })];
+        let dirs = vec![make!(alter_replica_log_dirs::AlterReplicaLogDir { path: "/none".into(), topics })];
+        self.needs(.., alters, make!(alter_replica_log_dirs::AlterReplicaLogDirsRequest { dirs }));
         let topics = vec![make!(describe_quorum::TopicRequest {
             topic_name: "__cluster_metadata".into(),
             partitions: one()

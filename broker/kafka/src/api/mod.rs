@@ -21,6 +21,7 @@ use alluvium_protocol::{
         add_offsets_to_txn::AddOffsetsToTxnRequest, add_partitions_to_txn::AddPartitionsToTxnRequest,
         alter_client_quotas::AlterClientQuotasRequest, alter_configs::AlterConfigsRequest,
         alter_partition_reassignments::AlterPartitionReassignmentsRequest,
+        alter_replica_log_dirs::AlterReplicaLogDirsRequest,
         alter_share_group_offsets::AlterShareGroupOffsetsRequest,
         alter_user_scram_credentials::AlterUserScramCredentialsRequest, api_versions::ApiVersionsRequest,
         consumer_group_describe::ConsumerGroupDescribeRequest,
@@ -72,6 +73,7 @@ mod add_partitions_to_txn;
 mod alter_client_quotas;
 mod alter_configs;
 mod alter_partition_reassignments;
+mod alter_replica_log_dirs;
 mod alter_user_scram_credentials;
 pub mod api_versions;
 mod create_partitions;
@@ -201,6 +203,7 @@ apis! {
     DeleteAclsRequest => acls::delete;
     DescribeConfigsRequest => describe_configs::handle;
     AlterConfigsRequest => alter_configs::handle;
+    AlterReplicaLogDirsRequest => alter_replica_log_dirs::handle;
     DescribeLogDirsRequest => describe_log_dirs::handle;
     SaslAuthenticateRequest => sasl::authenticate;
     CreatePartitionsRequest => create_partitions::handle;

@@ -6,6 +6,10 @@ use alluvium_protocol::messages::{
     alter_partition_reassignments::{
         AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
     },
+    alter_replica_log_dirs::{
+        AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult, AlterReplicaLogDirsRequest,
+        AlterReplicaLogDirsResponse,
+    },
     alter_user_scram_credentials::{
         AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
     },
@@ -76,6 +80,20 @@ impl ErrorResponse for ElectLeadersRequest {
             })
         });
         response!(ElectLeadersResponse { replica_election_results: results, error_code })
+    }
+}
+
+impl ErrorResponse for AlterReplicaLogDirsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics: Vec<_> = self.dirs.iter().flat_map(|directory| &directory.topics).collect();
+
+        let results = each!(topic in topics => AlterReplicaLogDirTopicResult {
+            topic_name: topic.name.clone(),
+            partitions: each!(index in topic.partitions => AlterReplicaLogDirPartitionResult {
+                partition_index: *index, error_code
+            })
+        });
+        response!(AlterReplicaLogDirsResponse { results })
     }
 }
 

@@ -20,7 +20,7 @@ pub use discovery::{CoordinatorType, find_coordinators};
 pub use disks::{WaitingMove, free_bytes, waiting_moves};
 pub use elections::{ElectionResult, ElectionType, elect_leaders, loss_name};
 pub use features::{FeatureUpdate, update_features};
-pub use log_dirs::{LogDir, LogDirUsage, ReplicaUsage, describe_log_dir};
+pub use log_dirs::{LogDir, LogDirUsage, OwnLogDir, ReplicaUsage, describe_log_dir};
 pub use membership::{QuorumDescription, QuorumMember, describe_quorum, unregister_broker};
 pub use reassignments::{
     OngoingReassignment, Reassignment, ReassignmentResult, alter_reassignments, list_reassignments,

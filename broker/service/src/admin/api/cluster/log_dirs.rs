@@ -1,8 +1,8 @@
-//! Disk usage of this broker's data directory (KIP-113, KIP-827).
+//! This broker's data directory: its disk usage, and which replicas it holds (KIP-113, KIP-827).
 
 use std::{
     collections::{BTreeMap, HashSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -52,7 +52,7 @@ pub fn describe_log_dir(
     AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
     let topics = replicas(broker, topics);
     let directory = &broker.config.data_dir;
-    let path = std::path::absolute(directory).unwrap_or_else(|_| directory.clone());
+    let path = reported_path(broker);
     let usage = match rustix::fs::statvfs(directory) {
         Ok(disk) => Ok(LogDirUsage {
             total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
@@ -65,6 +65,41 @@ pub fn describe_log_dir(
         }
     };
     Ok(LogDir { path, usage })
+}
+
+/// The only directory that a replica on this broker can be assigned to.
+pub struct OwnLogDir<'a> {
+    broker: &'a Broker,
+    path: PathBuf,
+}
+
+impl<'a> OwnLogDir<'a> {
+    /// Requires ALTER on the cluster.
+    pub fn for_altering(broker: &'a Broker, context: &Context) -> Result<Self, ErrorCode> {
+        AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+        Ok(Self { broker, path: reported_path(broker) })
+    }
+
+    /// Fails with LOG_DIR_NOT_FOUND unless `path` is the one that [`describe_log_dir`] reports.
+    pub fn find(&self, path: &str) -> Result<&Self, ErrorCode> {
+        if Path::new(path) == self.path { Ok(self) } else { Err(ErrorCode::LogDirNotFound) }
+    }
+
+    /// Succeeds if the partition has a replica here. `kafka-reassign-partitions` retries after REPLICA_NOT_AVAILABLE,
+    /// until the reassignment has created the replica.
+    pub fn check_replica(&self, topic: &str, partition: i32) -> Result<(), ErrorCode> {
+        let topic = self.broker.partitions.topic(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        match self.broker.partitions.replica(&topic, partition) {
+            Ok(_) => Ok(()),
+            Err(ErrorCode::NotLeaderOrFollower) => Err(ErrorCode::ReplicaNotAvailable),
+            Err(code) => Err(code),
+        }
+    }
+}
+
+fn reported_path(broker: &Broker) -> PathBuf {
+    let directory = &broker.config.data_dir;
+    std::path::absolute(directory).unwrap_or_else(|_| directory.clone())
 }
 
 fn replicas(broker: &Broker, selected: Option<ByTopic<i32>>) -> BTreeMap<Arc<str>, Vec<ReplicaUsage>> {
