@@ -682,7 +682,7 @@ impl Prober {
                 }],
                 ..ListOffsetsRequest::default()
             };
-        for version in 1..=10 {
+        for version in 1..=11 {
             for timestamp in [-1, -2, -3, -4, -5, -6, -7, 0, now, now + 1, now + 2, now + 3, i64::MAX] {
                 let reply = self
                     .wire

@@ -89,7 +89,7 @@ type Calls = (i16, RangeInclusive<i16>, fn(&mut Wire, i16));
 const CALLS: &[Calls] = &[
     (ProduceRequest::KEY, 3..=13, produces),
     (FetchRequest::KEY, 4..=17, fetches),
-    (ListOffsetsRequest::KEY, 1..=10, lists_offsets),
+    (ListOffsetsRequest::KEY, 1..=11, lists_offsets),
     (MetadataRequest::KEY, 0..=13, returns_metadata),
     (OffsetCommitRequest::KEY, 2..=9, commits),
     (OffsetCommitRequest::KEY, 10..=10, super::offsets_by_id::commits),
@@ -600,8 +600,8 @@ fn lists_offsets(wire: &mut Wire, version: i16) {
         assert_eq!(response.leader_epoch >= 0, version >= 4);
     }
     assert_eq!(list(-1, FUTURE_EPOCH).error_code, if version < 4 { 0 } else { UNKNOWN_EPOCH });
-    let special = [-3, -4, -5].map(|timestamp| list(timestamp, -1).error_code == 0);
-    assert_eq!(special, [version >= 7, version >= 8, version >= 9]);
+    let special = [-3, -4, -5, -6].map(|timestamp| list(timestamp, -1).error_code == 0);
+    assert_eq!(special, [version >= 7, version >= 8, version >= 9, version >= 11]);
 }
 
 fn returns_metadata(wire: &mut Wire, version: i16) {

@@ -84,7 +84,8 @@ fn special_timestamps_are_resolved() {
     }
     assert_eq!(query(8, -4), (0, 0, -1));
     assert_eq!(query(9, -5), (0, -1, -1));
-    for (version, timestamp) in [(6, -3), (7, -4), (8, -5), (10, -6), (10, -7)] {
+    assert_eq!(query(11, -6), (0, -1, -1), "no upload is pending without a bucket");
+    for (version, timestamp) in [(6, -3), (7, -4), (8, -5), (10, -6), (11, -7)] {
         assert_ne!(query(version, timestamp).0, 0, "v{version} {timestamp}");
     }
     let request = ListOffsetsRequest {

@@ -4,7 +4,7 @@ use log_store::RecordBatch;
 
 use super::{
     clients::{OFFSET_OUT_OF_RANGE, fetch, wait_for_health},
-    harness::{EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, RELEASING, Tiered, entries},
+    harness::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST_TIERED, RELEASING, Tiered, entries},
 };
 use crate::support::{peer, wait::eventually};
 
@@ -84,6 +84,10 @@ fn tiering_is_switched_on_off_and_on() {
     let mut tiered = Tiered::one_node(&[SHORT_DELAY]);
     tiered.ok("topic create t -p 1 -c retention.ms=-1 -c remote.storage.enable=false");
     tiered.append("t", 0..10, 1);
+    assert_eq!(tiered.offset("t", EARLIEST_PENDING_UPLOAD), -1);
+    tiered.ok("topic create held -p 1 -c retention.ms=-1 -c remote.log.copy.disable=true");
+    tiered.append("held", 0..3, 1);
+    assert_eq!(tiered.offset("held", EARLIEST_PENDING_UPLOAD), 0);
     tiered.ok("topic config set t remote.storage.enable=true local.retention.ms=100");
     tiered.wait_until_released("t", 10);
 
@@ -92,6 +96,7 @@ fn tiering_is_switched_on_off_and_on() {
     tiered.restart();
     tiered.create_released("later", 1, 1);
     assert_eq!([EARLIEST_LOCAL, LATEST_TIERED].map(|it| tiered.offset("t", it)), [10, 9]);
+    assert_eq!(tiered.offset("t", EARLIEST_PENDING_UPLOAD), 10);
     tiered.assert_log("t", 0..20);
 
     tiered.ok("topic config set t remote.storage.enable=false remote.log.delete.on.disable=true");

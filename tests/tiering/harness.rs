@@ -31,6 +31,7 @@ pub(super) const EARLIEST: i64 = -2;
 pub(super) const MAX_TIMESTAMP: i64 = -3;
 pub(super) const EARLIEST_LOCAL: i64 = -4;
 pub(super) const LATEST_TIERED: i64 = -5;
+pub(super) const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 /// `Tiered::append` gives each record this timestamp plus its offset.
 pub(super) const FIRST_TIMESTAMP: i64 = 1_700_000_000_000;
@@ -222,7 +223,9 @@ impl Tiered {
         let partitions = vec![make!(list_offsets::ListOffsetsPartition { timestamp })];
         let topics = vec![make!(list_offsets::ListOffsetsTopic { name: topic.into(), partitions })];
         let request = make!(list_offsets::ListOffsetsRequest { replica_id: -1, topics });
-        let response = wait_for(|| Wire::try_open(&self.leader(topic, 0)?)?.try_call(&request, 9));
+        // Earlier releases lack version 11.
+        let version = if timestamp == EARLIEST_PENDING_UPLOAD { 11 } else { 9 };
+        let response = wait_for(|| Wire::try_open(&self.leader(topic, 0)?)?.try_call(&request, version));
         let found = &response.topics[0].partitions[0];
         if found.error_code == 0 { Ok((found.offset, found.leader_epoch)) } else { Err(found.error_code) }
     }

@@ -69,7 +69,7 @@ const fn api<R: Request>(name: &'static str, min: i16, max: i16) -> Api {
 pub const APIS: &[Api] = &[
     Api { served_from: 3, ..api::<ProduceRequest>("Produce", 0, 13) },
     api::<FetchRequest>("Fetch", 4, 17),
-    api::<ListOffsetsRequest>("ListOffsets", 1, 10),
+    api::<ListOffsetsRequest>("ListOffsets", 1, 11),
     api::<MetadataRequest>("Metadata", 0, 13),
     api::<OffsetCommitRequest>("OffsetCommit", 2, 10),
     api::<OffsetFetchRequest>("OffsetFetch", 1, 10),

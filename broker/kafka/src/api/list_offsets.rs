@@ -1,4 +1,4 @@
-//! ListOffsets (2), versions 1 to 10: looks up offsets by timestamp.
+//! ListOffsets (2), versions 1 to 11: looks up offsets by timestamp.
 //!
 //! | version | adds |
 //! | --- | --- |
@@ -9,6 +9,7 @@
 //! | 7 | `MAX_TIMESTAMP` (KIP-734) |
 //! | 8, 9 | `EARLIEST_LOCAL`, `LATEST_TIERED` (KIP-405) |
 //! | 10 | timeout (KIP-1075) |
+//! | 11 | `EARLIEST_PENDING_UPLOAD` (KIP-1023) |
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,6 +31,7 @@ const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 pub async fn handle(
     broker: &Arc<Broker>,
@@ -58,6 +60,7 @@ fn decode(version: i16, wanted: &ListOffsetsPartition) -> PartitionQuery<OffsetQ
         MAX_TIMESTAMP if version >= 7 => OffsetQuery::MaxTimestamp,
         EARLIEST_LOCAL if version >= 8 => OffsetQuery::EarliestLocal,
         LATEST_TIERED if version >= 9 => OffsetQuery::LatestTiered,
+        EARLIEST_PENDING_UPLOAD if version >= 11 => OffsetQuery::EarliestPendingUpload,
         timestamp @ 0.. => OffsetQuery::Timestamp(timestamp),
         _ => OffsetQuery::Unsupported,
     };

@@ -1,5 +1,6 @@
 //! ListOffsets (2) looks up offsets. v1 adds timestamps (KIP-79), v2 the isolation level (KIP-98), v4 leader epochs
-//! (KIP-320), v7 max-timestamp lookup (KIP-734), v8 and v9 tiered storage (KIP-405), and v10 a timeout (KIP-1075).
+//! (KIP-320), v7 max-timestamp lookup (KIP-734), v8 and v9 tiered storage (KIP-405), v10 a timeout (KIP-1075), and v11
+//! the first offset that is not uploaded (KIP-1023).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},

@@ -65,6 +65,8 @@ pub enum OffsetQuery {
     MaxTimestamp,
     /// The last offset in the bucket.
     LatestTiered,
+    /// The first offset of a tiered topic that is not in the bucket.
+    EarliestPendingUpload,
     /// The first record with this timestamp or a later one.
     Timestamp(i64),
     /// An unsupported query. It fails with UNSUPPORTED_VERSION, but any other error for the partition takes precedence.
@@ -198,7 +200,11 @@ async fn offset(
         OffsetQuery::Earliest => Ok(at(offsets.log_start, epoch_at(&partition, offsets.log_start))),
         OffsetQuery::EarliestLocal => Ok(at(offsets.local_start, epoch_at(&partition, offsets.local_start))),
         OffsetQuery::Unsupported => Err(ErrorCode::UnsupportedVersion),
-        query @ (OffsetQuery::LatestTiered | OffsetQuery::MaxTimestamp | OffsetQuery::Timestamp(_)) => {
+        OffsetQuery::EarliestPendingUpload if !topic.config.remote.is_enabled => Ok(ListedOffset::NONE),
+        query @ (OffsetQuery::LatestTiered
+        | OffsetQuery::EarliestPendingUpload
+        | OffsetQuery::MaxTimestamp
+        | OffsetQuery::Timestamp(_)) => {
             let found = run_downloading(&partition, deadline - Instant::now(), move |partition| {
                 search(partition, query, isolation)
             });
@@ -235,6 +241,15 @@ fn search(
             let found = require_ready(partition.offset_of_max_timestamp()?)?;
             let end = partition.offsets()?.visible_to(isolation);
             found.filter(|record| record.offset < end)
+        }
+        OffsetQuery::EarliestPendingUpload => {
+            let uploaded_end = require_ready(partition.uploaded_end()?)?;
+            let offset = uploaded_end.unwrap_or(partition.offsets()?.log_start);
+            Some(TimedRecord {
+                offset,
+                timestamp: ListedOffset::NONE.timestamp,
+                leader_epoch: epoch_at(partition, offset),
+            })
         }
         // `LatestTiered`
         _ => require_ready(partition.uploaded_end()?)?.map(|end| {
