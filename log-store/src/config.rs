@@ -3,7 +3,7 @@
 //! ```text
 //! topic override > broker default (the first synonym that is set) > built-in default
 //! ```
-//! `TOPIC_SETTINGS` lists every topic setting of Kafka 4.3. Settings that have no effect in Alluvium are still
+//! `TOPIC_SETTINGS` lists every topic setting of Kafka 4.4. Settings that have no effect in Alluvium are still
 //! accepted, validated and reported, because tools set them and check the result. Each value is validated
 //! independently, except for the two compaction lags.
 //!
@@ -370,7 +370,7 @@ impl LogConfig {
 
 /// Validates topic settings and normalizes them as Kafka does. All topic configuration validation goes through here.
 /// Normalization matters because tools compare what they wrote with what they read back, and keep altering the topic if
-/// whitespace or case differs.
+/// whitespace or case differs. The result omits the settings that are not stored.
 ///
 /// # Errors
 /// Reports all invalid settings together.
@@ -378,9 +378,11 @@ pub fn normalized(settings: &BTreeMap<String, String>) -> Result<BTreeMap<String
     let mut errors = Vec::new();
     let mut normal = BTreeMap::new();
     for (name, value) in settings {
-        match TopicSetting::find(name).and_then(|setting| setting.normalize(value)) {
-            Ok(value) => {
-                normal.insert(name.clone(), value);
+        match TopicSetting::find(name).and_then(|setting| Ok((setting, setting.normalize(value)?))) {
+            Ok((setting, value)) => {
+                if setting.is_stored() {
+                    normal.insert(name.clone(), value);
+                }
             }
             Err(error) => errors.push(error),
         }

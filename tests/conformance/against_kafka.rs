@@ -441,7 +441,10 @@ impl Prober {
         };
         for version in 1..=4 {
             let result = self.wire.call(&query(2, &name, None), version).results.remove(0);
-            for entry in &result.configs {
+            // The Kafka that this is compared with is older than these settings.
+            let is_compared =
+                |name: &str| super::alter::KAFKA_4_4_SETTINGS.iter().all(|(newer, _)| *newer != name);
+            for entry in result.configs.iter().filter(|entry| is_compared(&entry.name)) {
                 let synonyms: Vec<_> =
                     entry.synonyms.iter().map(|s| (s.name.clone(), s.value.clone(), s.source)).collect();
                 self.responses.note(

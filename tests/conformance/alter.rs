@@ -114,6 +114,29 @@ fn topic_configs_change_incrementally() {
     }
 }
 
+/// The topic settings that Kafka 4.4 added, with their defaults.
+pub(super) const KAFKA_4_4_SETTINGS: [(&str, &str); 3] = [
+    ("max.decompressed.message.bytes", "2147483639"),
+    ("remote.copy.lag.bytes", "-1"),
+    ("remote.copy.lag.ms", "0"),
+];
+
+/// An earlier release that found one of them in the metadata would ignore the topic's retention.
+#[test]
+fn settings_of_kafka_4_4_are_validated_but_not_stored() {
+    let mut wire = Wire::open(shared());
+    for (name, default) in KAFKA_4_4_SETTINGS {
+        let topic = fresh("newer");
+        create(&mut wire, &topic, 1, &[(name, "5000"), ("retention.ms", "-1")]);
+        assert_eq!(setting(&mut wire, TOPIC, &topic, name), is(default, 5));
+
+        assert_eq!(alter(&mut wire, TOPIC, &topic, &[(name, SET, Some("-2"))]), 40, "{name}");
+        assert_eq!(alter(&mut wire, TOPIC, &topic, &[(name, SET, Some("6000"))]), 0, "{name}");
+        assert_eq!(setting(&mut wire, TOPIC, &topic, name), is(default, 5));
+        assert_eq!(setting(&mut wire, TOPIC, &topic, "retention.ms"), is("-1", 1));
+    }
+}
+
 /// Legacy AlterConfigs replaces all existing overrides.
 #[test]
 fn all_settings_of_a_topic_are_replaced() {

@@ -5,7 +5,7 @@ use super::{
     extra_settings,
     mirror::MIRROR_SETTINGS,
     suggestions::closest,
-    table::{REMOVED, TOPIC_SETTINGS},
+    table::{NOT_STORED, REMOVED, TOPIC_SETTINGS},
 };
 
 /// The type and valid range of a setting. Bounds are inclusive.
@@ -59,6 +59,11 @@ impl TopicSetting {
         meaning: &'static str,
     ) -> Self {
         Self { name, kind, default, synonyms: &[], has_effect: true, meaning }
+    }
+
+    /// False if a topic keeps the default, whichever valid value it is given.
+    pub fn is_stored(&self) -> bool {
+        !NOT_STORED.contains(&self.name)
     }
 
     /// Looks up a setting by name.

@@ -36,7 +36,7 @@ const fn long(min: i64) -> SettingKind {
 const MINUTES: i64 = 60_000;
 const HOURS: i64 = 60 * MINUTES;
 
-/// Every topic setting of Kafka 4.3, sorted by name.
+/// Every topic setting of Kafka 4.4, sorted by name.
 pub const TOPIC_SETTINGS: &[TopicSetting] = &[
     setting(
         "cleanup.policy",
@@ -151,6 +151,13 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         &[("log.cleaner.max.compaction.lag.ms", 1)],
         "Maximum time a record may remain uncompacted, in milliseconds.",
     ),
+    shown(
+        "max.decompressed.message.bytes",
+        int(1, 2_147_483_639),
+        "2147483639",
+        &[],
+        "Kafka's limit for the decompressed size of a record, in bytes. Ignored and not stored.",
+    ),
     setting(
         "max.message.bytes",
         int(0, i32::MAX),
@@ -206,6 +213,20 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         "false",
         &[("log.preallocate", 1)],
         "Whether Kafka preallocates segment files. Ignored: segments grow as needed.",
+    ),
+    shown(
+        "remote.copy.lag.bytes",
+        long(-1),
+        "-1",
+        &[],
+        "Bytes of newer records after which Kafka uploads a segment. Ignored and not stored.",
+    ),
+    shown(
+        "remote.copy.lag.ms",
+        long(-1),
+        "0",
+        &[],
+        "Milliseconds after which Kafka uploads a segment. Ignored and not stored: see remote.log.upload.interval.ms.",
     ),
     setting(
         "remote.log.copy.disable",
@@ -278,6 +299,12 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         "Whether Kafka may elect a replica that lacks acknowledged records; Raft never does.",
     ),
 ];
+
+/// Settings without effect whose values are validated and then discarded. Earlier releases ignore all settings of a topic
+/// that has one they do not know, including its retention. Storing these would need a feature level, and so prevent a
+/// rollback.
+pub(super) const NOT_STORED: [&str; 3] =
+    ["max.decompressed.message.bytes", "remote.copy.lag.bytes", "remote.copy.lag.ms"];
 
 /// Topic settings that Kafka 4.0 removed; old deployment files still carry them (KIP-724).
 pub(super) const REMOVED: [&str; 3] =

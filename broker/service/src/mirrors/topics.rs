@@ -115,6 +115,9 @@ impl Followed {
                 {
                     unsupported.push(format!("{name}={value}"))
                 }
+                Ok(value) if is_overridden && TopicSetting::find(name).is_ok_and(|it| !it.is_stored()) => {
+                    unsupported.push(format!("{name}={value}"))
+                }
                 Ok(_) | Err(SettingError::Removed { .. }) => {}
                 Err(_) if is_overridden || mirrored::is_copied(name) => {
                     unsupported.push(format!("{name}={value}"))

@@ -33,8 +33,8 @@ pub(super) async fn update(
     let compared = move |current: &Configs, find: Find| -> Result<Configs, ServiceError> {
         let next = change(current, find)?;
         let mut settings = SettingChange::between(current, &next);
-        // The others are the broker's own marks.
-        settings.retain(|setting| find(&setting.name).is_ok());
+        // The others are the broker's own marks, or are discarded.
+        settings.retain(|setting| find(&setting.name).is_ok_and(|found| found.is_stored()));
         let _ = sender.send(settings);
         Ok(next)
     };
