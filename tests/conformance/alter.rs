@@ -137,6 +137,30 @@ fn settings_of_kafka_4_4_are_validated_but_not_stored() {
     }
 }
 
+/// The message with which a change is rejected.
+fn rejection(wire: &mut Wire, kind: i8, name: &str, key: &str) -> String {
+    let resources = vec![resource(kind, name, &[(key, SET, Some("8"))])];
+    let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
+    let response = wire.call(&request, 1).responses.remove(0);
+    assert_eq!(response.error_code, 42, "{key}");
+    response.error_message.expect("a message").to_string()
+}
+
+#[test]
+fn a_restart_is_advised_only_where_it_helps() {
+    let mut wire = Wire::open(shared());
+    for (key, advice) in [
+        ("num.partitions", "restart the broker"),
+        ("listener.name.external.ssl.keystore.location", "restart the broker"),
+        ("num.io.threads", "a setting of Kafka that Alluvium does not have"),
+        ("num.partition", "the closest is 'num.partitions'"),
+    ] {
+        let message = rejection(&mut wire, BROKER, "1", key);
+        assert!(message.contains(advice), "{message}");
+        assert_eq!(message.contains("restart"), advice.contains("restart"), "{message}");
+    }
+}
+
 /// Legacy AlterConfigs replaces all existing overrides.
 #[test]
 fn all_settings_of_a_topic_are_replaced() {

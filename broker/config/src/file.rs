@@ -165,7 +165,7 @@ fn is_set(value: &str) -> bool {
     !value.is_empty()
 }
 
-fn is_kafka_name(name: &str) -> bool {
+pub(super) fn is_kafka_name(name: &str) -> bool {
     KAFKA_SETTING_NAMES.lines().any(|it| it == name)
 }
 

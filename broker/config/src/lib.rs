@@ -48,7 +48,7 @@ use log_store::config::LogConfig;
 pub use logging::log_filter;
 use metadata::node_settings::NODE_SETTINGS;
 pub use mqtt::Mqtt;
-pub use names::{ALIASES, find, is_secret};
+pub use names::{ALIASES, find, is_secret, why_not_dynamic};
 pub use peers::{Peers, check_cluster_id};
 pub use secure::ADMIN;
 pub use security::{ListenerSecurity, Security};

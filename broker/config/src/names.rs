@@ -2,7 +2,7 @@
 
 use log_store::config::{TOPIC_SETTINGS, TopicSetting, closest};
 
-use super::{SETTINGS, Setting};
+use super::{SETTINGS, Setting, file::is_kafka_name, security::parse_listener_override};
 
 /// Looks up a setting by name.
 pub fn find(name: &str) -> Option<&'static Setting> {
@@ -36,6 +36,22 @@ pub(super) fn suggestion(name: &str) -> Option<&'static str> {
     match TOPIC_SETTINGS.iter().find(has_name) {
         Some(topic) => topic.synonyms.iter().find_map(|(synonym, _)| find(synonym)).map(|found| found.name),
         None => closest(name, SETTINGS.iter().map(|setting| setting.name)),
+    }
+}
+
+/// Explains why a name that is not a dynamic broker setting cannot be changed at run time.
+pub fn why_not_dynamic(name: &str) -> String {
+    const RESTART: &str = "set it in the file, the environment or a flag, and restart the broker";
+
+    match find(canonical(name)) {
+        Some(setting) if setting.has_effect => RESTART.to_owned(),
+        Some(_) => "it has no effect in Alluvium".to_owned(),
+        None if parse_listener_override(name).is_some() => RESTART.to_owned(),
+        None if is_kafka_name(name) => "it is a setting of Kafka that Alluvium does not have".to_owned(),
+        None => match suggestion(name) {
+            Some(meant) => format!("there is no such broker setting; the closest is '{meant}'"),
+            None => "there is no such broker setting".to_owned(),
+        },
     }
 }
 

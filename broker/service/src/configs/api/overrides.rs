@@ -244,8 +244,8 @@ fn find_broker_setting(name: &str) -> Result<&'static TopicSetting, ServiceError
         config::SETTINGS.iter().find(|setting| setting.name == name).and_then(|setting| setting.topic);
     setting.or_else(|| NODE_SETTINGS.iter().find(|setting| setting.name == name)).ok_or_else(|| {
         let reason = format!(
-            "Cannot update '{name}' dynamically: set it in the file, the environment or a flag, and restart the broker. \
-             'alluvium cluster config get' lists what can be changed at run time"
+            "Cannot update '{name}' dynamically: {}. 'alluvium cluster config get' lists what can be changed at run time",
+            config::why_not_dynamic(name)
         );
         ServiceError::invalid(reason)
     })
