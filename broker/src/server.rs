@@ -32,7 +32,7 @@ mod threads;
 
 use std::{io::Write as _, path::Path, sync::Arc, time::Duration};
 
-use alluvium_config::{Config, Origin, log_filter};
+use alluvium_config::{Config, Origin, loggers::Loggers};
 use alluvium_http::admin::Admin;
 use alluvium_kafka::{KafkaBroker, api};
 pub use alluvium_service::launch::{Addresses, ServerOptions};
@@ -561,14 +561,14 @@ async fn watch_signals(stopping: &Stopping) {
 
 /// Sets up logging to stderr, as text or JSON.
 fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
-    let filter = log_filter(&config.log_level).map_err(anyhow::Error::msg)?;
+    let filter = Loggers::install(&config.log_level).map_err(anyhow::Error::msg)?;
+    let subscriber = tracing_subscriber::registry().with(filter).with(repeats::Limit);
     let is_json = config.log_json;
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(move || log_lines::Stderr { is_json });
-    let installed = if config.log_json {
-        builder.json().flatten_event(true).finish().with(repeats::Limit).try_init()
+    let lines = tracing_subscriber::fmt::layer().with_writer(move || log_lines::Stderr { is_json });
+    let installed = if is_json {
+        subscriber.with(lines.json().flatten_event(true)).try_init()
     } else {
-        builder.with_ansi(false).finish().with(repeats::Limit).try_init()
+        subscriber.with(lines.with_ansi(false)).try_init()
     };
     installed.map_err(|error| anyhow::anyhow!("could not set up logging: {error}"))
 }

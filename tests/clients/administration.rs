@@ -66,6 +66,11 @@ fn kafka_configs() {
     alter(&of_all, ["--delete-config", "log.retention.ms"]);
     assert!(!describe(&of_broker).contains("log.retention.ms"));
 
+    let of_loggers = ["--entity-type", "broker-loggers", "--entity-name", "1"];
+    alter(&of_loggers, ["--add-config", "root=WARN"]);
+    assert!(describe(&of_loggers).contains("  root=WARN sensitive=false"));
+    alter(&of_loggers, ["--add-config", "root=INFO"]);
+
     let fixed = [&["--alter"], &of_broker[..], &["--add-config", "num.partitions=7"]].concat();
     let rejected = run_tool(&target, CONFIGS, &fixed);
     assert!(!rejected.success && rejected.stderr.contains("num.partitions"), "{}", rejected.stderr);

@@ -26,13 +26,13 @@ use crate::support::{broker::Broker, wait::DEADLINE, wire::Wire};
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
 pub(crate) const SET: i8 = 0;
-const DELETE: i8 = 1;
-const APPEND: i8 = 2;
+pub(super) const DELETE: i8 = 1;
+pub(super) const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
 pub(crate) type Change<'a> = (&'a str, i8, Option<&'a str>);
 
-fn resource(kind: i8, name: &str, changes: &[Change<'_>]) -> AlterConfigsResource {
+pub(super) fn resource(kind: i8, name: &str, changes: &[Change<'_>]) -> AlterConfigsResource {
     let configs = changes.iter().map(|(name, operation, value)| AlterableConfig {
         name: (*name).into(),
         config_operation: *operation,
@@ -144,6 +144,12 @@ fn rejection(wire: &mut Wire, kind: i8, name: &str, key: &str) -> String {
     let response = wire.call(&request, 1).responses.remove(0);
     assert_eq!(response.error_code, 42, "{key}");
     response.error_message.expect("a message").to_string()
+}
+
+#[test]
+fn a_subscription_to_client_metrics_is_rejected_with_the_reason() {
+    let message = rejection(&mut Wire::open(shared()), 16, "subscription", "interval.ms");
+    assert!(message.contains("does not collect the metrics of clients"), "{message}");
 }
 
 #[test]

@@ -190,7 +190,8 @@ fn config_resources_are_listed() {
     assert!(all.contains(&(2, topic.as_str().into())) && all.contains(&(4, "1".into())), "{all:?}");
     assert_eq!(list(&[4], 1), (0, vec![(4, "1".into())]));
     assert!(list(&[2], 1).1.iter().all(|(kind, _)| *kind == 2));
-    for empty in [8, 16, 32] {
+    assert_eq!(list(&[8], 1), (0, vec![(8, "1".into())]));
+    for empty in [16, 32] {
         assert_eq!(list(&[empty], 1), (0, vec![]));
     }
     assert_eq!(list(&[2, 77], 1), (35, vec![]));

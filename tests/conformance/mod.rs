@@ -16,6 +16,7 @@ mod groups;
 mod hostile;
 mod idempotence;
 mod listings;
+mod loggers;
 mod metadata;
 mod model;
 mod offsets;

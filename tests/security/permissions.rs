@@ -538,6 +538,28 @@ impl AccessProbe {
                 }),
             );
         }
+        // Broker loggers.
+        if self.is_ours {
+            let (resource_type, name) = (8, "1");
+            let resources = vec![make!(describe_configs::DescribeConfigsResource {
+                resource_type,
+                resource_name: name.into()
+            })];
+            self.needs(
+                ..,
+                &[(Cluster, DescribeConfigs)],
+                make!(describe_configs::DescribeConfigsRequest { resources }),
+            );
+            let resources = vec![make!(incremental_alter_configs::AlterConfigsResource {
+                resource_type,
+                resource_name: name.into()
+            })];
+            self.needs(
+                ..,
+                &[(Cluster, AlterConfigs)],
+                make!(incremental_alter_configs::IncrementalAlterConfigsRequest { resources }),
+            );
+        }
         self.needs(
             ..,
             &[(Cluster, DescribeConfigs)],

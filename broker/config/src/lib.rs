@@ -21,6 +21,7 @@ mod file;
 mod http;
 mod listeners;
 mod lockouts;
+pub mod loggers;
 mod logging;
 mod mqtt;
 mod names;

@@ -58,7 +58,7 @@ impl Setting {
         let source = match entry.source {
             Source::Topic => "topic",
             Source::Group => "group",
-            Source::Broker => "broker",
+            Source::Broker | Source::BrokerLogger => "broker",
             Source::AllBrokers => "cluster",
             Source::StaticBroker => "static",
             Source::Default => "default",

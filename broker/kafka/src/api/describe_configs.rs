@@ -1,5 +1,6 @@
-//! DescribeConfigs (32), versions 0 to 4: returns the configs of topics (resource type 2), brokers (4) and groups (32).
-//! Each config has its source, optional synonyms (KIP-226), and its type and documentation (KIP-569).
+//! DescribeConfigs (32), versions 0 to 4: returns the configs of topics (resource type 2), brokers (4), broker loggers
+//! (8) and groups (32). Each config has its source, optional synonyms (KIP-226), and its type and documentation
+//! (KIP-569).
 //!
 //! - Values use Kafka's normalized form, because tools compare them with the desired values and alter any that differ.
 //!   Synonyms are returned as written.

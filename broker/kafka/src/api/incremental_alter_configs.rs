@@ -2,7 +2,7 @@
 //! (KIP-339).
 //!
 //! SET sets a value, DELETE restores the default, and APPEND and SUBTRACT edit a list, starting from its default if it
-//! is unset. Validation is the same as for AlterConfigs.
+//! is unset. Validation is the same as for AlterConfigs. Only this API changes the levels of a broker's loggers (KIP-412).
 
 use std::sync::Arc;
 

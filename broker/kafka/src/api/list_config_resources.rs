@@ -1,8 +1,8 @@
 //! ListConfigResources (74), versions 0 and 1: lists the resources that have configs.
 //!
 //! ListConfigResources v0 supports only client metrics (KIP-1000); version 1 supports all resource types (KIP-1142). An
-//! empty type list selects every supported type. The response lists topics, brokers, and groups that have config
-//! overrides. Alluvium has no logger or client metrics configs.
+//! empty type list selects every supported type. The response lists topics, brokers, broker loggers, and groups
+//! that have config overrides. Alluvium has no client metrics configs.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The settings of topics, brokers and groups.
+//! The settings of topics, brokers and groups, and the levels of broker loggers.
 //!
 //! When an operation covers several resources, those that the client is not authorized for come last in the results.
 
@@ -8,6 +8,7 @@ mod changes;
 mod defaults;
 mod describe;
 mod entries;
+mod loggers;
 mod overrides;
 mod remote;
 mod routed;
@@ -64,7 +65,7 @@ impl ConfigResource {
     }
 }
 
-/// Lists the brokers, the groups with overrides, and the topics. An empty `kinds` selects all of them. Requires
+/// Lists the brokers, their loggers, the groups with overrides, and the topics. An empty `kinds` selects all of them. Requires
 /// DESCRIBE_CONFIGS on the cluster.
 pub fn list_resources(
     broker: &Broker,
@@ -79,8 +80,10 @@ pub fn list_resources(
     let resource = |kind, name: &str| ConfigResource { kind, name: name.into() };
     let image = broker.node.metadata();
     let mut resources = Vec::new();
-    if is_selected(BROKER) {
-        resources.extend(image.brokers.keys().map(|id| resource(BROKER, &id.to_string())));
+    for kind in [BROKER, BROKER_LOGGER] {
+        if is_selected(kind) {
+            resources.extend(image.brokers.keys().map(|id| resource(kind, &id.to_string())));
+        }
     }
     if is_selected(GROUP) {
         resources.extend(image.group_configs.keys().map(|name| resource(GROUP, name)));

@@ -14,8 +14,9 @@ use replication::metadata::{
 };
 
 use super::{
-    ConfigChange, ConfigResource, GROUP, ResourceKind, TOPIC, audit,
+    BROKER_LOGGER, ConfigChange, ConfigResource, GROUP, ResourceKind, TOPIC, audit,
     changes::{DELETE, SET, apply, check_keys},
+    loggers,
     overrides::Find,
     remote,
 };
@@ -84,13 +85,45 @@ pub async fn alter_configs(
         authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value))
     };
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
-    let (resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
-    let request = || remote::alter(&resources, validate_only);
-    let local = alter_locally(broker, context, &resources, validate_only, Configs::clone);
-    let mut results = on_controller(broker, context, request, remote::altered, local).await;
-    name_older_controller(broker, &mut results);
+    let (mut resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
+    let of_loggers: Vec<_> =
+        resources.extract_if(.., |(resource, _)| resource.kind == BROKER_LOGGER).collect();
+    let logger_results = alter_loggers(broker, context, &of_loggers, validate_only);
+
+    // Log levels must be able to change while there is no controller.
+    let mut results = Vec::new();
+    if !resources.is_empty() {
+        let request = || remote::alter(&resources, validate_only);
+        let local = alter_locally(broker, context, &resources, validate_only, Configs::clone);
+        results = on_controller(broker, context, request, remote::altered, local).await;
+        name_older_controller(broker, &mut results);
+    }
+    results.extend(logger_results);
     results.extend(denied);
     results
+}
+
+fn alter_loggers(
+    broker: &Broker,
+    context: &Context,
+    resources: &[Alteration],
+    validate_only: bool,
+) -> Results<ConfigResource> {
+    let counts = occurrences(resources.iter().map(|(resource, _)| resource));
+    let mut results = Vec::with_capacity(resources.len());
+    for (resource, changes) in resources {
+        let result = if counts[resource] > 1 {
+            Err(duplicate_resource())
+        } else {
+            loggers::alter(broker, context, &resource.name, changes, validate_only)
+        };
+        results.push((resource.clone(), result));
+    }
+    results
+}
+
+fn duplicate_resource() -> ServiceError {
+    ServiceError::invalid("duplicate resource in the request")
 }
 
 /// Replaces all overrides of each resource, but keeps the safeguards that are omitted.
@@ -185,7 +218,7 @@ async fn alter_locally(
     for (resource, changes) in resources {
         let result = async {
             if counts[resource] > 1 {
-                return Err(ServiceError::invalid("duplicate resource in the request"));
+                return Err(duplicate_resource());
             }
             check_keys(changes)?;
             if resource.kind == TOPIC

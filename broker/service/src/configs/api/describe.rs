@@ -7,8 +7,9 @@ use alluvium_protocol::{ErrorCode, Str};
 use replication::metadata::{MetadataImage, TopicInfo, access::acl::Operation::DescribeConfigs};
 
 use super::{
-    BROKER, CLIENT_METRICS, ConfigEntry, ConfigResource, GROUP, ResourceKind, TOPIC,
+    BROKER, BROKER_LOGGER, CLIENT_METRICS, ConfigEntry, ConfigResource, GROUP, ResourceKind, TOPIC,
     entries::{broker_entries, cluster_default_entries, group_entries, topic_entries},
+    loggers,
 };
 use crate::{
     access::AccessCheck,
@@ -140,6 +141,7 @@ fn entries_of(
                 format!("this is broker {}; send the request to broker '{name}'", broker.config.node_id);
             Err(ServiceError::invalid(reason))
         }
+        BROKER_LOGGER => loggers::entries(broker, name, keys.as_ref()),
         GROUP => Ok(group_entries(broker, name, keys.as_ref())),
         CLIENT_METRICS => Ok(Vec::new()),
         ResourceKind(other) => {

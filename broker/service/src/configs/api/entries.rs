@@ -36,6 +36,7 @@ pub enum Source {
     AllBrokers = 3,
     StaticBroker = 4,
     Default = 5,
+    BrokerLogger = 6,
     Group = 8,
 }
 

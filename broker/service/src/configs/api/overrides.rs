@@ -10,7 +10,7 @@ use replication::{
     metadata::{Configs, MetadataImage},
 };
 
-use super::{BROKER, GROUP, ResourceKind, TOPIC};
+use super::{BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, ResourceKind, TOPIC};
 use crate::{
     broker::Broker,
     configs::{
@@ -151,6 +151,10 @@ pub(super) async fn update(
             };
             broker.node.alter_broker::<ServiceError>(node, change).await
         }
+        BROKER_LOGGER => Err(ServiceError::invalid("only IncrementalAlterConfigs can change broker loggers")),
+        CLIENT_METRICS => Err(ServiceError::invalid(
+            "Alluvium does not collect the metrics of clients (KIP-714), so it has no subscriptions",
+        )),
         ResourceKind(other) => {
             let reason = format!("unsupported config resource type {other}");
             Err(ServiceError::invalid(reason))
