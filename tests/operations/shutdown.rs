@@ -5,10 +5,14 @@ mod maintenance;
 use std::thread;
 
 use super::{Site, run};
-use crate::support::{
-    broker::Broker,
-    cluster::StopMode,
-    wait::{eventually, wait_for},
+use crate::{
+    conformance::requests::named,
+    support::{
+        broker::Broker,
+        cluster::StopMode,
+        wait::{eventually, wait_for},
+        wire::Wire,
+    },
 };
 
 const HOUR: &str = "--set=controlled.shutdown.max.wait.ms=3600000";
@@ -38,6 +42,30 @@ fn a_single_broker_does_not_wait() {
     broker.terminate();
     eventually("the broker exits", || !broker.is_running());
     assert!(broker.wait().success());
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn metadata_names_a_leader_throughout_a_clean_stop() {
+    let mut site = Site::new();
+    start(&mut site, &[1, 2, 3], HOUR);
+    site.run("topic create orders -p 24 -r 3").succeeds();
+    site.wait_until_healthy();
+    let mut wires = [2, 3].map(|id| Wire::open(&site.nodes[&id].bootstrap));
+    let all_topics = make!(metadata::MetadataRequest { topics: None });
+
+    let mut stopping = site.nodes.remove(&1).expect("the node");
+    stopping.terminate();
+    loop {
+        for (wire, request) in wires.iter_mut().zip([&all_topics, &named(&["orders"])]) {
+            let topics = wire.call(request, 12).topics;
+            let orders = topics.iter().find(|it| it.name.as_deref() == Some("orders")).expect("the topic");
+            assert!(orders.partitions.iter().all(|it| it.leader_id > 0), "{orders:?}");
+        }
+        if !stopping.is_running() {
+            break;
+        }
+    }
 }
 
 #[test]

@@ -33,6 +33,7 @@ pub(crate) const MAX_PARTITIONS: i64 = 10_000;
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Creations::default());
+    broker.set_state(api::handover::LeaderWaits::default());
     creation::register(broker);
 }
 

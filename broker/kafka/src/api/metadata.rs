@@ -3,7 +3,7 @@
 //! - An unknown topic requested by name is auto-created if both the broker and the request (v4 and later) allow it. If
 //!   it is not available within half a second, it gets UNKNOWN_TOPIC_OR_PARTITION and the client retries.
 //! - A leaderless partition is still listed, with LEADER_NOT_AVAILABLE and leader -1, so that producers keep mapping
-//!   keys to the same partitions.
+//!   keys to the same partitions. If an election is under way, the response waits up to a second for its result.
 //! - Requests have a topic ID field from v10, but as in Kafka it works only from v12 (KIP-516).
 //! - Only live brokers are listed. A dead leader is reported until it is replaced, for at most three seconds.
 //! - The all-topics response is encoded once, on a blocking thread, and cached until the metadata or a partition's
@@ -28,6 +28,7 @@ use alluvium_service::{
 };
 use bytes::Bytes;
 use cache::CachedResponse;
+use tokio::task::JoinHandle;
 
 use super::Reply;
 use crate::KafkaBroker;
@@ -62,7 +63,9 @@ pub(crate) async fn handle(
         include_cluster_operations: request.include_cluster_authorized_operations,
         include_recently_stopped,
     };
-    Reply::Typed(to_response(topics::metadata(broker, context, &query).await))
+    let mut metadata = topics::metadata(broker, context, &query).await;
+    topics::await_new_leaders(broker, &mut metadata).await;
+    Reply::Typed(to_response(metadata))
 }
 
 /// Whether Metadata must also list stopped brokers, to work around a librdkafka bug. For TxnOffsetCommit, librdkafka
@@ -87,20 +90,28 @@ async fn all_topics(broker: &Arc<KafkaBroker>, context: &Context) -> Bytes {
     let build = tokio::task::spawn_blocking({
         let broker = Arc::clone(broker);
         let context = context.clone();
-        move || {
-            let (metadata, built_from) = topics::all_metadata(&broker, &context);
-            (encode_response_once::<MetadataRequest>(&to_response(metadata), version), built_from)
-        }
+        move || topics::all_metadata(&broker, &context)
     });
-    let Ok((frame, built_from)) = build.await else {
-        // The thread panicked, or the runtime is shutting down.
-        return encode_response_once::<MetadataRequest>(&MetadataResponse::default(), version);
+    // A blocking task fails if it panics, or if the runtime is shutting down.
+    let empty = || encode_response_once::<MetadataRequest>(&MetadataResponse::default(), version);
+    let Ok((mut metadata, built_from)) = build.await else { return empty() };
+
+    let Some(built_from) = built_from else {
+        // A partition has no leader. Other requests must not queue behind the wait for one.
+        drop(cache);
+        topics::await_new_leaders(broker, &mut metadata).await;
+        return encode(metadata, version).await.unwrap_or_else(|_| empty());
     };
 
-    if let Some(built_from) = built_from {
-        cache.insert(CachedResponse { version, listener, built_from, frame: frame.clone() });
-    }
+    let Ok(frame) = encode(metadata, version).await else { return empty() };
+    cache.insert(CachedResponse { version, listener, built_from, frame: frame.clone() });
     frame
+}
+
+fn encode(metadata: Metadata, version: i16) -> JoinHandle<Bytes> {
+    tokio::task::spawn_blocking(move || {
+        encode_response_once::<MetadataRequest>(&to_response(metadata), version)
+    })
 }
 
 fn to_response(metadata: Metadata) -> MetadataResponse {

@@ -8,6 +8,7 @@ mod create;
 mod create_partitions;
 mod delete;
 mod delete_records;
+pub(super) mod handover;
 mod metadata;
 pub(crate) mod mutation;
 mod pagination;
@@ -26,6 +27,7 @@ pub use create_partitions::{NewPartitions, create_partitions, grow};
 pub use delete::{delete, delete_topics};
 pub use delete_records::{LogStartOffsets, delete_records, trim};
 use futures_util::FutureExt;
+pub use handover::await_new_leaders;
 pub use metadata::{
     Metadata, MetadataQuery, MetadataVersion, PartitionMetadata, TopicMetadata, all_metadata, describe, list,
     may_describe_all_topics, metadata,

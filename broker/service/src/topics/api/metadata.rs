@@ -306,33 +306,40 @@ impl Metadata {
     }
 }
 
+impl PartitionMetadata {
+    pub(super) fn of(broker: &Broker, topic: &TopicInfo, index: i32, replicas: &[i32]) -> Self {
+        let node = &broker.node;
+        match node.leader(topic, index) {
+            Some(leader) => Self {
+                index,
+                leader: Some(leader.node),
+                leader_epoch: leader.epoch,
+                offline_replicas: replicas
+                    .iter()
+                    .copied()
+                    .filter(|id| !leader.in_sync.contains(id) && !node.is_alive(*id))
+                    .collect(),
+                in_sync: leader.in_sync,
+                replicas: replicas.to_vec(),
+            },
+            // Without a leader, the ISR is unknown.
+            None => Self {
+                index,
+                leader: None,
+                leader_epoch: node.last_leader_epoch(topic, index).unwrap_or(LeaderEpoch::NONE),
+                offline_replicas: replicas.to_vec(),
+                in_sync: Vec::new(),
+                replicas: replicas.to_vec(),
+            },
+        }
+    }
+}
+
 impl TopicMetadata {
     pub(super) fn of(access: &AccessCheck<'_>, info: &TopicInfo, include_operations: bool) -> Self {
-        let node = &access.broker.node;
-        let partitions =
-            (0..).zip(&info.partitions).map(|(index, replicas)| match node.leader(info, index) {
-                Some(leader) => PartitionMetadata {
-                    index,
-                    leader: Some(leader.node),
-                    leader_epoch: leader.epoch,
-                    offline_replicas: replicas
-                        .iter()
-                        .copied()
-                        .filter(|id| !leader.in_sync.contains(id) && !node.is_alive(*id))
-                        .collect(),
-                    in_sync: leader.in_sync,
-                    replicas: replicas.clone(),
-                },
-                // Without a leader, the ISR is unknown.
-                None => PartitionMetadata {
-                    index,
-                    leader: None,
-                    leader_epoch: node.last_leader_epoch(info, index).unwrap_or(LeaderEpoch::NONE),
-                    offline_replicas: replicas.clone(),
-                    in_sync: Vec::new(),
-                    replicas: replicas.clone(),
-                },
-            });
+        let partitions = (0..)
+            .zip(&info.partitions)
+            .map(|(index, replicas)| PartitionMetadata::of(access.broker, info, index, replicas));
         Self {
             id: info.id,
             partitions: partitions.collect(),
