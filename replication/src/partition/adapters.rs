@@ -3,5 +3,6 @@
 pub(crate) mod log;
 pub(crate) mod network;
 pub(crate) mod pipeline;
+mod probes;
 pub(crate) mod state_machine;
 pub(crate) mod throttle;

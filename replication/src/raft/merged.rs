@@ -5,7 +5,7 @@
 //!
 //! | entries from the reader | meaning | what is sent |
 //! | --- | --- | --- |
-//! | `Skipped`, `Skipped` | a guess that the follower has all entries up to the second one | no entries, and that one as the previous log ID |
+//! | one or two `Skipped` | a probe: whether the follower has all entries up to the last one | no entries, and that one as the previous log ID |
 //! | …, a merged batch, `Skipped`, … | entries that compaction has emptied | the merged batch; or some of its entries one by one, if the follower needs that |
 
 use log_store::{LogId, Threshold};
@@ -25,10 +25,8 @@ pub(crate) fn skipped(log_id: LogId) -> RaftEntry {
 /// Removes the placeholders from a request. If it begins with one, its last entry becomes the previous log ID.
 pub(crate) fn remove_skipped(request: &mut Request) {
     let is_skipped = |entry: &RaftEntry| matches!(entry.payload, Payload::Skipped);
-    if let [first, .., last] = &request.entries[..]
-        && is_skipped(first)
-    {
-        request.prev_log_id = Some(last.log_id);
+    if request.entries.first().is_some_and(is_skipped) {
+        request.prev_log_id = request.entries.last().map(|last| last.log_id);
     }
 
     request.entries.retain(|entry| !is_skipped(entry));

@@ -24,6 +24,7 @@ mod bootstrap;
 mod caching;
 mod commands;
 pub(crate) mod costs;
+mod failover;
 mod faults;
 mod forwarding;
 mod growth;

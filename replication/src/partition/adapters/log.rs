@@ -33,6 +33,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
+use super::probes::Probes;
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
@@ -49,9 +50,8 @@ use crate::{
 
 /// Number of bytes that one read for replication loads into memory.
 const REPLICATION_BYTES: Threshold<u64> = Threshold::new("replication read", 256..=1 << 20);
-/// Replaces `REPLICATION_BYTES` for non-sequential reads. Such reads occur when a new leader finds a follower's log end
-/// by binary search. The follower probably already has the entries sent during that search, so the reads are kept
-/// small.
+/// Replaces `REPLICATION_BYTES` for non-sequential reads. Such a read follows a request that has failed or was rejected.
+/// The next request may fail too, so it is kept small.
 const PROBE_BYTES: Threshold<u64> = Threshold::new("probe read", 1..=16 << 10);
 /// Entries more than this many bytes from the log end may no longer be in the page cache.
 const OLD_BYTES: Threshold<u64> = Threshold::new("old entries", 0..=8 << 20);
@@ -67,6 +67,7 @@ pub(crate) struct RaftLog {
     /// The index at which the last read for replication ended. This is per follower, because openraft creates one log
     /// reader for each.
     read_upto: Option<u64>,
+    probes: Probes,
     /// Stores no-op (`Blank`) entries as one-record batches, so that openraft's storage test suite also exercises the
     /// batch code.
     #[cfg(test)]
@@ -81,6 +82,7 @@ impl RaftLog {
         Self {
             partition,
             read_upto: None,
+            probes: Probes::default(),
             #[cfg(test)]
             blank_as_batch: false,
             #[cfg(test)]
@@ -179,22 +181,21 @@ impl RaftLog {
         read_committed(&log, committed, max_bytes)
     }
 
-    /// Guesses the last entry that a follower of this leader has: all that is committed, and all that the previous
-    /// leader sent. If the guess is right, it saves openraft a binary search with a round trip and a read per step.
-    ///
-    /// Returns placeholders for the start of `range` and for that entry, or `None` if the guess is of no use in `range`.
-    fn guess_follower_end(&self, range: &Range<u64>) -> Option<[RaftEntry; 2]> {
-        let last_before_term = self.partition.log().terms().last()?.first_index.saturating_sub(1);
-        let last_committed = self.partition.committed().map_or(0, |last| last.index);
-        let guess = last_before_term.max(last_committed);
-
-        let is_useful = self.partition.is_elected() && range.start < guess && guess < range.end;
-        if !is_useful {
+    /// If the follower may have entries of `range`, returns placeholders for the first one, and for the one to ask about.
+    fn probe(&mut self, range: &Range<u64>) -> Option<Vec<RaftEntry>> {
+        let asked = self.probes.next(range)?;
+        if !self.partition.is_elected() {
             return None;
         }
 
         let placeholder = |index| Some(skipped(LogId { term: self.partition.term_at(index)?, index }));
-        Some([placeholder(range.start)?, placeholder(guess)?])
+        let mut placeholders = vec![placeholder(range.start)?];
+        if asked > range.start {
+            placeholders.push(placeholder(asked)?);
+        }
+
+        self.read_upto = Some(asked + 1);
+        Some(placeholders)
     }
 
     /// Reads entries to apply: control entries, and the headers of batches.
@@ -277,10 +278,8 @@ impl RaftLogReader<TypeConfig> for RaftLog {
             return Ok(Vec::new());
         }
 
-        let is_first_read = self.read_upto.is_none();
-        if is_first_read && let Some([first, guessed]) = self.guess_follower_end(&range) {
-            self.read_upto = Some(guessed.log_id.index + 1);
-            return Ok(vec![first, guessed]);
+        if let Some(placeholders) = self.probe(&range) {
+            return Ok(placeholders);
         }
 
         let is_sequential = self.read_upto.unwrap_or(0) == start;
@@ -400,7 +399,9 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
-        self.clone()
+        // A new leader creates its readers before it appends its first entry.
+        let last = self.partition.open_log().and_then(|log| log.last_log_id());
+        Self { probes: Probes::new(last.map_or(0, |last| last.index + 1)), ..self.clone() }
     }
 
     async fn save_vote(&mut self, vote: &VoteOf<TypeConfig>) -> Result<(), io::Error> {

@@ -73,6 +73,8 @@ struct State {
     is_clean: bool,
     /// How many requests arrived.
     requests: u64,
+    /// How many bytes were written to connections.
+    carried_bytes: usize,
     /// The listener of each running node.
     ports: BTreeMap<i32, IncomingConnections>,
 }
@@ -243,6 +245,14 @@ impl Network {
 
     pub(super) fn requests(&self) -> u64 {
         lock(&self.state).requests
+    }
+
+    pub(super) fn count_carried(&self, bytes: usize) {
+        lock(&self.state).carried_bytes += bytes;
+    }
+
+    pub(super) fn carried_bytes(&self) -> usize {
+        lock(&self.state).carried_bytes
     }
 
     /// The time that a message takes: usually a fraction of a millisecond, sometimes much more.

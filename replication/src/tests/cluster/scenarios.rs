@@ -624,7 +624,7 @@ fn a_late_node_initializes_no_separate_raft_group() {
     });
 }
 
-/// A new leader probes its followers with old entries. The probes must not make the leader treat the followers as far
+/// A new leader asks its followers about old entries. These probes must not make the leader treat the followers as far
 /// behind and throttle them.
 #[test]
 fn a_long_log_does_not_delay_a_new_leader() {

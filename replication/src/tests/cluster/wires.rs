@@ -117,6 +117,7 @@ async fn carry(
             continue;
         }
         last_used = Instant::now();
+        network.count_carried(read);
         sleep(network.latency() + network.transfer_time(read)).await;
         while network.loses() {
             sleep(RETRANSMIT_DELAY).await;

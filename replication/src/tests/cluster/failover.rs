@@ -1,0 +1,62 @@
+//! What a change of the leader or the controller costs, in bytes and in simulated time.
+
+use super::{Cluster, CrashKind, on_virtual_time, sleep_ms};
+use crate::tests::batch;
+
+const BATCH_BYTES: usize = 60_000;
+
+impl Cluster {
+    async fn append_large_batches(&self, count: usize) {
+        let leader = self.wait_for_leader(0).await;
+        for _ in 0..count {
+            leader.append_committed(batch(&[&"x".repeat(BATCH_BYTES)])).await.unwrap();
+        }
+        sleep_ms(1000).await;
+    }
+
+    /// Returns once the old leader has stepped down.
+    async fn transfer_first_topic(&self, from: usize, to: usize) {
+        let replica = |at: usize| self.node(at).partition(self.topics[0].id, 0).unwrap();
+        let successor = (self.members[to].id, replica(to).replica());
+        self.node(from).elections.transfer_leadership(replica(from), successor).await;
+    }
+}
+
+#[test]
+fn an_election_sends_no_batch_that_the_follower_has() {
+    on_virtual_time(async {
+        let (mut cluster, [leader, ..]) = Cluster::led_by_controller(120).await;
+        cluster.network.corrupt_no_frames();
+        cluster.append_large_batches(40).await;
+
+        let before = cluster.network.carried_bytes();
+        cluster.crash_node(leader, CrashKind::Killed).await;
+        cluster.wait_for_leader(0).await.append_committed(batch(&["next"])).await.unwrap();
+
+        let carried = cluster.network.carried_bytes() - before;
+        assert!(carried < BATCH_BYTES, "{carried} bytes");
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn a_new_leader_sends_a_lagging_follower_only_what_it_lacks() {
+    const MISSING: usize = 3;
+    on_virtual_time(async {
+        let (mut cluster, [leader, next, lagging]) = Cluster::led_by_controller(121).await;
+        cluster.network.corrupt_no_frames();
+        cluster.append_large_batches(40).await;
+        cluster.crash_node(lagging, CrashKind::Killed).await;
+        cluster.append_large_batches(MISSING).await;
+
+        let before = cluster.network.carried_bytes();
+        cluster.transfer_first_topic(leader, next).await;
+        cluster.heal().await;
+        cluster.agree().await;
+
+        let carried = cluster.network.carried_bytes() - before;
+        // The node's start and the heartbeats add some bytes.
+        assert!((MISSING..MISSING + 2).contains(&(carried / BATCH_BYTES)), "{carried} bytes");
+        cluster.end().await;
+    });
+}
