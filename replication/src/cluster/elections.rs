@@ -259,6 +259,8 @@ impl Elections {
         let is_unreachable = self.membership.is_unreachable();
         let transfer = async move {
             let Some(raft_handle) = partition.awake().await else { return };
+            // A target that wakes from hibernation campaigns only after an AppendEntries request has confirmed its log.
+            let _ = raft_handle.trigger().heartbeat().await;
             let _ = raft_handle.trigger().transfer_leader(replica.0).await;
             if wait_until_deposed(&partition).await {
                 return;

@@ -1,5 +1,9 @@
 //! What a change of the leader or the controller costs, in bytes and in simulated time.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
+
 use super::{Cluster, CrashKind, on_virtual_time, sleep_ms};
 use crate::tests::batch;
 
@@ -57,6 +61,27 @@ fn a_new_leader_sends_a_lagging_follower_only_what_it_lacks() {
         let carried = cluster.network.carried_bytes() - before;
         // The node's start and the heartbeats add some bytes.
         assert!((MISSING..MISSING + 2).contains(&(carried / BATCH_BYTES)), "{carried} bytes");
+        cluster.end().await;
+    });
+}
+
+/// The leader stays awake because one follower is down. The other follower hibernates.
+#[test]
+fn a_transfer_to_a_hibernating_follower_does_not_time_out() {
+    on_virtual_time(async {
+        let (mut cluster, [leader, next, down]) = Cluster::led_by_controller(122).await;
+        cluster.network.corrupt_no_frames();
+        cluster.crash_node(down, CrashKind::Killed).await;
+        cluster.append_large_batches(1).await;
+        sleep_ms(5000).await;
+        let is_hibernating =
+            |at| cluster.node(at).partition(cluster.topics[0].id, 0).unwrap().is_hibernating();
+        assert!(is_hibernating(next) && !is_hibernating(leader));
+
+        let begun = Instant::now();
+        cluster.transfer_first_topic(leader, next).await;
+        assert!(begun.elapsed() < Duration::from_millis(500), "{:?}", begun.elapsed());
+        assert_eq!(cluster.node_of(&*cluster.wait_for_leader(0).await), next);
         cluster.end().await;
     });
 }
