@@ -34,6 +34,13 @@ pub(crate) struct Step {
     index: u64,
 }
 
+impl Step {
+    /// Whether the leader has committed an entry in its term.
+    pub(crate) fn has_committed(self) -> bool {
+        self.index == u64::MAX
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Election {
     /// The replica's vote cannot show this, because it changes only after it has been persisted.

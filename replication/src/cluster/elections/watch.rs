@@ -75,7 +75,9 @@ impl ElectionTimer {
         // If another replica has campaigned or won, restart the timer so that it has time to take over.
         let is_own_vote = vote.is_some_and(|vote| vote.node == partition.replica().0);
         let has_new_rival = vote != last.vote && !is_own_vote;
-        let has_advanced = reason == ElectionReason::Leaderless && step != last.step;
+        // A new leader's first commit may be waiting for this replica's disk, and that time is not the leader's fault.
+        let delays_leader = !step.has_committed() && partition.is_flushing();
+        let has_advanced = reason == ElectionReason::Leaderless && (step != last.step || delays_leader);
         if reason == last.reason && !has_new_rival && !has_advanced {
             timer.since = last.since;
         }
