@@ -16,9 +16,11 @@
 //!
 //! `scan` chooses the replicas to check, and `watch` decides when they campaign. `candidate` runs one election.
 //! `balance` restores preferred leaders, and `unclean` recovers partitions that have lost their majority.
+//! `controller` does for the metadata what `watch` does for partitions, but only if the leader's node is down.
 
 mod balance;
 pub(crate) mod candidate;
+mod controller;
 mod scan;
 pub(crate) mod unclean;
 pub(crate) mod uploaded;
@@ -30,7 +32,7 @@ use bytes::{BufMut, BytesMut};
 use futures_util::{StreamExt, stream};
 use log_store::{ReplicaId, Threshold};
 
-pub(crate) use self::{balance::balance_leaders, watch::watch_leaders};
+pub(crate) use self::{balance::balance_leaders, controller::watch_controller, watch::watch_leaders};
 use super::placement::NodeState;
 use crate::{
     Partition, context::NodeContext, controller::Controller, membership::Membership, metadata::TopicInfo,

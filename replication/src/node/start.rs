@@ -20,7 +20,7 @@ use crate::{
         elections::{
             Elections, balance_leaders,
             unclean::{UncleanElections, lost_tails::resolve_lost_tails, undeleted::fill_undeleted_topics},
-            watch_leaders,
+            watch_controller, watch_leaders,
         },
         isr::{IsrTracker, watch_replicas},
         local_replicas::{follow, hibernate_replicas, restart_groups},
@@ -216,6 +216,7 @@ impl Node {
         self.context.spawn_loop("liveness", &self.membership, watch_nodes);
         self.context.spawn_loop("in-sync replicas", &self.isr, watch_replicas);
         self.context.spawn_loop("elections", &self.elections, watch_leaders);
+        self.context.spawn_loop("controller elections", &self.elections, watch_controller);
         self.context.spawn_loop("leader balance", &self.elections, balance_leaders);
         self.context.spawn_loop("replica placement", &self.placement, place);
         self.context.spawn_loop("replica repair", &self.repair, repair_replicas);

@@ -210,7 +210,8 @@ impl Timers {
     }
 
     /// For the metadata Raft group, which must elect a leader before node heartbeats start. The timeouts are long
-    /// enough to tolerate Raft heartbeats that a busy disk has delayed.
+    /// enough to tolerate Raft heartbeats that a busy disk has delayed. If the leader's node is down,
+    /// `cluster::elections` does not wait for them.
     pub(crate) fn for_metadata() -> Result<Self, ReplicationError> {
         Self::new(Timing { heartbeat_ms: 300, election_timeout_ms: 1000..1500, uses_ticks: true })
     }

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Delay between the candidacies of successive replicas.
-const ELECTION_STAGGER: Duration = Duration::from_millis(150);
+pub(super) const ELECTION_STAGGER: Duration = Duration::from_millis(150);
 /// The maximum backoff factor for elections. Each term without a leader doubles the `ELECTION_STAGGER` delay, up to
 /// this factor. From the third such term, `LEADERLESS_TIMEOUT` doubles too. Without backoff, replicas on slow disks or
 /// overloaded nodes could split the vote forever. They could also depose each new leader before it is announced.
@@ -155,7 +155,7 @@ impl Elections {
 
     /// This node's election rank among a Raft group's live nodes; lower ranks campaign first. `None` if no majority is
     /// alive or the local disk is stalled.
-    fn election_rank(&self, nodes: &[i32]) -> Option<u32> {
+    pub(super) fn election_rank(&self, nodes: &[i32]) -> Option<u32> {
         let progress = self.context.replicas.progress();
         if progress.is_disk_stalled() {
             return None;

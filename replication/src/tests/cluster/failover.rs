@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{Cluster, CrashKind, on_virtual_time, sleep_ms};
 use crate::tests::batch;
@@ -84,4 +84,34 @@ fn a_transfer_to_a_hibernating_follower_does_not_time_out() {
         assert_eq!(cluster.node_of(&*cluster.wait_for_leader(0).await), next);
         cluster.end().await;
     });
+}
+
+/// openraft's timers alone take at least 2.2 s.
+#[test]
+fn node_heartbeats_start_the_election_of_a_controller() {
+    for (seed, is_killed, limit_ms) in [(123, true, 1000), (124, false, 1600)] {
+        on_virtual_time(async {
+            let (mut cluster, [old, second, third]) = Cluster::led_by_controller(seed).await;
+            cluster.network.corrupt_no_frames();
+            let others = [cluster.node(second), cluster.node(third)];
+
+            let fault = async {
+                if is_killed {
+                    cluster.crash_node(old, CrashKind::Killed).await;
+                } else {
+                    for other in [second, third] {
+                        cluster.network.sever(cluster.members[old].id, cluster.members[other].id);
+                    }
+                }
+            };
+            let elected = timeout(Duration::from_millis(limit_ms), async move {
+                while !others.iter().any(|node| node.is_metadata_leader()) {
+                    sleep_ms(10).await;
+                }
+            });
+            let ((), elected) = tokio::join!(fault, elected);
+            assert!(elected.is_ok(), "seed {seed}: no controller after {limit_ms} ms");
+            cluster.end().await;
+        });
+    }
 }
