@@ -1,6 +1,11 @@
 //! Sends requests to the active controller and retries them across failovers. Also forwards client requests to a given node.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
 
 use bytes::{Buf, Bytes};
 use log_store::Threshold;
@@ -8,6 +13,7 @@ use log_store::Threshold;
 use crate::{
     ReplicationError,
     context::{CATCH_UP, NodeContext, release_pauses::BEFORE_RELEASE},
+    lock,
     membership::{Membership, heartbeat::LIVENESS_TIMEOUT},
     metadata::{METADATA_TOPIC_ID, MetadataImage, PRODUCER_ID_BLOCK},
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT},
@@ -16,13 +22,17 @@ use crate::{
 
 /// How many IDs of a block a node gives out.
 const USED_PRODUCER_IDS: Threshold<i64> = Threshold::new("producer ID block", 1..=PRODUCER_ID_BLOCK);
+/// How often a member of a cluster checks whether it has enough producer IDs in reserve.
+const RESERVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends requests to the active controller, which may be this node.
 pub(crate) struct ControllerClient {
     pub(crate) context: Arc<NodeContext>,
     membership: Arc<Membership>,
-    /// The unused IDs in this node's producer ID block.
-    producer_ids: tokio::sync::Mutex<Range<i64>>,
+    /// The unused IDs of this node's producer ID blocks.
+    producer_ids: Mutex<VecDeque<i64>>,
+    /// Held while a block is fetched. The remaining IDs are given out meanwhile.
+    fetching_producer_ids: tokio::sync::Mutex<()>,
 }
 
 impl ControllerClient {
@@ -31,6 +41,7 @@ impl ControllerClient {
             context: Arc::clone(context),
             membership: Arc::clone(membership),
             producer_ids: Default::default(),
+            fetching_producer_ids: Default::default(),
         })
     }
 
@@ -130,16 +141,30 @@ impl ControllerClient {
     /// # Errors
     /// The metadata group could not commit a new block.
     pub(crate) async fn next_producer_id(&self) -> Result<i64, ReplicationError> {
-        let mut ids = self.producer_ids.lock().await;
-        if ids.is_empty() {
-            let first = if self.context.is_metadata_leader() {
-                self.context.store.take_producer_ids().await?
-            } else {
-                self.request_producer_ids().await?.start
-            };
-            *ids = first..first + USED_PRODUCER_IDS.get();
+        loop {
+            let next = lock(&self.producer_ids).pop_front();
+            if let Some(id) = next {
+                return Ok(id);
+            }
+            self.refill_producer_ids(0).await?;
         }
-        ids.next().ok_or(ReplicationError::NotLeader)
+    }
+
+    /// Fetches a block of producer IDs, unless more than `reserve` are left.
+    async fn refill_producer_ids(&self, reserve: usize) -> Result<(), ReplicationError> {
+        let _fetching = self.fetching_producer_ids.lock().await;
+        let left = lock(&self.producer_ids).len();
+        if left > reserve {
+            return Ok(());
+        }
+
+        let first = if self.context.is_metadata_leader() {
+            self.context.store.take_producer_ids().await?
+        } else {
+            self.request_producer_ids().await?.start
+        };
+        lock(&self.producer_ids).extend(first..first + USED_PRODUCER_IDS.get());
+        Ok(())
     }
 
     /// Requests a block of producer IDs from the controller.
@@ -216,6 +241,19 @@ impl ControllerClient {
 
         let target = Target { topic: METADATA_TOPIC_ID, partition: 0, replica };
         peer_transport.registry.address_of(target).ok_or_else(unknown)
+    }
+}
+
+/// Keeps half a block of producer IDs in reserve, so that a new producer does not wait for the election of a controller.
+pub(crate) async fn keep_producer_ids(client: Weak<ControllerClient>) {
+    while let Some(client) = client.upgrade() {
+        let reserve = USED_PRODUCER_IDS.get() as usize / 2;
+        if let Err(error) = client.refill_producer_ids(reserve).await {
+            tracing::debug!(%error, "failed to reserve producer IDs; will retry");
+        }
+
+        drop(client);
+        tokio::time::sleep(RESERVE_CHECK_INTERVAL).await;
     }
 }
 

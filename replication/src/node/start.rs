@@ -31,7 +31,10 @@ use crate::{
         scrub::scrub_segments,
     },
     context::NodeContext,
-    controller::{Controller, client::ControllerClient},
+    controller::{
+        Controller,
+        client::{ControllerClient, keep_producer_ids},
+    },
     membership::{
         Membership, heartbeat::poll_heartbeats, liveness::watch_nodes, progress::watch_progress,
         threads::watch_threads,
@@ -220,6 +223,7 @@ impl Node {
         self.context.spawn_loop("leader balance", &self.elections, balance_leaders);
         self.context.spawn_loop("replica placement", &self.placement, place);
         self.context.spawn_loop("replica repair", &self.repair, repair_replicas);
+        self.context.spawn_loop("producer IDs", &self.controller_client, keep_producer_ids);
     }
 
     /// Registers the node in the metadata. A cluster member then starts its control loops.

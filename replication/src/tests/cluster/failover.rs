@@ -1,11 +1,11 @@
 //! What a change of the leader or the controller costs, in bytes and in simulated time.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::{Instant, timeout};
 
 use super::{Cluster, CrashKind, on_virtual_time, sleep_ms};
-use crate::tests::batch;
+use crate::{metadata::PRODUCER_ID_BLOCK, tests::batch};
 
 const BATCH_BYTES: usize = 60_000;
 
@@ -114,4 +114,26 @@ fn node_heartbeats_start_the_election_of_a_controller() {
             cluster.end().await;
         });
     }
+}
+
+#[test]
+fn a_node_has_producer_ids_in_reserve() {
+    on_virtual_time(async {
+        let (mut cluster, [controller, survivor, third]) = Cluster::led_by_controller(125).await;
+        let node = cluster.node(survivor);
+        let mut ids = BTreeSet::new();
+        for _ in 1..PRODUCER_ID_BLOCK {
+            assert!(ids.insert(node.next_producer_id().await.unwrap()));
+        }
+        sleep_ms(3000).await;
+
+        for at in [controller, third] {
+            cluster.crash_node(at, CrashKind::Killed).await;
+        }
+        for _ in 0..PRODUCER_ID_BLOCK {
+            assert!(ids.insert(node.next_producer_id().await.unwrap()));
+        }
+        drop(node);
+        cluster.end().await;
+    });
 }
