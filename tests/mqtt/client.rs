@@ -202,8 +202,21 @@ impl Client {
         properties: &[u8],
         payload: &str,
     ) -> io::Result<()> {
+        let packet = self.publish_packet((flags, id), topic, properties, payload);
+        self.socket.write_all(&packet)
+    }
+
+    /// For a test that sends several packets in one write.
+    pub(crate) fn publish_packet(
+        &self,
+        (flags, id): (u8, u16),
+        topic: &str,
+        properties: &[u8],
+        payload: &str,
+    ) -> Vec<u8> {
         let id = if flags & 6 == 0 { Vec::new() } else { id.to_be_bytes().into() };
-        self.send(0x30 | flags, &[string(topic), id, self.properties(properties), payload.into()].concat())
+        let body = [string(topic), id, self.properties(properties), payload.into()].concat();
+        [vec![0x30 | flags], sized(&body)].concat()
     }
 
     /// Completes the exchange, and returns its reason code.

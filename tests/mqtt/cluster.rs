@@ -35,29 +35,67 @@ fn roam(urls: &[String], id: &str, mut work: impl FnMut(&mut Client) -> io::Resu
     });
 }
 
+/// A QoS 2 message that its publisher has not completed.
+struct InFlight {
+    id: u16,
+    payload: String,
+    is_received: bool,
+}
+
+impl InFlight {
+    fn send(&self, client: &mut Client) -> io::Result<()> {
+        if self.is_received {
+            client.ack(PUBREL, self.id)
+        } else {
+            client.start_publish((QOS_2 | DUP, self.id), "t", &[], &self.payload)
+        }
+    }
+}
+
 #[test]
 #[ignore = ".ci/run cluster"]
 fn qos_2_is_exactly_once_and_in_order_through_faults() {
+    const WINDOW: u16 = 16;
     let ((mut nodes, urls), seed, is_done) = (Nodes::start("mqtt"), seed(), AtomicBool::new(false));
     Client::persistent(&urls[0], "device").subscribe("t", 2);
     let publish = || {
-        // The message that is on its way, and whether it has been received. Packet IDs are used again at once.
-        let (mut number, mut is_received, mut payload) = (0, false, "0".to_owned());
+        // The messages that are on their way, in order. Packet IDs are used again at once.
+        let mut window: Vec<InFlight> = Vec::new();
+        let mut count = 0;
+        let mut has_ended = false;
         roam(&urls[..], "publisher", |client| {
+            for message in &window {
+                message.send(client)?;
+            }
             loop {
-                if !is_received {
-                    client.start_publish((QOS_2 | DUP, 1), "t", &[], &payload)?;
-                    is_received = client.code_of(PUBREC)? == 0;
+                while !has_ended
+                    && let Some(id) = (1..=WINDOW).find(|id| window.iter().all(|it| it.id != *id))
+                {
+                    has_ended = is_done.load(Relaxed);
+                    let payload = if has_ended { "end".to_owned() } else { count.to_string() };
+                    count += usize::from(!has_ended);
+                    window.push(InFlight { id, payload, is_received: false });
+                    window[window.len() - 1].send(client)?;
                 }
-                client.ack(PUBREL, 1).and_then(|()| client.expect(PUBCOMP))?;
-                if payload == "end" {
+                if window.is_empty() {
                     return Ok(());
                 }
-                (number, is_received) = (number + 1, false);
-                payload = if is_done.load(Relaxed) { "end".to_owned() } else { number.to_string() };
+
+                let (kind, body) = client.next()?;
+                if kind == DISCONNECT {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
+                let id = u16::from_be_bytes([body[0], body[1]]);
+                let at = window.iter().position(|it| it.id == id).expect("a message in flight");
+                if kind == PUBREC {
+                    window[at].is_received = true;
+                    window[at].send(client)?;
+                } else {
+                    window.remove(at);
+                }
             }
         });
-        number
+        count
     };
     let receive = || {
         let (mut unreleased, mut all) = (HashSet::new(), Vec::new());

@@ -1,11 +1,12 @@
 //! Persistent sessions, takeovers and wills.
 
 use std::{
+    io::Write,
     thread,
     time::{Duration, Instant},
 };
 
-use super::{SETTINGS, client::*, start};
+use super::{SETTINGS, client::*, start, subscriptions::sessions_end};
 use crate::support::{
     broker::{Broker, client_command},
     toolchain::run_checked,
@@ -100,6 +101,54 @@ fn qos_2_is_exact_and_wills_are_published_across_a_kill() {
     assert_eq!(device.payloads(2), "last new");
     device.subscribe("will", 1);
     assert_eq!(device.payloads(1), "will");
+}
+
+#[test]
+fn qos_2_messages_that_arrive_together_share_a_write_of_the_session() {
+    let (broker, mut watcher) = start(&[]);
+    watcher.subscribe("t", 0);
+    let mut publisher = Client::persistent(&broker.mqtt, "publisher");
+    let packets = (1..=200).flat_map(|id| publisher.publish_packet((QOS_2, id), "t", &[], &id.to_string()));
+    let packets: Vec<_> = packets.collect();
+    publisher.socket.write_all(&packets).unwrap();
+    for id in 1..=200_u16 {
+        assert_eq!(publisher.expect(PUBREC).unwrap().1[..2], id.to_be_bytes());
+        assert_eq!(watcher.take().payload, id.to_string());
+    }
+
+    let writes = sessions_end(&broker);
+    assert!(writes < 100, "{writes}");
+}
+
+#[test]
+fn packets_that_arrive_with_qos_2_messages_keep_their_order() {
+    let (broker, mut watcher) = start(&[]);
+    watcher.subscribe("t", 0);
+    for last in [[DISCONNECT, 0], [0x10, 0]] {
+        let mut publisher = Client::persistent(&broker.mqtt, &format!("publisher{}", last[0]));
+        let publish = |flags, id, topic, payload| publisher.publish_packet((flags, id), topic, &[], payload);
+        let packets = [
+            publish(QOS_1, 1, "t", "a"),
+            publish(QOS_2 | RETAIN, 2, "t", "b"),
+            publish(QOS_2 | RETAIN, 3, "t", "c"),
+            publish(QOS_2 | RETAIN | DUP, 3, "t", "c"),
+            publish(QOS_2, 4, "t", "d"),
+            publish(0, 0, "t", "e"),
+            publish(QOS_2, 5, "t", "f"),
+            publish(QOS_2, 6, "$SYS/denied", "x"),
+            publish(QOS_2, 7, "t", "g"),
+            vec![PUBREL, 2, 0, 7],
+            publish(QOS_2, 7, "t", "h"),
+            last.into(),
+        ];
+        publisher.socket.write_all(&packets.concat()).unwrap();
+
+        let received = [(); 8].map(|()| publisher.expect(PUBREC).unwrap().1[1]);
+        assert_eq!(received, [2, 3, 3, 4, 5, 6, 7, 7]);
+        assert_eq!(watcher.payloads(8), "a b c d e f g h");
+    }
+    watcher.subscribe("t", 0);
+    assert_eq!(watcher.payloads(1), "c");
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub(super) fn subscribe_all(client: &mut Client, entities: Range<usize>) -> usiz
     granted
 }
 
-fn sessions_end(broker: &Broker) -> u64 {
+pub(super) fn sessions_end(broker: &Broker) -> u64 {
     ok(&broker.http, "GET /v1/topics/__mqtt_sessions", Value::Null)["partitions"][0]["end"]
         .as_u64()
         .expect("an offset")

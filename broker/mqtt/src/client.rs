@@ -1,4 +1,7 @@
 //! A connected client: handles its packets, and delivers its messages. It does not touch the socket.
+//!
+//! A QoS 2 message of a persistent session takes two commits. The first stores an ID for it in the session, and the second appends
+//! it with that ID, so that a repetition on any node adds nothing. Messages that arrive together are held, and share both commits.
 
 use std::{collections::BTreeMap, task::Poll, time::Duration};
 
@@ -8,7 +11,9 @@ use alluvium_service::{
     caller::Caller,
     clock::entropy,
     memory::Share,
-    operations::mqtt::{Exchanges, Feed, Incoming, Opened, Outgoing, Publisher, Session, Source},
+    operations::mqtt::{
+        Exchanges, Feed, Incoming, Opened, Outgoing, Publication, Publisher, Session, Source,
+    },
 };
 use tokio::time::{Instant, timeout};
 
@@ -27,9 +32,19 @@ const SAVE_DELAY: Duration = Duration::from_secs(1);
 const MAX_LAG: i64 = 10_000;
 /// How long a connection that is not being read waits for its next commit. An append fails sooner, unless the disks are full.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Held messages that take this much memory are stored before more are read. A message is later read with its whole batch.
+const MAX_HELD_BYTES: usize = 256 << 10;
 
 /// The response to a PUBLISH, once it is committed.
 type Response = Option<(Ack, u16, Code)>;
+
+/// The QoS 2 messages that wait for their IDs to be saved, in order. They follow all that the `Publisher` has.
+#[derive(Default)]
+struct Held {
+    packet_ids: Vec<u16>,
+    publications: Vec<Publication>,
+    bytes: usize,
+}
 
 pub(crate) struct Client {
     pub(crate) caller: Caller,
@@ -41,6 +56,7 @@ pub(crate) struct Client {
     pub(crate) replies: Replies,
     window: Window,
     incoming: BTreeMap<u16, Incoming>,
+    held: Held,
     /// How long the client may be silent.
     pub(crate) keep_alive: Option<Duration>,
     /// When the session has to be stored.
@@ -71,6 +87,7 @@ impl Client {
             replies,
             window: Window::new(outgoing, receive_maximum),
             incoming,
+            held: Held::default(),
             keep_alive: None,
             save_at: None,
             must_save: false,
@@ -113,10 +130,22 @@ impl Client {
         Ok(())
     }
 
+    /// How long the client has to wait before its next packet is handled. `None` if it has to wait for a commit.
+    pub(crate) fn delay(&self) -> Option<Duration> {
+        let is_full =
+            self.held.bytes >= MAX_HELD_BYTES || self.has_held() && self.caller.budget().is_under_pressure();
+        if is_full { None } else { self.publisher.delay() }
+    }
+
     pub(crate) async fn handle(&mut self, packet: Packet) -> Result<(), Reason> {
         match packet {
             Packet::Publish(id, message) => self.publish(id, message).await?,
-            Packet::Ack(ack, id, is_success) => self.acknowledge(ack, id, is_success),
+            Packet::Ack(ack, id, is_success) => {
+                if matches!(ack, Ack::Released) && self.is_held(id) {
+                    self.store_held().await?;
+                }
+                self.acknowledge(ack, id, is_success);
+            }
             Packet::Subscribe(id, wanted) => {
                 // A subscription does not get what the client has published before it, except as retained.
                 self.finish_publishes().await?;
@@ -157,12 +186,15 @@ impl Client {
 
     async fn publish(&mut self, id: u16, message: Message) -> Result<(), Reason> {
         let qos = message.qos;
+        if qos == 2 && self.is_held(id) {
+            self.store_held().await?;
+        }
+
         let known = if qos == 2 { self.incoming.get(&id).copied() } else { None };
         let response =
             |code| (qos > 0).then_some((if qos == 1 { Ack::Acknowledged } else { Ack::Received }, id, code));
         if known.is_some_and(|it| it.is_stored) {
-            self.publisher.push(response(Code::Success), None);
-            return Ok(());
+            return self.push(response(Code::Success), None).await;
         }
         self.session.confirm().await?;
         let publication = match self.publisher.check(message).await.map_err(Reason::from) {
@@ -173,8 +205,7 @@ impl Client {
             }
             Err(reason) => {
                 known.map(|_| self.incoming.remove(&id));
-                self.publisher.push(response(reason.code), None);
-                return Ok(());
+                return self.push(response(reason.code), None).await;
             }
         };
         // Version 3.1.1 has no way to tell a client the limit.
@@ -187,23 +218,62 @@ impl Client {
             return Err(Code::ReceiveMaximumExceeded
                 .because(format!("more than {limit} messages with QoS 2 are not released")));
         }
-        let mut publication = Some(publication);
+
         if qos == 2 {
             let incoming = known.unwrap_or_else(|| Incoming { id: entropy(), is_stored: false });
-            self.incoming.insert(id, incoming);
-            if (self.is_persistent() || known.is_some())
-                && let Some(publication) = publication.take()
-            {
-                // If the client sends it again, to any node, it is appended with the same ID.
-                self.must_save = true;
-                self.save().await?;
-                self.finish_publishes().await?;
-                Box::pin(publication.publish_once(&self.caller, incoming.id)).await?;
-                self.note_change(false);
+            if self.is_persistent() || known.is_some() {
+                self.hold(id, incoming, publication);
+                return Ok(());
             }
             self.incoming.insert(id, Incoming { is_stored: true, ..incoming });
         }
-        self.publisher.push(response(Code::Success), publication);
+        self.push(response(Code::Success), Some(publication)).await
+    }
+
+    /// Hands a message to the publisher, after the held ones.
+    async fn push(&mut self, response: Response, publication: Option<Publication>) -> Result<(), Reason> {
+        self.store_held().await?;
+        self.publisher.push(response, publication);
+        Ok(())
+    }
+
+    fn hold(&mut self, packet_id: u16, incoming: Incoming, publication: Publication) {
+        self.incoming.insert(packet_id, incoming);
+        self.must_save = true;
+
+        self.held.bytes += publication.memory();
+        self.held.packet_ids.push(packet_id);
+        self.held.publications.push(publication.with_id(incoming.id));
+    }
+
+    pub(crate) fn has_held(&self) -> bool {
+        !self.held.packet_ids.is_empty()
+    }
+
+    fn is_held(&self, packet_id: u16) -> bool {
+        let is_unstored = self.incoming.get(&packet_id).is_some_and(|it| !it.is_stored);
+        is_unstored && self.held.packet_ids.contains(&packet_id)
+    }
+
+    /// Saves the session, appends the held messages, and responds to them. If it fails or is cancelled, the connection must handle
+    /// no further packet, which would overtake the client's repetition of these.
+    pub(crate) async fn store_held(&mut self) -> Result<(), Reason> {
+        // An idle connection's task need not have room for this future.
+        if self.has_held() { Box::pin(self.commit_held()).await } else { Ok(()) }
+    }
+
+    async fn commit_held(&mut self) -> Result<(), Reason> {
+        let Held { packet_ids, publications, .. } = std::mem::take(&mut self.held);
+
+        self.save().await?;
+        self.wait_for_publisher().await?;
+        Publication::publish_once(&self.caller, publications).await?;
+
+        for packet_id in packet_ids {
+            self.incoming.entry(packet_id).and_modify(|it| it.is_stored = true);
+            self.replies.ack(Ack::Received, packet_id, Code::Success);
+        }
+        self.note_change(false);
         Ok(())
     }
 
@@ -243,7 +313,13 @@ impl Client {
         Ok(())
     }
 
+    /// Waits until all messages that the client has published are committed.
     pub(crate) async fn finish_publishes(&mut self) -> Result<(), Reason> {
+        self.store_held().await?;
+        self.wait_for_publisher().await
+    }
+
+    async fn wait_for_publisher(&mut self) -> Result<(), Reason> {
         loop {
             self.confirm_publishes()?;
             if self.publisher.is_idle() {

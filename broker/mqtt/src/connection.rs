@@ -33,6 +33,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_REST_BYTES: usize = 8 << 20;
 /// After handling packets for this long, a connection attends to its output.
 const TURN: Duration = Duration::from_millis(10);
+/// The pause of a connection that may have further packets.
+const NEXT_TURN: Duration = Duration::from_nanos(1);
 /// How long the last packets of a connection may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -179,14 +181,25 @@ async fn run(
         let begun = Instant::now();
         client.check_user()?;
         client.confirm_publishes()?;
+        let mut is_open = true;
         // `None` means until a write or a commit has ended.
-        let pause = loop {
-            let delay = client.publisher.delay();
+        let mut pause = loop {
             let has_output_room = output.unsent() + client.replies.bytes.len() < MAX_UNSENT_BYTES;
-            let pause = if has_output_room { delay } else { None };
-            let Some((first, body)) =
-                (if pause == Some(Duration::ZERO) { input.next(MAX_PACKET_BYTES)? } else { None })
-            else {
+            let pause = if has_output_room { client.delay() } else { None };
+            if pause != Some(Duration::ZERO) {
+                break pause;
+            }
+
+            let Some((first, body)) = input.next(MAX_PACKET_BYTES)? else {
+                // The packets that have already arrived can share the commit that is due.
+                if client.must_save
+                    && let Some(has_read) = input.try_fill().await
+                {
+                    is_open = has_read;
+                    if is_open {
+                        continue;
+                    }
+                }
                 break pause;
             };
             let _memory = input.charge_decoded(&body);
@@ -196,9 +209,14 @@ async fn run(
                 return Ok(());
             }
             if begun.elapsed() >= TURN {
-                break Some(Duration::from_nanos(1));
+                break Some(NEXT_TURN);
             }
         };
+        if client.has_held() {
+            client.store_held().await?;
+            pause = pause.or(Some(NEXT_TURN));
+        }
+
         let lacks_memory = pause == Some(Duration::ZERO) && !input.make_room();
         let pause = if lacks_memory { Some(MEMORY_INTERVAL) } else { pause };
         let is_hungry = client.deliver(DELIVERY_BYTES.saturating_sub(output.unsent())).await?;
@@ -208,6 +226,9 @@ async fn run(
             client.save().await?;
         }
         output.add(&mut client.replies.bytes, &budget);
+        if !is_open {
+            return Ok(());
+        }
 
         // The time in which the broker does not read is not the client's silence.
         let (now, reads) = (Instant::now(), pause == Some(Duration::ZERO));

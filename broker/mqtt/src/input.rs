@@ -140,6 +140,15 @@ impl<R: AsyncRead + Unpin> Input<R> {
         self.socket.read_buf(&mut self.buffer).await.is_ok_and(|count| count > 0)
     }
 
+    /// Like `fill`, but returns `None` instead of waiting.
+    pub(crate) async fn try_fill(&mut self) -> Option<bool> {
+        tokio::select! {
+            biased;
+            is_open = self.fill() => Some(is_open),
+            () = ready(()) => None,
+        }
+    }
+
     /// Returns if the stream ends without a further byte.
     pub(crate) async fn abandoned(&mut self) {
         if self.start < self.buffer.len() || self.fill().await {

@@ -263,21 +263,32 @@ pub(crate) fn retained_copy(record: &ProducedRecord) -> ProducedRecord {
     ProducedRecord { value: record.value.clone().filter(|it| !it.is_empty()), ..record.clone() }
 }
 
-/// Appends a message, unless it has been stored with this ID within `dedupe.window.ms`. Returns its offset.
+pub(crate) fn with_id(mut record: ProducedRecord, id: u64) -> ProducedRecord {
+    record.headers.reserve_exact(1);
+    record.headers.push((ID.into(), Some(format!("mqtt-{id:x}").into())));
+    record
+}
+
+/// Appends the retained copies and then the messages, except those that have been stored with their IDs within `dedupe.window.ms`.
+/// Returns the offsets of the messages. No record is stored before those that precede it, even if this fails.
 pub(crate) async fn publish_once(
     broker: &Arc<Broker>,
-    mut record: ProducedRecord,
-    retain: bool,
-    id: u64,
-) -> Result<i64, ServiceError> {
-    let (caller, mut offset) = (Caller::of(broker), -1);
-    record.headers.push((ID.into(), Some(format!("mqtt-{id:x}").into())));
-    let retained = retain.then(|| (Log::Retained, retained_copy(&record)));
-    for (log, record) in retained.into_iter().chain([(Log::Messages, record)]) {
-        let appended =
-            append(&caller, wait_for_quota(&caller).await, &*log.open(broker).await?, &[record], None)
-                .await?;
-        offset = crate::caller::only(appended.results)?.1?;
+    retained: &[ProducedRecord],
+    messages: &[ProducedRecord],
+) -> Result<Vec<i64>, ServiceError> {
+    if !retained.is_empty() {
+        append_all(broker, Log::Retained, retained).await?;
     }
-    Ok(offset)
+    append_all(broker, Log::Messages, messages).await
+}
+
+async fn append_all(
+    broker: &Arc<Broker>,
+    log: Log,
+    records: &[ProducedRecord],
+) -> Result<Vec<i64>, ServiceError> {
+    let caller = Caller::of(broker);
+    let topic = log.open(broker).await?;
+    let appended = append(&caller, wait_for_quota(&caller).await, &topic, records, None).await?;
+    appended.results.into_iter().map(|(_, offset)| offset).collect()
 }

@@ -387,7 +387,9 @@ impl Record {
                 && self.may_publish_will(broker, &message.subject).await?
             {
                 let retain = message.retain;
-                match logs::publish_once(broker, message.into_record(), retain, id).await {
+                let record = logs::with_id(message.into_record(), id);
+                let retained = retain.then(|| logs::retained_copy(&record));
+                match logs::publish_once(broker, retained.as_slice(), &[record]).await {
                     Err(error) if error.error.is_retriable() => return Err(error),
                     Err(error) => tracing::warn!("dropped the will of an MQTT client: {}", error.reason),
                     Ok(_) => {}

@@ -210,18 +210,38 @@ impl Publication {
             - record.value.as_ref().map_or(0, |it| it.len())
     }
 
-    /// Appends the message, unless an earlier attempt with this ID has done so. The connection's `Publisher` must be idle.
-    pub async fn publish_once(self, caller: &Caller, id: u64) -> Result<(), ServiceError> {
-        let appending = Appending::begin(&caller.broker, "MQTT");
-        let result =
-            logs::publish_once(&caller.broker, self.record.clone(), self.retained.is_some(), id).await;
-        appending.inspect(|it| {
-            it.end(
-                &caller.broker,
-                self.topic.name(),
-                [(&self.record, 0, result.as_ref().copied())].into_iter(),
-            )
-        });
-        result.map(drop)
+    pub fn memory(&self) -> usize {
+        self.memory.bytes()
+    }
+
+    /// Gives the message the ID by which `publish_once` knows a repetition.
+    pub fn with_id(self, id: u64) -> Self {
+        Self { record: logs::with_id(self.record, id), ..self }
+    }
+
+    /// Appends the messages in order, except those that an earlier attempt has stored. The connection's `Publisher` must be idle.
+    pub async fn publish_once(caller: &Caller, publications: Vec<Self>) -> Result<(), ServiceError> {
+        let broker = &caller.broker;
+        let appending = Appending::begin(broker, "MQTT");
+
+        let mut memory = Vec::new();
+        let mut retained = Vec::new();
+        let mut records = Vec::new();
+        for publication in publications {
+            if publication.retained.is_some() {
+                retained.push(logs::retained_copy(&publication.record));
+            }
+            records.push(publication.record);
+            memory.push(publication.memory);
+        }
+
+        let offsets = logs::publish_once(broker, &retained, &records).await;
+        if let Some(appending) = appending {
+            let offset_at = |at: usize| offsets.as_ref().map(|offsets| offsets[at]);
+            let results = records.iter().enumerate().map(|(at, record)| (record, 0, offset_at(at)));
+            appending.end(broker, Log::Messages.name(broker), results);
+        }
+        drop(memory);
+        offsets.map(drop)
     }
 }
