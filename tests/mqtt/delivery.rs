@@ -210,7 +210,8 @@ fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
 #[ignore = ".ci/run timing"]
 fn a_scan_of_the_log_goes_on_while_the_client_works() {
     let (broker, mut publisher) = start(&[]);
-    let connect = offline_worker(&broker.mqtt, &["control", "$share/g/jobs"]);
+    // Without a wildcard, the key index would replace the scan.
+    let connect = offline_worker(&broker.mqtt, &["control/#", "$share/g/jobs"]);
     for _ in 0..8 {
         publisher.publish(QOS_1, "jobs", "job");
     }
@@ -226,7 +227,7 @@ fn a_scan_of_the_log_goes_on_while_the_client_works() {
 fn a_session_catches_up_while_it_adds_subscriptions_and_misses_none_of_their_messages() {
     let (broker, mut publisher) = start(&[]);
     let mut client = Client::persistent(&broker.mqtt, "c");
-    client.subscribe("own", 1);
+    client.subscribe("own/#", 1);
     client.disconnect();
     for _ in 0..72 {
         publisher.publish(QOS_1, "other", &"x".repeat(1_000_000));

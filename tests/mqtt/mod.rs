@@ -2,6 +2,7 @@
 //!
 //! That a message is not delivered is shown by a later one that arrives first.
 
+mod catching_up;
 pub(crate) mod client;
 mod cluster;
 mod delivery;

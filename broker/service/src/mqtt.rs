@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  PUBLISH ──> `retained`, if it is ──> the messages (`logs`) ──> `hub`: each node tails them, and matches subscriptions
+//!                                                           └──> `scans`: each node reads them for its clients that are behind
 //!  CONNECT ──> `sessions`: one record per session, replaced by conditional appends <── `coordinator`: wills and expiry
 //! ```
 //! Invariants:
@@ -15,11 +16,14 @@ mod borrowing;
 pub(crate) mod calls;
 pub(crate) mod connections;
 pub(crate) mod coordinator;
+mod filter_tree;
 pub(crate) mod hub;
 pub(crate) mod logs;
 mod owner;
 mod rejection;
 pub(crate) mod retained;
+mod scans;
+mod selection;
 pub(crate) mod sessions;
 mod subscriptions;
 mod usage;
@@ -39,6 +43,7 @@ pub(crate) fn register(broker: &mut Broker) {
         connections: Default::default(),
         hub: Default::default(),
         retained: Default::default(),
+        scans: Default::default(),
         usage: Default::default(),
         session_bytes: AtomicUsize::new(0),
         member_budget: Budget::new(broker.pools.limit(Pool::MqttShared)),
@@ -67,6 +72,7 @@ pub(crate) struct Mqtt {
     pub(crate) connections: connections::Connections,
     pub(crate) hub: hub::Hub,
     pub(crate) retained: retained::Retained,
+    scans: scans::Scans,
     usage: usage::State,
     /// For the tasks of shared subscriptions. They last as long as their connections, so in the requests' budget they would make
     /// deliveries wait for memory that is never released.

@@ -149,7 +149,7 @@ async fn end(
 }
 
 impl View {
-    async fn catch_up(&mut self, broker: &Broker, topic: &Topic) -> Result<(), ServiceError> {
+    async fn catch_up(&mut self, broker: &Arc<Broker>, topic: &Topic) -> Result<(), ServiceError> {
         loop {
             let chunk = Query { topic: topic.id(), from: self.next, max_bytes: 1 << 20, ..Query::default() }
                 .run(broker)

@@ -19,6 +19,7 @@ use uuid::Uuid;
 use super::{
     Mqtt,
     connections::{Connection, Eviction},
+    filter_tree::FilterTree,
     logs::{Entry, Query},
     rejection::reject,
 };
@@ -101,67 +102,9 @@ impl Inbox {
     }
 }
 
-/// A level of the filters.
-#[derive(Default)]
-struct Node {
-    children: HashMap<Box<str>, Node>,
-    inboxes: HashMap<u64, Arc<Inbox>>,
-}
-
-impl Node {
-    fn is_empty(&self) -> bool {
-        self.children.is_empty() && self.inboxes.is_empty()
-    }
-
-    /// Returns whether the inbox had the filter.
-    fn remove(&mut self, mut levels: std::str::Split<'_, char>, id: u64) -> bool {
-        let Some(level) = levels.next() else { return self.inboxes.remove(&id).is_some() };
-        let Some(child) = self.children.get_mut(level) else { return false };
-        let existed = child.remove(levels, id);
-        if child.is_empty() {
-            self.children.remove(level);
-        }
-        existed
-    }
-
-    /// Visits the inboxes whose filters match the remaining `levels` of a subject.
-    fn visit(
-        &self,
-        mut levels: std::str::Split<'_, char>,
-        has_wildcards: bool,
-        visit: &mut impl FnMut(&Inbox),
-    ) {
-        let wildcard = |name: &str| if has_wildcards { self.children.get(name) } else { None };
-        if let Some(any_suffix) = wildcard("#") {
-            for inbox in any_suffix.inboxes.values() {
-                visit(inbox);
-            }
-        }
-
-        let Some(level) = levels.next() else {
-            for inbox in self.inboxes.values() {
-                visit(inbox);
-            }
-            return;
-        };
-        for child in [self.children.get(level), wildcard("+")].into_iter().flatten() {
-            child.visit(levels.clone(), true, visit);
-        }
-    }
-
-    fn evict_all(&self) {
-        for inbox in self.inboxes.values() {
-            let _ = inbox.connection.eviction.set(Eviction::SessionLost);
-        }
-        for child in self.children.values() {
-            child.evict_all();
-        }
-    }
-}
-
 #[derive(Default)]
 struct State {
-    root: Node,
+    root: FilterTree<Arc<Inbox>>,
     bytes: usize,
     bytes_by_user: HashMap<String, usize>,
     /// The topic that is being tailed, if any.
@@ -194,19 +137,13 @@ impl State {
 
 pub(crate) struct Hub {
     state: Mutex<State>,
-    /// Limits the reads of the clients that are behind.
-    pub(crate) catch_ups: Semaphore,
-    /// Limits the reads of single messages that are sent again, which are not to queue behind those.
+    /// Limits the reads of single messages that are sent again, which are not to queue behind the scans.
     pub(crate) reloads: Semaphore,
 }
 
 impl Default for Hub {
     fn default() -> Self {
-        Self {
-            state: Mutex::default(),
-            catch_ups: Semaphore::new(CONCURRENT_READS),
-            reloads: Semaphore::new(CONCURRENT_READS),
-        }
+        Self { state: Mutex::default(), reloads: Semaphore::new(CONCURRENT_READS) }
     }
 }
 
@@ -265,10 +202,7 @@ impl Hub {
                 tasks::spawn_on(broker.worker(), tail(Arc::clone(broker), topic));
             }
         }
-        let node = filter
-            .split('/')
-            .fold(&mut state.root, |node, level| node.children.entry(level.into()).or_default());
-        node.inboxes.insert(inbox.id, Arc::clone(inbox));
+        state.root.insert(filter, inbox.id, Arc::clone(inbox));
         state.bytes += bytes;
         *state.bytes_by_user.entry(inbox.user.clone()).or_default() += bytes;
         Ok(end.max(state.next))
@@ -276,7 +210,7 @@ impl Hub {
 
     pub(crate) fn remove(&self, inbox: &Inbox, filter: &str) {
         let state = &mut *lock(&self.state);
-        if !state.root.remove(filter.split('/'), inbox.id) {
+        if !state.root.remove(filter, inbox.id) {
             return;
         }
         state.bytes -= size_of_filter(filter);
@@ -307,7 +241,7 @@ impl Hub {
     fn dispatch(&self, entry: &Arc<Entry>) -> usize {
         let (subject, bytes) = (&entry.message.subject, entry.message.size());
         let (state, mut count) = (&mut *lock(&self.state), 0);
-        state.root.visit(subject.split('/'), !subject.starts_with('$'), &mut |inbox| {
+        state.root.visit(subject, |inbox| {
             count += 1;
             inbox.push(entry, bytes);
         });
@@ -345,7 +279,9 @@ async fn tail(broker: Arc<Broker>, topic: Uuid) {
             failed => {
                 {
                     let state = &mut *lock(&hub.state);
-                    state.root.evict_all();
+                    state.root.visit_all(&mut |inbox| {
+                        let _ = inbox.connection.eviction.set(Eviction::SessionLost);
+                    });
                     state.next = failed.map_or(from, |chunk| chunk.next);
                 }
                 sleep(Duration::from_millis(100)).await;

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use alluvium_formats::{
-    mqtt::{self, Message},
-    records::json::ProducedRecord,
-};
+use alluvium_formats::{mqtt::Message, records::json::ProducedRecord};
 use alluvium_protocol::{ErrorCode, Str};
 use futures_util::FutureExt;
 use log_store::config::WRITE_CACHING;
@@ -13,6 +10,7 @@ use replication::metadata::features::MQTT;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::selection::{self, Selection};
 use crate::{
     append::api::{append, wait_for_quota},
     broker::Broker,
@@ -36,9 +34,6 @@ use crate::{
         reserved::{self, COMPACTED, INDEXED, KEPT_FOR_A_DAY, Setting, UNCOMPACTED},
     },
 };
-
-/// How much of the log one query looks at.
-const MAX_SCANNED_BYTES: usize = 8 << 20;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Log {
@@ -211,19 +206,23 @@ impl Query {
     }
 
     /// Runs on the leader.
-    pub(super) async fn run(self, broker: &Broker) -> Result<Chunk, ServiceError> {
+    pub(super) async fn run(self, broker: &Arc<Broker>) -> Result<Chunk, ServiceError> {
         let log = LeaderLog::open(broker, self.position()).await?;
-        let Self { filters, max_bytes, .. } = self;
-        // Each filter takes time for each record.
-        let scanned_bytes = MAX_SCANNED_BYTES / filters.as_ref().map_or(1, |it| it.len() / 8 + 1);
-        let is_wanted = move |key: Option<&[u8]>| {
-            let key = || str::from_utf8(key?).ok();
-            filters.as_ref().is_none_or(|all| {
-                key().is_some_and(|key| all.iter().any(|filter| mqtt::matches(filter, key)))
-            })
-        };
-        let (records, next) =
-            log.records(ScanLimits { returned_bytes: max_bytes, scanned_bytes }, is_wanted).await?;
+        let filters = self.filters.as_deref();
+        let limits =
+            ScanLimits { returned_bytes: self.max_bytes, scanned_bytes: selection::scanned_bytes(filters) };
+        let selected = Selection::of(filters);
+        let (records, mut next) = log.records(limits, move |key| selected.contains(key)).await?;
+
+        // A scan is faster while the messages are frequent, because the key index finds them one by one.
+        let unread = next..log.offsets.high_watermark;
+        if records.is_empty()
+            && !unread.is_empty()
+            && let Some(keys) = filters
+            && selection::are_keys(keys)
+        {
+            next = selection::skip_by_index(broker, self.topic, keys, unread).await.unwrap_or(next);
+        }
         Ok(Chunk { records, next, start: log.offsets.log_start, end: log.offsets.high_watermark })
     }
 }

@@ -33,14 +33,15 @@ use crate::{
     broker::Broker,
     caller::Caller,
     error::ServiceError,
-    memory::{Budget, Share, Transfer, pools::Pool},
+    memory::{Budget, Transfer, pools::Pool},
     mqtt::{
         Mqtt, borrowing,
         connections::Registration,
         hub::{Inbox, Taken, size_of_filter},
-        logs::{self, Chunk, Entry, Log, Query},
+        logs::{self, Entry, Log, Query},
         rejection::reject,
         retained::Found,
+        scans::{self, Loaded, Read, Wanted},
         sessions::{Page, Position, Record, Subscription},
         subscriptions::Subscriptions,
         usage::Growth,
@@ -48,8 +49,7 @@ use crate::{
     queues::api::WAIT_BYTES,
 };
 
-const CATCH_UP_BYTES: usize = 256 << 10;
-/// The leader compares each filter of a query with each record. A session with more reads all records, and matches them itself.
+/// A session with more filters sends none to the leader. It reads all records, and matches them itself.
 const MAX_QUERY_FILTERS: usize = 256;
 /// A scan that finds no message returns after this long, so that the session's position advances.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,21 +70,6 @@ pub struct Delivery {
     pub expiry: Option<u32>,
     pub source: Source,
     pub claim: Option<Claim>,
-}
-
-/// Messages from the log that are in memory.
-struct Loaded {
-    messages: VecDeque<Arc<Entry>>,
-    /// No other message below this offset concerns the client.
-    end: i64,
-    memory: Share,
-}
-
-/// The result of `catch_up`.
-struct Read {
-    loaded: Loaded,
-    /// The offsets that retention deleted before they were scanned.
-    expired: Range<i64>,
 }
 
 enum Step {
@@ -430,16 +415,14 @@ impl Feed {
             Taken::Behind(end) => {
                 let filters = (self.filter_count() <= MAX_QUERY_FILTERS)
                     .then(|| self.filters().map(|(filter, _)| filter.clone()).collect());
-                let query = Query {
+                let wanted = Wanted {
                     topic: self.topic,
-                    from: self.next,
-                    max_bytes: CATCH_UP_BYTES,
+                    offsets: self.next..end,
                     filters,
-                    ..Query::default()
+                    budget: self.budget.clone(),
                 };
                 self.read_limit = i64::MAX;
-                self.reading =
-                    Some(catch_up(Arc::clone(&self.caller.broker), self.budget.clone(), query, end));
+                self.reading = Some(catch_up(Arc::clone(&self.caller.broker), wanted));
             }
             Taken::Nothing => {
                 self.is_log_shed = false;
@@ -551,31 +534,22 @@ impl Feed {
     }
 }
 
-/// Reads until it has messages or has reached `end`, in a task, which a client that does not take its messages cannot hold up.
-fn catch_up(
-    broker: Arc<Broker>,
-    budget: Budget,
-    mut query: Query,
-    end: i64,
-) -> JoinSet<Result<Read, ServiceError>> {
+/// Reads until it has messages or has reached the end, in a task, which a client that does not take its messages cannot hold up.
+fn catch_up(broker: Arc<Broker>, mut wanted: Wanted) -> JoinSet<Result<Read, ServiceError>> {
     JoinSet::from_iter([async move {
         let deadline = Instant::now() + SCAN_INTERVAL;
         loop {
-            let permit = broker.state::<Mqtt>().hub.catch_ups.acquire().await;
-            if !budget.has_room_for(Transfer::Delivery) {
-                drop(permit);
+            if !wanted.budget.has_room_for(Transfer::Delivery) {
                 sleep(MEMORY_INTERVAL).await;
                 continue;
             }
-            let Chunk { records, next, start, .. } = query.clone().read(&broker).await?;
-            let expired = query.from..start.min(next);
-            let is_over = next >= end || next <= query.from || Instant::now() >= deadline;
-            if is_over || !records.is_empty() || !expired.is_empty() {
-                let memory = budget.charge(records.iter().map(|it| it.memory()).sum());
-                let messages = records.into_iter().filter_map(Entry::of).collect();
-                return Ok(Read { loaded: Loaded { messages, end: next, memory }, expired });
+
+            let read = scans::read(&broker, wanted.clone()).await?;
+            let is_over = read.loaded.end >= wanted.offsets.end || Instant::now() >= deadline;
+            if is_over || !read.loaded.messages.is_empty() || !read.expired.is_empty() {
+                return Ok(read);
             }
-            query.from = next;
+            wanted.offsets.start = read.loaded.end;
         }
     }])
 }
