@@ -1,4 +1,4 @@
-//! Sessions that are behind, and share scans of the log.
+//! Sessions that are behind, and share scans of the log or skip by the key index.
 
 use std::{ops::Range, thread};
 
@@ -62,4 +62,25 @@ fn sessions_that_resume_together_each_get_their_own_messages_once_and_in_order()
             });
         }
     });
+}
+
+#[test]
+fn a_session_without_wildcards_gets_its_messages_between_long_runs_of_others() {
+    let (broker, mut publisher) = start(&[]);
+    go_offline(&broker, "device", &["x".into(), "y".into()]);
+    for (topic, payload) in [("y", "1"), ("x", "2"), ("y", "3")] {
+        // More than a query scans before it asks the key index.
+        for _ in 0..3 {
+            append(&broker, 0..16, 50_000);
+        }
+        publisher.publish(QOS_1, topic, payload);
+        publisher.publish(QOS_1, "x", "next");
+    }
+    for _ in 0..3 {
+        append(&broker, 0..16, 50_000);
+    }
+
+    let mut device = Client::persistent(&broker.mqtt, "device");
+    publisher.publish(QOS_1, "x", "live");
+    assert_eq!(device.payloads(7), "1 next 2 next 3 next live");
 }
