@@ -73,6 +73,16 @@ fn dry_run_respects_delete_topic_enable() {
     }
 }
 
+#[test]
+fn a_setting_that_is_not_stored_gets_a_warning() {
+    for line in
+        ["topic create lagged -c remote.copy.lag.ms=9", "topic config set lagged remote.copy.lag.ms=9"]
+    {
+        let ran = run_ok(line);
+        assert!(ran.stderr.contains("'remote.copy.lag.ms' has no effect"), "{line}: {ran:?}");
+    }
+}
+
 /// `topic config` gets, sets and removes configs and shows the previous value. Values that the broker rejects fail in a
 /// dry run too.
 #[test]

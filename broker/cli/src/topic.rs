@@ -269,6 +269,9 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
         if topic.error_code == 0 {
             replication::warn_if_two_replicas(context, &topic.name, topic.replication_factor);
             warn_if_caching(context, topic, &configs);
+            for setting in &configs {
+                config::warn_if_discarded(context, &topic.name, &setting.name);
+            }
         }
         let result = match ErrorCode::from_number(topic.error_code) {
             Some(ErrorCode::None) if arguments.dry_run => "would be created",

@@ -228,6 +228,15 @@ fn unknown(topic: &str, key: &str, settings: &[DescribeConfigsResourceResult]) -
     }
 }
 
+/// Warns of a setting that the brokers accept, but do not store.
+pub(super) fn warn_if_discarded(context: &Context, topic: &str, key: &str) {
+    if TopicSetting::find(key).is_ok_and(|setting| !setting.is_stored()) {
+        context
+            .terminal
+            .warn(&format!("topic '{topic}': '{key}' has no effect in Alluvium, and keeps its default"));
+    }
+}
+
 /// The display name of a Kafka config source code.
 fn source(number: i8) -> &'static str {
     match number {
@@ -385,6 +394,9 @@ async fn change(
             freed.iter().filter(|(it, _)| it.topic == topic).map(|(_, bytes)| *bytes).reduce(|a, b| a + b);
         for (key, value) in changes {
             let Some(setting) = settings.iter().find(|setting| *setting.name == **key) else { continue };
+            if value.is_some() {
+                warn_if_discarded(context, &topic, key);
+            }
             let mut row = json!({
                 "topic": &*topic,
                 "name": key,
