@@ -324,6 +324,10 @@ impl PeerTransport {
         let Some(replicas) = self.replicas.get().and_then(Weak::upgrade) else {
             return Err(Failure::Unreachable("this node is stopping".to_owned()));
         };
+        // Wait before the lookup: `check_sender` would pass any sender for a replica that is still being opened.
+        if matches!(kind, APPEND | VOTE | PRE_VOTE) {
+            replicas.wait_until_created(replica).await;
+        }
         let partition = replicas.by_replica(replica);
 
         let mut response = match kind {

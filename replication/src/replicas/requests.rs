@@ -44,7 +44,6 @@ impl Replicas {
         request: AppendEntriesRequest<TypeConfig>,
         is_needed: impl FnOnce(&Partition) -> bool,
     ) -> Reply<AppendEntriesResponse<TypeConfig>> {
-        self.wait_until_created(replica).await;
         let partition = self.target_replica(replica, &request.vote)?;
 
         let log_ids = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
@@ -102,7 +101,6 @@ impl Replicas {
         request: VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Reply<VoteResponse<TypeConfig>> {
-        self.wait_until_created(replica).await;
         let partition = self.target_replica(replica, &request.vote)?;
         let raft_handle = raft_handle(&partition).await?;
 
@@ -185,7 +183,7 @@ impl Replicas {
 
     /// Waits briefly for a replica to be created on this node. For a new topic, the first leader's requests may arrive
     /// before the local replica exists.
-    async fn wait_until_created(&self, replica: ReplicaId) {
+    pub(crate) async fn wait_until_created(&self, replica: ReplicaId) {
         let is_reconciled = || replica.0 < self.reconciled_replica_ids.load(Ordering::Acquire);
         for _ in 0..CREATION_CHECKS {
             if is_reconciled()

@@ -93,6 +93,13 @@ fn an_unclean_election_outlasts_the_old_majority() {
     simulate_all(seeds(0..6), "an_unclean_election_outlasts_the_old_majority", old_majority_returns);
 }
 
+/// With this seed, the old leader reaches the winner after a power cut, before the winner's replica is open again.
+#[test]
+fn a_starting_winner_rejects_the_old_majority() {
+    const SEED: u64 = 612_240_819;
+    simulate_all(SEED..=SEED, "a_starting_winner_rejects_the_old_majority", old_majority_returns);
+}
+
 /// Two of a partition's three replicas lose their data. They must not outvote the replica that still has the records.
 #[test]
 fn empty_nodes_elect_nobody() {
