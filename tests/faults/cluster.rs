@@ -262,6 +262,28 @@ fn isolate_a_leader() -> usize {
     late_answers
 }
 
+/// A client of the last running node has no other broker to ask, so it is not disconnected.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_last_node_keeps_its_clients_after_the_others_exit() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
+    assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("a response"), 0);
+    // An exit is noticed only after a first heartbeat.
+    thread::sleep(Duration::from_secs(2));
+    for node in [1, 2] {
+        cluster.end(node, StopMode::Killed);
+    }
+    let admin = &cluster.nodes[0].as_ref().expect("a node").admin;
+    eventually("the node has lost its majority", || http_get(admin, "/healthz").contains("cut off"));
+
+    for _ in 0..15 {
+        connection.call(&MetadataRequest::default().with_topics(None), 9).expect("a response");
+        thread::sleep(Duration::from_millis(100));
+    }
+    cluster.end(0, StopMode::Killed);
+}
+
 /// Changes one byte in the middle of a closed segment of `orders-0` on a node; returns its path.
 fn corrupt_segment(cluster: &Cluster, node: usize) -> PathBuf {
     let folder = cluster.folder.path().join(format!("{}/orders-0", node + 1));

@@ -147,8 +147,11 @@ impl Connection {
     /// librdkafka tries no other broker while it is connected to this one. So if this broker's metadata may be stale
     /// and the client keeps sending Metadata or FindCoordinator requests, this closes the connection. The first such
     /// requests are still served, because this may be the only broker left.
+    ///
+    /// If the other nodes have exited, the connection stays open. librdkafka would otherwise bootstrap again, and a
+    /// transaction would wait forever for its discarded connection to the group coordinator.
     fn check_stale_lookups(&mut self) -> Result<(), Close> {
-        if !status::has_stale_view(&self.broker) {
+        if !status::has_stale_view(&self.broker) || status::has_majority_exited(&self.broker) {
             self.stale_lookups_since = None;
             return Ok(());
         }

@@ -1,11 +1,15 @@
 //! The state of this node that a connection needs before its client has authenticated. It names no topic, group or
 //! user.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use replication::metadata::features::FeatureLevels;
 
 use crate::broker::Broker;
+
+/// For how long refused connections are taken as proof that no majority runs. They may also come from a firewall, or
+/// the nodes may have restarted where this node cannot reach them.
+const TRUST_EXITS_FOR: Duration = Duration::from_secs(30);
 
 pub fn feature_levels(broker: &Broker) -> Arc<FeatureLevels> {
     Arc::clone(&broker.node.metadata().features)
@@ -30,4 +34,20 @@ pub fn has_withdrawn(broker: &Broker) -> bool {
 /// broker.
 pub fn has_stale_view(broker: &Broker) -> bool {
     broker.node.has_stale_view()
+}
+
+/// Whether this node lacks a majority only because other nodes have exited, the last of them recently. No other broker
+/// has newer metadata then.
+pub fn has_majority_exited(broker: &Broker) -> bool {
+    let node = &broker.node;
+    if !node.is_cut_off() {
+        return false;
+    }
+
+    let mut has_recent_exit = false;
+    for id in node.metadata().brokers.keys().filter(|id| !node.is_alive(**id)) {
+        let Some(ago) = node.ended_ago(*id) else { return false };
+        has_recent_exit |= ago < TRUST_EXITS_FOR;
+    }
+    has_recent_exit
 }
