@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
 pub(crate) fn boxed<T: 'static>(task: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
-    test_hook! { let task = crate::tests::cluster::costs::counted(Box::pin(task)); }
+    test_hook! { let task = crate::tests::cluster::costs::counted(std::any::type_name_of_val(&task), Box::pin(task)); }
     Box::pin(task)
 }
 
@@ -21,6 +21,11 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
         let work = crate::tests::cluster::rare::for_another_thread(work);
     }
     tokio::task::spawn_blocking::<Box<dyn FnOnce() -> T + Send>, T>(Box::new(work))
+}
+
+/// Runs a long calculation on another thread. A simulation keeps it on its own, so that a seed repeats its history.
+pub(crate) fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    if cfg!(test) { spawn(async { work() }) } else { spawn_blocking(work) }
 }
 
 /// Aborts a task when dropped. A `JoinHandle` alone would detach it.

@@ -19,6 +19,7 @@ use alluvium_protocol::{
 };
 use replication::{
     ReplicationError,
+    cluster::placement::{Candidate, by_racks, place_partitions},
     metadata::{MetadataError, NewTopic, TopicInfo},
 };
 
@@ -48,31 +49,6 @@ struct Creations {
     uncommitted: Arc<()>,
 }
 
-/// A broker that can receive new replicas: (node ID, rack).
-pub(crate) type Candidate = (i32, Option<String>);
-
-/// Builds a replica assignment. Leaders are assigned round-robin, starting at index `first` of `brokers`. Followers are
-/// the next brokers in order, preferring racks that have no replica yet.
-///
-/// # Errors
-/// [`MetadataError::ReplicationFactor`].
-pub(crate) fn place_replicas(
-    brokers: &[Candidate],
-    first: usize,
-    partitions: i32,
-    factor: i16,
-) -> Result<Vec<Vec<i32>>, MetadataError> {
-    let factor = usize::try_from(factor).unwrap_or(0);
-    if factor > brokers.len() {
-        return Err(MetadataError::ReplicationFactor { factor, brokers: brokers.len() });
-    }
-    let replicas = |partition: usize| {
-        let rotated = brokers.iter().cycle().skip((first + partition) % brokers.len().max(1));
-        by_racks(rotated.take(brokers.len())).take(factor).map(|(node, _)| *node).collect()
-    };
-    Ok((0..usize::try_from(partitions).unwrap_or(0)).map(replicas).collect())
-}
-
 /// Places the partitions of a new topic. No preferred leader is a broker that is down, because the partition would have to
 /// wait for an election timeout.
 pub(crate) fn place_topic(
@@ -83,7 +59,8 @@ pub(crate) fn place_topic(
     let brokers = candidates(broker, factor);
     let image = broker.node.metadata();
     let first = image.topics.len() + Arc::strong_count(&broker.state::<Creations>().uncommitted) - 1;
-    let mut placed = place_replicas(&brokers, first, partitions, factor)?;
+    let total = usize::try_from(partitions).unwrap_or(0);
+    let mut placed = place_partitions(&brokers, first, &[], total, usize::try_from(factor).unwrap_or(0))?;
     for (turn, replicas) in (first..).zip(&mut placed) {
         let live: Vec<_> = (0..replicas.len()).filter(|at| broker.node.is_alive(replicas[*at])).collect();
         if live.first().is_some_and(|at| *at > 0) {
@@ -106,33 +83,21 @@ pub(crate) fn place_added(
     let factor = i16::try_from(topic.partitions.first().map_or(1, Vec::len)).unwrap_or(i16::MAX);
     let brokers = candidates(broker, factor);
     let leader = topic.partitions.first().and_then(|replicas| replicas.first());
-    let first = brokers.iter().position(|(broker, _)| Some(broker) == leader).unwrap_or(0);
-    Ok(place_replicas(&brokers, first, total, factor)?.into_iter().skip(topic.partitions.len()).collect())
-}
-
-/// Interleaves brokers by rack: the first of each rack, then the second, and so on. A broker without a rack counts as
-/// its own rack.
-fn by_racks<'a>(brokers: impl Iterator<Item = &'a Candidate>) -> impl Iterator<Item = &'a Candidate> {
-    let mut counts = BTreeMap::new();
-    let mut rank = |rack| *counts.entry(rack).and_modify(|count| *count += 1).or_insert(0);
-    let mut ranked: Vec<_> = brokers.map(|broker| (broker.1.as_ref().map_or(0, &mut rank), broker)).collect();
-    ranked.sort_by_key(|(rank, _)| *rank);
-    ranked.into_iter().map(|(_, broker)| broker)
+    let first = brokers.iter().position(|broker| Some(&broker.node) == leader).unwrap_or(0);
+    let total = usize::try_from(total).unwrap_or(0);
+    place_partitions(&brokers, first, &topic.partitions, total, usize::try_from(factor).unwrap_or(0))
 }
 
 /// The candidate brokers for new replicas, interleaved by rack. If there are enough live brokers, brokers that are down
 /// are left out.
 pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
     let image = broker.node.metadata();
-    let all: Vec<Candidate> =
-        image.eligible_nodes().into_iter().map(|it| (it, image.rack(it).map(str::to_owned))).collect();
-    let live = || all.iter().filter(|(node, _)| broker.node.is_alive(*node));
+    let candidate = |node| Candidate { node, rack: image.rack(node).map(str::to_owned) };
+    let all: Vec<Candidate> = image.eligible_nodes().into_iter().map(candidate).collect();
+    let live = || all.iter().filter(|candidate| broker.node.is_alive(candidate.node));
     let has_enough_live = usize::try_from(factor).is_ok_and(|factor| factor <= live().count());
-    if has_enough_live {
-        by_racks(live()).cloned().collect()
-    } else {
-        by_racks(all.iter()).cloned().collect()
-    }
+    let ordered = if has_enough_live { by_racks(live()) } else { by_racks(all.iter()) };
+    ordered.into_iter().cloned().collect()
 }
 
 /// The configuration of the offsets and transaction state topics, as in Kafka.
@@ -251,31 +216,4 @@ async fn create_via_controller(
         }
     };
     tokio::time::timeout(CREATION_TIMEOUT, known).await.map_err(|_| unavailable())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replicas_are_spread_over_available_brokers() {
-        let two = [(4, None), (7, None)];
-        assert_eq!(place_replicas(&two, 0, 3, 1).unwrap(), [[4], [7], [4]]);
-        assert_eq!(place_replicas(&two, 1, 2, 2).unwrap(), [[7, 4], [4, 7]]);
-        assert!(matches!(
-            place_replicas(&two[..1], 0, 1, 2),
-            Err(MetadataError::ReplicationFactor { factor: 2, brokers: 1 })
-        ));
-    }
-
-    #[test]
-    fn replicas_are_spread_over_racks() {
-        let placed = |racks: &str| {
-            let brokers: Vec<Candidate> =
-                (1..).zip(racks.chars().map(|rack| Some(rack.to_string()))).collect();
-            place_replicas(&by_racks(brokers.iter()).cloned().collect::<Vec<_>>(), 0, 4, 3).unwrap()
-        };
-        assert_eq!(placed("aabbcc"), [[1, 3, 5], [3, 5, 2], [5, 2, 4], [2, 4, 6]]);
-        assert_eq!(placed("aaab"), [[1, 4, 2], [4, 2, 3], [2, 4, 3], [3, 4, 1]]);
-    }
 }

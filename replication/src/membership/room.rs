@@ -131,7 +131,7 @@ impl Room {
     }
 }
 
-fn moving_partitions(image: &MetadataImage) -> Vec<(&TopicInfo, i32)> {
+pub(crate) fn moving_partitions(image: &MetadataImage) -> Vec<(&TopicInfo, i32)> {
     let mut moving = Vec::new();
     for topic in image.topics.values().filter(|topic| !topic.is_settled()) {
         for partition in topic.indexes().filter(|partition| topic.is_moving(*partition)) {

@@ -28,6 +28,7 @@ mod failover;
 mod faults;
 mod forwarding;
 mod growth;
+pub(crate) mod large;
 mod lasting;
 mod liveness;
 mod metadata_rewrite;
@@ -127,6 +128,7 @@ struct Member {
     /// How far the node's wall clock is ahead of simulated time.
     ahead_ms: Arc<AtomicI64>,
     replica_limit: u64,
+    rack: Option<String>,
     /// For a node that is not running: whether it may start with a replica that has lost its cached tail.
     may_lose_tail: bool,
 }
@@ -141,6 +143,7 @@ impl Member {
             node: None,
             ahead_ms: Arc::default(),
             replica_limit: u64::MAX,
+            rack: None,
             may_lose_tail: false,
         }
     }
@@ -322,7 +325,12 @@ impl Cluster {
             replica_limit: member.replica_limit,
             wal_file_bytes: 128 << 10,
             log_defaults: defaults,
-            broker: BrokerInfo { id: member.id, endpoints: Vec::new(), rack: None, peer: None },
+            broker: BrokerInfo {
+                id: member.id,
+                endpoints: Vec::new(),
+                rack: member.rack.clone(),
+                peer: None,
+            },
             cluster: self.uses_peer_protocol.then(|| ClusterOptions {
                 net: Port::open(member.id, &self.network),
                 address: address(member.id),

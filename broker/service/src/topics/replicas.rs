@@ -14,7 +14,7 @@ use replication::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::candidates;
+use super::{Candidate, candidates};
 use crate::{
     broker::Broker,
     configs::topic_settings::{default_factor, internal_factor},
@@ -75,9 +75,10 @@ fn missing(broker: &Broker, topic: &TopicInfo) -> Vec<Move> {
         }
 
         // Neighbours in the list of candidates are in different racks.
-        let leader_at = nodes.iter().position(|(node, _)| replicas.first() == Some(node)).unwrap_or(0);
+        let leader_at =
+            nodes.iter().position(|candidate| replicas.first() == Some(&candidate.node)).unwrap_or(0);
         let mut wanted = replicas.clone();
-        for (node, _) in nodes.iter().cycle().skip(leader_at).take(nodes.len()) {
+        for Candidate { node, .. } in nodes.iter().cycle().skip(leader_at).take(nodes.len()) {
             if wanted.len() < factor as usize && !wanted.contains(node) {
                 wanted.push(*node);
             }

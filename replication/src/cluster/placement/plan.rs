@@ -11,12 +11,16 @@ use std::{
 use log_store::{ReplicaId, Threshold};
 use uuid::Uuid;
 
-use super::{Move, NodeState, Pinning, meter::Meter};
+use super::{
+    Move, NodeState, Pinning,
+    meter::Meter,
+    scope::{Scope, Selection},
+};
 use crate::{
     PartitionName,
     membership::{
         replica_stats::Survey,
-        room::{Room, WaitingMove},
+        room::{Room, WaitingMove, moving_partitions},
     },
     metadata::{
         MetadataError, MetadataImage, MetadataRecord, Moves, STANDARD_REPLICATION_FACTOR, TopicInfo,
@@ -44,12 +48,14 @@ pub(super) struct Presence {
 pub(crate) struct Plan {
     image: MetadataImage,
     presence: Presence,
+    /// The partitions for which automatic moves are planned. `None` stands for all.
+    pub(super) scope: Option<Scope>,
     /// The planned version of each topic that changes.
     records: BTreeMap<Uuid, TopicInfo>,
     /// The planned replica count of each live node that accepts new replicas.
     load: BTreeMap<i32, usize>,
-    /// The planned replica count per (topic, node).
-    topic_load: HashMap<(Uuid, i32), usize>,
+    /// The planned replica count on each node, for the topics that the plan has looked at.
+    topic_load: HashMap<Uuid, BTreeMap<i32, usize>>,
     /// The disk usage of each node. Older versions report only this, and no sizes for `room`.
     used_percent: BTreeMap<i32, u8>,
     /// The disk space that the running and the planned moves leave.
@@ -74,10 +80,12 @@ pub(crate) struct Plan {
 impl Plan {
     pub(super) fn new(image: &MetadataImage, presence: Presence, survey: &Survey) -> Self {
         let eligible_nodes = image.eligible_nodes().into_iter().filter(|node| presence.alive.contains(node));
-        let load: BTreeMap<_, _> = eligible_nodes.map(|node| (node, 0)).collect();
+        let load: BTreeMap<_, _> =
+            eligible_nodes.map(|node| (node, image.replica_count(node) as usize)).collect();
         let mut plan = Self {
             image: image.clone(),
             presence,
+            scope: None,
             records: BTreeMap::new(),
             topic_load: HashMap::new(),
             load,
@@ -94,32 +102,61 @@ impl Plan {
         };
 
         // Account for the moves that are running, as if they were complete.
-        for topic in image.topics.values() {
-            for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
-                // Stuck moves do not count toward the limit, so that they cannot block others.
-                if topic.is_moving(partition)
-                    && !plan.is_stuck(topic, partition)
-                    && plan.has_live_majority(topic, partition)
-                    && !plan.room.delays(topic, partition)
-                {
-                    plan.remaining_moves = plan.remaining_moves.saturating_sub(1);
-                    if plan.is_large(topic, partition) {
-                        let (joining, _) = topic.moving(partition);
-                        plan.add_incoming(&joining);
-                    }
+        for (topic, partition) in moving_partitions(image) {
+            let (joining, leaving) = topic.moving(partition);
+            for node in leaving {
+                plan.load.entry(node).and_modify(|count| *count -= 1);
+            }
+
+            // Stuck moves do not count toward the limit, so that they cannot block others.
+            if !plan.is_stuck(topic, partition)
+                && plan.has_live_majority(topic, partition)
+                && !plan.room.delays(topic, partition)
+            {
+                plan.remaining_moves = plan.remaining_moves.saturating_sub(1);
+                if plan.is_large(topic, partition) {
+                    plan.add_incoming(&joining);
                 }
-                plan.adjust_load(topic.id, &topic.wanted_nodes(partition).collect::<Vec<_>>(), 1);
             }
         }
         plan
     }
 
+    /// Whether the limit of concurrent moves allows another.
+    pub(super) fn may_start_moves(&self) -> bool {
+        self.remaining_moves > 0
+    }
+
+    /// The partitions in the plan's scope.
+    fn select(&mut self) -> Vec<Selection> {
+        let selections = match &self.scope {
+            Some(scope) => scope.select(&self.image),
+            None => Scope::whole(&self.image).select(&self.image),
+        };
+        for selection in &selections {
+            self.count_replicas(&selection.topic);
+        }
+        selections
+    }
+
+    /// Adds a topic to `topic_load`, unless it is there.
+    fn count_replicas(&mut self, topic: &TopicInfo) {
+        self.topic_load.entry(topic.id).or_insert_with(|| {
+            let mut counts = BTreeMap::new();
+            for node in topic.indexes().flat_map(|index| topic.wanted_nodes(index)) {
+                *counts.entry(node).or_default() += 1;
+            }
+            counts
+        });
+    }
+
     /// Adjusts the replica counts of `nodes` by `change`.
     fn adjust_load(&mut self, topic: Uuid, nodes: &[i32], change: isize) {
         let apply = |count: &mut usize| *count = count.saturating_add_signed(change);
+        let of_topic = self.topic_load.entry(topic).or_default();
         for node in nodes {
             self.load.entry(*node).and_modify(apply);
-            apply(self.topic_load.entry((topic, *node)).or_default());
+            apply(of_topic.entry(*node).or_default());
         }
     }
 
@@ -205,6 +242,7 @@ impl Plan {
     ) {
         let Ok(index) = usize::try_from(partition) else { return };
         let Some(winner_node) = topic.node_of(partition, winner) else { return };
+        self.count_replicas(topic);
 
         let before: Vec<i32> = topic.wanted_nodes(partition).collect();
         let mut wanted = before.clone();
@@ -342,7 +380,8 @@ impl Plan {
         let stay = without(placed, leaver);
         let free =
             self.load.iter().filter(|(node, _)| !placed.contains(node) && self.has_room(**node, bytes));
-        let of_topic = |node: i32| self.topic_load.get(&(topic.id, node)).copied().unwrap_or(0);
+        let topic_load = self.topic_load.get(&topic.id);
+        let of_topic = |node: i32| topic_load.and_then(|counts| counts.get(&node)).copied().unwrap_or(0);
         free.min_by_key(|(node, load)| (self.rack_mates(**node, &stay), of_topic(**node), **load))
             .map(|(node, _)| *node)
     }
@@ -426,8 +465,8 @@ impl Plan {
 
     /// Plans a move for each movable partition for which `better` returns a new assignment.
     fn improve(&mut self, mut better: impl FnMut(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
-        for topic in self.image.clone().topics.values() {
-            for index in topic.indexes() {
+        for Selection { topic, partitions } in &self.select() {
+            for &index in partitions {
                 if self.remaining_moves == 0 {
                     return;
                 }
@@ -448,8 +487,8 @@ impl Plan {
             return;
         }
 
-        for topic in self.image.clone().topics.values() {
-            for index in topic.indexes() {
+        for Selection { topic, partitions } in &self.select() {
+            for &index in partitions {
                 let placed: Vec<i32> = topic.wanted_nodes(index).collect();
                 if !self.is_movable(topic, index) || better(self, topic, index, &placed).is_some() {
                     continue;

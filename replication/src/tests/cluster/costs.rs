@@ -54,10 +54,10 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 /// Counts how often a task is woken.
-pub(crate) fn counted<T>(mut task: BoxFuture<'static, T>) -> impl Future<Output = T> {
+pub(crate) fn counted<T>(name: &'static str, mut task: BoxFuture<'static, T>) -> impl Future<Output = T> {
     poll_fn(move |context| {
         POLLS.set(POLLS.get() + 1);
-        task.poll_unpin(context)
+        super::large::timed(name, || task.poll_unpin(context))
     })
 }
 

@@ -19,9 +19,10 @@ use super::{Plan, replaced, without};
 use crate::{
     cluster::placement::{
         NodeState,
-        meter::{Meter, Weight},
+        meter::{Meter, Total, Weight},
+        scope::Selection,
     },
-    metadata::{MetadataImage, TopicInfo},
+    metadata::TopicInfo,
 };
 
 /// The fraction by which a load may deviate from the mean at no cost.
@@ -40,10 +41,6 @@ const MIN_PART: f64 = 0.001;
 const TRAFFIC_WEIGHT: f64 = 16.0;
 /// A smaller gain is a rounding error.
 const MIN_GAIN: f64 = 1e-12;
-
-/// How far a node's replica count and its leader count may be from the mean, if `TOLERANCE` allows less.
-const REPLICA_SLACK: f64 = 0.0;
-const LEADER_SLACK: f64 = 1.0;
 
 /// The load of each node.
 type Loads = BTreeMap<i32, f64>;
@@ -142,42 +139,62 @@ struct Side {
     count: Dimension,
     amount: Dimension,
     amount_weight: f64,
-    /// Per-topic counts, indexed by the topic's position in the image.
+    /// Per-topic counts, indexed by the topic's position in the plan's scope.
     topics: Vec<Dimension>,
 }
 
 /// One partition's contribution to a node's replica load or leader load.
 #[derive(Clone, Copy)]
 struct Share {
-    /// The topic's position in the image.
+    /// The topic's position in the plan's scope.
     topic: usize,
     count: f64,
     amount: f64,
 }
 
+/// What tells the side of the replicas from that of the leaders.
+struct Role {
+    /// How many of a partition's nodes carry its load, counted from the preferred leader.
+    carriers: usize,
+    /// How far a node's count may be from the mean, if `TOLERANCE` allows less.
+    slack: f64,
+    min_amount: f64,
+    amount_weight: f64,
+}
+
+const REPLICAS: Role = Role { carriers: usize::MAX, slack: 0.0, min_amount: MIN_BYTES, amount_weight: 1.0 };
+const LEADERS: Role = Role { carriers: 1, slack: 1.0, min_amount: MIN_RATE, amount_weight: TRAFFIC_WEIGHT };
+
 impl Side {
-    /// `empty` has a zero for each node that takes part. `shares` yields (node, contribution) for each replica or leader.
+    /// `nodes` are those that take part.
     fn new(
-        empty: &Loads,
-        topic_count: usize,
-        shares: impl Iterator<Item = (i32, Share)>,
-        slack: f64,
-        min_amount: f64,
+        role: &Role,
+        nodes: &[i32],
+        totals: &BTreeMap<i32, Total>,
+        selections: &[Selection],
+        meter: &Meter,
     ) -> Self {
-        let mut count = empty.clone();
-        let mut amount = empty.clone();
-        let mut topics = vec![empty.clone(); topic_count];
-        for (node, share) in shares {
-            count.entry(node).and_modify(|load| *load += share.count);
-            topics[share.topic].entry(node).and_modify(|load| *load += share.count);
-            amount.entry(node).and_modify(|load| *load += share.amount);
+        let total = |node: &i32| totals.get(node).copied().unwrap_or_default();
+        let count = nodes.iter().map(|node| (*node, total(node).count)).collect();
+        let amount = nodes.iter().map(|node| (*node, total(node).amount)).collect();
+
+        let empty: Loads = nodes.iter().map(|node| (*node, 0.0)).collect();
+        let mut topics = Vec::new();
+        for Selection { topic, .. } in selections {
+            let mut loads = empty.clone();
+            if !meter.is_internal(topic) {
+                for node in topic.indexes().flat_map(|index| topic.wanted_nodes(index).take(role.carriers)) {
+                    loads.entry(node).and_modify(|load| *load += 1.0);
+                }
+            }
+            topics.push(Dimension::of_counts(loads, 0.0));
         }
 
         Self {
-            count: Dimension::of_counts(count, slack),
-            amount: Dimension::of_amounts(amount, min_amount),
-            amount_weight: 1.0,
-            topics: topics.into_iter().map(|loads| Dimension::of_counts(loads, 0.0)).collect(),
+            count: Dimension::of_counts(count, role.slack),
+            amount: Dimension::of_amounts(amount, role.min_amount),
+            amount_weight: role.amount_weight,
+            topics,
         }
     }
 
@@ -251,13 +268,13 @@ impl Item<'_> {
     }
 }
 
-/// All partitions, with their loads.
-fn items<'a>(image: &'a MetadataImage, meter: &Meter) -> Vec<Item<'a>> {
+/// The selected partitions, with their loads.
+fn items<'a>(selections: &'a [Selection], meter: &Meter) -> Vec<Item<'a>> {
     let mut items = Vec::new();
-    for (position, topic) in image.topics.values().enumerate() {
+    for (position, Selection { topic, partitions }) in selections.iter().enumerate() {
         let count = if meter.is_internal(topic) { 0.0 } else { 1.0 };
         let share = |amount| Share { topic: position, count, amount };
-        for index in topic.indexes() {
+        for &index in partitions {
             let Weight { bytes, rate } = meter.weight(topic.id, index);
             let nodes = topic.wanted_nodes(index).collect();
             items.push(Item { topic, index, nodes, of_replica: share(bytes), of_leader: share(rate) });
@@ -283,18 +300,24 @@ impl Plan {
             let stays_up = self.presence.alive.contains(node) && image.node_state(*node) != NodeState::Leaves;
             stays_up || self.presence.lost.contains(node)
         };
-        if self.load.len() < 2 || !image.brokers.keys().all(is_settled) {
+        if !self.may_start_moves() || self.load.len() < 2 || !image.brokers.keys().all(is_settled) {
             return None;
         }
 
-        let mut items = items(&image, meter);
-        let mut replicas = self.replica_side(&items);
-        let mut leaders = self.leader_side(&items);
+        let selections = self.select();
+        let totals = meter.totals(&image);
+        let mut nodes: Vec<i32> = self.load.keys().copied().collect();
+        let mut replicas = Side::new(&REPLICAS, &nodes, &totals.of_replicas, &selections, meter);
+        if self.has_preferred_nodes() {
+            nodes.retain(|node| image.is_in_preferred_rack(*node));
+        }
+        let mut leaders = Side::new(&LEADERS, &nodes, &totals.of_leaders, &selections, meter);
         if replicas.is_even() && leaders.is_even() {
             return None;
         }
 
         // All partitions count as load, but only these may move.
+        let mut items = items(&selections, meter);
         items.retain(|item| {
             !item.topic.is_pinned(item.index)
                 && self.is_movable(item.topic, item.index)
@@ -332,26 +355,14 @@ impl Plan {
         (!self.records.is_empty()).then_some("balancing replicas")
     }
 
-    fn replica_side(&self, items: &[Item<'_>]) -> Side {
-        let empty: Loads = self.load.keys().map(|node| (*node, 0.0)).collect();
-        let shares = items.iter().flat_map(|item| item.nodes.iter().map(|node| (*node, item.of_replica)));
-        Side::new(&empty, self.image.topics.len(), shares, REPLICA_SLACK, MIN_BYTES)
-    }
-
-    fn leader_side(&self, items: &[Item<'_>]) -> Side {
-        let mut empty: Loads = self.load.keys().map(|node| (*node, 0.0)).collect();
-        if self.has_preferred_nodes() {
-            empty.retain(|node, _| self.image.is_in_preferred_rack(*node));
-        }
-
-        let shares = items.iter().filter_map(|item| Some((*item.nodes.first()?, item.of_leader)));
-        let side = Side::new(&empty, self.image.topics.len(), shares, LEADER_SLACK, MIN_RATE);
-        Side { amount_weight: TRAFFIC_WEIGHT, ..side }
-    }
-
     /// Plans each partition's best change of this kind. Those that gain most go first, and the smaller partition if two
     /// gain the same.
     fn make_best_changes(&mut self, kind: Kind, items: &[Item<'_>], replicas: &mut Side, leaders: &mut Side) {
+        let side = if kind == Kind::Replica { &*replicas } else { &*leaders };
+        if side.is_even() {
+            return;
+        }
+
         let mut ranked: Vec<_> = items
             .iter()
             .filter_map(|item| Some((self.best(kind, item, replicas, leaders)?.gain, item)))
@@ -361,6 +372,9 @@ impl Plan {
         });
 
         for (_, item) in ranked {
+            if !self.may_start_moves() {
+                return;
+            }
             // The earlier changes have shifted the loads, so evaluate the partition again.
             let Some(change) = self.best(kind, item, replicas, leaders) else { continue };
             let is_planned = self.try_move(item.topic, item.index, &item.nodes, &item.nodes_after(&change));
@@ -385,16 +399,24 @@ impl Plan {
         }
     }
 
+    /// Whether a partition's replica may take `route`.
+    fn allows(&self, item: &Item<'_>, Route { from, to }: Route) -> bool {
+        if from == to {
+            return true;
+        }
+        let stay = without(&item.nodes, Some(from));
+        self.rack_mates(to, &stay) <= self.rack_mates(from, &stay)
+            && self.has_room(to, self.room.size(item.topic, item.index))
+    }
+
+    /// The nodes that have no replica of a partition.
+    fn other_nodes(&self, item: &Item<'_>) -> impl Iterator<Item = i32> {
+        self.load.keys().copied().filter(|node| !item.nodes.contains(node))
+    }
+
     /// The nodes that can take over the replica on `from`.
     fn targets(&self, item: &Item<'_>, from: i32) -> impl Iterator<Item = i32> {
-        let nodes = &item.nodes;
-        let bytes = self.room.size(item.topic, item.index);
-        let stay = without(nodes, Some(from));
-        self.load.keys().copied().filter(move |to| {
-            !nodes.contains(to)
-                && self.has_room(*to, bytes)
-                && self.rack_mates(*to, &stay) <= self.rack_mates(from, &stay)
-        })
+        self.other_nodes(item).filter(move |to| self.allows(item, Route { from, to: *to }))
     }
 
     /// The most beneficial change of this kind for a partition, if any lowers the cost.
@@ -405,7 +427,7 @@ impl Plan {
             routes.push(Route::staying_on(leader));
         } else {
             for &from in &item.nodes {
-                routes.extend(self.targets(item, from).map(|to| Route { from, to }));
+                routes.extend(self.other_nodes(item).map(|to| Route { from, to }));
             }
         }
 
@@ -420,7 +442,8 @@ impl Plan {
             let nodes = replaced(&item.nodes, replica.from, replica.to);
             for next in nodes.into_iter().filter(|node| leaders.includes(*node)) {
                 let gain = of_replica + leaders.gain(item.leader_route(next), item.of_leader);
-                if gain > MIN_GAIN + best.as_ref().map_or(0.0, |best| best.gain) {
+                let is_better = gain > MIN_GAIN + best.as_ref().map_or(0.0, |best| best.gain);
+                if is_better && self.allows(item, replica) {
                     best = Some(Change { gain, replica, leader: next });
                 }
             }
@@ -458,8 +481,9 @@ mod tests {
             };
             let replicas =
                 (0..).zip(sizes).map(|(at, size)| (topic.replicas_of(at)[0], holding(*size))).collect();
+            meter.follow(&image);
             meter.update(
-                &image,
+                &Vec::from_iter(topic.indexes().map(|index| (&**topic, index))),
                 &Survey { replicas, ..Survey::default() },
                 now + Duration::from_secs(60 * minutes),
             );
