@@ -13,6 +13,7 @@
 //!   <data>/recovering  exists while `alluvium recover` runs, or if it was interrupted
 //!   <data>/rejoining   exists while a node that lost records or votes waits for new replicas
 //!   <data>/taken-over  exists while the node rejects writes, because a restored cluster has replaced its own
+//!   <data>/scrub-progress   how far the periodic check of closed segments has come
 //!   <data>/unclaimed/  directories that no durable record refers to, see `unclaimed`
 //! ```
 //! The first start writes `meta.toml` last, so a directory without it holds no acknowledged data. An interrupted first
@@ -62,6 +63,8 @@ pub const REJOINING: &str = "rejoining";
 pub const TAKEN_OVER: &str = "taken-over";
 /// A directory in which the broker caches the public keys of token issuers.
 pub const ISSUER_KEYS: &str = "issuer-keys";
+/// A cache of how far the periodic check of closed segments has come.
+pub const SCRUB_PROGRESS: &str = "scrub-progress";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
 

@@ -14,6 +14,7 @@ mod placement;
 mod protection;
 mod recovery;
 mod retention;
+mod scrub;
 mod shutdown;
 mod signals;
 

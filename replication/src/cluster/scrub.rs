@@ -1,4 +1,9 @@
 //! Periodically reads all closed segments at a limited rate, to find corruption in data that no consumer reads.
+//!
+//! A pass over large disks takes days, so its progress is kept in a file, and a restart continues from there.
+
+mod progress;
+
 use std::{
     collections::BTreeMap,
     sync::{Arc, Weak},
@@ -6,52 +11,101 @@ use std::{
 };
 
 use log_store::ReplicaId;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
+use self::progress::{Position, Progress};
 use super::repair::REPAIR_CHECK_INTERVAL;
 use crate::{Partition, context::NodeContext, partition::ClosedSegment};
 
-/// Maximum delay between startup and the first scrub.
+/// Maximum delay between startup and the first scrub of a data directory.
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
+/// Maximum delay between startup and a scrub that is due. The disk is busy with catching up at first.
+const STARTUP_DELAY: Duration = Duration::from_secs(60);
+/// The minimum time between two saves of the progress.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Scrub rate, in bytes per second.
 const SCRUB_RATE: u64 = 20 << 20;
 
 /// Periodically scrubs closed segments until the node is dropped.
 pub(crate) async fn scrub_segments(context: Weak<NodeContext>) {
-    let mut begun = Instant::now();
-    let mut is_first = true;
+    run_passes(&context).await;
+}
+
+/// Like all functions here, returns `None` once the node is dropped.
+async fn run_passes(context: &Weak<NodeContext>) -> Option<()> {
+    let started = Instant::now();
+    wait_for_interval(context, STARTUP_DELAY, |_| started.elapsed()).await?;
+
+    let mut last = Progress::load(&*context.upgrade()?).await;
     loop {
-        let Some(interval) =
-            context.upgrade().map(|context| context.metadata().check_interval(context.node_id()))
-        else {
-            return;
-        };
-        let wait = if is_first { interval.min(FIRST_SCRUB_DELAY) } else { interval };
-        if begun.elapsed() < wait {
-            // Sleep in short steps, because the interval is a dynamic setting.
-            tokio::time::sleep((wait - begun.elapsed()).min(REPAIR_CHECK_INTERVAL)).await;
-            continue;
-        }
-        begun = Instant::now();
-        is_first = false;
-
-        let Some(partitions) = context.upgrade().map(|context| context.replicas.partitions()) else { return };
-        let partitions: BTreeMap<ReplicaId, Weak<Partition>> =
-            partitions.iter().map(|partition| (partition.replica(), Arc::downgrade(partition))).collect();
-        for partition in partitions.into_values() {
-            let segments =
-                partition.upgrade().map(|partition| partition.closed_segments()).unwrap_or_default();
-            for ClosedSegment { base_offset, bytes } in segments {
-                let Some(partition) = partition.upgrade() else { break };
-                partition.schedule_segment_check(base_offset);
-                drop(partition);
-
-                tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SCRUB_RATE as f64)).await;
-                if context.strong_count() == 0 {
-                    return;
-                }
+        let pass = match last {
+            Some(unfinished @ Progress { next: Some(Position { replica, offset }), .. }) => {
+                tracing::info!(replica = replica.0, offset, "continuing the check of closed segments");
+                unfinished
             }
+            Some(finished) => {
+                wait_for_interval(context, Duration::MAX, |context| finished.age(context)).await?;
+                Progress::begin(&*context.upgrade()?)
+            }
+            None => {
+                wait_for_interval(context, FIRST_SCRUB_DELAY, |_| started.elapsed()).await?;
+                Progress::begin(&*context.upgrade()?)
+            }
+        };
+        last = Some(finish_pass(context, pass).await?);
+    }
+}
+
+/// Waits until `elapsed` reaches `log.check.interval.ms` or `limit`.
+async fn wait_for_interval(
+    context: &Weak<NodeContext>,
+    limit: Duration,
+    elapsed: impl Fn(&NodeContext) -> Duration,
+) -> Option<()> {
+    loop {
+        let node = context.upgrade()?;
+        let interval = node.metadata().check_interval(node.node_id()).min(limit);
+        let left = interval.saturating_sub(elapsed(&node));
+        if left.is_zero() {
+            return Some(());
+        }
+        drop(node);
+
+        // Sleep in short steps, because the interval is a dynamic setting.
+        sleep(left.min(REPAIR_CHECK_INTERVAL)).await;
+    }
+}
+
+/// Checks the segments from the position of `pass` on. Returns the finished pass.
+async fn finish_pass(context: &Weak<NodeContext>, pass: Progress) -> Option<Progress> {
+    let from = pass.next.unwrap_or(Position::START);
+    let mut partitions: BTreeMap<ReplicaId, Weak<Partition>> = BTreeMap::new();
+    for partition in context.upgrade()?.replicas.partitions() {
+        partitions.insert(partition.replica(), Arc::downgrade(&partition));
+    }
+
+    let mut saved = Instant::now();
+    for (&replica, partition) in partitions.range(from.replica..) {
+        let segments = partition.upgrade().map(|partition| partition.closed_segments()).unwrap_or_default();
+        for ClosedSegment { base_offset, bytes } in segments {
+            let position = Position { replica, offset: base_offset };
+            if position < from {
+                continue;
+            }
+            if saved.elapsed() >= SAVE_INTERVAL {
+                Progress { next: Some(position), ..pass }.save(&*context.upgrade()?).await;
+                saved = Instant::now();
+            }
+
+            let Some(partition) = partition.upgrade() else { break };
+            partition.schedule_segment_check(base_offset);
+            drop(partition);
+            sleep(Duration::from_secs_f64(bytes as f64 / SCRUB_RATE as f64)).await;
         }
     }
+
+    let finished = Progress { next: None, ..pass };
+    finished.save(&*context.upgrade()?).await;
+    Some(finished)
 }

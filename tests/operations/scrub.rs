@@ -1,0 +1,44 @@
+//! The periodic check of closed segments.
+
+use std::{fs, os::unix::fs::FileExt};
+
+use super::run;
+use crate::support::{broker::Broker, wait::wait_for};
+
+const EVERY_SECOND: [&str; 1] = ["--set=log.check.interval.ms=1000"];
+
+#[test]
+#[ignore = ".ci/run long"]
+fn the_check_of_closed_segments_continues_after_a_restart() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let data = folder.path().join("data");
+    let mut broker = Broker::on(&data, &[]);
+    run(&broker.bootstrap, "topic create orders -p 1 --config segment.bytes=4194304", "").succeeds();
+    // The check takes six seconds for this.
+    let records = format!("{}\n", "x".repeat(100_000)).repeat(1200);
+    run(&broker.bootstrap, "produce orders", &records).succeeds();
+    broker.terminate();
+    assert!(broker.wait().success());
+
+    let next_offset = || {
+        let progress = fs::read_to_string(data.join("scrub-progress")).ok()?;
+        progress.split_whitespace().nth(2)?.parse::<i64>().ok()
+    };
+    let mut broker = Broker::on(&data, &EVERY_SECOND);
+    wait_for(next_offset);
+    broker.kill();
+    let offset = next_offset().expect("an unfinished check");
+
+    // A check from the start would find the first of these before the second.
+    let segments = [0, offset].map(|base| format!("{base:020}.log"));
+    for name in &segments {
+        let file = fs::OpenOptions::new().write(true).open(data.join("orders-0").join(name));
+        file.expect("the segment").write_all_at(b"y", 50_000).expect("writing");
+    }
+    let broker = Broker::on(&data, &EVERY_SECOND);
+    let first_found = wait_for(|| {
+        let log = broker.log();
+        log.lines().find_map(|line| segments.iter().position(|name| line.contains(name)))
+    });
+    assert_eq!(first_found, 1, "{}", broker.log());
+}
