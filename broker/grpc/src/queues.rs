@@ -10,7 +10,7 @@ use alluvium_service::{
 };
 use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use futures_util::{StreamExt, stream};
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, timeout};
 
 use crate::{
     call::{User, wait_of},
@@ -19,7 +19,6 @@ use crate::{
         Verdict,
     },
     records::{RESPONSE_BYTES, RESPONSE_RECORDS},
-    topics::POLL_INTERVAL,
 };
 
 /// Verdicts that differ in their partition, action, reason or duration are separate operations, of which this many run at a time.
@@ -37,17 +36,12 @@ pub(crate) async fn receive(user: &User, request: ReceiveRequest) -> Result<Rece
     if queue.is_empty() {
         return Err(ServiceError::invalid("the request names no queue"));
     }
-    let (max_records, deadline) =
-        ((limit as usize).clamp(1, RESPONSE_RECORDS), Instant::now() + wait_of(wait_ms));
+    let max_records = (limit as usize).clamp(1, RESPONSE_RECORDS);
+    let options =
+        ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait: wait_of(wait_ms), lock_ms };
     let topic = if topic.is_empty() { &queue } else { &topic };
-    let mut received = loop {
-        let max_wait = POLL_INTERVAL.min(deadline - Instant::now());
-        let options = ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait, lock_ms };
-        let acquired = acquire(user, queue.clone(), topic, options, || true).await?;
-        if !acquired.records.is_empty() || Instant::now() >= deadline || user.check().is_err() {
-            break acquired;
-        }
-    };
+    let mut received = acquire(user, queue.clone(), topic, options, || user.check().is_ok()).await?;
+
     let deliveries = received.records.drain(..).map(|it| Delivery {
         record: Some(Record::new(it.record, Default::default())),
         receipt: it.receipt.to_string(),
