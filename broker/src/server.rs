@@ -359,11 +359,20 @@ async fn serve(
     log_ready(&broker, &node, &addresses, &urls, open_to);
     ready(&addresses, [urls.amqp, urls.mqtt]);
 
-    let removal_reason = wait_for_stop(&broker, &node, &stop_requested).await;
+    let cause = wait_for_stop(&broker, &node, &stop_requested).await;
+    let stays = matches!(cause, StopCause::Drained) && !broker.config.exits_when_decommissioned();
+    if stays {
+        ports.admin.decommissioned();
+    }
     shut_down(&broker, &node, &mut acceptors, http_threads, mirror_thread).await;
-    match removal_reason {
-        Some(reason) => Err(reason.into()),
-        None => Ok(()),
+
+    if stays {
+        tracing::info!("waiting for a signal to exit, because decommission.exit.enable is false");
+        stop_requested.wait().await;
+    }
+    match cause {
+        StopCause::Disowned(reason) => Err(reason.into()),
+        StopCause::Drained | StopCause::Other => Ok(()),
     }
 }
 
@@ -456,40 +465,44 @@ fn log_ready(broker: &Broker, node: &Node, addresses: &Addresses, urls: &Urls, o
     );
 }
 
-/// Waits until a requested stop is safe, or until the cluster disowns or decommissions this node. Returns the reason if
-/// the node was disowned and no stop was requested.
-async fn wait_for_stop(
-    broker: &Arc<Broker>,
-    node: &Node,
-    stop_requested: &Stopping,
-) -> Option<ReplicationError> {
-    let mut removal_reason = None;
+enum StopCause {
+    /// The node was decommissioned, and has no replicas left.
+    Drained,
+    /// The cluster has disowned the node, and no stop was requested.
+    Disowned(ReplicationError),
+    Other,
+}
+
+/// Waits until a requested stop is safe, or until the cluster disowns or decommissions this node.
+async fn wait_for_stop(broker: &Arc<Broker>, node: &Node, stop_requested: &Stopping) -> StopCause {
     let may_stop = async {
         stop_requested.wait().await;
         shutdown::wait_until_safe(broker).await;
     };
 
     tokio::select! {
-        () = may_stop => {}
+        () = may_stop => StopCause::Other,
         reason = node.disowned() => {
             tracing::error!("stopping this node: {reason}");
             broker.stopping.set();
             // An error could make the node start again to rejoin its cluster.
-            removal_reason = (!stop_requested.is_set()).then_some(reason);
+            if stop_requested.is_set() { StopCause::Other } else { StopCause::Disowned(reason) }
         }
         () = node.wait_until_decommissioned() => {
-            match node.partition_count() {
-                0 => tracing::info!("this node was decommissioned and is stopping; its data directory can be removed"),
-                replicas => tracing::warn!(
-                    replicas,
-                    "this node was decommissioned while it was unreachable, and is stopping. Keep its data directory \
-                     if it may hold records that the cluster lacks"
-                ),
-            }
             broker.stopping.set();
+            let replicas = node.partition_count();
+            if replicas == 0 {
+                tracing::info!("this node was decommissioned and is stopping; its data directory can be removed");
+                return StopCause::Drained;
+            }
+            tracing::warn!(
+                replicas,
+                "this node was decommissioned while it was unreachable, and is stopping. Keep its data directory \
+                 if it may hold records that the cluster lacks"
+            );
+            StopCause::Other
         }
     }
-    removal_reason
 }
 
 async fn shut_down(

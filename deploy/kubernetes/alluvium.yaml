@@ -133,6 +133,7 @@ spec:
               valueFrom: {configMapKeyRef: {name: alluvium-seeds, key: seeds}}
             # Variables rather than flags, so that an older image still starts.
             - {name: ALLUVIUM_CONTROLLED_SHUTDOWN_MAX_WAIT_MS, value: "86400000"}
+            - {name: ALLUVIUM_DECOMMISSION_EXIT_ENABLE, value: "false"}
             - {name: ALLUVIUM_HTTP_BIND, value: loopback}
             - name: ALLUVIUM_NODE_MEMORY_BYTES
               valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}

@@ -8,7 +8,7 @@ use super::{Site, run};
 use crate::{
     conformance::requests::named,
     support::{
-        broker::Broker,
+        broker::{Broker, http_get},
         cluster::StopMode,
         wait::{eventually, wait_for},
         wire::Wire,
@@ -114,4 +114,40 @@ fn the_wait_ends_at_its_limit_and_without_a_quorum() {
         site.nodes[&id].wait_for_log(reason);
         assert_eq!(next_exit(&mut site), id);
     }
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_node_that_is_down_delays_no_shutdown_once_its_replicas_are_rebuilt() {
+    let mut site = Site::new();
+    start(&mut site, &[1, 2, 3], HOUR);
+    start(&mut site, &[4], HOUR);
+    site.create_on("orders", &[1, 2, 4]);
+    site.end(&[4], StopMode::Killed);
+    site.nodes[&2].terminate();
+    site.nodes[&2].wait_for_log("because node 4 is down");
+
+    site.run("cluster config set replica.absence.max.ms=1000 --yes").succeeds();
+    assert_eq!(next_exit(&mut site), 2);
+    site.run("produce orders first").succeeds();
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_decommissioned_node_can_stay_until_it_is_stopped() {
+    let mut site = Site::of(3);
+    start(&mut site, &[4], "--set=decommission.exit.enable=false");
+    site.create_on("orders", &[4, 1, 2]);
+    site.run("cluster decommission 4 --wait").succeeds();
+
+    let mut node = site.nodes.remove(&4).expect("the node");
+    node.wait_for_log("waiting for a signal to exit");
+    for (path, status) in [("/livez", 200), ("/metrics", 200), ("/readyz", 503), ("/healthz", 503)] {
+        let response = http_get(&node.admin, path);
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
+    }
+    site.wait_until_healthy();
+
+    node.terminate();
+    assert!(node.wait().success());
 }

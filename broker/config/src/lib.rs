@@ -237,6 +237,11 @@ impl Config {
         Duration::from_millis(self.values["controlled.shutdown.max.wait.ms"].0.parse().unwrap_or_default())
     }
 
+    /// `decommission.exit.enable`.
+    pub fn exits_when_decommissioned(&self) -> bool {
+        self.values["decommission.exit.enable"].0 == "true"
+    }
+
     /// Whether ACLs are enabled or any listener uses TLS or SASL.
     pub fn is_guarded(&self) -> bool {
         self.security.authorizer.is_some()

@@ -459,8 +459,15 @@ pub const SETTINGS: &[Setting] = &[
         "controlled.shutdown.max.wait.ms",
         integer(0, 365 * 86_400_000),
         "0",
-        "How long a node keeps serving after SIGTERM while another node is down, catching up or stopping. It does not wait \
-         if all nodes are stopping, or if it has no quorum. The service manager's stop timeout must be longer.",
+        "How long a node keeps serving after SIGTERM while another node is catching up, stopping, or down and still needed. \
+         It does not wait if all nodes are stopping, or if it has no quorum. The service manager's stop timeout must be longer.",
+    ),
+    setting(
+        "decommission.exit.enable",
+        Kind::Bool,
+        "true",
+        "Whether the process exits once its node is decommissioned. If false, it answers on the admin port until it is \
+         stopped, for service managers that restart every process that exits.",
     ),
     setting(
         "cluster.id",

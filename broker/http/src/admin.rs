@@ -9,6 +9,8 @@
 //! | `/readyz?caught-up=1` | also requires this broker's replicas to have caught up once since startup |
 //! | `/healthz` | node and cluster health checks as JSON, with reasons |
 //! | `/events` | this broker's recent leader changes, replica moves, group rebalances and audited changes, with causes |
+//!
+//! A decommissioned node that does not exit is alive, is not ready, and has no metrics.
 
 pub mod connection;
 pub mod pages;
@@ -27,9 +29,10 @@ use alluvium_formats::time::Rfc3339;
 use alluvium_service::{clock::Clock, operations::monitoring::operator::Operator};
 use axum::{
     Router,
-    extract::{RawQuery, State},
+    extract::{RawQuery, Request, State},
     http::{StatusCode, header},
-    response::IntoResponse,
+    middleware::{self, Next},
+    response::{IntoResponse, Response},
     routing::get,
 };
 use replication::Progress;
@@ -57,6 +60,7 @@ pub struct Admin {
     ticked: Arc<Mutex<HashMap<runtime::Id, Instant>>>,
     /// Whether all of this broker's replicas have been in sync at some point since startup.
     has_caught_up: Arc<AtomicBool>,
+    is_decommissioned: Arc<AtomicBool>,
 }
 
 impl Admin {
@@ -68,6 +72,7 @@ impl Admin {
             recovery: Arc::default(),
             ticked: Arc::default(),
             has_caught_up: Arc::default(),
+            is_decommissioned: Arc::default(),
         }
     }
 
@@ -75,6 +80,11 @@ impl Admin {
     pub fn started(&self, operator: Operator) {
         // This cannot fail, because a server starts only one broker.
         let _ = self.operator.set(operator);
+    }
+
+    /// Called when the node has left its cluster, if the process stays.
+    pub fn decommissioned(&self) {
+        self.is_decommissioned.store(true, Ordering::Relaxed);
     }
 
     /// Records a timestamp every `TICK`, to show that the calling runtime is responsive. Never returns.
@@ -133,7 +143,23 @@ pub fn router(admin: Admin) -> Router {
         .route("/readyz", get(ready))
         .route("/healthz", get(health))
         .route("/events", get(events))
+        .layer(middleware::from_fn_with_state(admin.clone(), unless_decommissioned))
         .with_state(admin)
+}
+
+/// Keeps the probes and alerts from treating a decommissioned node as a failed one.
+async fn unless_decommissioned(State(admin): State<Admin>, request: Request, next: Next) -> Response {
+    if !admin.is_decommissioned.load(Ordering::Relaxed) {
+        return next.run(request).await;
+    }
+
+    match request.uri().path() {
+        "/livez" => "ok\n".into_response(),
+        "/metrics" => "# This node was decommissioned.\n".into_response(),
+        "/readyz" => (StatusCode::SERVICE_UNAVAILABLE, "decommissioned\n").into_response(),
+        "/healthz" => health_response(vec![check("broker", false, "decommissioned")]),
+        _ => next.run(request).await,
+    }
 }
 
 async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
@@ -207,10 +233,14 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
     } else {
         checks.push(check("recovery", false, &admin.recovery()));
     }
+    health_response(checks)
+}
+
+fn health_response(checks: Vec<Value>) -> Response {
     let healthy = checks.iter().all(|check| check["ok"] == true);
     let code = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = json!({ "healthy": healthy, "checks": checks });
-    (code, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n"))
+    (code, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
 }
 
 /// One line of JSON for each event, oldest first.

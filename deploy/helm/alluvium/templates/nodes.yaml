@@ -184,6 +184,7 @@ spec:
               valueFrom: {configMapKeyRef: {name: {{ $name }}-seeds, key: seeds}}
             # Variables rather than flags, so that an older image still starts.
             - {name: ALLUVIUM_CONTROLLED_SHUTDOWN_MAX_WAIT_MS, value: "{{ mul $wait 1000 }}"}
+            - {name: ALLUVIUM_DECOMMISSION_EXIT_ENABLE, value: "false"}
             - {name: ALLUVIUM_HTTP_BIND, value: loopback}
             {{- if and ((.Values.resources).requests).memory (not ((.Values.resources).limits).memory) }}
             - name: ALLUVIUM_NODE_MEMORY_BYTES

@@ -13,6 +13,7 @@ use std::{
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use futures_util::future::join_all;
+use replication::PartitionName;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -146,14 +147,30 @@ impl Peer {
     }
 }
 
-/// Enters `phase`, and then asks the other nodes. Lists those that are down first.
+/// Enters `phase`, and then asks the other nodes. Lists those that are down first, unless they are not needed.
 async fn announce(broker: &Arc<Broker>, phase: Phase) -> Vec<Peer> {
     *lock(&broker.state::<Shutdown>().phase) = phase;
     let nodes: Vec<_> = broker.node.metadata().brokers.keys().copied().collect();
     let others = nodes.into_iter().filter(|node| *node != broker.config.node_id);
     let mut peers = join_all(others.map(|node| ask(broker, node, phase))).await;
     peers.sort_by_key(|peer| peer.status.is_some());
+
+    let down: Vec<i32> = peers.iter().filter(|peer| peer.status.is_none()).map(|peer| peer.node).collect();
+    if !down.is_empty() && can_stop_beside(broker, &down).await {
+        peers.retain(|peer| peer.status.is_some());
+    }
     peers
+}
+
+/// Whether the metadata and the partitions of the nodes that are `down` can do without this node as well. That is so once
+/// their replicas are rebuilt elsewhere.
+async fn can_stop_beside(broker: &Broker, down: &[i32]) -> bool {
+    let image = broker.node.metadata();
+    let check = broker.node.check_stop(&image, broker.config.node_id).await;
+    let lacks_replica = |(name, index): &PartitionName| {
+        down.iter().any(|node| image.topics[name].replica(*index, *node).is_some())
+    };
+    check.quorum.is_none() && !check.partitions.values().flatten().any(lacks_replica)
 }
 
 async fn ask(broker: &Arc<Broker>, node: i32, phase: Phase) -> Peer {
