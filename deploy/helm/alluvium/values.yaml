@@ -1,3 +1,4 @@
+# No image is published. Build one as in deploy/manual/operate/containers.md, and name it here.
 image:
   repository: alluvium
   tag: latest
