@@ -17,6 +17,7 @@ mod retention;
 mod scrub;
 mod shutdown;
 mod signals;
+mod twelve_nodes;
 
 use std::{
     collections::BTreeMap,

@@ -1,14 +1,19 @@
 //! Turns this node's view of broker and partition status (`Assessment`) into named health checks for
 //! `alluvium cluster health`, `/healthz`, metrics and the web console.
 
-use std::sync::Arc;
+use std::{collections::HashSet, hash::Hash, sync::Arc, time::Duration};
 
 use replication::{Assessment, PartitionName, cluster::placement::NodeState, metadata::MetadataImage};
+use tokio::time::{Instant, sleep};
 
 use crate::{broker::Broker, tasks::blocking::run_cancellable};
 
 /// Maximum number of failures that a check lists by name.
 pub const MAX_LISTED: usize = 5;
+
+/// How long it may take a node to hear of a new leader, a new replica or a new node.
+const CHANGE_TIME: Duration = Duration::from_millis(1500);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Check {
     /// Describes the healthy condition. It must not change: nodes send it to the command line, and scripts find it in
@@ -43,10 +48,45 @@ pub(crate) async fn assess(broker: &Broker) -> Assessment {
     run_cancellable(move || node.assess()).await.unwrap_or_default()
 }
 
-/// Like `assess`, and also asks each node, for a client that goes on to stop one if all are up.
+/// Like `assess`, without the failures that end within a moment. Each leader transfer, move and added node causes those.
+pub(crate) async fn assess_lasting(broker: &Broker) -> Assessment {
+    let deadline = Instant::now() + CHANGE_TIME;
+    let mut lasting = assess(broker).await;
+    while may_be_planned_change(broker, &lasting) && Instant::now() < deadline {
+        sleep(RECHECK_INTERVAL).await;
+        let mut latest = assess(broker).await;
+        if has_failed_node(broker, &latest) {
+            return latest;
+        }
+
+        keep_only(&mut latest.offline, lasting.offline.iter().chain(&lasting.under_replicated));
+        keep_only(&mut latest.under_replicated, lasting.offline.iter().chain(&lasting.under_replicated));
+        keep_only(&mut latest.down_nodes, lasting.down_nodes.iter());
+        lasting = latest;
+    }
+    lasting
+}
+
+fn may_be_planned_change(broker: &Broker, assessment: &Assessment) -> bool {
+    !assessment.is_healthy() && !has_failed_node(broker, assessment)
+}
+
+/// Whether a node has a fault, or is down and has replicas. A node that has just joined has none.
+fn has_failed_node(broker: &Broker, assessment: &Assessment) -> bool {
+    let image = broker.node.metadata();
+    !assessment.faults.is_empty() || assessment.down_nodes.iter().any(|node| image.replica_count(*node) > 0)
+}
+
+fn keep_only<'a, T: Eq + Hash + 'a>(failures: &mut Vec<T>, earlier: impl Iterator<Item = &'a T>) {
+    let earlier: HashSet<&T> = earlier.collect();
+    failures.retain(|failure| earlier.contains(failure));
+}
+
+/// Like `assess_lasting`, and also asks each node, for a client that goes on to stop one if all are up.
 pub(crate) async fn assess_now(broker: &Broker) -> Assessment {
     let unresponsive = broker.node.unresponsive_nodes().await;
-    let mut assessment = assess(broker).await;
+    let mut assessment =
+        if unresponsive.is_empty() { assess_lasting(broker).await } else { assess(broker).await };
     assessment.down_nodes.extend(unresponsive);
     assessment.down_nodes.sort_unstable();
     assessment.down_nodes.dedup();

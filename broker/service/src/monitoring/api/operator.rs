@@ -1,6 +1,6 @@
 //! The status that the admin port reports. It names topics and groups regardless of ACLs.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use consumer_groups::request::Rebalance;
 use log_store::{
@@ -8,7 +8,7 @@ use log_store::{
     recovery::{self, UNCLAIMED},
 };
 use replication::{
-    Assessment, Event, Node,
+    Assessment, Event, Node, PartitionName,
     metadata::{STANDARD_REPLICATION_FACTOR, TopicInfo},
 };
 use tokio::time::timeout;
@@ -126,7 +126,7 @@ impl Operator {
     /// not in the metadata) are included only if they fail.
     pub async fn health_checks(&self) -> Vec<HealthCheck> {
         let broker = &*self.0;
-        let assessment = health::assess(broker).await;
+        let assessment = health::assess_lasting(broker).await;
         let mut checks = vec![partitions(broker, &assessment)];
         checks.extend(unclaimed(broker));
         let mut failed: Vec<_> =
@@ -181,16 +181,21 @@ fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> b
 
 /// Builds the health check for partitions. It lists each partition that is offline or in which a read found corruption.
 fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
+    let leaderless: HashSet<&PartitionName> = assessment.offline.iter().collect();
     let offline: Vec<String> = broker
         .node
         .partitions()
         .iter()
         .filter_map(|(topic, index, partition)| {
             let reason = match partition.offsets() {
-                Err(_) if partition.has_remote_leader() => match broker.node.leader(topic, *index) {
-                    Some(_) => partition.corruption()?,
-                    None => "no replica leads".to_owned(),
-                },
+                Err(_) if partition.has_remote_leader() => {
+                    let is_offline = leaderless.contains(&(Arc::clone(&topic.name), *index));
+                    if is_offline && broker.node.leader(topic, *index).is_none() {
+                        "no replica leads".to_owned()
+                    } else {
+                        partition.corruption()?
+                    }
+                }
                 Err(error) => error.to_string(),
                 Ok(_) => partition.corruption()?,
             };
