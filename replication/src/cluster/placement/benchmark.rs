@@ -1,10 +1,10 @@
 //! Runs the planner alone on a cluster of fifty nodes in three racks, whose moves complete at once. It checks the
-//! results, and prints the times. `ALLUVIUM_PARTITIONS` sets the size.
+//! results, and prints the CPU times. `ALLUVIUM_PARTITIONS` sets the size.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use uuid::Uuid;
@@ -20,6 +20,7 @@ use super::{
 use crate::{
     membership::replica_stats::Survey,
     metadata::{BrokerInfo, MetadataImage, MetadataRecord, Moves, TopicInfo},
+    tests::cluster::large::cpu_time,
 };
 
 const NODES: i32 = 50;
@@ -89,18 +90,18 @@ impl Model {
     fn converge(&mut self, what: &str) -> Effort {
         let mut effort = Effort::default();
         loop {
-            let begun = Instant::now();
+            let begun = cpu_time();
             self.backlog.follow(&Arc::new(self.image.clone()), &self.presence);
             self.meter.follow(&self.image);
             let Some(scope) = self.backlog.next() else { break };
-            let hold = begun.elapsed();
+            let hold = cpu_time() - begun;
 
             let mut plan = Plan::new(&self.image, self.presence.clone(), &Survey::default());
             plan.scope = Some(scope.clone());
             let has_moves = plan.plan_moves(|_| true, &self.meter).is_some();
-            effort.total += begun.elapsed();
+            effort.total += cpu_time() - begun;
             effort.longest_hold = effort.longest_hold.max(hold);
-            effort.longest_plan = effort.longest_plan.max(begun.elapsed() - hold);
+            effort.longest_plan = effort.longest_plan.max(cpu_time() - begun - hold);
 
             effort.rounds += 1;
             let width = scope.select(&self.image).iter().map(|selection| selection.partitions.len()).sum();
@@ -144,7 +145,7 @@ fn fifty_nodes_are_planned_in_bounded_rounds() {
         model.add_node(node);
     }
 
-    let begun = Instant::now();
+    let begun = cpu_time();
     for _ in 0..partitions / TOPIC_SIZES.iter().sum::<usize>() {
         for size in TOPIC_SIZES {
             model.create_topic(size);
@@ -153,11 +154,16 @@ fn fifty_nodes_are_planned_in_bounded_rounds() {
     println!(
         "{} topics with {partitions} partitions placed in {:.1?}",
         model.image.topics.len(),
-        begun.elapsed()
+        cpu_time() - begun
     );
     let placing = model.converge("after placing");
     assert!(placing.copied <= partitions / 20, "new topics are moved again");
     model.assert_balanced();
+
+    let begun = cpu_time();
+    let records = model.image.to_records();
+    let batches = MetadataRecord::chunks(&records).map(|chunk| MetadataRecord::batch(chunk, 0));
+    println!("a rewrite of the metadata log: {} batches in {:.1?}", batches.count(), cpu_time() - begun);
 
     model.create_topic(12);
     let one_topic = model.converge("one more topic");

@@ -1,8 +1,9 @@
 //! A large cluster in three racks grows, drains a node and loses a rack. With `--nocapture`, each step prints the tasks
-//! that have held the thread longest, in real time. `ALLUVIUM_NODES` and `ALLUVIUM_PARTITIONS` set the size.
+//! that have held the thread longest, in CPU time. `ALLUVIUM_NODES` and `ALLUVIUM_PARTITIONS` set the size.
 
 use std::{cell::RefCell, collections::HashMap, ops::RangeInclusive, sync::Arc, time::Duration};
 
+use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
 use super::{Cluster, CrashKind, Member, Mutation, on_virtual_time, sleep_ms};
@@ -21,16 +22,22 @@ thread_local! {
     static LONGEST_POLLS: RefCell<Option<HashMap<&'static str, Duration>>> = const { RefCell::new(None) };
 }
 
+/// The CPU time that this thread has used, which other processes do not distort.
+pub(crate) fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+}
+
 pub(crate) fn timed<T>(task: &'static str, poll: impl FnOnce() -> T) -> T {
     if LONGEST_POLLS.with_borrow(Option::is_none) {
         return poll();
     }
 
-    let begun = std::time::Instant::now();
+    let begun = cpu_time();
     let result = poll();
+    let used = cpu_time() - begun;
     LONGEST_POLLS.with_borrow_mut(|polls| {
         let longest = polls.get_or_insert_default().entry(task).or_default();
-        *longest = begun.elapsed().max(*longest);
+        *longest = used.max(*longest);
     });
     result
 }
