@@ -38,6 +38,7 @@ fn assert_rejected(broker: &Broker, line: &str, body: Value, words: &str) {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn an_operator_overrides_a_declaration_without_breaking_it() {
     let broker = start();
     let mut client = Client::open(&broker.amqp);

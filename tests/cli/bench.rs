@@ -88,7 +88,7 @@ fn delay_admin_requests(broker: String, hold: Duration) -> String {
 
 /// Creating or deleting a topic may take longer than the normal request timeout.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn waits_for_slow_topic_changes() {
     let broker = Broker::ephemeral();
     let slow = delay_admin_requests(broker.bootstrap.clone(), Duration::from_secs(11));

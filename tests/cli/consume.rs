@@ -295,25 +295,25 @@ fn an_offline_partition_does_not_hold_up_the_others() {
     // The online partition is readable with `-e` (which reports an error for the offline one), without `-e`, and in a
     // group.
     for line in ["consume halved -e -f %v\\n", "consume halved -g half -e -f %v\\n"] {
-        let ran = run(&broker, line, "");
+        let ran = run(&broker, &format!("{line} --timeout 4s"), "");
         assert_eq!((ran.code, ran.stdout.as_str()), (1, "b\nmore\n"), "{line}: {ran:?}");
         assert!(ran.stderr.contains("halved-0"), "{line}: {ran:?}");
     }
-    let mut running = Running::start(&broker.bootstrap, "consume halved -f %v\\n");
+    let mut running = Running::start(&broker.bootstrap, "consume halved -f %v\\n --timeout 4s");
     assert_eq!([running.line(), running.line()], ["b", "more"]);
     running.interrupt();
     let ran = running.end();
     assert!(ran.code == 130 && ran.stderr.contains("halved-0"), "{ran:?}");
-    let offsets = run(&broker, "topic offsets halved -O json", "");
+    let offsets = run(&broker, "topic offsets halved -O json --timeout 4s", "");
     assert_eq!(offsets.code, 1, "{offsets:?}");
     let document = document(&offsets);
     assert_eq!((&document["data"][0]["partition"], &document["data"][0]["records"]), (&1.into(), &2.into()));
     assert_eq!(document["errors"][0]["item"], "halved-0", "{document}");
-    let lag = run(&broker, "group lag halves -O json", "");
+    let lag = run(&broker, "group lag halves -O json --timeout 4s", "");
     assert_eq!(lag.code, 1, "{lag:?}");
     let lag = self::document(&lag);
     assert_eq!((&lag["data"][0]["lag"], &lag["data"][1]["lag"]), (&serde_json::Value::Null, &1.into()));
-    let deleted = run(&broker, "topic delete halved --yes -O json", "");
+    let deleted = run(&broker, "topic delete halved --yes -O json --timeout 4s", "");
     assert_eq!(deleted.code, 0, "{deleted:?}");
     assert!(self::document(&deleted)["data"][0]["records"].is_null(), "{deleted:?}");
     assert!(!data.path().join("halved-0").exists(), "{deleted:?}");

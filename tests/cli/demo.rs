@@ -311,7 +311,7 @@ fn the_burst_is_counted_and_its_space_is_given_back() {
 /// The topic of a burst is deleted after Ctrl-C, or by the next run after a kill. A user's topic with a similar name
 /// stays.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn an_unfinished_burst_leaves_nothing_behind() {
     const OF_USER: &str = "demo-burst-0123456789abcdef";
     let folder = folder();
@@ -426,7 +426,7 @@ fn demo_fails_if_a_later_broker_cannot_start() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
     let folder = tempfile::tempdir().expect("a directory");
     let keep = folder.path().to_str().expect("a path");
@@ -490,7 +490,7 @@ fn the_suggested_replay_is_not_counted_as_duplicates() {
 /// leader or group coordinator. The broker keeps its ports, and the demo's queue worker and its other
 /// clients continue afterwards.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn demo_survives_its_chaos() {
     let folder = folder();
     let (mut demo, first, _) = start(folder.path(), &["--chaos"]);

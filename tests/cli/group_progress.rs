@@ -143,7 +143,7 @@ fn pauses_are_shown_beside_the_lag() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn describe_names_the_member_that_holds_a_paused_partition() {
     let broker = Broker::ephemeral();
     let run = |line: &str| run_with(&broker.bootstrap, line, "");

@@ -136,7 +136,7 @@ fn a_group_returns_to_its_earlier_offsets_and_a_seek_is_undone() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_running_consumer_reads_on_from_its_earlier_offsets() {
     let broker = Broker::ephemeral_with(&[OFTEN, SMALL, HTTP, "--set=group.initial.rebalance.delay.ms=0"]);
     let at = &*broker.bootstrap;

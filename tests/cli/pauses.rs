@@ -94,7 +94,7 @@ fn a_running_group_replays_from_where_it_is_told() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_rest_proxy_consumer_follows_a_live_seek() {
     let shop = Shop::open();
     shop.produce(0, &["1", "2"]);
@@ -123,7 +123,7 @@ fn a_rest_proxy_consumer_follows_a_live_seek() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_paused_partition_is_skipped_and_resumed() {
     let shop = Shop::open();
     let mut member = shop.start_billing();
@@ -144,7 +144,7 @@ fn a_paused_partition_is_skipped_and_resumed() {
 
 /// Without offsets, a consumer with `auto.offset.reset=latest` would skip what is written during the pause.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_pause_first_stores_the_offsets_that_a_group_lacks() {
     let shop = Shop::open();
     shop.produce(1, &["old"]);
@@ -241,7 +241,7 @@ fn pauses_add_up_and_mistakes_are_named() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_pause_ends_by_itself_and_over_http_a_seek_is_one_request() {
     let shop = Shop::open();
     let mut member = shop.start_billing();

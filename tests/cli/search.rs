@@ -168,7 +168,7 @@ fn a_match_in_an_aborted_transaction_is_pointed_out() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn an_offline_partition_makes_the_search_incomplete() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);

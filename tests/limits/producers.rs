@@ -42,7 +42,7 @@ pub(super) fn produce(
 /// `SMALL_BUDGET` allows enough memory for the state of 262,144 producers. At that limit, new producers are rejected,
 /// but known producers can still write.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn memory_limit_rejects_only_new_producers() {
     let broker = Broker::ephemeral_with(&SMALL_BUDGET);
     run_ok(&broker, "topic create t", "");

@@ -41,6 +41,7 @@ fn with_copied_group(source: &Site, target: &Site) {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_wait_ends_with_the_offsets_of_a_later_reading() {
     let source = Node::start(&[]);
     let target = Node::start(&[]);

@@ -106,7 +106,7 @@ fn a_queue_without_its_dead_letter_topic_drops_nothing() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_mirror_neither_copies_nor_ends_the_pause_of_a_queue() {
     let source = Node::start(&[]);
     let target = Node::start(&[]);

@@ -377,7 +377,7 @@ fn sqs_clients_that_do_not_finish_stay_within_the_budget() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn without_a_majority_each_protocol_fails_with_its_own_error() {
     write_without_a_majority();
 }
@@ -417,7 +417,7 @@ fn write_without_a_majority() -> Duration {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn long_polls_that_are_abandoned_on_a_follower_do_not_pile_up_on_the_leader() {
     let _turn = heavy_test();
     let (nodes, bases) = Nodes::start("http");

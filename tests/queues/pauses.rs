@@ -223,7 +223,7 @@ fn locks_are_renewed_and_settled_and_other_partitions_are_delivered() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn an_mqtt_member_gives_back_what_the_broker_has_fetched_for_it() {
     let broker = start_all_protocols();
     let receive_maximum_of_one = vec![33, 0, 1];

@@ -3,7 +3,7 @@
 use super::{PASSWORD, run, run_ok, start};
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_copy_names_each_missing_permission_before_it_writes() {
     let (_broker, endpoints) = start(&[]);
     run_ok(&endpoints.open, "topic create old new");

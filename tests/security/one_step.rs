@@ -124,7 +124,7 @@ fn a_node_that_stays_open_fails_the_health_check() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn recover_leaves_a_running_secured_cluster_alone() {
     let (_folder, certs) = super::tls::certificates();
     let mut cluster = Cluster::start(&mut || ["--secure", "--certs", &certs].map(str::to_owned).into());

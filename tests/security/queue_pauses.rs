@@ -3,7 +3,7 @@
 use super::{PASSWORD, fails, run_ok, start};
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn pausing_a_queue_needs_the_permission_to_configure_it() {
     let (_broker, endpoints) = start(&["offsets.topic.num.partitions=1"]);
     let as_user =
@@ -39,7 +39,7 @@ fn pausing_a_queue_needs_the_permission_to_configure_it() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn an_acl_on_the_amqp_name_allows_a_pause_and_no_other_change() {
     let (_broker, endpoints) = start(&["offsets.topic.num.partitions=1"]);
     let as_ann = |line: &str| format!("-X mechanism=PLAIN -X user=ann -X password={PASSWORD} {line}");

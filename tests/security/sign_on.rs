@@ -222,7 +222,7 @@ fn a_bad_token_gets_its_reason_and_is_not_logged() {
 
 /// The user's own ACLs allow everything, so a path that lost the groups would let the intern through.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn groups_allow_and_deny_on_every_protocol_through_every_node() {
     let directory = Directory::new();
     let cluster = Cluster::start(&mut || directory.arguments());

@@ -420,7 +420,7 @@ fn a_deletion_that_outlasts_its_request_leaves_a_trace() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_forwarded_change_leaves_one_trace_with_its_user_which_outlives_its_node() {
     let secured = free_addresses(3);
     let mut cluster = Cluster::start(&mut Vec::new);

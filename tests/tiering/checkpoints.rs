@@ -124,7 +124,7 @@ fn a_partition_without_a_commit_is_read_from_its_start_if_it_has_later_records()
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_restored_cluster_is_restored_again_with_the_same_offsets() {
     let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     tiered.ok("topic create in -p 1");
@@ -150,7 +150,7 @@ fn a_restored_cluster_is_restored_again_with_the_same_offsets() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_failing_partition_holds_the_checkpoint_back_until_it_is_no_longer_uploaded() {
     let tiered = Tiered::three_nodes(&[]);
     tiered.ok("topic create in out -p 1");

@@ -152,7 +152,7 @@ fn records_that_compaction_removed_do_not_return_from_the_bucket() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn only_what_expires_as_usual_leaves_the_bucket_before_the_delay() {
     let mut tiered = Tiered::one_node(&[]);
     let mut kept = Vec::new();

@@ -42,7 +42,7 @@ fn restore_with_loss(tiered: &Tiered, directory: &str, flags: &str) -> Node {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_restore_finds_missing_objects_and_leaves_gaps_only_if_allowed() {
     let (mut tiered, objects) = with_four_objects();
     tiered.stop(0, StopMode::Killed);
@@ -70,7 +70,7 @@ fn a_restore_finds_missing_objects_and_leaves_gaps_only_if_allowed() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn each_reset_turns_one_run_of_lost_objects_into_a_gap() {
     let (tiered, objects) = with_four_objects();
     for lost in [1, 3] {
@@ -97,7 +97,7 @@ fn each_reset_turns_one_run_of_lost_objects_into_a_gap() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_reset_that_rebuilds_the_manifest_keeps_the_records_before_a_hole() {
     let (tiered, objects) = with_four_objects();
     fs::remove_file(objects[2].with_file_name("manifest")).expect("removing the manifest");

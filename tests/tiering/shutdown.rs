@@ -26,7 +26,7 @@ fn assert_bucket_has_everything(tiered: &Tiered) {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_single_node_uploads_its_records_offsets_and_metadata() {
     let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     write_without_uploading(&tiered);
@@ -35,7 +35,7 @@ fn a_single_node_uploads_its_records_offsets_and_metadata() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_cluster_that_stops_at_once_uploads_everything() {
     let mut tiered = Tiered::three_nodes(&[MANUAL_UPLOADS]);
     write_without_uploading(&tiered);
@@ -60,7 +60,7 @@ fn a_cluster_that_stops_node_by_node_uploads_everything() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_node_warns_of_the_records_behind_an_open_transaction() {
     let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     write_without_uploading(&tiered);

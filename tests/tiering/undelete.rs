@@ -117,7 +117,7 @@ fn a_purge_erases_at_once() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_deletion_during_an_outage_says_so_and_keeps_what_was_uploaded() {
     let tiered = start();
     create(&tiered, "t", 10);
@@ -137,7 +137,7 @@ fn a_deletion_during_an_outage_says_so_and_keeps_what_was_uploaded() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_topic_returns_even_if_its_controller_was_lost_during_the_outage() {
     let mut tiered = start();
     create(&tiered, "t", 10);
@@ -261,7 +261,7 @@ fn what_a_lowered_default_retention_deletes_is_brought_back() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn records_that_expire_right_after_an_undelete_can_still_be_brought_back() {
     let tiered = start();
     tiered.ok("topic create t -p 1 -c retention.ms=4000");

@@ -38,7 +38,7 @@ fn a_single_broker_enters_maintenance_only_by_force() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn all_nodes_know_of_a_data_directory_that_is_gone() {
     let cluster = Cluster::start(&mut Vec::new);
     let cli = |line: &str| run(&cluster.bootstrap[0], line, "");
