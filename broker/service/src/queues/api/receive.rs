@@ -123,7 +123,7 @@ pub(crate) async fn receive(
         // For the results and progress of earlier jobs.
         byte_rate::throttle(caller, Quota::Produce).await;
     }
-    while may_continue() && !caller.broker.has_deleted(&caller.context) {
+    'rounds: while may_continue() && !caller.broker.has_deleted(&caller.context) {
         // A leader may still be giving back the records of a failed round.
         consumer.member = Uuid::new_v4().simple().to_string();
         let topic = topics::find(caller, topic, false).await?;
@@ -145,6 +145,8 @@ pub(crate) async fn receive(
             let reserved = match budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await {
                 Ok(reserved) => reserved,
                 Err(_) if !records.is_empty() => break,
+                // A long poll waits for memory as it waits for records.
+                Err(_) if Instant::now() < deadline && !caller.broker.stopping.is_set() => continue 'rounds,
                 Err(error) => return Err(error),
             };
             let fetch_limit = FetchLimit {

@@ -132,6 +132,8 @@ impl Cursor {
         };
         self.memory = None;
 
+        // A read reserves megabytes, so a long poll reads again only once a wait has seen records.
+        let mut is_at_end = false;
         loop {
             self.refresh_topic(caller)?;
             let before = self.positions.clone();
@@ -149,11 +151,18 @@ impl Cursor {
             let waiting_fetches = fetch_from_all(wait.saturating_sub(started.elapsed()).min(POLL_TIMEOUT));
 
             let response_bytes = nodes.values().map(|indexes| self.max_response_bytes(indexes.len())).sum();
-            let taken = match found.budget.reserve(response_bytes).await {
-                Ok(_reserved) => self.take_all(caller, join_all(immediate_fetches).await, &mut found).await,
-                Err(error) if found.records.is_empty() && !self.waits_for_memory => return Err(error),
-                Err(error) => Err(error),
-            };
+            let mut taken = Ok(());
+            if !is_at_end {
+                taken = match found.budget.reserve(response_bytes).await {
+                    Ok(_reserved) => {
+                        self.take_all(caller, join_all(immediate_fetches).await, &mut found).await
+                    }
+                    // A long poll waits for memory as it waits for records.
+                    Err(_) if started.elapsed() < wait => Ok(()),
+                    Err(error) if found.records.is_empty() && !self.waits_for_memory => return Err(error),
+                    Err(error) => Err(error),
+                };
+            }
             throttle(caller, Quota::Fetch).await;
 
             let has_moved = self.positions != before;
@@ -183,11 +192,18 @@ impl Cursor {
                 return Ok(found.records);
             }
 
+            is_at_end = false;
             if !has_moved {
                 // This only waits for records to arrive. The next round reads them.
-                let _ = select_all(waiting_fetches).await;
+                let (response, ..) = select_all(waiting_fetches).await;
+                is_at_end = response.is_ok_and(|partitions| partitions.iter().all(|it| self.is_at_end(it)));
             }
         }
+    }
+
+    fn is_at_end(&self, response: &LoadedPartition) -> bool {
+        let has_reached_end = self.positions.get(&response.partition) >= Some(&response.end);
+        has_reached_end && response.error.is_none() && response.batches.is_empty()
     }
 
     /// Takes the topic's current metadata, and with `reads_all` its new partitions.
