@@ -69,7 +69,9 @@ fn kafka_configs() {
     let of_loggers = ["--entity-type", "broker-loggers", "--entity-name", "1"];
     alter(&of_loggers, ["--add-config", "root=WARN"]);
     assert!(describe(&of_loggers).contains("  root=WARN sensitive=false"));
-    alter(&of_loggers, ["--add-config", "root=INFO"]);
+    alter(&of_loggers, ["--add-config", "root=INFO,alluvium.connection=ERROR"]);
+    assert!(describe(&of_loggers).contains("  alluvium.connection=ERROR sensitive=false"));
+    alter(&of_loggers, ["--delete-config", "alluvium.connection"]);
 
     let fixed = [&["--alter"], &of_broker[..], &["--add-config", "num.partitions=7"]].concat();
     let rejected = run_tool(&target, CONFIGS, &fixed);

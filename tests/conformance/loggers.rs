@@ -26,7 +26,7 @@ fn levels_decide_what_is_logged_except_for_the_audit_log() {
     let broker = Broker::ephemeral_with(&["--set=log.level=info,log_store::recovery=error"]);
     let mut wire = Wire::open(&broker.bootstrap);
     let levels = |wire: &mut Wire| {
-        ["root", "replication", "log_store::recovery", "openraft", "audit"].map(|name| level(wire, "1", name))
+        ["root", "replication", "log_store.recovery", "openraft", "audit"].map(|name| level(wire, "1", name))
     };
     assert_eq!(levels(&mut wire), ["INFO", "INFO", "ERROR", "OFF", "INFO"]);
 
@@ -35,14 +35,14 @@ fn levels_decide_what_is_logged_except_for_the_audit_log() {
     broker.wait_for_log("changed the log levels of broker 1: root from 'INFO' to 'WARN'");
     create(&mut wire, "unlogged", 1, &[]);
 
-    let changes = [("replication", SET, Some("INFO")), ("log_store::recovery", SET, Some("FATAL"))];
+    let changes = [("replication", SET, Some("INFO")), ("log_store.recovery", SET, Some("FATAL"))];
     assert_eq!(alter(&mut wire, LOGGERS, "1", &changes), 0);
     assert_eq!(levels(&mut wire), ["WARN", "INFO", "OFF", "OFF", "INFO"]);
     create(&mut wire, "mentioned", 1, &[]);
     broker.wait_for_log("mentioned");
     assert!(!broker.log().contains("unlogged"), "{}", broker.log());
 
-    let changes = [("replication", DELETE, None), ("log_store::recovery", DELETE, None)];
+    let changes = [("replication", DELETE, None), ("log_store.recovery", DELETE, None)];
     assert_eq!(alter(&mut wire, LOGGERS, "1", &changes), 0);
     assert_eq!(levels(&mut wire), ["WARN", "WARN", "ERROR", "OFF", "INFO"]);
 }

@@ -1,7 +1,7 @@
 //! Log levels that can change at run time: Kafka's broker loggers (KIP-412).
 //!
-//! A logger is a prefix of log targets. Its level overrides `log.level` until the process exits. The levels belong to the
-//! process, as the `tracing` subscriber does.
+//! A logger is a prefix of log targets, with `.` for `::`, because Kafka's tools reject a colon in a name. Its level
+//! overrides `log.level` until the process exits. The levels belong to the process, as the `tracing` subscriber does.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ const NAMES: [&str; 16] = [
     ROOT,
     AUDIT,
     "alluvium",
-    "alluvium::connection",
+    "alluvium.connection",
     "alluvium_amqp",
     "alluvium_http",
     "alluvium_mirror",
@@ -34,8 +34,8 @@ const NAMES: [&str; 16] = [
     "object_store",
     "openraft",
     "replication",
-    "replication::cluster",
-    "replication::tier",
+    "replication.cluster",
+    "replication.tier",
 ];
 
 static INSTALLED: OnceLock<Loggers> = OnceLock::new();
@@ -67,8 +67,8 @@ impl Loggers {
         let filter = log_filter(log_level)?;
         let named = log_level.split(',').filter_map(|directive| directive.trim().split_once('='));
         let named = named.map(|(target, _)| target).filter(|target| !target.contains('['));
-        let names: BTreeSet<&str> = named.chain(NAMES).collect();
-        let initial = levels_of(&filter, names.into_iter());
+        let names: BTreeSet<String> = named.chain(NAMES).map(|target| target.replace("::", ".")).collect();
+        let initial = levels_of(&filter, names.iter().map(String::as_str));
 
         let (layer, filter) = reload::Layer::new(filter);
         let loggers = Self { configured: log_level.to_owned(), initial, overrides: Mutex::default(), filter };
@@ -111,7 +111,11 @@ impl Loggers {
         // Of two directives for the same target, the later one counts.
         let mut directives = vec![self.configured.clone()];
         for (name, level) in &next {
-            directives.push(if name == ROOT { level.to_string() } else { format!("{name}={level}") });
+            directives.push(if name == ROOT {
+                level.to_string()
+            } else {
+                format!("{}={level}", target_of(name))
+            });
         }
         directives.push(format!("{AUDIT}={}", self.initial[AUDIT]));
 
@@ -147,6 +151,10 @@ pub fn level_name(level: LevelFilter) -> String {
     level.to_string().to_ascii_uppercase()
 }
 
+fn target_of(logger: &str) -> String {
+    logger.replace('.', "::")
+}
+
 /// A logger has the level of the longest target that is a prefix of its name. `EnvFilter` shows its directives only as text.
 fn levels_of<'a>(filter: &EnvFilter, names: impl Iterator<Item = &'a str>) -> Levels {
     let text = filter.to_string();
@@ -160,7 +168,7 @@ fn levels_of<'a>(filter: &EnvFilter, names: impl Iterator<Item = &'a str>) -> Le
 
     let mut levels = Levels::new();
     for name in names {
-        let prefix = if name == ROOT { "" } else { name };
+        let prefix = if name == ROOT { String::new() } else { target_of(name) };
         let matching = directives.iter().filter(|(target, _)| prefix.starts_with(target));
         let longest = matching.max_by_key(|(target, _)| target.len());
         levels.insert(name.to_owned(), longest.map_or(LevelFilter::OFF, |(_, level)| *level));
