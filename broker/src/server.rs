@@ -309,7 +309,23 @@ async fn serve(
         tier,
         ..options
     };
-    let Some(node) = start_node(options, &config, &stop_requested).await? else { return Ok(()) };
+    let stays_when_removed = !config.exits_when_decommissioned();
+    let node = match start_node(options, &config, &stop_requested).await {
+        Ok(Some(node)) => node,
+        Ok(None) => return Ok(()),
+        Err(error)
+            if stays_when_removed && matches!(error.downcast_ref(), Some(ReplicationError::Removed(_))) =>
+        {
+            tracing::warn!("{error:#}");
+            // Clients must try another broker.
+            drop(ports.kafka);
+            drop(ports.optional);
+            ports.admin.decommissioned();
+            wait_for_signal(&stop_requested).await;
+            return Ok(());
+        }
+        Err(error) => return Err(error),
+    };
     node.wait_for_clocks().await;
     clock.correct(node.median_time(), node.is_clock_confirmed());
 
@@ -360,20 +376,24 @@ async fn serve(
     ready(&addresses, [urls.amqp, urls.mqtt]);
 
     let cause = wait_for_stop(&broker, &node, &stop_requested).await;
-    let stays = matches!(cause, StopCause::Drained) && !broker.config.exits_when_decommissioned();
+    let stays = stays_when_removed && matches!(cause, StopCause::Decommissioned);
     if stays {
         ports.admin.decommissioned();
     }
     shut_down(&broker, &node, &mut acceptors, http_threads, mirror_thread).await;
 
     if stays {
-        tracing::info!("waiting for a signal to exit, because decommission.exit.enable is false");
-        stop_requested.wait().await;
+        wait_for_signal(&stop_requested).await;
     }
     match cause {
         StopCause::Disowned(reason) => Err(reason.into()),
-        StopCause::Drained | StopCause::Other => Ok(()),
+        StopCause::Decommissioned | StopCause::Requested => Ok(()),
     }
+}
+
+async fn wait_for_signal(stop_requested: &Stopping) {
+    tracing::info!("waiting for a signal to exit, because decommission.exit.enable is false");
+    stop_requested.wait().await;
 }
 
 /// Recovers the node and joins its cluster. Returns `None` if a stop was requested while it waited for other nodes.
@@ -397,7 +417,10 @@ async fn start_node(
 
     started.map(Some).map_err(|error| {
         let what = match error {
-            ReplicationError::Rejected(_) | ReplicationError::Suspect(_) | ReplicationError::Bucket(_) => {
+            ReplicationError::Rejected(_)
+            | ReplicationError::Removed(_)
+            | ReplicationError::Suspect(_)
+            | ReplicationError::Bucket(_) => {
                 format!("node {} cannot start", config.node_id)
             }
             _ => format!("could not open the data directory {}", config.data_dir.display()),
@@ -466,11 +489,10 @@ fn log_ready(broker: &Broker, node: &Node, addresses: &Addresses, urls: &Urls, o
 }
 
 enum StopCause {
-    /// The node was decommissioned, and has no replicas left.
-    Drained,
+    Requested,
+    Decommissioned,
     /// The cluster has disowned the node, and no stop was requested.
     Disowned(ReplicationError),
-    Other,
 }
 
 /// Waits until a requested stop is safe, or until the cluster disowns or decommissions this node.
@@ -481,26 +503,24 @@ async fn wait_for_stop(broker: &Arc<Broker>, node: &Node, stop_requested: &Stopp
     };
 
     tokio::select! {
-        () = may_stop => StopCause::Other,
+        () = may_stop => StopCause::Requested,
         reason = node.disowned() => {
             tracing::error!("stopping this node: {reason}");
             broker.stopping.set();
             // An error could make the node start again to rejoin its cluster.
-            if stop_requested.is_set() { StopCause::Other } else { StopCause::Disowned(reason) }
+            if stop_requested.is_set() { StopCause::Requested } else { StopCause::Disowned(reason) }
         }
         () = node.wait_until_decommissioned() => {
-            broker.stopping.set();
-            let replicas = node.partition_count();
-            if replicas == 0 {
-                tracing::info!("this node was decommissioned and is stopping; its data directory can be removed");
-                return StopCause::Drained;
+            match node.partition_count() {
+                0 => tracing::info!("this node was decommissioned and is stopping; its data directory can be removed"),
+                replicas => tracing::warn!(
+                    replicas,
+                    "this node was decommissioned while it was unreachable, and is stopping. Keep its data directory \
+                     if it may hold records that the cluster lacks"
+                ),
             }
-            tracing::warn!(
-                replicas,
-                "this node was decommissioned while it was unreachable, and is stopping. Keep its data directory \
-                 if it may hold records that the cluster lacks"
-            );
-            StopCause::Other
+            broker.stopping.set();
+            StopCause::Decommissioned
         }
     }
 }

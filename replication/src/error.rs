@@ -97,6 +97,9 @@ pub enum ReplicationError {
     /// The cluster rejected this node.
     #[error("{0}")]
     Rejected(String),
+    /// This node's data directory has left the cluster for good.
+    #[error("{0}")]
+    Removed(String),
     /// This node lost acknowledged writes and must restart to get new replicas.
     #[error("{0}")]
     Suspect(String),

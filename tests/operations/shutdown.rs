@@ -2,20 +2,28 @@
 
 mod maintenance;
 
-use std::thread;
+use std::{
+    net::TcpStream,
+    process::{Command, Stdio},
+    thread,
+};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Site, run};
 use crate::{
     conformance::requests::named,
     support::{
-        broker::{Broker, http_get},
+        broker::{Broker, http_get, program, try_http_get},
         cluster::StopMode,
+        ports::free_addresses,
         wait::{eventually, wait_for},
         wire::Wire,
     },
 };
 
 const HOUR: &str = "--set=controlled.shutdown.max.wait.ms=3600000";
+const STAYS: &str = "--set=decommission.exit.enable=false";
 
 fn start(site: &mut Site, ids: &[usize], wait: &str) {
     let shared = &*site;
@@ -136,7 +144,7 @@ fn a_node_that_is_down_delays_no_shutdown_once_its_replicas_are_rebuilt() {
 #[ignore = ".ci/run long"]
 fn a_decommissioned_node_can_stay_until_it_is_stopped() {
     let mut site = Site::of(3);
-    start(&mut site, &[4], "--set=decommission.exit.enable=false");
+    start(&mut site, &[4], STAYS);
     site.create_on("orders", &[4, 1, 2]);
     site.run("cluster decommission 4 --wait").succeeds();
 
@@ -150,4 +158,21 @@ fn a_decommissioned_node_can_stay_until_it_is_stopped() {
 
     node.terminate();
     assert!(node.wait().success());
+
+    // Kubernetes restarts its pod after an eviction.
+    let admin = free_addresses(1).remove(0);
+    let mut restarted = Command::new("timeout")
+        .arg("90")
+        .arg(program())
+        .args(["server", STAYS, "--admin-listen", &admin])
+        .args(site.arguments(4))
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("starting alluvium");
+    eventually("it waits again", || {
+        try_http_get(&admin, "/readyz").is_ok_and(|it| it.contains("decommissioned"))
+    });
+    assert!(TcpStream::connect(&site.hosts[&4].client).is_err(), "clients must go elsewhere");
+    kill_process(Pid::from_child(&restarted), Signal::TERM).expect("a signal");
+    assert!(restarted.wait().expect("an exit status").success());
 }

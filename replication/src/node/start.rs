@@ -231,7 +231,7 @@ impl Node {
         let context = &self.context;
         let image = self.metadata();
         let directory = context.directory.meta().directory_id;
-        let decommissioned = || ReplicationError::Rejected(cannot_return(context.node_id()));
+        let decommissioned = || ReplicationError::Removed(cannot_return(context.node_id()));
         if image.gone.contains_key(&directory) {
             return Err(decommissioned());
         }

@@ -553,6 +553,10 @@ impl PeerRegistry {
         self.is_gone.send_replace(true);
     }
 
+    pub(crate) fn is_decommissioned(&self) -> bool {
+        *self.is_gone.borrow()
+    }
+
     /// Waits until this node is decommissioned.
     pub(crate) async fn wait_until_decommissioned(&self) {
         // Cannot fail: `self` owns the sender.

@@ -15,7 +15,7 @@ pub trait HasErrorCode {
 impl HasErrorCode for ReplicationError {
     fn code(&self) -> ErrorCode {
         match self {
-            Self::NotLeader | Self::Stopping | Self::Rejected(_) | Self::Suspect(_) => {
+            Self::NotLeader | Self::Stopping | Self::Rejected(_) | Self::Removed(_) | Self::Suspect(_) => {
                 ErrorCode::NotLeaderOrFollower
             }
             Self::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,

@@ -226,6 +226,9 @@ impl Unopened {
                 markers::remove(&self.options, REJOINING)?;
                 self.joins_existing_group = true;
             }
+            Err(ReplicationError::Rejected(reason)) if registry.is_decommissioned() => {
+                return Err(ReplicationError::Removed(reason));
+            }
             Err(error) => return Err(error),
             Ok(()) if is_new => {
                 // This is refused if a cluster exists already. That cluster then assigns the replica ID.
