@@ -104,7 +104,7 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
             ?partition,
             fullest = ?fullest.as_deref().unwrap_or(partition),
             suppressed,
-            "rejected a new producer: {EXHAUSTED}. To allow more, raise node.memory.bytes and queued.max.request.bytes"
+            "rejected a new producer: {EXHAUSTED}. To allow more, raise node.memory.bytes, or queued.max.request.bytes if that is set"
         );
     }
     false
