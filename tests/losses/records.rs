@@ -291,6 +291,9 @@ fn lowering_retention_asks_only_if_it_deletes_records() {
         let (code, shown) = super::answer_prompt(&bench.site.bootstrap(), &line, String::new);
         assert!(code == Some(0) && !shown.contains("warning"), "{harmless}: {shown}");
     }
+    // A release between the previews would change their local size.
+    bench.site.ok("tier flush t");
+    eventually("the records are released", || bench.total("topic describe t", "bytes") == 0);
 
     let preview = bench.warnings_of("topic config set t retention.ms=30 --dry-run");
     assert!(preview[0].starts_with("topic 't': deletes 3 records ("), "{preview:?}");

@@ -138,7 +138,7 @@ fn a_fenced_directory_does_not_return() {
         let new = std::mem::replace(&mut cluster.members[2], old);
         let rejected = cluster.try_boot(2).await;
         assert!(
-            matches!(&rejected, Err(ReplicationError::Rejected(reason)) if reason.contains("Keep it")),
+            matches!(&rejected, Err(ReplicationError::Removed(reason)) if reason.contains("Keep it")),
             "{rejected:?}"
         );
         cluster.members[2] = new;

@@ -568,7 +568,7 @@ fn a_cluster_moves_to_other_nodes() {
         assert_eq!(found[..expected.len()], expected[..]);
         assert_eq!(found.len(), expected.len() + 30);
         let rejected = cluster.try_boot(0).await;
-        assert!(matches!(rejected, Err(ReplicationError::Rejected(_))), "{:?}", rejected.err());
+        assert!(matches!(rejected, Err(ReplicationError::Removed(_))), "{:?}", rejected.err());
         cluster.network.leave(1);
         cluster.end().await;
     });
