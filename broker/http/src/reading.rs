@@ -208,7 +208,7 @@ async fn read(
         return Ok(keys::read(&user, &topic, key, query.offset.as_deref(), limit, query.decode).await?);
     }
     let mut cursor = query.cursor(&user, &topic, "start").await?;
-    let records = cursor.next(&user, limit, wait).await?;
+    let records = cursor.long_poll(&user, limit, wait).await?;
     let records = with_notes(records, take(&mut cursor.notes)).map(Record::from).collect();
     Ok(Json(Records { records, next: format_cursor(&cursor.positions), complete: None }).into_response())
 }

@@ -70,6 +70,7 @@ fn a_thousand_long_polls_on_a_topic_wait_for_their_record() {
     }
     // Each waits several times.
     thread::sleep(Duration::from_secs(6));
+    eventually("all are charged", || pools(broker, "used")["connections"] >= 1000 * (36 << 10));
     run_ok(broker, "produce t awaited", "");
 
     for mut poll in polls {

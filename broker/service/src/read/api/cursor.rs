@@ -26,6 +26,7 @@ use crate::{
     access::{
         AccessCheck,
         byte_rate::{charge, throttle},
+        idle::{Charge, reject_poll},
     },
     caller::Caller,
     clock::entropy,
@@ -107,6 +108,29 @@ impl Cursor {
             return Err(ServiceError::invalid("the offset cursor does not include the requested partition"));
         }
         Ok(Self { reads_all: partition.is_none(), reads_committed, ..Self::new(topic, positions) })
+    }
+
+    /// Like `next`, and charges the wait to the `connections` pool. If that has no room, it returns only the records that
+    /// are there, and fails if there are none.
+    pub async fn long_poll(
+        &mut self,
+        caller: &Caller,
+        limit: usize,
+        wait: Duration,
+    ) -> Result<Vec<ConsumedRecord>, ServiceError> {
+        let is_long_poll = !wait.is_zero();
+        if is_long_poll && let Some(memory) = Charge::for_poll(caller) {
+            return tokio::select! {
+                records = Box::pin(self.next(caller, limit, wait)) => records,
+                () = memory.revoked() => Err(reject_poll(caller)),
+            };
+        }
+
+        let records = Box::pin(self.next(caller, limit, Duration::ZERO)).await?;
+        if is_long_poll && records.is_empty() {
+            return Err(reject_poll(caller));
+        }
+        Ok(records)
     }
 
     /// Returns the next records, waiting up to `wait` for the first. After an error or cancellation, the positions are
