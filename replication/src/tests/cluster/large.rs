@@ -1,5 +1,6 @@
-//! A large cluster in three racks grows, drains a node and loses a rack. With `--nocapture`, each step prints the tasks
-//! that have held the thread longest, in CPU time. `ALLUVIUM_NODES` and `ALLUVIUM_PARTITIONS` set the size.
+//! A large cluster in three racks grows, drains a node and loses a rack. With `--nocapture`, each step prints the control
+//! loops and other tasks that have held the thread longest, in CPU time.
+//! `ALLUVIUM_NODES` and `ALLUVIUM_PARTITIONS` set the size.
 
 use std::{cell::RefCell, collections::HashMap, ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -47,7 +48,8 @@ fn report(step: &str, begun: Instant) {
     polls.sort_by_key(|(_, longest)| std::cmp::Reverse(*longest));
 
     println!("{step}: {:.1?} of simulated time", begun.elapsed());
-    for (task, longest) in polls.iter().take(6) {
+    let (loops, others): (Vec<_>, Vec<_>) = polls.iter().partition(|(task, _)| task.contains("supervise<"));
+    for (task, longest) in loops.into_iter().take(4).chain(others.into_iter().take(2)) {
         let task = task.replace("::{{closure}}", "").replace("replication::", "");
         println!("  {longest:>8.1?}  {task:.150}");
     }
