@@ -359,6 +359,8 @@ async fn votes_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let group = bench.node.bare_partition();
     let mut log = RaftLog::new(Arc::clone(&group));
+    // The planted bug may acknowledge the votes of the startup before they are synced, so wait for that sync.
+    settle().await;
     bench.disk.hold_syncs(".wal");
     let vote = vote_to_raft(Vote { term: 3, node: 0, committed: false });
     let saving = tasks::spawn(async move { log.save_vote(&vote).await });
