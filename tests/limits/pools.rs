@@ -103,6 +103,20 @@ fn subscriptions_borrow_half_of_the_unused_pools() {
     assert!((of_user - (1 << 20)..=of_user).contains(&used), "{used} of {of_user}");
 }
 
+#[test]
+fn a_full_registry_counts_and_logs_what_it_rejects() {
+    let broker = Broker::ephemeral_with(&[PORTS[0], SMALL]);
+    let rejections = || broker.metric(r#"alluvium_memory_rejections_total{pool="schemas"}"#);
+
+    let too_large = json!({"schema": "x".repeat(1_100_000)});
+    assert_eq!(send_json(&broker.http, "POST /subjects/large/versions", too_large).1["error_code"], 42209);
+    assert_eq!(rejections(), 0, "no pool would hold it");
+
+    assert!((0..40).any(|number| register(&broker, number) == 422));
+    assert_eq!(rejections(), 1);
+    broker.wait_for_log("rejected for lack of memory: the registry holds 8 MiB");
+}
+
 /// Stores more than the pools of a `SMALL` node hold.
 fn store(large: &Broker) {
     let mut client = Client::persistent(&large.mqtt, "stored");

@@ -94,7 +94,7 @@ fn error_response(status: StatusCode, code: u32, message: &str) -> Response {
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
         match self.0 {
-            SchemaError::Registry(RegistryError { code, message }) => error_response(
+            SchemaError::Registry(RegistryError { code, message, .. }) => error_response(
                 StatusCode::from_u16(code.status()).unwrap_or(StatusCode::BAD_REQUEST),
                 code.0,
                 &message,

@@ -50,7 +50,7 @@ impl Image {
         if self.memory() + bytes <= self.limits.stored_bytes {
             return Ok(());
         }
-        Err(Code::TOO_LARGE.because(format!(
+        Err(full(format!(
             "the registry holds {} MiB, which is its limit for node.memory.bytes: delete versions permanently",
             self.limits.stored_bytes >> 20
         )))
@@ -65,9 +65,13 @@ impl Image {
         if versions.map(Version::memory).sum::<usize>() + bytes <= limit {
             return Ok(());
         }
-        Err(Code::TOO_LARGE.because(format!(
+        Err(full(format!(
             "the subjects of the topic '{topic}' may hold {} KiB, which is 1/{TOPIC_SHARE} of the registry: delete versions permanently",
             limit >> 10
         )))
     }
+}
+
+fn full(message: String) -> RegistryError {
+    RegistryError { code: Code::TOO_LARGE, message, lacks_memory: true }
 }

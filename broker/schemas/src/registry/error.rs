@@ -31,7 +31,7 @@ impl Code {
     }
 
     pub fn because(self, message: impl Into<String>) -> RegistryError {
-        RegistryError { code: self, message: message.into() }
+        RegistryError { code: self, message: message.into(), lacks_memory: false }
     }
 }
 
@@ -39,4 +39,7 @@ impl Code {
 pub struct RegistryError {
     pub code: Code,
     pub message: String,
+    /// Whether the registry, or a topic's share of it, is full. Only the node that has decided so knows this.
+    #[serde(skip)]
+    pub lacks_memory: bool,
 }

@@ -24,6 +24,7 @@ use crate::{
     configs::{api as configs, topic_settings},
     error::ServiceError,
     feature_levels,
+    memory::pools::Pool,
     partitions::Topic,
     rpc::{
         Call,
@@ -51,7 +52,14 @@ async fn decide(
     image: Arc<Image>,
     change: Change,
 ) -> Result<Result<Decision, RegistryError>, ServiceError> {
-    broker.state::<Schemas>().threads.run(Work::Parsing, user, move || image.decide(&change)).await
+    let threads = &broker.state::<Schemas>().threads;
+    let decision = threads.run(Work::Parsing, user, move || image.decide(&change)).await?;
+    if let Err(error) = &decision
+        && error.lacks_memory
+    {
+        broker.rejections.record(Pool::Schemas, user, &error.message);
+    }
+    Ok(decision)
 }
 
 /// Has the leader make a change, which counts against the caller's produce quota. `image` must be current.
