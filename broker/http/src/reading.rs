@@ -230,6 +230,7 @@ fn follow(user: User, cursor: Cursor) -> Result<Stream, ServiceError> {
             "a stream can read at most {STREAMED_PARTITIONS} partitions: specify a partition"
         )));
     }
+    let cursor = Cursor { waits_for_memory: true, ..cursor };
     let first = Streamed { record: None, next: format_cursor(&cursor.positions) };
     let reads = stream::unfold(Some((user, cursor)), |state| async move {
         let (user, mut cursor) = state.filter(|(user, _)| user.may_continue())?;

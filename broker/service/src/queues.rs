@@ -255,6 +255,15 @@ impl Queues {
         }
     }
 
+    /// Whether a consumer would get neither a record nor an error now.
+    fn is_empty(&self, broker: &Arc<Broker>, group: &str, id: PartitionId) -> bool {
+        match self.open(broker, group, id, Absent::Leave) {
+            Ok(Some(queue)) => matches!(queue.availability(broker, 1), Ok(Availability::Bytes(0))),
+            Ok(None) => self.unloaded.has_nothing_ready(broker, group, id),
+            Err(_) => false,
+        }
+    }
+
     /// The number of records that a consumer could acquire now.
     fn ready_count(&self, broker: &Arc<Broker>, group: &str, id: PartitionId) -> usize {
         let queue = self.open(broker, group, id, Absent::Leave).ok().flatten();

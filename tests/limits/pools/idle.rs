@@ -1,10 +1,9 @@
 //! Channels and long polls leave `requests` to the clients that work.
 
 use std::{
-    io::{Read, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
-    thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::{PORTS, SMALL, pools, run_ok};
@@ -13,7 +12,12 @@ use crate::{
         self,
         client::{Client, frame},
     },
-    support::{broker::Broker, cluster::Cluster, machine::heavy_test, wait::eventually},
+    support::{
+        broker::Broker,
+        cluster::Cluster,
+        machine::heavy_test,
+        wait::{DEADLINE, eventually},
+    },
 };
 
 const REJECTIONS: &str = r#"alluvium_memory_rejections_total{pool="connections"}"#;
@@ -52,30 +56,92 @@ fn idle_channels_have_a_limit_and_do_not_stop_deliveries() {
     eventually("the memory is released", || pools(&broker, "used")["connections"] < 100_000);
 }
 
-/// The budget has room for the reads of about eight of them at a time.
+/// Three nodes whose `requests` pool has room for the reads of a few dozen clients at a time. Each leads a part of the topic `t`.
+fn small_cluster() -> Cluster {
+    let cluster = Cluster::start(&mut || vec![PORTS[0].to_owned(), SMALL.to_owned()]);
+    run_ok(cluster.nodes[0].as_ref().expect("a node"), "topic create t -p 12", "");
+    cluster
+}
+
+/// Sends this request on a thousand connections.
+fn a_thousand(broker: &Broker, line: &str) -> Vec<TcpStream> {
+    let request = format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+    let mut connections = Vec::new();
+    for _ in 0..1000 {
+        let mut connection =
+            TcpStream::connect(broker.http.trim_start_matches("http://")).expect("a connection");
+        connection.write_all(request.as_bytes()).expect("sending");
+        connections.push(connection);
+    }
+    connections
+}
+
+/// Waits until the `requests` pool has held no reads for longer than a leader lets a client wait.
+#[track_caller]
+fn await_no_reads(broker: &Broker) {
+    let mut last_read = Instant::now();
+    eventually("the waiting clients reserve no memory", || {
+        if pools(broker, "used")["requests"] > 20 << 20 {
+            last_read = Instant::now();
+        }
+        last_read.elapsed() > Duration::from_secs(7)
+    });
+}
+
+fn response_of(mut connection: TcpStream) -> String {
+    let mut response = String::new();
+    connection.read_to_string(&mut response).expect("a response");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    response
+}
+
 #[test]
 #[ignore = ".ci/run long"]
 fn a_thousand_long_polls_on_a_topic_wait_for_their_record() {
     let _turn = heavy_test();
-    let cluster = Cluster::start(&mut || vec![PORTS[0].to_owned(), SMALL.to_owned()]);
+    let cluster = small_cluster();
     let broker = cluster.nodes[0].as_ref().expect("a node");
-    run_ok(broker, "topic create t -p 12", "");
 
-    let mut polls = Vec::new();
-    for _ in 0..1000 {
-        let mut poll = TcpStream::connect(broker.http.trim_start_matches("http://")).expect("a connection");
-        let request = "GET /v1/topics/t/records?offset=start&wait=60 HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
-        poll.write_all(request.as_bytes()).expect("sending");
-        polls.push(poll);
-    }
-    // Each waits several times.
-    thread::sleep(Duration::from_secs(6));
+    let polls = a_thousand(broker, "GET /v1/topics/t/records?offset=start&wait=60");
     eventually("all are charged", || pools(broker, "used")["connections"] >= 1000 * (36 << 10));
-    run_ok(broker, "produce t awaited", "");
+    await_no_reads(broker);
 
-    for mut poll in polls {
-        let mut response = String::new();
-        poll.read_to_string(&mut response).expect("a response");
-        assert!(response.starts_with("HTTP/1.1 200") && response.contains("awaited"), "{response}");
+    run_ok(broker, "produce t awaited", "");
+    for poll in polls {
+        assert!(response_of(poll).contains("awaited"));
+    }
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_thousand_long_polls_on_a_queue_wait_without_reserving_memory() {
+    let _turn = heavy_test();
+    let cluster = small_cluster();
+    let broker = cluster.nodes[0].as_ref().expect("a node");
+
+    let polls = a_thousand(broker, "POST /v1/queues/t/receive?limit=1&wait=40&lock=10m");
+    await_no_reads(broker);
+    assert!(pools(broker, "used")["connections"] >= 1000 * (36 << 10), "the polls have ended");
+
+    run_ok(broker, "produce t", &"awaited\n".repeat(20));
+    let served = polls.into_iter().map(response_of).filter(|response| response.contains("awaited"));
+    assert_eq!(served.count(), 20);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_thousand_streams_wait_without_reserving_memory() {
+    let _turn = heavy_test();
+    let cluster = small_cluster();
+    let broker = cluster.nodes[0].as_ref().expect("a node");
+
+    let streams = a_thousand(broker, "GET /v1/topics/t/tail?offset=start");
+    await_no_reads(broker);
+
+    run_ok(broker, "produce t awaited", "");
+    for stream in streams {
+        stream.set_read_timeout(Some(DEADLINE)).expect("a timeout");
+        let mut lines = BufReader::new(stream).lines();
+        assert!(lines.any(|line| line.expect("a line").contains("awaited")));
     }
 }

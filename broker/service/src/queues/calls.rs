@@ -33,6 +33,7 @@ const HTTP_DEFAULT_RESET: Reset = Reset::Earliest;
 
 pub(super) fn register(broker: &mut Broker) {
     rpc::register::<Wait>(broker);
+    rpc::register::<WaitAndCheck>(broker);
     rpc::register::<Take>(broker);
     rpc::register::<TakeWithGroupLock>(broker);
     rpc::register::<TakeShare>(broker);
@@ -85,6 +86,31 @@ impl Call for Wait {
 
     fn affinity(&self, _: &Broker) -> Option<PartitionId> {
         sole(&self.partitions)
+    }
+}
+
+/// Like `Wait`, and returns whether the partitions are still empty, so that a `Take` would be in vain.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct WaitAndCheck {
+    pub(crate) wait: Wait,
+}
+
+impl Call for WaitAndCheck {
+    type Response = bool;
+    const ID: CallId = CallId::Plain(201);
+
+    async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<bool, ServiceError> {
+        self.wait.clone().handle(broker, user).await?;
+        let Wait { group, partitions, .. } = self.wait;
+        Ok(partitions.iter().all(|id| broker.state::<Queues>().is_empty(broker, &group, *id)))
+    }
+
+    fn is_cancellable(&self) -> bool {
+        true
+    }
+
+    fn affinity(&self, broker: &Broker) -> Option<PartitionId> {
+        self.wait.affinity(broker)
     }
 }
 

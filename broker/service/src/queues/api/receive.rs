@@ -34,7 +34,7 @@ use crate::{
     partitions::{Topic, local_log::corrupt},
     queues::{
         AcquiredBatches, ShareConsumer,
-        calls::{Take, Wait},
+        calls::{Take, Wait, WaitAndCheck},
         driver::Report,
         settings::lock_ms,
         unseen,
@@ -123,6 +123,8 @@ pub(crate) async fn receive(
         // For the results and progress of earlier jobs.
         byte_rate::throttle(caller, Quota::Produce).await;
     }
+    // An attempt reserves a megabyte or more, so a long poll makes none while its leaders say that the queue is empty.
+    let mut is_empty = false;
     'rounds: while may_continue() && !caller.broker.has_deleted(&caller.context) {
         // A leader may still be giving back the records of a failed round.
         consumer.member = Uuid::new_v4().simple().to_string();
@@ -138,6 +140,11 @@ pub(crate) async fn receive(
             let node = node.unwrap_or(caller.broker.config.node_id);
             let partitions: Vec<_> =
                 indexes.into_iter().map(|index| PartitionId::new(topic.info.id, index)).collect();
+            waits.push(wait_at(caller, node, consumer.group.clone(), partitions.clone(), deadline));
+            if is_empty {
+                continue;
+            }
+
             // Reserve memory for the batches before acquiring any record locks.
             let bytes = (options.max_bytes / 2)
                 .min(budget.for_records())
@@ -146,7 +153,10 @@ pub(crate) async fn receive(
                 Ok(reserved) => reserved,
                 Err(_) if !records.is_empty() => break,
                 // A long poll waits for memory as it waits for records.
-                Err(_) if Instant::now() < deadline && !caller.broker.stopping.is_set() => continue 'rounds,
+                Err(_) if Instant::now() < deadline && !caller.broker.stopping.is_set() => {
+                    is_empty = true;
+                    continue 'rounds;
+                }
                 Err(error) => return Err(error),
             };
             let fetch_limit = FetchLimit {
@@ -155,12 +165,8 @@ pub(crate) async fn receive(
                 whole_batches: false,
                 is_empty: records.is_empty(),
             };
-            let take = Take {
-                consumer: consumer.clone(),
-                partitions: partitions.clone(),
-                limit: fetch_limit,
-                lock_ms: options.lock_ms,
-            };
+            let take =
+                Take { consumer: consumer.clone(), partitions, limit: fetch_limit, lock_ms: options.lock_ms };
             let attempt = Attempt {
                 records: Undelivered::new(caller, &consumer.group),
                 memory: Vec::new(),
@@ -187,13 +193,6 @@ pub(crate) async fn receive(
             {
                 break;
             }
-            waits.push(
-                Wait { group: consumer.group.clone(), partitions, wait: deadline - Instant::now() }.send_as(
-                    &caller.broker,
-                    RouteTarget::Node(node),
-                    &caller.context.principal,
-                ),
-            );
         }
         report_consumer(caller, &consumer.group).await;
         match failed {
@@ -202,7 +201,10 @@ pub(crate) async fn receive(
             Some(error) => retries.back_off(error).await?,
             None if Instant::now() >= deadline => break,
             None => tokio::select! {
-                _ = select_all(waits) => retries = RetryBackoff::new(),
+                (is_still_empty, ..) = select_all(waits.into_iter().map(Box::pin)) => {
+                    is_empty = is_still_empty;
+                    retries = RetryBackoff::new();
+                }
                 () = caller.broker.stopping.wait() => break,
             },
         }
@@ -216,6 +218,27 @@ pub(crate) async fn receive(
         lock_ms,
         are_jobs: settings.group.kind == QueueKind::Jobs && consumer.group == topic,
     })
+}
+
+/// Waits for a few seconds, or until the partitions of this leader have records. Returns whether they are still empty.
+async fn wait_at(
+    Caller { broker, context }: &Caller,
+    node: i32,
+    group: String,
+    partitions: Vec<PartitionId>,
+    deadline: Instant,
+) -> bool {
+    let wait = Wait { group, partitions, wait: deadline - Instant::now() };
+    let call = WaitAndCheck { wait: wait.clone() };
+    match call.send_as(broker, RouteTarget::Node(node), &context.principal).await {
+        Ok(is_empty) => is_empty,
+        Err(error) if error.error == ErrorCode::UnsupportedVersion => {
+            let _ = wait.send_as(broker, RouteTarget::Node(node), &context.principal).await;
+            false
+        }
+        // The next attempt reports the error.
+        Err(_) => false,
+    }
 }
 
 /// One request for records to a leader.

@@ -65,7 +65,7 @@ pub struct Cursor {
     pub decodes: Option<JsonStyle>,
     /// Whether the records are sent as they are. Otherwise they reserve memory for their JSON escapes too.
     pub is_binary: bool,
-    /// Whether a fetch waits for memory as long as for a leader, so that a stream outlasts a burst.
+    /// Whether a lack of memory only delays the records: without limit if `next` may wait, and otherwise as long as a lost leader.
     pub waits_for_memory: bool,
     /// With `decodes`, one entry for each of the most recently returned records.
     pub notes: Vec<Notes>,
@@ -73,6 +73,8 @@ pub struct Cursor {
     pub max_bytes: usize,
     /// Memory reserved for the most recently returned records. It is held until `next` is called again.
     pub memory: Option<Arc<Share>>,
+    /// Whether the last call to `next` ended with a wait that saw no records.
+    pub was_at_end: bool,
 }
 
 impl Cursor {
@@ -90,6 +92,7 @@ impl Cursor {
             notes: Vec::new(),
             max_bytes: DEFAULT_MAX_BYTES,
             memory: None,
+            was_at_end: false,
         }
     }
 
@@ -156,8 +159,9 @@ impl Cursor {
         };
         self.memory = None;
 
-        // A read reserves megabytes, so a long poll reads again only once a wait has seen records.
-        let mut is_at_end = false;
+        // A read reserves megabytes, so a long poll or a stream reads again only once a wait has seen records.
+        let mut is_at_end = std::mem::take(&mut self.was_at_end) && !wait.is_zero();
+        let is_stream = self.waits_for_memory && !wait.is_zero();
         loop {
             self.refresh_topic(caller)?;
             let before = self.positions.clone();
@@ -181,8 +185,8 @@ impl Cursor {
                     Ok(_reserved) => {
                         self.take_all(caller, join_all(immediate_fetches).await, &mut found).await
                     }
-                    // A long poll waits for memory as it waits for records.
-                    Err(_) if started.elapsed() < wait => Ok(()),
+                    // A long poll waits for memory as it waits for records, and a stream tries again in its next call.
+                    Err(_) if started.elapsed() < wait || is_stream => Ok(()),
                     Err(error) if found.records.is_empty() && !self.waits_for_memory => return Err(error),
                     Err(error) => Err(error),
                 };
@@ -222,6 +226,7 @@ impl Cursor {
                 let (response, ..) = select_all(waiting_fetches).await;
                 is_at_end = response.is_ok_and(|partitions| partitions.iter().all(|it| self.is_at_end(it)));
             }
+            self.was_at_end = is_at_end;
         }
     }
 
