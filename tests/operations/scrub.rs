@@ -1,9 +1,12 @@
 //! The periodic check of closed segments.
 
-use std::{fs, os::unix::fs::FileExt};
+use std::{fs, os::unix::fs::FileExt, thread, time::Duration};
 
 use super::run;
-use crate::support::{broker::Broker, wait::wait_for};
+use crate::support::{
+    broker::Broker,
+    wait::{eventually, wait_for},
+};
 
 const EVERY_SECOND: [&str; 1] = ["--set=log.check.interval.ms=1000"];
 
@@ -41,4 +44,30 @@ fn the_check_of_closed_segments_continues_after_a_restart() {
         log.lines().find_map(|line| segments.iter().position(|name| line.contains(name)))
     });
     assert_eq!(first_found, 1, "{}", broker.log());
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_restart_does_not_hide_what_the_check_has_found() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let data = folder.path().join("data");
+    let mut broker = Broker::on(&data, &[]);
+    run(&broker.bootstrap, "topic create orders -p 1 --config segment.bytes=1048576", "").succeeds();
+    run(&broker.bootstrap, "produce orders", &format!("{}\n", "x".repeat(100_000)).repeat(40)).succeeds();
+    broker.terminate();
+    assert!(broker.wait().success());
+
+    let segment = format!("{:020}.log", 0);
+    let file = fs::OpenOptions::new().write(true).open(data.join("orders-0").join(&segment));
+    file.expect("the segment").write_all_at(b"y", 50_000).expect("writing");
+    let mut broker = Broker::on(&data, &["--set=log.check.interval.ms=5000"]);
+    broker.wait_for_log(&segment);
+    eventually("the check has ended", || data.join("scrub-progress").exists());
+    broker.terminate();
+    assert!(broker.wait().success());
+
+    // The next check would be due in a week. The broker leaves its disk alone for a minute.
+    let broker = Broker::on(&data, &[]);
+    thread::sleep(Duration::from_secs(55));
+    broker.wait_for_log(&segment);
 }

@@ -13,7 +13,7 @@ use std::{
 use log_store::ReplicaId;
 use tokio::time::{Instant, sleep};
 
-use self::progress::{Position, Progress};
+use self::progress::{Position, Progress, ProgressFile};
 use super::repair::REPAIR_CHECK_INTERVAL;
 use crate::{Partition, context::NodeContext, partition::ClosedSegment};
 
@@ -35,8 +35,9 @@ pub(crate) async fn scrub_segments(context: Weak<NodeContext>) {
 /// Like all functions here, returns `None` once the node is dropped.
 async fn run_passes(context: &Weak<NodeContext>) -> Option<()> {
     let started = Instant::now();
-    wait_for_interval(context, STARTUP_DELAY, |_| started.elapsed()).await?;
+    wait_after_start(context, started, STARTUP_DELAY).await?;
 
+    let mut file = ProgressFile::new();
     let mut last = Progress::load(&*context.upgrade()?).await;
     loop {
         let pass = match last {
@@ -45,40 +46,55 @@ async fn run_passes(context: &Weak<NodeContext>) -> Option<()> {
                 unfinished
             }
             Some(finished) => {
-                wait_for_interval(context, Duration::MAX, |context| finished.age(context)).await?;
+                wait_for_next_pass(context, finished, &mut file).await?;
                 Progress::begin(&*context.upgrade()?)
             }
             None => {
-                wait_for_interval(context, FIRST_SCRUB_DELAY, |_| started.elapsed()).await?;
+                wait_after_start(context, started, FIRST_SCRUB_DELAY).await?;
                 Progress::begin(&*context.upgrade()?)
             }
         };
-        last = Some(finish_pass(context, pass).await?);
+        finish_pass(context, pass, &mut file).await?;
+        last = Some(Progress { next: None, ..pass });
     }
 }
 
-/// Waits until `elapsed` reaches `log.check.interval.ms` or `limit`.
-async fn wait_for_interval(
-    context: &Weak<NodeContext>,
-    limit: Duration,
-    elapsed: impl Fn(&NodeContext) -> Duration,
-) -> Option<()> {
+/// `log.check.interval.ms`. It is a dynamic setting, so those who wait for it sleep in short steps.
+fn interval(context: &NodeContext) -> Duration {
+    context.metadata().check_interval(context.node_id())
+}
+
+/// Waits for the interval, or for `limit` if that is less.
+async fn wait_after_start(context: &Weak<NodeContext>, started: Instant, limit: Duration) -> Option<()> {
     loop {
-        let node = context.upgrade()?;
-        let interval = node.metadata().check_interval(node.node_id()).min(limit);
-        let left = interval.saturating_sub(elapsed(&node));
+        let left = interval(&*context.upgrade()?).min(limit).saturating_sub(started.elapsed());
         if left.is_zero() {
             return Some(());
         }
-        drop(node);
-
-        // Sleep in short steps, because the interval is a dynamic setting.
         sleep(left.min(REPAIR_CHECK_INTERVAL)).await;
     }
 }
 
-/// Checks the segments from the position of `pass` on. Returns the finished pass.
-async fn finish_pass(context: &Weak<NodeContext>, pass: Progress) -> Option<Progress> {
+async fn wait_for_next_pass(
+    context: &Weak<NodeContext>,
+    finished: Progress,
+    file: &mut ProgressFile,
+) -> Option<()> {
+    loop {
+        // Reads still find corruption, and repairs remove it.
+        file.save(context, finished).await?;
+
+        let age = finished.age(&*context.upgrade()?);
+        let left = interval(&*context.upgrade()?).saturating_sub(age);
+        if left.is_zero() {
+            return Some(());
+        }
+        sleep(left.min(REPAIR_CHECK_INTERVAL)).await;
+    }
+}
+
+/// Checks the segments from the position of `pass` on.
+async fn finish_pass(context: &Weak<NodeContext>, pass: Progress, file: &mut ProgressFile) -> Option<()> {
     let from = pass.next.unwrap_or(Position::START);
     let mut partitions: BTreeMap<ReplicaId, Weak<Partition>> = BTreeMap::new();
     for partition in context.upgrade()?.replicas.partitions() {
@@ -94,7 +110,7 @@ async fn finish_pass(context: &Weak<NodeContext>, pass: Progress) -> Option<Prog
                 continue;
             }
             if saved.elapsed() >= SAVE_INTERVAL {
-                Progress { next: Some(position), ..pass }.save(&*context.upgrade()?).await;
+                file.save(context, Progress { next: Some(position), ..pass }).await?;
                 saved = Instant::now();
             }
 
@@ -104,8 +120,5 @@ async fn finish_pass(context: &Weak<NodeContext>, pass: Progress) -> Option<Prog
             sleep(Duration::from_secs_f64(bytes as f64 / SCRUB_RATE as f64)).await;
         }
     }
-
-    let finished = Progress { next: None, ..pass };
-    finished.save(&*context.upgrade()?).await;
-    Some(finished)
+    Some(())
 }

@@ -117,6 +117,13 @@ impl Partition {
         Some(reasons.join("; "))
     }
 
+    /// The base offset of the first segment in which a read has found lost data.
+    pub(crate) fn first_lost_segment(&self) -> Option<i64> {
+        let unreadable = lock(&self.damage.unreadable);
+        let lost = unreadable.iter().filter(|(_, file)| file.is_lost);
+        lost.filter_map(|(path, _)| path.file_stem()?.to_str()?.parse().ok()).min()
+    }
+
     /// Verifies the batch CRCs of a segment; later reads of a corrupt batch fail. The callback receives each batch's
     /// size and returns `false` to stop early.
     pub(crate) fn check_segment(&self, segment: i64, should_continue: impl FnMut(usize) -> bool) {

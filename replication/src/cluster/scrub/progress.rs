@@ -3,7 +3,10 @@
 //! It has one line: when the pass began, in milliseconds since 1970, and while the pass runs, the replica ID and the base
 //! offset of the next segment.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use log_store::{
     ReplicaId,
@@ -11,7 +14,10 @@ use log_store::{
     disk::{Access, write_cache_file},
 };
 
-use crate::{context::NodeContext, tasks};
+use crate::{
+    context::{NodeContext, selection::Subset},
+    tasks,
+};
 
 /// A segment's place in a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +54,7 @@ impl Progress {
         async { Self::parse(&reading.await.ok()?.ok()?) }
     }
 
-    pub(super) fn save(self, context: &NodeContext) -> impl Future<Output = ()> + use<> {
+    fn write(self, context: &NodeContext) -> impl Future<Output = ()> + use<> {
         let disk = Arc::clone(&context.options.disk);
         let path = context.options.data_dir.join(SCRUB_PROGRESS);
         let writing = tasks::spawn_blocking(move || write_cache_file(&*disk, &path, self.line().as_bytes()));
@@ -77,6 +83,35 @@ impl Progress {
             _ => return None,
         };
         Some(Self { begun_ms: fields[0].parse().ok()?, next })
+    }
+}
+
+/// Saves the progress, but never past a corrupt segment. A restart forgets the corruption, and must find it again.
+pub(super) struct ProgressFile {
+    corrupt: Subset,
+    saved: Option<Progress>,
+}
+
+impl ProgressFile {
+    pub(super) fn new() -> Self {
+        Self { corrupt: Subset::new(|_, partition| partition.first_lost_segment().is_some()), saved: None }
+    }
+
+    /// Returns `None` if the node is dropped.
+    pub(super) async fn save(&mut self, context: &Weak<NodeContext>, mut progress: Progress) -> Option<()> {
+        let node = context.upgrade()?;
+        for partition in self.corrupt.members(&node) {
+            let Some(offset) = partition.first_lost_segment() else { continue };
+            let corrupt = Position { replica: partition.replica(), offset };
+            progress.next = Some(progress.next.map_or(corrupt, |next| next.min(corrupt)));
+        }
+
+        if self.saved.replace(progress) != Some(progress) {
+            let writing = progress.write(&node);
+            drop(node);
+            writing.await;
+        }
+        Some(())
     }
 }
 
