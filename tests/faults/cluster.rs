@@ -284,6 +284,22 @@ fn the_last_node_keeps_its_clients_after_the_others_exit() {
     cluster.end(0, StopMode::Killed);
 }
 
+#[test]
+#[ignore = ".ci/run long"]
+fn a_missing_leader_is_not_reported_as_corruption() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
+    assert_eq!(peer::create_topic(&mut connection, "orders", 3).expect("a response"), 0);
+    for node in [1, 2] {
+        cluster.end(node, StopMode::Killed);
+    }
+
+    let admin = &cluster.nodes[0].as_ref().expect("a node").admin;
+    eventually("the check says what to do", || {
+        http_get(admin, "/healthz").contains("no replica leads. An election takes about a second")
+    });
+}
+
 /// Changes one byte in the middle of a closed segment of `orders-0` on a node; returns its path.
 fn corrupt_segment(cluster: &Cluster, node: usize) -> PathBuf {
     let folder = cluster.folder.path().join(format!("{}/orders-0", node + 1));

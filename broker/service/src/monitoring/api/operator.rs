@@ -181,6 +181,8 @@ fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> b
 
 /// Builds the health check for partitions. It lists each partition that is offline or in which a read found corruption.
 fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
+    const NO_LEADER: &str = "no replica leads";
+
     let leaderless: HashSet<&PartitionName> = assessment.offline.iter().collect();
     let offline: Vec<String> = broker
         .node
@@ -191,7 +193,7 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
                 Err(_) if partition.has_remote_leader() => {
                     let is_offline = leaderless.contains(&(Arc::clone(&topic.name), *index));
                     if is_offline && broker.node.leader(topic, *index).is_none() {
-                        "no replica leads".to_owned()
+                        NO_LEADER.to_owned()
                     } else {
                         partition.corruption()?
                     }
@@ -212,6 +214,11 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
     let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
     let remedy = match broker.node.metadata().brokers.len() {
         0 | 1 => recovery::doctor(&broker.config.data_dir),
+        _ if offline.iter().all(|it| it.ends_with(NO_LEADER)) => {
+            "An election takes about a second. If this lasts, start the brokers that are down; `alluvium cluster recover` \
+             continues without them"
+                .to_owned()
+        }
         _ => "The cluster replaces a corrupt replica automatically if a majority of the others is in sync; `alluvium \
          doctor` repairs a sole replica, and `alluvium cluster recover` continues without a majority".to_owned(),
     };
