@@ -2,7 +2,7 @@
 //! counts are those of all nodes. They include the simulated network and disk.
 
 use std::{
-    alloc::{GlobalAlloc, Layout, System},
+    alloc::{GlobalAlloc, Layout},
     cell::Cell,
     future::poll_fn,
 };
@@ -11,6 +11,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, join_all},
 };
+use mimalloc::MiMalloc;
 
 use super::{Cluster, Mutation, on_virtual_time, sleep_ms};
 use crate::{
@@ -26,6 +27,7 @@ thread_local! {
     static POLLS: Cell<usize> = const { Cell::new(0) };
 }
 
+/// Wraps the allocator of the program, so that the times of `large` are not those of another one.
 struct Counting;
 
 #[global_allocator]
@@ -38,18 +40,18 @@ unsafe impl GlobalAlloc for Counting {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
         ALLOCATED_BYTES.set(ALLOCATED_BYTES.get() + layout.size());
         // SAFETY: see above.
-        unsafe { System.alloc(layout) }
+        unsafe { MiMalloc.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
         // SAFETY: see above.
-        unsafe { System.alloc_zeroed(layout) }
+        unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         // SAFETY: see above.
-        unsafe { System.dealloc(pointer, layout) }
+        unsafe { MiMalloc.dealloc(pointer, layout) }
     }
 }
 
