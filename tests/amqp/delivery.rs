@@ -106,6 +106,7 @@ fn an_exclusive_or_single_active_consumer_is_alone() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_message_stays_locked_for_as_long_as_its_consumer_holds_it() {
     let broker = start();
     let [mut slow, mut other] = [(); 2].map(|()| Client::open(&broker.amqp));

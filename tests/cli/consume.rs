@@ -234,6 +234,7 @@ fn committed_offsets_override_the_offset_option() {
 
 /// A stalled member blocks another member's join. The joining member reports that it is waiting for the group.
 #[test]
+#[ignore = ".ci/run long"]
 fn a_member_reports_a_blocked_join() {
     topic("stuck", 2);
     let mut first = Running::start(shared(), "consume stuck -g stuck --jsonl");
@@ -248,6 +249,7 @@ fn a_member_reports_a_blocked_join() {
 
 /// A group member resumes at its position after the broker restarts.
 #[test]
+#[ignore = ".ci/run long"]
 fn a_member_outlives_a_restart_of_the_broker() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);
@@ -321,6 +323,7 @@ fn an_offline_partition_does_not_hold_up_the_others() {
 
 /// `consume` keeps waiting when a quota delays the second record for longer than the fetch timeout.
 #[test]
+#[ignore = ".ci/run long"]
 fn consume_waits_while_throttled() {
     let broker = Broker::ephemeral();
     let record = "x".repeat(8500);

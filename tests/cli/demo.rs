@@ -282,6 +282,7 @@ fn demo_banner_and_queue_work() {
 /// The demo begins by writing a million events and replaying them twice, while the console responds. It then deletes
 /// the burst's topic, groups and files.
 #[test]
+#[ignore = ".ci/run long"]
 fn the_burst_is_counted_and_its_space_is_given_back() {
     let folder = folder();
     let keep = folder.path().join("data");
@@ -340,6 +341,7 @@ fn an_unfinished_burst_leaves_nothing_behind() {
 /// With `--no-burst`, the demo goes straight to its traffic, which gives each page of the console something to show.
 /// The banner names every protocol, and shows a message that was published over MQTT and read over Kafka.
 #[test]
+#[ignore = ".ci/run long"]
 fn every_page_of_the_console_has_data() {
     let folder = folder();
     let (mut demo, first, bootstrap) = start(folder.path(), &["--rate", "20"]);

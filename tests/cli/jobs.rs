@@ -22,6 +22,7 @@ pub(super) const COMMANDS: [(&str, &str); 14] = [
 ];
 
 #[test]
+#[ignore = ".ci/run long"]
 fn job_commands_print_in_every_format() {
     let broker = Broker::ephemeral();
     for format in ["table", "wide", "json", "jsonl", "csv", "name"] {

@@ -170,6 +170,7 @@ fn an_interrupt_exits_with_status_130() {
 
 /// `group lag -w` runs until stopped. Its JSON or CSV output is one complete document, however the command ends.
 #[test]
+#[ignore = ".ci/run long"]
 fn a_watch_is_one_document() {
     topic("watched", 4);
     run_ok("consume watched -g watchers -e -f %v\\n");

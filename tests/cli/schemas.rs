@@ -17,6 +17,7 @@ pub(super) const COMMANDS: [(&str, &str); 10] = [
 ];
 
 #[test]
+#[ignore = ".ci/run long"]
 fn schema_commands_print_in_every_format() {
     let broker = Broker::ephemeral_with(&["--set=http.listen=127.0.0.1:0"]);
     let schema = r#"{"type": "fixed", "name": "orders", "size": 1}"#;

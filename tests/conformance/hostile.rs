@@ -160,6 +160,7 @@ fn a_string_of_a_megabyte_is_malformed() {
 /// exhaust the memory budget, so other clients' small requests still succeed. A client that never sends the body is
 /// disconnected.
 #[test]
+#[ignore = ".ci/run long"]
 fn incomplete_frames_time_out_without_blocking_others() {
     let broker = Broker::ephemeral_with(&["--set=node.memory.bytes=4294967296"]);
     assert_still_serving(&broker);

@@ -506,6 +506,7 @@ fn default_replication_factor_is_kept_or_rejected() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn an_idle_broker_returns_the_memory_of_a_burst() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &[]);

@@ -170,6 +170,7 @@ fn repair_recreates_a_missing_wal() {
 
 /// A repair that is killed midway can be rerun, with the same result as an uninterrupted one.
 #[test]
+#[ignore = ".ci/run long"]
 fn a_repair_that_was_killed_is_repeated() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &SMALL);
@@ -298,6 +299,7 @@ fn repair_preserves_file_ownership() {
 /// After a power cut, segments lack data that startup replays from the WAL. `doctor` must not report that as damage.
 /// `ALLUVIUM_CRASH_ROUNDS` sets the number of power cuts.
 #[test]
+#[ignore = ".ci/run long"]
 fn recoverable_crash_states_are_not_damage() {
     let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(30, |it| it.parse().expect("a number"));
     for seeds in Vec::from_iter(1..=rounds).chunks(10) {

@@ -16,6 +16,7 @@ fn bytes_below(folder: &Path) -> u64 {
 /// Under light load, the WAL has one 64 MiB file. Under heavy load, it has only as many files as it fills. It shrinks
 /// to two files once the node is idle again, and to one after shutdown.
 #[test]
+#[ignore = ".ci/run long"]
 fn the_write_ahead_log_stays_in_proportion_to_what_is_stored() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &[]);

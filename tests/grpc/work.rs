@@ -163,6 +163,7 @@ fn the_end_of_a_stream_does_not_release_what_another_has_resumed() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_worker_resumes_a_record_on_its_first_stream_or_together_with_a_failing_verdict() {
     let (_broker, client) = start();
     client.call("Topics/Produce", produce("q", "a b c")).unwrap();
@@ -219,6 +220,7 @@ fn a_renewal_that_a_failed_verdict_replaces_stores_its_progress_or_reports_its_l
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_failed_renewal_on_another_stream_and_a_short_one_leave_a_record_with_its_stream() {
     let (_broker, client) = start();
     client.call("Topics/Produce", produce("q", "a")).unwrap();

@@ -203,6 +203,7 @@ fn delay_acks(base: &str, delay: Duration) -> String {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_lock_is_renewed_until_the_outcome_is_stored() {
     with_lifetime(4, |seconds| {
         let broker = start();

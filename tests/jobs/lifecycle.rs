@@ -153,6 +153,7 @@ fn a_new_leader_ends_attempts_and_writes_dead_letters_without_a_worker() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_delayed_job_that_was_cancelled_does_not_return_after_a_crash() {
     for order in ["none", "key"] {
         let data = tempfile::tempdir().expect("a directory");

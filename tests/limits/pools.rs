@@ -86,6 +86,7 @@ fn a_setting_above_the_detected_total_wins_with_a_warning() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn subscriptions_borrow_half_of_the_unused_pools() {
     let broker = Broker::ephemeral_with(&[PORTS[1], SMALL]);
     let mut clients = Vec::new();
@@ -104,6 +105,7 @@ fn subscriptions_borrow_half_of_the_unused_pools() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_full_registry_counts_and_logs_what_it_rejects() {
     let broker = Broker::ephemeral_with(&[PORTS[0], SMALL]);
     let rejections = || broker.metric(r#"alluvium_memory_rejections_total{pool="schemas"}"#);

@@ -180,6 +180,7 @@ fn assert_stops(url: &str, connect: &Connect<'_>, count: usize, work: Duration) 
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn the_backlogs_of_a_clients_subscriptions_take_turns() {
     let (broker, mut publisher) = start(&[]);
     let connect = offline_worker(&broker.mqtt, &["own", "$share/g/a", "$share/g/b"]);

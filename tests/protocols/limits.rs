@@ -202,6 +202,7 @@ fn idle_mqtt_clients_hold_nothing_and_one_that_waits_for_memory_is_not_silent() 
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn mqtt_clients_that_unsubscribe_or_stall_in_a_shared_subscription_give_their_messages_up() {
     let broker = start();
     let connect = mqtt::Connect { properties: vec![33, 0, 1], ..mqtt::Connect::default() };
@@ -235,6 +236,7 @@ fn join_groups(client: &mut mqtt::Client) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_waiting_member_of_a_shared_subscription_loads_nothing_while_its_user_holds_half_of_the_budget() {
     let broker = start();
     let mut member = mqtt::Client::open(&broker.mqtt, "");
@@ -296,6 +298,7 @@ fn cause_pressure(broker: &Broker) -> Vec<mqtt::Client> {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn the_subscriptions_of_a_slow_mqtt_client_take_turns_under_memory_pressure() {
     let broker = start();
     let connect = mqtt::Connect { properties: vec![33, 0, 1], ..mqtt::Connect::default() };
@@ -327,6 +330,7 @@ fn an_mqtt_packet_that_waits_for_memory_times_out_after_a_minute() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn slow_mqtt_uploads_of_small_packets_leave_room_for_other_requests() {
     let broker = start();
     let slow = Vec::from_iter((0..400).map(|_| mqtt::Client::open(&broker.mqtt, "")));
@@ -359,6 +363,7 @@ fn a_grpc_stream_waits_for_memory() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn sqs_clients_that_do_not_finish_stay_within_the_budget() {
     let broker = start();
     let queue = sqs::Queue::create(&broker.http, "q", json!({}));

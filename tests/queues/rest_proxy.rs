@@ -73,6 +73,7 @@ fn producers_and_consumers_of_rest_proxy_work() {
 /// The first client fetches records and then crashes. Its consumer instance remains on the server, and loses a
 /// partition to the second client. The instance must not commit the offsets of the fetched records at that point.
 #[test]
+#[ignore = ".ci/run long"]
 fn records_of_a_crashed_client_are_redelivered() {
     let broker = start(&["num.partitions=2"]);
     let records = json!([{"value": 0, "partition": 0}, {"value": 1, "partition": 1}]);
