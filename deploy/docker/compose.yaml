@@ -23,7 +23,7 @@ services:
               --fallback, "listeners=PLAINTEXT://0.0.0.0:9092,HOST://0.0.0.0:19091",
               --fallback, "advertised.listeners=PLAINTEXT://node1:9092,HOST://localhost:19091",
               --fallback, "peer.listen=0.0.0.0:9093", --fallback, "peer.advertise=node1:9093",
-              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093", --fallback, "cluster.bootstrap=all"]
+              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093"]
     ports: ["127.0.0.1:19091:19091"]
     volumes: ["data1:/data"]
   node2:
@@ -33,7 +33,7 @@ services:
               --fallback, "listeners=PLAINTEXT://0.0.0.0:9092,HOST://0.0.0.0:19092",
               --fallback, "advertised.listeners=PLAINTEXT://node2:9092,HOST://localhost:19092",
               --fallback, "peer.listen=0.0.0.0:9093", --fallback, "peer.advertise=node2:9093",
-              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093", --fallback, "cluster.bootstrap=all"]
+              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093"]
     ports: ["127.0.0.1:19092:19092"]
     volumes: ["data2:/data"]
   node3:
@@ -43,7 +43,7 @@ services:
               --fallback, "listeners=PLAINTEXT://0.0.0.0:9092,HOST://0.0.0.0:19093",
               --fallback, "advertised.listeners=PLAINTEXT://node3:9092,HOST://localhost:19093",
               --fallback, "peer.listen=0.0.0.0:9093", --fallback, "peer.advertise=node3:9093",
-              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093", --fallback, "cluster.bootstrap=all"]
+              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093"]
     ports: ["127.0.0.1:19093:19093"]
     volumes: ["data3:/data"]
   prometheus:
