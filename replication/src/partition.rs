@@ -63,6 +63,7 @@ mod replica;
 mod restart;
 mod returning;
 mod saved_producers;
+mod sole_voter;
 mod status;
 mod trim;
 pub(crate) mod unsent;

@@ -218,7 +218,7 @@ impl Partition {
                 }
                 // The retry completes when the original does, so this ticket reports nothing.
                 Ok(Admission::Joined) => return drop(ticket.into_completion()),
-                Err(error) => return self.reject_sequence(ticket, error),
+                Err(error) => return self.complete_if_leading(ticket, Err(error)),
             }
         } else if header.is_transactional()
             && let Err(error) = lock(&self.producers).admit_unsequenced(&header, verification)
@@ -323,27 +323,32 @@ impl Partition {
         });
     }
 
-    /// Rejects a batch with an error that is fatal to its producer. A deposed leader does not know what the producer
-    /// has written to the new leader, so this replica first confirms that it still leads.
-    fn reject_sequence(self: &Arc<Self>, ticket: Ticket, error: ReplicationError) {
+    /// Reports a result that follows from the producer state alone, once a quorum has confirmed that this replica still
+    /// leads. A deposed leader does not know what the producer has written since, or that its transaction has ended.
+    fn complete_if_leading(self: &Arc<Self>, ticket: Ticket, result: AppendResult) {
+        let complete = move |result: AppendResult| match result {
+            Ok(appended) => ticket.succeed(appended),
+            Err(error) => ticket.fail(&error),
+        };
+
         let marks = lock(&self.marks);
-        let is_alone = marks.alone;
-        let rejected_in_term = marks.leading;
+        let is_alone = marks.sole_voter.is_alone();
+        let checked_in_term = marks.leading;
         drop(marks);
 
         test_hook! {
             let is_alone = is_alone || planted::has(Bug::ProducerErrorWithoutQuorum);
         }
         if is_alone {
-            return ticket.fail(&error);
+            return complete(result);
         }
 
         let this = Arc::clone(self);
         self.host.lane.runtime().spawn(tasks::boxed(async move {
             let is_confirmed = this.confirm_leadership().await.is_ok();
             let still_leads =
-                is_confirmed && rejected_in_term.is_some() && lock(&this.marks).leading == rejected_in_term;
-            ticket.fail(if still_leads { &error } else { &ReplicationError::NotLeader });
+                is_confirmed && checked_in_term.is_some() && lock(&this.marks).leading == checked_in_term;
+            complete(if still_leads { result } else { Err(ReplicationError::NotLeader) });
         }));
     }
 

@@ -324,7 +324,7 @@ async fn reached_majority(partition: &Partition, raft_handle: &RaftHandle) {
 fn has_nothing_to_do(partition: &Partition) -> bool {
     let marks = lock(&partition.marks);
     let follows = matches!(marks.role, Role::Waiting)
-        && !marks.alone
+        && !marks.sole_voter.is_alone()
         && marks.vote.is_some_and(|vote| vote.committed && vote.node != partition.id.replica.0);
     let serves = matches!(marks.role, Role::Serving);
 

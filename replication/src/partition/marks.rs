@@ -6,6 +6,7 @@ use bytes::Bytes;
 use log_store::{EpochStart, GroupState, LeaderEpoch, Log, LogId, TermStart, Vote, leader_epochs};
 use uuid::Uuid;
 
+use super::sole_voter::SoleVoter;
 use crate::{
     ReplicationError,
     metadata::METADATA_TOPIC_ID,
@@ -62,8 +63,7 @@ pub(super) struct Marks {
     pub(super) committed: Option<LogId>,
     pub(super) applied: Option<LogId>,
     pub(super) membership: Members,
-    /// Whether this replica is the only voter.
-    pub(super) alone: bool,
+    pub(super) sole_voter: SoleVoter,
     /// The first offset that the local log serves.
     pub(super) local_start: i64,
     /// The local start offset that an entry or a snapshot has set. `local_start` follows the high watermark up to
@@ -103,7 +103,7 @@ impl Marks {
             committed: applied,
             applied,
             membership: Members::default(),
-            alone: false,
+            sole_voter: SoleVoter::default(),
             local_start: state.log_start,
             deleted_to: state.log_start,
             trimmed_to: state.log_start,

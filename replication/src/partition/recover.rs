@@ -1,9 +1,6 @@
 //! Creates a partition from its recovered state. Also restarts a partition that a full disk has stopped.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex},
-};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwapOption;
 use log_store::{GroupState, Log, LogId, Threshold, coverage, log::EntryHead, producer_state::ProducerState};
@@ -22,6 +19,7 @@ use crate::{
     ReplicationError,
     appends::producers::Producers,
     lock,
+    partition::sole_voter::is_only_voter,
     raft::{
         entry::{Payload, to_raft},
         snapshot::SnapshotContents,
@@ -148,8 +146,7 @@ fn recovered(
         marks.follow_snapshot(snapshot);
     }
 
-    let voters = replay_controls(state, applied, &mut marks)?;
-    marks.alone = voters == BTreeSet::from([state.replica.0]);
+    replay_controls(state, applied, &mut marks)?;
     marks.snapshot = snapshot;
 
     marks.high_watermark = match applied {
@@ -178,22 +175,23 @@ fn recovered(
     Ok((marks, Producers::from_committed(producers)))
 }
 
-/// Applies the control entries up to `applied` to `marks`. Returns the voters of the last membership in the log: a Raft
-/// membership takes effect as soon as it is in the log, committed or not.
+/// Applies the control entries up to `applied` to `marks`. A Raft membership takes effect as soon as it is in the log,
+/// committed or not, so the later ones count too.
 fn replay_controls(
     state: &GroupState,
     applied: Option<LogId>,
     marks: &mut Marks,
-) -> Result<BTreeSet<u64>, ReplicationError> {
-    let mut voters = marks.membership.voter_ids().collect();
+) -> Result<(), ReplicationError> {
+    marks.sole_voter.apply(0, is_only_voter(marks.membership.membership(), state.replica));
     for control in &state.controls {
         let is_applied = Some(control.log_id) <= applied;
         match Payload::decode_control(&control.payload).map_err(corrupt)? {
+            Payload::Membership(entry) if is_applied => {
+                marks.sole_voter.apply(control.log_id.index, is_only_voter(&entry, state.replica));
+                marks.membership = StoredMembership::new(Some(to_raft(control.log_id)), entry);
+            }
             Payload::Membership(entry) => {
-                voters = entry.voter_ids().collect();
-                if is_applied {
-                    marks.membership = StoredMembership::new(Some(to_raft(control.log_id)), entry);
-                }
+                marks.sole_voter.recover(control.log_id.index, is_only_voter(&entry, state.replica));
             }
             Payload::Trim { log_start } if is_applied => marks.trim_to(log_start),
             Payload::Release { local_start } if is_applied => marks.release_to(local_start),
@@ -201,7 +199,7 @@ fn replay_controls(
             _ => {}
         }
     }
-    Ok(voters)
+    Ok(())
 }
 
 /// The Kafka offset that follows the entry `applied`. Reads the log only if the recovered state does not have the answer.

@@ -9,7 +9,10 @@ use std::{ops::Range, sync::Arc, task::Waker};
 use log_store::{LeaderEpoch, Log, LogId, RecordBatch, ReplicaId, Vote, batch::crc32c, coverage};
 use openraft::{EmptyNode, Membership};
 
-use super::{Partition, PartitionKey, RaftHandle, append::Submit, changes::Changed, marks::Role};
+use super::{
+    Partition, PartitionKey, RaftHandle, append::Submit, changes::Changed, marks::Role,
+    sole_voter::is_only_voter,
+};
 use crate::{
     ReplicationError,
     appends::{
@@ -96,7 +99,7 @@ impl Partition {
 
     /// Whether this replica is the only voter of its group.
     pub(crate) fn is_alone(&self) -> bool {
-        lock(&self.marks).alone
+        lock(&self.marks).sole_voter.is_alone()
     }
 
     /// Whether this replica is a working leader or follower.
@@ -106,7 +109,7 @@ impl Partition {
 
     /// Records the initial voters of a new Raft group.
     pub(crate) fn note_initial_voters(&self, voters: &[ReplicaId]) {
-        lock(&self.marks).alone = voters == [self.id.replica];
+        lock(&self.marks).sole_voter.initialize(voters == [self.id.replica]);
     }
 
     /// Whether the log has never had an entry, so the Raft group is uninitialized.
@@ -192,7 +195,7 @@ impl Partition {
         let log_start = {
             let mut marks = lock(&self.marks);
             marks.invariants.entry(log_id, batch.header().crc)?;
-            let is_for_followers = !marks.alone && marks.leading == Some(log_id.term);
+            let is_for_followers = !marks.sole_voter.is_alone() && marks.leading == Some(log_id.term);
             if is_for_followers {
                 let followers = marks.membership.nodes().count().saturating_sub(1);
                 lock(&self.unsent).keep(log_id, batch, followers, self.host.lane.unsent_budget());
@@ -252,10 +255,8 @@ impl Partition {
 
     /// Called before a membership entry is appended. The new membership takes effect as soon as the entry is appended,
     /// even if the entry is not committed.
-    pub(crate) fn before_append_membership(&self, membership: &Membership<u64, EmptyNode>) {
-        if membership.voter_ids().any(|voter| voter != self.id.replica.0) {
-            lock(&self.marks).alone = false;
-        }
+    pub(crate) fn before_append_membership(&self, index: u64, membership: &Membership<u64, EmptyNode>) {
+        lock(&self.marks).sole_voter.append(index, is_only_voter(membership, self.id.replica));
     }
 
     /// Called when a control entry (a Raft entry other than a record batch) has been appended in memory.
@@ -285,6 +286,7 @@ impl Partition {
 
         let mut marks = lock(&self.marks);
         marks.invariants.cut(last);
+        marks.sole_voter.truncate(last.map(|last| last.index));
         marks.durable = last;
         marks.synced = last;
         marks.durable_end = next_offset;
@@ -294,7 +296,7 @@ impl Partition {
     pub(crate) fn commit(&self, committed: Option<LogId>) -> Result<(), Violation> {
         let mut marks = lock(&self.marks);
         // A leader with followers may commit entries that only they have stored so far.
-        let leads_alone = marks.alone && marks.leading.is_some();
+        let leads_alone = marks.sole_voter.is_alone() && marks.leading.is_some();
         let basis =
             if leads_alone { CommitBasis::OwnDisk { durable: marks.durable } } else { CommitBasis::Quorum };
         marks.invariants.commit(committed, basis)?;
@@ -311,7 +313,7 @@ impl Partition {
             let mut marks = lock(&self.marks);
             let (Role::Waiting, Some(term)) = (&marks.role, marks.leading) else { return };
 
-            if !marks.alone {
+            if !marks.sole_voter.is_alone() {
                 lock(&self.producers).elected();
             }
             self.leader_status.begin_term();

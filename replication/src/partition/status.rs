@@ -64,7 +64,7 @@ impl Partition {
     /// Whether another replica is or may be the leader, so that clients should be redirected.
     pub fn has_remote_leader(&self) -> bool {
         let marks = lock(&self.marks);
-        !marks.alone && matches!(marks.role, Role::Waiting)
+        !marks.sole_voter.is_alone() && matches!(marks.role, Role::Waiting)
     }
 
     /// A follower's offsets. Its high watermark slightly trails the leader's.
@@ -208,7 +208,7 @@ impl Partition {
     /// `None`.
     pub(crate) fn awaits_commit_after(&self) -> Option<AwaitedCommit> {
         let marks = lock(&self.marks);
-        if marks.leading.is_none() || marks.alone {
+        if marks.leading.is_none() || marks.sole_voter.is_alone() {
             return None;
         }
 

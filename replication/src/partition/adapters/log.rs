@@ -546,7 +546,7 @@ impl RaftLog {
             }
             continuity = end.advance(&mut entry);
             if let Payload::Membership(membership) = &entry.payload {
-                self.partition.before_append_membership(membership);
+                self.partition.before_append_membership(entry.log_id.index, membership);
             }
 
             let (entry, ticket) = self.to_stored(entry);

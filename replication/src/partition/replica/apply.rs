@@ -12,6 +12,7 @@ use crate::{
         producers::{Producers, log_append_time},
     },
     lock,
+    partition::sole_voter::is_only_voter,
     partition::{
         aborted::marker_at,
         append::NO_LOG_APPEND_TIME,
@@ -157,7 +158,7 @@ impl<'a> Applying<'a> {
                 // Batches may be cached for a follower that this change removes.
                 partition.forget_unsent(log_id.index);
                 self.has_new_members = true;
-                self.marks.alone = membership.voter_ids().all(|voter| voter == partition.id.replica.0);
+                self.marks.sole_voter.apply(log_id.index, is_only_voter(&membership, partition.id.replica));
                 self.marks.membership = StoredMembership::new(Some(to_raft(log_id)), membership);
                 Ok(Applied::Nothing)
             }

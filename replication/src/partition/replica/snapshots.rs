@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
-use log_store::{Log, coverage, producer_state::ProducerState, wal::WalRecord};
+use log_store::{Log, ReplicaId, coverage, producer_state::ProducerState, wal::WalRecord};
 use tokio::sync::oneshot;
 
 #[cfg(test)]
@@ -12,6 +12,7 @@ use crate::{
     Partition, ReplicationError,
     appends::producers::Producers,
     lock,
+    partition::sole_voter::is_only_voter,
     partition::{
         marks::{Boundary, Marks},
         recover::producers_at,
@@ -119,7 +120,7 @@ impl Partition {
         marks.unstable = producers.first_unstable_offset();
         self.segment_ends.restart_at(contents.next_offset);
         *lock(&self.producers) = Producers::from_committed(producers);
-        install_in_marks(&mut marks, contents, &self.log());
+        install_in_marks(&mut marks, self.id.replica, contents, &self.log());
         Ok(())
     }
 }
@@ -179,11 +180,12 @@ fn install_in_log(
 }
 
 /// Moves the Raft state and the watermarks to the end of a received snapshot.
-fn install_in_marks(marks: &mut Marks, contents: SnapshotContents, log: &Log) {
+fn install_in_marks(marks: &mut Marks, replica: ReplicaId, contents: SnapshotContents, log: &Log) {
     marks.applied = contents.log_id;
     marks.durable = marks.durable.max(contents.log_id);
     if let Some(last) = contents.log_id {
         marks.note_synced(last, contents.next_offset);
+        marks.sole_voter.apply(last.index, is_only_voter(contents.membership.membership(), replica));
     }
     marks.committed = marks.committed.max(contents.log_id);
     marks.membership = contents.membership.clone();
