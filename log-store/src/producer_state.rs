@@ -20,7 +20,7 @@
 //! [`Producer::has_older`]) as if they were one batch, with timestamp -1 and an upper bound as lastOffset. A reader
 //! that keeps only a producer's last five rows loses nothing else.
 //!
-//! This module provides the sequence checks (`check_sequence`, `Producer::find` and `Producer::has_older`), but the
+//! This module provides the sequence checks (`check_sequence`, `Producer::find_original` and `Producer::has_older`), but the
 //! caller chooses what to check a new batch against. If the producer has batches in flight, the caller uses those.
 //! Otherwise it uses `ProducerState`.
 //!
@@ -63,6 +63,11 @@ fn sequence_add(sequence: i32, delta: i32) -> i32 {
 #[inline]
 fn sequence_sub(sequence: i32, delta: i32) -> i32 {
     sequence.wrapping_sub(delta) & i32::MAX
+}
+
+/// Whether `sequence` comes before `other`, although sequence numbers wrap around.
+pub fn is_behind(sequence: i32, other: i32) -> bool {
+    (1..=MAX_OLDER_SEQUENCES).contains(&sequence_sub(other, sequence))
 }
 
 /// Metadata of a recently appended batch, for duplicate detection.
@@ -150,17 +155,23 @@ impl Producer {
         NewestSequence { epoch: self.epoch, last_sequence: self.last_sequence() }
     }
 
-    /// Finds a recent batch with this epoch and sequence range. A match means the incoming batch is a duplicate and
-    /// must not be appended.
-    pub fn find(&self, epoch: i16, first_sequence: i32, last_sequence: i32) -> Option<RecentBatch> {
-        if epoch != self.epoch {
+    /// Finds the recent batch of which this one is a retry, which must not be appended again.
+    ///
+    /// A transactional batch can only repeat one of its own transaction. After an abort, librdkafka gives the sequence
+    /// numbers of a batch whose response was lost to the next transaction.
+    pub fn find_original(&self, header: &BatchHeader) -> Option<RecentBatch> {
+        if header.producer_epoch != self.epoch {
             return None;
         }
 
-        self.batches()
-            .iter()
-            .find(|batch| batch.first_sequence() == first_sequence && batch.last_sequence == last_sequence)
-            .copied()
+        let has_same_sequences = |batch: &&RecentBatch| {
+            batch.first_sequence() == header.base_sequence && batch.last_sequence == header.last_sequence()
+        };
+        let original = *self.batches().iter().find(has_same_sequences)?;
+        if header.is_transactional() && original.last_offset < self.transaction_start? {
+            return None;
+        }
+        Some(original)
     }
 
     /// Whether this batch's sequence numbers were all appended before the recent batches, so that it is a duplicate
@@ -789,15 +800,15 @@ mod tests {
         assert!(batches.iter().any(|header| header.last_sequence() < header.base_sequence));
         let producer = state.get(7).unwrap();
         for (at, header) in batches.iter().enumerate() {
-            let found = producer.find(1, header.base_sequence, header.last_sequence());
+            let found = producer.find_original(header);
             assert_eq!(
                 found.map(|batch| batch.base_offset()),
                 (at >= 3).then_some(header.base_offset),
                 "{at}"
             );
             assert_eq!(found.map(|batch| batch.timestamp), (at >= 3).then_some(NOW + 2));
-            assert_eq!(producer.find(0, header.base_sequence, header.last_sequence()), None);
-            assert_eq!(producer.find(1, header.base_sequence, header.last_sequence() - 1), None);
+            assert_eq!(producer.find_original(&BatchHeader { producer_epoch: 0, ..*header }), None);
+            assert_eq!(producer.find_original(&BatchHeader { last_offset_delta: 1, ..*header }), None);
         }
     }
 
@@ -876,7 +887,7 @@ mod tests {
         state.apply(&header(7, 2, 0, 1, 2), NOW);
         let producer = state.get(7).unwrap();
         assert_eq!((producer.epoch, producer.last_sequence(), producer.batches().len()), (2, 0, 1));
-        assert_eq!(producer.find(1, 0, 1), None);
+        assert_eq!(producer.find_original(&header(7, 1, 0, 2, 0)), None);
     }
 
     #[test]

@@ -29,6 +29,9 @@ pub enum ReplicationError {
         sequence: i32,
         expected: i32,
     },
+    /// A transaction uses sequence numbers of an earlier one. Unlike `OutOfOrderSequence`, this is not fatal to librdkafka.
+    #[error("producer {producer} has used sequence {sequence} in an earlier transaction: abort this one")]
+    SequenceReused { producer: i64, sequence: i32 },
     /// The batch was appended before, but its offset is no longer known. Producers take this as success.
     #[error("sequence {sequence} of producer {producer} was already appended")]
     DuplicateSequence { producer: i64, sequence: i32 },

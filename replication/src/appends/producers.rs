@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A new batch is checked against its producer's latest state, whether in flight or committed. A duplicate of an
-//! in-flight batch is not appended: it waits for the original and gets the same offset. If an in-flight batch is lost,
+//! in-flight batch is not appended: it waits for the original and gets the same offset, or in a transaction gets a
+//! retriable error. If an in-flight batch is lost,
 //! its producer simply retries. Log truncation removes only uncommitted batches, so it never requires rebuilding the
 //! committed producer state.
 //!
@@ -26,13 +27,15 @@ use std::{
 use log_store::{
     BatchHeader, Marker,
     producer_state::{
-        EndedTransaction, NewestSequence, Producer, ProducerState, SequenceCheck, check_sequence,
+        EndedTransaction, NewestSequence, Producer, ProducerState, SequenceCheck, check_sequence, is_behind,
     },
 };
 use tokio::time::Instant;
 
 use super::{ProducerKey, completion::Completion, rejections::Rejections};
 use crate::ReplicationError;
+#[cfg(test)]
+use crate::tests::planted;
 
 /// Minimum lifetime of a pending transaction verification. Longer than a coordinator may take to respond.
 const VERIFICATION_TTL: Duration = Duration::from_secs(60);
@@ -274,10 +277,9 @@ impl Producers {
 
     /// Whether the batch repeats a committed one.
     pub(crate) fn is_duplicate(&self, header: &BatchHeader) -> bool {
-        let Sequences { epoch, first, last } = Sequences::of(header);
         self.committed
             .get(header.producer_id)
-            .is_some_and(|state| state.find(epoch, first, last).is_some() || state.has_older(header))
+            .is_some_and(|state| state.find_original(header).is_some() || state.has_older(header))
     }
 
     /// Starts a transaction verification. Returns `None` if the transaction is already open in this partition.
@@ -338,7 +340,7 @@ impl Producers {
     ///
     /// # Errors
     /// [`ReplicationError::ProducerFenced`], [`ReplicationError::OutOfOrderSequence`],
-    /// [`ReplicationError::DuplicateSequence`] or [`ReplicationError::NotInTransaction`]. A batch that may have
+    /// [`ReplicationError::SequenceReused`], [`ReplicationError::DuplicateSequence`] or [`ReplicationError::NotInTransaction`]. A batch that may have
     /// overtaken an earlier batch gets [`ReplicationError::NotLeader`].
     ///
     /// Source: KIP-98; `ProducerAppendInfo.checkSequence` of Kafka.
@@ -527,6 +529,11 @@ struct BatchCheck<'a> {
 }
 
 impl BatchCheck<'_> {
+    /// Whether the batch begins a transaction that shares its producer epoch with no other (KIP-890).
+    fn has_own_epoch(&self) -> bool {
+        self.verification.is_some_and(|guard| guard.requires_zero_sequence)
+    }
+
     /// See [`Producers::admit`].
     fn admit(mut self, completion: &mut Completion) -> Result<Admission, ReplicationError> {
         let newest = self.newest();
@@ -563,19 +570,26 @@ impl BatchCheck<'_> {
         &mut self,
         completion: &mut Completion,
     ) -> Result<Option<Admission>, ReplicationError> {
+        // A deposed leader may still commit the original, although its transaction has ended on the new leader.
+        let may_have_ended = self.header.is_transactional() && !self.has_own_epoch();
         if let Some(original) = self.in_flight.iter_mut().find(|batch| batch.sequences == self.sequences) {
+            if may_have_ended {
+                return Err(ReplicationError::NotLeader);
+            }
             original.joined.push(std::mem::replace(completion, Completion::Discard));
             return Ok(Some(Admission::Joined));
         }
 
         let Some(committed) = self.committed else { return Ok(None) };
-        let Sequences { epoch, first, last } = self.sequences;
+        if self.verifications.ending.contains(&self.header.producer_id) {
+            return Ok(None);
+        }
 
-        // A transaction with an epoch of its own cannot repeat a batch of one that has ended. Its coordinator has then
-        // lost records, and bumped the epoch to one that was used before. The sequence check makes the producer abort.
-        let has_own_epoch = self.verification.is_some_and(|guard| guard.requires_zero_sequence);
-        let may_repeat = !has_own_epoch || committed.transaction_start.is_some();
-        if may_repeat && let Some(original) = committed.find(epoch, first, last) {
+        let original = committed.find_original(self.header);
+        test_hook! {
+            let original = original.or_else(|| planted::original_in_any_transaction(committed, self.header));
+        }
+        if let Some(original) = original {
             return Ok(Some(Admission::Duplicate {
                 base_offset: original.base_offset(),
                 timestamp: original.timestamp,
@@ -585,7 +599,7 @@ impl BatchCheck<'_> {
         if committed.has_older(self.header) {
             return Err(ReplicationError::DuplicateSequence {
                 producer: self.header.producer_id,
-                sequence: first,
+                sequence: self.sequences.first,
             });
         }
         Ok(None)
@@ -604,6 +618,12 @@ impl BatchCheck<'_> {
             SequenceCheck::OutOfOrder { expected } => {
                 if self.rejections.check_overtaking(self.header, Some(expected)) {
                     return Err(ReplicationError::NotLeader);
+                }
+
+                // A transaction with an epoch of its own has met a coordinator that lost records, and bumped the epoch to
+                // one that was used before. Its producer aborts after a sequence error.
+                if self.header.is_transactional() && !self.has_own_epoch() && is_behind(first, expected) {
+                    return Err(ReplicationError::SequenceReused { producer, sequence: first });
                 }
                 Err(ReplicationError::OutOfOrderSequence { producer, sequence: first, expected })
             }
@@ -635,19 +655,43 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_new_transaction_in_a_used_epoch_is_no_duplicate() {
-        let mut producers = Producers::default();
+    fn transactional(sequence: i32, offset: i64) -> BatchHeader {
         let mut batch =
-            BatchBuilder::default().producer(7, 1, 0).attributes(log_store::batch::TRANSACTIONAL_BIT);
+            BatchBuilder::default().producer(7, 1, sequence).attributes(log_store::batch::TRANSACTIONAL_BIT);
         batch.append(0, None, None, &[]);
-        let header = batch.build().header();
-        producers.apply(&header, 0);
-        let marker = Marker { commits: true, coordinator_epoch: 0 };
-        producers.end_transaction(&marker.into_batch(7, 1, 0).header(), marker, 0);
-        let guard = producers.start_verification(7, 1).map(VerificationGuard::for_new_producer);
-        let admitted = producers.admit(&header, &mut Completion::Discard, guard);
-        assert!(matches!(admitted, Err(ReplicationError::OutOfOrderSequence { .. })), "{admitted:?}");
+        BatchHeader { base_offset: offset, ..batch.build().header() }
+    }
+
+    #[test]
+    fn a_batch_of_an_ended_transaction_is_never_the_original() {
+        for (has_own_epoch, has_written, is_restarted) in
+            (0..8).map(|case| (case & 1 != 0, case & 2 != 0, case & 4 != 0))
+        {
+            let mut producers = Producers::default();
+            producers.apply(&transactional(0, 0), 0);
+            let marker = Marker { commits: false, coordinator_epoch: 0 };
+            producers.end_transaction(&marker.into_batch(7, 1, 0).header(), marker, 0);
+            if has_written {
+                producers.apply(&transactional(1, 2), 0);
+            }
+            if is_restarted {
+                let state = ProducerState::from_snapshot(&producers.to_snapshot(), 0).expect("a snapshot");
+                producers = Producers::from_committed(state);
+            }
+
+            let mut guard = producers.start_verification(7, 1);
+            if has_own_epoch {
+                guard = guard.map(VerificationGuard::for_new_producer);
+            }
+            assert!(!producers.is_duplicate(&transactional(0, 0)));
+            let admitted = producers.admit(&transactional(0, 0), &mut Completion::Discard, guard);
+            match admitted {
+                Err(ReplicationError::OutOfOrderSequence { .. }) => assert!(has_own_epoch),
+                Err(ReplicationError::SequenceReused { .. }) => {}
+                other => panic!("{other:?}"),
+            }
+            assert_eq!(producers.is_duplicate(&transactional(1, 0)), has_written);
+        }
     }
 
     #[test]
@@ -670,7 +714,7 @@ mod tests {
         producers.end_transaction(&marker.into_batch(7, 1, 0).header(), marker, 0);
         let guard = producers.start_verification(7, 1);
         let admitted = producers.admit(&header(1), &mut Completion::Discard, guard);
-        assert!(matches!(admitted, Err(ReplicationError::OutOfOrderSequence { .. })), "{admitted:?}");
+        assert!(matches!(admitted, Err(ReplicationError::SequenceReused { .. })), "{admitted:?}");
     }
 
     #[test]

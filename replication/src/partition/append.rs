@@ -214,7 +214,11 @@ impl Partition {
                 }),
                 Ok(Admission::Duplicate { base_offset, timestamp }) => {
                     let log_start = lock(&self.marks).log_start();
-                    return ticket.succeed(Appended { base_offset, log_start, log_append_time: timestamp });
+                    let original = Appended { base_offset, log_start, log_append_time: timestamp };
+                    if header.is_transactional() {
+                        return self.complete_if_leading(ticket, Ok(original));
+                    }
+                    return ticket.succeed(original);
                 }
                 // The retry completes when the original does, so this ticket reports nothing.
                 Ok(Admission::Joined) => return drop(ticket.into_completion()),

@@ -2,6 +2,11 @@
 
 use std::cell::Cell;
 
+use log_store::{
+    BatchHeader,
+    producer_state::{Producer, RecentBatch},
+};
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
     /// Snapshots omit the producer state.
@@ -46,6 +51,8 @@ pub(crate) enum Bug {
     CachedCommitSaved,
     /// Records are uploaded, and used for compaction, before they are synced.
     CachedRecordsUploaded,
+    /// A batch is taken for the retry of one whose transaction has ended.
+    RetryOfEndedTransaction,
 }
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
@@ -62,4 +69,10 @@ pub(crate) fn current() -> Option<Bug> {
 /// Whether this bug is planted.
 pub(crate) fn has(bug: Bug) -> bool {
     PLANTED.get() == Some(bug)
+}
+
+/// The original of a retry, as [`Bug::RetryOfEndedTransaction`] finds it.
+pub(crate) fn original_in_any_transaction(producer: &Producer, header: &BatchHeader) -> Option<RecentBatch> {
+    let outside_transaction = BatchHeader { attributes: 0, ..*header };
+    if has(Bug::RetryOfEndedTransaction) { producer.find_original(&outside_transaction) } else { None }
 }

@@ -18,14 +18,14 @@ use crate::{
 
 const PRODUCER: i64 = 7;
 
-fn in_transaction(producer: i64, epoch: i16, sequence: i32) -> RecordBatch {
+pub(super) fn in_transaction(producer: i64, epoch: i16, sequence: i32) -> RecordBatch {
     let builder = BatchBuilder::new(Codec::None).producer(producer, epoch, sequence);
     let mut builder = builder.attributes(TRANSACTIONAL_BIT);
     builder.append(1_700_000_000_000, None, Some(b"value"), &[]);
     builder.build()
 }
 
-async fn append(
+pub(super) async fn append(
     partition: &Arc<Partition>,
     batch: RecordBatch,
     requested: Option<VerificationGuard>,
@@ -36,12 +36,12 @@ async fn append(
 }
 
 /// Appends a transactional batch as if the coordinator had verified it. Returns its offset.
-async fn write(partition: &Arc<Partition>, producer: i64, epoch: i16, sequence: i32) -> i64 {
+pub(super) async fn write(partition: &Arc<Partition>, producer: i64, epoch: i16, sequence: i32) -> i64 {
     let requested = partition.start_verification(producer, epoch);
     append(partition, in_transaction(producer, epoch, sequence), requested).await.unwrap().base_offset
 }
 
-async fn end(
+pub(super) async fn end(
     partition: &Arc<Partition>,
     (id, epoch): (i64, i16),
     commits: bool,

@@ -24,6 +24,7 @@ impl HasErrorCode for ReplicationError {
             Self::OutOfOrderSequence { .. } => ErrorCode::OutOfOrderSequenceNumber,
             Self::DuplicateSequence { .. } => ErrorCode::DuplicateSequenceNumber,
             Self::ProducerFenced { .. } => ErrorCode::InvalidProducerEpoch,
+            Self::SequenceReused { .. } => ErrorCode::UnknownProducerId,
             Self::NotInTransaction { .. } => ErrorCode::InvalidTxnState,
             Self::CoordinatorFenced { .. } => ErrorCode::TransactionCoordinatorFenced,
             Self::Storage(_) | Self::DiskFull { .. } | Self::Bucket(_) => ErrorCode::KafkaStorageError,

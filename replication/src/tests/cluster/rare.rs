@@ -274,7 +274,15 @@ fn rare_seeds_with_a_bucket() {
 #[test]
 #[ignore = ".ci/run long"]
 fn bugs_on_rare_paths_are_found() {
-    find_bugs([(Bug::PartialImage, 0), (Bug::SnapshotsIgnored, 3), (Bug::UncommittedCovered, 30)], history);
+    find_bugs(
+        [
+            (Bug::RetryOfEndedTransaction, 0),
+            (Bug::PartialImage, 0),
+            (Bug::SnapshotsIgnored, 3),
+            (Bug::UncommittedCovered, 30),
+        ],
+        history,
+    );
 }
 
 #[test]

@@ -78,6 +78,10 @@ struct Producer {
     topic: usize,
     is_transactional: bool,
     sequence: i32,
+    /// How many records it has made. Unlike `sequence`, this never goes back.
+    records: i32,
+    /// The sequence number and the record count of its last batch, if the transaction of that was aborted.
+    aborted_batch: Option<(i32, u64)>,
 }
 
 impl Workload {
@@ -147,7 +151,9 @@ impl Workload {
             let longest_pause_ms = if chance.one_in(10) { 3000 } else { 50 };
             sleep_ms(10 + chance.below(longest_pause_ms)).await;
             let Some(id) = self.new_producer_id(&mut chance).await else { continue };
-            let mut producer = Producer { id, topic, is_transactional: !chance.one_in(3), sequence: 0 };
+            let is_transactional = !chance.one_in(3);
+            let mut producer =
+                Producer { id, topic, is_transactional, sequence: 0, records: 0, aborted_batch: None };
             for _ in 0..=chance.below(4) {
                 if let Err(error) = self.transact(&mut producer, &mut chance).await {
                     assert!(self.has_seen_a_loss(id), "{error}");
@@ -155,8 +161,21 @@ impl Workload {
                     break;
                 }
             }
+            self.reuse_aborted_sequence(&mut producer, &mut chance).await;
             lock(&self.model).active.remove(&id);
         }
+    }
+
+    /// Does as librdkafka after it has aborted a transaction without the response to its last batch: the next transaction
+    /// gets the sequence numbers of that batch. It must fail, because its batch cannot be stored.
+    async fn reuse_aborted_sequence(&self, producer: &mut Producer, chance: &mut SeededRng) {
+        let Some((sequence, count)) = producer.aborted_batch else { return };
+        producer.sequence = sequence;
+
+        let batch = producer.batch_of(count, self.first_deleted_key(), chance);
+        let sent = self.send(producer, VecDeque::from([batch])).await;
+        assert!(sent.is_err() || self.has_seen_a_loss(producer.id), "a reused sequence number got {sent:?}");
+        self.end_transaction(producer.topic, producer.id, false).await;
     }
 
     /// Writes a few bursts of batches, in one transaction if the producer is transactional.
@@ -167,10 +186,14 @@ impl Workload {
     ) -> Result<(), ReplicationError> {
         let losses = lock(&self.model).losses;
         let mut written = Vec::new();
+        let mut last_batch = None;
+        producer.aborted_batch = None;
         for _ in 0..=chance.below(2) {
-            let burst = (0..=chance.below(5))
-                .map(|_| producer.next_batch(self.first_deleted_key(), chance))
+            let burst: VecDeque<_> = (0..=chance.below(5))
+                .map(|_| producer.batch_of(1 + chance.below(3), self.first_deleted_key(), chance))
                 .collect();
+            last_batch =
+                burst.back().map(|(batch, records)| (batch.header().base_sequence, records.len() as u64));
             written.extend(self.send(producer, burst).await?);
             sleep_ms(chance.below(300)).await;
         }
@@ -181,6 +204,9 @@ impl Workload {
                 sleep_ms(chance.below(10_000)).await;
             }
             self.end_transaction(producer.topic, producer.id, commits).await;
+        }
+        if !commits {
+            producer.aborted_batch = last_batch;
         }
         let mut model = lock(&self.model);
         if model.is_lossless_since(losses) {
@@ -230,6 +256,7 @@ impl Workload {
                     }
                     Ok(Ok(Err(
                         error @ (ReplicationError::OutOfOrderSequence { .. }
+                        | ReplicationError::SequenceReused { .. }
                         | ReplicationError::ProducerFenced { .. }
                         | ReplicationError::NotInTransaction { .. }),
                     ))) => return Err(error),
@@ -315,23 +342,29 @@ impl Workload {
 }
 
 impl Producer {
-    fn next_batch(&mut self, first_deleted_key: u8, chance: &mut SeededRng) -> (RecordBatch, Vec<Record>) {
+    fn batch_of(
+        &mut self,
+        count: u64,
+        first_deleted_key: u8,
+        chance: &mut SeededRng,
+    ) -> (RecordBatch, Vec<Record>) {
         let attributes = if self.is_transactional { TRANSACTIONAL_BIT } else { 0 };
         let mut batch = BatchBuilder::default().producer(self.id, 0, self.sequence).attributes(attributes);
         let mut records = Vec::new();
         // Transactions soon overwrite each other, so that compaction can remove their markers.
         let keys = if self.is_transactional { 6 } else { KEPT_KEYS.into() };
-        for _ in 0..=chance.below(3) {
+        for _ in 0..count {
             let key = if chance.one_in(15) {
                 first_deleted_key + chance.below(4) as u8
             } else {
                 chance.below(keys) as u8
             };
             let value =
-                (key < KEPT_KEYS || chance.one_in(2)).then(|| format!("{}:{}", self.id, self.sequence));
+                (key < KEPT_KEYS || chance.one_in(2)).then(|| format!("{}:{}", self.id, self.records));
             batch.append(0, Some(&[key]), value.as_ref().map(String::as_bytes), &[]);
             records.push(Record { key, value });
             self.sequence += 1;
+            self.records += 1;
         }
         (batch.build(), records)
     }
