@@ -326,6 +326,7 @@ async fn serve(
         }
         Err(error) => return Err(error),
     };
+    guards::close_directories_to_others(&config);
     node.wait_for_clocks().await;
     clock.correct(node.median_time(), node.is_clock_confirmed());
 

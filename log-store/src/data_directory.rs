@@ -14,6 +14,7 @@
 //!   <data>/rejoining   exists while a node that lost records or votes waits for new replicas
 //!   <data>/taken-over  exists while the node rejects writes, because a restored cluster has replaced its own
 //!   <data>/scrub-progress   how far the periodic check of closed segments has come
+//!   <data>/last-admin-password   a hash by which the node notices that `admin.password` has changed
 //!   <data>/unclaimed/  directories that no durable record refers to, see `unclaimed`
 //! ```
 //! The first start writes `meta.toml` last, so a directory without it holds no acknowledged data. An interrupted first
@@ -65,6 +66,8 @@ pub const TAKEN_OVER: &str = "taken-over";
 pub const ISSUER_KEYS: &str = "issuer-keys";
 /// A cache of how far the periodic check of closed segments has come.
 pub const SCRUB_PROGRESS: &str = "scrub-progress";
+/// A hash of the setting `admin.password` at the node's last start.
+pub const LAST_ADMIN_PASSWORD: &str = "last-admin-password";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
 

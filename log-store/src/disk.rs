@@ -30,12 +30,12 @@ pub mod overlay;
 use std::{
     ffi::OsString,
     fmt::Debug,
-    fs::{self, File, OpenOptions},
+    fs::{self, DirBuilder, File, OpenOptions},
     io::{self, IoSlice},
     ops::Range,
     os::{
         fd::{AsFd, BorrowedFd},
-        unix::fs::{FileExt, MetadataExt},
+        unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -292,6 +292,20 @@ fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8], durability: Durabi
     disk.rename(&temporary, path)
 }
 
+/// The modes of new files and directories, before the umask. They hold records and secrets, so others get no access.
+const FILE_MODE: u32 = 0o660;
+pub const DIRECTORY_MODE: u32 = 0o770;
+
+/// Takes the access of others away from a directory that somebody else, or an earlier release, has created.
+pub fn close_to_others(dir: &Path) -> io::Result<()> {
+    const OTHERS: u32 = 0o007;
+    let mode = fs::metadata(dir)?.mode();
+    if mode & OTHERS == 0 {
+        return Ok(());
+    }
+    fs::set_permissions(dir, fs::Permissions::from_mode(mode & !OTHERS))
+}
+
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
@@ -299,7 +313,7 @@ pub struct RealDisk;
 impl Disk for RealDisk {
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
-        options.read(true);
+        options.read(true).mode(FILE_MODE);
         match access {
             Access::Read => {}
             Access::Existing => {
@@ -336,7 +350,7 @@ impl Disk for RealDisk {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        match fs::create_dir(path) {
+        match DirBuilder::new().mode(DIRECTORY_MODE).create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
             other => other,
         }
@@ -385,7 +399,13 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(FILE_MODE)
+            .open(path)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(Arc::new(RealFile { file, is_locked: true }))
     }

@@ -2,7 +2,7 @@
 
 mod every_command;
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
 use super::{PASSWORD, fails, run, run_ok};
 use crate::support::{
@@ -86,6 +86,47 @@ fn a_restart_applies_a_new_password_but_never_undoes_a_clients() {
     let broker = start("second-canary");
     assert!(accepts(&broker, PASSWORD) && !accepts(&broker, "second-canary"));
     broker.wait_for_log("admin.password is ignored");
+}
+
+#[test]
+fn a_deleted_user_returns_neither_by_a_restart_nor_through_its_acls() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let data = folder.path().join("data");
+    let file = folder.path().join("password");
+    fs::write(&file, "canary").expect("writing");
+    let arguments = ["--secure", SMALL_WAL, "--admin-password-file", file.to_str().expect("UTF-8")];
+    let broker = Broker::on(&data, &arguments);
+    let ann = format!("-X user=ann -X password={PASSWORD}");
+    for line in [
+        "user create ann",
+        "user create bob",
+        "acl create bob read topic:secret",
+        "acl create ann all cluster",
+    ] {
+        run_ok(&broker.bootstrap, &format!("{line} {}", as_admin("canary")));
+    }
+
+    run_ok(&broker.bootstrap, &format!("user delete admin bob --yes {ann}"));
+    assert!(!run_ok(&broker.bootstrap, &format!("acl list {ann}")).contains("bob"));
+    drop(broker);
+    assert!(!accepts(&Broker::on(&data, &arguments), "canary"));
+
+    let is_closed = |path: &Path| fs::metadata(path).expect("a file").permissions().mode() & 0o007 == 0;
+    let entries = fs::read_dir(&data).expect("the directory").map(|entry| entry.expect("an entry").path());
+    assert_eq!(
+        Vec::from_iter(entries.chain([data.clone()]).filter(|path| !is_closed(path))),
+        [] as [&Path; 0]
+    );
+}
+
+#[test]
+fn an_open_peer_port_is_no_way_around_the_passwords() {
+    let data = tempfile::tempdir().expect("a directory");
+    let check = |more: &str| check_config(data.path(), &format!("--secure --node-id 1 --peer-listen {more}"));
+    let open = "0.0.0.0:9093 --peer-advertise node1:9093 --seeds node1:9093";
+    assert!(check(open).stderr.contains("anybody who reaches peer.listen"));
+    assert!(check(&format!("{open} --set=peer.ssl.required=false")).success);
+    assert!(check("127.0.0.1:9093 --seeds 127.0.0.1:9093").success);
 }
 
 #[test]

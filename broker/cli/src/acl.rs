@@ -10,6 +10,7 @@ use alluvium_client::{
     connection::succeeded,
     failure::{Exit, Failure},
 };
+use alluvium_protocol::ErrorCode;
 use alluvium_protocol::messages::{
     create_acls::{AclCreation, CreateAclsRequest},
     delete_acls::DeleteAclsRequest,
@@ -282,6 +283,27 @@ pub(crate) fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
         operation: acl.operation,
         permission_type: acl.permission_type,
     }
+}
+
+/// The ACLs, or none on a broker that has no authorizer.
+pub(crate) async fn all_if_enabled(client: &Client) -> Result<Acls, Failure> {
+    match all(client).await {
+        Err(failure) if failure.error_code() == Some(ErrorCode::SecurityDisabled) => Ok(Acls::default()),
+        acls => acls,
+    }
+}
+
+pub(crate) async fn delete(client: &Client, acls: &[&Acl]) -> Result<(), Failure> {
+    if acls.is_empty() {
+        return Ok(());
+    }
+
+    let filters = acls.iter().copied().map(exact_filter).collect();
+    let results = client.request_admin(&DeleteAclsRequest { filters }).await?.filter_results;
+    for (acl, result) in acls.iter().zip(results) {
+        succeeded(result.error_code, &acl.to_string(), result.error_message.as_deref())?;
+    }
+    Ok(())
 }
 
 async fn all(client: &Client) -> Result<Acls, Failure> {

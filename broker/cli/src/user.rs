@@ -38,7 +38,11 @@ use super::{
     http::UrlArgs,
     output::{Column, Report},
 };
-use crate::{acl::lockout, error::CommandError, notice::warn};
+use crate::{
+    acl::{self, lockout},
+    error::CommandError,
+    notice::{note, warn},
+};
 
 const MAX_PASSWORD_BYTES: u64 = 16 << 10;
 
@@ -56,7 +60,7 @@ pub(super) enum UserCommand {
     },
     /// List the users
     List,
-    /// Delete users, close their connections and suspend their routes; their ACLs are kept
+    /// Delete users and their allow ACLs, close their connections and suspend their routes
     Delete {
         /// User names
         #[arg(required = true, value_name = "USER")]
@@ -144,9 +148,20 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
                 warn(line);
             }
 
+            // A new user of the same name would inherit them.
+            let acls = acl::all_if_enabled(&client).await?;
+            let acls_of = |user: &str| acls.iter().filter(|acl| acl.allows_user(user)).collect::<Vec<_>>();
+            for acl in to_delete.iter().flat_map(|user| acls_of(user)) {
+                note(format!("this also deletes the ACL '{acl}'"));
+            }
+
             let should_apply = consent.confirm_deletion(to_delete.clone(), "user").await?;
             for known in to_delete.iter().filter_map(|user| find(user)) {
-                match if should_apply { delete(&client, known).await } else { Ok(()) } {
+                let deletion = async {
+                    acl::delete(&client, &acls_of(&known.user)).await?;
+                    delete(&client, known).await
+                };
+                match if should_apply { deletion.await } else { Ok(()) } {
                     Ok(()) => report.row(json!({"user": *known.user, "result": consent.result()})),
                     Err(failure) => report.fail(failure),
                 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use log_store::config::{TOPIC_SETTINGS, closest};
 
-use super::{CLIENT_SETTINGS, SETTINGS, Sources, names::setting_names};
+use super::{CLIENT_SETTINGS, ConfigError, SETTINGS, Sources, names::setting_names};
 
 /// The environment variable for a setting: `log.retention.ms` is `ALLUVIUM_LOG_RETENTION_MS`.
 pub fn environment_name(setting: &str) -> String {
@@ -23,6 +23,19 @@ pub struct UnknownVariable {
     pub suggestion: Option<String>,
 }
 
+impl UnknownVariable {
+    /// The error for a misspelt setting of the broker, which may be one that keeps records or restricts access.
+    pub(super) fn as_error(&self) -> Option<ConfigError> {
+        let meant = self.suggestion.as_ref()?;
+        let is_setting = setting_names().any(|setting| environment_name(setting) == *meant);
+        // Kubernetes adds such variables for each service whose name begins with `alluvium-`.
+        let is_service_link = self.name.contains("_PORT") || self.name.contains("_SERVICE_");
+
+        let message = format!("environment variable {} matches no setting; did you mean {meant}?", self.name);
+        (is_setting && !is_service_link).then_some(ConfigError::Contradiction(message))
+    }
+}
+
 impl fmt::Display for UnknownVariable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "environment variable {} matches no setting and is ignored", self.name)?;
@@ -37,13 +50,12 @@ impl fmt::Display for UnknownVariable {
 pub fn unknown_variables(sources: &Sources) -> Vec<UnknownVariable> {
     // Ignore the variables that Docker and Kubernetes inject for a container or service named alluvium, and those used
     // by this project's tests.
-    const OTHERS: [&str; 11] = [
+    const OTHERS: [&str; 10] = [
         "PORT",
         "SERVICE_",
         "ENV_",
         "NAME",
         "REQUIRE_CLIENTS",
-        "PEER",
         "SEED",
         "CASES",
         "CRASH_",
@@ -52,7 +64,7 @@ pub fn unknown_variables(sources: &Sources) -> Vec<UnknownVariable> {
     ];
     let is_unrelated = |name: &str| {
         let rest = name.trim_start_matches("ALLUVIUM_");
-        OTHERS.iter().any(|prefix| rest.starts_with(prefix))
+        rest == "PEER" || OTHERS.iter().any(|prefix| rest.starts_with(prefix))
     };
     let clients = CLIENT_SETTINGS.iter().flat_map(|setting| [Some(setting.variable), setting.variable_alias]);
     let known: Vec<String> = setting_names()

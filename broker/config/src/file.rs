@@ -134,7 +134,13 @@ fn unescape(text: &str) -> String {
 /// A setting that Kafka enforces but this server cannot: (name, predicate that matches unsupported values, error
 /// message).
 type Enforced = (&'static str, fn(&str) -> bool, &'static str);
-const ENFORCED: [Enforced; 4] = [
+const ENFORCED: [Enforced; 6] = [
+    (
+        "log.cleaner.enable",
+        |is_enabled| is_enabled.eq_ignore_ascii_case("false"),
+        "compaction cannot be turned off, and would remove records: give those topics cleanup.policy=delete instead",
+    ),
+    ("ssl.cipher.suites", is_set, "cipher suites cannot be chosen: clients could use others than these"),
     (
         "process.roles",
         |roles| !roles.split(',').any(|role| role.trim() == "broker"),
@@ -160,6 +166,12 @@ const AUTHENTICATION_CLASSES: [&str; 4] = [
     "jwt.validator.class",
     "ssl.engine.factory.class",
 ];
+
+/// Whether `name` is `setting`, for the broker or for one listener.
+fn is_setting(name: &str, setting: &str) -> bool {
+    let of_listener = name.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
+    of_listener.map_or(name, |(_, own)| own) == setting
+}
 
 fn is_set(value: &str) -> bool {
     !value.is_empty()
@@ -206,7 +218,8 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
             );
             contents.errors_if_secured.push(ConfigError::Invalid { origin: origin(), name, value, reason });
         }
-        let rejection = ENFORCED.iter().find(|(enforced, asks, _)| *enforced == name && asks(&value));
+        let rejection =
+            ENFORCED.iter().find(|(enforced, asks, _)| is_setting(&name, enforced) && asks(&value));
         if let Some((_, _, reason)) = rejection {
             let reason = (*reason).to_owned();
             contents.errors.push(ConfigError::Invalid { origin: origin(), name, value, reason });

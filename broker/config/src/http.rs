@@ -1,7 +1,5 @@
 //! Where HTTP is served if `http.listen` is not set.
 
-use alluvium_security::tls::ClientCertificates;
-
 use super::Config;
 
 const PORT: &str = ":8082";
@@ -16,8 +14,7 @@ impl Config {
     /// on a secured broker, or take the port of another protocol.
     pub(super) fn http_beside_listener(&self) -> Option<String> {
         let listener = self.listeners.get(self.listener_for("http.listener.name"))?;
-        let authenticates = listener.security.sasl.is_some()
-            || listener.security.tls.as_ref().is_some_and(|tls| tls.clients == ClientCertificates::Required);
+        let authenticates = listener.security.authenticates();
         let is_taken = ["amqp.listen", "mqtt.listen", "schema.registry.listen"]
             .iter()
             .any(|name| self.values[name].0.ends_with(PORT));

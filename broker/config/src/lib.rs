@@ -374,6 +374,11 @@ impl Config {
         }
         for (contradiction, reason) in [
             (
+                errors.is_empty() && config.has_unintended_open_peer_port(),
+                "clients must authenticate, but anybody who reaches peer.listen could join as a node and read everything: \
+                 require TLS there with --certs DIR or peer.ssl.*, or set peer.ssl.required=false if the network protects it",
+            ),
+            (
                 config.group_min_session_timeout > config.group_max_session_timeout,
                 "group.min.session.timeout.ms is above group.max.session.timeout.ms",
             ),

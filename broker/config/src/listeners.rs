@@ -138,7 +138,7 @@ impl Listener {
     }
 
     pub(super) fn is_loopback(&self) -> bool {
-        self.host == "localhost" || self.host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+        is_loopback(&self.host)
     }
 
     pub(super) fn bound_host(&self) -> &str {
@@ -147,4 +147,9 @@ impl Listener {
         let every = || if log_store::sys::has_ipv6() { "::" } else { "0.0.0.0" };
         if self.host.is_empty() { every() } else { &self.host }
     }
+}
+
+pub(super) fn is_loopback(host: &str) -> bool {
+    host == "localhost"
+        || host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }

@@ -11,7 +11,7 @@ use alluvium_security::{
 use log_store::data_directory::META;
 use metadata::access::{Access, Scram};
 
-use super::{ADMIN, Config, Listener};
+use super::{ADMIN, Config, Listener, security::ListenerSecurity};
 
 /// Who can connect to at least one listener.
 #[derive(Default)]
@@ -150,6 +150,17 @@ impl Config {
     /// Whether a listener takes directory groups from tokens.
     pub fn reads_token_groups(&self) -> bool {
         self.token_settings().any(|oauth| oauth.groups_claim.is_some())
+    }
+
+    /// Whether the peer port is a way around the restrictions on clients, without the operator having said so.
+    pub(super) fn has_unintended_open_peer_port(&self) -> bool {
+        let Some(peers) = &self.peers else { return false };
+        // A listener without TLS shows that the operator trusts the network with the records.
+        let is_closed = |security: &ListenerSecurity| security.authenticates() && security.tls.is_some();
+        let restricts_clients = self.security.authorizer.is_some()
+            || self.listeners.iter().all(|listener| is_closed(&listener.security));
+        let is_open = self.security.peer_tls.is_none() && self.security.is_peer_tls_required;
+        restricts_clients && is_open && !peers.is_loopback()
     }
 
     /// What a secured broker leaves unprotected, with the remedy.

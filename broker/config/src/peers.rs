@@ -1,6 +1,6 @@
 //! The `peer.*` and `cluster.id` settings.
 
-use super::{ConfigError, Values, error::invalid};
+use super::{ConfigError, Values, error::invalid, listeners::is_loopback};
 
 /// Addresses for communication between the nodes of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,6 +11,12 @@ pub struct Peers {
     pub advertise: String,
     /// The addresses of the metadata quorum's initial voters.
     pub seeds: Vec<String>,
+}
+
+impl Peers {
+    pub(super) fn is_loopback(&self) -> bool {
+        self.listen.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host))
+    }
 }
 
 pub fn check_cluster_id(id: &str) -> Result<(), &'static str> {

@@ -15,7 +15,7 @@ use alluvium_security::{
 };
 use rustls::version::{TLS12, TLS13};
 
-use super::{ConfigError, Origin, Values, error::invalid, find};
+use super::{ADMIN, ConfigError, Origin, Values, error::invalid, find};
 
 /// Per-listener overrides, keyed by listener name.
 pub(super) type ListenerOverrides = BTreeMap<String, Values>;
@@ -175,6 +175,7 @@ impl<'a> Checked<'a> {
             groups_claim: optional("sasl.oauthbearer.groups.claim.name"),
             sign_on,
             user_claim: self.text("sasl.oauthbearer.sub.claim.name").to_owned(),
+            reserved_user: self.flag("secure").then_some(ADMIN),
             skew_seconds: self.number("sasl.oauthbearer.clock.skew.seconds"),
         })
     }
@@ -225,6 +226,12 @@ impl ListenerSecurity {
     /// Whether the listener is PLAINTEXT.
     pub fn is_open(&self) -> bool {
         self.tls.is_none() && self.sasl.is_none()
+    }
+
+    /// Whether every client must prove who it is.
+    pub(super) fn authenticates(&self) -> bool {
+        self.sasl.is_some()
+            || self.tls.as_ref().is_some_and(|tls| tls.clients == ClientCertificates::Required)
     }
 
     pub(super) fn new(

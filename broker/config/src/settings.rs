@@ -216,9 +216,9 @@ pub const SETTINGS: &[Setting] = &[
         "admin.password",
         Kind::Text,
         "",
-        "With secure, the password of the user admin. A new value applies at the next start, unless `alluvium user create \
-         --replace` has set the password. If empty, a new cluster generates one, and one node shows it once. The value is \
-         never displayed.",
+        "With secure, the password of the user admin. It is stored when a node starts with another value than last time, \
+         unless `alluvium user create --replace` has set the password. If empty, a new cluster generates one, and one node \
+         shows it once. The value is never displayed.",
     ),
     setting(
         "admin.password.file",
@@ -425,15 +425,15 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Bool,
         "",
         "Whether peers must use TLS. Set it to false while migrating a running cluster to TLS, so that nodes with a \
-         certificate can still communicate with nodes without one. If unset, it is true on a node that has a \
-         certificate.",
+         certificate can still communicate with nodes without one. If unset, a node that has a certificate \
+         requires TLS. A node that restricts its clients and has none starts only with false, or with peer.listen on loopback.",
     ),
     setting(
         "peer.listen",
         Kind::Text,
         "",
-        "The HOST:PORT to listen on for other nodes. If empty, the node runs standalone. Anyone who can connect to \
-         this port can modify the cluster, so keep it on a private network.",
+        "The HOST:PORT to listen on for other nodes. If empty, the node runs standalone. Without TLS, anyone who can \
+         connect to this port can modify the cluster.",
     ),
     setting(
         "peer.advertise",

@@ -193,7 +193,12 @@ impl Config {
             errors.extend(put(values, name, &value, origin).err());
         }
         errors.extend(fallbacks::apply(sources, &mut values, &mut warnings));
-        warnings.extend(unknown_variables(sources).iter().map(ToString::to_string));
+        for variable in unknown_variables(sources) {
+            match variable.as_error() {
+                Some(error) => errors.push(error),
+                None => warnings.push(variable.to_string()),
+            }
+        }
         if values[super::bucket::URL].0.is_empty() {
             errors.extend(errors_without_bucket);
         }

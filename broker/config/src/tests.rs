@@ -422,22 +422,25 @@ fn all_errors_in_a_file_are_reported_together() {
 }
 
 #[test]
-fn unknown_variables_get_a_suggestion() {
-    let warnings = |pairs: &[(&str, &str)]| {
+fn a_misspelt_variable_is_rejected_and_another_unknown_one_is_reported() {
+    let load = |pairs: &[(&str, &str)]| {
         let known_variables = vec!["ALLUVIUM_PARTITIONS".to_owned()];
-        let sources = Sources { environment: environment(pairs), known_variables, ..Sources::default() };
-        Config::load(&sources).unwrap().warnings
+        Config::load(&Sources { environment: environment(pairs), known_variables, ..Sources::default() })
     };
+    let warnings = |pairs: &[(&str, &str)]| load(pairs).unwrap().warnings;
     for (given, meant) in [
         ("ALLUVIUM_LOG_RETENTION_MSEC", "; did you mean ALLUVIUM_LOG_RETENTION_MS?"),
         ("ALLUVIUM_RETENTION_MS", "; did you mean ALLUVIUM_LOG_RETENTION_MS?"),
         ("ALLUVIUM_SEGMENT_MS", "; did you mean ALLUVIUM_LOG_ROLL_MS?"),
         ("ALLUVIUM_NUM_PARTITION", "; did you mean ALLUVIUM_NUM_PARTITIONS?"),
-        ("ALLUVIUM_QUITE_SOMETHING_ELSE", ""),
     ] {
-        let expected = format!("environment variable {given} matches no setting and is ignored{meant}");
-        assert_eq!(warnings(&[(given, "1")]), [expected]);
+        let error = load(&[(given, "1")]).err().unwrap().to_string();
+        assert_eq!(error, format!("environment variable {given} matches no setting{meant}"));
     }
+    assert_eq!(
+        warnings(&[("ALLUVIUM_QUITE_SOMETHING_ELSE", "1")]),
+        ["environment variable ALLUVIUM_QUITE_SOMETHING_ELSE matches no setting and is ignored"]
+    );
     let kubernetes = ["ALLUVIUM_PORT", "ALLUVIUM_PORT_9092_TCP_ADDR", "ALLUVIUM_SERVICE_HOST"];
     for name in kubernetes.into_iter().chain(["ALLUVIUM_PARTITIONS", "ALLUVIUM_BROKERS", "ALLUVIUM_NODE_ID"])
     {

@@ -139,7 +139,7 @@ async fn change_password(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Delete a user's password; its ACLs and quotas stay
+/// Delete a user's password and allow ACLs; its deny ACLs and quotas stay
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/users/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_user(user: User, Path(name): Path<String>) -> Result<StatusCode, HttpError> {
     check_text("the user name", &name)?;

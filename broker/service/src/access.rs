@@ -6,7 +6,7 @@ pub mod authorization;
 pub(crate) mod byte_rate;
 pub(crate) mod caps;
 pub mod connections;
-pub(crate) mod directory_groups;
+mod directory_groups;
 pub mod idle;
 pub mod keys;
 pub mod listener;
@@ -68,9 +68,8 @@ impl<'a> AccessCheck<'a> {
         if let Some(authorizer) = &broker.config.security.authorizer
             && !context.is_broker_request
         {
-            let image = broker.node.metadata();
-            check.rules = Some((authorizer, Arc::clone(&image.access)));
-            check.groups = directory_groups::in_effect(&image, &context.groups);
+            check.rules = Some((authorizer, Arc::clone(&broker.node.metadata().access)));
+            check.groups = &context.groups;
         }
         check
     }

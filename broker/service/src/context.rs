@@ -17,7 +17,7 @@ use self::allowed_writes::AllowedWrites;
 #[derive(Clone, Debug)]
 pub struct Context {
     pub principal: Principal,
-    /// The groups of the client's token. `directory_groups::in_effect` says whether they apply.
+    /// The groups of the client's token.
     pub groups: DirectoryGroups,
     /// For a Kafka connection with SASL. Each authentication replaces it.
     pub allowed_writes: Option<Arc<AllowedWrites>>,

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use alluvium_config::{Config, Listener, Origin, Security};
+use alluvium_config::{Config, ConfigError, Listener, Origin, Security};
 use alluvium_security::{
     sasl::Sasl,
     tls::{Tls, TlsSettings},
@@ -12,6 +12,7 @@ use alluvium_service::{
     metrics::Metrics,
     startup::peer_encryption,
 };
+use log_store::{data_directory::META, disk::close_to_others};
 use replication::PeerEncryption;
 use tokio::net::TcpSocket;
 
@@ -57,6 +58,30 @@ impl PortSecurity {
             peers: tls("peers", peer_tls)?.map(|tls| peer_encryption(tls, *is_peer_tls_required)),
             admin: tls("admin", admin_tls)?,
         })
+    }
+}
+
+/// Fails if the data directory is empty although `log.dir.allow.empty` is false.
+pub(super) fn check_data_exists(config: &Config) -> Result<(), ConfigError> {
+    let allows_empty = config.values["log.dir.allow.empty"].0.eq_ignore_ascii_case("true");
+    if allows_empty || config.data_dir.join(META).exists() {
+        return Ok(());
+    }
+
+    Err(ConfigError::Contradiction(format!(
+        "{} has no data, and log.dir.allow.empty is false: mount its volume, or for a new or replaced disk start once \
+         with --set log.dir.allow.empty=true",
+        config.data_dir.display()
+    )))
+}
+
+/// ACLs do not apply to the files, which hold records and secrets.
+pub(super) fn close_directories_to_others(config: &Config) {
+    for dir in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
+        // The root of a mounted volume often belongs to another user. New files are closed to others anyway.
+        if let Err(error) = close_to_others(dir) {
+            tracing::info!(%error, "other users of this machine can list {0}: run chmod o= {0}", dir.display());
+        }
     }
 }
 

@@ -241,7 +241,7 @@ fn unknown_files(disk: &dyn Disk, data: &Path, found: &Found) -> Result<Vec<Path
 
 /// Whether `name` is a data directory entry that Alluvium creates, other than a partition directory.
 fn is_ours(name: &str) -> bool {
-    const NAMES: [&str; 17] = [
+    const NAMES: [&str; 18] = [
         META,
         LOCK,
         CHECKPOINT,
@@ -254,6 +254,7 @@ fn is_ours(name: &str) -> bool {
         SUPERSEDED,
         TAKEN_OVER,
         crate::data_directory::ISSUER_KEYS,
+        crate::data_directory::LAST_ADMIN_PASSWORD,
         crate::data_directory::SCRUB_PROGRESS,
         UNCLAIMED,
         DAMAGED,

@@ -73,6 +73,9 @@ pub const WRITE_CACHING: &str = "write.caching.version";
 /// Makes the directory groups in tokens apply. An older version would ignore a group's deny ACL.
 pub const ACL_GROUPS: &str = "acl.groups.version";
 
+/// The features whose first use raises their level even while levels are held. Without it, access would not be checked.
+pub const NEVER_HELD: [&str; 2] = [ACL_GROUPS, ROUTES];
+
 /// Enables the group setting [`PAUSED`], and the record of a group's withheld partitions.
 pub const PAUSES: &str = "pause.version";
 /// The group setting that lists a group's pauses. An older version would ignore it.
@@ -167,7 +170,7 @@ pub const FEATURES: &[Feature] = &[
     Feature {
         name: ACL_GROUPS,
         newest: 1,
-        meaning: "1: ACLs for the groups in tokens; set once a node has the claim's name",
+        meaning: "1: ACLs for the groups in tokens; set once a node has the claim's name, or the setting secure",
     },
 ];
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::Controller;
 use crate::metadata::{
     MetadataError, MetadataImage, MetadataRecord,
-    features::{Cause, FeatureChange, FeatureLevels, Levels, known},
+    features::{Cause, FeatureChange, FeatureLevels, Levels, NEVER_HELD, known},
 };
 
 impl Controller {
@@ -79,7 +79,8 @@ impl Controller {
         let mut after = (*image.features).clone();
         for change in changes {
             let FeatureChange { name, level, .. } = change;
-            if cause == Cause::FirstUse && image.holds_feature_levels() && *level > after.level(name) {
+            let is_held = image.holds_feature_levels() && !NEVER_HELD.contains(&name.as_str());
+            if cause == Cause::FirstUse && is_held && *level > after.level(name) {
                 return Err(MetadataError::Feature(format!(
                     "this needs level {level} of feature '{name}', and the levels are held (feature.levels.hold): an \
                      operator can raise it with 'alluvium cluster features {name}={level}'"

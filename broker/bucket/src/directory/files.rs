@@ -7,6 +7,7 @@ use std::{
     fs::{self, File, Metadata, TryLockError},
     io::{self, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write},
     ops::Range,
+    os::unix::fs::DirBuilderExt,
     os::unix::fs::MetadataExt,
     path::Path,
     time::Duration,
@@ -41,7 +42,7 @@ pub(super) struct Files<'a> {
 
 pub(super) fn create_root(root: &Path) -> io::Result<()> {
     let missing = root.ancestors().take_while(|it| !it.exists()).count();
-    fs::create_dir_all(root)?;
+    fs::DirBuilder::new().recursive(true).mode(log_store::disk::DIRECTORY_MODE).create(root)?;
     root.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
 }
 

@@ -32,7 +32,7 @@ function userActions({ name }, hasAcls) {
       return "The password was changed.";
     });
   const question = `Delete user ${label(name)}?`;
-  const consequence = "Its connections are closed. Its ACLs and quotas stay, and apply to a new user of the same name.";
+  const consequence = "Its connections are closed, and its allow ACLs are deleted. Its deny ACLs and quotas stay.";
   const remove = () =>
     whenLoaded(question, routesOfUser(name), (routes) =>
       confirmByName(question, name, [consequence, routes], "Delete user", async () => {

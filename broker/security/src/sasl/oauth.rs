@@ -47,6 +47,8 @@ pub struct OauthSettings {
     pub issuer: Option<String>,
     /// The JWT claim that holds the user name (`sasl.oauthbearer.sub.claim.name`).
     pub user_claim: String,
+    /// A user that no token may name, because the broker made it a super user and the issuer does not know that.
+    pub reserved_user: Option<&'static str>,
     /// The tolerated clock skew (`sasl.oauthbearer.clock.skew.seconds`).
     pub skew_seconds: u64,
     /// The claim that holds the directory groups (`sasl.oauthbearer.groups.claim.name`).
@@ -229,6 +231,11 @@ impl Issuer {
         self.check_claims(&claims, jsonwebtoken::get_current_timestamp() as f64)?;
         let user = claims[claim].as_str().filter(|user| !user.trim().is_empty());
         let user = user.ok_or_else(|| format!("the token has no claim '{claim}'"))?;
+        if self.settings.reserved_user == Some(user) {
+            return Err(format!(
+                "a token cannot name the user '{user}', which --secure reserves for its password"
+            ));
+        }
         if authzid.is_some_and(|other| other != user) {
             return Err(AUTHZID_MISMATCH.to_owned());
         }

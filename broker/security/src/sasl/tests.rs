@@ -30,6 +30,7 @@ proptest! {
             audiences: Vec::new(),
             issuer: None,
             user_claim: "sub".to_owned(),
+            reserved_user: None,
             skew_seconds: 0,
         };
         let settings = SaslSettings {

@@ -16,7 +16,7 @@ use replication::metadata::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{AccessCheck, directory_groups};
+use super::AccessCheck;
 use crate::{
     broker::Broker,
     context::{Context, account::Account},
@@ -32,8 +32,8 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    fn of(broker: &Broker, context: &Context) -> Self {
-        Self { account: storable(broker, Account::of(context)), host: context.peer.ip() }
+    fn of(context: &Context) -> Self {
+        Self { account: storable(Account::of(context)), host: context.peer.ip() }
     }
 
     /// For a client on whose behalf nothing is done later, so that only its user counts.
@@ -45,9 +45,10 @@ impl Login {
     }
 }
 
-fn storable(broker: &Broker, account: Account) -> Account {
+/// A schedule has only 6 KiB in the metadata.
+fn storable(account: Account) -> Account {
     let Account::Member(groups) = &account else { return account };
-    Account::with_groups(&directory_groups::to_store(broker, groups))
+    Account::with_groups(&groups.shortened())
 }
 
 /// Stored like a `Login`.
@@ -93,19 +94,18 @@ impl Author {
     /// `None` if ACLs do not apply to the client.
     pub(crate) fn of(broker: &Broker, context: &Context) -> Option<Self> {
         let is_checked = AccessCheck::new(broker, context).is_checked();
-        is_checked.then(|| Self::new(context.principal.name(), Login::of(broker, context)))
+        is_checked.then(|| Self::new(context.principal.name(), Login::of(context)))
     }
 
-    /// Call this before an AMQP or SQS definition is stored. It gets no author while a node runs an older version.
+    /// Call this before an AMQP or SQS definition is stored.
     pub(crate) async fn storable(
         broker: &Broker,
         author: Option<Self>,
     ) -> Result<Option<Self>, ServiceError> {
-        let Some(author) = author else { return Ok(None) };
-        match feature_levels::raise(broker, (ROUTES, 1)).await {
-            Err(error) if error.error == ErrorCode::UnsupportedVersion => Ok(None),
-            raised => raised.map(|()| Some(author)),
+        if author.is_some() {
+            feature_levels::raise(broker, (ROUTES, 1)).await?;
         }
+        Ok(author)
     }
 
     /// The form in a group's settings: `HOST ACCOUNT IS-EXEMPT NAME`.

@@ -1,4 +1,4 @@
-//! Decides whether the groups in tokens apply, and which are stored. They need a feature level, because an older node would ignore a group's deny ACL.
+//! The directory groups in tokens. They always apply on this node, but a node of 0.3.0 waits for their feature level.
 
 use std::{
     sync::{
@@ -9,8 +9,8 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
-use alluvium_security::groups::{DirectoryGroups, GROUP};
-use replication::metadata::{MetadataImage, access::acl::Permission, features::ACL_GROUPS};
+use alluvium_security::groups::GROUP;
+use replication::metadata::{access::acl::Permission, features::ACL_GROUPS};
 
 use crate::{broker::Broker, context::Context, feature_levels};
 
@@ -21,19 +21,10 @@ const FIRST_RETRY: Duration = Duration::from_millis(100);
 const MAX_RETRY: Duration = Duration::from_secs(5);
 
 pub(super) fn register(broker: &mut Broker) {
-    if broker.config.reads_token_groups() {
+    // Version 0.2.0 lacks this level, and would ignore `secure` after a rollback.
+    if broker.config.reads_token_groups() || broker.config.is_secure() {
         broker.add_task("level of directory groups", raise_level);
     }
-}
-
-/// `groups`, or none while the level is not raised.
-pub(crate) fn in_effect<'a>(image: &MetadataImage, groups: &'a DirectoryGroups) -> &'a DirectoryGroups {
-    if groups.is_empty() || image.features.level(ACL_GROUPS) > 0 { groups } else { DirectoryGroups::NONE }
-}
-
-/// The form in which a route, a schedule or a will keeps its author's groups. A schedule has only 6 KiB in the metadata.
-pub(crate) fn to_store(broker: &Broker, groups: &DirectoryGroups) -> DirectoryGroups {
-    in_effect(&broker.node.metadata(), groups).shortened()
 }
 
 /// Call this when a token has authenticated a client. A wrong name of the claim would otherwise go unnoticed.
@@ -68,15 +59,13 @@ async fn raise_level(broker: Weak<Broker>) {
     let mut pause = FIRST_RETRY;
     let mut last_reason = String::new();
     while let Some(broker) = broker.upgrade() {
-        if let Err(error) = feature_levels::raise(&broker, (ACL_GROUPS, 1)).await {
-            let is_lasting = error.error == ErrorCode::UnsupportedVersion || pause == MAX_RETRY;
-            if is_lasting && error.reason != last_reason {
-                tracing::warn!(
-                    "the groups in tokens are ignored until {ACL_GROUPS} is raised: {}",
-                    error.reason
-                );
-                last_reason = error.reason;
-            }
+        let Err(error) = feature_levels::raise(&broker, (ACL_GROUPS, 1)).await else { return };
+        if error.error == ErrorCode::UnsupportedVersion && error.reason != last_reason {
+            tracing::warn!(
+                "older nodes ignore the groups in tokens until {ACL_GROUPS} is raised: {}",
+                error.reason
+            );
+            last_reason = error.reason;
         }
 
         drop(broker);

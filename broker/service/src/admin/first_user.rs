@@ -1,13 +1,16 @@
 //! The user `admin`, whom the setting `secure` creates.
 //!
-//! Every node with that setting compares the stored password with its own, and asks the controller for a change. The
-//! controller decides, so that of several generated passwords exactly one is stored and shown.
+//! A node asks the controller to store its `admin.password` only if that has changed since the node's last start, or if the
+//! cluster has never had a user. An outdated file thus neither undoes a change of the password, nor brings a deleted user
+//! back. The controller decides, so that of several generated passwords exactly one is stored and shown.
 //!
 //! Two marks tell what `secure` has stored from what a client has, without a new metadata record:
 //!
 //! - The salt of such a password is `node-ID-RANDOM`. A node never replaces a password that a client has set, or a
 //!   restart would bring back one that was changed because it had leaked.
 //! - The upper half of such a user's ID is `CREATED_BY_SECURE`. It outlasts changes of the password.
+
+mod last_password;
 
 use std::{
     sync::{Arc, Weak},
@@ -22,6 +25,7 @@ use alluvium_security::{
 use replication::metadata::access::{Access, AccessChange, Credential, Scram, Secret};
 use serde::{Deserialize, Serialize};
 
+use self::last_password::LastPassword;
 use crate::{
     access::{
         CLUSTER,
@@ -72,8 +76,8 @@ pub(super) struct SetAdminPassword {
     salt: String,
     /// One for each of `Scram::VALUES`.
     salted_passwords: Vec<Vec<u8>>,
-    /// A generated password is only for a cluster without users.
-    is_generated: bool,
+    /// Whether the password is only for a cluster without users.
+    is_for_new_cluster: bool,
     /// The salt of the password that the sender has compared its own with. Another node may have stored the same one since.
     replaced_salt: Option<Vec<u8>>,
 }
@@ -81,7 +85,7 @@ pub(super) struct SetAdminPassword {
 impl SetAdminPassword {
     fn changes(&self, access: &Access) -> Vec<AccessChange> {
         let is_outdated = stored_salt(access) != self.replaced_salt;
-        if is_outdated || is_set_by_client(access) || self.is_generated && !access.users.is_empty() {
+        if is_outdated || is_set_by_client(access) || self.is_for_new_cluster && !access.users.is_empty() {
             return Vec::new();
         }
 
@@ -129,26 +133,45 @@ impl Call for SetAdminPassword {
 pub struct AdminSetup {
     password: Secret,
     is_generated: bool,
+    /// Whether `admin.password` is known to differ from what this node had at its last start.
+    has_changed: bool,
 }
 
 impl AdminSetup {
-    /// `configured` is `admin.password`. Without it, a password is generated in case the cluster has no users.
-    pub fn new(configured: Option<Secret>) -> Self {
-        let is_generated = configured.is_none();
-        let password = configured.unwrap_or_else(|| Secret(scram::random_text().into()));
-        Self { password, is_generated }
+    /// `configured` is `admin.password`. Without it, a password is generated in case the cluster is new. Returns a generated
+    /// password that is now that of `admin`, and must be shown. Retries for as long as the broker runs.
+    pub async fn run(broker: Weak<Broker>, configured: Option<Secret>) -> Option<Secret> {
+        let (data_dir, is_secure) =
+            broker.upgrade().map(|broker| (broker.config.data_dir.clone(), broker.config.is_secure()))?;
+        let last = LastPassword::read(&data_dir);
+        let is_same = last.is_same_as(configured.as_ref());
+
+        let mut generated = None;
+        if is_secure {
+            let is_generated = configured.is_none();
+            let password = configured.clone().unwrap_or_else(|| Secret(scram::random_text().into()));
+            let setup = Self { password, is_generated, has_changed: is_same == Some(false) };
+            generated = setup.store(&broker).await?;
+        }
+
+        if is_same != Some(true) {
+            LastPassword::write(&data_dir, configured.as_ref());
+        }
+        generated
     }
 
     fn is_needed(&self, access: &Access) -> bool {
-        if self.is_generated {
-            return access.users.is_empty();
+        // The decoy key is stored with the first user, and outlasts all users.
+        let is_new_cluster = access.decoy_key.0.is_empty();
+        if self.is_generated || !self.has_changed {
+            return is_new_cluster;
         }
         !is_set_by_client(access) && !has_password(access, &self.password)
     }
 
-    /// Stores the password if that is needed, and returns once this node knows the outcome. It retries for as long as the
-    /// broker runs. Returns the password if it was generated here and is now that of `admin`, so that it must be shown.
-    pub async fn run(self, broker: Weak<Broker>) -> Option<Secret> {
+    /// Stores the password if that is needed, and returns once this node knows the outcome, with the password if it was
+    /// generated here. Returns `None` if the broker has stopped.
+    async fn store(self, broker: &Weak<Broker>) -> Option<Option<Secret>> {
         let node_id = broker.upgrade()?.config.node_id;
         let call = self.call(node_id);
 
@@ -182,10 +205,10 @@ impl AdminSetup {
 
         let is_ours = (was_needed || !self.is_generated) && has_password(&access, &self.password);
         if self.is_generated && is_ours {
-            return Some(self.password);
+            return Some(Some(self.password));
         }
         self.log_outcome(&access, was_needed, is_ours);
-        None
+        Some(None)
     }
 
     fn call(&self, node_id: i32) -> SetAdminPassword {
@@ -193,7 +216,8 @@ impl AdminSetup {
         let salted =
             |scram: &Scram| scram::salted(*scram, &self.password.0, salt.as_bytes(), *ITERATIONS.start());
         let salted_passwords = Scram::VALUES.iter().map(salted).collect();
-        SetAdminPassword { salt, salted_passwords, is_generated: self.is_generated, replaced_salt: None }
+        let is_for_new_cluster = self.is_generated || !self.has_changed;
+        SetAdminPassword { salt, salted_passwords, is_for_new_cluster, replaced_salt: None }
     }
 
     fn log_outcome(&self, access: &Access, was_needed: bool, is_ours: bool) {
@@ -205,14 +229,16 @@ impl AdminSetup {
                      another, restart a node with --admin-password-file FILE"
                 );
             }
-        } else if !is_ours && source.is_none() {
+        } else if is_set_by_client(access) && !is_ours {
             tracing::warn!(
                 "admin.password is ignored, because a client has set another password for the user {ADMIN}: remove the \
                  setting, or run `alluvium user create {ADMIN} --replace`"
             );
         } else if !is_ours {
+            let state = if source.is_some() { "has another password" } else { "does not exist" };
             tracing::warn!(
-                "admin.password is ignored, because another node has a different one: give all the same"
+                "admin.password is ignored, and the user {ADMIN} {state}: a value applies only when a node restarts with \
+                 another one than before"
             );
         } else if was_needed {
             tracing::info!("the user {ADMIN} now has the password of admin.password");

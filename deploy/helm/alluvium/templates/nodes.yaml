@@ -186,6 +186,10 @@ spec:
             - {name: ALLUVIUM_CONTROLLED_SHUTDOWN_MAX_WAIT_MS, value: "{{ mul $wait 1000 }}"}
             - {name: ALLUVIUM_DECOMMISSION_EXIT_ENABLE, value: "false"}
             - {name: ALLUVIUM_HTTP_BIND, value: loopback}
+            {{- if and (not $security.peerSecret) (dig "networkPolicy" "enabled" true .Values.AsMap) (not (hasKey $variables "ALLUVIUM_PEER_SSL_REQUIRED")) }}
+            # The NetworkPolicy protects the peer port.
+            - {name: ALLUVIUM_PEER_SSL_REQUIRED, value: "false"}
+            {{- end }}
             {{- if and ((.Values.resources).requests).memory (not ((.Values.resources).limits).memory) }}
             - name: ALLUVIUM_NODE_MEMORY_BYTES
               valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
@@ -202,8 +206,10 @@ spec:
             {{- else if not (hasKey $variables "ALLUVIUM_SECURE") }}
             - {name: ALLUVIUM_SECURE, value: "false"}
             {{- end }}
-            # These also secure an older image, which ignores ALLUVIUM_SECURE.
+            {{- if not $isSecure }}
+            # Without `secure`, no user is stored.
             - {name: ALLUVIUM_SASL_JAAS_CONFIG, value: 'user_admin="$(ADMIN_PASSWORD)"'}
+            {{- end }}
             - {name: ALLUVIUM_SASL_ENABLED_MECHANISMS, value: "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN"}
             - {name: ALLUVIUM_AUTHORIZER_CLASS_NAME, value: StandardAuthorizer}
             - {name: ALLUVIUM_SUPER_USERS, value: "User:admin"}
@@ -221,7 +227,7 @@ spec:
             - {name: ALLUVIUM_SASL_USER, value: admin}
             - {name: ALLUVIUM_SASL_PASSWORD, value: "$(ADMIN_PASSWORD)"}
             {{- if not (or (hasKey .Values.config "sasl.enabled.mechanisms") (pick $variables "ALLUVIUM_SASL_ENABLED_MECHANISMS" "ALLUVIUM_SASL_MECHANISM")) }}
-            # PLAIN accepts the Secret's password with every image, and whatever password the stored user has.
+            # PLAIN works for a stored user too.
             - {name: ALLUVIUM_SASL_MECHANISM, value: PLAIN}
             {{- end }}
             {{- end }}

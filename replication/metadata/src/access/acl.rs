@@ -78,6 +78,13 @@ impl Acl {
             Pattern::Prefixed => name.starts_with(&*self.name),
         }
     }
+
+    /// Whether this ACL allows something to this user by name, so that it goes when the user is deleted.
+    pub fn allows_user(&self, user: &str) -> bool {
+        self.permission == Permission::Allow
+            && user != EVERY
+            && self.principal.strip_prefix("User:") == Some(user)
+    }
 }
 
 /// Uses the syntax of `alluvium acl`: `allow User:ann read topic:orders-* from 10.0.0.1`.

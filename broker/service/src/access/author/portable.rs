@@ -55,7 +55,7 @@ impl PortableAuthor {
     }
 
     pub(crate) fn of_client(broker: &Broker, client: &Context) -> Self {
-        Self::of(broker, &Author::new(client.principal.name(), Login::of(broker, client)))
+        Self::of(broker, &Author::new(client.principal.name(), Login::of(client)))
     }
 }
 
@@ -73,7 +73,7 @@ impl<'a> LocalUsers<'a> {
 
     pub(crate) fn author(&mut self, other: &PortableAuthor) -> Author {
         let account = self.id_of(other).map_or_else(|| Account::with_groups(&other.groups), Account::Stored);
-        let login = Login { account: storable(self.broker, account), host: other.host };
+        let login = Login { account: storable(account), host: other.host };
         Author {
             name: other.name.clone(),
             login,

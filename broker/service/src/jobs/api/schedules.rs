@@ -7,7 +7,6 @@ use replication::metadata::features::JOBS;
 use super::{authorize_read, find, find_or_create};
 pub use crate::jobs::schedules::{Schedule, Ticks};
 use crate::{
-    access::directory_groups,
     access::mutations,
     append::api::authorize_append,
     caller::Caller,
@@ -77,7 +76,7 @@ pub async fn set(
     let is_same = |it: &Schedule| (&it.cron, &it.time_zone) == (&schedule.cron, &schedule.time_zone);
     let before = stored(caller, &topic, name).await?.filter(|it| is_same(&it.schedule));
     let created_ms = before.map_or(caller.broker.clock.now_ms(), |it| it.created_ms);
-    let groups = directory_groups::to_store(&caller.broker, &caller.context.groups);
+    let groups = caller.context.groups.shortened();
     let creator = Context { groups, ..caller.context.clone() };
     let stored = Stored { schedule, creator: client_id_for(&creator)?.to_string(), created_ms };
     store(

@@ -1,5 +1,7 @@
 //! Security administration for a `Caller`, one change at a time.
 
+use std::sync::Arc;
+
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
     authorizer::Requester,
@@ -14,7 +16,7 @@ use replication::metadata::access::{
 
 use super::{AclBinding, AclFilter, CredentialDeletion, CredentialUpsertion, QuotaAlteration};
 use crate::{
-    access::{AccessCheck, CLUSTER, Resource, directory_groups},
+    access::{AccessCheck, CLUSTER, Resource},
     caller::{Caller, only},
     error::ServiceError,
     items::with_api,
@@ -48,11 +50,22 @@ pub async fn set_password(caller: &Caller, user: &str, password: &str) -> Result
     Ok(())
 }
 
-/// Deletes all credentials of a user. Its ACLs and quotas stay. Requires ALTER on the cluster.
+/// Deletes a user's allow ACLs, which a new user of that name would inherit, and then its credentials. Its deny ACLs and
+/// quotas stay. Requires ALTER on the cluster.
 pub async fn delete_user(caller: &Caller, user: &str) -> Result<(), ServiceError> {
     let name = alluvium_protocol::Str::from(user);
     let operation = |Caller { broker, context }| async move {
-        for (mechanism, _) in only(super::describe_credentials(&broker, &context, [name.clone()])?)?.1? {
+        let credentials = only(super::describe_credentials(&broker, &context, [name.clone()])?)?.1?;
+        let access = Arc::clone(&broker.node.metadata().access);
+        let filters: Vec<_> =
+            access.acls.iter().filter(|acl| acl.allows_user(&name)).map(exact_filter).collect();
+        if !filters.is_empty() {
+            for deleted in super::delete_acls(&broker, &context, &filters).await? {
+                deleted?;
+            }
+        }
+
+        for (mechanism, _) in credentials {
             let deletion = CredentialDeletion { name: name.clone(), mechanism: mechanism as i8 };
             only(super::alter_credentials(&broker, &context, &[deletion], &[]).await?)?.1?;
         }
@@ -71,18 +84,22 @@ pub async fn create_acls(caller: &Caller, acls: &[Acl]) -> Result<(), ServiceErr
     with_api(caller, "CreateAcls", 3).run(operation).await
 }
 
+fn exact_filter(acl: &Acl) -> AclFilter {
+    let binding = AclBinding::from(acl);
+    AclFilter {
+        resource_type: binding.resource_type,
+        resource_name: Some(binding.resource_name),
+        pattern_type: binding.pattern_type,
+        principal: Some(binding.principal),
+        host: Some(binding.host),
+        operation: binding.operation,
+        permission_type: binding.permission_type,
+    }
+}
+
 /// Deletes exactly this ACL. Returns whether it existed.
 pub async fn delete_acl(caller: &Caller, acl: &Acl) -> Result<bool, ServiceError> {
-    let it = AclBinding::from(acl);
-    let filter = AclFilter {
-        resource_type: it.resource_type,
-        resource_name: Some(it.resource_name),
-        pattern_type: it.pattern_type,
-        principal: Some(it.principal),
-        host: Some(it.host),
-        operation: it.operation,
-        permission_type: it.permission_type,
-    };
+    let filter = exact_filter(acl);
     let operation = |Caller { broker, context }| async move {
         Ok(!only(super::delete_acls(&broker, &context, &[filter]).await?)??.is_empty())
     };
@@ -106,9 +123,9 @@ pub fn check(
     Ok((decision.allows(), decision.to_string()))
 }
 
-/// The groups of the caller's token, if they apply.
+/// The groups of the caller's token.
 pub fn own_groups(caller: &Caller) -> DirectoryGroups {
-    directory_groups::in_effect(&caller.broker.node.metadata(), &caller.context.groups).clone()
+    caller.context.groups.clone()
 }
 
 /// Whether the caller is allowed anything at all.
