@@ -287,6 +287,7 @@ async fn serve(
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
 
     config.check_certificates_exist()?;
+    guards::check_data_exists(&config)?;
     let admin_password = config.admin_password()?;
     let mut security =
         PortSecurity::start(&config, &metrics, &threads.admin, &threads.auth).map_err(anyhow::Error::msg)?;

@@ -393,7 +393,7 @@ fn a_node_that_waits_for_the_others_can_be_stopped() {
         .spawn()
         .expect("the binary");
     let mut log = BufReader::new(node.stderr.take().expect("the log")).lines().map_while(Result::ok);
-    let waits = log.any(|line| line.contains("waiting for a majority"));
+    let waits = log.any(|line| line.contains("waiting for every seed"));
     _ = kill_process(Pid::from_child(&node), Signal::TERM);
     // A node that is still waiting logs every few seconds, so reading five lines cannot block forever.
     let stops = log.by_ref().take(5).any(|line| line.contains("stopped while waiting"));

@@ -78,8 +78,8 @@ fn empty_nodes_do_not_bootstrap_a_second_cluster() {
     let admin = crate::support::ports::free_addresses(2);
     let nodes = thread::scope(|scope| {
         let site = &site;
-        // Neither empty node may bootstrap a new cluster: node 2 has `cluster.bootstrap=all` and so waits for every
-        // seed, and node 3 is configured with the existing `cluster.id`.
+        // Neither empty node may bootstrap a new cluster: node 2 waits for every seed by default,
+        // and node 3 is configured with the existing `cluster.id`.
         let flags = [vec![], vec![&*pin, "--set=cluster.bootstrap=majority"]];
         let waiting = [2, 3].into_iter().zip(flags).zip(&admin).map(|((id, flags), admin)| {
             scope.spawn(move || site.try_start(id, &[&flags[..], &["--admin-listen", admin]].concat()).ok())
@@ -124,4 +124,24 @@ fn the_only_seed_rejoins_after_losing_its_disk() {
 fn a_new_cluster_gets_the_id_that_is_set() {
     let broker = Broker::ephemeral_with(&["--set=cluster.id=orders-prod"]);
     assert!(super::run(&broker.bootstrap, "cluster info", "").stdout.contains("orders-prod"));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_volume_that_was_not_mounted_at_one_start_returns_with_its_only_replicas() {
+    let mut site = Site::of(3);
+    site.create_on("single", &[3]);
+    site.run("produce single kept").succeeds();
+
+    let volume = site.folder.path().join("volume");
+    site.end(&[3], StopMode::Stopped);
+    fs::rename(site.data(3), &volume).expect("unmounting");
+    assert!(site.try_start(3, &["--set=log.dir.allow.empty=false"]).is_err());
+    site.start(&[3]);
+
+    site.lose(&[3]);
+    fs::rename(&volume, site.data(3)).expect("mounting");
+    site.start(&[3]);
+    assert_eq!(site.committed("single"), ["kept"]);
+    site.wait_until_healthy();
 }

@@ -48,8 +48,7 @@ const MANUAL: &str = concat!(
     include_str!("../../deploy/manual/operate/backup.md"),
 );
 
-const SETTINGS: [&str; 6] = [
-    "cluster.bootstrap=all",
+const SETTINGS: [&str; 5] = [
     "wal.file.bytes=4194304",
     "offsets.topic.num.partitions=5",
     "transaction.state.log.num.partitions=5",

@@ -183,6 +183,8 @@ impl Cluster {
             ("--peer-advertise", self.seeds[at].clone()),
             ("--seeds", self.seeds[..self.initial_voters].join(",")),
             ("--set", "wal.file.bytes=4194304".to_owned()),
+            // The default waits for two seconds, in case the nodes have belonged to a cluster.
+            ("--set", "cluster.bootstrap=majority".to_owned()),
         ];
         // The nodes have one, two and four workers. Older versions have no such setting.
         let threads = (self.program == program() && std::env::var_os(THREADS).is_none())

@@ -167,6 +167,13 @@ pub const SETTINGS: &[Setting] = &[
         "The data directory (`--data-dir`). Kafka's `log.dirs` is an alias, but only one directory is supported.",
     ),
     setting(
+        "log.dir.allow.empty",
+        Kind::Bool,
+        "true",
+        "Whether the node starts on an empty data directory. Set it to false after the first start, so that a volume \
+         that is not mounted stops the node instead of counting as a replaced disk.",
+    ),
+    setting(
         "wal.dir",
         Kind::Text,
         "",
@@ -451,9 +458,9 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         "cluster.bootstrap",
         Kind::OneOf(&["majority", "all"]),
-        "majority",
-        "How many of the seeds are needed to bootstrap a cluster. With `all`, nodes that have lost their data cannot \
-         form a second cluster while the others are down.",
+        "all",
+        "How many of the seeds are needed to bootstrap a new cluster. With `majority`, nodes that have lost their data \
+         can form a second, empty cluster while the others are down.",
     ),
     setting(
         "controlled.shutdown.max.wait.ms",

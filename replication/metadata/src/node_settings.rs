@@ -64,7 +64,8 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         MAX_DISK_PERCENT,
         SettingKind::Long { min: 0 },
         "80",
-        "No replica moves automatically to a broker whose disk would then be fuller than this, in percent",
+        "No replica moves automatically to a broker whose disk would then be fuller than this, in percent. At the default, \
+         replicas that take under a thousandth of the free space move anyway",
     ),
     TopicSetting::new(
         MAX_ABSENCE_SETTING,
@@ -201,6 +202,17 @@ impl MetadataImage {
     /// Whether a node's disk usage is too high to accept more replicas.
     pub fn is_too_full(&self, node: i32, used_percent: u8) -> bool {
         f64::from(used_percent) > self.value(node, MAX_DISK_PERCENT)
+    }
+
+    /// Whether an operator has changed the limit of [`Self::is_too_full`].
+    pub fn has_disk_limit(&self, node: i32) -> bool {
+        self.node_setting(Some(node), MAX_DISK_PERCENT)
+            .is_some_and(|limit| Some(limit) != default_of(MAX_DISK_PERCENT))
+    }
+
+    /// The limit of [`Self::is_too_full`], in percent.
+    pub fn disk_limit_percent(&self, node: i32) -> f64 {
+        self.value(node, MAX_DISK_PERCENT)
     }
 
     /// How long a node may be down before its replicas are reassigned.

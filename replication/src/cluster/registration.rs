@@ -1,8 +1,9 @@
 //! Registers a node with the controller at each start. The `identity` submodule decides which node holds a node ID. The
-//! `rejoin` submodule readmits a node that lost acknowledged writes.
+//! `rejoin` submodule readmits a node that lost acknowledged writes, and `returning` one whose directory was replaced.
 
 mod identity;
 mod rejoin;
+mod returning;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -11,7 +12,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use log_store::{ReplicaId, data_directory::kafka_uuid};
 use uuid::Uuid;
 
-use super::{bootstrap::log_throttled, repair::Repair};
+use super::{bootstrap::log_throttled, elections::unclean::UncleanElections, repair::Repair};
 use crate::{
     FetchWaiter, ReplicationError,
     context::NodeContext,
@@ -62,6 +63,7 @@ pub(crate) struct Registration {
     controller: Arc<Controller>,
     controller_client: Arc<ControllerClient>,
     repair: Arc<Repair>,
+    unclean: Arc<UncleanElections>,
 }
 
 impl Registration {
@@ -71,6 +73,7 @@ impl Registration {
         controller: &Arc<Controller>,
         controller_client: &Arc<ControllerClient>,
         repair: &Arc<Repair>,
+        unclean: &Arc<UncleanElections>,
     ) -> Arc<Self> {
         Arc::new(Self {
             context: Arc::clone(context),
@@ -78,6 +81,7 @@ impl Registration {
             controller: Arc::clone(controller),
             controller_client: Arc::clone(controller_client),
             repair: Arc::clone(repair),
+            unclean: Arc::clone(unclean),
         })
     }
 

@@ -103,6 +103,11 @@ impl Room {
         bytes <= NEGLIGIBLE_BYTES || self.incoming_with(node, bytes) <= spare
     }
 
+    /// Whether `bytes`, with those that are on their way, are at most a thousandth of a node's free space.
+    pub(crate) fn is_slight(&self, node: i32, bytes: u64) -> bool {
+        self.disks.get(&node).is_some_and(|disk| self.incoming_with(node, bytes) <= disk.free_bytes / 1000)
+    }
+
     /// A node's disk usage with `bytes` more, rounded up as by `df`.
     pub(crate) fn used_percent_with(&self, node: i32, bytes: u64) -> Option<u8> {
         let disk = self.disks.get(&node)?;

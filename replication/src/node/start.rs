@@ -147,7 +147,8 @@ impl Node {
             Reconfiguration::new(&context, &membership, &controller, &controller_client, &elections);
         let placement = Placement::new(&context, &membership, &controller, &reconfiguration);
         let repair = Repair::new(&context, &membership, &controller, &controller_client, &elections);
-        let registration = Registration::new(&context, &membership, &controller, &controller_client, &repair);
+        let registration =
+            Registration::new(&context, &membership, &controller, &controller_client, &repair, &unclean);
         let isr = IsrTracker::new(&context, &membership, &reconfiguration);
         let tier = Tier::new(&context, &membership, &controller, &controller_client);
         let dispatcher = Arc::new(Dispatcher {

@@ -212,8 +212,9 @@ impl PeerRegistry {
 
         // Accept a peer with a different data directory if its metadata replica ID is higher than the registered one.
         // The higher ID shows that the peer's directory was replaced, and that this node's metadata does not reflect
-        // that yet.
+        // that yet. A replaced directory that may return is told to rejoin instead.
         if !other.cluster.is_empty()
+            && !self.has_dropped(other)
             && let Some(known) = image.peer(other.node)
             && known.directory != other.directory
             && known.replica >= other.replica

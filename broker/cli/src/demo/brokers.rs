@@ -117,6 +117,8 @@ impl Brokers {
             ];
             if count > 1 {
                 set.extend([("peer.listen", peers[index].clone()), ("peer.seeds", peers.join(","))]);
+                // The default would delay the start by two seconds, for the sake of disks that are lost.
+                set.push(("cluster.bootstrap", "majority".to_owned()));
             }
             if arguments.keep.is_none() || arguments.has_burst() {
                 set.push(("wal.file.bytes", WAL_FILE_BYTES.to_owned()));

@@ -551,6 +551,15 @@ impl UncleanElections {
         Ok(Elected { results, behind })
     }
 
+    /// The replicas that an online replica of these partitions counts as voters.
+    pub(crate) async fn known_voters(&self, partitions: &[(&TopicInfo, i32)]) -> BTreeSet<ReplicaId> {
+        let replicas = partitions.iter().flat_map(|(topic, index)| placed_replicas(topic, *index));
+        let live_replicas = replicas.filter(|(node, _)| self.membership.is_alive(*node)).collect();
+
+        let reports = self.request_log_ends(live_replicas, false).await;
+        reports.ends.into_values().flat_map(|end| end.voter_sets).flatten().map(ReplicaId).collect()
+    }
+
     /// Asks replicas, given as (node, replica), where their logs end and, `with_starts`, also where they start.
     async fn request_log_ends(&self, mut replicas: Vec<(i32, ReplicaId)>, with_starts: bool) -> Reports {
         if with_starts {

@@ -230,6 +230,26 @@ impl Plan {
         }
     }
 
+    /// Puts a replica that `renew_node` once replaced back in the place of its successor, which has not caught up.
+    pub(crate) fn take_back(&mut self, topic: &Arc<TopicInfo>, partition: i32, node: i32, former: ReplicaId) {
+        let topic = self.planned(topic);
+        let Some(successor) = topic.replica(partition, node) else { return };
+        let replicas = usize::try_from(partition).ok().and_then(|index| topic.replicas.get_mut(index));
+        let Some(slot) = replicas.into_iter().flatten().find(|replica| **replica == successor) else {
+            return;
+        };
+        *slot = former;
+
+        let moves = &mut topic.moves;
+        moves.joining.remove(&successor);
+        moves.replacements.remove(&successor);
+        moves.added.remove(&successor);
+        moves.added.insert(former);
+        if moves.leaving.remove(&successor) {
+            moves.leaving.insert(former);
+        }
+    }
+
     /// Keeps the winner of an unclean election and replaces all other replicas. A replacement goes on the same node as
     /// the old replica, unless that node is down and another node is available. Old replicas that are not `online` may
     /// have more records than the winner, so they are marked abandoned.
@@ -365,6 +385,11 @@ impl Plan {
     fn has_disk_space(&self, node: i32, bytes: u64) -> bool {
         if self.ignores_disks {
             return true;
+        }
+
+        // Other programs may have filled the disk past the default limit, as on many laptops.
+        if self.room.is_slight(node, bytes) && !self.image.has_disk_limit(node) {
+            return self.room.fits(node, bytes);
         }
 
         let used_now = self.used_percent.get(&node).copied();

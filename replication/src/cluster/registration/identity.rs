@@ -3,22 +3,25 @@
 //! | a node registers with | while the previous holder responds | once that is down |
 //! | --- | --- | --- |
 //! | its directory at a new address | rejected | accepted; the old address is fenced |
-//! | an empty directory | rejected | accepted; the old directory is fenced, and all its replicas are replaced |
+//! | an empty directory | rejected | accepted; all replicas of the old directory are replaced |
 //!
 //! Until a node's registration is accepted, its peers reject all its other requests. Replacement replicas vote only
 //! after they have caught up. So unless a majority of a partition's replicas is on other nodes, the partition stays
-//! offline until an unclean election.
+//! offline until an unclean election, or until the old directory returns (see `returning`).
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use log_store::coverage;
 
-use super::{Registered, Registration};
+use super::{
+    Registered, Registration,
+    returning::{change_directory, dependent_partitions},
+};
 use crate::{
     cluster::placement::Plan,
     context::metadata_store::ChangeGuard,
-    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo},
+    metadata::{BrokerInfo, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo},
     peers::{Failure, NodeRequest, id_in_use, unreachable},
 };
 
@@ -123,17 +126,7 @@ impl Registration {
         plan.renew_node(node);
         coverage::mark("a node returns with an empty directory");
 
-        let mut records = vec![
-            MetadataRecord::BrokerGone {
-                directory: replaced.directory,
-                gone: Gone { node, replica: replaced.replica },
-            },
-            MetadataRecord::Broker(broker),
-            MetadataRecord::BrokerConfigs {
-                broker: Some(node),
-                configs: image.broker_configs(Some(node)).clone(),
-            },
-        ];
+        let mut records = change_directory(&image, broker, replaced);
         records.extend(plan.into_records());
         self.controller.commit_and_reconcile(change_lock, &records).await.map_err(unreachable)?;
 
@@ -141,10 +134,19 @@ impl Registration {
             .topics
             .values()
             .flat_map(|topic| topic.placed_on(node).map(|(index, _)| format!("{}-{index}", topic.name)));
-        let what = format!(
-            "node {node} has an empty data directory: its old one is fenced, and its replicas are replaced"
+        self.context.note(
+            &format!("node {node} has an empty data directory, so its replicas are replaced"),
+            names.collect(),
         );
-        self.context.note(&what, names.collect());
+
+        let dependent = dependent_partitions(&image, node);
+        if !dependent.is_empty() {
+            let what = format!(
+                "partitions are offline without the former data directory of node {node}: restart the node on that \
+                 directory if it is only not mounted, or else see 'alluvium cluster recover'"
+            );
+            self.context.note(&what, dependent);
+        }
         Ok(Registered { next_offset: self.context.metadata().next_offset, metadata_replica: replica })
     }
 

@@ -16,10 +16,11 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use log_store::{ReplicaId, coverage, recovery::RecoveredGroup};
+use uuid::Uuid;
 
-use super::Registration;
+use super::{Registration, returning::HeldReplica};
 use crate::{
     ReplicationError,
     cluster::{
@@ -27,7 +28,9 @@ use crate::{
         placement::Plan,
     },
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo},
-    peers::{Failure, NodeRequest, RETRY, TIMEOUT, lost_writes::former_incarnation, unreachable},
+    peers::{
+        Failure, NodeRequest, RETRY, TIMEOUT, cannot_return, lost_writes::former_incarnation, unreachable,
+    },
     replicas::{FileDisposition, Replicas},
 };
 
@@ -41,9 +44,25 @@ struct RejoinMessage {
     /// In a response: whether the controller replaced the node's replicas. It does so only if the request names the
     /// node's currently registered metadata replica ID. A delayed request names an old ID, so it has no effect.
     is_new: bool,
+    /// In a request: the node's data directory. Version 0.3.0 sends none.
+    directory: Option<Directory>,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Directory {
+    id: Uuid,
+    replicas: Vec<HeldReplica>,
+}
+
+/// Ends the list of `RejoinMessage::others`. Version 0.3.0 reads all that follows as further replica IDs, so small numbers
+/// are inverted there.
+const END_OF_OTHERS: u64 = u64::MAX;
+
 impl RejoinMessage {
+    fn response(node: i32, metadata: ReplicaId, kept: BTreeSet<ReplicaId>, is_new: bool) -> Bytes {
+        Self { node, metadata, others: kept, is_new, directory: None }.encode()
+    }
+
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_i32(self.node);
@@ -52,6 +71,16 @@ impl RejoinMessage {
         for replica in &self.others {
             out.put_u64(replica.0);
         }
+
+        if let Some(directory) = &self.directory {
+            out.put_u64(END_OF_OTHERS);
+            out.put_u128(directory.id.as_u128());
+            for held in &directory.replicas {
+                out.put_u128(held.topic_id.as_u128());
+                out.put_i64(!i64::from(held.partition));
+                out.put_u64(!held.replica.0);
+            }
+        }
         out.freeze()
     }
 
@@ -59,8 +88,29 @@ impl RejoinMessage {
         let node = bytes.try_get_i32().map_err(unreachable)?;
         let is_new = bytes.try_get_u8().map_err(unreachable)? != 0;
         let metadata = ReplicaId(bytes.try_get_u64().map_err(unreachable)?);
-        let others = std::iter::from_fn(|| bytes.try_get_u64().ok()).map(ReplicaId).collect();
-        Ok(Self { node, metadata, others, is_new })
+        let ids = std::iter::from_fn(|| bytes.try_get_u64().ok());
+        let others = ids.take_while(|id| *id != END_OF_OTHERS).map(ReplicaId).collect();
+
+        let mut directory = None;
+        if !bytes.is_empty() {
+            directory = Some(Directory::decode(bytes).map_err(unreachable)?);
+        }
+        Ok(Self { node, metadata, others, is_new, directory })
+    }
+}
+
+impl Directory {
+    fn decode(mut bytes: Bytes) -> Result<Self, TryGetError> {
+        let id = Uuid::from_u128(bytes.try_get_u128()?);
+        let mut replicas = Vec::new();
+        while !bytes.is_empty() {
+            replicas.push(HeldReplica {
+                topic_id: Uuid::from_u128(bytes.try_get_u128()?),
+                partition: !bytes.try_get_i64()? as i32,
+                replica: ReplicaId(!bytes.try_get_u64()?),
+            });
+        }
+        Ok(Self { id, replicas })
     }
 }
 
@@ -80,7 +130,16 @@ impl Bootstrap<'_> {
             .filter(|partition| partition.is_alone())
             .map(|partition| partition.replica())
             .collect();
-        let request = RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false };
+        let mut directory = Directory { id: own.directory, replicas: Vec::new() };
+        for RecoveredGroup { state, .. } in groups.iter().filter(|group| group.state.end.last.is_some()) {
+            let held =
+                HeldReplica { topic_id: state.topic_id, partition: state.partition, replica: state.replica };
+            directory.replicas.push(held);
+        }
+
+        let directory = Some(directory);
+        let request =
+            RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false, directory };
         let RejoinMessage { metadata, others: kept, .. } = self.request_rejoin(request).await?;
         groups.retain(|group| kept.contains(&group.state.replica));
 
@@ -158,7 +217,8 @@ struct RejoinPlan {
 impl Registration {
     /// On the controller: assigns new replicas to a node that lost acknowledged writes.
     pub(crate) async fn handle_rejoin(&self, node_request: Bytes) -> Result<Bytes, Failure> {
-        let RejoinMessage { node, metadata, others: alone, .. } = RejoinMessage::decode(node_request)?;
+        let RejoinMessage { node, metadata, others: alone, directory, .. } =
+            RejoinMessage::decode(node_request)?;
         // The requesting node is still starting, so its heartbeats are empty. A non-empty heartbeat therefore means
         // that another process is running with the same node ID.
         self.check_holder_is_down(node, |heartbeat| !heartbeat.is_empty()).await?;
@@ -167,18 +227,27 @@ impl Registration {
         let image = self.context.metadata();
         let known = image.brokers.get(&node).and_then(|broker| Some((broker, broker.peer.as_ref()?)));
         let (broker, peer) = known.ok_or_else(|| unreachable(format!("the cluster has no node {node}")))?;
-        if peer.replica != metadata {
-            let response =
-                RejoinMessage { node, metadata: peer.replica, others: BTreeSet::new(), is_new: false };
-            return Ok(response.encode());
+        let returning = directory.filter(|directory| directory.id != peer.directory);
+        if returning.is_none() && peer.replica != metadata {
+            return Ok(RejoinMessage::response(node, peer.replica, BTreeSet::new(), false));
         }
         if image.moves_are_paused() {
             return Err(unreachable("reassignments are paused: 'alluvium cluster balance on' resumes them"));
         }
 
+        let replica = self.context.fresh_metadata_replica(&image);
+        if let Some(Directory { id, replicas }) = returning {
+            if image.gone.contains_key(&id) || !image.gone.contains_key(&former_incarnation(id, metadata)) {
+                return Err(Failure::Rejected(cannot_return(node)));
+            }
+            let returned = Some(PeerInfo { replica, directory: id, ..peer.clone() });
+            let broker = BrokerInfo { peer: returned, ..broker.clone() };
+            let kept = self.take_directory_back(&change_lock, broker, peer, &replicas).await?;
+            return Ok(RejoinMessage::response(node, replica, kept, true));
+        }
+
         let RejoinPlan { plan, kept, replaced, unreplicated } =
             self.plan_rejoin(&image, node, &alone).await?;
-        let replica = self.context.fresh_metadata_replica(&image);
         let mut records = vec![
             MetadataRecord::BrokerGone {
                 directory: former_incarnation(peer.directory, peer.replica),
@@ -201,7 +270,7 @@ impl Registration {
             self.context
                 .note(&format!("records may be lost: node {node} has the only replica"), unreplicated);
         }
-        Ok(RejoinMessage { node, metadata: replica, others: kept, is_new: true }.encode())
+        Ok(RejoinMessage::response(node, replica, kept, true))
     }
 
     /// Decides for each replica of `node` whether it is kept or replaced. `alone` has those that consider themselves the
@@ -260,11 +329,16 @@ mod tests {
         #[test]
         fn rejoin_messages_round_trip(
             (node, metadata, is_new) in any::<(i32, u64, bool)>(),
-            others in collection::vec(any::<u64>(), 0..5),
+            others in collection::vec(0..END_OF_OTHERS, 0..5),
+            held in proptest::option::of(any::<(u128, i32, u64)>()),
             noise in collection::vec(any::<u8>(), 0..40),
         ) {
             let others = others.into_iter().map(ReplicaId).collect();
-            let holding = RejoinMessage { node, metadata: ReplicaId(metadata), others, is_new };
+            let directory = held.map(|(id, partition, replica)| {
+                let id = Uuid::from_u128(id);
+                Directory { id, replicas: vec![HeldReplica { topic_id: id, partition, replica: ReplicaId(replica) }] }
+            });
+            let holding = RejoinMessage { node, metadata: ReplicaId(metadata), others, is_new, directory };
             prop_assert_eq!(RejoinMessage::decode(holding.encode()), Ok(holding));
             let _ = RejoinMessage::decode(noise.into());
         }

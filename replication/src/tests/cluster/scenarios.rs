@@ -293,6 +293,34 @@ fn a_partitioned_leader_returns_no_fatal_producer_error() {
     });
 }
 
+/// The new leader has ended the transaction, and the producer has reused its sequence number. For the old leader, that
+/// transaction is still open.
+#[test]
+fn a_partitioned_leader_takes_no_batch_for_a_retry_in_a_transaction() {
+    use crate::tests::transactions::{append, end, in_transaction, write};
+    on_virtual_time(async {
+        let cluster = Cluster::start(6, 3).await;
+        let old = cluster.wait_for_leader(0).await;
+        let offset = write(&old, 7, 0, 0).await;
+        assert_eq!(append(&old, in_transaction(7, 0, 0), None).await.unwrap().base_offset, offset);
+
+        let node = cluster.node_of(&old);
+        for other in (0..3).filter(|other| *other != node) {
+            cluster.network.cut(cluster.members[node].id, cluster.members[other].id, true);
+            cluster.network.cut(cluster.members[other].id, cluster.members[node].id, true);
+        }
+        sleep_ms(3000).await;
+        let new = cluster.wait_for_leader(0).await;
+        end(&new, (7, 0), false, false).await.unwrap();
+
+        let at_old = append(&old, in_transaction(7, 0, 0), old.start_verification(7, 0)).await;
+        assert!(matches!(at_old, Err(ReplicationError::NotLeader)), "{at_old:?}");
+        let at_new = append(&new, in_transaction(7, 0, 0), new.start_verification(7, 0)).await;
+        assert!(matches!(at_new, Err(ReplicationError::SequenceReused { .. })), "{at_new:?}");
+        cluster.end().await;
+    });
+}
+
 /// While a committed batch's response waits at the old leader, the producer sends more batches to the new leader than a
 /// partition remembers.
 #[test]

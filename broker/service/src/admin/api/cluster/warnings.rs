@@ -101,8 +101,10 @@ async fn waiting_moves(broker: &Arc<Broker>, access: &AccessCheck<'_>) -> Option
         names.dedup();
 
         let partitions = list_partitions(&names, |topic| access.may_describe_topic(topic));
+        let limit = broker.node.metadata().disk_limit_percent(broker.config.node_id);
         return Some(format!(
-            "new replicas wait for {size} of disk space, for {partitions}; see 'alluvium cluster moves'"
+            "new replicas wait for {size} of disk space, for {partitions}; automatic moves fill a disk to at most \
+             {limit} % (replica.moves.disk.max.percent); see 'alluvium cluster moves'"
         ));
     }
 
