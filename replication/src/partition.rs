@@ -322,6 +322,11 @@ impl Partition {
         self.log.load().as_ref().map_or(0, |log| log.size())
     }
 
+    /// Whether the topic's `cleanup.policy` includes `compact`.
+    pub fn is_compacted(&self) -> bool {
+        self.log.load().as_ref().is_some_and(|log| log.config().cleanup_policy.compact)
+    }
+
     /// Compaction progress; `None` unless the log cleaner compacts this topic.
     pub fn compacted(&self) -> Option<Compacted> {
         let log = self.open_log()?;

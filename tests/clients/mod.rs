@@ -12,6 +12,7 @@ mod follower_reads;
 mod franz_go;
 mod grpc;
 pub(crate) mod java;
+mod kafka_go;
 mod kafkajs;
 mod kcat;
 mod live_seeks;

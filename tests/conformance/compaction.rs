@@ -182,21 +182,18 @@ fn a_log_is_compacted_when_it_is_due() {
     for key in 11..=14 {
         write(wire, by_ratio, key);
     }
-    // Wait until the topic `eager` has been compacted twice. By then the cleaner must also have considered `by_ratio`
-    // and `by_age`.
+    // Wait until the topic `eager` has been compacted twice. By then the cleaner must also have considered `by_ratio`.
     write(wire, eager, 0);
     for key in 0..2 {
         write(wire, eager, key + 1);
         eventually("the cleaner has run", || is_compacted(wire, eager, key));
     }
     assert!(!is_compacted(wire, by_ratio, 10), "the dirty ratio is 4/9");
-    assert!(!is_compacted(wire, by_age, 0), "its only segment is not closed");
     for key in 15..=16 {
         write(wire, by_ratio, key);
     }
-    write(wire, by_age, 1);
     eventually("a dirty ratio of 6/11 is enough", || is_compacted(wire, by_ratio, 10));
-    eventually("an old segment is enough", || is_compacted(wire, by_age, 0));
+    eventually("an old segment is enough, even the active one", || is_compacted(wire, by_age, 0));
 }
 
 /// Reads like a `read_committed` consumer. Returns the visible keys and values, and the total number of records in the

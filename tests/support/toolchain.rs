@@ -364,19 +364,26 @@ fn node_with(cell: &Fetched, package: &str) -> PathBuf {
 /// The compiled franz-go program.
 pub(crate) fn franz_go() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
-    fetched(&CELL, "franz-go", || {
-        let module =
-            std::fs::read_to_string(sources().join("go/go.mod")).map_err(|error| error.to_string())?;
-        let wanted = version("franz-go");
-        if !module.contains(&format!("github.com/twmb/franz-go v{wanted}")) {
-            return Err(format!("go.mod does not name franz-go {wanted}"));
-        }
-        let program = home().join(format!("franz-go-{wanted}"));
-        step(
-            Command::new("go").args(["build", "-o"]).arg(&program).arg(".").current_dir(sources().join("go")),
-        )?;
-        Ok(program)
-    })
+    fetched(&CELL, "franz-go", || build_go("go", "franz-go"))
+}
+
+/// The compiled program for segmentio/kafka-go.
+pub(crate) fn kafka_go() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    fetched(&CELL, "kafka-go", || build_go("go_kafka", "kafka-go"))
+}
+
+fn build_go(folder: &str, client: &str) -> Result<PathBuf, String> {
+    let folder = sources().join(folder);
+    let module = std::fs::read_to_string(folder.join("go.mod")).map_err(|error| error.to_string())?;
+    let wanted = version(client);
+    if !module.contains(&format!("/{client} v{wanted}")) {
+        return Err(format!("go.mod does not name {client} {wanted}"));
+    }
+
+    let program = home().join(format!("{client}-{wanted}"));
+    step(Command::new("go").args(["build", "-o"]).arg(&program).arg(".").current_dir(folder))?;
+    Ok(program)
 }
 
 /// The compiled program in `go_grpc/`.

@@ -101,6 +101,12 @@ pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: Fet
 
 fn options<'a>(context: &Context, request: &'a FetchRequest) -> FetchOptions<'a> {
     let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
+    let empty_batches = match context.version {
+        // Only a mirror asks for these times.
+        _ if request.include_append_times => read::EmptyBatches::All,
+        ..=10 => read::EmptyBatches::None,
+        _ => read::EmptyBatches::Last,
+    };
     FetchOptions {
         isolation: read::isolation(request.isolation_level == 1),
         min_bytes: usize::try_from(request.min_bytes).unwrap_or(0),
@@ -109,6 +115,7 @@ fn options<'a>(context: &Context, request: &'a FetchRequest) -> FetchOptions<'a>
         rack: &request.rack_id,
         is_replica: request.replica_id >= 0 || request.replica_state.replica_id >= 0,
         leader_hints: context.version >= 16,
+        empty_batches,
     }
 }
 

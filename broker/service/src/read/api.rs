@@ -15,7 +15,9 @@ pub mod search;
 
 pub use alluvium_config::topic_names::MAX_NAME;
 pub use cursor::{Cursor, rotate_randomly};
-pub use fetch::{FetchOptions, FetchTarget, FetchedPartition, PartitionFetch, Throttled, fetch};
+pub use fetch::{
+    EmptyBatches, FetchOptions, FetchTarget, FetchedPartition, PartitionFetch, Throttled, fetch,
+};
 use log_store::segment::SegmentSummary;
 pub use offsets::{
     ByTopic, ListedOffset, OffsetQuery, PartitionQuery, PartitionResult, epoch_end_offsets, list_offsets,

@@ -7,11 +7,12 @@
 //! A client that sends a rack ID may be redirected to a follower, which serves records up to its own high watermark
 //! (KIP-392). The leader validates the client's position first, because clients reset it only on the leader's word.
 //!
-//! `released` reads the records that only the bucket has.
+//! `released` reads the records that only the bucket has, and `compacted` leaves out empty batches.
 //!
 //! Fetched bytes count against `consumer_byte_rate`. If they would exceed the quota, the client gets an empty response
 //! with a throttle time.
 
+mod compacted;
 mod released;
 
 use std::{sync::Arc, time::Duration};
@@ -28,6 +29,7 @@ use replication::{
 };
 use tokio::time::{Instant, sleep_until, timeout};
 
+pub use self::compacted::EmptyBatches;
 use super::{
     CurrentLeader,
     epochs::{check_epoch, epoch_end},
@@ -56,6 +58,7 @@ pub struct FetchOptions<'a> {
     pub is_replica: bool,
     /// Whether NOT_LEADER_OR_FOLLOWER and FENCED_LEADER_EPOCH errors include the current leader's ID and epoch.
     pub leader_hints: bool,
+    pub empty_batches: EmptyBatches,
 }
 
 #[derive(Clone, Debug)]
@@ -202,7 +205,8 @@ struct Reads {
     list: Vec<Read>,
     /// Whether the fetch is a cursor's or a search's, on any node. They reserve their own memory, and repeat an empty fetch.
     is_forwarded: bool,
-    /// Limits the released records in the response. `None` if the fetch asks for none, or is forwarded.
+    /// Limits the released and the compacted records in the response, which are copied. `None` if the fetch asks for none,
+    /// or is forwarded.
     budget: Option<Budget>,
 }
 
@@ -212,6 +216,7 @@ struct Read {
     topic: Option<Arc<Topic>>,
     partition: Result<Arc<Partition>, ErrorCode>,
     rack_followers: Option<RackFollowers>,
+    empty_batches: EmptyBatches,
 }
 
 /// The result of reading one partition once.
@@ -280,13 +285,14 @@ impl Reads {
                 access.context.connection.polls(SourceKind::Topic, topic.name());
             }
             for target in targets {
-                list.push(Read::new(broker, target.as_ref().wanted, topic.clone(), options.rack));
+                list.push(Read::new(broker, target.as_ref().wanted, topic.clone(), options));
             }
         }
 
         let is_forwarded = access.context.is_forwarded;
-        let is_limited =
-            !is_forwarded && broker.node.metadata().archive.is_some() && list.iter().any(Read::is_released);
+        let has_released = || broker.node.metadata().archive.is_some() && list.iter().any(Read::is_released);
+        let is_limited = !is_forwarded
+            && (list.iter().any(|read| read.empty_batches != EmptyBatches::All) || has_released());
         Self {
             is_forwarded,
             budget: is_limited.then(|| broker.budget.of(access.context)),
@@ -366,6 +372,11 @@ impl Reads {
         if is_complete { Duration::ZERO } else { options.max_wait }
     }
 
+    /// How many bytes of copied records the response may hold.
+    fn room(&self) -> usize {
+        self.budget.as_ref().map_or(usize::MAX, |budget| budget.for_records())
+    }
+
     /// Reads from memory, and again on a blocking thread if a partition needs the disk.
     async fn read(self: &Arc<Self>) -> ReadPass {
         let pass = self.read_now(Waiting::Never);
@@ -403,7 +414,7 @@ impl Read {
         broker: &Broker,
         wanted: PartitionFetch,
         topic: Result<Arc<Topic>, ErrorCode>,
-        rack: &str,
+        options: &FetchOptions<'_>,
     ) -> Self {
         let partition = match &topic {
             Ok(topic) => broker.partitions.replica(topic, wanted.partition),
@@ -411,8 +422,10 @@ impl Read {
         };
         let topic = topic.ok();
         let rack_followers =
-            topic.as_ref().and_then(|topic| RackFollowers::of(broker, topic, wanted.partition, rack));
-        Self { wanted, topic, partition, rack_followers }
+            topic.as_ref().and_then(|topic| RackFollowers::of(broker, topic, wanted.partition, options.rack));
+        let is_compacted = partition.as_ref().is_ok_and(|partition| partition.is_compacted());
+        let empty_batches = if is_compacted { options.empty_batches } else { EmptyBatches::All };
+        Self { wanted, topic, partition, rack_followers, empty_batches }
     }
 
     /// Whether the wanted offset lies before the records on this replica's disk.
@@ -430,26 +443,42 @@ impl Read {
         pass: &mut ReadPass,
     ) -> PartitionRead {
         // As in Kafka, `aborted_transactions` is empty if the partition lookup failed, and null if the read failed.
-        match &self.partition {
-            Ok(partition) => self
-                .read(partition, reads, byte_limit, waiting, pass)
-                .unwrap_or_else(|code| PartitionRead::empty(FetchedPartition::failed(code))),
-            Err(code) => PartitionRead::empty(FetchedPartition {
-                aborted_transactions: Some(Vec::new()),
-                ..FetchedPartition::failed(*code)
-            }),
-        }
+        let partition = match &self.partition {
+            Ok(partition) => partition,
+            Err(code) => {
+                let failed = FetchedPartition::failed(*code);
+                return PartitionRead::empty(FetchedPartition {
+                    aborted_transactions: Some(Vec::new()),
+                    ..failed
+                });
+            }
+        };
+
+        let offset = self.wanted.offset;
+        let read = if self.empty_batches != EmptyBatches::All {
+            let byte_limit = byte_limit.min(reads.room().saturating_sub(pass.bytes));
+            let visible_end = |result: &FetchedPartition| match reads.isolation {
+                Isolation::ReadCommitted => result.last_stable_offset,
+                Isolation::ReadUncommitted => result.high_watermark,
+            };
+            let read =
+                |offset, pass: &mut ReadPass| self.read(partition, offset, reads, byte_limit, waiting, pass);
+            compacted::read_records(offset, self.empty_batches, waiting, pass, visible_end, read)
+        } else {
+            self.read(partition, offset, reads, byte_limit, waiting, pass)
+        };
+        read.unwrap_or_else(|code| PartitionRead::empty(FetchedPartition::failed(code)))
     }
 
     fn read(
         &self,
         partition: &Arc<Partition>,
+        offset: i64,
         reads: &Reads,
         byte_limit: usize,
         waiting: Waiting,
         pass: &mut ReadPass,
     ) -> Result<PartitionRead, ErrorCode> {
-        let offset = self.wanted.offset;
         let is_follower = reads.has_rack && partition.has_remote_leader();
         let offsets = if is_follower { partition.follower_offsets() } else { partition.offsets() };
         let offsets = offsets.map_err(|error| error.code())?;

@@ -128,6 +128,7 @@ async fn local_fetch(mut caller: Caller, request: NodeFetch) -> Result<Vec<Loade
         rack: "",
         is_replica: false,
         leader_hints: false,
+        empty_batches: super::EmptyBatches::All,
     };
     let topic = Arc::new(TopicKey::Id(request.topic_id));
     let target = |wanted| FetchTarget { topic: Arc::clone(&topic), wanted };

@@ -25,7 +25,7 @@ pub(super) fn read(
     waiting: Waiting,
     pass: &ReadPass,
 ) -> Result<Readiness<ReadOutcome>, ReplicationError> {
-    let room = reads.budget.as_ref().map_or(usize::MAX, |budget| budget.for_records());
+    let room = reads.room();
     let byte_limit = byte_limit.min(room.saturating_sub(pass.bytes));
     let at_least_one = pass.bytes == 0;
 
