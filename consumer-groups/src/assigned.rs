@@ -28,8 +28,8 @@ pub use self::{
     assignors::Assignor,
     stored::{Member, Subscription},
     types::{
-        Caching, Catalog, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse, NoTopics, PartitionId,
-        Rules, SizedTopic,
+        Catalog, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse, NoTopics, PartitionId, Rules,
+        SizedTopic,
     },
 };
 use self::{

@@ -2,12 +2,12 @@
 
 mod adopted;
 mod assigned;
-pub(crate) mod cached;
 pub(crate) mod carried;
 mod checks;
 mod classic;
 mod commits;
 mod group;
+pub(crate) mod losses;
 pub(crate) mod memory;
 mod mirrored;
 mod pauses;
@@ -61,6 +61,8 @@ pub struct GroupConfig {
     pub offset_metadata_max_bytes: usize,
     /// `offsets.retention.minutes`, in milliseconds.
     pub offsets_retention_ms: i64,
+    /// Whether offsets outlast that time, until `Coordinator::evict` removes them.
+    pub keeps_offsets: bool,
     /// `offsets.retention.check.interval.ms`
     pub offsets_retention_check_interval_ms: i64,
     /// How long a member's first JoinGroup may wait for its response. Not configurable in Kafka.
@@ -79,6 +81,7 @@ impl Default for GroupConfig {
             max_size: usize::MAX,
             offset_metadata_max_bytes: 4_096,
             offsets_retention_ms: 7 * 24 * 3_600 * 1_000,
+            keeps_offsets: false,
             offsets_retention_check_interval_ms: 600_000,
             new_member_join_timeout_ms: 300_000,
             max_record_bytes: 1 << 20,

@@ -38,8 +38,8 @@ pub mod share;
 mod state;
 pub mod transactions;
 
-pub use coordinator::cached::{CachedPosition, Lowered, Survivors};
 pub use coordinator::carried::{Carried, SEEK_GENERATION, Seek, first_partition_count};
+pub use coordinator::losses::{EpochPosition, Lowered, Survivors};
 pub use coordinator::memory::{ENTRY_BYTES, MEMORY_PER_BYTE};
 pub use coordinator::rewound::{RestoredLog, RestoredTopic, Rewound};
 pub use coordinator::{Coordinator, GroupConfig, Outcome, StoredOffset};

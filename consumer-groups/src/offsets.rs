@@ -57,10 +57,10 @@ impl CommittedOffset {
 
     fn version_1_len(&self) -> usize {
         let metadata = 2 + self.metadata.len();
-        let caching_epoch = if self.caching_epoch.is_some() { 4 } else { 0 };
+        let log_epoch = if self.log_epoch.is_some() { 4 } else { 0 };
 
         // Version, offset, metadata, commit time, expiry time and caching epoch.
-        2 + 8 + metadata + 8 + 8 + caching_epoch
+        2 + 8 + metadata + 8 + 8 + log_epoch
     }
 
     fn version_4_len(&self) -> usize {
@@ -75,10 +75,10 @@ impl CommittedOffset {
         // One byte counts the tagged fields. Each has a tag (two bytes for Alluvium's own), a size and a value.
         let topic_id = if self.topic_id.is_nil() { 0 } else { 1 + 1 + 16 };
         let mirrored = if self.is_mirrored { 2 + 1 } else { 0 };
-        let caching_epoch = if self.caching_epoch.is_some() { 2 + 1 + 4 } else { 0 };
+        let log_epoch = if self.log_epoch.is_some() { 2 + 1 + 4 } else { 0 };
         let partition_count = if self.carried.first_partition_count.is_some() { 2 + 1 + 4 } else { 0 };
         let seek = if self.carried.seek.is_some() { 2 + 1 + 16 } else { 0 };
-        let tagged_fields = 1 + topic_id + mirrored + caching_epoch + partition_count + seek;
+        let tagged_fields = 1 + topic_id + mirrored + log_epoch + partition_count + seek;
 
         // Version, offset, leader epoch, metadata, commit time and tagged fields.
         2 + 8 + 4 + metadata + 8 + tagged_fields

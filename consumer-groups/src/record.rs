@@ -105,8 +105,8 @@ impl Key {
 const TOPIC_ID_TAG: u32 = 0;
 /// An empty tagged field, far above those that Kafka assigns.
 const MIRRORED_TAG: u32 = 10_000;
-/// The tagged field for `caching_epoch`, an int32. Version 1 has no tagged fields, so the number follows its last field.
-const CACHING_EPOCH_TAG: u32 = 10_001;
+/// The tagged field for `log_epoch`, an int32. Version 1 has no tagged fields, so the number follows its last field.
+const LOG_EPOCH_TAG: u32 = 10_001;
 /// The tagged field for `Carried::first_partition_count`, an int32.
 const PARTITION_COUNT_TAG: u32 = 10_002;
 /// The tagged field for `Carried::seek`: its time and the earlier offset, both int64.
@@ -130,7 +130,7 @@ impl CommittedOffset {
         put_string(out, &self.metadata);
         out.put_i64(self.commit_timestamp_ms);
         out.put_i64(expire_timestamp_ms);
-        if let Some(epoch) = self.caching_epoch {
+        if let Some(epoch) = self.log_epoch {
             out.put_i32(epoch);
         }
     }
@@ -145,7 +145,7 @@ impl CommittedOffset {
         let has_topic_id = !self.topic_id.is_nil();
         let field_count = u8::from(has_topic_id)
             + u8::from(self.is_mirrored)
-            + u8::from(self.caching_epoch.is_some())
+            + u8::from(self.log_epoch.is_some())
             + u8::from(self.carried.first_partition_count.is_some())
             + u8::from(self.carried.seek.is_some());
         out.put_u8(field_count);
@@ -155,8 +155,8 @@ impl CommittedOffset {
         if self.is_mirrored {
             put_tagged_field(out, MIRRORED_TAG, &[]);
         }
-        if let Some(epoch) = self.caching_epoch {
-            put_tagged_field(out, CACHING_EPOCH_TAG, &epoch.to_be_bytes());
+        if let Some(epoch) = self.log_epoch {
+            put_tagged_field(out, LOG_EPOCH_TAG, &epoch.to_be_bytes());
         }
         if let Some(count) = self.carried.first_partition_count {
             put_tagged_field(out, PARTITION_COUNT_TAG, &count.to_be_bytes());
@@ -185,12 +185,12 @@ impl CommittedOffset {
         let commit_timestamp_ms = reader.int64()?;
 
         let mut expire_timestamp_ms = None;
-        let mut caching_epoch = None;
+        let mut log_epoch = None;
         if version == 1 {
             let timestamp_ms = reader.int64()?;
             expire_timestamp_ms = (timestamp_ms != -1).then_some(timestamp_ms);
-            // The record may end before this field; see `CACHING_EPOCH_TAG`.
-            caching_epoch = reader.int32().ok();
+            // The record may end before this field; see `LOG_EPOCH_TAG`.
+            log_epoch = reader.int32().ok();
         }
 
         let mut topic_id = Uuid::nil();
@@ -204,10 +204,10 @@ impl CommittedOffset {
                     topic_id = Uuid::from_bytes(id);
                 } else if tag == MIRRORED_TAG {
                     is_mirrored = true;
-                } else if tag == CACHING_EPOCH_TAG
+                } else if tag == LOG_EPOCH_TAG
                     && let Ok(epoch) = field.try_into()
                 {
-                    caching_epoch = Some(i32::from_be_bytes(epoch));
+                    log_epoch = Some(i32::from_be_bytes(epoch));
                 } else if tag == PARTITION_COUNT_TAG
                     && let Ok(count) = field.try_into()
                 {
@@ -229,7 +229,7 @@ impl CommittedOffset {
             expire_timestamp_ms,
             topic_id,
             is_mirrored,
-            caching_epoch,
+            log_epoch,
             carried,
         })
     }
@@ -561,7 +561,7 @@ mod tests {
             expire_timestamp_ms: None,
             topic_id: Uuid::nil(),
             is_mirrored: false,
-            caching_epoch: None,
+            log_epoch: None,
             carried: Carried::default(),
         };
         assert_eq!(
@@ -662,7 +662,7 @@ mod tests {
         fn an_offset()(
             offset: i64, leader_epoch: i32, metadata in text(), commit_timestamp_ms: i64,
             expires in proptest::option::of(0..i64::MAX), topic_id: u128, is_mirrored: bool,
-            caching_epoch: Option<i32>, first_partition_count: Option<i32>, seek: Option<(i64, i64)>,
+            log_epoch: Option<i32>, first_partition_count: Option<i32>, seek: Option<(i64, i64)>,
         ) -> CommittedOffset {
             let seek = seek.map(|(time_ms, from)| Seek { time_ms, from });
             CommittedOffset {
@@ -674,7 +674,7 @@ mod tests {
                 expire_timestamp_ms: expires,
                 topic_id: if expires.is_some() { Uuid::nil() } else { Uuid::from_u128(topic_id) },
                 is_mirrored: is_mirrored && expires.is_none(),
-                caching_epoch,
+                log_epoch,
                 carried: if expires.is_some() { Carried::default() } else { Carried { first_partition_count, seek } },
             }
         }

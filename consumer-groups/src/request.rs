@@ -201,9 +201,9 @@ pub struct CommittedOffset {
     pub topic_id: Uuid,
     /// Whether a mirror has copied the offset from another cluster. Such an offset has no expiry time.
     pub is_mirrored: bool,
-    /// In a topic with `write.caching`, the partition's leader epoch at commit time, or `leader_epoch` if that is from
+    /// The partition's leader epoch at commit time, or `leader_epoch` if that is from
     /// before a loss. It tells which log the offset belongs to, also for the many clients that send no epoch.
-    pub caching_epoch: Option<i32>,
+    pub log_epoch: Option<i32>,
     /// What later commits inherit.
     pub carried: crate::Carried,
 }

@@ -36,7 +36,7 @@ fn a_group_can_read_added_partitions_from_their_start() {
     commit(at, "billing", "orders", &[5]);
     commit(at, "plain", "orders", &[5]);
     commit(at, "unrelated", "other", &[1]);
-    succeed(at, &format!("group config billing {SETTING}=true"));
+    succeed(at, &format!("group config plain {SETTING}=false"));
 
     let hint = succeed(at, "topic add-partitions orders -p 4").stderr;
     assert!(hint.contains("1 group (plain)") && hint.contains(SETTING), "{hint}");
@@ -47,8 +47,8 @@ fn a_group_can_read_added_partitions_from_their_start() {
     succeed(at, "topic trim orders --before 2 --partitions 3 --yes");
     commit(at, "billing", "orders", &[5]);
 
-    // Partition 1 is as old as the group. Partition 4 may be one that the coordinator has not heard of yet.
-    assert_eq!(fetched(at, "billing"), [5, -1, 0, 2, 0]);
+    // Partition 1 is as old as the group. Partition 4 does not exist.
+    assert_eq!(fetched(at, "billing"), [5, -1, 0, 2, -1]);
     assert_eq!(fetched(at, "plain"), [5, -1, -1, -1, -1]);
     assert_eq!(offsets(at, "billing"), [5, 0, 2]);
 
@@ -67,7 +67,7 @@ fn a_group_can_read_added_partitions_from_their_start() {
 fn the_first_partition_count_survives_a_restart_but_not_its_topic() {
     let folder = tempfile::tempdir().unwrap();
     let at = &*free_addresses(1).remove(0);
-    let settings = [SMALL, &format!("--set=group.{SETTING}=true")];
+    let settings = [SMALL];
     let mut broker = Broker::restart(folder.path(), at, &settings);
     topic_at(at, "orders", 10);
     commit(at, "billing", "orders", &[5]);

@@ -651,3 +651,33 @@ fn a_start_sets_segments_aside_that_are_newer_than_its_backup() {
         );
     }
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn groups_and_cursors_go_back_after_their_partition_lost_records() {
+    let mut site = Site::of(5);
+    site.create_on("t", &[4, 5, 1]);
+    let consume = |site: &Site, records: std::ops::Range<usize>| {
+        run(&site.brokers(), "produce t", &numbers(records.clone())).succeeds();
+        assert_eq!(site.run("consume t -g billing -e -f%v\\n").stdout, numbers(records));
+    };
+    consume(&site, 0..5);
+    site.run("cluster reassign __consumer_offsets 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
+    site.wait_until_replicated();
+    site.end(&[1], StopMode::Killed);
+    consume(&site, 5..10);
+    site.lose(&[4, 5]);
+    site.start(&[1]);
+    eventually("the partition is recovered", || site.run("cluster recover t --yes").code == 0);
+    consume(&site, 10..20);
+
+    let read = |cursor: &str| {
+        let line = format!("GET /v1/topics/t/records?offset={cursor}");
+        crate::support::http::send_json(&site.nodes[&2].http, &line, json!(null)).1
+    };
+    assert_eq!(read("0:10")["error"], "OFFSET_OUT_OF_RANGE");
+    let resumed = read("0:10@1");
+    assert_eq!(resumed["gaps"], json!([{"partition": 0, "from": 10, "to": 5, "reason": "lost"}]));
+    assert_eq!(resumed["records"][0]["value"], "10");
+    assert_eq!(read(resumed["next"].as_str().expect("a cursor"))["gaps"], json!(null));
+}

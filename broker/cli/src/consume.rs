@@ -607,9 +607,10 @@ impl Membership<'_> {
                     resumed += usize::from(known.offset != fresh);
                     known
                 }
-                // The committed offset is out of range, so reset it as `auto.offset.reset` would.
                 Some(Position { offset: known, .. }) => {
                     let group = self.group;
+                    // The records that have outlasted the deleted ones are unread too.
+                    let fresh = if known < start { start } else { fresh };
                     warn(format!(
                         "group '{group}' is at offset {known} of {partition}, outside the range {start} to {end}: resetting to {fresh}"
                     ));

@@ -125,6 +125,8 @@ pub struct Config {
     pub offsets_topic_partitions: i32,
     /// `offsets.retention.minutes`.
     pub offsets_retention: Duration,
+    /// Whether that is unset, so that offsets expire only under memory pressure.
+    pub keeps_offsets: bool,
     /// `offsets.retention.check.interval.ms`.
     pub offsets_retention_check_interval: Duration,
     /// `offsets.history.interval.ms`; zero switches the history off.
@@ -333,6 +335,7 @@ impl Config {
             max_connections_per_ip: size("max.connections.per.ip"),
             offsets_topic_partitions: int("offsets.topic.num.partitions"),
             offsets_retention: Duration::from_secs(number("offsets.retention.minutes").unsigned_abs() * 60),
+            keeps_offsets: values["offsets.retention.minutes"].1 == Origin::Default,
             offsets_retention_check_interval: millis("offsets.retention.check.interval.ms"),
             offsets_history_interval: millis("offsets.history.interval.ms"),
             offset_metadata_max_bytes: size("offset.metadata.max.bytes"),

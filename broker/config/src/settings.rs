@@ -708,7 +708,8 @@ pub const SETTINGS: &[Setting] = &[
         "offsets.retention.minutes",
         integer(1, I32_MAX),
         "10080",
-        "How long, in minutes, the committed offsets of an empty group are retained.",
+        "How long, in minutes, the committed offsets of an empty group are retained. Unless this is set, they stay beyond \
+         that time until the coordinators need their memory.",
     ),
     setting(
         "offsets.retention.check.interval.ms",
@@ -835,7 +836,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         "group.offsets.new.partitions.from.start",
         Kind::Bool,
-        "false",
+        "true",
         "Whether groups read partitions that are added to their topics from the start, whatever auto.offset.reset says.",
     ),
     setting(

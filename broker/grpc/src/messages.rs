@@ -1,5 +1,6 @@
 //! The messages of `proto/alluvium/v1.proto`, which describes their fields. A test keeps the two equal.
 
+use alluvium_service::operations::read;
 use bytes::Bytes;
 use prost::{Enumeration, Message};
 
@@ -77,6 +78,26 @@ pub(crate) struct ReadResponse {
     pub(crate) records: Vec<Record>,
     #[prost(string, tag = "2")]
     pub(crate) next: String,
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) gaps: Vec<Gap>,
+}
+
+#[derive(Message)]
+pub(crate) struct Gap {
+    #[prost(int32, tag = "1")]
+    partition: i32,
+    #[prost(int64, tag = "2")]
+    from: i64,
+    #[prost(int64, tag = "3")]
+    to: i64,
+    #[prost(string, tag = "4")]
+    reason: String,
+}
+
+impl From<&read::Gap> for Gap {
+    fn from(gap: &read::Gap) -> Self {
+        Self { partition: gap.partition, from: gap.from, to: gap.to, reason: gap.reason().to_owned() }
+    }
 }
 
 #[derive(Message)]
@@ -329,7 +350,7 @@ mod tests {
                 assert!(kind.fields().all(|it| format!("{decoded:?}").contains(&format!(" {}: ", it.name()))), "{decoded:?}");
             )+};
         }
-        check!(Record Header ProduceRequest ProduceResponse ReadRequest ReadResponse ReceiveRequest ReceiveResponse Delivery);
+        check!(Record Header ProduceRequest ProduceResponse ReadRequest ReadResponse Gap ReceiveRequest ReceiveResponse Delivery);
         check!(Verdict SettleRequest SettleResponse Failure WorkRequest WorkResponse SubmitRequest JobRequest Job ListJobsRequest ListJobsResponse);
         assert!(messages.next().is_none());
         for (at, kind) in file.enums().enumerate() {

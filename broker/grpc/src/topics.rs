@@ -6,14 +6,14 @@ use alluvium_formats::records::json::ProducedRecord;
 use alluvium_schemas::JsonStyle;
 use alluvium_service::operations::{
     append::{WithinQuota, append, authorize_append, single_use_producer_id, wait_for_quota},
-    read::{Cursor, format_cursor},
+    read::Cursor,
     topics::find,
 };
 
 use crate::{
     call::User,
     inbox::Inbox,
-    messages::{ProduceRequest, ProduceResponse, ReadRequest, ReadResponse, Record},
+    messages::{Gap, ProduceRequest, ProduceResponse, ReadRequest, ReadResponse, Record},
     outbox::Outbox,
     records::{RESPONSE_BYTES, RESPONSE_RECORDS},
     status::{Code, Status},
@@ -98,12 +98,12 @@ pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
     };
     let (mut left, wait) =
         (if limit == 0 { u64::MAX } else { limit }, if follow { POLL_INTERVAL } else { Duration::ZERO });
-    outbox.send(ReadResponse { records: Vec::new(), next: format_cursor(&cursor.positions) }).await?;
+    outbox.send(ReadResponse { records: Vec::new(), next: cursor.to_text(), gaps: Vec::new() }).await?;
     while left > 0 {
         user.check()?;
         let before = cursor.positions.clone();
         let records = cursor.next(user, left.min(RESPONSE_RECORDS as u64) as usize, wait).await?;
-        if cursor.positions == before {
+        if cursor.positions == before && cursor.gaps.is_empty() {
             if follow {
                 continue;
             }
@@ -114,7 +114,8 @@ pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
         let records =
             records.into_iter().map(|it| Record::new(it, notes.next().unwrap_or_default())).collect();
         cursor.memory = None;
-        outbox.send(ReadResponse { records, next: format_cursor(&cursor.positions) }).await?;
+        let gaps = cursor.gaps.iter().map(Gap::from).collect();
+        outbox.send(ReadResponse { records, next: cursor.to_text(), gaps }).await?;
     }
     Ok(())
 }

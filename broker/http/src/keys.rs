@@ -51,6 +51,7 @@ pub(super) async fn read(
     let records = Records {
         records: with_notes(history.records, notes).map(Record::from).collect(),
         next: format!("{}:{}", history.partition, history.next),
+        gaps: Vec::new(),
         complete: Some(is_complete),
     };
     Ok((etag(seen), Json(records)).into_response())

@@ -14,7 +14,7 @@ use alluvium_service::{
     error::ServiceError,
     operations::{
         append::{append, authorize_append, wait_for_quota},
-        read::{Cursor, format_cursor},
+        read::{self, Cursor, Positions, format_with_epochs},
         topics::find,
     },
 };
@@ -180,6 +180,24 @@ impl ReadParams {
     }
 }
 
+/// A move of the cursor over offsets that it has not read.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(super) struct Gap {
+    partition: i32,
+    from: i64,
+    to: i64,
+    /// `deleted`: the records were deleted before they were read. `lost`: the partition has lost records that were read, so
+    /// the cursor has gone back to the first new one.
+    reason: &'static str,
+}
+
+impl From<&read::Gap> for Gap {
+    fn from(gap: &read::Gap) -> Self {
+        Self { partition: gap.partition, from: gap.from, to: gap.to, reason: gap.reason() }
+    }
+}
+
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Records {
@@ -187,6 +205,10 @@ pub(super) struct Records {
     pub(super) records: Vec<Record>,
     /// Pass this as `offset` in the next request to continue reading.
     pub(super) next: String,
+    /// The gaps before these records. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schema(required = false))]
+    pub(super) gaps: Vec<Gap>,
     /// With `key`: whether the key has no later records. Only then does the `ETag` header allow an append.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) complete: Option<bool>,
@@ -210,15 +232,18 @@ async fn read(
     let mut cursor = query.cursor(&user, &topic, "start").await?;
     let records = cursor.long_poll(&user, limit, wait).await?;
     let records = with_notes(records, take(&mut cursor.notes)).map(Record::from).collect();
-    Ok(Json(Records { records, next: format_cursor(&cursor.positions), complete: None }).into_response())
+    let gaps = cursor.gaps.iter().map(Gap::from).collect();
+    Ok(Json(Records { records, next: cursor.to_text(), gaps, complete: None }).into_response())
 }
 
-/// A stream event. It holds a record, and `next` holds the offsets from which to resume the stream after that record.
-/// The first event of a stream has no record.
+/// A stream event. It holds a record or a gap, and the cursor from which to resume the stream after that. The first event of
+/// a stream has neither.
 #[derive(Serialize)]
 struct Streamed {
     #[serde(skip_serializing_if = "Option::is_none")]
     record: Option<Record>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gap: Option<Gap>,
     next: String,
 }
 
@@ -231,29 +256,41 @@ fn follow(user: User, cursor: Cursor) -> Result<Stream, ServiceError> {
         )));
     }
     let cursor = Cursor { waits_for_memory: true, ..cursor };
-    let first = Streamed { record: None, next: format_cursor(&cursor.positions) };
+    let first = Streamed { record: None, gap: None, next: cursor.to_text() };
     let reads = stream::unfold(Some((user, cursor)), |state| async move {
         let (user, mut cursor) = state.filter(|(user, _)| user.may_continue())?;
-        let mut positions = cursor.positions.clone();
-        let streamed = move |(record, notes): (ConsumedRecord, Notes)| {
-            positions.insert(record.partition, record.offset + 1);
-            Ok(Streamed { record: Some((record, notes).into()), next: format_cursor(&positions) })
-        };
+        let before = cursor.positions.clone();
         Some(match cursor.next(&user, MAX_RECORDS, Duration::from_secs(2)).await {
-            Ok(records) => (
-                stream::iter(with_notes(records, take(&mut cursor.notes))).map(streamed).boxed(),
-                Some((user, cursor)),
-            ),
+            Ok(records) => (events(before, &mut cursor, records), Some((user, cursor))),
             Err(error) => (stream::iter([Err(error)]).boxed(), None),
         })
     });
     Ok(stream::iter([Ok(first)]).chain(reads.flatten()).boxed())
 }
 
+/// The events of a read that began at `positions`.
+fn events(mut positions: Positions, cursor: &mut Cursor, records: Vec<ConsumedRecord>) -> Stream {
+    let epochs = cursor.shown_epochs();
+    positions.extend(cursor.gaps.iter().map(|gap| (gap.partition, gap.to)));
+    let event = |gap: &read::Gap| Streamed {
+        record: None,
+        gap: Some(gap.into()),
+        next: format_with_epochs(&positions, &epochs),
+    };
+    let gaps: Vec<Streamed> = cursor.gaps.iter().map(event).collect();
+
+    let records = with_notes(records, take(&mut cursor.notes)).map(move |(record, notes)| {
+        positions.insert(record.partition, record.offset + 1);
+        let next = format_with_epochs(&positions, &epochs);
+        Streamed { record: Some((record, notes).into()), gap: None, next }
+    });
+    stream::iter(gaps.into_iter().chain(records)).map(Ok).boxed()
+}
+
 /// Follow a topic as server-sent events
 ///
 /// Each event carries one record, and its ID is the cursor after that record. A browser that reconnects to any node
-/// resumes from there. A `failure` event ends the stream.
+/// resumes from there. A `gap` event reports offsets that were passed, and a `failure` event ends the stream.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/tail", params(ReadParams, ("Last-Event-ID" = Option<String>, Header)),
     responses((status = 200, body = Record, content_type = "text/event-stream"), (status = "default", body = crate::Failure))))]
 async fn tail(
@@ -266,9 +303,12 @@ async fn tail(
         Some(text(&headers, "last-event-id").to_owned()).filter(|id| !id.is_empty()).or(query.offset);
     let cursor = query.cursor(&user, &topic, "end").await?;
     let events = follow(user, cursor)?.map(|streamed| match streamed {
-        Ok(Streamed { record: Some(record), next }) => Event::default().id(next).data(to_text(&record)),
+        Ok(Streamed { record: Some(record), next, .. }) => Event::default().id(next).data(to_text(&record)),
+        Ok(Streamed { gap: Some(gap), next, .. }) => {
+            Event::default().event("gap").id(next).data(to_text(&gap))
+        }
         // Include a payload, because Firefox ignores the ID of an event without data.
-        Ok(Streamed { record: None, next }) => Event::default()
+        Ok(Streamed { next, .. }) => Event::default()
             .event("position")
             .id(&next)
             .data(json!({"next": next}).to_string())

@@ -504,6 +504,7 @@ fn group_config(config: &Config) -> GroupConfig {
         max_size: config.group_max_size,
         offset_metadata_max_bytes: config.offset_metadata_max_bytes,
         offsets_retention_ms: ms(config.offsets_retention),
+        keeps_offsets: config.keeps_offsets,
         offsets_retention_check_interval_ms: ms(config.offsets_retention_check_interval),
         ..GroupConfig::default()
     }

@@ -3,9 +3,9 @@
 //! When the image changes, only the changed topics are updated, so the cost of adding a topic does not depend on how
 //! many exist. Each topic's entry also holds its metric counters, which avoids a second lookup.
 
-pub(crate) mod caching;
 pub(crate) mod downloads;
 pub(crate) mod local_log;
+pub(crate) mod losses;
 
 use std::{
     collections::BTreeMap,

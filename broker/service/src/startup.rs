@@ -25,6 +25,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     crate::topics::register,
     crate::keys::register,
     crate::schemas::register,
+    crate::read::survivors::register,
     crate::groups::register,
     crate::transactions::register,
     crate::append::register,

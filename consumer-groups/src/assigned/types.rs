@@ -52,24 +52,15 @@ impl Kind {
     }
 }
 
-/// Whether a partition can lose records that consumers have read, because its topic has `write.caching`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Caching {
-    Off,
-    /// With the latest leader epoch that this node knows.
-    On {
-        leader_epoch: Option<i32>,
-    },
-}
-
 /// Gives the coordinator access to topic metadata and per-group settings.
 pub trait Catalog: Debug + Send + Sync {
     /// A number that changes whenever topic metadata changes.
     fn version(&self) -> i64;
     fn topic(&self, name: &str) -> Option<SizedTopic>;
     fn name(&self, topic: Uuid) -> Option<Arc<str>>;
-    fn caching(&self, _: PartitionId) -> Caching {
-        Caching::Off
+    /// The latest leader epoch that this node knows.
+    fn leader_epoch(&self, _: PartitionId) -> Option<i32> {
+        None
     }
     /// Whether records may have been lost between two leader epochs. An offset from the earlier epoch may then refer
     /// to a different record in the later one.

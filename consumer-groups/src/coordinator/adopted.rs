@@ -42,7 +42,7 @@ impl Coordinator {
                 expire_timestamp_ms: None,
                 topic_id: commit.topic_id,
                 is_mirrored: true,
-                caching_epoch: self.caching_epoch(group_id, commit),
+                log_epoch: self.log_epoch(group_id, commit),
                 carried: crate::Carried::default(),
             };
             let key = OffsetKey::new(group_id, &commit.topic, commit.partition);

@@ -145,7 +145,7 @@ impl Coordinator {
                     .map(|retention_ms| now_ms.saturating_add(retention_ms)),
                 topic_id: partition.topic_id,
                 is_mirrored: false,
-                caching_epoch: self.caching_epoch(&commit.group_id, partition),
+                log_epoch: self.log_epoch(&commit.group_id, partition),
                 carried: carrier.carry(self, partition),
             };
             let offset_key = OffsetKey::new(&commit.group_id, &partition.topic, partition.partition);
@@ -228,7 +228,8 @@ impl Coordinator {
     /// Removes the expired offsets, and the empty groups that are left without offsets.
     pub(super) fn expire_offsets(&mut self, now_ms: i64, outcome: &mut Outcome) {
         let delayed_now_ms = now_ms - self.expiry_delay_ms;
-        let retention_ms = self.config.offsets_retention_ms;
+        let retention_ms =
+            if self.config.keeps_offsets { i64::MAX } else { self.config.offsets_retention_ms };
 
         let mut expired = Vec::new();
         let mut unused = Vec::new();

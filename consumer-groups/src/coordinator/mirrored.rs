@@ -68,7 +68,7 @@ impl Coordinator {
                 expire_timestamp_ms: None,
                 topic_id: *topic_id,
                 is_mirrored: true,
-                caching_epoch: self.caching_epoch(group_id, commit),
+                log_epoch: self.log_epoch(group_id, commit),
                 carried: crate::Carried::default(),
             };
             outcome.records.push(offset_record(key.clone(), &committed));

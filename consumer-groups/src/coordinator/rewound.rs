@@ -126,7 +126,7 @@ fn moved_to(committed: &CommittedOffset, offset: i64) -> CommittedOffset {
         offset,
         leader_epoch: -1,
         metadata: "".into(),
-        caching_epoch: None,
+        log_epoch: None,
         carried: Carried { seek: None, ..committed.carried },
         ..committed.clone()
     }

@@ -261,6 +261,31 @@ impl Partition {
         }
     }
 
+    /// Checks that a leader that was elected after a loss does not overwrite records. This replica may have their only copy,
+    /// and may not know that they were acknowledged.
+    pub(crate) fn check_given_up(
+        &self,
+        leader: Vote,
+        mut named: impl Iterator<Item = LogId>,
+    ) -> Result<(), Violation> {
+        const MIN_JUMP: u64 = super::election::UNCLEAN_EPOCH_STEP / 2;
+        if leader.term < MIN_JUMP || self.vote().is_some_and(|own| own.term > leader.term) {
+            return Ok(());
+        }
+        let Some(log) = self.open_log() else { return Ok(()) };
+        let Some(last) = log.last_log_id() else { return Ok(()) };
+
+        let overwrites_records = |entry: &LogId| {
+            entry.term > last.term + MIN_JUMP
+                && entry.index <= last.index
+                && log.bytes_after(entry.index.saturating_sub(1)) > 0
+        };
+        match named.find(overwrites_records) {
+            Some(entry) => Err(Violation::GivenUp { last, leaders: entry }),
+            None => Ok(()),
+        }
+    }
+
     /// The term of an entry, if the log has it.
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         let log = self.open_log()?;

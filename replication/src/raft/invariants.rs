@@ -55,6 +55,12 @@ pub enum Violation {
         /// The local log end offset.
         next_offset: i64,
     },
+    /// A leader that was elected after a loss would overwrite records.
+    #[error(
+        "the leader lacks acknowledged records, perhaps: it has entry {leaders:?} from after a loss, and this replica has records up to \
+         {last:?}; this replica's files are kept"
+    )]
+    GivenUp { last: LogId, leaders: LogId },
     /// The leader would overwrite a committed entry.
     #[error(
         "the leader lacks acknowledged records: it has entry {leaders:?}, and this replica has committed {committed:?}; this replica's files \

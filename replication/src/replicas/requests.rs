@@ -161,10 +161,13 @@ impl Replicas {
         &self,
         partition: &Partition,
         vote: &VoteOf<TypeConfig>,
-        log_ids: impl Iterator<Item = LogId>,
+        log_ids: impl Iterator<Item = LogId> + Clone,
     ) -> Reply<()> {
-        let Some(committed) = self.last_commit(partition) else { return Ok(()) };
-        let checked = partition.check_leader(vote_from_raft(vote), committed, log_ids);
+        let leader = vote_from_raft(vote);
+        let mut checked = partition.check_given_up(leader, log_ids.clone());
+        if let Some(committed) = self.last_commit(partition) {
+            checked = partition.check_leader(leader, committed, log_ids).and(checked);
+        }
         checked.inspect_err(|violation| partition.diverge(violation)).map_err(rejected)
     }
 

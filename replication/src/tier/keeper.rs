@@ -414,6 +414,16 @@ impl Keeper {
         if let Some(current) = self.checkpoint_in(epoch) {
             written.checkpoint = current.checkpoint;
         }
+        let options = &self.resources.context.options;
+        let group_topic = &archive.store.options.group_topic;
+        if written.checkpoint.is_none()
+            && !self.resources.context.metadata().topics.contains_key(&**group_topic)
+        {
+            // No group has done any work yet. Without this, a restore in the first interval could skip some.
+            let taken_ms = (options.now)();
+            written.checkpoint =
+                Some(Arc::new(Checkpoint { taken_ms, ends: Vec::new(), snapshots: Vec::new() }));
+        }
         let checkpoint = written.checkpoint.clone();
         let image = context.store.advance()?;
         let written_ms = (context.options.now)();

@@ -134,9 +134,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     ];
     let mut report = Report::new("cluster recover", &columns);
     if results.iter().any(|(_, it)| it.error_code == 0 && &*it.loss != "none") {
-        note(
-            "acknowledged records may be lost; afterwards run 'alluvium transaction abort-hanging', and check the groups' offsets",
-        );
+        note("acknowledged records may be lost; afterwards run 'alluvium transaction abort-hanging'");
     }
     // If partitions were named and none of them needs recovery, report an error. With `--all`, finding nothing to
     // recover only means that the cluster is healthy.

@@ -8,10 +8,7 @@ use std::{
 
 use alluvium_formats::amqp::message::Message;
 use alluvium_protocol::ErrorCode;
-use consumer_groups::{
-    assigned::{Caching, PartitionId},
-    share::queue::FetchLimit,
-};
+use consumer_groups::{assigned::PartitionId, share::queue::FetchLimit};
 use futures_util::future::select_all;
 use log_store::LeaderEpoch;
 use replication::metadata::access::Quota;
@@ -29,7 +26,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     memory::Share,
-    partitions::{Topic, caching},
+    partitions::{Topic, losses},
     queues::{
         ShareConsumer,
         api::{self, HoldTerms, Lock, LockHolder, deliveries},
@@ -97,9 +94,9 @@ impl Takes {
     /// must not finish the new record at its offset.
     fn notice_losses(&mut self, broker: &Broker, partitions: &[PartitionId]) {
         for partition in partitions {
-            if let Caching::On { leader_epoch: Some(epoch) } = caching::of(&broker.node, *partition)
+            if let Some(epoch) = losses::leader_epoch(&broker.node, *partition)
                 && let Some(earlier) = self.epochs.insert(partition.index, epoch)
-                && caching::has_jumped(LeaderEpoch::new(earlier), LeaderEpoch::new(epoch))
+                && losses::has_jumped(LeaderEpoch::new(earlier), LeaderEpoch::new(epoch))
             {
                 self.generation += 1;
             }

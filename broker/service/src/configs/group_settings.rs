@@ -7,7 +7,7 @@ use alluvium_config::Config;
 use alluvium_formats::time::parse_duration;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
-    assigned::{Caching, Catalog, Kind, PartitionId, Rules, SizedTopic},
+    assigned::{Catalog, Kind, PartitionId, Rules, SizedTopic},
     pause::Pauses,
     share::queue::locks::MAX_LOCK_MS,
 };
@@ -21,7 +21,7 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::{error::ServiceError, partitions::caching};
+use crate::{error::ServiceError, partitions::losses};
 
 /// The setting that names a group's dead-letter topic (KIP-1191).
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
@@ -456,12 +456,12 @@ impl Catalog for NodeCatalog {
         self.image().topics_by_id.get(&topic).map(|topic| Arc::clone(&topic.name))
     }
 
-    fn caching(&self, partition: PartitionId) -> Caching {
-        self.node.upgrade().map_or(Caching::Off, |node| caching::of(&node, partition))
+    fn leader_epoch(&self, partition: PartitionId) -> Option<i32> {
+        losses::leader_epoch(&*self.node.upgrade()?, partition)
     }
 
     fn has_jumped(&self, earlier: i32, later: i32) -> bool {
-        caching::has_jumped(LeaderEpoch::new(earlier), LeaderEpoch::new(later))
+        losses::has_jumped(LeaderEpoch::new(earlier), LeaderEpoch::new(later))
     }
 
     fn pauses(&self, group: &str) -> Pauses {

@@ -45,9 +45,19 @@ pub(super) async fn add_fetched(
     fetched: &mut OffsetsByTopic,
 ) -> Result<(), GroupError> {
     let group = &*query.group_id;
-    let image = broker.node.metadata();
+    let mut image = broker.node.metadata();
     if !is_enabled(broker, &image, group) {
         return Ok(());
+    }
+
+    // The consumer may have learned of a partition before this node. If that stays unknown, it counts as existing.
+    let mut requested = query.topics.iter().flatten();
+    let mut is_complete = requested.all(|(name, indexes)| {
+        image.topics.get(&**name).is_none_or(|topic| indexes.iter().all(|index| exists(topic, *index)))
+    });
+    if !is_complete && let Ok(confirmed) = broker.node.confirmed_metadata().await {
+        image = confirmed;
+        is_complete = true;
     }
 
     let first_counts = broker.state::<Groups>().execute(broker, group, |coordinator, _, _| {
@@ -70,12 +80,12 @@ pub(super) async fn add_fetched(
         if is_new
             && !is_committed
             && let Some(topic) = image.topics.get(name)
+            && (exists(topic, index) || !is_complete)
         {
             missing.push((&**topic, index));
         }
     };
     if let Some(requested) = &query.topics {
-        // The consumer may have learned of a partition before this node, so the partition need not exist.
         for (name, indexes) in requested {
             for index in indexes {
                 add_if_missing(name, *index);
@@ -120,7 +130,7 @@ fn implied(topic: &TopicInfo, offset: i64) -> CommittedOffset {
         expire_timestamp_ms: None,
         topic_id: topic.id,
         is_mirrored: false,
-        caching_epoch: None,
+        log_epoch: None,
         carried: Carried::default(),
     }
 }

@@ -6,7 +6,7 @@ use super::{
     loss::{Effect, Loss},
     summary::lines,
 };
-use crate::partitions::caching::{DEFAULT_FLUSH_MS, UNSET_FLUSH_MS};
+use crate::partitions::losses::{DEFAULT_FLUSH_MS, UNSET_FLUSH_MS};
 
 /// How long an acknowledged record may stay unsynced.
 pub(super) fn unsynced_ms(config: &LogConfig) -> u64 {

@@ -18,7 +18,7 @@ use crate::{
     configs::group_settings::{GroupSettings, QueueKind, RESET, Reset},
     error::ServiceError,
     groups::coordinator_of,
-    partitions::caching,
+    partitions::losses,
     read::api::leader_offsets,
     rpc::{Call, routing::RetryBackoff},
 };
@@ -64,7 +64,7 @@ async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Res
     let epoch: Option<i32> =
         GetLeaderEpoch { group: group.to_owned(), partition }.send_with_retries(broker, coordinator).await?;
     let current = replica.offsets()?.epoch;
-    let Some(end) = caching::surviving_end(replica, epoch.map_or(current, LeaderEpoch::new))? else {
+    let Some(end) = losses::surviving_end(replica, epoch.map_or(current, LeaderEpoch::new))? else {
         return Ok(());
     };
     let truncate = Truncate { group: group.to_owned(), partition, epoch, end };

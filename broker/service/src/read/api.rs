@@ -14,7 +14,7 @@ mod routed;
 pub mod search;
 
 pub use alluvium_config::topic_names::MAX_NAME;
-pub use cursor::{Cursor, rotate_randomly};
+pub use cursor::{Cursor, Gap, rotate_randomly};
 pub use fetch::{
     EmptyBatches, FetchOptions, FetchTarget, FetchedPartition, PartitionFetch, Throttled, fetch,
 };
@@ -22,7 +22,7 @@ use log_store::segment::SegmentSummary;
 pub use offsets::{
     ByTopic, ListedOffset, OffsetQuery, PartitionQuery, PartitionResult, epoch_end_offsets, list_offsets,
 };
-pub use positions::{Positions, format_cursor, locate};
+pub use positions::{Positions, format_cursor, format_with_epochs, locate};
 use replication::Isolation;
 pub(crate) use routed::leader_offsets;
 pub use routed::offsets;

@@ -14,7 +14,7 @@ use super::{definition::ENTRY, handles::Holder};
 use crate::{
     broker::Broker,
     error::ServiceError,
-    partitions::caching,
+    partitions::losses,
     queues::named,
     rpc::{self, Call, CallId},
 };
@@ -65,7 +65,7 @@ impl Call for DeleteMessages {
         if let Some(epoch) = leader_epoch {
             let topic = broker.partitions.topic_by_id(partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
             let leader = broker.partitions.replica(&topic, partition.index)?;
-            surviving_end = caching::surviving_end(&leader, LeaderEpoch::new(epoch))?.unwrap_or(i64::MAX);
+            surviving_end = losses::surviving_end(&leader, LeaderEpoch::new(epoch))?.unwrap_or(i64::MAX);
         }
 
         let deleted = named::change(broker, partition, |queue, _, now_ms| {

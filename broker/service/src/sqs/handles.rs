@@ -3,17 +3,15 @@
 //! A handle deletes its message even after its lock has ended. If that message was lost, the epoch keeps the handle from
 //! deleting the new one at the same offset.
 
-use consumer_groups::assigned::Caching;
-
-use crate::{caller::Caller, partitions::caching, queues::api::Receipt};
+use crate::{caller::Caller, partitions::losses, queues::api::Receipt};
 
 const SEPARATOR: char = '~';
 
 /// The text of a receipt handle, which `Receipt::parse` accepts.
 pub fn receipt_handle(caller: &Caller, receipt: &Receipt) -> String {
-    match caching::of(&caller.broker.node, receipt.partition) {
-        Caching::On { leader_epoch: Some(epoch) } => format!("{epoch}{SEPARATOR}{receipt}"),
-        Caching::On { leader_epoch: None } | Caching::Off => receipt.to_string(),
+    match losses::leader_epoch(&caller.broker.node, receipt.partition) {
+        Some(epoch) => format!("{epoch}{SEPARATOR}{receipt}"),
+        None => receipt.to_string(),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
         queue_policy::{self, QueuePolicy},
         tiering,
     },
-    partitions::caching::{DEFAULT_FLUSH_MS, UNSET_FLUSH_MS},
+    partitions::losses::{DEFAULT_FLUSH_MS, UNSET_FLUSH_MS},
 };
 
 /// Kafka leaves these broker settings unset by default, so that their `.minutes` or `.hours` variants apply. The

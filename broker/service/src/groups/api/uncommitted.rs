@@ -144,9 +144,9 @@ fn needs_choice(caller: &Caller, group: &str, gaps: &[Gap]) -> ServiceError {
 
     let places = if names.is_empty() { "some partitions".to_owned() } else { listed(&names) };
     ServiceError::invalid(format!(
-        "group '{group}' has no committed offset in {places}, so a pause could make it skip records there. If its consumers \
-         are behind, wait until they have committed there. Or set 'uncommitted' to 'start', which skips nothing, or to 'end', which \
-         skips what they have not read yet"
+        "group '{group}' has no committed offset in {places}, so a pause could make it skip records there. Set 'uncommitted' \
+         to 'start', which skips nothing, or to 'end', which skips what its consumers have not read yet. Or, if they commit there at \
+         all, wait until they have"
     ))
 }
 

@@ -1,5 +1,7 @@
 //! A consumer inside the broker, for front ends whose clients receive records rather than batches.
 
+mod gaps;
+
 use std::{collections::VecDeque, ops::ControlFlow, sync::Arc, time::Duration};
 
 use alluvium_formats::records::{
@@ -17,9 +19,10 @@ use log_store::{LeaderEpoch, RecordBatch, batch::record::Record};
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
+pub use self::gaps::Gap;
 use super::{
     PartitionFetch,
-    positions::{Positions, locate, locate_for},
+    positions::{Epochs, Positions, locate_for, parse_cursor},
     routed::{LoadedPartition, NodeFetch, fetch},
 };
 use crate::{
@@ -53,6 +56,10 @@ const DECODING_TIME: Duration = Duration::from_millis(200);
 pub struct Cursor {
     pub topic: Arc<Topic>,
     pub positions: Positions,
+    /// A partition without one takes the current epoch at its next read.
+    pub epochs: Epochs,
+    /// The gaps that the last call to `next` has crossed, before it read its records.
+    pub gaps: Vec<Gap>,
     /// Whether to also read the partitions that are missing from `positions`, including partitions that are created
     /// later. Such partitions are read from their start.
     pub reads_all: bool,
@@ -82,6 +89,8 @@ impl Cursor {
         Self {
             topic,
             positions,
+            epochs: Epochs::new(),
+            gaps: Vec::new(),
             reads_all: false,
             reads_committed: false,
             restarts: false,
@@ -110,7 +119,16 @@ impl Cursor {
         if positions.is_empty() {
             return Err(ServiceError::invalid("the offset cursor does not include the requested partition"));
         }
-        Ok(Self { reads_all: partition.is_none(), reads_committed, ..Self::new(topic, positions) })
+
+        let mut cursor =
+            Self { reads_all: partition.is_none(), reads_committed, ..Self::new(topic, positions) };
+        if let Some((_, given)) = parse_cursor(start) {
+            let epoch_of = |index: &i32| (*index, given.get(index).copied().unwrap_or(LeaderEpoch::ZERO));
+            cursor.epochs = cursor.positions.keys().map(epoch_of).collect();
+        } else {
+            cursor.follow_leaders(caller).await?;
+        }
+        Ok(cursor)
     }
 
     /// Like `next`, and charges the wait to the `connections` pool. If that has no room, it returns only the records that
@@ -158,6 +176,7 @@ impl Cursor {
             lacks_memory: false,
         };
         self.memory = None;
+        self.gaps.clear();
 
         // A read reserves megabytes, so a long poll or a stream reads again only once a wait has seen records.
         let mut is_at_end = std::mem::take(&mut self.was_at_end) && !wait.is_zero();
@@ -167,6 +186,7 @@ impl Cursor {
             let before = self.positions.clone();
             let nodes =
                 by_leader(&caller.broker, &self.topic.info, before.keys().copied().collect::<Vec<_>>()).await;
+            self.follow_leaders(caller).await?;
 
             // No fetch is sent before it is awaited.
             let fetch_from_all = |wait| {
@@ -209,6 +229,7 @@ impl Cursor {
             caller.context.connection.polls(SourceKind::Topic, self.topic.name());
 
             let is_over = !found.records.is_empty()
+                || !self.gaps.is_empty()
                 || started.elapsed() >= wait
                 || nodes.is_empty()
                 || caller.broker.stopping.is_set();
@@ -262,7 +283,13 @@ impl Cursor {
             partition: *index,
             offset: self.positions[index],
             max_bytes: PARTITION_FETCH_BYTES,
-            current_leader_epoch: LeaderEpoch::NONE,
+            // Only a leader that `follow_leaders` has seen may respond. It takes 0 for no epoch.
+            current_leader_epoch: self
+                .epochs
+                .get(index)
+                .copied()
+                .unwrap_or_default()
+                .max(LeaderEpoch::new(1)),
             last_fetched_epoch: LeaderEpoch::NONE,
         };
         NodeFetch {
@@ -309,19 +336,15 @@ impl Cursor {
         found: &mut Found,
     ) -> Result<(), ServiceError> {
         let index = response.partition;
-        let Some(position) = self.positions.get_mut(&index) else { return Ok(()) };
-        if found.is_full() {
+        if found.is_full() || !self.positions.contains_key(&index) {
             return Ok(());
         }
-
-        if let Some(error) = response.error {
-            if error.error != ErrorCode::OffsetOutOfRange {
-                return Err(error);
+        match response.error {
+            Some(error) if error.error == ErrorCode::OffsetOutOfRange => {
+                return self.leave_gap(caller, index).await;
             }
-            let start = locate(caller, &self.topic, Some(index), "start").await?[&index];
-            let end = locate(caller, &self.topic, Some(index), "end").await?[&index];
-            *position = if self.restarts && *position > end { start } else { end.min(*position).max(start) };
-            return Ok(());
+            Some(error) => return Err(error),
+            None => {}
         }
 
         let mut reader = PartitionReader {
@@ -329,7 +352,7 @@ impl Cursor {
             index,
             filter: &self.filter,
             is_binary: self.is_binary,
-            position,
+            position: self.positions.entry(index).or_default(),
             too_large: None,
         };
         let batches = records::batches(response.batches, response.aborted_transactions).map_err(corrupt)?;

@@ -1,9 +1,11 @@
-//! A consumer's next offset in each partition of a topic, formatted as `0:12,1:40`.
+//! A consumer's next offset in each partition of a topic, formatted as `0:12,1:40`. In a partition that
+//! caches writes or has lost records, the offset has its leader epoch, as in `0:12@7`.
 
 use std::collections::BTreeMap;
 
 use alluvium_formats::offset_spec::{Bound, OffsetSpec};
 use alluvium_protocol::ErrorCode;
+use log_store::LeaderEpoch;
 
 use super::leader_offsets;
 use crate::{
@@ -16,8 +18,19 @@ use crate::{
 /// The next offset by partition.
 pub type Positions = BTreeMap<i32, i64>;
 
+/// By partition, the leader epoch whose log a position refers to.
+pub(super) type Epochs = BTreeMap<i32, LeaderEpoch>;
+
 pub fn format_cursor(positions: &Positions) -> String {
-    positions.iter().map(|(index, offset)| format!("{index}:{offset}")).collect::<Vec<_>>().join(",")
+    format_with_epochs(positions, &Epochs::new())
+}
+
+pub fn format_with_epochs(positions: &Positions, epochs: &Epochs) -> String {
+    let format = |(index, offset)| match epochs.get(index) {
+        Some(epoch) => format!("{index}:{offset}@{}", epoch.get()),
+        None => format!("{index}:{offset}"),
+    };
+    positions.iter().map(format).collect::<Vec<_>>().join(",")
 }
 
 pub(super) enum Position {
@@ -28,7 +41,7 @@ pub(super) enum Position {
 
 impl Position {
     pub(super) fn parse(caller: &Caller, topic: &Topic, text: &str) -> Result<Self, ServiceError> {
-        if let Some(positions) = parse_cursor(text) {
+        if let Some((positions, _)) = parse_cursor(text) {
             for index in positions.keys() {
                 topic.check_partition(*index)?;
             }
@@ -44,15 +57,20 @@ impl Position {
     }
 }
 
-/// The inverse of [`format_cursor`].
-fn parse_cursor(text: &str) -> Option<Positions> {
+/// The inverse of [`format_with_epochs`].
+pub(super) fn parse_cursor(text: &str) -> Option<(Positions, Epochs)> {
     let mut positions = Positions::new();
+    let mut epochs = Epochs::new();
     for pair in text.split(',') {
-        let (index, offset) = pair.split_once(':')?;
-        let offset = offset.parse().ok().filter(|offset| *offset >= 0)?;
-        positions.insert(index.parse().ok()?, offset);
+        let (index, mut offset) = pair.split_once(':')?;
+        let index = index.parse().ok()?;
+        if let Some((before, epoch)) = offset.split_once('@') {
+            epochs.insert(index, LeaderEpoch::new(epoch.parse().ok().filter(|epoch| *epoch >= 0)?));
+            offset = before;
+        }
+        positions.insert(index, offset.parse().ok().filter(|offset| *offset >= 0)?);
     }
-    Some(positions)
+    Some((positions, epochs))
 }
 
 /// Resolves `text` to offsets, in one partition or in all. `text` is either partition:offset pairs such as `0:12,1:40`,

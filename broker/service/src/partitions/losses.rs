@@ -3,8 +3,8 @@
 //! The epoch jumps by `UNCLEAN_EPOCH_STEP` in an unclean election, and after a power cut that may have taken the cached
 //! records of a topic with `write.caching`. No other election loses a committed record.
 
-use consumer_groups::assigned::{Caching, PartitionId};
-use log_store::{LeaderEpoch, config::WRITE_CACHING};
+use consumer_groups::assigned::PartitionId;
+use log_store::LeaderEpoch;
 use replication::{Node, Partition, ReplicationError, UNCLEAN_EPOCH_STEP};
 
 /// Ordinary elections stay below this distance, so an epoch that was a few elections out of date still gives the right answer.
@@ -15,14 +15,10 @@ pub(crate) const DEFAULT_FLUSH_MS: u64 = 100;
 /// Kafka's default for `flush.ms`, which counts as unset.
 pub(crate) const UNSET_FLUSH_MS: u64 = i64::MAX.cast_unsigned();
 
-/// A topic with `write.caching=false` counts as caching, because it may have been switched a moment ago.
-pub(crate) fn of(node: &Node, PartitionId { topic_id, index }: PartitionId) -> Caching {
-    match node.metadata().topics_by_id.get(&topic_id) {
-        Some(topic) if topic.configs.contains_key(WRITE_CACHING) => {
-            Caching::On { leader_epoch: node.last_leader_epoch(topic, index).map(LeaderEpoch::get) }
-        }
-        _ => Caching::Off,
-    }
+/// The latest leader epoch that this node knows.
+pub(crate) fn leader_epoch(node: &Node, PartitionId { topic_id, index }: PartitionId) -> Option<i32> {
+    let image = node.metadata();
+    node.last_leader_epoch(image.topics_by_id.get(&topic_id)?, index).map(LeaderEpoch::get)
 }
 
 /// The highest epoch that ordinary elections reach from `epoch`.

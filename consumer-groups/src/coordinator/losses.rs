@@ -1,11 +1,11 @@
-//! Offsets in topics with `write.caching`, whose last records a power cut can take.
+//! Offsets in partitions that lose their last records: in a recovery, or in a power cut with `write.caching`.
 //!
 //! New records then reuse the lost offsets, so comparing an offset with the log's end does not show whether it is still
 //! right. Each offset and each queue therefore notes a leader epoch, and the partition's leader tells how much of that
 //! epoch's log has survived.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
 };
 
@@ -14,18 +14,18 @@ use uuid::Uuid;
 
 use super::{Coordinator, Outcome, offset_record};
 use crate::{
-    assigned::{Caching, PartitionId},
+    assigned::PartitionId,
     request::{CommittedOffset, PartitionCommit},
 };
 
 /// A partition, and the leader epoch in which an offset in it was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct CachedPosition {
+pub struct EpochPosition {
     pub partition: PartitionId,
     pub leader_epoch: i32,
 }
 
-/// What a loss has left of the log of a `CachedPosition`.
+/// What a loss has left of the log of a `EpochPosition`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivors {
     /// The offsets from here on belong to new records.
@@ -45,8 +45,11 @@ pub struct Lowered {
 impl CommittedOffset {
     /// Moves the offset into the current epoch, and back to the first new record if it is beyond that.
     pub fn fit_to(&mut self, survivors: Survivors) {
-        self.caching_epoch = Some(survivors.leader_epoch);
+        self.log_epoch = Some(survivors.leader_epoch);
         self.offset = self.offset.min(survivors.end_offset);
+        if let Some(seek) = &mut self.carried.seek {
+            seek.from = seek.from.min(survivors.end_offset);
+        }
         // Some clients commit the epoch that they have fetched with every later offset, which would then be lowered too.
         self.leader_epoch = -1;
     }
@@ -54,15 +57,11 @@ impl CommittedOffset {
 
 impl Coordinator {
     /// The epoch to store with a commit. A node that has just started may know none.
-    pub(super) fn caching_epoch(&self, group_id: &str, commit: &PartitionCommit) -> Option<i32> {
-        let Caching::On { leader_epoch } =
-            self.catalog.caching(PartitionId::new(commit.topic_id, commit.partition))
-        else {
-            return None;
-        };
-
-        let of_last_commit = || self.find_offset(group_id, &commit.topic, commit.partition)?.caching_epoch;
-        let of_client = (commit.leader_epoch >= 0).then_some(commit.leader_epoch);
+    pub(super) fn log_epoch(&self, group_id: &str, commit: &PartitionCommit) -> Option<i32> {
+        let leader_epoch = self.catalog.leader_epoch(PartitionId::new(commit.topic_id, commit.partition));
+        let of_last_commit = || self.find_offset(group_id, &commit.topic, commit.partition)?.log_epoch;
+        // Go clients send 0 for an unknown epoch.
+        let of_client = (commit.leader_epoch > 0).then_some(commit.leader_epoch);
         let latest = leader_epoch.or_else(of_last_commit);
 
         // A consumer that has not noticed a loss yet commits an offset of the old log.
@@ -81,7 +80,7 @@ impl Coordinator {
         for (partition, stored_epoch) in stored {
             if partition.topic_id == topic
                 && stored_epoch.is_none()
-                && let Caching::On { leader_epoch: Some(epoch) } = self.catalog.caching(partition)
+                && let Some(epoch) = self.catalog.leader_epoch(partition)
             {
                 let no_max_end = i64::MAX;
                 self.ledger.set_epoch(group_id, partition, epoch, no_max_end, &mut outcome.records);
@@ -89,16 +88,19 @@ impl Coordinator {
         }
     }
 
-    /// The positions of all offsets and queues that a loss can affect.
-    pub fn cached_positions(&self) -> BTreeSet<CachedPosition> {
+    /// The positions of all offsets and queues in these partitions.
+    pub fn epoch_positions(&self, partitions: &HashSet<PartitionId>) -> BTreeSet<EpochPosition> {
         let mut positions = BTreeSet::new();
         for stored in self.offsets() {
-            if let Some(position) = self.position_of(stored.topic, stored.partition, stored.committed) {
+            if let Some(position) = self.position_of(stored.topic, stored.partition, stored.committed)
+                && partitions.contains(&position.partition)
+            {
                 positions.insert(position);
             }
         }
         for group_id in self.ledger.groups() {
-            positions.extend(self.positions_of_queue(group_id));
+            let of_queue = self.positions_of_queue(group_id).into_iter();
+            positions.extend(of_queue.filter(|position| partitions.contains(&position.partition)));
         }
         positions
     }
@@ -106,7 +108,7 @@ impl Coordinator {
     /// Lowers the offsets and queues that are beyond the surviving records.
     pub fn lower_after_losses(
         &mut self,
-        losses: &BTreeMap<CachedPosition, Survivors>,
+        losses: &BTreeMap<EpochPosition, Survivors>,
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Vec<Lowered> {
@@ -117,7 +119,7 @@ impl Coordinator {
 
     fn lower_groups(
         &mut self,
-        losses: &BTreeMap<CachedPosition, Survivors>,
+        losses: &BTreeMap<EpochPosition, Survivors>,
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Vec<Lowered> {
@@ -157,7 +159,7 @@ impl Coordinator {
 
     fn lower_queues(
         &mut self,
-        losses: &BTreeMap<CachedPosition, Survivors>,
+        losses: &BTreeMap<EpochPosition, Survivors>,
         outcome: &mut Outcome,
     ) -> Vec<Lowered> {
         let mut lowered = Vec::new();
@@ -180,21 +182,19 @@ impl Coordinator {
         lowered
     }
 
-    fn position_of(&self, topic: &str, index: i32, committed: &CommittedOffset) -> Option<CachedPosition> {
-        let leader_epoch = committed.caching_epoch?;
+    fn position_of(&self, topic: &str, index: i32, committed: &CommittedOffset) -> Option<EpochPosition> {
+        let leader_epoch = committed.log_epoch?;
         // The record of an offset with an expiry time has no topic ID.
         let topic_id =
             if committed.topic_id.is_nil() { self.catalog.topic(topic)?.id } else { committed.topic_id };
-        Some(CachedPosition { partition: PartitionId::new(topic_id, index), leader_epoch })
+        Some(EpochPosition { partition: PartitionId::new(topic_id, index), leader_epoch })
     }
 
-    fn positions_of_queue(&self, group_id: &str) -> Vec<CachedPosition> {
+    fn positions_of_queue(&self, group_id: &str) -> Vec<EpochPosition> {
         let mut positions = Vec::new();
         for (partition, epoch) in self.ledger.leader_epochs(group_id) {
-            if let Some(leader_epoch) = epoch
-                && self.catalog.caching(partition) != Caching::Off
-            {
-                positions.push(CachedPosition { partition, leader_epoch });
+            if let Some(leader_epoch) = epoch {
+                positions.push(EpochPosition { partition, leader_epoch });
             }
         }
         positions
