@@ -156,15 +156,14 @@ fn a_match_in_an_aborted_transaction_is_pointed_out() {
     fill(shared(), "undone", &[record(0, 1, "k", "good")]);
     let mut producer = Running::start(shared(), "produce undone -p 0 --tx=undoing");
     std::io::Write::write_all(producer.stdin.as_mut().expect("a pipe"), b"bad\n").expect("writing");
-    eventually("the record is written", || run("search undone --text bad").code == 0);
-    assert_ends(&run("search undone --text bad"), 0, "undone-0, offset 1 is in an open transaction");
+    let search = || run("search undone --text bad --isolation read_uncommitted");
+    eventually("the record is written", || search().code == 0);
+    assert_ends(&search(), 0, "undone-0, offset 1 is in an open transaction");
 
     drop(producer);
     run_ok("transaction abort undoing --yes");
-    eventually("the abort shows", || {
-        run("search undone --text bad").stderr.contains("an aborted transaction")
-    });
-    assert_eq!(run("search undone --text bad --isolation read_committed").code, 7);
+    eventually("the abort shows", || search().stderr.contains("an aborted transaction"));
+    assert_eq!(run("search undone --text bad").code, 7);
 }
 
 #[test]

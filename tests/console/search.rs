@@ -106,7 +106,8 @@ fn records_of_aborted_and_open_transactions_are_marked() {
     }
     produce(&broker.http, "t", [json!({"key": "k", "value": null})]);
     for limit in [1, 50] {
-        let found = Value::from(all(&broker.http, "t", json!({"limit": limit})).0);
+        let found =
+            Value::from(all(&broker.http, "t", json!({"limit": limit, "isolation": "read_uncommitted"})).0);
         assert_eq!(each(&found, "value"), json!([null, "open", "aborted", "committed", "plain"]));
         assert_eq!(each(&found, "transaction"), json!([null, "open", "aborted", "committed", null]));
     }

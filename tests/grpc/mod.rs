@@ -47,7 +47,7 @@ pub(crate) fn read(client: &Client, request: Value) -> Outcome<Vec<Value>> {
         .collect())
 }
 
-fn values(records: &[Value]) -> String {
+pub(crate) fn values(records: &[Value]) -> String {
     Vec::from_iter(records.iter().map(|it| text(&it["value"]))).join(" ")
 }
 

@@ -168,10 +168,10 @@ fn a_receipt_whose_lock_has_ended_fails_alone() {
     }
     let again = ["ack", "renew", "release", "reject"]
         .map(|verb| settle(base, verb, json!({"receipts": [receipts[1]]})).0);
-    assert_eq!((again, counts(base)), ([200, 409, 409, 409], json!([0, 0, 0, 0])));
+    assert_eq!(again, [200, 409, 409, 409]);
+    eventually("one is a dead letter", || counts(base) == json!([0, 0, 0, 1]));
     assert_eq!(settle(base, "ack", json!({"receipts": receipts, "delay": 5})).0, 400);
-    broker.wait_for_log("records were dropped");
-    assert!(http_get(&broker.admin, "/metrics").contains("alluvium_queue_dropped_total 1"));
+    assert!(http_get(&broker.admin, "/metrics").contains("alluvium_queue_dropped_total 0"));
 }
 
 #[test]
@@ -218,6 +218,7 @@ fn a_new_isolation_level_applies_to_released_and_waiting_records() {
         run(at, "produce jobs --jsonl --tx=t", "{\"value\":\"aborted\"}\n{\"value\":\"aborted\"}\nwrong");
     assert!(aborted.stderr.contains("was aborted"), "{}", aborted.stderr);
     run_ok(at, "produce jobs last", "");
+    configure(at, "g", "share.isolation.level=read_uncommitted");
     let acquired = receive(base, 2);
     assert_eq!(each(&acquired, "value"), json!(["plain", "aborted"]));
     configure(at, "g", "share.isolation.level=read_committed");

@@ -89,7 +89,7 @@ pub(super) struct ConsumeArgs {
     #[arg(short, long, value_name = "N,..", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(0..))]
     partitions: Vec<i32>,
     /// Whether records of open and aborted transactions are shown
-    #[arg(long, default_value = "read_uncommitted", value_name = "LEVEL",
+    #[arg(long, default_value = "read_committed", value_name = "LEVEL",
           value_parser = clap::builder::PossibleValuesParser::new(["read_uncommitted", "read_committed"]))]
     isolation: String,
 }

@@ -59,7 +59,7 @@ pub(super) struct SearchArgs {
     #[command(flatten)]
     print: PrintArgs,
     /// Whether records of open and aborted transactions can match
-    #[arg(long, default_value = "read_uncommitted", value_name = "LEVEL",
+    #[arg(long, default_value = "read_committed", value_name = "LEVEL",
           value_parser = clap::builder::PossibleValuesParser::new(["read_uncommitted", "read_committed"]))]
     isolation: String,
     #[command(flatten)]

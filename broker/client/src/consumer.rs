@@ -439,6 +439,37 @@ struct Session {
     sent: HashMap<TopicPartition, i64>,
 }
 
+/// Tells the user why a `read_committed` consumer gets nothing although a partition has more records.
+#[derive(Default)]
+struct OpenTransactions {
+    /// The offset at which each partition waits, and since when.
+    waiting: BTreeMap<TopicPartition, (i64, Instant)>,
+    has_warned: bool,
+}
+
+impl OpenTransactions {
+    const PATIENCE: Duration = Duration::from_secs(3);
+
+    fn note(&mut self, partition: &TopicPartition, response: &PartitionRecords) {
+        let stable_end = response.last_stable_offset;
+        if !(0..response.high_watermark).contains(&stable_end) {
+            self.waiting.remove(partition);
+        } else if self.waiting.get(partition).is_none_or(|(offset, _)| *offset != stable_end) {
+            self.waiting.insert(partition.clone(), (stable_end, Instant::now()));
+        }
+    }
+
+    fn warn_once(&mut self, client: &Client) {
+        let overdue = self.waiting.iter().find(|(_, (_, since))| since.elapsed() >= Self::PATIENCE);
+        if let Some((partition, (offset, _))) = overdue.filter(|_| !self.has_warned) {
+            (client.options.warn)(format!(
+                "{partition}: waiting for the transaction that is open at offset {offset}; see 'alluvium transaction list'"
+            ));
+            self.has_warned = true;
+        }
+    }
+}
+
 /// Moves the positions that are beyond a truncation back, and tells the receiver. Returns whether there was one.
 async fn rewind_truncated(
     client: &Client,
@@ -495,6 +526,7 @@ async fn fetch_from_leader(
         rewind_truncated(client, &connection, &partitions, shared, sender).await?;
     }
 
+    let mut open_transactions = OpenTransactions::default();
     let mut session = Session { id: 0, epoch: 0, sent: HashMap::new() };
     loop {
         let full = session.epoch == 0;
@@ -552,6 +584,9 @@ async fn fetch_from_leader(
             for partition in topic.partitions {
                 let key = TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
                 let position = shared.position(&key);
+                if options.read_committed {
+                    open_transactions.note(&key, &partition);
+                }
                 let result = take(key.clone(), position.offset, partition, options);
                 // The epoch can also change while the connection stays open.
                 if options.follow_truncation
@@ -575,6 +610,7 @@ async fn fetch_from_leader(
                 }
             }
         }
+        open_transactions.warn_once(client);
         super::connection::wait_for_throttle(response.throttle_time_ms).await;
         // Update `last_response` after delivering the records, so that time spent waiting for a slow receiver does not
         // count as a broker outage.

@@ -64,8 +64,8 @@ pub(crate) struct ReadRequest {
     pub(crate) follow: bool,
     #[prost(uint64, tag = "5")]
     pub(crate) limit: u64,
-    #[prost(bool, tag = "6")]
-    pub(crate) read_committed: bool,
+    #[prost(bool, optional, tag = "6")]
+    pub(crate) read_committed: Option<bool>,
     #[prost(string, tag = "7")]
     pub(crate) filter: String,
     #[prost(bool, tag = "8")]

@@ -87,7 +87,7 @@ pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
         inbox.only().await?;
     let (topic, start) =
         (find(user, &topic, false).await?, if offset.is_empty() { "start" } else { &offset });
-    let cursor = Cursor::open(user, topic, partition, start, read_committed).await?;
+    let cursor = Cursor::open(user, topic, partition, start, read_committed.unwrap_or(true)).await?;
     let mut cursor = Cursor {
         filter,
         is_binary: true,

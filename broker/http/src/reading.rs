@@ -134,7 +134,7 @@ struct ReadParams {
     /// Show keys and values that name a schema as JSON text. The filter then applies to that text.
     #[serde(default)]
     decode: bool,
-    /// `read_uncommitted` (the default) or `read_committed`.
+    /// `read_committed` (the default), or `read_uncommitted` to include the records of open and aborted transactions.
     isolation: Option<String>,
     /// Maximum number of records per response (default 100, at most 10000).
     limit: Option<usize>,
@@ -157,18 +157,20 @@ pub(super) fn limit_of(limit: usize) -> Result<usize, ServiceError> {
         .ok_or_else(|| ServiceError::invalid(format!("limit={limit} must be from 1 to {MAX_RECORDS}")))
 }
 
+pub(super) fn reads_committed(isolation: Option<&str>) -> Result<bool, ServiceError> {
+    match isolation {
+        None | Some("read_committed") => Ok(true),
+        Some("read_uncommitted") => Ok(false),
+        Some(_) => Err(ServiceError::invalid("isolation must be read_uncommitted or read_committed")),
+    }
+}
+
 impl ReadParams {
     async fn cursor(self, user: &User, topic: &str, default_offset: &str) -> Result<Cursor, ServiceError> {
         if self.key.is_some() {
             return Err(ServiceError::invalid("a stream cannot be limited to a key"));
         }
-        let reads_committed = match self.isolation.as_deref() {
-            None | Some("read_uncommitted") => false,
-            Some("read_committed") => true,
-            Some(_) => {
-                return Err(ServiceError::invalid("isolation must be read_uncommitted or read_committed"));
-            }
-        };
+        let reads_committed = reads_committed(self.isolation.as_deref())?;
         let topic = find(user, topic, false).await?;
         let start = self.offset.as_deref().filter(|it| !it.is_empty()).unwrap_or(default_offset);
         let cursor = Cursor::open(user, topic, self.partition, start, reads_committed).await?;

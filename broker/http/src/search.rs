@@ -11,7 +11,11 @@ use alluvium_service::{
 use axum::Json;
 use serde::{Deserialize, Serialize};
 
-use super::{Reply, User, body::Sent, reading::Record};
+use super::{
+    Reply, User,
+    body::Sent,
+    reading::{Record, reads_committed},
+};
 use crate::{openapi::routes, parameters::Path};
 
 /// The longest text to search for.
@@ -55,6 +59,8 @@ struct SearchRequest {
     match_case: bool,
     /// Match and show keys and values that name a schema as JSON text.
     decode: bool,
+    /// `read_committed` (the default), or `read_uncommitted` to include the records of open and aborted transactions.
+    isolation: Option<String>,
 }
 
 impl SearchRequest {
@@ -128,6 +134,7 @@ async fn search_records(
     let search = Search {
         matcher: request.matcher().map_err(ServiceError::invalid)?.into(),
         decodes: request.decode,
+        reads_committed: reads_committed(request.isolation.as_deref())?,
         is_backward: !request.forward,
         from: request.from,
         until: request.until,

@@ -101,6 +101,7 @@ pub(crate) fn register(broker: &mut Broker) {
     progress::register(broker);
     routes::register(broker);
     rpc::register::<drops::CountDrops>(broker);
+    rpc::register::<api::safeguards::AddSettings>(broker);
     unseen::register(broker);
     disk_target::register(broker);
 }

@@ -70,7 +70,7 @@ struct Head {
     has_begun: bool,
     /// In a topic with `write.caching`, the leader epoch that `end` belongs to while no leader holds the lease.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
-    caching_epoch: Option<i32>,
+    log_epoch: Option<i32>,
 }
 
 impl Head {
@@ -79,12 +79,12 @@ impl Head {
     }
 
     fn leader_epoch(&self) -> Option<i32> {
-        if self.lease.is_held() { Some(self.lease.leader_epoch) } else { self.caching_epoch }
+        if self.lease.is_held() { Some(self.lease.leader_epoch) } else { self.log_epoch }
     }
 
     /// The head with this end offset, and without a lease.
     fn revoked_at(self, end: i64) -> Self {
-        Self { lease: self.lease.revoked(), end, has_begun: self.has_begun(), caching_epoch: None, ..self }
+        Self { lease: self.lease.revoked(), end, has_begun: self.has_begun(), log_epoch: None, ..self }
     }
 }
 
@@ -198,7 +198,7 @@ impl Ledger {
             return Err(GroupError::FencedLeader);
         }
 
-        let leased = Head { lease, caching_epoch: None, ..head };
+        let leased = Head { lease, log_epoch: None, ..head };
         records.push(self.put_head(group, partition, Some(leased)));
 
         let entry = &self.groups[group][&partition];
@@ -265,7 +265,7 @@ impl Ledger {
         records: &mut Vec<Record>,
     ) -> Option<i64> {
         let before = self.head(group, partition)?;
-        let head = Head { caching_epoch: Some(epoch), ..before.revoked_at(before.end.min(max_end)) };
+        let head = Head { log_epoch: Some(epoch), ..before.revoked_at(before.end.min(max_end)) };
         records.push(self.put_head(group, partition, Some(head)));
         Some(before.end)
     }

@@ -18,19 +18,20 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::{
         consumer_group_heartbeat::TopicPartitions,
+        incremental_alter_configs::AlterableConfig,
         share_acknowledge::ShareAcknowledgeRequest,
         share_fetch::{AcknowledgementBatch, FetchPartition, FetchTopic, PartitionData, ShareFetchRequest},
         share_group_heartbeat::ShareGroupHeartbeatRequest,
     },
 };
-use alluvium_service::operations::queues::{CATCH_UP_TIMEOUT, RESET};
+use alluvium_service::operations::queues::{CATCH_UP_TIMEOUT, ISOLATION, RESET};
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{ConsumeArgs, ConsumeState};
 use crate::{
     error::CommandError,
-    group::settings_of,
+    group::{config::alter, settings_of},
     interrupted,
     notice::{note, warn},
 };
@@ -39,6 +40,8 @@ use crate::{
 /// divided among them.
 const WAIT: Duration = Duration::from_millis(300);
 const MAX_RECORDS: u64 = 500;
+/// In DescribeConfigs, the source of a value that is set on the group.
+const GROUP_SOURCE: i8 = 8;
 
 /// A share session with one broker. Closing the connection ends the session and releases its acquired records.
 struct Session {
@@ -70,15 +73,8 @@ pub(super) async fn consume(
     mut reading: ConsumeState<'_>,
 ) -> Result<Exit, CommandError> {
     reading.sink.flush()?;
-    if client.share_group_offsets(group, false).await.is_ok_and(|queues| queues.is_empty())
-        && settings_of(client, group)
-            .await
-            .is_ok_and(|all| all.iter().any(|it| *it.name == *RESET && it.value.as_deref() == Some("latest")))
-    {
-        note(format!(
-            "a new queue begins at the end; for earlier records: alluvium queue seek {group} {} --to start",
-            topics[0]
-        ));
+    if client.share_group_offsets(group, false).await.is_ok_and(|queues| queues.is_empty()) {
+        prepare_new_group(client, group, &topics[0]).await;
     }
     let heartbeat = ShareGroupHeartbeatRequest {
         group_id: group.into(),
@@ -115,6 +111,33 @@ pub(super) async fn consume(
         Ok(exit) => reading.finish(exit),
         Err(CommandError::Failure(failure)) => reading.fail(failure),
         Err(error) => Err(error),
+    }
+}
+
+/// A group that this command creates would have Kafka's defaults.
+async fn prepare_new_group(client: &Client, group: &str, topic: &str) {
+    let settings = settings_of(client, group).await.unwrap_or_default();
+    let find = |name: &str, value: &str| {
+        settings.iter().find(|setting| *setting.name == *name && setting.value.as_deref() == Some(value))
+    };
+    if find(RESET, "latest").is_some() {
+        note(format!(
+            "a new queue begins at the end; for earlier records: alluvium queue seek {group} {topic} --to start"
+        ));
+    }
+
+    if find(ISOLATION, "read_uncommitted").is_some_and(|setting| setting.config_source != GROUP_SOURCE) {
+        let change = AlterableConfig {
+            name: ISOLATION.into(),
+            config_operation: 0,
+            value: Some("read_committed".into()),
+        };
+        if let Err(failure) = alter(client, group, vec![change], false).await {
+            warn(format!(
+                "the new queue delivers aborted records too, because {ISOLATION} cannot be set: {}",
+                failure.message
+            ));
+        }
     }
 }
 

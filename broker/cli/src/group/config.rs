@@ -90,6 +90,21 @@ async fn accept_losses(
     preview::accept(context, consent, &planned, suspected, "Change the settings?").await
 }
 
+pub(crate) async fn alter(
+    client: &Client,
+    group: &str,
+    configs: Vec<AlterableConfig>,
+    validate_only: bool,
+) -> Result<(), Failure> {
+    let resources = vec![AlterConfigsResource { resource_type: GROUP, resource_name: group.into(), configs }];
+    for result in
+        client.request_admin(&IncrementalAlterConfigsRequest { resources, validate_only }).await?.responses
+    {
+        succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())?;
+    }
+    Ok(())
+}
+
 pub(crate) async fn run(
     context: &Context,
     command: &'static str,
@@ -114,18 +129,7 @@ pub(crate) async fn run(
         }
         let dry_run = !accept_losses(context, &consent, &group, &settings, &changes).await?;
 
-        let resources = vec![AlterConfigsResource {
-            resource_type: GROUP,
-            resource_name: group.as_str().into(),
-            configs: changes.clone(),
-        }];
-        for result in client
-            .request_admin(&IncrementalAlterConfigsRequest { resources, validate_only: dry_run })
-            .await?
-            .responses
-        {
-            succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())?;
-        }
+        alter(&client, &group, changes.clone(), dry_run).await?;
         if dry_run {
             note("nothing was changed; these are the current values");
         }

@@ -66,6 +66,9 @@ impl Pages {
             "decode": arguments.print.decode,
             "forward": !arguments.reverse,
         });
+        if arguments.isolation == "read_uncommitted" {
+            conditions["isolation"] = json!(arguments.isolation);
+        }
         // An older broker rejects the lists, so a single condition does without them.
         for (single, list, given) in
             [("header", "headers", &filter.header), ("field", "fields", &filter.field)]
@@ -248,6 +251,7 @@ impl Pages {
             .with("partition", Some(preview.record.partition))
             .with("offset", Some(preview.record.offset))
             .with("limit", Some(1))
+            .with("isolation", Some("read_uncommitted"))
             .with("decode", Some(self.decodes))
             .waiting(self.patience);
         let response = self.api.call(&self.topic, request).await?;

@@ -55,7 +55,7 @@ async function undecoded(topic, records, signal) {
     const { partition, offset } = first;
     const near = new Map(wanted.filter((it) => it.partition === partition && offset <= it.offset && it.offset < offset + BATCH).map((it) => [it.offset, it]));
     const limit = Math.max(...near.keys()) - offset + 1;
-    for (const found of (await read(path`topics/${topic}/records?partition=${partition}&offset=${offset}&limit=${limit}`, { signal })).records) {
+    for (const found of (await read(path`topics/${topic}/records?partition=${partition}&offset=${offset}&limit=${limit}&isolation=read_uncommitted`, { signal })).records) {
       const record = near.get(found.offset);
       if (record) originals.set(record, { ...record, ...found, key_schema_id: undefined, value_schema_id: undefined });
     }

@@ -32,12 +32,13 @@ function conditionOf(filter) {
 }
 
 /** @param {Record<string, string>} query @returns {Request} */
-function requestOf({ filter, in: mode, case: matchesCase, partition, offset }) {
+function requestOf({ filter, in: mode, case: matchesCase, partition, offset, uncommitted }) {
   const condition = mode && Object.hasOwn(MODES, mode) ? mode : conditionOf(filter ?? "");
   return {
     ...(filter && { [condition]: filter, match_case: Boolean(matchesCase) }),
     partition: partition ? Number(partition) : null,
     ...(offset && { from: position(offset), forward: true }),
+    ...(uncommitted && { isolation: "read_uncommitted" }),
   };
 }
 
@@ -118,6 +119,7 @@ function searchForm({ name, query }) {
     h("input", { name: "offset", id: "from", "aria-label": "From", value: query.offset, placeholder: "Offset or time", title: POSITION_HELP }),
     h("input", { name: "partition", id: "partition", class: "narrow", type: "number", min: 0, "aria-label": "Partition", value: query.partition, placeholder: "Partition" }),
     checkbox("Match case", { name: "case", value: "1", checked: Boolean(query.case) }),
+    checkbox("Uncommitted", { name: "uncommitted", value: "1", checked: Boolean(query.uncommitted), title: "Also show the records of open and aborted transactions" }),
     h("button", { id: "find" }, "Search"),
     button("Live tail", () => apply({ live: query.live ? "" : "1", offset: "" }), { id: "live", "aria-pressed": String(Boolean(query.live)) }));
   return element;

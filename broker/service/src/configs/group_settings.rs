@@ -40,8 +40,10 @@ pub(crate) const ORDER: &str = "share.order";
 pub const DEAD_LETTER_EXCHANGE: &str = "amqp.dead.letter.exchange";
 pub(crate) const DEAD_LETTER_KEY: &str = "amqp.dead.letter.routing.key";
 
-/// The mark of a group that a mirror has copied without its dead-letter destination. Until one is set, even an empty one,
-/// records are delivered without a limit by default.
+pub const ISOLATION: &str = "share.isolation.level";
+
+/// The mark of a group that should have a dead-letter destination, but whose mirror or first worker could not set one.
+/// Until one is set, even an empty one, records are delivered without a limit by default.
 pub(crate) const LACKS_DEAD_LETTERS: &str = "internal.lacks.dead.letters";
 
 /// The longest value of `PAUSED`, which must fit into a string of Kafka's protocol.
@@ -68,7 +70,7 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
     TopicSetting::new(
         "offsets.new.partitions.from.start",
         SettingKind::Boolean,
-        "false",
+        "true",
         "Whether the group reads partitions that are added to its topics from the start, whatever auto.offset.reset says.",
     ),
     TopicSetting::new(
@@ -78,10 +80,10 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
         "The start offset of a new queue: latest, earliest, or by_duration:PT1H.",
     ),
     TopicSetting::new(
-        "share.isolation.level",
+        ISOLATION,
         SettingKind::OneOf(&["read_uncommitted", "read_committed"]),
         "read_uncommitted",
-        "Whether records of open and aborted transactions are delivered.",
+        "Whether records of open and aborted transactions are delivered. Only a share group that Kafka's clients alone use has this default.",
     ),
     TopicSetting::new(
         "share.renew.acknowledge.enable",
@@ -300,6 +302,7 @@ impl<'a> GroupSettings<'a> {
 
         match (name, self.kind) {
             (RESET, QueueKind::Named | QueueKind::Jobs) => "earliest",
+            (ISOLATION, QueueKind::Named | QueueKind::Jobs) => "read_committed",
             ("share.retry.backoff.ms", QueueKind::Jobs) => "1000",
             _ => find(name).map_or("", |setting| setting.default),
         }

@@ -29,7 +29,7 @@ pub(crate) use self::resolved::{DeadLetterStrategy, Order, Overflow, ResolvedPol
 use super::dead_letter_route::DeadLetterRoute;
 use super::group_settings::{
     self, AMQP_SETTINGS, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELAY, DELIVERY_LIMIT, GROUP_SETTINGS,
-    GroupSettings, LOCK, ORDER, QueueKind, RESET,
+    GroupSettings, ISOLATION, LOCK, ORDER, QueueKind, RESET,
 };
 use crate::{
     access::{AccessCheck, Resource},
@@ -42,11 +42,8 @@ pub(crate) const UNLIMITED: i16 = i16::MAX;
 /// The prefix of the marks among a group's settings. Clients neither see nor change them.
 const INTERNAL: &str = "internal.";
 /// The defaults of every declared queue. Its clients cannot choose these.
-const DECLARED_DEFAULTS: [(&str, &str); 3] = [
-    (RESET, "earliest"),
-    ("share.isolation.level", "read_committed"),
-    ("share.partition.max.record.locks", "120000"),
-];
+const DECLARED_DEFAULTS: [(&str, &str); 3] =
+    [(RESET, "earliest"), (ISOLATION, "read_committed"), ("share.partition.max.record.locks", "120000")];
 
 pub(crate) type Values = Vec<(&'static str, String)>;
 

@@ -16,6 +16,7 @@ pub(crate) mod remote;
 mod resume;
 pub mod routed;
 pub mod routes;
+pub(crate) mod safeguards;
 mod session;
 pub(crate) mod sessionless;
 mod share_offsets;
@@ -47,6 +48,6 @@ pub use super::{
     retention::{EarlyRetention, prepare_retention},
 };
 pub use crate::{
-    configs::group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, RESET},
+    configs::group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, ISOLATION, RESET},
     queues::{AckRanges, AcquiredBatches, CATCH_UP_TIMEOUT, ShareConsumer},
 };

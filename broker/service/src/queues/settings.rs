@@ -34,7 +34,7 @@ pub(crate) const MAX_LOCKS: usize = 120_000;
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub(crate) policy: Policy,
-    pub(super) isolation: Isolation,
+    pub(crate) isolation: Isolation,
     pub(super) may_renew: bool,
     pub(super) pauses: Arc<Pauses>,
     /// The group's dead-letter topic, or empty.

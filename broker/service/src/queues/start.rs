@@ -15,7 +15,7 @@ use super::progress::{Begin, GetLeaderEpoch, Open, Truncate};
 use crate::{
     broker::Broker,
     caller::{Caller, END, START},
-    configs::group_settings::{GroupSettings, QueueKind, RESET, Reset},
+    configs::group_settings::{GroupSettings, ISOLATION, QueueKind, RESET, Reset},
     error::ServiceError,
     groups::coordinator_of,
     partitions::losses,
@@ -97,7 +97,7 @@ async fn starts(
     // No job may be skipped.
     let reset =
         if settings.kind == QueueKind::Jobs && *topic.name == *group { Reset::Earliest } else { reset };
-    let reads_committed = settings.text("share.isolation.level") == "read_committed";
+    let reads_committed = settings.text(ISOLATION) == "read_committed";
     let all: Vec<i32> = (0..topic.partitions.len() as i32).collect();
     let caller = Caller::of(broker);
     loop {

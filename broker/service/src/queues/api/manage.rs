@@ -136,7 +136,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         None => create_topic(caller, name, spec.partitions, &own_settings).await?,
     }
     if let Some(missing) = missing {
-        create_topic(caller, missing, None, &[("errors.deadletterqueue.group.enable", "true")]).await?;
+        create_dead_letter_topic(caller, missing).await?;
     }
     if !spec.settings.is_empty() {
         let values =
@@ -184,6 +184,10 @@ pub fn check_declared_spec(
     }
     settings::checked(&broker.config, &image, QueueKind::Named, &Configs::new(), spec.settings.clone())
         .map(drop)
+}
+
+pub(super) async fn create_dead_letter_topic(caller: &Caller, name: &str) -> Result<(), ServiceError> {
+    create_topic(caller, name, None, &[("errors.deadletterqueue.group.enable", "true")]).await
 }
 
 /// Succeeds also if a concurrent call has created the topic.

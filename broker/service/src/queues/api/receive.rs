@@ -19,6 +19,7 @@ use uuid::Uuid;
 use super::{
     Undelivered,
     acknowledge::{Receipt, acknowledge_partition},
+    safeguards,
     sessionless::{authorize, check_lock, report_consumer},
 };
 use crate::{
@@ -88,6 +89,10 @@ pub async fn acquire(
     options: ReceiveOptions,
     may_continue: impl Fn() -> bool,
 ) -> Result<Received, ServiceError> {
+    let found = topics::find(caller, topic, false).await?;
+    authorize(caller, &group, found.id()).await?;
+    Box::pin(safeguards::add_missing(caller, &group, topic)).await?;
+
     let is_long_poll = !options.max_wait.is_zero();
     if is_long_poll && let Some(memory) = Charge::for_poll(caller) {
         return tokio::select! {

@@ -92,7 +92,7 @@ impl Cursor {
             epochs: Epochs::new(),
             gaps: Vec::new(),
             reads_all: false,
-            reads_committed: false,
+            reads_committed: true,
             restarts: false,
             filter: String::new(),
             decodes: None,

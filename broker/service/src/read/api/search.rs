@@ -53,6 +53,8 @@ pub struct Search {
     pub matcher: Arc<Matcher>,
     /// Whether keys and values that name a schema are matched and returned as JSON text.
     pub decodes: bool,
+    /// Whether the records of open and aborted transactions are left out.
+    pub reads_committed: bool,
     pub limit: usize,
 }
 

@@ -220,6 +220,11 @@ impl Scan {
                     (true, true) => Outcome::Committed,
                     (true, false) => Outcome::Aborted,
                 });
+                if search.reads_committed && transaction.is_some_and(|outcome| outcome != Outcome::Committed)
+                {
+                    continue;
+                }
+
                 let origin = Origin { topic: topic.name(), partition: self.index, transaction };
                 let decoded = match &mut decoder {
                     Some(decoder) => {
