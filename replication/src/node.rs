@@ -597,6 +597,11 @@ impl Node {
         Box::pin(self.retention.retention(now_ms, producer_expiration_ms))
     }
 
+    /// Retention deletes from these topics only what [`Partition::keep_from`] allows.
+    pub fn set_awaited_topics(&self, topics: HashSet<Uuid>) {
+        self.retention.set_awaited(topics);
+    }
+
     /// The topics whose retention was lowered on a local replica since the last call.
     pub fn take_lowered_retention(&self) -> HashSet<Uuid> {
         self.context.space.reclaim_queue.take_lowered()

@@ -422,7 +422,7 @@ impl Partition {
         self.configure(config);
     }
 
-    /// For a topic whose retention waits for groups: lets the next retention check delete records below `offset`.
+    /// For a topic whose retention waits for readers: lets the next retention check delete records below `offset`.
     /// Without this call, it deletes nothing.
     pub fn keep_from(&self, offset: i64) {
         self.readers.set_unfinished(offset);

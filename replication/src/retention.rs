@@ -10,6 +10,8 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use log_store::ReplicaId;
 
+use uuid::Uuid;
+
 use crate::{
     Partition, ReplicationError,
     context::NodeContext,
@@ -56,6 +58,8 @@ pub(crate) struct Retention {
     context: Arc<NodeContext>,
     membership: Arc<Membership>,
     trimming: Trimming,
+    /// The topics that wait for readers, besides those whose settings say so.
+    awaited: Mutex<HashSet<Uuid>>,
 }
 
 impl Retention {
@@ -64,7 +68,12 @@ impl Retention {
             context: Arc::clone(context),
             membership: Arc::clone(membership),
             trimming: Default::default(),
+            awaited: Default::default(),
         })
+    }
+
+    pub(crate) fn set_awaited(&self, topics: HashSet<Uuid>) {
+        *lock(&self.awaited) = topics;
     }
 
     /// Applies `retention.ms` and `retention.bytes` to every partition, and forgets idle producers. A timer calls this.
@@ -118,8 +127,9 @@ impl Retention {
             let Some(claim) = self.claim(partition.replica()) else { continue };
 
             let config = log_config(&topic, &defaults);
+            let is_awaited = config.waits_for_groups() || lock(&self.awaited).contains(&topic.id);
             trims.push(async move {
-                let expired = partition.retain(&config, now_ms, is_urgent).await;
+                let expired = partition.retain(&config, is_awaited, now_ms, is_urgent).await;
                 drop(claim);
                 (partition, expired)
             });

@@ -7,6 +7,7 @@ use alluvium::protocol::messages::{
     describe_log_dirs::DescribeLogDirsRequest,
     list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
 };
+use log_store::batch::BatchBuilder;
 
 use super::{
     batches::{headers, of_producer, of_size},
@@ -18,6 +19,7 @@ use crate::support::{wait::DEADLINE, wire::Wire};
 fn deleting(topic: &str, partition_index: i32, offset: i64) -> DeleteRecordsRequest {
     let partitions = vec![DeleteRecordsPartition { partition_index, offset }];
     DeleteRecordsRequest {
+        is_final: false,
         topics: vec![DeleteRecordsTopic { name: topic.into(), partitions }],
         timeout_ms: 30_000,
     }
@@ -31,10 +33,30 @@ pub(crate) fn delete_before(wire: &mut Wire, topic: &str, partition: i32, offset
 }
 
 fn start_of(wire: &mut Wire, topic: &str) -> i64 {
-    let partitions = vec![ListOffsetsPartition { timestamp: -2, ..ListOffsetsPartition::default() }];
+    look_up(wire, topic, -2)
+}
+
+fn look_up(wire: &mut Wire, topic: &str, timestamp: i64) -> i64 {
+    let partitions = vec![ListOffsetsPartition { timestamp, ..ListOffsetsPartition::default() }];
     let topics = vec![ListOffsetsTopic { name: topic.into(), partitions }];
     let request = ListOffsetsRequest { topics, ..ListOffsetsRequest::default() };
-    wire.call(&request, 5).topics[0].partitions[0].offset
+    wire.call(&request, 7).topics[0].partitions[0].offset
+}
+
+#[test]
+fn the_largest_timestamp_is_that_of_a_record_that_is_left() {
+    let mut wire = Wire::open(shared());
+    let topic = fresh("largest");
+    let id = create(&mut wire, &topic, 1, &[("retention.ms", "-1")]);
+    let mut records = BatchBuilder::default();
+    for timestamp in [9000, 2000, 3000, 1000] {
+        records.append(timestamp, None, Some(b"a"), &[]);
+    }
+    assert_eq!(produce(&mut wire, 9, &topic, id, 0, records.build().to_bytes()).error_code, 0);
+    assert_eq!(look_up(&mut wire, &topic, -3), 0);
+
+    assert_eq!(delete_before(&mut wire, &topic, 0, 1), (1, 0));
+    assert_eq!(look_up(&mut wire, &topic, -3), 2);
 }
 
 /// The log start offset can advance to any offset up to the end, even mid-batch, and never decreases. Fetches below it
@@ -92,7 +114,7 @@ fn protected_topics_reject_delete_records() {
         (&plain, 0, 0),
     ];
     let topics = cases.iter().map(|(name, partition, _)| deleting(name, *partition, -1).topics.remove(0));
-    let request = DeleteRecordsRequest { topics: topics.collect(), timeout_ms: 30_000 };
+    let request = DeleteRecordsRequest { is_final: false, topics: topics.collect(), timeout_ms: 30_000 };
     for version in 0..=2 {
         let response = wire.call(&request, version);
         for ((name, partition, code), topic) in cases.iter().zip(&response.topics) {

@@ -674,6 +674,7 @@ fn deletes_topics(wire: &mut Wire, version: i16) {
     create(wire, &by_name, 1, &[]);
     let id = create(wire, &by_id, 1, &[]);
     let request = DeleteTopicsRequest {
+        is_final: false,
         topics: vec![
             DeleteTopicState { name: Some(by_name.as_str().into()), topic_id: Uuid::nil() },
             DeleteTopicState { name: None, topic_id: id },
@@ -867,7 +868,10 @@ fn deletes_records(wire: &mut Wire, version: i16) {
     let wanted = [(1, 2), (1, 4), (7, 0)]
         .map(|(partition_index, offset)| DeleteRecordsPartition { partition_index, offset });
     let topics = vec![DeleteRecordsTopic { name: topic.as_str().into(), partitions: wanted.to_vec() }];
-    let response = wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, version).topics.remove(0);
+    let response = wire
+        .call(&DeleteRecordsRequest { is_final: false, topics, timeout_ms: 30_000 }, version)
+        .topics
+        .remove(0);
     assert_eq!(&*response.name, topic.as_str());
     let rows: Vec<_> =
         response.partitions.iter().map(|p| (p.partition_index, p.low_watermark, p.error_code)).collect();

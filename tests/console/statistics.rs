@@ -52,7 +52,7 @@ fn traffic_sizes_and_lag_are_reported_with_their_history() {
     let orders = &topics["topics"][0];
     assert_eq!(
         json!([topics["total"], orders["name"], orders["records"], orders["retention_ms"]]),
-        json!([2, "orders", 1000, 3_600_000])
+        json!([3, "orders", 1000, 3_600_000])
     );
     assert_eq!(each(&get(base, "stats/topics/orders")["partitions"], "bytes"), json!([orders["bytes"], 0]));
     assert_eq!(

@@ -34,7 +34,7 @@ const SETTINGS: [&str; 4] = [
 ];
 
 /// Sends a message with the key `q`, the protocol's name as its body, and one header.
-fn send(broker: &Broker, protocol: &str, topic: &str, (name, value): (&'static str, &str)) {
+pub(crate) fn send(broker: &Broker, protocol: &str, topic: &str, (name, value): (&'static str, &str)) {
     match protocol {
         "amqp" => {
             let mut publisher = amqp::client::Client::open(&broker.amqp);

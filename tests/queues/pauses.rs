@@ -279,9 +279,10 @@ fn a_pause_outlasts_declarations_and_idleness_and_names_what_can_still_be_lost()
     assert!(is_paused(&broker.http, "limited"));
     assert!(!each(&limited["settings"], "source").to_string().contains("queue"), "{limited}");
 
-    sqs::Queue::create(&broker.http, "s", json!({}));
+    let attributes = json!({"MessageRetentionPeriod": "345600"});
+    sqs::Queue::create(&broker.http, "s", attributes.clone());
     assert!(warnings("s").contains("expire after 4d"));
-    sqs::Queue::create(&broker.http, "s", json!({}))
+    sqs::Queue::create(&broker.http, "s", attributes)
         .ok("SetQueueAttributes", json!({"Attributes": {"VisibilityTimeout": "60"}}));
     assert!(is_paused(&broker.http, "s"));
 

@@ -24,7 +24,10 @@ fn records_are_deleted_inside_an_object_and_beyond_the_uploaded_end() {
     let old = tiered.objects("t");
     tiered.begin_outage();
     tiered.append("t", 30..60, 1);
-    tiered.ok("topic trim t --before 45 --yes");
+    assert!(tiered.run("topic trim t --before 45 --yes").stderr.contains("add --purge"));
+    assert_eq!(tiered.offset("t", EARLIEST), 15);
+    // The trim goes ahead, and then the command reports that it cannot purge the bucket.
+    tiered.run("topic trim t --before 45 --yes --purge");
     tiered.assert_log("t", 45..60);
     tiered.end_outage();
     tiered.wait_until_released("t", 60);

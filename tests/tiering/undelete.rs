@@ -118,7 +118,7 @@ fn a_purge_erases_at_once() {
 
 #[test]
 #[ignore = ".ci/run long"]
-fn a_deletion_during_an_outage_says_so_and_keeps_what_was_uploaded() {
+fn a_deletion_during_an_outage_is_rejected_until_the_last_records_are_uploaded() {
     let tiered = start();
     create(&tiered, "t", 10);
     tiered.ok("tier flush");
@@ -127,13 +127,14 @@ fn a_deletion_during_an_outage_says_so_and_keeps_what_was_uploaded() {
 
     tiered.begin_outage();
     let ran = tiered.run("topic delete t --yes");
-    assert!(ran.success && ran.stderr.contains("may not have been uploaded"), "{}", ran.stderr);
+    assert!(!ran.success && ran.stderr.contains("could not be uploaded"), "{}", ran.stderr);
+    tiered.append("t", 20..30, 1);
     tiered.end_outage();
 
-    let ran = tiered.run("topic undelete t");
-    assert!(ran.success && ran.stderr.contains("may lack the last records"), "{}", ran.stderr);
-    tiered.assert_log("t", 0..10);
-    assert_eq!(tiered.committed("g", "t").0, 10);
+    tiered.ok("topic delete t --yes");
+    tiered.ok("topic undelete t");
+    tiered.assert_log("t", 0..30);
+    assert_eq!(tiered.committed("g", "t").0, 20);
 }
 
 #[test]

@@ -172,7 +172,8 @@ async fn measure_on_topic(
     drop(progress);
     let measured = measured.transpose();
     if arguments.topic.is_none() {
-        let deleted = client.delete_topics([topic]).await;
+        let is_final = true;
+        let deleted = client.delete_topics([topic], is_final).await;
         // A benchmark error takes precedence over a cleanup error.
         if measured.is_ok() {
             deleted?;

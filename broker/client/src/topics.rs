@@ -92,8 +92,10 @@ impl Client {
     pub async fn delete_topics<'a>(
         &self,
         names: impl IntoIterator<Item = &'a str>,
+        is_final: bool,
     ) -> Result<Vec<DeletableTopicResult>, Failure> {
         let request = DeleteTopicsRequest {
+            is_final,
             topic_names: names.into_iter().map(Str::from).collect(),
             timeout_ms: millis(ADMIN_TIMEOUT),
             ..Default::default()
@@ -186,6 +188,7 @@ impl Client {
     pub async fn delete_records(
         &self,
         before: &BTreeMap<TopicPartition, i64>,
+        is_final: bool,
     ) -> Result<PerPartition<i64>, Failure> {
         let leaders = self.leaders(&before.keys().cloned().collect::<Vec<_>>()).await?;
         let mut by_leader: BTreeMap<i32, BTreeMap<&Arc<str>, Vec<DeleteRecordsPartition>>> = BTreeMap::new();
@@ -203,8 +206,11 @@ impl Client {
             let topics = topics
                 .into_iter()
                 .map(|(name, partitions)| DeleteRecordsTopic { name: Str::from(&**name), partitions });
-            let request =
-                DeleteRecordsRequest { topics: topics.collect(), timeout_ms: millis(ADMIN_TIMEOUT) };
+            let request = DeleteRecordsRequest {
+                topics: topics.collect(),
+                timeout_ms: millis(ADMIN_TIMEOUT),
+                is_final,
+            };
             let node = self.node(leader).await?;
             let response = node
                 .request_with_wait(&request, ADMIN_TIMEOUT)

@@ -22,6 +22,7 @@ pub(crate) mod logs;
 mod owner;
 mod rejection;
 pub(crate) mod retained;
+mod retention;
 mod scans;
 mod selection;
 pub(crate) mod sessions;
@@ -35,6 +36,7 @@ use prometheus::IntCounter;
 use crate::{
     broker::Broker,
     memory::{Budget, pools::Pool},
+    queues::awaited::Subscribers,
     queues::owner::QueueOwner,
 };
 
@@ -45,6 +47,7 @@ pub(crate) fn register(broker: &mut Broker) {
         retained: Default::default(),
         scans: Default::default(),
         usage: Default::default(),
+        retention_questions: Default::default(),
         session_bytes: AtomicUsize::new(0),
         member_budget: Budget::new(broker.pools.limit(Pool::MqttShared)),
         published: broker
@@ -63,6 +66,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.add_meter(Pool::MqttRetained, |broker| broker.state::<Mqtt>().retained.bytes());
     broker.add_meter(Pool::MqttSessions, |broker| broker.state::<Mqtt>().session_bytes.load(Relaxed));
     broker.extend::<dyn QueueOwner>(&owner::SharedSubscriptions);
+    broker.extend::<dyn Subscribers>(&retention::Sessions);
     broker.add_task("MQTT sessions", coordinator::run);
     broker.add_task("MQTT memory", borrowing::reclaim);
     calls::register(broker);
@@ -79,6 +83,7 @@ pub(crate) struct Mqtt {
     pub(crate) member_budget: Budget,
     /// The memory of the list of sessions, while this node is their coordinator.
     session_bytes: AtomicUsize,
+    retention_questions: std::sync::Mutex<Vec<retention::Question>>,
     published: IntCounter,
     delivered: IntCounter,
     expired: IntCounter,

@@ -14,6 +14,7 @@
 //! node is still the leader; a paused queue locks no record, and does everything else.
 
 pub mod api;
+pub(crate) mod awaited;
 pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;

@@ -12,7 +12,7 @@ mod groups;
 mod removed;
 mod tails;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::{BoxFuture, join_all};
@@ -24,7 +24,11 @@ use replication::{
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use crate::{broker::Broker, configs::safekeeping::Safekeeper, partitions::Topic};
+use crate::{
+    broker::Broker,
+    configs::safekeeping::{Safekeeper, Unsaved},
+    partitions::Topic,
+};
 
 /// A bucket that does not respond within this time counts as unreachable, and nothing more waits for it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,6 +47,11 @@ fn is_undoable(broker: &Broker, topic: &Topic) -> bool {
     broker.node.metadata().owns_archive() && topic.config.remote.is_enabled && !topic.is_internal()
 }
 
+/// False also if an operator has stopped the uploads.
+fn saves_last_records(broker: &Broker, topic: &Topic) -> bool {
+    is_undoable(broker, topic) && topic.config.remote.uploads() && !broker.node.metadata().is_archive_paused()
+}
+
 async fn is_bucket_reachable(broker: &Broker) -> bool {
     matches!(timeout(PROBE_TIMEOUT, broker.node.tier().probe()).await, Ok(Ok(())))
 }
@@ -54,8 +63,9 @@ impl Safekeeper for Bucket {
         &self,
         broker: &'a Arc<Broker>,
         topics: &'a [Arc<TopicInfo>],
-    ) -> BoxFuture<'a, BTreeSet<Uuid>> {
-        Box::pin(prepare_deletion(broker, topics))
+        is_final: bool,
+    ) -> BoxFuture<'a, Unsaved> {
+        Box::pin(prepare_deletion(broker, topics, is_final))
     }
 
     fn after_deletion<'a>(&self, broker: &'a Arc<Broker>, topics: &'a [Arc<TopicInfo>]) -> BoxFuture<'a, ()> {
@@ -73,11 +83,10 @@ impl Safekeeper for Bucket {
         partition: &'a Arc<Partition>,
         offset: i64,
         deadline: Instant,
-    ) -> BoxFuture<'a, ()> {
+    ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            if is_undoable(broker, topic) && topic.config.remote.uploads() {
-                tails::upload_below(broker, partition, offset, deadline).await;
-            }
+            !saves_last_records(broker, topic)
+                || tails::upload_below(broker, partition, offset, deadline).await
         })
     }
 
@@ -100,28 +109,27 @@ impl Safekeeper for Bucket {
     }
 }
 
-/// Puts into the bucket what an undelete needs. Each step has a deadline. Returns the topics that lack their tails.
-async fn prepare_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>]) -> BTreeSet<Uuid> {
+/// Puts into the bucket what an undelete needs. Each step has a deadline.
+async fn prepare_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>], is_final: bool) -> Unsaved {
     let mut topics: Vec<_> =
         topics.iter().filter_map(|info| broker.partitions.topic_by_id(info.id)).collect();
     topics.retain(|topic| is_undoable(broker, topic) && topic.info.require_unprotected().is_ok());
     if topics.is_empty() {
-        return BTreeSet::new();
+        return Unsaved::default();
     }
 
     let is_reachable = is_bucket_reachable(broker).await;
     let mut sealed = Vec::new();
     for topic in &topics {
-        if is_reachable && topic.config.remote.uploads() && topic.info.undelete_stage() == UndeleteStage::Done
-        {
+        if saves_last_records(broker, topic) && topic.info.undelete_stage() == UndeleteStage::Done {
             sealed.push(Arc::clone(&topic.info));
         }
     }
-    let uploaded = tails::seal_and_upload(broker, &sealed).await;
+    let uploaded = tails::seal_and_upload(broker, &sealed, is_reachable).await;
     let saved = groups::save(broker, topics.iter().map(|topic| topic.id()).collect()).await;
 
     let image = broker.node.metadata();
-    let mut incomplete = BTreeSet::new();
+    let mut unsaved = Unsaved::default();
     let mut writes = Vec::new();
     for topic in &topics {
         let mut description = Description::new(&image, &topic.info, broker.clock.now_ms());
@@ -134,9 +142,13 @@ async fn prepare_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>]) -> BT
             .incomplete
             .retain(|index| has_tail && !uploaded.contains(&PartitionId::new(topic.id(), *index)));
         if !description.incomplete.is_empty() {
+            if !is_final && saves_last_records(broker, topic) {
+                unsaved.refused.insert(topic.id());
+                continue;
+            }
             let partitions = description.incomplete.len();
             tracing::warn!(topic = %topic.name(), partitions, "deleting a topic whose last records were not uploaded");
-            incomplete.insert(topic.id());
+            unsaved.incomplete.insert(topic.id());
         }
         writes.push(broker.node.tier().describe_deleted(description));
     }
@@ -145,5 +157,5 @@ async fn prepare_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>]) -> BT
     if is_reachable {
         let _ = timeout(DESCRIPTION_TIMEOUT, join_all(writes)).await;
     }
-    incomplete
+    unsaved
 }

@@ -13,6 +13,8 @@ use crate::{
     request::{Request, queue_name},
 };
 
+const AWS_RETENTION: u32 = 4 * 24 * 60 * 60;
+
 const MAX_LISTED: u32 = 1000;
 
 /// The parameters of all these actions.
@@ -52,8 +54,9 @@ pub(crate) async fn create(request: &Request) -> Result<Value> {
     }
     attributes::apply(&mut attributes, &given).and_then(|()| check_tags(&tags))?;
     let queue = sqs::create(request, &name, attributes, tags).await?;
-    let declared =
-        Attributes { retention: queue.definition.retention(), ..queue.definition.attributes.clone() };
+    // AWS's default, which tools pass, is no difference.
+    let existing = &queue.definition.attributes;
+    let declared = Attributes { retention: existing.retention.or(Some(AWS_RETENTION)), ..existing.clone() };
     let mut wanted = declared.clone();
     attributes::apply(&mut wanted, &given)?;
     let [wanted, declared, in_effect] =

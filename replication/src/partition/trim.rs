@@ -130,6 +130,7 @@ impl Partition {
     pub(crate) async fn retain(
         self: &Arc<Self>,
         config: &LogConfig,
+        is_awaited: bool,
         now_ms: i64,
         is_urgent: bool,
     ) -> Result<Option<Expired>, ReplicationError> {
@@ -144,7 +145,7 @@ impl Partition {
             offsets => offsets?,
         };
 
-        let unfinished = self.readers.take_unfinished();
+        let unfinished = if is_awaited { self.readers.take_unfinished() } else { i64::MAX };
         let scope = self.retention_scope(config, offsets, unfinished, now_ms);
         let log_start = self.retained_start(config, &scope, is_urgent).await;
         if log_start <= offsets.log_start {
@@ -189,7 +190,7 @@ impl Partition {
         }
     }
 
-    /// `unfinished` is the first offset that an awaited group has not finished.
+    /// `unfinished` is the first offset that an awaited reader has not finished.
     pub(super) fn retention_scope(
         &self,
         config: &LogConfig,
@@ -205,13 +206,8 @@ impl Partition {
             now_ms = now_ms.saturating_sub(config.timestamp_after_max_ms);
         }
 
-        let end = if self.holds_records() {
-            offsets.log_start
-        } else if config.waits_for_groups() {
-            offsets.high_watermark.min(unfinished)
-        } else {
-            offsets.high_watermark
-        };
+        let end =
+            if self.holds_records() { offsets.log_start } else { offsets.high_watermark.min(unfinished) };
         RetentionScope { offsets, segments, end, now_ms }
     }
 

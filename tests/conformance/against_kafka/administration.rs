@@ -59,7 +59,9 @@ impl Prober {
             ] {
                 let partitions = vec![DeleteRecordsPartition { partition_index, offset }];
                 let topics = vec![DeleteRecordsTopic { name: topic.into(), partitions }];
-                let response = self.wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, version);
+                let response = self
+                    .wire
+                    .call(&DeleteRecordsRequest { is_final: false, topics, timeout_ms: 30_000 }, version);
                 let rows: Vec<_> = response.topics.iter().flat_map(|topic| &topic.partitions).collect();
                 self.responses.note(format!("DeleteRecords v{version} of {what}"), rows);
             }
@@ -67,7 +69,8 @@ impl Prober {
         let partitions =
             [1, 3, 2].map(|offset| DeleteRecordsPartition { partition_index: 0, offset }).to_vec();
         let topics = vec![DeleteRecordsTopic { name: name.as_str().into(), partitions }];
-        let response = self.wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, 2);
+        let response =
+            self.wire.call(&DeleteRecordsRequest { is_final: false, topics, timeout_ms: 30_000 }, 2);
         let codes: Vec<_> =
             response.topics.iter().flat_map(|topic| &topic.partitions).map(|p| p.error_code).collect();
         self.responses.note("DeleteRecords of a partition twice", codes.iter().all(|code| *code == 0));

@@ -90,7 +90,12 @@ impl Publisher {
     pub(super) fn confirm(&mut self) -> Result<(), AmqpError> {
         let mut results = Vec::new();
         while let Some(result) = self.pending.front().and_then(|it| it.publication.result()) {
-            self.pending.pop_front();
+            if let Some(oldest) = self.pending.pop_front()
+                && self.confirmed.is_none()
+                && !self.is_transactional
+            {
+                self.client.session.count_overflows(&oldest.publication);
+            }
             let is_stored = if self.confirmed.is_some() { result.unwrap_or(false) } else { result? };
             self.has_overflowed |= !is_stored;
             results.push(is_stored);

@@ -157,7 +157,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
 
     let mut responses = Vec::new();
     if !arguments.dry_run && !to_delete.is_empty() {
-        responses = client.delete_topics(to_delete.iter().map(|topic| &*topic.name)).await?;
+        responses = client.delete_topics(to_delete.iter().map(|topic| &*topic.name), arguments.purge).await?;
     }
     let mut deleted = BTreeMap::new();
     for TopicToDelete { name, id, partitions, records } in to_delete {

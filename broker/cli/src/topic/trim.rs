@@ -117,7 +117,12 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
         let topics: BTreeSet<_> = to_delete.keys().map(|partition| partition.topic.clone()).collect();
         let topics: Vec<_> = topics.into_iter().collect();
         let watch = SpaceWatch::begin(&client, &topics).await;
-        responses = client.delete_records(&to_delete).await?;
+        responses = client.delete_records(&to_delete, arguments.purge).await?;
+        for failure in responses.values_mut().filter_map(|response| response.as_mut().err()) {
+            if undo.has_bucket() && failure.error_code() == Some(ErrorCode::KafkaStorageError) {
+                *failure = failure.clone().hint("the bucket may lack them: try again, or add --purge");
+            }
+        }
         freed = watch.finish(&|it| responses.get(it).is_some_and(Result::is_ok)).await;
     }
 

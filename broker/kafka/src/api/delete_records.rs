@@ -30,7 +30,9 @@ pub(crate) async fn handle(
             topic.partitions.into_iter().map(|partition| (partition.partition_index, partition.offset));
         (topic.name, offsets.collect())
     });
-    let results = topics::delete_records(broker, context, requested.collect(), request.timeout_ms).await;
+    let results =
+        topics::delete_records(broker, context, requested.collect(), request.timeout_ms, request.is_final)
+            .await;
 
     let topics = results.into_iter().map(|(name, partitions)| {
         let partitions =

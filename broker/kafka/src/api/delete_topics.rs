@@ -29,7 +29,7 @@ pub(crate) async fn handle(
             .collect(),
     };
     let options = MutationOptions { timeout_ms: request.timeout_ms, strict_quota: context.version >= 5 };
-    let deleted = topics::delete_topics(broker, context, requested, options).await;
+    let deleted = topics::delete_topics(broker, context, requested, options, request.is_final).await;
 
     let responses = deleted.results.into_iter().map(|(topic, result)| {
         let (mut error_code, error_message) = error_fields(&result);

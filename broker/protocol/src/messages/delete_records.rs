@@ -9,6 +9,8 @@ message! {
     DeleteRecordsRequest {
         topics: Vec<DeleteRecordsTopic> = ..;
         timeout_ms: i32 = ..;
+        /// An Alluvium extension: delete even the records that the bucket lacks.
+        is_final: bool = 2.., tag 10000;
     }
 }
 

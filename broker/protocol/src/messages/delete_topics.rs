@@ -12,6 +12,8 @@ message! {
         topics: Vec<DeleteTopicState> = 6..;
         topic_names: Vec<Str> = ..=5;
         timeout_ms: i32 = ..;
+        /// An Alluvium extension: delete even the records that the bucket lacks.
+        is_final: bool = 4.., tag 10000;
     }
 }
 

@@ -270,7 +270,9 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
         let mut undoable: Vec<_> =
             topics.iter().filter_map(|id| image.topics_by_id.get(id)).cloned().collect();
         undoable.retain(|topic| !ended.has(topic.id) && !topic.name.starts_with("amq."));
-        safekeeping::before_deletion(broker, &undoable).await;
+        // The queue has ended already, so it is too late to refuse.
+        let is_final = true;
+        safekeeping::before_deletion(broker, &undoable, is_final).await;
 
         let counting: Vec<_> = topics.iter().map(|id| Loss::of(broker, *id)).collect();
         let losses = join_all(counting).await;

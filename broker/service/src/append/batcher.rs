@@ -95,6 +95,7 @@ impl Batcher {
 
 /// A record that is on its way into its partition.
 pub(crate) struct Ticket {
+    pub(crate) topic_id: uuid::Uuid,
     outcome: Arc<Outcome>,
     position: usize,
 }
@@ -146,7 +147,7 @@ pub(crate) fn append(
         });
 
         let max_bytes = BATCH_BYTES.min(topic.config.max_message_bytes as usize);
-        writer.push(record, durability, max_bytes, || Appending::begin(broker, protocol))
+        writer.push(id.topic_id, record, durability, max_bytes, || Appending::begin(broker, protocol))
     });
     tickets.collect()
 }
@@ -155,6 +156,7 @@ impl Writer {
     /// Adds a record to the last waiting batch, or to a new one if that would exceed `max_bytes`.
     fn push(
         &mut self,
+        topic_id: uuid::Uuid,
         record: ProducedRecord,
         durability: Durability,
         max_bytes: usize,
@@ -172,7 +174,7 @@ impl Writer {
             batch.durability = durability;
         }
         batch.records.push(record);
-        Ticket { outcome: Arc::clone(&batch.outcome), position: batch.records.len() - 1 }
+        Ticket { topic_id, outcome: Arc::clone(&batch.outcome), position: batch.records.len() - 1 }
     }
 }
 

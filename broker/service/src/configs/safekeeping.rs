@@ -12,18 +12,28 @@ use uuid::Uuid;
 
 use crate::{broker::Broker, partitions::Topic};
 
+/// The topics whose last records were not saved before their deletion.
+#[derive(Default)]
+pub(crate) struct Unsaved {
+    /// These are deleted all the same.
+    pub(crate) incomplete: BTreeSet<Uuid>,
+    pub(crate) refused: BTreeSet<Uuid>,
+}
+
 pub(crate) trait Safekeeper: Sync {
-    /// On the controller. The topics may reject writes from then on. Returns those whose last records were not saved.
+    /// On the controller. The topics may reject writes from then on. A deletion that `is_final` is never refused.
     fn before_deletion<'a>(
         &self,
         broker: &'a Arc<Broker>,
         topics: &'a [Arc<TopicInfo>],
-    ) -> BoxFuture<'a, BTreeSet<Uuid>>;
+        is_final: bool,
+    ) -> BoxFuture<'a, Unsaved>;
 
     /// Lets those of the topics that still exist accept writes again.
     fn after_deletion<'a>(&self, broker: &'a Arc<Broker>, topics: &'a [Arc<TopicInfo>]) -> BoxFuture<'a, ()>;
 
-    /// On the leader, before the records below `offset` are deleted by a request with this deadline.
+    /// On the leader, before the records below `offset` are deleted by a request with this deadline. Returns
+    /// whether they are as safe as they should be.
     fn before_trim<'a>(
         &self,
         broker: &'a Broker,
@@ -31,7 +41,7 @@ pub(crate) trait Safekeeper: Sync {
         partition: &'a Arc<Partition>,
         offset: i64,
         deadline: Instant,
-    ) -> BoxFuture<'a, ()>;
+    ) -> BoxFuture<'a, bool>;
 
     /// On the controller, before a topic gets the `planned` settings.
     fn before_settings<'a>(
@@ -55,12 +65,18 @@ pub(crate) fn safekeepers(broker: &Broker) -> &[&'static dyn Safekeeper] {
 }
 
 /// See [`Safekeeper::before_deletion`].
-pub(crate) async fn before_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>]) -> BTreeSet<Uuid> {
-    let mut incomplete = BTreeSet::new();
+pub(crate) async fn before_deletion(
+    broker: &Arc<Broker>,
+    topics: &[Arc<TopicInfo>],
+    is_final: bool,
+) -> Unsaved {
+    let mut all = Unsaved::default();
     for safekeeper in safekeepers(broker) {
-        incomplete.extend(safekeeper.before_deletion(broker, topics).await);
+        let unsaved = safekeeper.before_deletion(broker, topics, is_final).await;
+        all.incomplete.extend(unsaved.incomplete);
+        all.refused.extend(unsaved.refused);
     }
-    incomplete
+    all
 }
 
 /// Call this whether or not the deletion has succeeded.

@@ -352,7 +352,9 @@ fn coordinators_stop_when_their_topic_is_deleted() {
         assert_eq!(broker.state::<Groups>().coordinators.len(), 50);
         let topics = vec![TopicRef::named(CONSUMER_OFFSETS.into())];
         assert!(
-            delete_topics(broker, &client(), topics, MutationOptions::default()).await.results[0].1.is_ok()
+            delete_topics(broker, &client(), topics, MutationOptions::default(), false).await.results[0]
+                .1
+                .is_ok()
         );
         until("an end of the coordinators", async || broker.state::<Groups>().coordinators.len() == 0).await;
     });

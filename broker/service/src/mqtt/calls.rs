@@ -21,6 +21,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<Query>(broker);
     rpc::register::<TakeOver>(broker);
     rpc::register::<Roll>(broker);
+    rpc::register::<super::retention::FindNeeds>(broker);
     rpc::register::<super::usage::MeasureSessions>(broker);
 }
 

@@ -18,11 +18,13 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
+use uuid::Uuid;
 
 use super::{
     Mqtt,
     connections::Roll,
     logs::{Log, Query},
+    retention::Needs,
     sessions::{Owner, PAGE_MARK, Record, Stored},
     usage::{self, Sizes},
 };
@@ -31,6 +33,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     groups::api::routed,
+    lock,
     memory::pools::Pool,
     partitions::Topic,
     rpc::{Call, routing::RouteTarget},
@@ -51,7 +54,10 @@ const LISTING_INTERVAL: Duration = Duration::from_secs(30);
 struct Summary {
     owner: Option<Owner>,
     deadline: Option<i64>,
+    ended_ms: i64,
     groups: Vec<String>,
+    /// The topic of its messages, and the first offset that it needs there.
+    needs: Option<(Uuid, i64)>,
 }
 
 /// The estimated memory of a session in the `View`.
@@ -101,8 +107,12 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) 
             view.groups.entry(group).or_insert((0, Instant::now()));
         }
         let questions = usage::take_questions(&broker);
+        let retention_questions = std::mem::take(&mut *lock(&broker.state::<Mqtt>().retention_questions));
         view.catch_up(&broker, &topic).await?;
         view.sizes.answer(questions);
+        for (messages, sender) in retention_questions {
+            let _ = sender.send(view.needs(messages));
+        }
         broker.state::<Mqtt>().session_bytes.store(view.bytes, Relaxed);
         view.delete_unused_group(&broker).await;
         if dead.is_empty() && rolled.is_none_or(|it: Instant| it.elapsed() >= ROLL_INTERVAL) {
@@ -171,7 +181,7 @@ impl View {
     }
 
     fn apply(&mut self, key: Bytes, stored: Option<Stored>) {
-        if let Some(Summary { owner, deadline, groups }) = self.sessions.remove(&key) {
+        if let Some(Summary { owner, deadline, groups, .. }) = self.sessions.remove(&key) {
             self.bytes -= size_of_session(&key, &groups);
             owner.map(|it| self.connected.entry(it.node).or_default().remove(&it.connection));
             deadline.map(|at_ms| self.deadlines.remove(&(at_ms, key.clone())));
@@ -181,6 +191,7 @@ impl View {
         }
         let Some(stored) = stored else { return };
         let (owner, deadline) = (stored.owner, stored.deadline());
+        let needs = stored.first_needed().map(|offset| (stored.position.topic, offset));
         let groups: Vec<_> =
             stored.position.subscriptions.into_keys().filter(|name| shared_filter(name).is_some()).collect();
         owner.map(|it| self.connected.entry(it.node).or_default().insert(it.connection, key.clone()));
@@ -190,7 +201,17 @@ impl View {
             *sessions += 1;
         }
         self.bytes += size_of_session(&key, &groups);
-        self.sessions.insert(key, Summary { owner, deadline, groups });
+        self.sessions.insert(key, Summary { owner, deadline, ended_ms: stored.ended_ms, groups, needs });
+    }
+
+    fn needs(&self, messages: Uuid) -> Needs {
+        let needs = self.sessions.values().filter_map(|session| session.needs);
+        let offsets = needs.filter_map(|(topic, offset)| (topic == messages).then_some(offset));
+        let groups = self.groups.iter().filter(|(_, (sessions, _))| *sessions > 0);
+        Needs {
+            first_offset: offsets.min().unwrap_or(i64::MAX),
+            groups: groups.map(|(group, _)| group.clone()).collect(),
+        }
     }
 
     /// Deletes one group in a round, directly after `catch_up`, so that a new subscriber can hardly come in between.

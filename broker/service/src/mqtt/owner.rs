@@ -1,14 +1,14 @@
 //! The share group of a shared subscription. It has the subscription's name, `$share/GROUP/FILTER`.
 
 use alluvium_formats::mqtt::{matches, shared_filter, subject_of};
-use replication::metadata::MetadataImage;
+use replication::{Isolation, metadata::MetadataImage};
 
 use super::logs::Log;
 use crate::{
     broker::Broker,
     caller::Caller,
     configs::{
-        group_settings::{DELIVERY_LIMIT, Reset},
+        group_settings::{DELIVERY_LIMIT, ISOLATION, Reset},
         queue_policy::QueuePolicy,
     },
     queues::{
@@ -40,6 +40,10 @@ impl QueueOwner for SharedSubscriptions {
         });
         if !policy.group.is_set(DELIVERY_LIMIT) {
             settings.policy.delivery_limit = i16::MAX;
+        }
+        if !policy.group.is_set(ISOLATION) {
+            settings.isolation = Isolation::ReadCommitted;
+            settings.policy.reads_committed = true;
         }
         settings.default_reset = Some(Reset::Latest);
         if !policy.group.is_set("share.partition.max.record.locks") {

@@ -6,7 +6,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use alluvium_formats::{mqtt::Message, records::json::ProducedRecord};
+use alluvium_formats::{
+    mqtt::{Message, shared_filter},
+    records::json::ProducedRecord,
+};
 use alluvium_protocol::ErrorCode;
 use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
@@ -150,6 +153,25 @@ impl Stored {
         let (stored, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
         let (page_count, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         Some(Self { page_count, login: postcard::from_bytes(rest).ok(), ..stored })
+    }
+
+    /// The offset of the first message with QoS 1 or 2 that a persistent session may be due from an ordinary subscription.
+    pub(crate) fn first_needed(&self) -> Option<i64> {
+        let Position { next, subscriptions, .. } = &self.position;
+        let mut needed = Vec::new();
+        needed.extend((self.page_count > 0).then_some(*next));
+
+        for (filter, subscription) in subscriptions {
+            if subscription.options.qos > 0 && shared_filter(filter).is_none() {
+                needed.push(subscription.since.max(*next));
+            }
+        }
+        for outgoing in self.exchanges.outgoing.iter().filter(|outgoing| !outgoing.is_released) {
+            if let Source::Message(offset) = outgoing.source {
+                needed.push(offset);
+            }
+        }
+        needed.into_iter().min().filter(|_| self.expiry > 0)
     }
 
     fn after(&self, seconds: u32) -> i64 {

@@ -42,6 +42,14 @@ pub(super) enum Proposal {
 }
 
 impl Proposal {
+    /// The settings that a topic would have of its own.
+    pub(super) fn own_settings(&self, topic: &Topic) -> Configs {
+        match self {
+            Self::Topic(edits) => edited(&topic.info.configs, edits),
+            Self::Broker { .. } => topic.info.configs.clone(),
+        }
+    }
+
     /// The configuration that `node` would apply to a topic. `None` if the settings are invalid.
     pub(super) fn config_of(&self, broker: &Broker, topic: &Topic, node: i32) -> Option<LogConfig> {
         let image = broker.node.metadata();

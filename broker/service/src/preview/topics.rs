@@ -22,7 +22,10 @@ use crate::{
     },
     error::ServiceError,
     partitions::Topic,
-    queues::retention::{CONCURRENT_TOPICS, first_unfinished, progress_of},
+    queues::{
+        awaited::{Awaited, first_unfinished},
+        retention::CONCURRENT_TOPICS,
+    },
     topics::api::find,
 };
 
@@ -100,8 +103,8 @@ pub(super) async fn change_defaults(
 /// A way in which new settings lose records.
 #[derive(PartialEq)]
 enum Hazard {
-    /// Retention keeps less. It still waits for these groups.
-    Retention { awaited_groups: Vec<String> },
+    /// Retention keeps less.
+    Retention,
     /// The topic leaves the bucket, with its released records.
     LeavesBucket,
     /// Any record may be lost later, as the text says.
@@ -123,7 +126,12 @@ fn hazards(broker: &Broker, topic: &Topic, proposal: &Proposal) -> Vec<Hazard> {
     for node in image.brokers.keys().copied() {
         let before = LogConfig::from_settings(&topic.info.configs, &log_defaults(broker, &image, node));
         let (Ok(before), Some(after)) = (before, proposal.config_of(broker, topic, node)) else { continue };
-        for hazard in compare(topic, &before, &after) {
+        let awaited = Awaited::with_settings(broker, topic.name(), &proposal.own_settings(topic), &after);
+        let mut hazards = compare(&before, &after);
+        if awaited.lacks_any_of(&Awaited::by(broker, topic)) {
+            hazards.insert(0, Hazard::Retention);
+        }
+        for hazard in hazards {
             if !all.contains(&hazard) {
                 all.push(hazard);
             }
@@ -132,13 +140,11 @@ fn hazards(broker: &Broker, topic: &Topic, proposal: &Proposal) -> Vec<Hazard> {
     all
 }
 
-fn compare(topic: &Topic, before: &LogConfig, after: &LogConfig) -> Vec<Hazard> {
+fn compare(before: &LogConfig, after: &LogConfig) -> Vec<Hazard> {
     let mut hazards = Vec::new();
 
     if after.retains_less_than(before).is_some() {
-        let mut awaited_groups = after.awaited_groups.clone();
-        awaited_groups.extend(after.has_jobs.then(|| topic.name().to_string()));
-        hazards.push(Hazard::Retention { awaited_groups });
+        hazards.push(Hazard::Retention);
     }
 
     if after.remote.discards() && before.remote.is_enabled {
@@ -184,8 +190,8 @@ async fn measure_hazards(
     let mut losses = Vec::new();
     for hazard in hazards {
         match hazard {
-            Hazard::Retention { awaited_groups } => {
-                let ranges = finished_offsets(&broker, &topic, &awaited_groups).await;
+            Hazard::Retention => {
+                let ranges = finished_offsets(&broker, &topic, &proposal).await;
                 let measured =
                     at_leaders(&broker, &topic, Selection::Expired(proposal.clone()), ranges).await;
                 losses.push(Loss::measured(Effect::Deleted, &topic, measured));
@@ -210,17 +216,18 @@ async fn measure_hazards(
     losses
 }
 
-/// By partition, the offsets that all of the groups have finished.
+/// By partition, the offsets that are finished by all readers for which the topic would still wait.
 async fn finished_offsets(
     broker: &Arc<Broker>,
     topic: &Topic,
-    groups: &[String],
+    proposal: &Proposal,
 ) -> BTreeMap<i32, Range<i64>> {
     let mut ranges = all_offsets_of(topic);
-    if !groups.is_empty() {
-        let progress = progress_of(broker, topic, groups).await;
+    if let Some(config) = proposal.config_of(broker, topic, broker.config.node_id) {
+        let awaited = Awaited::with_settings(broker, topic.name(), &proposal.own_settings(topic), &config);
+        let progress = awaited.progress(broker, topic).await;
         for (index, range) in &mut ranges {
-            range.end = first_unfinished(&progress, *index);
+            range.end = range.end.min(first_unfinished(&progress, *index));
         }
     }
     ranges

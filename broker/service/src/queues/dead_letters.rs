@@ -22,10 +22,14 @@ use crate::{
     },
     broker::Broker,
     caller::Caller,
-    configs::group_settings::takes_dead_letters,
+    configs::{
+        api::{TOPIC, alter},
+        group_settings::takes_dead_letters,
+    },
     error::ServiceError,
     keys::checks::{INDEX_HEADERS, REUSE},
     partitions::{
+        Topic,
         downloads::DOWNLOAD_TIMEOUT,
         local_log::{self, READ_BYTES, corrupt},
     },
@@ -35,6 +39,10 @@ use crate::{
 const PREFIX: &str = "__dlq.errors.";
 /// The header that marks a dead-letter record written without the original contents.
 const OMITTED: &str = "record.omitted";
+
+const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+/// More than the headers that a dead letter adds.
+const HEADER_BYTES: usize = 64 << 10;
 
 /// Approximate memory limit for the dead-letter records in one write.
 const MAX_WRITE_BYTES: usize = 4 << 20;
@@ -121,15 +129,19 @@ async fn write_to_topic(
         Some(driver) => driver.reuse_headers(broker, queue, &found).await?,
         None => HashMap::new(),
     };
-    let (mut found, max_bytes) = (found.into_iter().peekable(), topic.config.max_message_bytes as usize);
-    let dead_letters = dead.iter().take_while(|it| it.offset < next).map(|dead| {
-        let record = found.next_if(|record| record.offset == dead.offset);
-        let record = if settings.copies_records { record } else { None };
-        Some(dead_letter(queue, dead, record, reuse.get(&dead.offset)))
-            .filter(|dead_letter| dead_letter.batch_bytes() <= max_bytes)
-            .unwrap_or_else(|| dead_letter(queue, dead, None, None))
-    });
-    let dead_letters: Vec<_> = dead_letters.collect();
+    let mut found = found.into_iter().peekable();
+    let mut dead_letters = Vec::new();
+    for dead in dead.iter().take_while(|dead| dead.offset < next) {
+        let record = found.next_if(|record| record.offset == dead.offset).filter(|_| settings.copies_records);
+        let mut letter = dead_letter(queue, dead, record, reuse.get(&dead.offset));
+        if letter.batch_bytes() > topic.config.max_message_bytes as usize {
+            make_room(broker, &topic).await?;
+            letter = dead_letter(queue, dead, None, None);
+        }
+        dead_letters.push(letter);
+    }
+
+    let max_bytes = topic.config.max_message_bytes as usize;
     let index = queue.id().index % topic.info.partitions.len() as i32;
     let mut written = 0;
     for batch in records::pack(dead_letters.iter(), max_bytes, None, broker.clock.now_ms()) {
@@ -141,6 +153,24 @@ async fn write_to_topic(
     }
     broker.metrics.dead_letters.inc_by(written as u64);
     Ok(Some(written))
+}
+
+/// A record can fit into its queue and not into a dead letter, which has more headers and no compression. Unless somebody has
+/// set the dead-letter topic's limit, this raises it, and fails so that the write is repeated.
+async fn make_room(broker: &Arc<Broker>, topic: &Topic) -> Result<(), ServiceError> {
+    let max_bytes = bounded::MAX_RECORD_BYTES + HEADER_BYTES;
+    if topic.info.configs.contains_key(MAX_MESSAGE_BYTES)
+        || topic.config.max_message_bytes as usize >= max_bytes
+    {
+        return Ok(());
+    }
+
+    let setting = (MAX_MESSAGE_BYTES.into(), Some(max_bytes.to_string().into()));
+    alter(&Caller::of(broker), TOPIC, topic.name(), vec![setting]).await?;
+    Err(ServiceError::new(
+        ErrorCode::MessageTooLarge,
+        "raised the topic's max.message.bytes for a large record",
+    ))
 }
 
 /// Reads the first records of `dead`. Also returns the offset below which all that still exist were found.

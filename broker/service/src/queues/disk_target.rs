@@ -6,7 +6,7 @@
 //! target, or at least keeps the node accepting writes. A node that misses its target reports that as a fault.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet, hash_map::Entry},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -20,7 +20,7 @@ use replication::{DiskExcess, Partition, metadata::access::acl::ResourceType};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::retention::{first_unfinished, progress_of_groups};
+use super::awaited::{Awaited, first_unfinished};
 use crate::{
     access::trail::{self, Actor, Change},
     broker::Broker,
@@ -247,10 +247,10 @@ async fn plan(broker: &Arc<Broker>, candidates: Vec<Candidate>, mut excess: u64)
             continue;
         }
 
-        if topic.config.waits_for_groups() && !progress.contains_key(&topic.id()) {
-            progress.insert(topic.id(), progress_of_groups(broker, &topic).await);
+        if let Entry::Vacant(entry) = progress.entry(topic.id()) {
+            entry.insert(Awaited::by(broker, &topic).progress(broker, &topic).await);
         }
-        let unfinished = progress.get(&topic.id()).map_or(i64::MAX, |all| first_unfinished(all, index));
+        let unfinished = first_unfinished(&progress[&topic.id()], index);
         let Some(offset) = replica.offset_after(portion).await.filter(|offset| *offset <= unfinished) else {
             exhausted.insert(partition);
             continue;
@@ -307,8 +307,7 @@ impl Call for TrimForTarget {
         if !may_trim(broker, &topic, &partition) {
             return Err(ErrorCode::PolicyViolation.into());
         }
-        if topic.config.waits_for_groups()
-            && self.offset > first_unfinished(&progress_of_groups(broker, &topic).await, index)
+        if self.offset > first_unfinished(&Awaited::by(broker, &topic).progress(broker, &topic).await, index)
         {
             return Ok(false);
         }

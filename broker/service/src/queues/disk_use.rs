@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::retention::{CONCURRENT_TOPICS, first_unfinished, progress_of_groups};
+use super::{
+    awaited::{Awaited, first_unfinished},
+    retention::CONCURRENT_TOPICS,
+};
 use crate::{
     broker::Broker,
     configs::protection,
@@ -75,8 +78,9 @@ async fn trim_finished(
     let topic = broker.partitions.topic_by_id(topic).filter(|it| !it.config.is_protected)?;
     let partition = broker.partitions.replica(&topic, index).ok()?;
     let offsets = partition.offsets().ok().filter(|it| it.log_start < it.high_watermark)?;
-    let start = first_unfinished(&progress_of_groups(broker, &topic).await, index);
-    if start <= offsets.log_start {
+    let progress = Awaited::by(broker, &topic).progress(broker, &topic).await;
+    let start = first_unfinished(&progress, index);
+    if progress.is_empty() || start <= offsets.log_start {
         return None;
     }
     partition.roll();

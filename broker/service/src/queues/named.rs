@@ -89,9 +89,6 @@ pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result
 
 /// The topics for which `is_selected` holds, with the partitions of each that this node leads.
 pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<(Arc<Topic>, Vec<i32>)> {
-    if ![JOBS, AMQP].iter().any(|it| broker.node.metadata().features.levels.contains_key(*it)) {
-        return Vec::new();
-    }
     let topics = broker.partitions.topics().into_iter().filter(|topic| is_selected(topic)).map(|topic| {
         let leads =
             |index: &i32| broker.partitions.replica(&topic, *index).is_ok_and(|it| it.offsets().is_ok());
@@ -107,6 +104,9 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let image = broker.node.metadata();
+        if ![JOBS, AMQP].iter().any(|feature| image.features.levels.contains_key(*feature)) {
+            continue;
+        }
 
         let has_work = |topic: &Topic| {
             // A mirror moves the start offsets of a queue only while that is not loaded.

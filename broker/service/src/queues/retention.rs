@@ -2,32 +2,27 @@
 //! periodic checks.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
 
 use futures_util::{StreamExt, stream};
 use replication::metadata::features::RETENTION;
-use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{named::led, progress::Starts};
-use crate::{
-    broker::Broker,
-    caller::Caller,
-    feature_levels,
-    groups::{api::routed, coordinator_of},
-    partitions::Topic,
-    rpc::{Call, routing::REQUEST_TIMEOUT},
+use super::{
+    awaited::{Awaited, first_unfinished},
+    named::led,
 };
+use crate::{broker::Broker, feature_levels, partitions::Topic};
 
 /// The number of topics whose groups are asked for their progress at once.
 pub(crate) const CONCURRENT_TOPICS: usize = 32;
 
 /// Call this before each retention check. Where a group's progress is unknown, that check deletes nothing.
 pub async fn prepare_retention(broker: &Arc<Broker>) {
-    let held = keep_unfinished(broker, led(broker, |topic| topic.config.waits_for_groups())).await;
+    let held = keep_unfinished(broker, |_| true).await;
     broker.metrics.retained_bytes.reset();
     for (topic, bytes) in held {
         broker.metrics.retained_bytes.with_label_values(&[&**topic.name()]).set(bytes as i64);
@@ -70,8 +65,7 @@ impl EarlyRetention {
             broker.node.follow_log_starts().await;
             topics.extend(broker.partitions.topics().iter().map(|topic| topic.id()));
         }
-        keep_unfinished(broker, led(broker, |it| it.config.waits_for_groups() && topics.contains(&it.id())))
-            .await;
+        keep_unfinished(broker, |topic| topics.contains(&topic.id())).await;
         broker.node.retention_of(&topics, now_ms, true).await;
         if broker.node.metadata().features.level(RETENTION) == 0
             && broker
@@ -98,61 +92,41 @@ async fn trim_large_queues(broker: &Arc<Broker>, now_ms: i64) {
             .any(|index| broker.partitions.replica(topic, *index).is_ok_and(|it| it.size_from(0) > max))
     });
     if !topics.is_empty() {
-        let held = keep_unfinished(broker, topics).await;
-        broker.node.retention_of(&held.iter().map(|(topic, _)| topic.id()).collect(), now_ms, false).await;
+        let large: HashSet<Uuid> = topics.iter().map(|(topic, _)| topic.id()).collect();
+        keep_unfinished(broker, |topic| large.contains(&topic.id())).await;
+        broker.node.retention_of(&large, now_ms, false).await;
     }
 }
 
-/// Tells each partition how far its groups have got. Returns the bytes that each topic must keep.
-async fn keep_unfinished(
+/// Tells each partition that this node leads, of the selected topics, how far its readers have got. Call this before
+/// retention is applied. Returns the bytes that each topic with such readers must keep.
+pub(crate) async fn keep_unfinished(
     broker: &Arc<Broker>,
-    topics: Vec<(Arc<Topic>, Vec<i32>)>,
+    is_selected: impl Fn(&Topic) -> bool,
 ) -> Vec<(Arc<Topic>, u64)> {
+    let topics = led(broker, |topic| is_selected(topic) && !Awaited::by(broker, topic).is_empty());
     let held = stream::iter(topics).map(|(topic, indexes)| async move {
-        let all = progress_of_groups(broker, &topic).await;
+        let mut partitions: Vec<_> =
+            indexes.into_iter().filter_map(|index| broker.partitions.replica(&topic, index).ok()).collect();
+        partitions.retain(|partition| partition.size_from(0) > 0);
+        if partitions.is_empty() {
+            return (topic, 0);
+        }
+
+        let progress = Awaited::by(broker, &topic).progress(broker, &topic).await;
         let mut bytes = 0;
-        for partition in indexes.into_iter().filter_map(|index| broker.partitions.replica(&topic, index).ok())
-        {
-            let start = first_unfinished(&all, partition.index());
+        for partition in partitions {
+            let start = first_unfinished(&progress, partition.index());
             partition.keep_from(start);
             bytes += partition.size_from(start);
         }
         (topic, bytes)
     });
-    held.buffer_unordered(CONCURRENT_TOPICS).collect().await
-}
+    let held = held.buffer_unordered(CONCURRENT_TOPICS).collect().await;
 
-/// The `progress` of each group that a topic waits for. It is empty where it is unknown.
-pub(super) async fn progress_of_groups(broker: &Arc<Broker>, topic: &Topic) -> Vec<BTreeMap<i32, i64>> {
-    let own = topic.config.has_jobs.then(|| topic.name().to_string());
-    let groups: Vec<String> = topic.config.awaited_groups.iter().cloned().chain(own).collect();
-    progress_of(broker, topic, &groups).await
-}
-
-pub(crate) async fn progress_of(
-    broker: &Arc<Broker>,
-    topic: &Topic,
-    groups: &[String],
-) -> Vec<BTreeMap<i32, i64>> {
-    let mut all = Vec::new();
-    for group in groups {
-        let starts = timeout(REQUEST_TIMEOUT / 2, progress(broker, topic, group)).await;
-        all.push(starts.ok().flatten().unwrap_or_default());
-    }
-    all
-}
-
-pub(crate) fn first_unfinished(groups: &[BTreeMap<i32, i64>], index: i32) -> i64 {
-    groups.iter().map(|it| it.get(&index).copied().unwrap_or(0)).min().unwrap_or(0)
-}
-
-/// The first offset of each partition that a group has not finished, as stored by its coordinator.
-async fn progress(broker: &Arc<Broker>, topic: &Topic, group: &str) -> Option<BTreeMap<i32, i64>> {
-    let call = Starts { group: group.to_owned(), topic: topic.id() };
-    let starts: BTreeMap<i32, i64> = call.send(broker, coordinator_of(group)).await.ok()?;
-    if !starts.is_empty() || topic.config.has_jobs && *group == **topic.name() {
-        return Some(starts);
-    }
-    let commits = routed::committed(&Caller::of(broker), group).await.ok()?.remove(&**topic.name())?;
-    Some(commits.into_iter().map(|(index, (offset, _))| (index, offset)).collect())
+    // This includes the topics that the node may come to lead before the check.
+    let mut awaited = broker.partitions.topics();
+    awaited.retain(|topic| !Awaited::by(broker, topic).is_empty());
+    broker.node.set_awaited_topics(awaited.iter().map(|topic| topic.id()).collect());
+    held
 }

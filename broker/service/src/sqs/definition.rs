@@ -44,11 +44,6 @@ impl Definition {
         };
         encoded.expect("a definition can be encoded").into()
     }
-
-    /// After this many seconds, a message is deleted.
-    pub fn retention(&self) -> Option<u32> {
-        self.attributes.retention.or((!self.is_adopted).then_some(DEFAULT_RETENTION))
-    }
 }
 
 /// Times are in seconds.
@@ -60,7 +55,7 @@ pub struct Attributes {
     pub visibility_timeout: u32,
     pub delay: u32,
     pub receive_wait: u32,
-    /// `None` means the default: four days, or no limit on an adopted topic.
+    /// After this time, a message is deleted. There is no limit unless a client sets one.
     pub retention: Option<u32>,
     pub max_message_bytes: u32,
     pub fifo: Option<Fifo>,
@@ -96,7 +91,6 @@ pub struct Fifo {
 }
 
 pub const MAX_MESSAGE_BYTES: u32 = 1 << 20;
-const DEFAULT_RETENTION: u32 = 4 * 24 * 60 * 60;
 
 pub(crate) fn dead_letter_queue<'a>(image: &'a MetadataImage, queue: &str) -> Option<&'a str> {
     postcard::from_bytes(image.catalog.get(image.topics.get(queue)?.id, ENTRY)?).ok()?

@@ -56,7 +56,7 @@ impl QueueOwner for SqsQueues {
             settings.policy.delivery_limit = UNLIMITED;
         }
         // SQS deletes expired messages, but another destination gets them unless SQS has set the period.
-        settings.drops_expired = target.is_some() && definition.retention().is_some()
+        settings.drops_expired = target.is_some() && definition.attributes.retention.is_some()
             || policy.origin(TIME_TO_LIVE) == Origin::Declaration(Protocol::Sqs);
         if target.is_some() || !settings.policy.has_dead_letters {
             settings.destination = Some(Arc::new(DeadLetterQueue(target)));
@@ -78,7 +78,7 @@ impl QueueOwner for SqsQueues {
             Attribute::new("MaximumMessageSize", &declared.max_message_bytes),
             Attribute::new("ReceiveMessageWaitTimeSeconds", &declared.receive_wait),
         ];
-        all.extend(definition.retention().map(|it| Attribute::new("MessageRetentionPeriod", &it)));
+        all.extend(definition.attributes.retention.map(|it| Attribute::new("MessageRetentionPeriod", &it)));
         all.extend(declared.redrive.iter().map(|it| {
             Attribute::new("RedrivePolicy", &format!("{} after {} receives", it.queue, it.max_receives))
         }));

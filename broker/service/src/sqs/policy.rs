@@ -37,7 +37,7 @@ pub(super) fn values(definition: &Definition) -> Values {
     let all = [
         (LOCK, has_timeout.then(|| ms(*visibility_timeout))),
         (DELAY, (*delay > 0).then(|| ms(*delay))),
-        (TIME_TO_LIVE, definition.retention().map(ms)),
+        (TIME_TO_LIVE, definition.attributes.retention.map(ms)),
         (ORDER, fifo.map(|_| "key".to_owned())),
         (DEAD_LETTERS, redrive.as_ref().map(|it| it.queue.clone())),
         (DELIVERY_LIMIT, redrive.as_ref().map(|it| it.max_receives.to_string())),

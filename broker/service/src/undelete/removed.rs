@@ -27,6 +27,7 @@ use crate::{
     configs::tiering::log_defaults,
     error::ServiceError,
     partitions::Topic,
+    queues::retention::keep_unfinished,
     rpc::{
         self, Call, CallId,
         routing::{RetryBackoff, RouteTarget, by_leader},
@@ -87,7 +88,8 @@ async fn upload_tails(broker: &Arc<Broker>, mut topics: Vec<Arc<Topic>>) {
     if is_bucket_reachable(broker).await {
         let infos: Vec<_> = topics.iter().map(|topic| Arc::clone(&topic.info)).collect();
         let is_sealed = false;
-        uploaded = tails::upload(broker, &infos, is_sealed).await;
+        let is_reachable = true;
+        uploaded = tails::upload(broker, &infos, is_sealed, is_reachable).await;
     }
     for topic in topics {
         if topic.info.indexes().any(|index| !uploaded.contains(&PartitionId::new(topic.id(), index))) {
@@ -172,6 +174,7 @@ impl Call for WorkOnRemoved {
         if matches!(self.work, Work::Purge) {
             // A retention that has just been lowered may not have deleted its records yet.
             broker.node.confirmed_metadata().await?;
+            keep_unfinished(broker, |topic| topic.id() == self.topic).await;
             let is_urgent = true;
             broker.node.retention_of(&HashSet::from([self.topic]), broker.clock.expiry_ms(), is_urgent).await;
         }

@@ -47,10 +47,11 @@ pub(super) fn register(broker: &mut Broker) {
 pub(super) async fn seal_and_upload(
     broker: &Arc<Broker>,
     topics: &[Arc<TopicInfo>],
+    is_reachable: bool,
 ) -> BTreeSet<PartitionId> {
     seal(broker, topics, LEASE).await;
     let is_sealed = true;
-    upload(broker, topics, is_sealed).await
+    upload(broker, topics, is_sealed, is_reachable).await
 }
 
 pub(super) async fn unseal(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>]) {
@@ -74,11 +75,12 @@ async fn seal(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>], lease: Duration) 
 }
 
 /// Returns the partitions whose committed records are uploaded. Unless the topics are sealed, those behind an open
-/// transaction are not awaited.
+/// transaction are not awaited. Unless the bucket `is_reachable`, this only finds those that were uploaded earlier.
 pub(super) async fn upload(
     broker: &Arc<Broker>,
     topics: &[Arc<TopicInfo>],
     is_sealed: bool,
+    is_reachable: bool,
 ) -> BTreeSet<PartitionId> {
     let begun = Instant::now();
     let mut uploaded = BTreeSet::new();
@@ -130,7 +132,7 @@ pub(super) async fn upload(
         let elapsed = begun.elapsed();
         let may_retry = (has_failure || !held_back.is_empty()) && elapsed < RETRY_TIMEOUT;
         let may_wait = is_running && elapsed < UPLOAD_TIMEOUT;
-        if !may_retry && !may_wait {
+        if !is_reachable || !may_retry && !may_wait {
             return uploaded;
         }
         if is_sealed && elapsed >= TRANSACTION_GRACE {
@@ -154,24 +156,28 @@ async fn abort_transactions(broker: &Arc<Broker>, topics: BTreeSet<Uuid>) {
 }
 
 /// Before a trim, on the leader: uploads the records below `offset`, if the bucket takes them before the request's
-/// `deadline`. The trim goes ahead in any case, and `topic trim` reports what the bucket lacks.
+/// `deadline`. Returns whether it has them.
 pub(super) async fn upload_below(
     broker: &Broker,
     partition: &Arc<Partition>,
     offset: i64,
     deadline: Instant,
-) {
+) -> bool {
     let mut flush = broker.node.tier().flush(partition, offset);
     let upload = async {
-        let is_slow = timeout(QUICK_UPLOAD, &mut flush).await.is_err();
-        if is_slow && is_bucket_reachable(broker).await {
-            let _ = flush.await;
+        match timeout(QUICK_UPLOAD, &mut flush).await {
+            Ok(flushed) => flushed.ok(),
+            Err(_) if is_bucket_reachable(broker).await => flush.await.ok(),
+            Err(_) => None,
         }
     };
 
     // The trim needs time too.
     let limit = deadline.saturating_duration_since(Instant::now()).mul_f64(0.75);
-    let _ = timeout(limit.min(UPLOAD_TIMEOUT), upload).await;
+    let uploaded_end = timeout(limit.min(UPLOAD_TIMEOUT), upload).await.ok().flatten();
+    // The records behind an open transaction are never awaited.
+    let stable_end = partition.offsets().map_or(offset, |offsets| offsets.last_stable);
+    uploaded_end.is_some_and(|end| end >= offset.min(stable_end))
 }
 
 pub(super) fn local_replica(broker: &Broker, partition: PartitionId) -> Result<Arc<Partition>, ServiceError> {

@@ -267,7 +267,12 @@ impl Target<'_> {
                     .map(|it| (it.error_code, it.error_message))
             }
             Step::DeleteTopic => {
-                client.delete_topics([name]).await?.pop().map(|it| (it.error_code, it.error_message))
+                let is_final = false;
+                client
+                    .delete_topics([name], is_final)
+                    .await?
+                    .pop()
+                    .map(|it| (it.error_code, it.error_message))
             }
             Step::DeleteUser(known) => return user::delete(client, known).await.map(|()| Value::Null),
             Step::Http(method, path, body) => {

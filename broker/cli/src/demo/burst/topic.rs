@@ -82,7 +82,8 @@ pub(in crate::demo) async fn delete(settings: &Settings, storage: &Storage) -> R
     // The file is empty if the demo was killed while creating it.
     if name.starts_with(PREFIX) {
         let client = Client::connect(settings).await?;
-        for deleted in client.delete_topics([name.as_str()]).await? {
+        let is_final = true;
+        for deleted in client.delete_topics([name.as_str()], is_final).await? {
             if deleted.error_code != ErrorCode::UnknownTopicOrPartition.number() {
                 succeeded(deleted.error_code, &name, deleted.error_message.as_deref())?;
             }

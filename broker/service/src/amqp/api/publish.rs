@@ -78,6 +78,13 @@ impl Session {
         self.check_in(&*self.topology().await?, &self.name(&message.exchange), message)
     }
 
+    /// Call this for a finished publication whose publisher gets no nack. Counts it as a drop of each queue that was full.
+    pub fn count_overflows(&self, publication: &Publication) {
+        for ticket in publication.tickets.iter().filter(|ticket| matches!(ticket.result(), Some(Ok(false)))) {
+            drops::report_missed(&self.caller.broker, ticket.topic_id, DropReason::MaxLength);
+        }
+    }
+
     /// Call this for a message whose publisher gets neither a nack nor a return. Fails if the message has met a suspended
     /// route, and counts it as a drop of each queue behind that.
     pub fn require_forwarded(&self, publication: &Publication) -> Result<(), AmqpError> {

@@ -21,6 +21,7 @@ use crate::{
         snapshot::{self, Snapshot},
     },
     partitions::Topic,
+    queues::awaited::Awaited,
     topics::api::find,
 };
 
@@ -68,7 +69,7 @@ pub fn retention(caller: &Caller, topic: &Topic) -> Option<Retention> {
     access.is_allowed(DescribeConfigs, (ResourceType::Topic, topic.name())).then(|| Retention {
         ms: if policy.delete { topic.config.retention_ms } else { None },
         is_compacted: policy.compact,
-        keeps_unfinished: topic.config.waits_for_groups(),
+        keeps_unfinished: !Awaited::by(&caller.broker, topic).is_empty(),
         caches_writes: topic.config.write_caching,
     })
 }

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use alluvium_formats::mqtt::shared_filter;
-use alluvium_security::log_limit::LineLimit;
 use tokio::time::{Instant, sleep};
 
 use super::{Claim, may_read};
@@ -15,7 +14,7 @@ use crate::{access::AccessCheck, caller::Caller, memory::Share};
 const MIN_HOLD: Duration = Duration::from_millis(100);
 const MAX_HOLD: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(250);
-/// Once no other member takes this many, further ones are skipped for the whole group, which would otherwise stall.
+/// A member returns the messages early once it holds this many.
 const MAX_HELD: usize = 1000;
 const CLAIM_BYTES: usize = 256;
 
@@ -42,8 +41,7 @@ impl Declined {
     }
 
     /// Returns the claim if the client may read its message.
-    pub(super) fn filter(&mut self, group: &str, subject: &str, offset: i64, claim: Claim) -> Option<Claim> {
-        static LINES: LineLimit = LineLimit::new(1);
+    pub(super) fn filter(&mut self, subject: &str, offset: i64, claim: Claim) -> Option<Claim> {
         if may_read(&self.client, subject) {
             return Some(claim);
         }
@@ -52,23 +50,8 @@ impl Declined {
             self.since = Instant::now();
         }
         self.highest = self.highest.max(offset);
-        if self.claims.len() < MAX_HELD || self.hold < MAX_HOLD {
-            self.memory.charge(CLAIM_BYTES);
-            self.claims.push(claim);
-            return None;
-        }
-        claim.accept();
-        let Caller { broker, context } = &self.client;
-        broker.metrics.queue_dropped.inc();
-        if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
-            let user = context.principal.name();
-            tracing::warn!(
-                group,
-                user,
-                suppressed,
-                "skipped a message that the member of a shared subscription may not read"
-            );
-        }
+        self.memory.charge(CLAIM_BYTES);
+        self.claims.push(claim);
         None
     }
 
@@ -90,7 +73,7 @@ impl Declined {
             None => may_read(&self.client, filter),
         };
         let left = self.hold.saturating_sub(self.since.elapsed());
-        if may_read_any && !left.is_zero() && (self.claims.len() < MAX_HELD || self.hold == MAX_HOLD) {
+        if may_read_any && !left.is_zero() && self.claims.len() < MAX_HELD {
             return left;
         }
         self.claims = Vec::new();

@@ -486,6 +486,15 @@ impl Feed {
         (self.reading, self.is_log_shed) = (None, false);
         let Read { loaded, expired } = read.ok_or(ErrorCode::BrokerNotAvailable)??;
         if !expired.is_empty() {
+            let is_due = |(_, subscription): (_, &Subscription)| {
+                subscription.options.qos > 0 && subscription.since < expired.end
+            };
+            if self.subscriber.is_persistent && self.filters().any(is_due) {
+                // The session ends when its client reconnects.
+                let reason = "retention has deleted messages that the session had yet to receive";
+                return Err(ServiceError::new(ErrorCode::OffsetOutOfRange, reason));
+            }
+
             // The position moves now, so that a read that is repeated does not count them again.
             self.next = self.next.max(expired.end);
             self.caller.broker.state::<Mqtt>().expired.inc_by(self.most_lost_in(expired));

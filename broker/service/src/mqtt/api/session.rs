@@ -20,7 +20,7 @@ use crate::{
         byte_rate,
     },
     broker::Broker,
-    caller::Caller,
+    caller::{Caller, START},
     error::ServiceError,
     feature_levels,
     memory::pools::Pool,
@@ -33,6 +33,7 @@ use crate::{
         sessions::{Owner, Record, Stored, Will},
         usage::{Growth, min_session_bytes},
     },
+    read::api::leader_offsets,
     rpc::{
         Call,
         routing::{RetryBackoff, RouteTarget},
@@ -119,6 +120,9 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
     loop {
         let is_clean = connect.is_clean || record.is_orphaned(broker);
         vacate(broker, &mut record, is_clean).await?;
+        if has_lost_messages(broker, &record).await? {
+            vacate(broker, &mut record, true).await?;
+        }
         // The other sessions end with their connections, which have a pool of their own.
         if expiry > 0
             && record.stored.is_none()
@@ -173,6 +177,23 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             ))
             .await?;
     }
+}
+
+/// Whether a limit or a trim has deleted messages that the session may be due. Such a session ends, because that is the only
+/// way to tell its client.
+async fn has_lost_messages(broker: &Arc<Broker>, record: &Record) -> Result<bool, ServiceError> {
+    let Some(stored) = record.stored.as_ref().filter(|stored| stored.owner.is_none()) else {
+        return Ok(false);
+    };
+    let messages = broker.partitions.topic_by_id(stored.position.topic);
+    let Some((messages, needed)) = messages.zip(stored.first_needed()) else { return Ok(false) };
+
+    let starts = leader_offsets(&Caller::of(broker), &messages.info, vec![0], START, false).await;
+    let start = *starts.get(&0).ok_or(ErrorCode::LeaderNotAvailable)?;
+    if start > needed {
+        broker.state::<Mqtt>().expired.inc_by(start.abs_diff(needed));
+    }
+    Ok(start > needed)
 }
 
 /// What a claim adds to a persistent session. One with a small will always resumes.

@@ -232,7 +232,7 @@ async fn take(
                 Claim { lock: receipt.into(), disposition: Disposition::Unsent, holder: Arc::clone(&holder) };
             holder.hold(claim.lock.clone());
             let message = Message::of_record(key.as_deref(), value, &headers)?;
-            let claim = declined.filter(&group, &message.subject, offset, claim)?;
+            let claim = declined.filter(&message.subject, offset, claim)?;
             Some((Arc::new(Entry { message, offset, timestamp }), claim))
         };
         let messages: Vec<_> = acquired.records.drain(..).filter_map(message).collect();

@@ -21,6 +21,7 @@ use crate::{
     },
     error::ServiceError,
     partitions::Topic,
+    queues::awaited::Awaited,
     queues::{
         drops,
         owner::owners,
@@ -132,7 +133,7 @@ fn topic_warnings(broker: &Broker, topic: &Topic) -> impl Iterator<Item = String
     let all = [
         (config.cleanup_policy.compact, "The topic is compacted, which deletes unfinished records too."),
         (
-            has_retention && !topic.has_queue(),
+            has_retention && !Awaited::by(broker, topic).has_group(topic.name()),
             "The topic's retention does not wait for the queue. 'alluvium queue create' makes it wait.",
         ),
         (

@@ -7,9 +7,11 @@ use replication::metadata::access::acl::{Operation::DescribeConfigs, ResourceTyp
 use crate::{
     access::AccessCheck,
     admission::queue_length,
+    broker::Broker,
     caller::Caller,
     configs::queue_policy::{Overflow, QueuePolicy, ResolvedPolicy},
     partitions::Topic,
+    queues::awaited::Awaited,
 };
 
 /// For a queue that consumes these topics. Leaves out what follows from settings that the caller may not describe.
@@ -33,7 +35,7 @@ pub fn pause_warnings(Caller { broker, context }: &Caller, group: &str, topics: 
         if may_see(ResourceType::Topic, name)
             && let Some(topic) = broker.partitions.topic(name)
         {
-            warnings.extend(of_topic(&topic, group));
+            warnings.extend(of_topic(broker, &topic, group));
         }
     }
     warnings
@@ -69,7 +71,7 @@ fn of_policy(policy: &ResolvedPolicy<'_>) -> Vec<String> {
     warnings
 }
 
-fn of_topic(topic: &Topic, group: &str) -> Option<String> {
+fn of_topic(broker: &Broker, topic: &Topic, group: &str) -> Option<String> {
     let config = &topic.config;
     let name = &**topic.name();
     if topic.has_queue() && name == group {
@@ -82,7 +84,7 @@ fn of_topic(topic: &Topic, group: &str) -> Option<String> {
     }
 
     let has_retention = config.retention_ms.is_some() || config.retention_bytes.is_some();
-    let is_awaited = config.awaited_groups.iter().any(|awaited| awaited == group);
+    let is_awaited = Awaited::by(broker, topic).has_group(group);
     (config.cleanup_policy.delete && has_retention && !is_awaited).then(|| {
         format!(
             "While paused, the retention of the topic '{name}' still deletes records that wait, \

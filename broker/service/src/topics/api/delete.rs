@@ -20,7 +20,10 @@ use crate::{
     },
     broker::Broker,
     caller::Caller,
-    configs::{queue_policy, safekeeping},
+    configs::{
+        queue_policy,
+        safekeeping::{self, Unsaved},
+    },
     context::Context,
     coordinators,
     error::ServiceError,
@@ -30,6 +33,9 @@ use crate::{
     topics::ownership::require_unowned,
 };
 
+const NOT_SAVED: &str = "its last records could not be uploaded to the bucket, so the deletion could not be undone: \
+                         try again, or use 'alluvium topic delete --purge'";
+
 /// Deletes one topic. Unlike [`delete_topics`], it rejects internal topics and always requires DESCRIBE on the topic.
 pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
     if super::find(caller, name, false).await?.is_internal() {
@@ -37,23 +43,26 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
     }
     let topics = vec![TopicRef::named(name.into())];
     let operation = |Caller { broker, context }| async move {
-        single(delete_topics(&broker, &context, topics, MutationOptions::default()).await.results)
+        let is_final = context.is_broker_request;
+        single(delete_topics(&broker, &context, topics, MutationOptions::default(), is_final).await.results)
     };
     with_api(caller, "DeleteTopics", 5).run(operation).await
 }
 
-/// Requires DESCRIBE and DELETE on each topic, or DELETE on the cluster.
+/// Requires DESCRIBE and DELETE on each topic, or DELETE on the cluster. Unless the deletion `is_final`, it fails for a
+/// topic whose last records cannot be saved for an undelete.
 pub async fn delete_topics(
     broker: &Arc<Broker>,
     context: &Context,
     topics: Vec<TopicRef>,
     options: MutationOptions,
+    is_final: bool,
 ) -> Mutations<TopicRef> {
     let access = AccessCheck::new(broker, context);
     let (topics, denied) =
         split_denied(topics, TopicRef::clone, |it| authorize(&access, it, options.strict_quota));
-    let request = || remote::delete_topics(&topics, options.timeout_ms);
-    let local = delete_locally(broker, context, &topics, options.timeout_ms);
+    let request = || remote::delete_topics(&topics, options.timeout_ms, is_final);
+    let local = delete_locally(broker, context, &topics, options.timeout_ms, is_final);
     let mut results = on_controller(broker, context, request, remote::deleted_topics, local).await;
     results.extend(denied);
     Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
@@ -85,6 +94,7 @@ async fn delete_locally(
     context: &Context,
     topics: &[TopicRef],
     timeout_ms: i32,
+    is_final: bool,
 ) -> Results<TopicRef> {
     let deadline = deadline_after(timeout_ms);
     let image = broker.node.metadata();
@@ -110,7 +120,7 @@ async fn delete_locally(
         lookups.push((if same.iter().any(|other| *other != topic) { key } else { topic.clone() }, found));
     }
     let found = lookups.iter().filter_map(|(_, found)| found.as_ref().ok()).cloned().collect();
-    let mut deleted = delete_all(broker, context, found, deadline).await.into_iter();
+    let mut deleted = delete_all(broker, context, found, deadline, is_final).await.into_iter();
     let results = lookups.into_iter().map(|(topic, found)| {
         match found.and_then(|info| deleted.next().unwrap_or(Ok(())).map(|()| info)) {
             Ok(info) => (name_and_id(&info), Ok(())),
@@ -159,15 +169,25 @@ async fn delete_all(
     context: &Context,
     topics: Vec<Arc<TopicInfo>>,
     deadline: Instant,
+    is_final: bool,
 ) -> Vec<Result<(), ServiceError>> {
     let count = topics.len();
     // Spawn a task so that deletion continues if the client disconnects or the request times out.
     let deletion = tasks::spawn({
         let (broker, context) = (Arc::clone(broker), context.clone());
         async move {
-            let incomplete = safekeeping::before_deletion(&broker, &topics).await;
+            let Unsaved { incomplete, refused } =
+                safekeeping::before_deletion(&broker, &topics, is_final).await;
             let records: Vec<_> = topics.iter().map(|info| count_records(&broker, info)).collect();
-            let deleted = broker.node.delete_topics(topics.iter().map(|info| info.id).collect()).await;
+            let ids = topics.iter().map(|info| info.id).filter(|id| !refused.contains(id));
+            let mut results = broker.node.delete_topics(ids.collect()).await.into_iter();
+            let result_of = |info: &Arc<TopicInfo>| {
+                if refused.contains(&info.id) {
+                    return Err(ServiceError::new(ErrorCode::PolicyViolation, NOT_SAVED));
+                }
+                Ok(results.next().ok_or(ErrorCode::UnknownServerError)??)
+            };
+            let deleted: Vec<Result<(), ServiceError>> = topics.iter().map(result_of).collect();
             safekeeping::after_deletion(&broker, &topics).await;
             // Clean up even after an error, because the deletion may already have been written to the metadata log.
             let image = broker.node.metadata();
@@ -190,9 +210,7 @@ async fn delete_all(
         }
     });
     let error = match tokio::time::timeout_at(deadline, deletion).await {
-        Ok(Ok(deleted)) => {
-            return deleted.into_iter().map(|result| result.map_err(Into::into)).collect();
-        }
+        Ok(Ok(deleted)) => return deleted,
         Err(_) => ServiceError::new(
             ErrorCode::RequestTimedOut,
             "timed out; topic deletion continues in the background",

@@ -40,12 +40,14 @@ const RAISE_TIMEOUT: Duration = Duration::from_secs(1);
 pub type LogStartOffsets = Vec<(i32, Result<i64, ErrorCode>)>;
 
 /// Deletes the records before the given offset in each partition. The pairs in `topics` are (partition, offset), and
-/// offset -1 means the high watermark. Requires DELETE on each topic.
+/// offset -1 means the high watermark. Requires DELETE on each topic. Unless the deletion `is_final`, it fails with
+/// KAFKA_STORAGE_ERROR for records that cannot be saved for an undelete.
 pub async fn delete_records(
     broker: &Arc<Broker>,
     context: &Context,
     topics: Vec<(Str, Vec<(i32, i64)>)>,
     timeout_ms: i32,
+    is_final: bool,
 ) -> Vec<(Str, LogStartOffsets)> {
     let access = AccessCheck::new(broker, context);
     let may_delete = |name: &str| {
@@ -63,7 +65,7 @@ pub async fn delete_records(
             if !is_confirmed {
                 return (index, Err(ErrorCode::RequestTimedOut));
             }
-            (index, delete(broker, context, topic, index, offset, deadline).await)
+            (index, delete(broker, context, topic, index, offset, deadline, is_final).await)
         });
         (name, join_all(partitions).await)
     });
@@ -92,6 +94,7 @@ async fn delete(
     index: i32,
     offset: i64,
     deadline: Instant,
+    is_final: bool,
 ) -> Result<i64, ErrorCode> {
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = broker.partitions.replica(topic, index)?;
@@ -110,7 +113,9 @@ async fn delete(
 
     if before.log_start < offset && offset <= before.high_watermark {
         for safekeeper in safekeepers(broker) {
-            safekeeper.before_trim(broker, topic, &partition, offset, deadline).await;
+            if !safekeeper.before_trim(broker, topic, &partition, offset, deadline).await && !is_final {
+                return Err(ErrorCode::KafkaStorageError);
+            }
         }
     }
 
@@ -157,8 +162,14 @@ pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) 
             let name = Str::from(&**topic.name());
             if caller.is_local(node) {
                 let local = |Caller { broker, context }| async move {
-                    let results =
-                        delete_records(&broker, &context, vec![(name, vec![(index, offset)])], TIMEOUT_MS);
+                    let is_final = false;
+                    let results = delete_records(
+                        &broker,
+                        &context,
+                        vec![(name, vec![(index, offset)])],
+                        TIMEOUT_MS,
+                        is_final,
+                    );
                     Ok(only(only(results.await)?.1)?.1.map(drop)?)
                 };
                 return caller.run(local).await;
@@ -167,6 +178,7 @@ pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) 
             let request = DeleteRecordsRequest {
                 topics: vec![DeleteRecordsTopic { name, partitions }],
                 timeout_ms: TIMEOUT_MS,
+                is_final: false,
             };
             let topic = only(caller.send(node, &request, 2).await?.topics)?;
             ServiceError::check(only(topic.partitions)?.error_code, None)

@@ -73,12 +73,13 @@ pub(super) fn created_partitions(response: CreatePartitionsResponse) -> Results<
         .collect()
 }
 
-pub(super) fn delete_topics(topics: &[TopicRef], timeout_ms: i32) -> DeleteTopicsRequest {
+pub(super) fn delete_topics(topics: &[TopicRef], timeout_ms: i32, is_final: bool) -> DeleteTopicsRequest {
     // Fill in both `topics` and `topic_names`: each DeleteTopics version encodes only one of them.
     DeleteTopicsRequest {
         topics: topics.iter().map(|it| DeleteTopicState { name: it.name.clone(), topic_id: it.id }).collect(),
         topic_names: topics.iter().map(|it| it.name.clone().unwrap_or_default()).collect(),
         timeout_ms,
+        is_final,
     }
 }
 
