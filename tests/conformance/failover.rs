@@ -92,6 +92,24 @@ fn a_deposed_leader_rejects_pending_requests() {
     assert_eq!(reader.receive::<FetchRequest>(16, poll).responses[0].partitions[0].error_code, 6);
 }
 
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_failure_with_acks_0_disconnects_after_the_response_to_an_earlier_timeout() {
+    let cluster = Cluster::start(&mut Vec::new);
+    let id = create_on(&cluster, "orders", &[0, 1, 2]);
+    for follower in cluster.nodes[1..].iter().flatten() {
+        follower.signal(Signal::STOP);
+    }
+
+    let mut wire = Wire::open(&cluster.bootstrap[0]);
+    let first =
+        wire.send(&ProduceRequest { timeout_ms: 200, ..produce_to("orders", id, 0, batch(&["late"])) }, 9);
+    wire.send(&ProduceRequest { acks: 0, ..produce_to("orders", id, 7, batch(&["nowhere"])) }, 9);
+
+    assert_ne!(wire.receive::<ProduceRequest>(9, first).responses[0].partitions[0].error_code, 0);
+    wire.assert_closed();
+}
+
 /// On graceful shutdown, a leader fails pending fetches with NOT_LEADER_OR_FOLLOWER and reports the new leader before
 /// closing connections.
 #[test]

@@ -70,7 +70,7 @@ impl Connection {
 
             self.check_progress(now)?;
             self.check_unread(now)?;
-            self.fail_expired_produces(now)?;
+            self.fail_expired_produces(now);
 
             let active_at = if self.has_requests_in_flight() { now } else { self.last_active };
             let idle_at = active_at + self.broker.config.connections_max_idle;
@@ -126,13 +126,15 @@ impl Connection {
         }
     }
 
-    fn fail_expired_produces(&mut self, now: Instant) -> Result<(), Close> {
+    fn fail_expired_produces(&mut self, now: Instant) {
         for produce in &mut self.produces {
             if !produce.is_finished() && produce.deadline <= now {
                 produce.fail_expired(now);
             }
         }
-        self.respond_to_produces()
+        if let Err(close) = self.respond_to_produces() {
+            self.close_after_responses(close);
+        }
     }
 }
 
