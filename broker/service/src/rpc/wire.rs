@@ -99,7 +99,11 @@ pub(super) fn decode_call(known: &[&Descriptor], frame: &[u8]) -> Option<(Box<dy
     let (descriptor, fields) =
         known.iter().find_map(|descriptor| Some((descriptor, descriptor.id.strip(frame)?)))?;
     let (call, rest) = (descriptor.decode)(&fields)?;
-    let user = postcard::from_bytes(rest).map_or_else(|_| Principal::anonymous(), Principal::user);
+    let user = if rest.is_empty() {
+        Principal::anonymous()
+    } else {
+        Principal::user(postcard::from_bytes(rest).ok()?)
+    };
     Some((call, user))
 }
 
@@ -186,6 +190,7 @@ mod tests {
                 let frame = append(Vec::new(), &earlier);
                 prop_assert!(decode_call(&known(), &frame).unwrap().1.is_anonymous());
                 let frame = append(frame, &"ann");
+                prop_assert!(decode_call(&known(), &frame[..frame.len() - 1]).is_none());
                 let (call, user) = decode_call(&known(), &frame).unwrap();
                 prop_assert_eq!(call.descriptor().id, id);
                 prop_assert_eq!(call.append_to(Vec::new()), append(Vec::new(), &(partition, &text)));
