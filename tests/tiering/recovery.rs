@@ -266,6 +266,26 @@ fn an_unclean_election_needs_the_bucket_unless_it_is_ignored() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
+fn recover_does_not_bring_back_a_topic_whose_directory_another_has_taken() {
+    let mut tiered = Tiered::three_nodes(&[]);
+    tiered.ok("topic create old -p 1");
+    tiered.append("old", 0..10, 10);
+    eventually("node 3 has the topic", || tiered.data(2).join("old-0").exists());
+    tiered.stop(2, StopMode::Stopped);
+
+    tiered.ok("topic delete old --yes");
+    tiered.ok("topic undelete old --as new");
+    tiered.ok("tier flush");
+    for at in 0..2 {
+        tiered.stop(at, StopMode::Killed);
+    }
+
+    let ran = offline(&tiered).run(&format!("{} --yes", recover_command(&tiered)));
+    assert!(!ran.success && ran.stderr.contains("was deleted and undeleted as 'new'"), "{}", ran.stderr);
+}
+
+#[test]
 #[ignore = ".ci/run cluster"]
 fn recover_takes_later_topics_and_settings_from_the_bucket() {
     let mut tiered = Tiered::three_nodes(&[]);

@@ -132,18 +132,20 @@ async fn missed_records(
     Ok(newer.into_iter().filter_map(|record| missed(image, record, own)).collect())
 }
 
-/// A recovery would bring the deleted topic back, and no restore would find the new one afterwards.
+/// A recovery would bring the deleted topic back, with the name or the directory of the new one.
 fn reject_recreated(image: &MetadataImage, record: &MetadataRecord) -> Result<(), ReplicationError> {
-    if let MetadataRecord::Topic(newer) = record
-        && image.topics.get(&newer.name).is_some_and(|known| known.id != newer.id)
-    {
-        return Err(ReplicationError::Rejected(format!(
-            "topic '{}' was deleted and created again, and this node has the old one. Use 'alluvium restore' to keep \
-             the new one, or pass --ignore-bucket",
-            newer.name
-        )));
-    }
-    Ok(())
+    let MetadataRecord::Topic(newer) = record else { return Ok(()) };
+    let in_directory = newer.undeleted.and_then(|undeleted| image.topic_in_directory(undeleted.directory));
+    let what = match (image.topics.get(&newer.name), in_directory) {
+        (Some(known), _) if known.id != newer.id => format!("'{}' was deleted and created again", known.name),
+        (_, Some(known)) if known.id != newer.id => {
+            format!("'{}' was deleted and undeleted as '{}'", known.name, newer.name)
+        }
+        _ => return Ok(()),
+    };
+    Err(ReplicationError::Rejected(format!(
+        "topic {what}, and this node has the old one. Use 'alluvium restore' to keep the new one, or pass --ignore-bucket"
+    )))
 }
 
 /// All records of the bucket's metadata if that is newer than `image`, and otherwise none.
