@@ -56,7 +56,7 @@ impl Client {
         what: &str,
         code: fn(&R::Response) -> i16,
     ) -> Result<(Vec<(i32, R::Response)>, Vec<Failure>), Failure> {
-        let deadline = Instant::now() + self.timeout();
+        let deadline = self.retry_deadline();
         loop {
             let (mut responses, mut failures) = (Vec::new(), Vec::new());
             for broker in self.metadata(Some(&[])).await?.brokers {
@@ -83,7 +83,7 @@ impl Client {
         what: &str,
         code: fn(&R::Response) -> i16,
     ) -> Result<R::Response, Failure> {
-        let deadline = Instant::now() + self.timeout();
+        let deadline = self.retry_deadline();
         loop {
             let connection = self.node(node).await?;
             let response = connection.request(request).await.map_err(ConnectionError::into_failure)?;
@@ -106,7 +106,7 @@ impl Client {
     }
 
     async fn coordinator_of(&self, kind: CoordinatorType, id: &str) -> Result<Arc<Connection>, Failure> {
-        let deadline = Instant::now() + self.timeout();
+        let deadline = self.retry_deadline();
         let what = format!("coordinator of {} '{id}'", kind.name());
         let request = FindCoordinatorRequest {
             key_type: kind as i8,
@@ -163,7 +163,7 @@ impl Client {
         request: &R,
         code: impl Fn(&R::Response) -> i16,
     ) -> Result<R::Response, Failure> {
-        let deadline = Instant::now() + self.timeout();
+        let deadline = self.retry_deadline();
         loop {
             let response = match self.coordinator_of(kind, id).await {
                 Ok(connection) => connection.request(request).await.map_err(ConnectionError::into_failure),

@@ -17,6 +17,7 @@ pub mod transaction;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fmt,
+    sync::atomic::{AtomicBool, Ordering},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -60,6 +61,8 @@ pub struct Client {
     connections: Mutex<HashMap<String, Arc<Connection>>>,
     brokers: Mutex<HashMap<i32, String>>,
     leaders: Mutex<HashMap<TopicPartition, i32>>,
+    /// See `outlast_failovers`.
+    is_patient: AtomicBool,
 }
 
 /// How to reach a cluster.
@@ -88,9 +91,21 @@ impl Client {
             connections: Mutex::default(),
             brokers: Mutex::default(),
             leaders: Mutex::default(),
+            is_patient: AtomicBool::new(false),
         };
         client.any_broker().await?;
         Ok(Arc::new(client))
+    }
+
+    /// From now on, retries go on for the time that it takes to replace a host that has lost power.
+    pub fn outlast_failovers(&self) {
+        self.is_patient.store(true, Ordering::Relaxed);
+    }
+
+    /// When the retries of a request that begins now end.
+    fn retry_deadline(&self) -> Instant {
+        let timeouts = if self.is_patient.load(Ordering::Relaxed) { 5 } else { 1 };
+        Instant::now() + timeouts * self.timeout()
     }
 
     pub fn timeout(&self) -> Duration {
@@ -190,10 +205,15 @@ impl Client {
 
     /// Sends a request to any broker.
     pub async fn request<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
+        let deadline = self.retry_deadline();
         for _ in 1..self.known_brokers() {
             match self.any_broker().await?.request(request).await {
                 // The broker was killed or stopped; try another.
                 Err(ConnectionError::Closed { .. }) => {}
+                // Its host may have lost power, which closes no connection.
+                Err(ConnectionError::TimedOut { address, .. }) if Instant::now() < deadline => {
+                    lock(&self.connections).remove(&address);
+                }
                 response => return response.map_err(ConnectionError::into_failure),
             }
         }
@@ -275,7 +295,7 @@ impl Client {
     ///
     /// Fails if a topic does not exist or its metadata is still unavailable at the timeout.
     async fn topics(&self, names: &[Arc<str>]) -> Result<Vec<MetadataTopic>, Failure> {
-        let deadline = Instant::now() + self.timeout();
+        let deadline = self.retry_deadline();
         loop {
             let topics = self.metadata(Some(names)).await?.topics;
             let Some(unknown) = topics.iter().find(|topic| topic.error_code != 0) else {
@@ -297,7 +317,7 @@ impl Client {
         &self,
         partitions: &[TopicPartition],
     ) -> Result<HashMap<TopicPartition, i32>, Failure> {
-        let deadline = Instant::now() + self.timeout();
+        let deadline = self.retry_deadline();
         loop {
             let leaders = Leaders::new(&self.metadata(Some(&names_of(partitions))).await?.topics);
             let found: Result<HashMap<_, _>, Failure> =

@@ -37,7 +37,7 @@ impl Client {
 
     /// Like `list_offsets`, with a separate result per partition. Retries retriable errors until the timeout.
     async fn list_each_offset(&self, wanted: &[(TopicPartition, i64)]) -> Result<PerPartition<i64>, Failure> {
-        let deadline = Instant::now() + self.timeout();
+        let deadline = self.retry_deadline();
         let mut responses = PerPartition::new();
         loop {
             let open: Vec<&(TopicPartition, i64)> = wanted

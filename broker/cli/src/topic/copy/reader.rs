@@ -18,6 +18,7 @@ use alluvium_client::{
 };
 use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use alluvium_protocol::ErrorCode;
+use alluvium_service::operations::keys::CONDITIONS;
 use log_store::batch::{compression::Codec, record::Record};
 use tokio::time::{Instant, timeout_at};
 
@@ -253,7 +254,11 @@ impl<'a> Reader<'a> {
         for batch in &fetched.batches {
             let codec = batch.header().codec().unwrap_or_default();
             for record in self.filter.apply(&fetched.partition, batch, &is_in_range).await? {
-                let selected = Selected::new(record, codec);
+                let mut selected = Selected::new(record, codec);
+                if !self.job.topics.target_config.has_key_index {
+                    // The source has honoured these, and the target would reject them.
+                    selected.record.headers.retain(|(name, _)| !CONDITIONS.contains(&&name[..]));
+                }
                 self.buffered_bytes += memory_of(&selected);
                 partition.buffered_bytes += memory_of(&selected);
                 partition.records.push_back(selected);
