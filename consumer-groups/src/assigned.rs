@@ -105,6 +105,10 @@ impl AssignedGroup {
         self.members.len()
     }
 
+    pub(crate) fn member_ids(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.members.keys()
+    }
+
     pub(crate) fn rebalances(&self) -> impl Iterator<Item = &Rebalance> {
         self.rebalances.iter()
     }

@@ -236,6 +236,10 @@ impl ClassicGroup {
         self.members.len()
     }
 
+    pub(crate) fn member_ids(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.members.keys()
+    }
+
     /// The value of the last group metadata record written.
     pub(crate) fn stored(&self) -> Option<&Bytes> {
         self.stored.as_ref()

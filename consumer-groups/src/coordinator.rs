@@ -214,6 +214,9 @@ impl Coordinator {
             outcome.replies.push((token, rejection));
             return outcome;
         }
+        if let Request::JoinGroup(join) = &request {
+            self.note_earlier_members(&join.group_id, now_ms);
+        }
         if let Some(response) = self.handle_in_assigned_group(&request, now_ms, &mut outcome) {
             outcome.replies.push((token, response));
             return outcome;

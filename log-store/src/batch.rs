@@ -646,6 +646,9 @@ pub enum RejectionReason {
     /// The producer set LogAppendTime, which only the broker may set.
     #[error("a producer must not set the timestamp type LogAppendTime")]
     LogAppendTime,
+    /// The broker cannot honour a header.
+    #[error("{0}")]
+    Header(&'static str),
 }
 
 impl RejectionReason {

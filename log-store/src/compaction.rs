@@ -407,6 +407,16 @@ fn finish(mut header: BatchHeader, records: Vec<u8>) -> RecordBatch {
 /// See [`BatchHeader::is_loss`]. Clients ignore the base timestamp of a batch without records.
 const LOSS_TIMESTAMP: i64 = -2;
 
+/// See [`roll_marker`].
+const ROLL_TIMESTAMP: i64 = -3;
+
+/// An empty batch that begins a new segment on every replica. Only a segment that a committed batch follows can be
+/// compacted, and an idle partition gets no other.
+pub fn roll_marker() -> RecordBatch {
+    let header = Gap::between(0, 1).into_batch().header();
+    finish(BatchHeader { base_timestamp: ROLL_TIMESTAMP, ..header }, Vec::new())
+}
+
 /// A run of consecutive batches that compaction emptied, or that are lost.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gap {
@@ -507,6 +517,10 @@ impl BatchHeader {
     /// Whether a repair has put this empty batch in the place of lost records. Compaction and replication keep the mark.
     pub fn is_loss(&self) -> bool {
         self.record_count == 0 && !self.has_producer() && self.base_timestamp == LOSS_TIMESTAMP
+    }
+
+    pub(crate) fn is_roll_marker(&self) -> bool {
+        self.record_count == 0 && !self.has_producer() && self.base_timestamp == ROLL_TIMESTAMP
     }
 
     /// The number of Raft log entries that this batch represents. Compaction can replace several consecutive batches

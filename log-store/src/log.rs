@@ -395,6 +395,7 @@ impl State {
         };
 
         is_too_large
+            || header.is_roll_marker()
             || has_too_many_offsets
             || slot.has_full_index(config)
             || config.rolls_for_release(stats.bytes, since_first_append_ms)

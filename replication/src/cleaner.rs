@@ -22,13 +22,13 @@ use std::{
 
 use log_store::{
     BatchHeader, LogStoreError, ReplicaId, Threshold,
-    compaction::Rules,
+    compaction::{Rules, roll_marker},
     log::{CompactionJob, CompactionResult, DirtyRange, Waiting},
     producer_state::EndedTransaction,
 };
 
 use crate::{
-    Partition, ReplicationError,
+    Acks, Completion, Partition, ReplicationError,
     context::{NodeContext, selection::Subset},
     lock,
     membership::Membership,
@@ -237,6 +237,10 @@ impl Cleaner {
                 continue;
             }
             let Some(stable) = stable_upto(&partition) else { continue };
+            if partition.offsets().is_ok() && log.is_roll_overdue(now_ms) {
+                // If this fails, as on a mirrored partition, the next round finds the same.
+                partition.append(roll_marker(), Acks::All, Completion::Discard);
+            }
 
             let is_due = |dirty_range: &DirtyRange| {
                 dirty_ratio(dirty_range) > config.min_cleanable_dirty_ratio

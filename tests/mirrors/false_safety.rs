@@ -95,7 +95,7 @@ fn a_mirror_that_may_not_see_the_groups_is_not_ready() {
 
 #[test]
 #[ignore = ".ci/run long"]
-fn a_promotion_names_the_records_that_repeat_and_the_schedules_that_go_on() {
+fn a_promotion_waits_for_schedules_to_pause_and_names_the_records_that_repeat() {
     let source = Node::start(&[]);
     let target = Node::start(&[]);
     let call = |line: &str, body: Value| ok(&source.urls[0], line, body);
@@ -112,10 +112,12 @@ fn a_promotion_names_the_records_that_repeat_and_the_schedules_that_go_on() {
     target.wait_for_copy(&source, "tasks", 1);
     target.wait_for_status(|status| status["groups"] == 2);
 
+    let planned = target.run("mirror promote m --dry-run");
+    let printed = planned.stdout + &planned.stderr;
+    assert!(!planned.success && printed.contains("queue pause reports"), "{printed}");
+
+    source.ok("queue pause reports");
     let promoted = target.run("mirror promote m --wait 90s");
-    for warning in
-        ["queue 'tasks' delivers up to 3 finished records again", "schedules of job queue 'reports' go on"]
-    {
-        assert!(promoted.success && promoted.stderr.contains(warning), "{}", promoted.stderr);
-    }
+    let warning = "queue 'tasks' delivers up to 3 finished records again";
+    assert!(promoted.success && promoted.stderr.contains(warning), "{}", promoted.stderr);
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::{
     amqp, sqs,
     support::{
-        broker::Broker,
+        broker::{Broker, client_command},
         http::ok,
         peer::{self, Connection},
         wait::eventually,
@@ -63,8 +63,9 @@ fn old_events_are_delivered_also_after_a_restart() {
 }
 
 #[test]
-fn an_old_copy_of_another_protocols_message_is_delivered() {
-    let broker = Broker::ephemeral_with(&SETTINGS);
+fn an_old_copy_of_another_protocols_message_is_delivered_also_after_a_restart() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::on(data.path(), &SETTINGS);
     ok(&broker.http, "PUT /v1/queues/named", json!({"ttl": "1h"}));
 
     let timestamp = peer::now_ms() - 5 * 24 * HOUR_MS;
@@ -72,6 +73,16 @@ fn an_old_copy_of_another_protocols_message_is_delivered() {
     ok(&broker.http, "POST /v1/topics/named/records", json!([copy]));
 
     let received = ok(&broker.http, "POST /v1/queues/named/receive?wait=20s", Value::Null);
+    assert!(received.to_string().contains("old-copy"), "{received}");
+
+    ok(&broker.http, "PUT /v1/queues/second", json!({"ttl": "1h"}));
+    let copy = ["topic", "copy", "named", "second", "--brokers", &broker.bootstrap];
+    assert!(client_command().args(copy).output().expect("the command").status.success());
+    broker.terminate();
+    broker.wait();
+
+    let broker = Broker::on(data.path(), &SETTINGS);
+    let received = ok(&broker.http, "POST /v1/queues/second/receive?wait=20s", Value::Null);
     assert!(received.to_string().contains("old-copy"), "{received}");
 }
 

@@ -25,12 +25,13 @@ fn each_serializer_gets_an_id_whose_text_has_its_message_indexes() {
         let found = post(path, FROM_JAVA);
         json!([found["id"], found["version"], found["schema"]])
     };
-    for (mode, id, text) in
-        [("READONLY", 1, WRITTEN), ("READWRITE", 2, FROM_JAVA), ("READONLY", 2, FROM_JAVA)]
+    let own_id = json!([2, 1, FROM_JAVA]);
+    for (mode, expected) in
+        [("READONLY", &json!([null, null, null])), ("READWRITE", &own_id), ("READONLY", &own_id)]
     {
         ok(&broker.http, "PUT /mode/s", json!({"mode": mode}));
         for path in ["", "?deleted=true", "/versions"] {
-            assert_eq!(identify(path), json!([id, 1, text]), "{mode} {path}");
+            assert_eq!(identify(path), *expected, "{mode} {path}");
         }
     }
     ok(&broker.http, "DELETE /mode/s", Value::Null);

@@ -31,8 +31,13 @@ fn messages_move_in_order_with_their_ids_and_can_be_redriven() {
     assert_eq!((bodies(&letters), ids(&letters)), ("a1 a2 a3".into(), each(&sent, "MessageId")));
     assert_eq!(letters[0]["Attributes"]["DeadLetterQueueSourceArn"], queue.attributes()["QueueArn"]);
     assert_eq!(letters[0]["MessageAttributes"], Value::Null);
+    dead.delete(&letters[0]).unwrap();
+    for letter in &letters[1..] {
+        dead.hide(letter, 0).unwrap();
+    }
     ok(&broker.http, "POST /v1/queues/q.fifo/redrive", json!({}));
-    assert_eq!(bodies(&queue.poll()), "a1 a2 a3");
+    assert_eq!(bodies(&queue.poll()), "a2 a3");
+    eventually("they have left the dead-letter queue", || dead.counts() == [0, 0, 0]);
 }
 
 #[test]
@@ -58,6 +63,7 @@ fn a_message_that_cannot_move_stays_and_blocks_no_other() {
 fn an_expired_message_gets_no_dead_letter() {
     let (broker, dead) = start();
     let queue = Queue::create(&broker.http, "source", redrive_to("q", 1));
+    queue.ok("SetQueueAttributes", json!({"Attributes": {"MessageRetentionPeriod": "345600"}}));
     // With the header of SQS, the timestamp counts as the time at which the message was sent.
     ok(
         &broker.http,

@@ -174,12 +174,10 @@ fn convert(text: &str, folder: &Path, purpose: Purpose) -> Result<(Settings, Vec
         if name.starts_with("sasl.") && !uses("SASL") || name.contains("ssl.") && !uses("SSL") {
             continue;
         }
-        let is_indirect = properties.contains_key("config.providers") && value.contains("${");
-        let warning = if is_indirect && (name.contains("ssl.") || name.starts_with("sasl.")) {
-            Err("config providers are not supported: write the value itself".to_owned())
-        } else {
-            add(&mut settings, name, value, folder, purpose)
-        };
+        let is_indirect = properties.contains_key("config.providers")
+            && (name.contains("ssl.") || name.starts_with("sasl."));
+        let value = if is_indirect { provided(value, folder) } else { Ok(value.clone()) };
+        let warning = value.and_then(|value| add(&mut settings, name, &value, folder, purpose));
         warnings.extend(
             warning
                 .map_err(|reason| format!("{name}: {reason}"))?
@@ -201,6 +199,28 @@ fn convert(text: &str, folder: &Path, purpose: Purpose) -> Result<(Settings, Vec
         );
     }
     Ok((settings, warnings))
+}
+
+/// Fills in `${env:NAME}` and `${file:PATH:KEY}`, the placeholders of Kafka's config providers.
+fn provided(mut rest: &str, folder: &Path) -> Result<String, String> {
+    let mut value = String::new();
+    while let Some((before, after)) = rest.split_once("${")
+        && let Some((placeholder, after)) = after.split_once('}')
+    {
+        value += before;
+        value += &match placeholder.split_once(':') {
+            Some(("env", name)) => std::env::var(name).map_err(|_| "its environment variable is not set")?,
+            Some(("file", place)) => {
+                let (path, key) = place.rsplit_once(':').ok_or("expected ${file:PATH:KEY}")?;
+                let text = std::fs::read_to_string(locate(path, folder)?)
+                    .map_err(|error| format!("{path}: {error}"))?;
+                parse(&text).remove(key).ok_or_else(|| format!("{path} has no key '{key}'"))?
+            }
+            _ => return Err("only the config providers env and file are supported".to_owned()),
+        };
+        rest = after;
+    }
+    Ok(value + rest)
 }
 
 /// Adds what a property means. Returns why it is ignored, if the user should know.
@@ -387,6 +407,15 @@ mod tests {
     }
 
     #[test]
+    fn the_placeholders_of_config_providers_are_filled_in() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("secrets"), "password=hunter2").unwrap();
+
+        let value = provided("${env:CARGO_PKG_NAME} has ${file:secrets:password}.", folder.path());
+        assert_eq!(value.as_deref(), Ok("alluvium-cli has hunter2."));
+    }
+
+    #[test]
     fn java_and_librdkafka_files_give_the_same_settings() {
         let java = r#"
             security.protocol=SASL_SSL
@@ -431,7 +460,10 @@ mod tests {
             ("sasl.jaas.config=a.IAMLoginModule required;", "sasl.jaas.config: AWS IAM"),
             ("sasl.jaas.config=M required password=\"hunter2;", "sasl.jaas.config: a quote"),
             ("sasl.jaas.config=M required password=hunter2;", "no username"),
-            ("config.providers=env\nsasl.password=${env:hunter2}", "sasl.password: config providers"),
+            (
+                "config.providers=env\nsasl.password=${env:hunter2}",
+                "sasl.password: its environment variable is not set",
+            ),
             ("ssl.truststore.location=store.jks", "keytool"),
             ("ssl.keystore.location=missing.pem", "ssl.keystore.location: missing.pem"),
             ("ssl.key.location=-----BEGIN PRIVATE KEY-----hunter2", "not its contents"),

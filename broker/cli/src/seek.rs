@@ -191,6 +191,9 @@ async fn seek(
     let selection = Selection::parse(&arguments.topics, &arguments.partitions)?;
     let destination = arguments.destination(context, &selection).await?;
     let client = Client::connect(&context.settings).await?;
+    if arguments.live {
+        client.outlast_failovers();
+    }
 
     let described = described(&client, group).await?;
     let approach = Approach::choose(context, arguments, &described).await?;

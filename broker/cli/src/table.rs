@@ -55,6 +55,9 @@ pub(crate) struct TableArgs {
     /// The CSV column, or the field of plain JSON objects, to use as the record timestamp
     #[arg(long, alias = "timestamp-field", value_name = "NAME", conflicts_with_all = ["format", "values", "tombstone"])]
     timestamp_column: Option<String>,
+    /// Give the current time to the records whose timestamp column is empty, instead of rejecting them
+    #[arg(long, requires = "timestamp_column")]
+    allow_missing_timestamps: bool,
     /// With --csv: the field separator [default: detected from the first row, one of , ; tab |]
     #[arg(long, value_name = "CHARACTER", requires = "csv", value_parser = csv::parse_separator)]
     separator: Option<u8>,

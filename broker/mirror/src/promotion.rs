@@ -148,6 +148,7 @@ impl Promotions {
         for group in &reading.groups.all {
             obstacles.extend(self.check_group(group, reading));
         }
+        obstacles.extend(context.host.schedule_obstacles(&reading.mirror));
         obstacles.extend(repeats::warnings(reading));
         obstacles
     }

@@ -52,6 +52,7 @@ impl Coordinator {
         if is_joining {
             self.make(&id, heartbeat.kind, now_ms, outcome)?;
         }
+        self.note_earlier_members(&id, now_ms);
 
         let group = self.groups.get(&id).ok_or(GroupError::GroupNotFound)?;
         match &group.assigned {

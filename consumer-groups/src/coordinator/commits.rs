@@ -44,6 +44,10 @@ impl Coordinator {
             None => return Err(GroupError::IllegalGeneration { generation }),
         }
 
+        if !ignored.is_empty() && self.is_reset_by_newcomer(commit, now_ms) {
+            return Err(GroupError::IllegalGeneration { generation });
+        }
+
         // A coordinator that has taken over during the pause does not know of an earlier seek.
         self.guard_if_released(&commit.group_id, &ignored);
         self.write_offsets(commit, None, &ignored, now_ms, outcome)

@@ -18,6 +18,7 @@ pub(crate) struct Group {
     pub(super) assigned: Option<Box<AssignedGroup>>,
     pub(super) offsets: OffsetsByTopic,
     pub(super) unfetched: Unfetched,
+    pub(super) earlier_members: super::pauses::EarlierMembers,
 }
 
 impl Group {
@@ -27,6 +28,7 @@ impl Group {
             assigned: None,
             offsets: OffsetsByTopic::new(),
             unfetched: Unfetched::new(),
+            earlier_members: Default::default(),
         }
     }
 

@@ -3,11 +3,12 @@
 //! | committer | while it may be reading the partition | after that, until its next owner has fetched the offset |
 //! | --- | --- | --- |
 //! | a member | accepted, so that its last commit counts | ignored; rejected in a transaction |
+//! | a member that joined during the pause | | ILLEGAL_GENERATION |
 //! | an administrator | REBALANCE_IN_PROGRESS, which tools retry | accepted |
 //!
 //! Many applications commit a map of all offsets that they have ever read, and exit if that fails. Storing those offsets
 //! would undo a seek, so they are acknowledged and ignored. Kafka promises nothing for a partition that the committer
-//! does not own.
+//! does not own. But some tools reset a group by joining it and committing, and they must not report success.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +19,7 @@ use super::{Coordinator, Group};
 use crate::{
     GroupError,
     assigned::{Catalog, Kind},
-    pause::Release,
+    pause::{Pauses, Release},
     request::{OffsetCommit, OffsetFetch, PartitionCommit},
     transactions::Partitions,
 };
@@ -31,7 +32,33 @@ const FETCH_TIMEOUT_MS: u64 = 30_000;
 /// since it was assigned again.
 pub(super) type Unfetched = BTreeMap<Arc<str>, BTreeMap<i32, Option<i64>>>;
 
+/// The members that a group had when it got these pauses.
+#[derive(Debug, Default)]
+pub(super) struct EarlierMembers {
+    pauses: Pauses,
+    ids: BTreeSet<Arc<str>>,
+}
+
 impl Coordinator {
+    /// Call this before a request that may add a member.
+    pub(super) fn note_earlier_members(&mut self, group_id: &str, now_ms: i64) {
+        let Some(group) = self.groups.get_mut(group_id) else { return };
+        let pauses = self.catalog.pauses(group_id).active(now_ms);
+        if pauses != group.earlier_members.pauses {
+            let ids = if pauses.is_empty() { BTreeSet::new() } else { group.member_ids() };
+            group.earlier_members = EarlierMembers { pauses, ids };
+        }
+    }
+
+    /// Whether a member commits a partition that has been paused since before it joined.
+    pub(super) fn is_reset_by_newcomer(&mut self, commit: &OffsetCommit, now_ms: i64) -> bool {
+        self.note_earlier_members(&commit.group_id, now_ms);
+        let Some(group) = self.groups.get(&commit.group_id) else { return false };
+        let EarlierMembers { pauses, ids } = &group.earlier_members;
+        let is_paused = |offset: &PartitionCommit| pauses.covers(&offset.topic, offset.partition, now_ms);
+        !commit.is_anonymous() && !ids.contains(&commit.member_id) && commit.offsets.iter().any(is_paused)
+    }
+
     /// How far a group has followed its pauses. A group that does not exist has nothing to release.
     pub fn release(&self, group_id: &str, now_ms: i64) -> Release {
         let pauses = self.catalog.pauses(group_id);
@@ -221,6 +248,13 @@ impl Coordinator {
 }
 
 impl Group {
+    fn member_ids(&self) -> BTreeSet<Arc<str>> {
+        match &self.assigned {
+            Some(assigned) => assigned.member_ids().cloned().collect(),
+            None => self.classic.member_ids().cloned().collect(),
+        }
+    }
+
     /// Whether the group has members from which the coordinator can take partitions.
     fn can_be_paused(&self) -> bool {
         match &self.assigned {

@@ -90,7 +90,12 @@ pub struct Walk {
     pub max_timestamp_delta: i64,
     /// Whether any key is null.
     pub null_key: bool,
+    /// Whether a record may have a header whose name begins with [`INSTRUCTION_PREFIX`].
+    pub has_instructions: bool,
 }
+
+/// The beginning of the names of the headers on which the broker acts.
+pub const INSTRUCTION_PREFIX: &[u8] = b"alluvium-";
 
 /// Validates every length field in `records`, the uncompressed payload of a batch.
 ///
@@ -118,7 +123,14 @@ pub fn walk(records: &[u8]) -> Result<Walk, MalformedRecord> {
 
 impl Default for Walk {
     fn default() -> Self {
-        Self { count: 0, continuous: true, min_timestamp_delta: 0, max_timestamp_delta: 0, null_key: false }
+        Self {
+            count: 0,
+            continuous: true,
+            min_timestamp_delta: 0,
+            max_timestamp_delta: 0,
+            null_key: false,
+            has_instructions: false,
+        }
     }
 }
 
@@ -135,6 +147,7 @@ impl Walk {
         self.min_timestamp_delta = self.min_timestamp_delta.min(fields.timestamp_delta);
         self.max_timestamp_delta = self.max_timestamp_delta.max(fields.timestamp_delta);
         self.null_key |= fields.null_key;
+        self.has_instructions |= fields.has_instructions;
         self.count += 1;
     }
 
@@ -164,6 +177,7 @@ pub(crate) struct BodyFields {
     pub(crate) offset_delta: i32,
     pub(crate) null_key: bool,
     pub(crate) has_headers: bool,
+    pub(crate) has_instructions: bool,
 }
 
 /// The zig-zag encoding of -1, the length of a null key or value.
@@ -235,16 +249,29 @@ pub(crate) fn check_body(body: &[u8]) -> Result<BodyFields, RecordField> {
     let (_, at) = skip_nullable(body, at).ok_or(RecordField::Value)?;
 
     let (header_count, at) = varint(body, at).ok_or(RecordField::HeaderCount)?;
-    let end = if header_count == 0 { at } else { skip_headers(body, at, header_count)? };
+    let mut has_instructions = false;
+    let end =
+        if header_count == 0 { at } else { skip_headers(body, at, header_count, &mut has_instructions)? };
     if end != body.len() {
         return Err(RecordField::End);
     }
 
-    Ok(BodyFields { timestamp_delta, offset_delta, null_key: key_length < 0, has_headers: header_count != 0 })
+    Ok(BodyFields {
+        timestamp_delta,
+        offset_delta,
+        null_key: key_length < 0,
+        has_headers: header_count != 0,
+        has_instructions,
+    })
 }
 
 /// Checks the `count` headers that begin at `at`. Returns the position after them.
-fn skip_headers(body: &[u8], mut at: usize, count: i32) -> Result<usize, RecordField> {
+fn skip_headers(
+    body: &[u8],
+    mut at: usize,
+    count: i32,
+    has_instructions: &mut bool,
+) -> Result<usize, RecordField> {
     // Reject an impossible count before looping over it.
     let count = usize::try_from(count).map_err(|_| RecordField::HeaderCount)?;
     if count > (body.len() - at) / MIN_HEADER_BYTES {
@@ -256,6 +283,7 @@ fn skip_headers(body: &[u8], mut at: usize, count: i32) -> Result<usize, RecordF
         if key_length < 0 {
             return Err(RecordField::HeaderKey);
         }
+        *has_instructions |= body[after_key - key_length as usize..after_key].starts_with(INSTRUCTION_PREFIX);
         let (_, after_value) = skip_nullable(body, after_key).ok_or(RecordField::HeaderValue)?;
         at = after_value;
     }
@@ -450,7 +478,7 @@ impl<'a> Records<'a> {
         let (key, at) = read_nullable(body, at).ok_or(RecordField::Key)?;
         let (value, at) = read_nullable(body, at).ok_or(RecordField::Value)?;
         let (header_count, at) = varint(body, at).ok_or(RecordField::HeaderCount)?;
-        if skip_headers(body, at, header_count)? != body.len() {
+        if skip_headers(body, at, header_count, &mut false)? != body.len() {
             return Err(RecordField::End);
         }
 
@@ -655,6 +683,7 @@ mod tests {
                 offset_delta: record.offset as i32,
                 null_key: record.key.is_none(),
                 has_headers: !record.headers.is_empty(),
+                has_instructions: { record.headers }.any(|(name, _)| name.starts_with(INSTRUCTION_PREFIX)),
             });
         }
         Ok(walk)

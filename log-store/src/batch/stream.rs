@@ -172,7 +172,8 @@ impl<'a> RecordStream<'a> {
             return Err(body.stream.malformed(RecordField::End));
         }
 
-        Ok(BodyFields { timestamp_delta, offset_delta, null_key, has_headers: header_count != 0 })
+        let has_headers = header_count != 0;
+        Ok(BodyFields { timestamp_delta, offset_delta, null_key, has_headers, has_instructions: has_headers })
     }
 
     /// Reads the next record into the buffer. Returns its size, including its length field; `None` after the last one.

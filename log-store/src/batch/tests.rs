@@ -810,6 +810,9 @@ fn streams_and_the_walk_agree_on_every_byte_changed_to_every_value() {
                 let mut seen = Walk::default();
                 let mut places = std::iter::from_fn(|| stream.next_fields());
                 let ended = places.try_for_each(|fields| fields.map(|fields| seen.add(&fields)));
+                // A stream suspects each header of a record that exceeds its buffer.
+                assert!(seen.has_instructions || !walked.is_ok_and(|walk| walk.has_instructions));
+                seen.has_instructions = walked.is_ok_and(|walk| walk.has_instructions);
                 assert_eq!(ended.map(|()| seen).map_err(index), walked, "byte {position} = {value}, {piece}");
                 let mut stream = batch.stream().unwrap().with_chunk_size(piece);
                 let mut read = Vec::new();

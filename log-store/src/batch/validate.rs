@@ -9,12 +9,12 @@ use super::{
     LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, RecordBatch, RejectedRecord, RejectionReason,
     compression::{self, Codec, CompressionError},
     crc32c,
-    record::{self, Records, Walk},
+    record::{self, Record, Records, Walk},
 };
 use crate::config::{LogConfig, TimestampType};
 
 /// Constraints on a produced batch, from the topic configuration and the request version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub struct ProduceRules {
     /// `max.message.bytes`: the largest batch.
     pub max_message_bytes: u64,
@@ -35,6 +35,8 @@ pub struct ProduceRules {
     pub zstd: bool,
     /// Whether the request belongs to a transaction.
     pub transactional: bool,
+    /// Says why the broker cannot honour a header, given its name and value. See [`record::INSTRUCTION_PREFIX`].
+    pub check_header: fn(&[u8], &[u8]) -> Result<(), &'static str>,
 }
 
 impl ProduceRules {
@@ -50,6 +52,7 @@ impl ProduceRules {
             timestamp_after_max_ms: config.timestamp_after_max_ms,
             zstd,
             transactional: false,
+            check_header: |_, _| Ok(()),
         }
     }
 
@@ -69,6 +72,18 @@ impl ProduceRules {
         let latest = self.latest_timestamp(now_ms);
         if self.checks_timestamp(timestamp) && !(earliest..=latest).contains(&timestamp) {
             return Err(RejectionReason::Timestamp { timestamp, earliest, latest });
+        }
+        Ok(())
+    }
+
+    fn check_headers(&self, record: &Record<'_>, index: i32) -> Result<(), BatchError> {
+        for (name, value) in record.headers {
+            if let Err(reason) = (self.check_header)(name, value.unwrap_or_default()) {
+                return Err(BatchError::Rejected(vec![RejectedRecord {
+                    index,
+                    reason: RejectionReason::Header(reason),
+                }]));
+            }
         }
         Ok(())
     }
@@ -100,6 +115,9 @@ pub(super) const MAX_REJECTED: usize = 1000;
 const SHORT_COMPRESSED: usize = 2 << 20;
 const SHORT_DECOMPRESSED: usize = 8 << 20;
 const SHORT_RECOMPRESSED: usize = 1 << 20;
+
+/// The broker never loads a larger record, so it neither checks nor reads its headers.
+const MAX_INSTRUCTED_BYTES: usize = 16 << 20;
 
 /// The result of `validate_short`.
 #[derive(Debug)]
@@ -237,6 +255,17 @@ impl LongBatch {
             check_each_record(summaries, &header, &rules, now_ms)?;
             if let Some(error) = failure {
                 return Err(error);
+            }
+        }
+
+        if walk.has_instructions {
+            let mut records = batch.stream()?.while_allowed(should_continue);
+            for index in 0..header.record_count {
+                if records.next_length()?.is_some_and(|bytes| bytes > MAX_INSTRUCTED_BYTES) {
+                    records.next_fields().transpose()?;
+                } else if let Some(record) = records.next_record() {
+                    rules.check_headers(&record?, index)?;
+                }
             }
         }
 
@@ -384,6 +413,11 @@ fn check_records(
             .map_while(Result::ok)
             .map(|record| RecordSummary { timestamp: record.timestamp, null_key: record.key.is_none() });
         check_each_record(summaries, header, rules, now_ms)?;
+    }
+    if walk.has_instructions {
+        for (record, index) in Records::new(records, 0, 0, None).map_while(Result::ok).zip(0..) {
+            rules.check_headers(&record, index)?;
+        }
     }
     Ok(walk)
 }

@@ -88,7 +88,11 @@ impl TopicSetting {
         }
 
         let known_names = TOPIC_SETTINGS.iter().chain(extra_settings()).map(|setting| setting.name);
-        let suggestion = closest(name.trim_start_matches("log."), known_names);
+        let suggestion = match &*name {
+            // Redpanda's third limit of write caching.
+            "flush.bytes" => Some("flush.messages"),
+            _ => closest(name.trim_start_matches("log."), known_names),
+        };
         Err(SettingError::Unknown { name, suggestion })
     }
 

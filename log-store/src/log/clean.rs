@@ -26,6 +26,7 @@ use super::{
 use crate::{
     BatchHeader, LogStoreError, RecordBatch, Threshold,
     batch::BatchError,
+    batch::HEADER_BYTES,
     compaction::{Filter, Gap, OffsetMap, Retained, Rules},
     coverage,
     disk::{Access, DiskFile, temporary_name, write_cache_file},
@@ -130,6 +131,16 @@ impl Log {
         };
         let known = read().unwrap_or(0);
         *self.state().cleaned.get_or_insert(known)
+    }
+
+    /// Whether the last segment has held records for longer than `max.compaction.lag.ms`.
+    pub fn is_roll_overdue(&self, now_ms: i64) -> bool {
+        let state = self.state();
+        let Some(last) = state.segments.iter().rfind(|slot| !slot.is_empty()) else { return false };
+
+        let has_only_roll_marker = last.stats.bytes == HEADER_BYTES as u64;
+        let age_ms = now_ms.saturating_sub(last.stats.first_append_ms);
+        !has_only_roll_marker && age_ms > state.config.max_compaction_lag_ms
     }
 
     /// The range below offset `limit` that is eligible for compaction. The range ends before the first segment that is

@@ -7,7 +7,7 @@
 
 mod by_index;
 
-use std::{ops::Range, sync::Arc};
+use std::{cell::Cell, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 
@@ -673,7 +673,7 @@ impl Log {
         upper_bound: i64,
     ) -> Result<LargestTimestamp, LogStoreError> {
         let stats = &view.stats;
-        if stats.end_offset <= upper_bound && stats.largest_timestamp_offset >= log_start {
+        if stats.end_offset <= upper_bound && view.segment.base_offset() >= log_start {
             return Ok(LargestTimestamp {
                 timestamp: stats.largest_timestamp,
                 offset: stats.largest_timestamp_offset,
@@ -683,9 +683,23 @@ impl Log {
         // The statistics may describe a batch outside the range, so scan the headers.
         let mut largest = LargestTimestamp { timestamp: -1, offset: -1 };
         let from = view.segment.base_offset().max(log_start);
-        self.find_batch(view, from, upper_bound, |header, _| {
-            if header.max_timestamp > largest.timestamp && header.next_offset() <= upper_bound {
-                largest = LargestTimestamp { timestamp: header.max_timestamp, offset: header.last_offset() };
+        self.find_batch(view, from, upper_bound, |header, read_batch| {
+            if header.max_timestamp <= largest.timestamp || header.next_offset() > upper_bound {
+                return Ok(None);
+            }
+
+            let mut timestamp = header.max_timestamp;
+            if header.base_offset < log_start {
+                // The record with that timestamp may be one of those that were deleted.
+                let remaining = Cell::new(-1);
+                first_record(view, &read_batch()?, log_start, upper_bound, |record_ms| {
+                    remaining.set(record_ms.max(remaining.get()));
+                    false
+                })?;
+                timestamp = remaining.get();
+            }
+            if timestamp > largest.timestamp {
+                largest = LargestTimestamp { timestamp, offset: header.last_offset() };
             }
             Ok(None::<()>)
         })?;

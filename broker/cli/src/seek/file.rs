@@ -2,7 +2,9 @@
 //!
 //! ```text
 //! --to-file FILE     orders 0 42 | orders,0,42 (kafka-consumer-groups --export) | group,topic,partition,offset
-//!                    | a table with a header line, as `group lag` prints it, in which `committed` is the offset
+//!                    | orders:0:42 (kafka-get-offsets)
+//!                    | tables with a header line, as `group lag` prints them, in which `committed` is the offset
+//!                    | the JSON of `group lag`, of kafka-delete-records, or of a Kafka Connect sink's offsets
 //! ```
 
 use std::{collections::BTreeMap, path::Path};
@@ -91,22 +93,30 @@ pub(crate) fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, Str
     let mut header_separator = None;
     let mut first_row = None;
     let mut line = Vec::new();
+    let mut json = String::new();
     while text.next_line(&mut line)? {
         let line = String::from_utf8_lossy(&line);
-        if line.trim_start().starts_with('{') {
-            add_json(&line, &mut groups)?;
-            continue;
-        }
-        let (separator, fields) = split(&line, header_separator)?;
-        if filled(&fields) == 0 || line.len() == 5 && line.starts_with("sep=") {
-            continue;
-        }
-        if first_row.or(header).is_none() {
-            header = Columns::of_headers(&fields);
-            if header.is_some() {
-                header_separator = Some(separator);
-                continue;
+        if !json.is_empty() || line.trim_start().starts_with('{') {
+            json += &line;
+            // Of a value that takes several lines, only the last one ends in an unindented brace.
+            if (json.len() == line.len() || line.starts_with('}')) && add_json(&json, &mut groups)? {
+                json.clear();
             }
+            continue;
+        }
+
+        let (separator, fields) = split(&line, header_separator)?;
+        let is_remark = line.len() == 5 && line.starts_with("sep=") || line.starts_with("Consumer group '");
+        if filled(&fields) == 0 || is_remark {
+            continue;
+        }
+        // kafka-consumer-groups prints a table for each group.
+        if (first_row.is_none() || header.is_some())
+            && let Some(columns) = Columns::of_headers(&fields)
+        {
+            header = Some(columns);
+            header_separator = Some(separator);
+            continue;
         }
         let invalid = || format!("'{:.200}' is not TOPIC PARTITION OFFSET", line.trim());
         let columns = header.or_else(|| Columns::of_fields(&fields)).ok_or_else(invalid)?;
@@ -133,6 +143,10 @@ pub(crate) fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, Str
         if groups.entry(group).or_default().insert(partition.clone(), number(columns.offset)?).is_some() {
             return Err(format!("{partition} is listed twice"));
         }
+    }
+
+    if !json.is_empty() && !add_json(&json, &mut groups)? {
+        return Err("the JSON is incomplete".to_owned());
     }
     Ok(groups)
 }
@@ -164,6 +178,7 @@ fn split(line: &str, header_separator: Option<u8>) -> Result<(u8, Vec<String>), 
         }
         // A no-break space is a thousands separator, unless the line has no other spaces.
         None if words.len() >= 3 => Ok((b' ', words)),
+        None if words.len() == 1 => Ok((b':', words[0].split(':').map(str::to_owned).collect())),
         None => Ok((b' ', line.split_whitespace().map(str::to_owned).collect())),
     }
 }
@@ -204,14 +219,22 @@ fn whole_number(text: &str, separator: u8) -> Result<Option<i64>, String> {
     Ok(number.and_then(|it| i64::try_from(it).ok()).filter(|it| *it >= 0))
 }
 
-/// Parses one line of `group lag -O json` or `-O jsonl` output into `groups`.
-fn add_json(line: &str, groups: &mut OffsetsOfGroups) -> Result<(), String> {
-    let json: serde_json::Value =
-        serde_json::from_str(line).map_err(|_| "expected single-line JSON; convert it with jq -c . FILE")?;
-    for row in json["data"].as_array().map_or(std::slice::from_ref(&json), Vec::as_slice) {
-        let partition = row["partition"].as_i64().and_then(|it| i32::try_from(it).ok());
-        let offset = ["committed", "offset"].iter().find_map(|name| row.get(name));
-        let (Some(topic), Some(partition), Some(offset)) = (row["topic"].as_str(), partition, offset) else {
+/// Adds the offsets of one JSON value to `groups`. Returns false if the value goes on after `text`.
+fn add_json(text: &str, groups: &mut OffsetsOfGroups) -> Result<bool, String> {
+    let json: serde_json::Value = match serde_json::from_str(text) {
+        Ok(json) => json,
+        Err(error) if error.is_eof() => return Ok(false),
+        Err(error) => return Err(format!("the JSON is malformed: {error}")),
+    };
+
+    let rows = ["data", "partitions", "offsets"].iter().find_map(|name| json[name].as_array());
+    for row in rows.map_or(std::slice::from_ref(&json), Vec::as_slice) {
+        let find = |own: &str, of_connect: &str| row.pointer(of_connect).or(row.get(own));
+        let topic = find("topic", "/partition/kafka_topic").and_then(|topic| topic.as_str());
+        let partition = find("partition", "/partition/kafka_partition")
+            .and_then(|partition| i32::try_from(partition.as_i64()?).ok());
+        let offset = row.get("committed").or(find("offset", "/offset/kafka_offset"));
+        let (Some(topic), Some(partition), Some(offset)) = (topic, partition, offset) else {
             return Err("a row lacks 'topic', 'partition' or 'committed'".to_owned());
         };
         if !offset.is_null() {
@@ -223,7 +246,7 @@ fn add_json(line: &str, groups: &mut OffsetsOfGroups) -> Result<(), String> {
             offsets.insert(TopicPartition { topic: topic.into(), partition }, offset);
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -246,6 +269,21 @@ mod tests {
         for (text, group) in [
             ("orders 0 2\norders 1 3\n", None),
             ("orders,0,2\r\norders,1,3", None),
+            ("orders:0:2\norders:1:3\n", None),
+            (
+                "{\n  \"partitions\": [\n    {\"topic\": \"orders\", \"partition\": 0, \"offset\": 2},\n    \
+                 {\"topic\": \"orders\", \"partition\": 1, \"offset\": 3}\n  ],\n  \"version\": 1\n}\n",
+                None,
+            ),
+            (
+                r#"{"offsets":[{"partition":{"kafka_partition":0,"kafka_topic":"orders"},"offset":{"kafka_offset":2}},{"partition":{"kafka_partition":1,"kafka_topic":"orders"},"offset":{"kafka_offset":3}}]}"#,
+                None,
+            ),
+            (
+                "\nConsumer group 'g' has no active members.\n\nGROUP TOPIC PARTITION CURRENT-OFFSET\ng orders 0 2\n\n\
+                 GROUP TOPIC PARTITION CURRENT-OFFSET\ng orders 1 3\n",
+                Some("g"),
+            ),
             ("\u{feff}orders;0;2\n\n;;\norders;1;3\n", None),
             ("\"orders\"\t\"0\"\t2\n\"orders\"\t\"1\"\t3\n", None),
             ("topic,partition,offset\norders,0,2.0\norders,1,3.0\n", None),

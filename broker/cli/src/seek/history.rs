@@ -74,7 +74,9 @@ pub(super) async fn offsets(
     let time = Rfc3339(earlier["time_ms"].as_i64().unwrap_or_default());
     match moment {
         Moment::At(_) => note(format!("using the offsets that were recorded at {time}")),
-        Moment::BeforeSeek => note(format!("using the offsets from before the seek at {time}")),
+        Moment::BeforeSeek => note(format!(
+            "using the offsets from before the seek at {time}; a reset by a tool that joins the group counts as no seek"
+        )),
     }
 
     let mut unknown = by_partition(&earlier["without_offset"]);

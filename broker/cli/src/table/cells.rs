@@ -121,10 +121,19 @@ impl Converter {
         }
     }
 
-    /// A record's timestamp.
-    pub(super) fn timestamp_ms(&mut self, text: &str, context: &mut Context) -> Result<i64, CellError> {
-        let mut cell = self.cell(text, context);
-        cell.timestamp_ms()?.ok_or_else(|| cell.mismatch())
+    /// A record's timestamp. `None` stands for the current time.
+    pub(super) fn timestamp_ms(&mut self, text: Option<&str>, context: &mut Context) -> Converted<i64> {
+        let allows_missing = context.arguments.allow_missing_timestamps;
+        let mut cell = self.cell(text.unwrap_or_default(), context);
+        if !cell.text.is_empty() {
+            cell.timestamp_ms()?.map(Some).ok_or_else(|| cell.mismatch())
+        } else if allows_missing {
+            Ok(None)
+        } else {
+            Err(cell.invalid(
+                "but it is the timestamp; --allow-missing-timestamps gives such records the current time",
+            ))
+        }
     }
 
     fn cell<'a>(&'a mut self, text: &'a str, context: &'a mut Context) -> Cell<'a> {

@@ -30,6 +30,8 @@ struct Field {
 
 enum Key {
     Text(usize),
+    /// The column is also an integer field of the value, and the key is that number.
+    Field(Converter),
     Typed(Converter),
 }
 
@@ -56,6 +58,7 @@ impl Columns {
             arguments.skip_columns.iter().map(|it| position(it, names)).collect::<Result<_, _>>()?;
         let mut schema = options.encoders.value.as_ref().map(|it| SchemaFields::new(it, names));
         let mut fields = Vec::new();
+        let mut integer_key = None;
         for (at, name) in names.iter().enumerate().filter(|it| !skipped.contains(&it.0)) {
             let is_trailing = at >= header.named;
             let (field, of) = match schema.as_mut().map(|it| it.take(name)) {
@@ -66,6 +69,11 @@ impl Columns {
                 }
                 _ => (name.clone(), only(Kind::Text)),
             };
+            if key == Some(at)
+                && let [Branch { kind: kind @ Kind::Integer(_), .. }] = &of.branches[..]
+            {
+                integer_key = Some(only(kind.clone()));
+            }
             if field != *name {
                 notes.note("renamed", Some(at), || format!("{} fills the field '{field:.100}'", label(at)));
             }
@@ -75,9 +83,15 @@ impl Columns {
                 converter: Converter::new(at, label(at), of),
             });
         }
+        let key = key.map(|at| match integer_key {
+            Some(integer) if options.encoders.key.is_none() => {
+                Key::Field(Converter::new(at, label(at), integer))
+            }
+            _ => Key::new(at, &names[at], label(at), options),
+        });
         Ok(Self {
             fields,
-            key: key.map(|at| Key::new(at, &names[at], label(at), options)),
+            key,
             timestamp: timestamp.map(|at| Converter::new(at, label(at), only(Kind::TimestampText))),
         })
     }
@@ -90,7 +104,7 @@ impl Columns {
 
     /// Records the conventions that a row shows. Returns whether any is new for its column.
     pub(super) fn observe(&mut self, row: &Row, context: &mut Context) -> bool {
-        let key = if let Some(Key::Typed(it)) = &mut self.key { Some(it) } else { None };
+        let key = if let Some(Key::Typed(it) | Key::Field(it)) = &mut self.key { Some(it) } else { None };
         let mut is_news = false;
         for converter in
             self.fields.iter_mut().map(|it| &mut it.converter).chain(key).chain(&mut self.timestamp)
@@ -104,15 +118,17 @@ impl Columns {
     pub(super) fn record(&mut self, row: &Row, context: &mut Context) -> Result<ProducedRecord, CellError> {
         let filled = |at: usize| row.cells[at].as_deref().filter(|it| !it.is_empty());
         let key = match &mut self.key {
+            Some(Key::Field(column)) if filled(column.at).is_some() => {
+                column.json(filled(column.at), context)?
+            }
             Some(Key::Text(at)) => filled(*at).map(str::to_owned),
             Some(Key::Typed(it)) if filled(it.at).is_some() => it.json(filled(it.at), context)?,
             _ => None,
         };
-        let timestamp = self
-            .timestamp
-            .as_mut()
-            .and_then(|it| Some(it.timestamp_ms(filled(it.at)?, context)))
-            .transpose()?;
+        let timestamp = match &mut self.timestamp {
+            Some(column) => column.timestamp_ms(filled(column.at), context)?,
+            None => None,
+        };
         let value = match &row.value {
             Some(value) => value.clone(),
             None => self.value(row, context)?.into(),

@@ -44,12 +44,13 @@ impl Objects {
                     *was_seen = true;
                     cells[at] = text_of(json)?.filter(|it| Some(it) != self.null.as_ref());
                 }
-                None if *was_seen => notes.note("missing", Some(at), || {
-                    format!(
-                        "an object without the field '{name}' gets {}",
-                        ["no key", "the current time"][at]
-                    )
-                }),
+                None if *was_seen && at == 0 => {
+                    notes.note("missing", Some(at), || {
+                        format!("an object without the field '{name}' gets no key")
+                    });
+                }
+                // `Columns` decides about a missing timestamp.
+                None if *was_seen => {}
                 None => {
                     let names: Vec<_> = object.into_keys().collect();
                     return Err(format!(

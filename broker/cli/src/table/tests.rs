@@ -318,6 +318,13 @@ fn columns_find_their_fields() {
 }
 
 #[test]
+fn an_integer_key_is_the_number_that_its_field_has() {
+    let schema = Some((Format::Protobuf, r#"syntax = "proto3"; message R { int32 id = 1; }"#));
+    let loaded = load("--csv --key-column id", schema, "id\n1001.0\n");
+    assert_eq!((&loaded.records[0].1.key, &loaded.values[0]), (&Some("1001".into()), &json!({"id": 1001})));
+}
+
+#[test]
 fn keys_and_times_come_from_columns() {
     let flags = "--csv --key-column id --timestamp-column at";
     let loaded = load(
@@ -338,8 +345,9 @@ fn keys_and_times_come_from_columns() {
     for (table, words) in [
         ("id,ts\n", "line 1: no column is named 'at'"),
         ("at,id\n,1,200\n", "line 2: the row has 3 cells, and the header 2; a number"),
-        ("id,at\n1,\n\"2,\n3,\n", "line 3: a quote that opens"),
-        ("id,at\n1,\n\"open,\n2,\n\"y\",\n", "line 3: text follows the quote"),
+        ("id,at\n1,\n", "line 2: column 'at' is empty"),
+        ("id,at\n1,2013-01-15\n\"2,\n3,\n", "line 3: a quote that opens"),
+        ("id,at\n1,2013-01-15\n\"open,\n2,\n\"y\",\n", "line 3: text follows the quote"),
         ("id\tat\n\"open\t\n\"y\"\t\n", "line 2: text follows the quote"),
     ] {
         load(flags, None, table).assert_error(words);
@@ -348,7 +356,7 @@ fn keys_and_times_come_from_columns() {
 
 #[test]
 fn keys_and_times_come_from_json_fields() {
-    let flags = "--key-column user.id --timestamp-column at";
+    let flags = "--key-column user.id --timestamp-column at --allow-missing-timestamps";
     let object = r#"{"value":1.10,"user":{"id":12345678901234567890123},"at":1358244000}"#;
     for input in [format!("{object}\n{{}}"), format!("[\n{},{{}}]", object.replace(',', ",\n "))] {
         let loaded = load(flags, None, input);
@@ -359,6 +367,7 @@ fn keys_and_times_come_from_json_fields() {
         let first = (Some("12345678901234567890123".into()), Some(1_358_244_000_000), object.into());
         assert_eq!(seen, [first, (None, None, Bytes::from("{}"))]);
     }
+    load("--timestamp-column at", None, format!("{object}\n{{}}")).assert_error("field 'at' is empty");
     load("--key-column order", None, r#"{"orders":1}"#).assert_error("did you mean 'orders'?");
     load("--key-column id", None, "id,at\n").assert_error("--csv");
 }

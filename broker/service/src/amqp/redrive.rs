@@ -22,9 +22,7 @@ use super::{
 use crate::{
     access::byte_rate,
     append::{Durability, batcher::Ticket},
-    broker::Broker,
     caller::Caller,
-    configs::group_settings::GroupSettings,
     error::ServiceError,
     queues::{
         api::{self as queues, Delivery, Disposition, Lock, LockHolder, ReceiveOptions},
@@ -49,7 +47,7 @@ pub(super) async fn run(
     require_queue(caller, Operation::Write, &queue.name, Some(&queue))?;
     let holder = holder(caller, &queue, selection.from.as_deref())?;
     require_queue(caller, Operation::Read, &holder.name, Some(&holder))?;
-    require_not_paused(&caller.broker, &holder)?;
+    queues::redrive::require_not_paused(&caller.broker, &holder.storage.topic, &holder.name)?;
     let locks = LockHolder::start(Caller::of(&caller.broker), holder.storage.topic.clone(), TERMS);
     let moved = move_back(caller, (&holder, &queue), selection, &locks).await;
     let accepted = locks.flush().await;
@@ -57,17 +55,6 @@ pub(super) async fn run(
         locks.settle(lock, Disposition::Unsent);
     }
     accepted.and(locks.flush().await).and(moved)
-}
-
-/// A paused queue would look empty.
-fn require_not_paused(broker: &Broker, holder: &Queue) -> Result<(), ServiceError> {
-    let pauses = GroupSettings::of(&broker.config, &broker.node.metadata(), &holder.storage.topic).pauses();
-    if pauses.active(broker.clock.now_ms()).is_empty() {
-        return Ok(());
-    }
-
-    let reason = format!("the dead letters are in queue {}, which is paused: resume it first", holder.name);
-    Err(ServiceError::new(ErrorCode::PolicyViolation, reason))
 }
 
 /// The queue that holds the dead letters.

@@ -9,7 +9,7 @@ use super::{
     calls::{Page, ReadKey},
     require_index,
 };
-pub use crate::keys::checks::{Conflict, EXPECT, EXPECT_END, ID, REUSE};
+pub use crate::keys::checks::{CONDITIONS, Conflict, EXPECT, EXPECT_END, ID, REUSE};
 use crate::{
     access::{AccessCheck, byte_rate},
     caller::Caller,

@@ -21,6 +21,7 @@ pub const EXPECT_END: &[u8] = b"alluvium-expect-end";
 pub const ID: &[u8] = b"alluvium-id";
 /// In a topic whose keys have a lifecycle, says when a key may be used again.
 pub const REUSE: &[u8] = b"alluvium-reuse";
+pub const CONDITIONS: [&[u8]; 2] = [EXPECT, EXPECT_END];
 /// The headers that only an indexed topic honours.
 pub(crate) const INDEX_HEADERS: [&[u8]; 3] = [EXPECT, EXPECT_END, ID];
 

@@ -158,6 +158,13 @@ struct GroupDefinition {
     lacks_dead_letters: bool,
 }
 
+impl GroupDefinition {
+    fn is_paused(&self) -> bool {
+        let pauses = self.settings.get(replication::metadata::features::PAUSED);
+        pauses.is_some_and(|pauses| pauses.split(',').any(|pause| pause.trim() == "*"))
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 struct SqsQueue {
     definition: sqs::definition::Definition,

@@ -122,6 +122,8 @@ pub struct SourceReport {
     pub promotions: BTreeMap<i64, String>,
     /// Whether an operator waits for new `findings`.
     pub(super) is_reading_requested: bool,
+    /// The queues that are paused at the source, as a whole and until somebody resumes them.
+    pub(super) paused_queues: HashSet<String>,
     pub findings: Option<Arc<Findings>>,
     /// Those with offsets in the mirrored topics.
     pub share_groups: std::collections::BTreeSet<String>,

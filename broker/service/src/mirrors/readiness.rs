@@ -192,7 +192,7 @@ impl Call for CheckReadiness {
         let mut readiness = match &self.goal {
             Goal::CaughtUp => caught_up(broker, &mirror, &findings, since).await,
             Goal::Groups(groups) => of_groups(&mirror, &findings, groups)?,
-            Goal::Promotion(topics) => of_promotion(broker, &mirror, &findings, topics),
+            Goal::Promotion(topics) => of_promotion(&mirror, &findings, topics),
         };
         readiness.obstacles.sort_by_key(|obstacle| obstacle.kind);
         Ok(readiness)
@@ -249,7 +249,7 @@ async fn findings_since(broker: &Broker, mirror: &str, since: Instant) -> Option
     None
 }
 
-fn of_promotion(broker: &Broker, mirror: &Mirror, findings: &Findings, topics: &[String]) -> Readiness {
+fn of_promotion(mirror: &Mirror, findings: &Findings, topics: &[String]) -> Readiness {
     let named: HashSet<&str> = topics.iter().map(String::as_str).collect();
     let is_promoted = |topic: &str| named.is_empty() || named.contains(topic);
     let mut obstacles = findings.obstacles.clone();
@@ -262,17 +262,27 @@ fn of_promotion(broker: &Broker, mirror: &Mirror, findings: &Findings, topics: &
     let warnings = findings.obstacles.iter().filter(|obstacle| obstacle.kind == ObstacleKind::Warning);
     obstacles
         .extend(warnings.filter(|warning| warning.topics.iter().any(|topic| is_promoted(topic))).cloned());
+    Readiness { obstacles, held: Vec::new() }
+}
+
+/// A schedule goes on at the source after a promotion, and workers there would run each job a second time.
+pub(super) fn schedule_obstacles(broker: &Broker, mirror: &Mirror) -> Vec<Obstacle> {
     let image = broker.node.metadata();
-    for topic in mirror.copied().filter(|topic| is_promoted(topic.name())) {
+    let reports = lock(&broker.state::<Mirrors>().reports);
+    let is_paused =
+        |queue: &str| reports.get(&mirror.name).is_some_and(|report| report.paused_queues.contains(queue));
+
+    let mut obstacles = Vec::new();
+    for topic in mirror.copied().filter(|topic| !is_paused(topic.name())) {
         if image.catalog.of_topic(topic.id()).any(|(name, _)| is_schedule(name)) {
+            let queue = topic.name();
             let reason = format!(
-                "the schedules of job queue '{}' go on at the source too: after the promotion, delete them there, or reverse the mirror",
-                topic.name()
+                "the schedules of job queue '{queue}' would run at both sites: run 'alluvium queue pause {queue}' at the source"
             );
-            obstacles.push(Obstacle::of_topic(ObstacleKind::Warning, topic.name(), reason));
+            obstacles.push(Obstacle::of_topic(ObstacleKind::ActiveGroup, queue, reason));
         }
     }
-    Readiness { obstacles, held: Vec::new() }
+    obstacles
 }
 
 fn of_groups(mirror: &Mirror, findings: &Findings, groups: &[String]) -> Result<Readiness, ServiceError> {

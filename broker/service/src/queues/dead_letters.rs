@@ -27,6 +27,7 @@ use crate::{
         group_settings::takes_dead_letters,
     },
     error::ServiceError,
+    groups::eviction::REDRIVE_SUFFIX,
     keys::checks::{INDEX_HEADERS, REUSE},
     partitions::{
         Topic,
@@ -239,7 +240,7 @@ fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> Produ
 /// The name of the consumer group that tracks redrives for a share group. To redrive a dead-letter record is to resend
 /// it to its source topic. The consumer group's committed offsets show which records have been redriven.
 pub fn redrive_group(group: &str) -> String {
-    format!("{group}.redrive")
+    format!("{group}{REDRIVE_SUFFIX}")
 }
 
 /// What a redrive does with one dead-letter record.

@@ -10,6 +10,7 @@ use std::{
 use alluvium_formats::records::bounded::{self, Bounded};
 use alluvium_tracing::{Parent, TRACEPARENT};
 use consumer_groups::share::queue::RecordMeta;
+use log_store::producer_state::FIRST_SINGLE_USE;
 use log_store::{RecordBatch, batch::compression::Codec, log::Waiting};
 use replication::{Isolation, Partition};
 use siphasher::sip::SipHasher13;
@@ -203,7 +204,7 @@ impl Scan {
         // A producer's timestamp may be the time of an event long ago, so the time to live counts from the append.
         let expires_ms = if ttl_ms <= 0 || timestamp < 0 {
             0
-        } else if has_envelope && !append_time().is_seen_late {
+        } else if has_envelope && !is_copy(batch) && !append_time().is_seen_late {
             timestamp.saturating_add(ttl_ms)
         } else {
             timestamp.max(append_time().latest_ms).saturating_add(ttl_ms)
@@ -222,6 +223,12 @@ impl Scan {
             is_traced,
         })
     }
+}
+
+/// Whether the batch comes from a Kafka producer or a command, and not from the front end that has set its timestamps.
+fn is_copy(batch: &RecordBatch) -> bool {
+    let header = batch.header();
+    header.has_producer() && (header.producer_id < FIRST_SINGLE_USE || header.needs_sync())
 }
 
 pub(crate) struct Batches {

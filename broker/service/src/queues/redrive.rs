@@ -1,4 +1,4 @@
-//! Redrive: sends dead-letter records back to their source partitions.
+//! Which dead letters a redrive selects, and which it has sent back already.
 //!
 //! For each partition of the dead-letter topic, the group `GROUP.redrive` commits the offset below which everything has
 //! been redriven. The commit metadata lists any later offsets that were redriven selectively, such as `7,10-12`.
@@ -8,43 +8,10 @@ use std::{
     ops::Range,
 };
 
-use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
-
-use super::dead_letters::{RedriveAction, redrive_action};
+use alluvium_formats::records::json::ConsumedRecord;
 
 /// The default of `offset.metadata.max.bytes`.
-const METADATA_BYTES: usize = 4096;
-
-/// The cluster access needed for a redrive, which sends dead-letter records back to their source topics. A broker
-/// implements this trait with its service layer, and the CLI implements it with a Kafka client.
-pub trait Transport {
-    type Error;
-
-    fn invalid(&self, reason: String) -> Self::Error;
-
-    /// Whether records may be redriven to `topic`. The group must consume the topic, and the topic must not be
-    /// compacted.
-    fn accepts(&self, topic: &str) -> bool;
-
-    /// Prepares to redrive one partition of the dead-letter topic, and returns the offsets already redriven from it.
-    fn begin(&mut self, partition: i32) -> impl Future<Output = Result<Sent, Self::Error>>;
-
-    /// Reads dead-letter records, and returns them with the offset for the next call.
-    fn read(
-        &mut self,
-        partition: i32,
-        offset: i64,
-    ) -> impl Future<Output = Result<(Vec<ConsumedRecord>, i64), Self::Error>>;
-
-    /// Appends the records that are valid for the topic, and returns their number.
-    fn append(
-        &self,
-        topic: &str,
-        records: Vec<ProducedRecord>,
-    ) -> impl Future<Output = Result<usize, Self::Error>>;
-
-    fn commit(&self, partition: i32, progress: &Sent) -> impl Future<Output = Result<(), Self::Error>>;
-}
+pub(super) const METADATA_BYTES: usize = 4096;
 
 /// Counts of dead-letter records.
 #[derive(Default)]
@@ -54,60 +21,6 @@ pub struct Totals {
     pub omitted: usize,
     /// Skipped because their source topic does not accept them.
     pub rejected: usize,
-}
-
-/// Sends the selected dead-letter records back to their source topics. Stops at `ends`, the end offsets of the
-/// dead-letter topic. Progress is committed only after the records are appended, so an interruption loses no records.
-pub async fn run<T: Transport>(
-    mut transport: T,
-    group: &str,
-    selection: &Selection,
-    ends: BTreeMap<i32, i64>,
-) -> Result<Totals, T::Error> {
-    selection.check(&ends).map_err(|reason| transport.invalid(reason))?;
-    let mut totals = Totals::default();
-    for (partition, end) in ends {
-        let mut progress = transport.begin(partition).await?;
-        let mut unread = selection.within(partition, progress.below..end);
-        while !unread.is_empty() {
-            let (mut records, next) = transport.read(partition, unread.start).await?;
-            unread.start = next.min(unread.end);
-            let mut partial = progress.clone();
-            progress.choose(selection, &mut records, unread.start).map_err(|reason| {
-                transport.invalid(format!("after {} were sent back: {reason}", totals.sent))
-            })?;
-            let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
-            for record in records {
-                let offset = record.offset;
-                match redrive_action(group, record, |topic| transport.accepts(topic)) {
-                    RedriveAction::To(topic, record) => {
-                        by_partition.entry((topic, record.partition)).or_default().extend([(offset, record)])
-                    }
-                    RedriveAction::Omitted => totals.omitted += 1,
-                    RedriveAction::Rejected => totals.rejected += 1,
-                    RedriveAction::Foreign => {}
-                }
-            }
-            for ((topic, _), (offsets, records)) in by_partition {
-                match transport.append(&topic, records).await {
-                    Ok(appended) => {
-                        totals.sent += appended;
-                        totals.rejected += offsets.len() - appended;
-                        partial.add(offsets);
-                    }
-                    Err(error) => {
-                        // One partition may stay full. The next redrive must not repeat the records of the others.
-                        if partial.metadata().len() <= METADATA_BYTES {
-                            let _ = transport.commit(partition, &partial).await;
-                        }
-                        return Err(error);
-                    }
-                }
-            }
-            transport.commit(partition, &progress).await?;
-        }
-    }
-    Ok(totals)
 }
 
 /// Where a record is in the dead-letter topic.
@@ -160,7 +73,7 @@ impl Selection {
     }
 
     /// Fails if a selected record does not exist yet. `ends` has the end offset of each partition.
-    fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
+    pub(super) fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
         let is_missing =
             |position: &&Position| ends.get(&position.partition).is_none_or(|end| position.offset >= *end);
         match self.dead_letters.iter().find(is_missing) {
@@ -173,7 +86,7 @@ impl Selection {
 
     /// Returns the part of `unsent` that must be read to find the selected dead-letter records. `unsent` is the range
     /// of offsets that have not been redriven yet.
-    fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
+    pub(super) fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
         if self.dead_letters.is_empty() {
             return unsent;
         }
@@ -221,20 +134,23 @@ impl Sent {
         Self { below, runs }
     }
 
+    pub(super) fn has(&self, offset: i64) -> bool {
+        offset < self.below || self.runs.iter().any(|run| run.contains(&offset))
+    }
+
     /// Keeps only the `dead_letters` that match `selection` and have not been redriven yet, and marks those records as
     /// redriven. The log was read up to offset `next`.
     ///
     /// # Errors
     /// The list of offset ranges already redriven has grown too long for the committed offset's metadata.
-    fn choose(
+    pub(super) fn choose(
         &mut self,
         selection: &Selection,
         dead_letters: &mut Vec<ConsumedRecord>,
         next: i64,
     ) -> Result<(), String> {
-        dead_letters.retain(|it| {
-            it.offset < next && selection.has(it) && !self.runs.iter().any(|run| run.contains(&it.offset))
-        });
+        dead_letters
+            .retain(|letter| letter.offset < next && selection.has(letter) && !self.has(letter.offset));
         if selection.is_all() {
             self.below = next;
             self.runs.retain(|run| run.end > next);
@@ -250,7 +166,7 @@ impl Sent {
         Ok(())
     }
 
-    fn add(&mut self, offsets: impl IntoIterator<Item = i64>) {
+    pub(super) fn add(&mut self, offsets: impl IntoIterator<Item = i64>) {
         self.runs.extend(offsets.into_iter().map(|it| it..it + 1));
         self.runs.sort_by_key(|run| run.start);
         self.runs.dedup_by(|later, run| {

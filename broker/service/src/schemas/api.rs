@@ -114,14 +114,14 @@ pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaEr
         audit_first_use(&caller.context, SCHEMAS, level());
     }
     match (outcome?, change) {
-        // Serializers register on every start, so any spelling of a version succeeds even if nothing can be stored.
+        // Serializers register on every start, so a known spelling of a version succeeds even if nothing can be stored.
         (Err(error), Change::Register { subject, schema })
             if cannot_store(&error)
                 && schema.format == Format::Protobuf
                 && schema.id.or(schema.version).is_none() =>
         {
             let spelling = run(caller, move || image.look_up_spelling(&subject, &schema, false)).await?;
-            let found = closest_version(spelling.ok_or(error)?);
+            let found = stored_version(spelling.ok_or(error)?)?;
             Ok(Outcome::Registered { id: found.entry.id, version: found.number })
         }
         (Ok(Outcome::Deleted(versions)), Change::Delete { subject, is_permanent, .. }) => {
@@ -140,16 +140,16 @@ fn cannot_store(error: &RegistryError) -> bool {
     [Code::NOT_PERMITTED, Code::TOO_LARGE].contains(&error.code)
 }
 
-/// Without an ID of its own, a spelling gets the original's, which is right for top-level messages.
-fn closest_version(spelling: Spelling) -> Version {
+/// The original's ID is no substitute for the spelling's own: a nested message would decode as another.
+fn stored_version(spelling: Spelling) -> Result<Version, RegistryError> {
     if spelling.entry.is_none() {
-        tracing::warn!(
-            subject = &*spelling.original.subject,
-            id = spelling.original.entry.id,
-            "a client's Protobuf schema has other message indexes than its ID, and cannot be stored: records whose type is a nested message may be misread"
-        );
+        return Err(Code::SCHEMA_NOT_FOUND.because(format!(
+            "the schema numbers its nested messages otherwise than version {} of '{}', so it needs an ID of its own: \
+             register it as a user with WRITE, or set normalize.schemas",
+            spelling.original.number, spelling.original.subject
+        )));
     }
-    spelling.version()
+    Ok(spelling.version())
 }
 
 pub(super) fn authorize_change(caller: &Caller, change: &Change) -> Result<(), ServiceError> {
@@ -316,7 +316,7 @@ impl<'a> Registry<'a> {
                 spelling = Self::current(self.caller).await?.compute(find).await?.1.unwrap_or(spelling);
             }
         }
-        Ok(closest_version(spelling))
+        Ok(stored_version(spelling)?)
     }
 
     /// The reasons why a schema is incompatible with one version, or with those that the subject's level names.

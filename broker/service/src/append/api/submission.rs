@@ -148,6 +148,7 @@ impl<'a> Submission<'a> {
 
         let rules = ProduceRules {
             transactional: self.options.transaction.is_some(),
+            check_header: super::validation::header_check(&topic),
             ..ProduceRules::new(&topic.config, self.options.allows_zstd)
         };
         for (index, records) in batches {

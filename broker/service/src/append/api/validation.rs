@@ -9,9 +9,8 @@ use crate::{
     broker::Broker,
     error::ServiceError,
     keys::{
-        checks::{Check, EXPECT, EXPECT_END},
+        checks::{CONDITIONS, Check},
         lifecycle::lifecycle_of,
-        require_index,
     },
     partitions::Topic,
 };
@@ -32,18 +31,34 @@ pub fn validate_record(
         .check_record(record.timestamp.unwrap_or(now_ms), record.key.is_none(), now_ms)
         .map_err(error_for)?;
 
-    let mut headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
     if topic.config.has_key_index {
         // A job without a key gets an ID, which decides its partition.
         let partition = if record.key.is_some() { record.partition } else { None };
+        let headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
         Check::of(lifecycle_of(broker, topic), topic, partition, record.key.as_deref(), headers)
             .map_err(ServiceError::invalid)?;
-    } else if let Some((name, _)) = headers.find(|(name, _)| [EXPECT, EXPECT_END].contains(name)) {
-        require_index(topic)
-            .map_err(|error| error.of(format_args!("the header {}", String::from_utf8_lossy(name))))?;
     }
 
-    validate_delivery_headers(record)
+    let check_header = header_check(topic);
+    for (name, value) in &record.headers {
+        check_header(name, value.as_deref().unwrap_or_default()).map_err(ServiceError::invalid)?;
+    }
+    Ok(())
+}
+
+/// Rejects the headers that a topic cannot honour, in every protocol.
+pub(super) fn header_check(topic: &Topic) -> fn(&[u8], &[u8]) -> Result<(), &'static str> {
+    if topic.config.has_key_index {
+        return |name, value| parse_delivery_header(name, value).map(drop);
+    }
+    |name, value| {
+        if CONDITIONS.contains(&name) {
+            return Err(
+                "the topic has no key index (key.index.enable), so it cannot check alluvium-expect or alluvium-expect-end",
+            );
+        }
+        parse_delivery_header(name, value).map(drop)
+    }
 }
 
 pub(crate) fn validate_size(record: &ProducedRecord, max_bytes: u32) -> Result<(), ServiceError> {
@@ -74,6 +89,7 @@ fn error_for(reason: RejectionReason) -> ServiceError {
             );
             ServiceError::new(ErrorCode::InvalidTimestamp, message)
         }
+        RejectionReason::Header(reason) => ServiceError::new(ErrorCode::InvalidRecord, reason),
         RejectionReason::LogAppendTime => ServiceError::new(ErrorCode::InvalidTimestamp, reason.to_string()),
     }
 }

@@ -18,6 +18,7 @@ use crate::{
     error::ServiceError,
     lock,
     memory::Budget,
+    mirrors::readiness::{Obstacle, schedule_obstacles},
     mirrors::{Mirrors, changes, group_notes, groups, progress, topics, view},
 };
 
@@ -171,6 +172,10 @@ impl Host {
         notes: GroupNotes,
     ) -> BoxFuture<'a, Result<(), ServiceError>> {
         Box::pin(group_notes::store(&self.0, mirror, notes))
+    }
+
+    pub fn schedule_obstacles(&self, mirror: &Mirror) -> Vec<Obstacle> {
+        schedule_obstacles(&self.0, mirror)
     }
 
     /// Whether an operator waits for [`SourceReport::findings`].

@@ -17,7 +17,8 @@ use crate::{
     },
     broker::Broker,
     error::ServiceError,
-    feature_levels,
+    feature_levels, lock,
+    mirrors::Mirrors,
     mirrors::{
         changes,
         copied::{MAX_STEP_BYTES, MAX_STEP_ITEMS},
@@ -34,6 +35,10 @@ pub(in crate::mirrors) async fn follow(
     source: &Definitions,
 ) -> Result<Vec<String>, ServiceError> {
     let mirror = Arc::clone(view::current(broker).mirror(name)?);
+    let paused = source.groups.iter().filter(|(_, group)| group.is_paused()).map(|(name, _)| name.clone());
+    lock(&broker.state::<Mirrors>().reports).entry(name.to_owned()).or_default().paused_queues =
+        paused.collect();
+
     let wanted = Arc::new(Wanted::new(broker, &mirror, request, source));
     let Survey { mut steps, mut problems } = survey(broker, &mirror, &wanted);
     problems.extend(wanted.problems.iter().cloned());
