@@ -6,6 +6,7 @@ pub(crate) mod carried;
 mod checks;
 mod classic;
 mod commits;
+mod eviction;
 mod group;
 pub(crate) mod losses;
 pub(crate) mod memory;

@@ -64,6 +64,15 @@ mod properties;
 #[cfg(test)]
 mod scripts;
 
+/// A group or a transactional ID that nobody uses, and that may give way to new ones.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Idle {
+    pub since_ms: i64,
+    pub id: std::sync::Arc<str>,
+    /// The estimated memory that its removal frees.
+    pub bytes: usize,
+}
+
 #[cfg(test)]
 mod tests {
     use super::partition_for;

@@ -28,7 +28,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Outcome, Producer, ProducerId, Record, RecordError, Token, deadlines::Deadlines};
+use crate::{Idle, Outcome, Producer, ProducerId, Record, RecordError, Token, deadlines::Deadlines};
 
 pub use stored::Transaction;
 
@@ -343,12 +343,38 @@ impl Transactions {
             if left_ms > 0 {
                 self.deadlines.set(id, now_ms + left_ms.min(EXPIRY_RECHECK_MS));
             } else {
-                self.put(&id, None);
-                self.loaded.remove(&id);
-                outcome.records.push(Record::new(stored::encode_key(&id), None));
+                self.remove(&id, &mut outcome);
             }
         }
         outcome
+    }
+
+    /// The transactional IDs without an open transaction.
+    pub fn idle(&self) -> Vec<Idle> {
+        let idle = self.ids.iter().filter(|(_, transaction)| transaction.is_idle());
+        let describe = |(id, transaction): (&Arc<str>, &Transaction)| Idle {
+            since_ms: transaction.updated_ms,
+            id: Arc::clone(id),
+            bytes: crate::MEMORY_PER_BYTE * (id.len() + size_of::<Transaction>()),
+        };
+        idle.map(describe).collect()
+    }
+
+    /// Expires an ID early, unless it has been used since it was found idle. Returns whether it has expired.
+    pub fn evict(&mut self, Idle { since_ms, id, .. }: &Idle, outcome: &mut Outcome<Response>) -> bool {
+        let is_unused =
+            self.ids.get(id).is_some_and(|found| found.is_idle() && found.updated_ms == *since_ms);
+        if is_unused {
+            self.deadlines.cancel(id);
+            self.remove(id, outcome);
+        }
+        is_unused
+    }
+
+    fn remove(&mut self, id: &Arc<str>, outcome: &mut Outcome<Response>) {
+        self.put(id, None);
+        self.loaded.remove(id);
+        outcome.records.push(Record::new(stored::encode_key(id), None));
     }
 
     /// Aborts the ongoing transactions that include a topic, as their timeouts would.
@@ -705,6 +731,11 @@ impl Transaction {
         let has_previous_epoch = producer_id == self.producer_id && epoch == self.epoch - 1;
         let has_previous_id = producer_id == self.previous_id && epoch == LAST_EPOCH && self.epoch == 0;
         has_previous_epoch || has_previous_id
+    }
+
+    fn is_idle(&self) -> bool {
+        use TransactionState::{CompleteAbort, CompleteCommit, Empty};
+        matches!(self.state, Empty | CompleteCommit | CompleteAbort)
     }
 
     /// When the ongoing transaction times out, or the idle transactional ID expires. `None` while markers are written.

@@ -57,6 +57,8 @@ pub(crate) struct Membership {
     unhealthy: Mutex<Subset>,
     /// Whether retention cannot bring the disk below its target. Fails the health check with `NodeFault::DiskTarget`.
     misses_disk_target: AtomicBool,
+    /// What fills the coordinators' memory, if that is full.
+    full_pool: Mutex<Option<health::NodeFault>>,
 }
 
 impl Membership {
@@ -66,6 +68,7 @@ impl Membership {
             cluster: context.peer_transport.clone().map(ClusterView::new),
             unhealthy: Mutex::new(Subset::new(|_, partition| partition.health() != Health::Healthy)),
             misses_disk_target: AtomicBool::new(false),
+            full_pool: Mutex::default(),
         })
     }
 

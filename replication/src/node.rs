@@ -623,6 +623,11 @@ impl Node {
         self.membership.report_fault(crate::NodeFault::Unsecured, true);
     }
 
+    /// Sets the fault that says what fills the coordinators' memory, or clears it.
+    pub fn report_full_pool(&self, fault: Option<crate::NodeFault>) {
+        self.membership.report_full_pool(fault);
+    }
+
     /// Sets or clears `NodeFault::DiskTarget`.
     pub fn report_missed_disk_target(&self, is_missed: bool) {
         self.membership.report_missed_disk_target(is_missed);

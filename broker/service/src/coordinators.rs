@@ -42,7 +42,7 @@ use std::{
     time::Duration,
 };
 
-use consumer_groups::{assigned::PartitionId, partition_for};
+use consumer_groups::{Idle, Outcome, assigned::PartitionId, partition_for};
 use replication::Partition;
 use uuid::Uuid;
 
@@ -140,6 +140,41 @@ impl<M: StateMachine> Coordinators<M> {
             host.read(|machine| sum += value(machine));
         }
         sum
+    }
+
+    /// Removes the oldest of what is `idle` in any coordinator, until that adds up to `bytes`. Returns what was removed.
+    pub(crate) fn evict_oldest(
+        &self,
+        bytes: usize,
+        idle: impl Fn(&M) -> Vec<Idle>,
+        evict: impl Fn(&mut M, &Idle, i64, &mut Outcome<M::Response>) -> bool,
+    ) -> Vec<Idle> {
+        let hosts: Vec<_> = lock(&self.hosts).values().cloned().collect();
+        let mut candidates = Vec::new();
+        for (at, host) in hosts.iter().enumerate() {
+            host.read(|machine| candidates.extend(idle(machine).into_iter().map(|idle| (idle, at))));
+        }
+        candidates.sort_unstable();
+
+        let mut chosen = vec![Vec::new(); hosts.len()];
+        let mut left = bytes;
+        for (idle, at) in candidates {
+            if left == 0 {
+                break;
+            }
+            left = left.saturating_sub(idle.bytes);
+            chosen[at].push(idle);
+        }
+
+        let mut evicted = Vec::new();
+        for (host, chosen) in hosts.iter().zip(chosen).filter(|(_, chosen)| !chosen.is_empty()) {
+            host.change(|machine, now_ms| {
+                let mut outcome = Outcome::default();
+                evicted.extend(chosen.into_iter().filter(|idle| evict(machine, idle, now_ms, &mut outcome)));
+                outcome
+            });
+        }
+        evicted
     }
 
     /// Checks the coordinator memory limit for a request on the group or transactional ID `id`. `growth` estimates how

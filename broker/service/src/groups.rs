@@ -6,6 +6,7 @@
 
 pub mod api;
 pub(crate) mod audit;
+pub(crate) mod eviction;
 mod history;
 pub(crate) mod lag;
 mod lost_records;
@@ -47,6 +48,7 @@ use crate::{
     error::{HasErrorCode, ServiceError},
     rpc::routing::RouteTarget,
 };
+use replication::NodeFault;
 
 /// Requests wait for a loading coordinator until this long after loading began. After that, they fail with
 /// COORDINATOR_LOAD_IN_PROGRESS. This time is shorter than any client's request timeout.
@@ -443,6 +445,14 @@ struct GroupCoordinators;
 impl CoordinatorKind for GroupCoordinators {
     fn memory(&self, broker: &Broker) -> usize {
         broker.state::<Groups>().coordinators.sum(|groups| groups.coordinator.memory())
+    }
+
+    fn content(&self) -> (&'static str, NodeFault) {
+        ("groups", NodeFault::TooManyGroups)
+    }
+
+    fn evict(&self, broker: &Broker, bytes: usize) -> usize {
+        eviction::evict(broker, bytes)
     }
 
     fn load(&self, broker: &Broker) {

@@ -49,6 +49,8 @@ pub struct Metrics {
     pub key_index_bytes: IntGauge,
     /// HTTP requests, by response status.
     pub http_requests: IntCounterVec,
+    /// By kind.
+    pub evicted: IntCounterVec,
     /// gRPC calls that have ended, by status code.
     pub grpc_calls: IntCounterVec,
     /// SQS requests, by action and error.
@@ -132,6 +134,17 @@ impl Metrics {
             &["topic"],
         )?;
         registry.register(Box::new(retained_bytes.clone()))?;
+        let evicted = IntCounterVec::new(
+            Opts::new(
+                "alluvium_evicted_total",
+                "Unused groups, transactional IDs and MQTT sessions that were removed to free memory",
+            ),
+            &["kind"],
+        )?;
+        for kind in ["groups", "transactional_ids", "mqtt_sessions"] {
+            evicted.with_label_values(&[kind]).reset();
+        }
+        registry.register(Box::new(evicted.clone()))?;
         let gauge = |name: &str, help: &str| -> prometheus::Result<IntGauge> {
             let gauge = IntGauge::new(name, help)?;
             registry.register(Box::new(gauge.clone()))?;
@@ -193,6 +206,7 @@ impl Metrics {
                 "Records that were rejected or reached the delivery limit in a share group without a dead-letter topic",
             )?,
             retained_bytes,
+            evicted,
             disk_target_bytes: counter(
                 "alluvium_disk_target_deleted_bytes_total",
                 "Bytes of this node's replicas that were deleted to stay below log.disk.target.percent",

@@ -37,12 +37,14 @@ pub use verification::VerificationMode;
 pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
 
 use crate::{
+    access::CLUSTER,
     access::trail::{self, Actor, Change},
     broker::Broker,
     context::Context,
     coordinators::{Coordinators, Host, Rejection, StateMachine, kinds::CoordinatorKind},
     feature_levels, lock, tasks, topics,
 };
+use replication::NodeFault;
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Transactions::new(&broker.config));
@@ -55,6 +57,27 @@ struct TransactionCoordinators;
 impl CoordinatorKind for TransactionCoordinators {
     fn memory(&self, broker: &Broker) -> usize {
         broker.state::<Transactions>().coordinators.sum(Machine::memory)
+    }
+
+    fn content(&self) -> (&'static str, NodeFault) {
+        ("transactional_ids", NodeFault::TooManyTransactions)
+    }
+
+    fn evict(&self, broker: &Broker, bytes: usize) -> usize {
+        let coordinators = &broker.state::<Transactions>().coordinators;
+        let evicted = coordinators
+            .evict_oldest(bytes, Machine::idle, |machine, id, _, outcome| machine.evict(id, outcome));
+
+        if let Some(newest) = evicted.iter().max() {
+            let idle_seconds = (broker.clock.now_ms() - newest.since_ms) / 1000;
+            let what = format!(
+                "expired {} transactional IDs that were unused for at least {idle_seconds} s",
+                evicted.len()
+            );
+            let change = Change::new("transactional_ids_expired", CLUSTER, what);
+            trail::record(broker, Actor::Broker("the coordinators need their memory"), change);
+        }
+        evicted.len()
     }
 
     fn load(&self, broker: &Broker) {

@@ -41,6 +41,10 @@ pub enum NodeFault {
     Unsecured,
     /// The data directory is missing or unreadable. Writes to open files may still succeed, but will not survive a restart.
     LostDataDirectory,
+    /// The coordinators' memory is nearly full, mostly of groups that may not be evicted.
+    TooManyGroups,
+    /// Likewise, of open transactions.
+    TooManyTransactions,
 }
 
 impl fmt::Display for NodeFault {
@@ -56,6 +60,8 @@ impl fmt::Display for NodeFault {
             Self::DiskTarget => "the disk target cannot be reached",
             Self::Unsecured => "it allows every client everything: restart it with --secure",
             Self::LostDataDirectory => "its data directory is missing or unreadable",
+            Self::TooManyGroups => "groups and their offsets fill the coordinators' memory",
+            Self::TooManyTransactions => "transactional IDs fill the coordinators' memory",
             Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
         })
     }
@@ -191,7 +197,17 @@ impl Membership {
             (NodeFault::Bucket, self.context.has_bucket_fault.load(Ordering::Relaxed)),
             (NodeFault::DiskTarget, self.misses_disk_target.load(Ordering::Relaxed)),
         ];
-        faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault)).collect()
+        let found = faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault));
+        found.chain(*lock(&self.full_pool)).collect()
+    }
+
+    pub(crate) fn report_full_pool(&self, fault: Option<NodeFault>) {
+        let before = std::mem::replace(&mut *lock(&self.full_pool), fault);
+        if before != fault {
+            for changed in before.into_iter().chain(fault) {
+                self.report_fault(changed, fault == Some(changed));
+            }
+        }
     }
 
     /// Tells the other nodes whether the data directory can be read.

@@ -52,7 +52,7 @@ const CLOCK_IS_CONFIRMED: i32 = -11;
 /// Heartbeat flag: the node knows that a restored cluster has taken the archive over.
 const IS_SUPERSEDED: i32 = -13;
 /// The node faults that fail the cluster's health check, each with the flag that reports it in heartbeats.
-const FAULTS: [(NodeFault, i32); 11] = [
+const FAULTS: [(NodeFault, i32); 13] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
     (NodeFault::StalledDisk, -5),
     (NodeFault::OfflineReplicas, -6),
@@ -64,6 +64,8 @@ const FAULTS: [(NodeFault, i32); 11] = [
     (NodeFault::DiskTarget, -14),
     (NodeFault::Unsecured, -15),
     (NodeFault::LostDataDirectory, -16),
+    (NodeFault::TooManyGroups, -17),
+    (NodeFault::TooManyTransactions, -18),
 ];
 
 /// The state that another node last reported.

@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use replication::metadata::{MetadataImage, TopicInfo};
+use replication::{
+    NodeFault,
+    metadata::{MetadataImage, TopicInfo},
+};
 
 use crate::broker::Broker;
 
@@ -13,6 +16,12 @@ use crate::broker::Broker;
 pub(crate) trait CoordinatorKind: Sync {
     /// The estimated bytes of their state.
     fn memory(&self, broker: &Broker) -> usize;
+
+    /// What they hold, as the label of a metric and as the node's fault if that fills their memory.
+    fn content(&self) -> (&'static str, NodeFault);
+
+    /// Removes unused state of about `bytes`, oldest first. Returns the number of groups or IDs.
+    fn evict(&self, broker: &Broker, bytes: usize) -> usize;
 
     /// Starts loading the partitions that this node leads.
     fn load(&self, broker: &Broker);

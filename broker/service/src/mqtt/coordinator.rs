@@ -29,6 +29,10 @@ use super::{
     usage::{self, Sizes},
 };
 use crate::{
+    access::{
+        CLUSTER,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     caller::Caller,
     error::ServiceError,
@@ -49,6 +53,9 @@ const CHANGES_PER_ROUND: usize = 4096;
 const CONCURRENT_CHANGES: usize = 256;
 /// A shared subscription outlasts its last session by this long, so that a client that reconnects misses nothing.
 const GROUP_GRACE: Duration = Duration::from_secs(10);
+/// Near the limit, sessions that have had no connection for this long give way to new ones.
+const ABANDONED_MS: i64 = 24 * 3_600_000;
+const EVICTION_INTERVAL: Duration = Duration::from_secs(2);
 const LISTING_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Summary {
@@ -100,6 +107,7 @@ fn epoch_of(broker: &Broker, topic: &Topic) -> Option<LeaderEpoch> {
 
 async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) -> Result<(), ServiceError> {
     let (mut view, mut dead, mut rolled) = (View::default(), Vec::new(), None);
+    let mut evicted = Instant::now();
     let (sender, mut listings) = mpsc::channel(1);
     let _listing = JoinSet::from_iter([list_groups(Caller::of(&broker), sender)]);
     while epoch_of(&broker, &topic) == Some(epoch) {
@@ -120,6 +128,10 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) 
         }
         // A clock that is not trusted could end every session.
         let now_ms = broker.clock.expiry_ms();
+        if view.is_nearly_full(&broker) && evicted.elapsed() >= EVICTION_INTERVAL {
+            evict(&broker, &topic, view.oldest_abandoned(now_ms), now_ms).await;
+            evicted = Instant::now();
+        }
         let due = view.deadlines.iter().take_while(|(at_ms, _)| *at_ms <= now_ms).take(CHANGES_PER_ROUND);
         let mut work = dead.split_off(dead.len().saturating_sub(CHANGES_PER_ROUND));
         work.extend(due.map(|(_, key)| (key.clone(), None)));
@@ -158,7 +170,48 @@ async fn end(
     record.settle(broker).await
 }
 
+/// Ends those of the sessions that are still abandoned.
+async fn evict(broker: &Arc<Broker>, topic: &Arc<Topic>, keys: Vec<Bytes>, now_ms: i64) {
+    let end = |key| async move {
+        let mut record = Record::read(broker, Arc::clone(topic), key).await.ok()?;
+        let stored =
+            record.stored.clone().filter(|stored| is_abandoned(stored.owner, stored.ended_ms, now_ms))?;
+        let ended = Stored { expiry: 0, ..stored }.disconnected(now_ms);
+        record.replace(broker, ended).await.ok()?.then_some(())
+    };
+    let results: Vec<_> = stream::iter(keys).map(end).buffer_unordered(CONCURRENT_CHANGES).collect().await;
+
+    let count = results.iter().flatten().count();
+    if count > 0 {
+        broker.metrics.evicted.with_label_values(&["mqtt_sessions"]).inc_by(count as u64);
+        let what = format!("ended {count} MQTT sessions that had no connection for over a day");
+        let change = Change::new("mqtt_sessions_ended", CLUSTER, what);
+        trail::record(broker, Actor::Broker("new sessions need their memory"), change);
+    }
+}
+
+fn is_abandoned(owner: Option<Owner>, ended_ms: i64, now_ms: i64) -> bool {
+    owner.is_none() && now_ms.saturating_sub(ended_ms) > ABANDONED_MS
+}
+
 impl View {
+    /// Holds before a single user reaches its cap.
+    fn is_nearly_full(&self, broker: &Broker) -> bool {
+        self.sessions.len() >= MAX_SESSIONS / 10 * 8
+            || self.bytes >= broker.pools.limit(Pool::MqttSessions) / 10 * 8
+    }
+
+    /// At most a fiftieth of the sessions.
+    fn oldest_abandoned(&self, now_ms: i64) -> Vec<Bytes> {
+        let abandoned =
+            self.sessions.iter().filter(|(_, session)| is_abandoned(session.owner, session.ended_ms, now_ms));
+        let mut by_age: Vec<_> = abandoned.map(|(key, session)| (session.ended_ms, key)).collect();
+        by_age.sort_unstable();
+
+        let count = self.sessions.len().div_ceil(50).min(CHANGES_PER_ROUND);
+        by_age.into_iter().take(count).map(|(_, key)| key.clone()).collect()
+    }
+
     async fn catch_up(&mut self, broker: &Arc<Broker>, topic: &Topic) -> Result<(), ServiceError> {
         loop {
             let chunk = Query { topic: topic.id(), from: self.next, max_bytes: 1 << 20, ..Query::default() }
