@@ -12,6 +12,7 @@ mod clients;
 mod conformance;
 mod console;
 mod crash;
+mod defaults;
 mod faults;
 mod flights;
 mod grpc;

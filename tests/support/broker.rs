@@ -162,6 +162,22 @@ impl Broker {
         Self::restart_as(&program(), data, bootstrap, arguments)
     }
 
+    /// Like `Broker::on`, with the wall clock some days ahead, so that the default periods need not be shortened.
+    pub(crate) fn days_later(data: &Path, days: u32, arguments: &[&str]) -> Self {
+        let folder = tempfile::tempdir().expect("a directory");
+        let library = folder.path().join("later.so");
+        let mut compiler = Command::new("cc");
+        compiler
+            .args(["-shared", "-fPIC", "-xc", "-", &format!("-DAHEAD={}", days * 86_400), "-o"])
+            .arg(&library);
+        super::toolchain::run_checked(&mut compiler, include_str!("later.c"));
+
+        let mut command = Command::new(program());
+        command.env("LD_PRELOAD", library);
+        let data = data.to_str().expect("a data directory in UTF-8");
+        Self::ready(Self::spawn(command, "0", &[&["--data-dir", data], arguments].concat()))
+    }
+
     /// Like `Broker::restart`, with a different binary.
     pub(crate) fn restart_as(program: &Path, data: &Path, bootstrap: &str, arguments: &[&str]) -> Self {
         let data = data.to_str().expect("a data directory in UTF-8");
