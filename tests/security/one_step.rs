@@ -120,6 +120,28 @@ fn a_deleted_user_returns_neither_by_a_restart_nor_through_its_acls() {
 }
 
 #[test]
+fn deleting_a_user_opens_no_topic_and_never_stops_halfway() {
+    let password = format!("--set=admin.password={PASSWORD}");
+    let broker =
+        Broker::ephemeral_with(&["--secure", &password, "--set=allow.everyone.if.no.acl.found=true"]);
+    let admin = as_admin(PASSWORD);
+    for line in
+        ["user create ann", "user create ops", "acl create ann read topic:pay", "acl create ops all cluster"]
+    {
+        run_ok(&broker.bootstrap, &format!("{line} {admin}"));
+    }
+    run_ok(&broker.bootstrap, &format!("acl create admin all cluster {admin}"));
+    let acls = run_ok(&broker.bootstrap, &format!("acl list {admin}"));
+
+    for (user, reason) in [("ann", "would open its resource"), ("ops", "ask another administrator")] {
+        let line = format!("user delete {user} --yes -X user=ops -X password={PASSWORD}");
+        let printed = run(&broker.bootstrap, &line, "");
+        assert!(!printed.success && printed.stderr.contains(reason), "{}", printed.stderr);
+    }
+    assert_eq!(run_ok(&broker.bootstrap, &format!("acl list {admin}")), acls);
+}
+
+#[test]
 fn an_open_peer_port_is_no_way_around_the_passwords() {
     let data = tempfile::tempdir().expect("a directory");
     let check = |more: &str| check_config(data.path(), &format!("--secure --node-id 1 --peer-listen {more}"));

@@ -304,18 +304,17 @@ fn routes_schedules_and_wills_keep_the_groups_of_their_author() {
 
 #[test]
 #[ignore = ".ci/run long"]
-fn groups_are_ignored_until_every_node_knows_them() {
+fn groups_apply_before_every_node_knows_them() {
     let directory = Directory::new();
     let older = [directory.arguments(), vec!["--support-level=acl.groups.version=0".to_owned()]].concat();
     let mut first = Some(older);
     let mut cluster = Cluster::start(&mut || first.take().unwrap_or_else(|| directory.arguments()));
     let node = cluster.nodes[1].as_ref().expect("a node");
-    node.wait_for_log("the groups in tokens are ignored");
-    assert_eq!(directory.admin().run(node, "topic create t -r 1").code, Some(5));
+    node.wait_for_log("older nodes ignore the groups in tokens");
+    eventually("a member is a super user", || directory.admin().run(node, "topic create t -r 1").success);
 
     cluster.end(0, StopMode::Stopped);
     cluster.start_all(&mut || directory.arguments());
     let node = cluster.nodes[1].as_ref().expect("a node");
     directory.wait_for_groups(node);
-    eventually("a member is a super user", || directory.admin().run(node, "topic create t -r 1").success);
 }

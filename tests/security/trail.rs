@@ -232,7 +232,7 @@ fn each_dangerous_action_leaves_one_trace_with_its_user() {
                 json!({"QueueUrl": url, "Attributes": {"MessageRetentionPeriod": "60"}}),
             ),
             &[
-                "settings_changed: changed the attributes of SQS queue 's': share.record.ttl.ms from '345600000' to '60000'",
+                "settings_changed: changed the attributes of SQS queue 's': share.record.ttl.ms from the default to '60000'",
             ],
         ),
         case(Sqs("PurgeQueue", json!({"QueueUrl": url})), &["queue_purged: purged SQS queue 's'"]),
@@ -280,6 +280,7 @@ fn each_dangerous_action_leaves_one_trace_with_its_user() {
         case(
             Command("user delete ann --yes"),
             &[
+                "acl_deleted: deleted the ACL 'allow User:ann write topic:t'",
                 "password_deleted: deleted one of the passwords of user 'ann'",
                 "user_deleted: deleted user 'ann'",
             ],

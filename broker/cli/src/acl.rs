@@ -293,19 +293,6 @@ pub(crate) async fn all_if_enabled(client: &Client) -> Result<Acls, Failure> {
     }
 }
 
-pub(crate) async fn delete(client: &Client, acls: &[&Acl]) -> Result<(), Failure> {
-    if acls.is_empty() {
-        return Ok(());
-    }
-
-    let filters = acls.iter().copied().map(exact_filter).collect();
-    let results = client.request_admin(&DeleteAclsRequest { filters }).await?.filter_results;
-    for (acl, result) in acls.iter().zip(results) {
-        succeeded(result.error_code, &acl.to_string(), result.error_message.as_deref())?;
-    }
-    Ok(())
-}
-
 async fn all(client: &Client) -> Result<Acls, Failure> {
     let mut acls = Acls::default();
     for acl in bindings(client).await?.iter().flat_map(AclBinding::parse) {

@@ -28,6 +28,7 @@ use alluvium_security::{
     sasl::{scram, scram::ITERATIONS},
 };
 use clap::Subcommand;
+use hyper::Method;
 use replication::metadata::access::Scram;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde_json::json;
@@ -35,7 +36,7 @@ use serde_json::json;
 use super::{
     Context,
     confirmation::Consent,
-    http::UrlArgs,
+    http::{Api, Request, UrlArgs, encoded},
     output::{Column, Report},
 };
 use crate::{
@@ -148,18 +149,21 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
                 warn(line);
             }
 
-            // A new user of the same name would inherit them.
-            let acls = acl::all_if_enabled(&client).await?;
-            let acls_of = |user: &str| acls.iter().filter(|acl| acl.allows_user(user)).collect::<Vec<_>>();
-            for acl in to_delete.iter().flat_map(|user| acls_of(user)) {
-                note(format!("this also deletes the ACL '{acl}'"));
+            // Kafka has no such API, and keeps the ACLs.
+            let api = Api::over_kafka(context).await?;
+            if api.is_some() {
+                let acls = acl::all_if_enabled(&client).await?;
+                for acl in acls.iter().filter(|acl| to_delete.iter().any(|user| acl.allows_user(user))) {
+                    note(format!("this also deletes the ACL '{acl}'"));
+                }
             }
 
             let should_apply = consent.confirm_deletion(to_delete.clone(), "user").await?;
             for known in to_delete.iter().filter_map(|user| find(user)) {
                 let deletion = async {
-                    acl::delete(&client, &acls_of(&known.user)).await?;
-                    delete(&client, known).await
+                    let Some(api) = &api else { return delete(&client, known).await };
+                    let request = Request::new(Method::DELETE, format!("users/{}", encoded(&known.user)));
+                    api.call(&known.user, request).await.map(drop)
                 };
                 match if should_apply { deletion.await } else { Ok(()) } {
                     Ok(()) => report.row(json!({"user": *known.user, "result": consent.result()})),

@@ -4,20 +4,22 @@ use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
-    authorizer::Requester,
+    authorizer::{Decision, Requester},
     groups::DirectoryGroups,
     lockout::{Administrator, Change, Rules},
     sasl::scram::{self, ITERATIONS},
 };
 use replication::metadata::access::{
     AccessChange, Rate, Scram,
-    acl::{Acl, Operation},
+    acl::{Acl, Acls, Operation},
 };
 
 use super::{AclBinding, AclFilter, CredentialDeletion, CredentialUpsertion, QuotaAlteration};
 use crate::{
     access::{AccessCheck, CLUSTER, Resource},
+    broker::Broker,
     caller::{Caller, only},
+    context::Context,
     error::ServiceError,
     items::with_api,
     tasks::blocking::run_cancellable,
@@ -57,8 +59,10 @@ pub async fn delete_user(caller: &Caller, user: &str) -> Result<(), ServiceError
     let operation = |Caller { broker, context }| async move {
         let credentials = only(super::describe_credentials(&broker, &context, [name.clone()])?)?.1?;
         let access = Arc::clone(&broker.node.metadata().access);
-        let filters: Vec<_> =
-            access.acls.iter().filter(|acl| acl.allows_user(&name)).map(exact_filter).collect();
+        let acls: Vec<&Acl> = access.acls.iter().filter(|acl| acl.allows_user(&name)).collect();
+        check_removal(&broker, &context, &access.acls, &acls)?;
+
+        let filters: Vec<_> = acls.into_iter().map(exact_filter).collect();
         if !filters.is_empty() {
             for deleted in super::delete_acls(&broker, &context, &filters).await? {
                 deleted?;
@@ -72,6 +76,44 @@ pub async fn delete_user(caller: &Caller, user: &str) -> Result<(), ServiceError
         Ok(())
     };
     with_api(caller, "AlterUserScramCredentials", 0).run(operation).await
+}
+
+/// Fails if deleting a user's ACLs would open a resource to everybody, or leave the caller unable to finish.
+fn check_removal(
+    broker: &Broker,
+    context: &Context,
+    all: &Acls,
+    removed: &[&Acl],
+) -> Result<(), ServiceError> {
+    let Some(authorizer) = &broker.config.security.authorizer else { return Ok(()) };
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+    let mut left = all.clone();
+    for acl in removed {
+        left.remove(acl);
+    }
+
+    let caller = Requester {
+        principal: context.principal.as_str(),
+        groups: &context.groups,
+        host: Some(context.peer.ip()),
+    };
+    if !authorizer.decide(&left, caller, Operation::Alter, CLUSTER).allows() {
+        let reason = "you would lose your permissions before the user is deleted: ask another administrator";
+        return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
+    }
+
+    let anybody = Requester::without_groups("", None);
+    for acl in removed {
+        if authorizer.decide(&left, anybody, acl.operation, (acl.resource_type, &acl.name)) == Decision::Open
+        {
+            let reason = format!(
+                "without the ACL '{acl}', allow.everyone.if.no.acl.found would open its resource to every user: first \
+                 add an ACL for somebody else, or delete this one"
+            );
+            return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
+        }
+    }
+    Ok(())
 }
 
 /// Creates all of the ACLs, or none if one is invalid.
