@@ -186,7 +186,7 @@ fn a_message_that_was_sent_no_longer_expires() {
 }
 
 #[test]
-fn a_session_whose_messages_were_deleted_ends() {
+fn messages_that_are_deleted_before_a_session_resumes_are_counted_once() {
     let (broker, mut publisher) = start(&[]);
     let mut device = Client::persistent(&broker.mqtt, "device");
     device.subscribe("t", 1);
@@ -201,7 +201,7 @@ fn a_session_whose_messages_were_deleted_ends() {
         client_command().args(["topic", "trim", "mqtt", "--before=3", "-y", "-B", &broker.bootstrap]),
         "",
     );
-    assert!(!Client::persistent(&broker.mqtt, "device").is_resumed);
+    assert_eq!(Client::persistent(&broker.mqtt, "device").payloads(2), "d e");
     // With QoS 0, it was not due any of them.
     let mut display = Client::persistent(&broker.mqtt, "display");
     publisher.publish(QOS_1, "t", "f");

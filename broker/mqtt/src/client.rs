@@ -28,8 +28,6 @@ use crate::{
 pub(crate) const MAX_UNRELEASED: u16 = 1024;
 /// How long a change of a persistent session may stay in memory, if no packet promises that it is durable.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
-/// The position of an idle session is stored once the log has grown by this many offsets.
-const MAX_LAG: i64 = 10_000;
 /// How long a connection that is not being read waits for its next commit. An append fails sooner, unless the disks are full.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Held messages that take this much memory are stored before more are read. A message is later read with its whole batch.
@@ -341,7 +339,7 @@ impl Client {
                 continue;
             }
             let Some(mut delivery) = self.feed.pop()? else {
-                if self.session.lag(&self.feed) > MAX_LAG {
+                if self.session.is_position_outdated(&self.feed) {
                     self.note_change(false);
                 }
                 return Ok(true);

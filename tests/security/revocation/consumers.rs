@@ -194,7 +194,6 @@ fn a_shared_subscription_keeps_what_a_member_may_not_read() {
     assert_eq!(payloads, ["ann/secret", "later"]);
 }
 
-/// A member holds at most 1,000 messages that it may not read.
 #[test]
 #[ignore = ".ci/run long"]
 fn a_long_backlog_of_unreadable_messages_neither_stalls_a_member_nor_is_lost_to_a_denied_one() {

@@ -1,7 +1,8 @@
 //! The messages of a shared subscription that a member has acquired, but may not read. They belong to the other members.
 //!
 //! A group delivers a returned message first. So the member holds these for a while, to get at those behind them, and then returns
-//! them and pauses, so that another member gets them. It holds them for longer each time that they come back.
+//! them and pauses, so that another member gets them. It holds them for longer each time that they come back. The group's
+//! limit of locks bounds their number.
 
 use std::time::Duration;
 
@@ -14,8 +15,6 @@ use crate::{access::AccessCheck, caller::Caller, memory::Share};
 const MIN_HOLD: Duration = Duration::from_millis(100);
 const MAX_HOLD: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(250);
-/// A member returns the messages early once it holds this many.
-const MAX_HELD: usize = 1000;
 const CLAIM_BYTES: usize = 256;
 
 pub(super) struct Declined {
@@ -73,7 +72,7 @@ impl Declined {
             None => may_read(&self.client, filter),
         };
         let left = self.hold.saturating_sub(self.since.elapsed());
-        if may_read_any && !left.is_zero() && self.claims.len() < MAX_HELD {
+        if may_read_any && !left.is_zero() {
             return left;
         }
         self.claims = Vec::new();

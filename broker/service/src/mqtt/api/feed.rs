@@ -16,6 +16,7 @@ use std::{
 
 use alluvium_formats::mqtt::SHARED;
 use alluvium_protocol::ErrorCode;
+use alluvium_security::log_limit::LineLimit;
 use replication::metadata::access::Quota;
 pub use subscriptions::RetainHandling;
 use tokio::{
@@ -481,23 +482,29 @@ impl Feed {
         read.await.map_or(Ok(()), |read| self.finish_reading(read))
     }
 
+    /// MQTT cannot tell the client, and ending its session would also lose the messages that are left.
+    fn report_loss(&self, offsets: Range<i64>) {
+        static LINES: LineLimit = LineLimit::new(10);
+        let Caller { broker, context } = &self.caller;
+
+        let lost = self.most_lost_in(offsets);
+        broker.state::<Mqtt>().expired.inc_by(lost);
+        if lost > 0
+            && let Some(suppressed) = LINES.allow(broker.clock.now_ms())
+        {
+            let user = context.principal.name();
+            tracing::warn!(user, peer = %context.peer, suppressed, "up to {lost} messages were deleted before an MQTT session received them");
+        }
+    }
+
     /// `read` is `None` if its task has failed.
     fn finish_reading(&mut self, read: Option<Result<Read, ServiceError>>) -> Result<(), ServiceError> {
         (self.reading, self.is_log_shed) = (None, false);
         let Read { loaded, expired } = read.ok_or(ErrorCode::BrokerNotAvailable)??;
         if !expired.is_empty() {
-            let is_due = |(_, subscription): (_, &Subscription)| {
-                subscription.options.qos > 0 && subscription.since < expired.end
-            };
-            if self.subscriber.is_persistent && self.filters().any(is_due) {
-                // The session ends when its client reconnects.
-                let reason = "retention has deleted messages that the session had yet to receive";
-                return Err(ServiceError::new(ErrorCode::OffsetOutOfRange, reason));
-            }
-
             // The position moves now, so that a read that is repeated does not count them again.
             self.next = self.next.max(expired.end);
-            self.caller.broker.state::<Mqtt>().expired.inc_by(self.most_lost_in(expired));
+            self.report_loss(expired);
         }
         let loaded = self.loaded.insert(loaded);
         loaded.messages.retain(|it| it.offset < self.read_limit);

@@ -20,7 +20,7 @@ use crate::{
         byte_rate,
     },
     broker::Broker,
-    caller::{Caller, START},
+    caller::Caller,
     error::ServiceError,
     feature_levels,
     memory::pools::Pool,
@@ -33,7 +33,6 @@ use crate::{
         sessions::{Owner, Record, Stored, Will},
         usage::{Growth, min_session_bytes},
     },
-    read::api::leader_offsets,
     rpc::{
         Call,
         routing::{RetryBackoff, RouteTarget},
@@ -59,6 +58,10 @@ pub struct Connect {
     pub is_bridge: bool,
 }
 
+/// The position of an idle session is stored once the log has grown by this many offsets, or after this time.
+const MAX_LAG: i64 = 10_000;
+const MAX_POSITION_AGE: Duration = Duration::from_secs(600);
+
 /// A connection's ownership of its session.
 pub struct Session {
     broker: Arc<Broker>,
@@ -66,6 +69,7 @@ pub struct Session {
     record: Record,
     /// When the last read or write began that showed this connection as the owner.
     confirmed: Instant,
+    saved: Instant,
     /// As in `Connect`, but within the broker's limit.
     pub expiry: u32,
 }
@@ -120,9 +124,6 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
     loop {
         let is_clean = connect.is_clean || record.is_orphaned(broker);
         vacate(broker, &mut record, is_clean).await?;
-        if has_lost_messages(broker, &record).await? {
-            vacate(broker, &mut record, true).await?;
-        }
         // The other sessions end with their connections, which have a pool of their own.
         if expiry > 0
             && record.stored.is_none()
@@ -166,7 +167,8 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             let confirmed = Instant::now();
             if record.store(broker, next, pages).await? {
                 let _ = registration.connection.claim.set((record.topic.id(), record.offset));
-                let session = Session { broker: Arc::clone(broker), registration, record, confirmed, expiry };
+                let broker = Arc::clone(broker);
+                let session = Session { broker, registration, record, confirmed, saved: confirmed, expiry };
                 return Ok(Opened { session, publisher, feed, resumed });
             }
         }
@@ -177,23 +179,6 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             ))
             .await?;
     }
-}
-
-/// Whether a limit or a trim has deleted messages that the session may be due. Such a session ends, because that is the only
-/// way to tell its client.
-async fn has_lost_messages(broker: &Arc<Broker>, record: &Record) -> Result<bool, ServiceError> {
-    let Some(stored) = record.stored.as_ref().filter(|stored| stored.owner.is_none()) else {
-        return Ok(false);
-    };
-    let messages = broker.partitions.topic_by_id(stored.position.topic);
-    let Some((messages, needed)) = messages.zip(stored.first_needed()) else { return Ok(false) };
-
-    let starts = leader_offsets(&Caller::of(broker), &messages.info, vec![0], START, false).await;
-    let start = *starts.get(&0).ok_or(ErrorCode::LeaderNotAvailable)?;
-    if start > needed {
-        broker.state::<Mqtt>().expired.inc_by(start.abs_diff(needed));
-    }
-    Ok(start > needed)
 }
 
 /// What a claim adds to a persistent session. One with a small will always resumes.
@@ -234,9 +219,10 @@ impl Session {
             .filter(|it| it.owner.is_some_and(|it| it.connection == self.registration.id))
     }
 
-    /// The number of offsets by which the feed has passed the stored position.
-    pub fn lag(&self, feed: &Feed) -> i64 {
-        self.own().map_or(0, |it| feed.next - it.position.next)
+    /// Whether the stored position holds back more of the log than a write of the session is worth.
+    pub fn is_position_outdated(&self, feed: &Feed) -> bool {
+        let lag = self.own().map_or(0, |stored| feed.next - stored.position.next);
+        lag > MAX_LAG || lag > 0 && self.saved.elapsed() >= MAX_POSITION_AGE
     }
 
     /// Call this before each publish. Fails with FENCED_MEMBER_EPOCH if the connection has lost its session.
@@ -269,6 +255,7 @@ impl Session {
             };
             if self.record.store(&self.broker, next, pages).await? {
                 self.confirmed = begun;
+                self.saved = begun;
                 feed.growth.note_stored();
                 return Ok(());
             }
