@@ -47,7 +47,9 @@ fn every_reader_continues_at_its_first_unread_record_or_is_told() {
     let mut device = mqtt::Client::persistent(&broker.mqtt, "device");
     device.subscribe("t", 1);
     device.disconnect();
-    mqtt::Client::open(&broker.mqtt, "").publish(QOS_1, "t", "a");
+    for payload in ["a", "b"] {
+        mqtt::Client::open(&broker.mqtt, "").publish(QOS_1, "t", payload);
+    }
     succeed(broker, "topic trim mqtt --before 1 --yes");
 
     let gaps = |query: &str| {
@@ -65,12 +67,16 @@ fn every_reader_continues_at_its_first_unread_record_or_is_told() {
                 "an HTTP cursor",
                 gaps("0:1") == json!([{"partition": 0, "from": 1, "to": 3, "reason": "deleted"}]),
             ),
-            ("an HTTP cursor beyond the end", gaps("0:9")[0]["reason"] == "lost"),
+            (
+                "an HTTP cursor beyond the end, as of a topic that was created again",
+                gaps("0:9") == json!([{"partition": 0, "from": 9, "to": 3, "reason": "lost"}]),
+            ),
             ("an HTTP cursor without a gap", gaps("0:3") == Value::Null),
             ("a stream", stream_reports_gap(broker)),
             ("gRPC", by_grpc.expect("a read").iter().any(|response| response["gaps"][0]["to"] == 3)),
             ("consume -g", by_command.stdout == "d" && by_command.stderr.contains("outside the range")),
-            ("an MQTT session", !mqtt::Client::persistent(&broker.mqtt, "device").is_resumed),
+            ("an MQTT session", mqtt::Client::persistent(&broker.mqtt, "device").payloads(1) == "b"),
         ],
     );
+    broker.wait_for_log("were deleted before an MQTT session received them");
 }

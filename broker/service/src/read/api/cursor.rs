@@ -125,6 +125,8 @@ impl Cursor {
         if let Some((_, given)) = parse_cursor(start) {
             let epoch_of = |index: &i32| (*index, given.get(index).copied().unwrap_or(LeaderEpoch::ZERO));
             cursor.epochs = cursor.positions.keys().map(epoch_of).collect();
+            // Such a position was read in a topic that has been created again since.
+            cursor.restarts = true;
         } else {
             cursor.follow_leaders(caller).await?;
         }
