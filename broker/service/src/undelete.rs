@@ -87,6 +87,8 @@ impl Safekeeper for Bucket {
         Box::pin(async move {
             !saves_last_records(broker, topic)
                 || tails::upload_below(broker, partition, offset, deadline).await
+                // No upload could save what only the bucket has, as after a repair that lost the log's start.
+                || partition.offsets().is_ok_and(|offsets| offset <= offsets.local_start)
         })
     }
 
