@@ -36,11 +36,26 @@ fn redriven(broker: &Broker, queue: &str, topic: &str) -> String {
 fn what_was_accepted_for_a_consumer_outlasts_the_default_retention() {
     let data = tempfile::tempdir().expect("a directory");
     let broker = start(data.path());
-    succeed(&broker, "topic create plain amqp-adopted sqs-adopted http source");
+    succeed(&broker, "topic create plain amqp-adopted sqs-adopted http source tasks left");
     succeed(&broker, "topic create limited -c retention.ms=1d");
     succeed(&broker, "queue create named");
+    succeed(&broker, "queue create strict");
     request(&broker, "POST /v1/queues/http/receive");
-    for topic in ["plain", "amqp-adopted", "sqs-adopted", "http", "source", "limited", "named"] {
+    request(&broker, "POST /v1/queues/workers/receive?topic=tasks");
+    request(&broker, "POST /v1/queues/gone/receive?topic=left");
+    succeed(&broker, "group delete gone --yes");
+    for topic in [
+        "plain",
+        "amqp-adopted",
+        "sqs-adopted",
+        "http",
+        "source",
+        "tasks",
+        "left",
+        "limited",
+        "named",
+        "strict",
+    ] {
         succeed(&broker, &format!("produce {topic} kept"));
     }
     let mut amqp = amqp::client::Client::open(&broker.amqp);
@@ -51,7 +66,13 @@ fn what_was_accepted_for_a_consumer_outlasts_the_default_retention() {
 
     reject_all(&broker, "named", "named");
     reject_all(&broker, "worker", "source");
-    eventually("the dead letter is written", || stored(&broker, "named.dead") == "kept");
+    reject_all(&broker, "strict", "strict");
+    eventually("the dead letters are written", || {
+        ["named.dead", "strict.dead"].iter().all(|topic| stored(&broker, topic) == "kept")
+    });
+    succeed(&broker, "topic config set strict max.message.bytes=20");
+    assert_eq!(redriven(&broker, "strict", "strict"), "");
+    succeed(&broker, "topic config unset strict max.message.bytes");
 
     for (id, filter) in [("own", "own"), ("member", "$share/group/shared")] {
         let mut subscriber = device(&broker, id);
@@ -66,7 +87,7 @@ fn what_was_accepted_for_a_consumer_outlasts_the_default_retention() {
 
     let broker = &Broker::days_later(data.path(), 8, &SETTINGS);
     eventually("retention has run", || {
-        stored(broker, "plain").is_empty() && stored(broker, "limited").is_empty()
+        ["plain", "limited", "left"].iter().all(|topic| stored(broker, topic).is_empty())
     });
     let next_message = |id: &str| {
         let mut subscriber = device(broker, id);
@@ -80,6 +101,8 @@ fn what_was_accepted_for_a_consumer_outlasts_the_default_retention() {
             ("SQS on an existing topic", sqs::bodies(&sqs::Queue::at(&broker.http, "sqs-adopted").receive())),
             ("SQS", sqs::bodies(&sqs::Queue::at(&broker.http, "sqs").receive())),
             ("HTTP queue", values(&receive(broker, "http", "http"))),
+            ("HTTP queue of another name", values(&receive(broker, "workers", "tasks"))),
+            ("dead letter that a redrive has rejected", redriven(broker, "strict", "strict")),
             ("dead letter of a named queue", redriven(broker, "named", "named")),
             ("dead letter of an HTTP worker", redriven(broker, "worker", "source")),
             ("MQTT session", next_message("own")),

@@ -101,6 +101,7 @@ pub(crate) fn register(broker: &mut Broker) {
     calls::register(broker);
     progress::register(broker);
     routes::register(broker);
+    broker.set_state(awaited::Workers::default());
     rpc::register::<drops::CountDrops>(broker);
     rpc::register::<api::safeguards::AddSettings>(broker);
     unseen::register(broker);

@@ -37,6 +37,8 @@ fn all_pools_fit_under_a_data_limit_of_1_gib() {
         "--set=log.cleaner.backoff.ms=100",
         "--set=log.cleaner.io.max.bytes.per.second=1048576",
         "--set=group.initial.rebalance.delay.ms=0",
+        // Each queue would get a dead-letter topic, and partitions are in no pool.
+        "--set=auto.create.topics.enable=false",
     ];
     let broker = Broker::ephemeral_after_shell("ulimit -d 1048576", &[&PORTS[..], &settings].concat());
     for topic in [

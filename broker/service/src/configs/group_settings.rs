@@ -46,6 +46,9 @@ pub const ISOLATION: &str = "share.isolation.level";
 /// Until one is set, even an empty one, records are delivered without a limit by default.
 pub(crate) const LACKS_DEAD_LETTERS: &str = "internal.lacks.dead.letters";
 
+/// The mark that lists the topics from which a plain share group's workers have received over HTTP or gRPC.
+pub(crate) const WORKED_TOPICS: &str = "internal.worked.topics";
+
 /// The longest value of `PAUSED`, which must fit into a string of Kafka's protocol.
 const MAX_PAUSED_BYTES: usize = 32_000;
 const UNLIMITED_DELIVERIES: &str = "32767";

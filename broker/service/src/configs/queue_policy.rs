@@ -314,7 +314,8 @@ impl<'a> QueuePolicy<'a> {
         }
         let overrides = next.keys().any(|name| is_amqp(&name) || self.declared(name).is_some());
         let marks = self.group.own.into_iter().flatten().filter(|(name, _)| {
-            self.is_queue() && name.starts_with(INTERNAL) && *name != OVERRIDES_DECLARATION
+            let is_of_queue = name.starts_with(INTERNAL) && *name != OVERRIDES_DECLARATION;
+            self.is_queue() && is_of_queue || *name == group_settings::WORKED_TOPICS
         });
         next.extend(marks.map(|(name, value)| (name.clone(), value.clone())));
         next.extend(overrides.then(|| (OVERRIDES_DECLARATION.to_owned(), true.to_string())));

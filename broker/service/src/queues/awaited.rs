@@ -2,11 +2,15 @@
 //!
 //! A topic always waits for the groups in `retention.wait.for.groups`, and for its jobs. Unless somebody has given it a
 //! limit of its own, it also waits for those on whose behalf its records were accepted: the queue of its name, the
-//! redrive of its dead letters, and MQTT's sessions.
+//! groups of HTTP's and gRPC's workers, the redrive of its dead letters, and MQTT's sessions.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Mutex},
+};
 
 use futures_util::future::BoxFuture;
+use imbl::OrdMap;
 use log_store::config::LogConfig;
 use replication::metadata::Configs;
 use tokio::time::timeout;
@@ -16,10 +20,11 @@ use crate::{
     broker::Broker,
     caller::Caller,
     configs::{
-        group_settings::{DEAD_LETTERS, LACKS_DEAD_LETTERS, takes_dead_letters},
+        group_settings::{DEAD_LETTERS, LACKS_DEAD_LETTERS, WORKED_TOPICS, takes_dead_letters},
         queue_policy::QueuePolicy,
     },
     groups::{api::routed, coordinator_of},
+    lock,
     partitions::Topic,
     rpc::{Call, routing::REQUEST_TIMEOUT},
 };
@@ -39,6 +44,8 @@ pub(crate) trait Subscribers: Sync {
 #[derive(Default)]
 pub(crate) struct Awaited {
     groups: Vec<String>,
+    /// The share groups of workers. Unlike `groups`, one that was deleted keeps nothing.
+    workers: Vec<String>,
     /// Whether it keeps dead letters until they are redriven.
     has_dead_letters: bool,
     subscribers: Vec<&'static dyn Subscribers>,
@@ -54,11 +61,15 @@ impl Awaited {
         let mut awaited = Self { groups: config.awaited_groups.clone(), ..Self::default() };
         awaited.subscribers.extend(broker.extensions::<dyn Subscribers>());
         awaited.subscribers.retain(|subscribers| subscribers.are_awaited(broker, topic, configs));
+
+        let has_own_limit = configs.contains_key("retention.ms") || configs.contains_key("retention.bytes");
+        if !has_own_limit {
+            awaited.workers = broker.state::<Workers>().of(broker, topic);
+        }
         if awaited.groups.iter().any(|group| group == topic) {
             return awaited;
         }
 
-        let has_own_limit = configs.contains_key("retention.ms") || configs.contains_key("retention.bytes");
         if config.has_jobs || !has_own_limit && has_workers(broker, topic) {
             awaited.groups.push(topic.to_owned());
         } else if !has_own_limit {
@@ -68,17 +79,20 @@ impl Awaited {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.groups.is_empty() && !self.has_dead_letters && self.subscribers.is_empty()
+        self.groups.is_empty()
+            && self.workers.is_empty()
+            && !self.has_dead_letters
+            && self.subscribers.is_empty()
     }
 
     pub(crate) fn lacks_any_of(&self, other: &Self) -> bool {
-        other.groups.iter().any(|group| !self.has_group(group))
+        other.groups.iter().chain(&other.workers).any(|group| !self.has_group(group))
             || other.has_dead_letters && !self.has_dead_letters
             || other.subscribers.len() > self.subscribers.len()
     }
 
     pub(crate) fn has_group(&self, group: &str) -> bool {
-        self.groups.iter().any(|awaited| awaited == group)
+        self.groups.iter().chain(&self.workers).any(|awaited| awaited == group)
     }
 
     /// Asks the coordinators how far the readers have got. See [`first_unfinished`].
@@ -95,10 +109,46 @@ impl Awaited {
         for group in &groups {
             all.push(progress_of_group(broker, topic, group).await);
         }
+        for group in self.workers.iter().filter(|group| !groups.contains(group)) {
+            let starts =
+                Starts { group: group.clone(), topic: topic.id() }.send(broker, coordinator_of(group));
+            match timeout(REQUEST_TIMEOUT / 2, starts).await {
+                Ok(Ok(starts)) if starts.is_empty() => {}
+                Ok(Ok(starts)) => all.push(starts),
+                Ok(Err(_)) | Err(_) => all.push(Unfinished::new()),
+            }
+        }
         for subscribers in &self.subscribers {
             all.extend(subscribers.unfinished(broker, topic).await);
         }
         all
+    }
+}
+
+/// Finds the groups that have a topic in their `WORKED_TOPICS`.
+#[derive(Default)]
+pub(crate) struct Workers(Mutex<WorkerIndex>);
+
+#[derive(Default)]
+struct WorkerIndex {
+    /// What `by_topic` was built from.
+    group_configs: OrdMap<String, Configs>,
+    by_topic: HashMap<String, Vec<String>>,
+}
+
+impl Workers {
+    fn of(&self, broker: &Broker, topic: &str) -> Vec<String> {
+        let mut index = lock(&self.0);
+        let image = broker.node.metadata();
+        if !index.group_configs.ptr_eq(&image.group_configs) {
+            *index = WorkerIndex { group_configs: image.group_configs.clone(), by_topic: HashMap::new() };
+            for (group, settings) in &image.group_configs {
+                for worked in settings.get(WORKED_TOPICS).into_iter().flat_map(|topics| topics.split(',')) {
+                    index.by_topic.entry(worked.to_owned()).or_default().push(group.clone());
+                }
+            }
+        }
+        index.by_topic.get(topic).cloned().unwrap_or_default()
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 use alluvium_formats::records::json::ConsumedRecord;
 
 /// The default of `offset.metadata.max.bytes`.
-pub(super) const METADATA_BYTES: usize = 4096;
+const METADATA_BYTES: usize = 4096;
 
 /// Counts of dead-letter records.
 #[derive(Default)]
@@ -139,31 +139,25 @@ impl Sent {
     }
 
     /// Keeps only the `dead_letters` that match `selection` and have not been redriven yet, and marks those records as
-    /// redriven. The log was read up to offset `next`.
-    ///
-    /// # Errors
-    /// The list of offset ranges already redriven has grown too long for the committed offset's metadata.
+    /// redriven. They come from the offsets `read`.
     pub(super) fn choose(
         &mut self,
         selection: &Selection,
         dead_letters: &mut Vec<ConsumedRecord>,
-        next: i64,
-    ) -> Result<(), String> {
+        read: Range<i64>,
+    ) {
         dead_letters
-            .retain(|letter| letter.offset < next && selection.has(letter) && !self.has(letter.offset));
-        if selection.is_all() {
-            self.below = next;
-            self.runs.retain(|run| run.end > next);
-            return Ok(());
+            .retain(|letter| letter.offset < read.end && selection.has(letter) && !self.has(letter.offset));
+        if !selection.is_all() {
+            self.add(dead_letters.iter().map(|letter| letter.offset));
+        } else if read.start <= self.below {
+            self.below = read.end;
+            self.runs.retain(|run| run.end > read.end);
+        } else {
+            // A rejected letter comes before these.
+            self.runs.push(read);
+            self.add([]);
         }
-        self.add(dead_letters.iter().map(|it| it.offset));
-        if self.metadata().len() > METADATA_BYTES {
-            return Err(
-                "too many non-contiguous dead-letter records to track: select fewer, or redrive all of them"
-                    .to_owned(),
-            );
-        }
-        Ok(())
     }
 
     pub(super) fn add(&mut self, offsets: impl IntoIterator<Item = i64>) {
@@ -175,6 +169,30 @@ impl Sent {
                 true
             }
         });
+    }
+
+    /// Makes a redriven offset one that the next redrive tries again, and that retention keeps.
+    pub(super) fn remove(&mut self, offset: i64) {
+        if offset < self.below {
+            self.runs.insert(0, offset..self.below);
+            self.below = offset;
+        }
+        if let Some(at) = self.runs.iter().position(|run| run.contains(&offset)) {
+            let Range { start, end } = self.runs[at];
+            let parts = [start..offset, offset + 1..end];
+            self.runs.splice(at..=at, parts.into_iter().filter(|part| !part.is_empty()));
+        }
+    }
+
+    /// Fails if the ranges do not fit into the metadata of a commit.
+    pub(super) fn check_size(&self) -> Result<(), &'static str> {
+        if self.metadata().len() > METADATA_BYTES {
+            return Err(
+                "too many non-contiguous dead-letter records to track: select fewer, or redrive all of them. Remove \
+                 those that stay rejected with 'alluvium topic trim'",
+            );
+        }
+        Ok(())
     }
 
     pub fn metadata(&self) -> String {
@@ -192,6 +210,16 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_rejected_letter_stays_unsent() {
+        let mut sent = Sent::of(10, "12-14");
+        for offset in [4, 7, 13] {
+            sent.remove(offset);
+        }
+        sent.choose(&Selection::default(), &mut Vec::new(), 15..20);
+        assert_eq!((sent.below, sent.metadata().as_str()), (4, "5-6,8-9,12,14-19"));
+    }
+
     proptest! {
         #[test]
         fn each_record_is_redriven_once(selections in vec(vec(0..20_i64, 1..8), 0..5), noise in "[0-9,-]{0,12}") {
@@ -201,7 +229,7 @@ mod tests {
             for offsets in selections.into_iter().chain([Vec::new()]) {
                 let selection = Selection::parse(&Vec::from_iter(offsets.iter().map(|it| format!("0:{it}"))), None).unwrap();
                 let mut dead_letters = selection.within(0, sent.below..20).map(dead_letter).collect();
-                sent.choose(&selection, &mut dead_letters, 20).unwrap();
+                sent.choose(&selection, &mut dead_letters, sent.below..20);
                 prop_assert!(offsets.is_empty() || dead_letters.iter().all(|it| offsets.contains(&it.offset)));
                 all.extend(dead_letters.iter().map(|it| it.offset));
                 sent = Sent::of(sent.below, &sent.metadata());

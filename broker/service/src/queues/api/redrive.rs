@@ -32,7 +32,6 @@ use crate::{
         Queues,
         dead_letters::{RedriveAction, redrive_action},
         owner::owners,
-        redrive::METADATA_BYTES,
     },
     read::api::{Cursor, Positions, locate},
     tasks,
@@ -136,6 +135,15 @@ struct Redrive {
     totals: Totals,
 }
 
+/// The offsets of letters and their records, by the letters' partition, and the records' topic and partition.
+type Batches = BTreeMap<(i32, String, Option<i32>), (Vec<i64>, Vec<ProducedRecord>)>;
+
+struct Sorted {
+    batches: Batches,
+    /// The offsets of the letters whose records their topics do not accept.
+    rejected: Vec<i64>,
+}
+
 impl Redrive {
     /// Progress is committed only after the records are appended, so an interruption loses no records.
     async fn read_topic(&mut self) -> Result<(), ServiceError> {
@@ -148,15 +156,22 @@ impl Redrive {
             while !unread.is_empty() {
                 let mut cursor = Cursor::new(Arc::clone(&self.topic), [(partition, unread.start)].into());
                 let mut letters = cursor.next(&self.caller, BATCH_RECORDS, Duration::ZERO).await?;
-                unread.start = cursor.positions[&partition].min(unread.end);
+                let read = unread.start..cursor.positions[&partition].min(unread.end);
+                unread.start = read.end;
 
                 let mut partial = progress.clone();
-                progress.choose(&self.selection, &mut letters, unread.start).map_err(|reason| {
+                progress.choose(&self.selection, &mut letters, read);
+                let Sorted { batches, rejected } = self.sort(letters).await?;
+                for offset in rejected {
+                    progress.remove(offset);
+                }
+                progress.check_size().map_err(|reason| {
                     ServiceError::invalid(format!("after {} were sent back: {reason}", self.totals.sent))
                 })?;
-                if let Err(error) = self.send_back(letters, |_, offsets| partial.add(offsets)).await {
+
+                if let Err(error) = self.send_back(batches, |_, offsets| partial.add(offsets)).await {
                     // One partition may stay full. The next redrive must not repeat the records of the others.
-                    if partial.metadata().len() <= METADATA_BYTES {
+                    if partial.check_size().is_ok() {
                         let _ = self.commit(partition, &partial).await;
                     }
                     return Err(error);
@@ -213,24 +228,22 @@ impl Redrive {
                     locks.settle(lock, Disposition::Accept);
                 }
             };
-            self.send_back(letters, accept).await?;
+            let batches = self.sort(letters).await?.batches;
+            self.send_back(batches, accept).await?;
             locks.flush().await?;
         }
     }
 
-    /// Calls `note_sent` with the partition and the offsets of the letters whose records are stored.
-    async fn send_back(
-        &mut self,
-        letters: Vec<ConsumedRecord>,
-        mut note_sent: impl FnMut(i32, Vec<i64>),
-    ) -> Result<(), ServiceError> {
+    /// Counts the letters that cannot be sent back.
+    async fn sort(&mut self, letters: Vec<ConsumedRecord>) -> Result<Sorted, ServiceError> {
         let broker = Arc::clone(&self.caller.broker);
         let takes = |name: &str| {
             self.sources.contains(name)
                 && !broker.partitions.topic(name).is_some_and(|topic| topic.config.cleanup_policy.compact)
         };
 
-        let mut batches: BTreeMap<_, (Vec<i64>, Vec<ProducedRecord>)> = BTreeMap::new();
+        let mut batches = Batches::new();
+        let mut rejected = Vec::new();
         for letter in letters {
             let ConsumedRecord { partition, offset, .. } = letter;
             match redrive_action(&self.group, letter, takes) {
@@ -242,15 +255,25 @@ impl Redrive {
                             .or_default()
                             .extend([(offset, record)]);
                     } else {
-                        self.totals.rejected += 1;
+                        rejected.push(offset);
                     }
                 }
                 RedriveAction::Omitted => self.totals.omitted += 1,
-                RedriveAction::Rejected => self.totals.rejected += 1,
+                RedriveAction::Rejected => rejected.push(offset),
                 RedriveAction::Foreign => {}
             }
         }
 
+        self.totals.rejected += rejected.len();
+        Ok(Sorted { batches, rejected })
+    }
+
+    /// Calls `note_sent` with the partition and the offsets of the letters whose records are stored.
+    async fn send_back(
+        &mut self,
+        batches: Batches,
+        mut note_sent: impl FnMut(i32, Vec<i64>),
+    ) -> Result<(), ServiceError> {
         for ((partition, name, _), (offsets, records)) in batches {
             let appended = self.append(&name, records).await?;
             self.totals.sent += appended;

@@ -3,7 +3,7 @@
 //! A plain share group has Kafka's defaults, on which Kafka's clients rely: it delivers aborted records, and drops those
 //! that fail. No other worker expects that.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
@@ -21,7 +21,9 @@ use crate::{
     caller::Caller,
     configs::{
         dead_letter_route::set_author,
-        group_settings::{DEAD_LETTERS, ISOLATION, LACKS_DEAD_LETTERS, QueueKind, takes_dead_letters},
+        group_settings::{
+            DEAD_LETTERS, ISOLATION, LACKS_DEAD_LETTERS, QueueKind, WORKED_TOPICS, takes_dead_letters,
+        },
         queue_policy::QueuePolicy,
     },
     error::ServiceError,
@@ -55,6 +57,9 @@ pub(crate) async fn add_missing(caller: &Caller, group: &str, topic: &str) -> Re
     }
     if is_plain && !policy.group.is_set(ISOLATION) {
         settings.insert(ISOLATION.to_owned(), "read_committed".to_owned());
+    }
+    if is_plain && !policy.group.text(WORKED_TOPICS).split(',').any(|worked| worked == topic) {
+        settings.insert(WORKED_TOPICS.to_owned(), topic.to_owned());
     }
     if settings.is_empty() {
         return Ok(());
@@ -101,7 +106,8 @@ impl Call for AddSettings {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
         let Self { group, mut settings } = self;
-        let is_full = broker.node.metadata().group_configs.len() >= MAX_GROUPS_WITH_SETTINGS;
+        let image = broker.node.metadata();
+        let is_full = image.group_configs.len() >= MAX_GROUPS_WITH_SETTINGS;
 
         let add = move |current: &Configs| {
             if is_full && current.is_empty() {
@@ -113,7 +119,16 @@ impl Call for AddSettings {
             if current.contains_key(DEAD_LETTERS) {
                 set_author(&mut settings, None);
             }
+            let added = settings.remove(WORKED_TOPICS);
             settings.extend(current.clone());
+
+            if let Some(added) = added {
+                let known = current.get(WORKED_TOPICS).into_iter().flat_map(|topics| topics.split(','));
+                let mut topics: BTreeSet<&str> =
+                    known.filter(|topic| image.topics.contains_key(*topic)).collect();
+                topics.insert(&added);
+                settings.insert(WORKED_TOPICS.to_owned(), topics.into_iter().collect::<Vec<_>>().join(","));
+            }
             Ok(settings)
         };
         broker.node.alter_group(group, add).await
