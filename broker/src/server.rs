@@ -39,15 +39,15 @@ pub use alluvium_service::launch::{Addresses, ServerOptions};
 use alluvium_service::{
     broker::{Broker, node_options},
     clock::Clock,
-    launch::{Ephemeral, Sockets},
+    launch::{Ephemeral, Program, Sockets},
     limits::Limits,
     metrics::{self, Metrics},
     operations::{
         mirrors::host::Host,
-        monitoring::{operator::Operator, shutdown},
+        monitoring::{operator::Operator, restart, shutdown},
         tier::FinalFlush,
     },
-    startup::{check_secure_is_not_omitted, tier_options},
+    startup::{bucket_choice, check_secure_is_not_omitted, start_checks, state_settings, tier_options},
     stopping::Stopping,
 };
 use anyhow::Context as _;
@@ -99,6 +99,9 @@ pub(crate) const FOR_COMMANDS: alluvium_cli::Server = alluvium_cli::Server {
         if let Some(file) = switch {
             fault_switch::FILE.get_or_init(|| file);
         }
+        if sockets.is_none() && !options.ephemeral {
+            Program::allow_restart();
+        }
         run_on(sockets, options)
     },
     run_until: |sockets, options, stop, ready| {
@@ -107,19 +110,58 @@ pub(crate) const FOR_COMMANDS: alluvium_cli::Server = alluvium_cli::Server {
 };
 
 /// Like `run`, but uses the pre-bound sockets in `given`, if any.
-fn run_on(given: Option<Arc<Sockets>>, options: ServerOptions) -> anyhow::Result<()> {
+fn run_on(given: Option<Arc<Sockets>>, mut options: ServerOptions) -> anyhow::Result<()> {
     sys::keep_free_memory();
     log_to_stderr(&options.config)?;
     for warning in &options.config.warnings {
         tracing::warn!("{warning}");
     }
     loop {
-        match run_on_until(given.clone(), options.clone(), None, Box::new(|_, _| {})) {
-            Err(error) if matches!(error.downcast_ref(), Some(ReplicationError::Suspect(_))) => {
-                tracing::warn!("restarting this node to rejoin its cluster");
+        let error = match run_on_until(given.clone(), options.clone(), None, Box::new(|_, _| {})) {
+            Ok(()) => return Ok(()),
+            Err(error) => error,
+        };
+
+        match error.downcast_ref() {
+            Some(ReplicationError::Suspect(_)) => {
+                tracing::warn!("restarting this node to rejoin its cluster")
             }
-            ended => return ended,
+            Some(ReplicationError::OtherBucket) => {
+                tracing::info!("restarting this node with the cluster's bucket")
+            }
+            _ if error.is::<RestartRequested>() => {
+                let failure = Program::restartable().map(Program::execute);
+                return Err(
+                    failure.map_or(error, |failure| anyhow::Error::new(failure).context(RestartRequested))
+                );
+            }
+            _ if error.is::<ClusterIsSecure>() => {
+                tracing::info!("restarting this node with the setting secure, which the cluster has");
+                let secured = options.config.change(&[("secure", true.to_string())], &Origin::Cluster);
+                options.config = secured.context(ClusterIsSecure)?;
+            }
+            _ => return Err(error),
         }
+    }
+}
+
+/// Ends a server whose process is to execute its command line again.
+#[derive(Debug)]
+struct RestartRequested;
+
+impl std::fmt::Display for RestartRequested {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("could not execute the installed binary")
+    }
+}
+
+/// Ends the start of a node that lacks the setting `secure`, in a cluster whose other nodes have it.
+#[derive(Debug)]
+struct ClusterIsSecure;
+
+impl std::fmt::Display for ClusterIsSecure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("this cluster was started with --secure")
     }
 }
 
@@ -304,7 +346,9 @@ async fn serve(
     let options =
         node_options(&config, disk, &clock, &ports.endpoints, recovery_observer, &limits, fsync_seconds);
     let options = NodeOptions {
-        cluster: ports.cluster,
+        cluster: ports
+            .cluster
+            .map(|cluster| cluster.await_checks().choose_bucket(bucket_choice(&config, &limits))),
         runtimes: threads.worker_runtimes(),
         heartbeat_runtime: threads.heartbeat_runtime(),
         tier,
@@ -332,17 +376,36 @@ async fn serve(
     clock.correct(node.median_time(), node.is_clock_confirmed());
 
     config.resolve_default("http.listen", ports.optional.http_address());
-    let broker = Broker::new(
-        config,
-        clock.clone(),
-        Arc::clone(&node),
-        ports.endpoints,
-        limits,
-        Arc::default(),
-        metrics,
-    );
-    let broker = alluvium_service::startup::start(broker);
-    stop_if_secure_is_omitted(&broker, &node).await?;
+    let created = check_secure(&config, &node).and_then(|()| {
+        let stopping = Arc::default();
+        let broker = Broker::new(
+            &config,
+            clock.clone(),
+            Arc::clone(&node),
+            ports.endpoints,
+            limits,
+            stopping,
+            metrics,
+        )?;
+        guards::configure_listeners(&broker.config(), &security.authenticators, &threads.admin.runtime)
+            .map_err(anyhow::Error::msg)?;
+        Ok(broker)
+    });
+    let broker = match created {
+        Ok(broker) => alluvium_service::startup::start(broker),
+        Err(error) => {
+            node.prepare_shutdown().await;
+            node.shutdown().await;
+            return Err(error);
+        }
+    };
+    state_settings(&broker).await;
+    if security.authenticators.iter().any(Option::is_some) {
+        threads
+            .admin
+            .runtime
+            .spawn(guards::follow_settings(Arc::downgrade(&broker), security.authenticators.clone()));
+    }
 
     let operator = Operator::new(&broker, &node);
     threads.admin.runtime.spawn(operator.monitor(urls.console.clone()));
@@ -358,7 +421,7 @@ async fn serve(
     let OptionalPorts { mqtt, amqp, registry, http } = ports.optional;
     acceptors.start_http(http.into_iter().chain(registry), &broker, &http_threads, mqtt.is_some());
 
-    let open_to = warn_about_open_ports(&broker.config, &ports.kafka);
+    let open_to = warn_about_open_ports(&broker.config(), &ports.kafka);
     let balancer = Arc::new(Balancer::new(node.workers().to_vec()));
     acceptors.start_guests(amqp.into_iter().chain(mqtt), &broker, &balancer);
     acceptors.start_kafka(ports.kafka, security.authenticators, &kafka, &balancer)?;
@@ -373,6 +436,7 @@ async fn serve(
     tokio::spawn(follow_load(node.workers().to_vec()));
 
     first_user::set_up(&broker, admin_password).await;
+    start_checks(&broker, security.certificates).await;
     ports.admin.started(operator);
     log_ready(&broker, &node, &addresses, &urls, open_to);
     ready(&addresses, [urls.amqp, urls.mqtt]);
@@ -389,7 +453,8 @@ async fn serve(
     }
     match cause {
         StopCause::Disowned(reason) => Err(reason.into()),
-        StopCause::Decommissioned | StopCause::Requested => Ok(()),
+        StopCause::Restart if !stop_requested.is_set() => Err(anyhow::Error::msg(RestartRequested)),
+        StopCause::Decommissioned | StopCause::Requested | StopCause::Restart => Ok(()),
     }
 }
 
@@ -431,15 +496,14 @@ async fn start_node(
     })
 }
 
-/// Shuts the node down and fails if [`check_secure_is_not_omitted`] does.
-async fn stop_if_secure_is_omitted(broker: &Broker, node: &Node) -> anyhow::Result<()> {
-    if let Err(reason) = check_secure_is_not_omitted(broker) {
-        broker.stopping.set();
-        node.prepare_shutdown().await;
-        node.shutdown().await;
-        anyhow::bail!(reason);
+/// Fails if [`check_secure_is_not_omitted`] does. A member of a cluster then starts again, with that setting.
+fn check_secure(own: &Config, node: &Node) -> anyhow::Result<()> {
+    let image = node.metadata();
+    match check_secure_is_not_omitted(own, &image.access) {
+        Ok(()) => Ok(()),
+        Err(_) if image.brokers.len() > 1 => Err(anyhow::Error::msg(ClusterIsSecure)),
+        Err(reason) => Err(anyhow::Error::msg(reason)),
     }
-    Ok(())
 }
 
 fn start_mirrors(broker: &Arc<Broker>, node: &Arc<Node>) -> anyhow::Result<RuntimeThread> {
@@ -480,7 +544,7 @@ fn log_ready(broker: &Broker, node: &Node, addresses: &Addresses, urls: &Urls, o
         amqp = urls.amqp,
         mqtt = urls.mqtt,
         schema_registry = urls.registry,
-        data_dir = %broker.config.data_dir.display(),
+        data_dir = %broker.config().data_dir.display(),
         descriptors = broker.limits.descriptors,
         memory_bytes = broker.pools.total(),
         threads = node.workers().len(),
@@ -492,6 +556,7 @@ fn log_ready(broker: &Broker, node: &Node, addresses: &Addresses, urls: &Urls, o
 
 enum StopCause {
     Requested,
+    Restart,
     Decommissioned,
     /// The cluster has disowned the node, and no stop was requested.
     Disowned(ReplicationError),
@@ -506,6 +571,10 @@ async fn wait_for_stop(broker: &Arc<Broker>, node: &Node, stop_requested: &Stopp
 
     tokio::select! {
         () = may_stop => StopCause::Requested,
+        () = restart::requested(broker) => {
+            tracing::info!("restarting with the installed binary");
+            StopCause::Restart
+        }
         reason = node.disowned() => {
             tracing::error!("stopping this node: {reason}");
             broker.stopping.set();

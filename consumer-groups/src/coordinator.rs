@@ -177,6 +177,17 @@ impl Coordinator {
         self.deadlines.shift(by_ms);
     }
 
+    /// Whether `config` is in use, apart from what [`Coordinator::limit_records`] sets.
+    pub fn has_config(&self, config: &GroupConfig) -> bool {
+        self.config == GroupConfig { max_record_bytes: self.config.max_record_bytes, ..config.clone() }
+    }
+
+    pub fn configure(&mut self, config: GroupConfig, now_ms: i64) {
+        self.config = GroupConfig { max_record_bytes: self.config.max_record_bytes, ..config };
+        self.deadlines.cancel(&Deadline::Expiry);
+        self.schedule_expiry(now_ms);
+    }
+
     /// Sets the maximum size of a group's record (key plus value).
     pub fn limit_records(&mut self, max_record_bytes: usize) {
         self.config.max_record_bytes = max_record_bytes;

@@ -239,6 +239,17 @@ pub struct Transactions {
 }
 
 impl Transactions {
+    pub fn config(&self) -> &TransactionConfig {
+        &self.config
+    }
+
+    pub fn configure(&mut self, config: TransactionConfig) {
+        self.config = config;
+        for id in self.ids.keys().cloned().collect::<Vec<_>>() {
+            self.schedule(&id);
+        }
+    }
+
     /// Creates an empty coordinator, to be filled by `replay`.
     pub fn new(config: TransactionConfig) -> Self {
         Self {

@@ -68,6 +68,8 @@ pub const ISSUER_KEYS: &str = "issuer-keys";
 pub const SCRUB_PROGRESS: &str = "scrub-progress";
 /// A hash of the setting `admin.password` at the node's last start.
 pub const LAST_ADMIN_PASSWORD: &str = "last-admin-password";
+/// The advertised addresses at which clients have reached the node, although other nodes could not.
+pub const REACHED_ADDRESSES: &str = "reached-addresses";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
 

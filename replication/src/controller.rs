@@ -46,6 +46,8 @@ use crate::{
     tasks,
 };
 
+pub(crate) type SettingsPlan = Box<dyn FnOnce(&MetadataImage) -> Vec<MetadataRecord> + Send>;
+
 /// How long topic creation waits for leaders to be elected.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// From this number of partitions on, a topic's record is worth replacing with deltas.
@@ -321,6 +323,20 @@ impl Controller {
 
             let broker = broker.map_or("all".to_owned(), |broker| broker.to_string());
             tracing::info!(broker, changes, "broker settings altered");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Commits the records that `plan` returns for the current metadata. They may change only the settings of brokers.
+    pub(crate) async fn change_settings(self: &Arc<Self>, plan: SettingsPlan) -> Result<(), MetadataError> {
+        let controller = Arc::clone(self);
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
+            let records = plan(&controller.context.metadata());
+            if !records.is_empty() {
+                controller.commit_and_reconcile(&change_lock, &records).await?;
+            }
             Ok(())
         })
         .await

@@ -106,6 +106,8 @@ pub enum ReplicationError {
     /// This node lost acknowledged writes and must restart to get new replicas.
     #[error("{0}")]
     Suspect(String),
+    #[error("the node must start again, with the cluster's bucket")]
+    OtherBucket,
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,

@@ -103,17 +103,17 @@ pub use membership::clocks::CLOCK_TOLERANCE_MS;
 pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
 pub use membership::room::WaitingMove;
-pub use membership::stop_check::{Absence, Shortfall, StopCheck};
+pub use membership::stop_check::{Absence, Layout, Shortfall, StopCheck};
 pub use net::{PeerEncryption, Stream};
 pub use node::Node;
-pub use options::{CacheBytes, ClusterOptions, NodeOptions, Tuning};
+pub use options::{BucketChoice, CacheBytes, ClusterOptions, NodeOptions, Tuning};
 pub use partition::election::UNCLEAN_EPOCH_STEP;
 pub use partition::key_files::SealedSegment;
 pub use partition::readers::FetchWaiter;
 pub use partition::{
     CopiedBatch, Isolation, MirrorWriter, Mirroring, Offsets, Partition, ReadOutcome, Readiness,
 };
-pub use peers::cancellation::Cancellation;
+pub use peers::{cancellation::Cancellation, traffic::PeerTraffic};
 pub use storage::flusher::FlusherStats;
 pub use storage::space::{DiskExcess, DiskSpace};
 pub use supervisor::supervise;

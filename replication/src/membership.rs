@@ -12,13 +12,15 @@
 //! | `routing` | relays connections around a broken link |
 //! | `replica_stats` | queries disk usage, and the offsets and sizes of replicas |
 //! | `room` | decides which new replicas fit on their nodes' disks |
-//! | `stop_check` | decides whether the cluster can do without a node |
+//! | `fitness` | keeps replicas and leadership from a node that fails its checks |
+//! | `stop_check` | decides whether the cluster can do without some nodes |
 //! | `health` | summarizes the cluster's health |
 //! | `catch_up` | decides whether this node holds its data |
 
 mod catch_up;
 pub(crate) mod clocks;
 mod epochs;
+mod fitness;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 pub(crate) mod leaders;
@@ -59,6 +61,10 @@ pub(crate) struct Membership {
     misses_disk_target: AtomicBool,
     /// What fills the coordinators' memory, if that is full.
     full_pool: Mutex<Option<health::NodeFault>>,
+    /// What the broker's checks of this node have found.
+    failed_checks: Mutex<Vec<health::NodeFault>>,
+    is_unfit: AtomicBool,
+    is_unproven: AtomicBool,
 }
 
 impl Membership {
@@ -69,6 +75,9 @@ impl Membership {
             unhealthy: Mutex::new(Subset::new(|_, partition| partition.health() != Health::Healthy)),
             misses_disk_target: AtomicBool::new(false),
             full_pool: Mutex::default(),
+            failed_checks: Mutex::default(),
+            is_unfit: AtomicBool::new(false),
+            is_unproven: AtomicBool::new(false),
         })
     }
 

@@ -26,14 +26,14 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use log_store::LeaderEpoch;
+use log_store::{LeaderEpoch, ReplicaId};
 use uuid::Uuid;
 
 #[cfg(test)]
 pub(crate) use self::start::Opened;
 pub(crate) use self::start::Unopened;
 use crate::{
-    FlusherStats, GroupStats, Offsets, Partition, ReplicationError,
+    FlusherStats, GroupStats, NodeFault, Offsets, Partition, PeerTraffic, ReplicationError,
     cleaner::{Cleaner, CompactionStats},
     cluster::{
         dispatch::{ClientHandler, Dispatcher},
@@ -48,8 +48,13 @@ use crate::{
         repair::Repair,
     },
     context::{NodeContext, events::Event},
-    controller::{Controller, client::ControllerClient},
-    membership::{Membership, health::Assessment, heartbeat::Leader, stop_check::StopCheck},
+    controller::{Controller, SettingsPlan, client::ControllerClient},
+    membership::{
+        Membership,
+        health::Assessment,
+        heartbeat::Leader,
+        stop_check::{Layout, StopCheck},
+    },
     metadata::{
         Configs, MetadataError, MetadataImage, NewTopic, TopicInfo,
         access::{Access, AccessChange},
@@ -235,6 +240,18 @@ impl Node {
         self.context.metadata()
     }
 
+    /// The `next_offset` of [`Node::metadata`], which is cheaper to get.
+    pub fn metadata_version(&self) -> i64 {
+        self.context.store.next_offset()
+    }
+
+    /// Whether a metadata voter, such as a seed of a new cluster, has never registered.
+    pub fn awaits_voter(&self) -> bool {
+        let image = self.metadata();
+        let is_missing = |voter: &u64| image.broker_of_metadata_replica(ReplicaId(*voter)).is_none();
+        !self.context.metadata.is_alone() && self.context.metadata.voters().iter().any(is_missing)
+    }
+
     pub fn complete_metadata(&self) -> Option<Arc<MetadataImage>> {
         self.context.complete_metadata()
     }
@@ -359,6 +376,44 @@ impl Node {
         Box::pin(self.membership.check_stop(image, node))
     }
 
+    pub fn layout(&self, image: &MetadataImage) -> Layout {
+        self.membership.layout(image)
+    }
+
+    pub fn planned_layout(&self, image: &MetadataImage) -> Layout {
+        self.placement.planned_layout(image)
+    }
+
+    pub fn report_checks(&self, faults: Vec<NodeFault>, has_passed: bool) {
+        self.membership.report_checks(faults, has_passed);
+    }
+
+    pub fn is_unproven(&self) -> bool {
+        self.membership.is_unproven()
+    }
+
+    pub fn is_fit(&self, node: i32) -> bool {
+        self.membership.is_fit(node)
+    }
+
+    pub fn restart_faults(&self, node: i32) -> Vec<NodeFault> {
+        self.membership.restart_faults(node)
+    }
+
+    /// Why a new TLS connection to another node fails. `None` if it works, or if this node does not use TLS.
+    pub fn try_new_connection(&self, node: i32) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move { self.context.peer_transport.as_ref()?.try_new_connection(node).await })
+    }
+
+    pub fn peer_traffic(&self) -> Vec<PeerTraffic> {
+        let Some(peer_transport) = &self.context.peer_transport else { return Vec::new() };
+        let others = self.metadata().brokers.keys().copied().collect::<Vec<_>>().into_iter();
+        others
+            .filter(|node| *node != self.context.node_id())
+            .filter_map(|node| peer_transport.traffic_to(node))
+            .collect()
+    }
+
     /// The data disks of the nodes that respond and whose version reports them.
     pub fn disks(&self) -> BoxFuture<'_, BTreeMap<i32, DiskSpace>> {
         Box::pin(async { self.membership.survey_with_disks(&[]).await.disks })
@@ -438,6 +493,10 @@ impl Node {
         change: impl FnOnce(&Configs) -> Result<Configs, E> + Send + 'static,
     ) -> Result<(), E> {
         self.controller.alter_broker(broker, change).await
+    }
+
+    pub fn change_settings(&self, plan: SettingsPlan) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(self.controller.change_settings(plan))
     }
 
     pub async fn alter_group<E: From<MetadataError> + Send + 'static>(
@@ -620,11 +679,11 @@ impl Node {
 
     /// Sets `NodeFault::Unsecured`, which lasts until the node restarts.
     pub fn report_unsecured(&self) {
-        self.membership.report_fault(crate::NodeFault::Unsecured, true);
+        self.membership.report_fault(NodeFault::Unsecured, true);
     }
 
     /// Sets the fault that says what fills the coordinators' memory, or clears it.
-    pub fn report_full_pool(&self, fault: Option<crate::NodeFault>) {
+    pub fn report_full_pool(&self, fault: Option<NodeFault>) {
         self.membership.report_full_pool(fault);
     }
 

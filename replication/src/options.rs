@@ -6,9 +6,18 @@ use log_store::{ReplicaId, Threshold, config::LogConfig, disk::Disk, recovery::P
 
 use crate::{
     bucket::TierOptions,
-    metadata::{BrokerInfo, Configs},
+    metadata::{BrokerInfo, Configs, MetadataImage},
     net::{Net, PeerEncryption, Tcp},
 };
+
+/// Lets a member of a cluster use the cluster's bucket without having it in its own settings.
+pub trait BucketChoice: fmt::Debug + Send + Sync {
+    /// The options that replace the node's own, by the metadata that it had when it stopped.
+    fn open(&self, known: &MetadataImage) -> Option<TierOptions>;
+
+    /// Whether the current metadata leads to the same choice. Fails if it leads to a bucket that cannot be opened.
+    fn confirm(&self, current: &MetadataImage) -> Result<bool, String>;
+}
 
 /// A node's configuration and injected dependencies, including its clocks and randomness.
 #[derive(Clone)]
@@ -82,6 +91,9 @@ pub struct ClusterOptions {
     pub(crate) topics_grow: bool,
     /// Whether bootstrapping a cluster requires all seeds rather than a majority.
     pub(crate) requires_all_seeds: bool,
+    /// Whether the caller runs checks, and reports them with `Node::report_checks`.
+    pub(crate) is_checked: bool,
+    pub(crate) bucket_choice: Option<Arc<dyn BucketChoice>>,
 }
 
 impl ClusterOptions {
@@ -96,7 +108,15 @@ impl ClusterOptions {
         encryption: Option<Arc<dyn PeerEncryption>>,
     ) -> Self {
         let net = Arc::new(Tcp::new(Some(listener), encryption));
-        Self { net, address, seeds, topics_grow, requires_all_seeds: false }
+        Self {
+            net,
+            address,
+            seeds,
+            topics_grow,
+            requires_all_seeds: false,
+            is_checked: false,
+            bucket_choice: None,
+        }
     }
 
     /// If `requires_all_seeds` is true, a new cluster is bootstrapped only when every seed node is up and no seed
@@ -104,6 +124,17 @@ impl ClusterOptions {
     #[must_use]
     pub fn require_all_seeds(self, requires_all_seeds: bool) -> Self {
         Self { requires_all_seeds, ..self }
+    }
+
+    /// Keeps replicas from a new node until `Node::report_checks` says that it has passed.
+    #[must_use]
+    pub fn await_checks(self) -> Self {
+        Self { is_checked: true, ..self }
+    }
+
+    #[must_use]
+    pub fn choose_bucket(self, choice: Arc<dyn BucketChoice>) -> Self {
+        Self { bucket_choice: Some(choice), ..self }
     }
 
     /// The addresses of the initial voters, sorted.

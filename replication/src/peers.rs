@@ -14,7 +14,7 @@
 //! Submodules: `registry` tracks the peers and admits their connections. `lost_writes` detects peers that lost
 //! acknowledged writes, and `known_loss` records such a loss on this node. `crate::net` opens connections;
 //! `probe` identifies the node at an address. `bootstrap_fence` keeps a new cluster apart from an existing one.
-//! `cancellation` ends forwarded client requests that nobody waits for.
+//! `cancellation` ends forwarded client requests that nobody waits for. `traffic` counts bytes.
 
 mod bootstrap_fence;
 pub(crate) mod cancellation;
@@ -27,6 +27,7 @@ pub(crate) mod probe;
 pub(crate) mod registry;
 mod relay;
 mod server;
+pub(crate) mod traffic;
 
 use std::{
     collections::HashMap,
@@ -226,6 +227,7 @@ struct Links {
     bulk: Vec<Link>,
     /// The address of the node that relays all connections. `None` if the connections are direct.
     relay: watch::Sender<Option<Arc<str>>>,
+    counters: Arc<traffic::Counters>,
 }
 
 impl Links {
@@ -296,6 +298,7 @@ pub(crate) struct PeerTransport {
     net: Arc<dyn Net>,
     /// The outbound connections, by peer address.
     links: RwLock<HashMap<Arc<str>, Arc<Links>>>,
+    counters: Mutex<HashMap<Arc<str>, Arc<traffic::Counters>>>,
     runtimes: PeerRuntimes,
     /// Counts forwarded client requests, to spread them over the bulk connections.
     forwarded: AtomicU16,
@@ -332,6 +335,7 @@ impl PeerTransport {
             registry: Arc::new(PeerRegistry::new(own, pinned_cluster, lost_writes)),
             net,
             links: RwLock::default(),
+            counters: Mutex::default(),
             runtimes,
             forwarded: AtomicU16::new(0),
             replicas: OnceLock::new(),
@@ -466,7 +470,7 @@ impl PeerTransport {
             .map(|index| spawn_link(Channel::Bulk(index), self.runtimes.bulk_worker(index, peer)))
             .collect();
         let priority = spawn_link(Channel::Priority, &self.runtimes.heartbeat);
-        Links { priority, bulk, relay }
+        Links { priority, bulk, relay, counters: self.counters_of(address) }
     }
 
     /// The addresses to which the last connection attempt failed, sorted.
@@ -509,10 +513,16 @@ impl PeerTransport {
             _ => Channel::Priority,
         };
 
-        self.links(address)?
+        let links = self.links(address)?;
+        let sent = body.len();
+        let response = links
             .get(channel)
             .send_request(node_request.kind(), NO_TARGET_REPLICA, vec![body], timeout)
-            .await
+            .await?;
+        if node_request == NodeRequest::Client {
+            links.counters.forwarded.fetch_add((sent + response.len()) as u64, Ordering::Relaxed);
+        }
+        Ok(response)
     }
 
     /// Sends a Raft request to a replica, decodes the response, and records the durable position that follows it.
@@ -530,11 +540,14 @@ impl PeerTransport {
         };
         let links = self.links(&address).map_err(|failure| raft_unreachable(failure.to_string()))?;
 
+        let sent: usize = body.iter().map(Bytes::len).sum();
         let mut response = links
             .get(delivery.channel)
             .send_request(kind, target.replica, body, delivery.timeout)
             .await
             .map_err(|failure| raft_unreachable(format!("{address}: {failure}")))?;
+
+        links.counters.replication.fetch_add(sent as u64, Ordering::Relaxed);
 
         let decoded =
             decode(&mut response).map_err(|error| raft_unreachable(format!("{address}: {error}")))?;

@@ -236,6 +236,39 @@ impl Tier {
         })
     }
 
+    /// Whether the cluster uploads now, so that a leader has to use the bucket.
+    pub fn is_in_use(&self) -> bool {
+        let image = self.resources.context.metadata();
+        image.owns_archive() && !image.is_archive_paused() && !self.is_superseded()
+    }
+
+    /// Whether uploads or downloads on this node have failed for a while.
+    pub fn has_fault(&self) -> bool {
+        self.resources.context.has_bucket_fault.load(Ordering::Relaxed)
+    }
+
+    /// Fails unless this node finds the cluster's archive in its bucket now.
+    pub fn check_marker(&self) -> Pending<()> {
+        let archive = self.resources.context.archive();
+        self.spawn(async move { archive?.marker_generation().await.map(drop) })
+    }
+
+    /// Like [`Tier::check_marker`], and also writes to the bucket.
+    pub fn check_access(&self) -> Pending<()> {
+        let archive = self.resources.context.archive();
+        self.spawn(async move {
+            let archive = archive?;
+            archive.marker_generation().await?;
+            archive
+                .store
+                .options
+                .bucket
+                .check()
+                .await
+                .map_err(|error| ReplicationError::Bucket(error.to_string()))
+        })
+    }
+
     /// On the controller: uploads the metadata.
     pub fn flush_metadata(&self) -> Pending<()> {
         let keeper = Arc::clone(&self.keeper);

@@ -227,7 +227,7 @@ fn rows(ran: &CliOutput) -> Vec<Value> {
 }
 
 /// Commands that print rows, each with a word expected in its table header.
-const PRINT_ROWS: [(&str, &str); 40] = [
+const PRINT_ROWS: [(&str, &str); 41] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
     ("topic describe every", "TOPIC"),
@@ -255,6 +255,7 @@ const PRINT_ROWS: [(&str, &str); 40] = [
     ("group delete-offsets readers --topics every --dry-run", "COMMITTED"),
     ("cluster info", "BROKER"),
     ("cluster health --wait", "CHECK"),
+    ("cluster capacity", "BROKER"),
     ("cluster config get", "SOURCE"),
     ("cluster config set log.retention.ms=1000000000 --dry-run", "NEW"),
     ("cluster config unset log.retention.ms --dry-run", "NEW"),
@@ -272,7 +273,7 @@ const PRINT_ROWS: [(&str, &str); 40] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 83] = [
+const PRINT_OTHERWISE: [&str; 85] = [
     "topic copy",
     "topic undelete",
     "cluster export",
@@ -341,6 +342,8 @@ const PRINT_OTHERWISE: [&str; 83] = [
     "queue take-over",
     "cluster decommission",
     "cluster moves",
+    "cluster restart",
+    "cluster top",
     "server",
     "asyncapi",
     "demo",

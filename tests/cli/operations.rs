@@ -43,14 +43,14 @@ fn broker_settings_change_at_run_time() {
         ("get nothing", 2, "no setting 'nothing'"),
         ("set replica.absence.max.ms", 2, "KEY=VALUE"),
         ("set replica.absence.max.ms=1000 log.check.interval.ms=soon", 1, "soon"),
-        ("set replica.absence.max.ms=1000 num.partitions=3", 1, "num.partitions"),
+        ("set replica.absence.max.ms=1000 node.threads=3", 1, "node.threads"),
         ("set replica.absence.max.ms=1000 --node 7", 1, "7"),
     ] {
         assert_fails(&run_with(at, &format!("cluster config {line}"), ""), code, words);
     }
     assert_eq!(get(), json!([["900000", "default"]]));
     let has_static =
-        |line| fields(at, line, &["name"]).as_array().expect("rows").contains(&json!(["num.partitions"]));
+        |line| fields(at, line, &["name"]).as_array().expect("rows").contains(&json!(["node.threads"]));
     assert!(!has_static("cluster config get") && has_static("cluster config get --all"));
 }
 

@@ -415,7 +415,7 @@ fn describe_configs_of_brokers() {
     let entry =
         |name: &str| described.configs.iter().find(|entry| &*entry.name == name).expect("the setting");
     assert_eq!(entry("num.partitions").value.as_deref(), Some("1"));
-    assert!(entry("num.partitions").read_only);
+    assert!(entry("node.id").read_only && !entry("num.partitions").read_only);
     assert_eq!(configs_of(&mut wire, 4, "2", None, 4).error_code, 42);
     let default = configs_of(&mut wire, 4, "", None, 4);
     assert_eq!((default.error_code, default.configs.len()), (0, 0));

@@ -156,7 +156,8 @@ fn a_subscription_to_client_metrics_is_rejected_with_the_reason() {
 fn a_restart_is_advised_only_where_it_helps() {
     let mut wire = Wire::open(shared());
     for (key, advice) in [
-        ("num.partitions", "restart the broker"),
+        ("node.threads", "restart the broker"),
+        ("num.partitions", "cluster-wide"),
         ("listener.name.external.ssl.keystore.location", "restart the broker"),
         ("num.io.threads", "a setting of Kafka that Alluvium does not have"),
         ("num.partition", "the closest is 'num.partitions'"),
@@ -224,7 +225,7 @@ fn settings_work_at_once_and_survive_a_kill() {
     assert_eq!(code(&mut wire), 0);
     assert_eq!(alter(&mut wire, BROKER, "1", &[(size, DELETE, None)]), 0);
     assert_eq!(code(&mut wire), 10);
-    for fixed in ["num.partitions", "log.retention.hours", "no.such.setting"] {
+    for fixed in ["node.threads", "log.retention.hours", "no.such.setting"] {
         for name in ["", "1"] {
             assert_eq!(alter(&mut wire, BROKER, name, &[(fixed, SET, Some("3"))]), 42, "{fixed}");
         }

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, fs};
 
-use alluvium_config::{CLIENT_SETTINGS, Kind, SETTINGS, Setting, find};
+use alluvium_config::{CLIENT_SETTINGS, Kind, SETTINGS, Scope, Setting, find};
 use log_store::config::{TOPIC_SETTINGS, TopicSetting};
 use replication::cluster::placement::NODE_SETTINGS;
 use serde_json::Value;
@@ -61,8 +61,8 @@ fn broker_entry(setting: &Setting) -> String {
     if let Some(topic) = setting.topic {
         facts.push(format!("A topic overrides it with `{}`", topic.name));
     }
-    if NODE_SETTINGS.iter().any(|dynamic| dynamic.name == setting.name) {
-        facts.push("`alluvium cluster config set` overrides it at run time".to_owned());
+    if setting.scope == Scope::Fixed {
+        facts.push("It shapes stored data, so a node reads it at its start".to_owned());
     }
     entry(setting.name, setting.default, setting.meaning, &facts)
 }
@@ -86,9 +86,15 @@ fn without_effect(names: &[&str]) -> String {
 fn the_page_of_broker_settings_is_current() {
     // The table's order groups the settings by subject, and some descriptions refer to the one before.
     let mut text = "\n## Settings of a node\n".to_owned();
-    text.extend(SETTINGS.iter().filter(|setting| setting.has_effect).map(broker_entry));
+    let with_effect = || SETTINGS.iter().filter(|setting| setting.has_effect);
+    text.extend(with_effect().filter(|setting| setting.scope == Scope::Node).map(broker_entry));
 
-    text.push_str("\n## Settings of the cluster\n\nOnly `alluvium cluster config set` changes these. No file has them.\n");
+    text.push_str("\n## Settings of the cluster\n");
+    text.extend(with_effect().filter(|setting| setting.scope != Scope::Node).map(broker_entry));
+
+    text.push_str(
+        "\n## States of the cluster\n\nOnly `alluvium cluster config set` changes these. No file has them.\n",
+    );
     text.extend(NODE_SETTINGS.iter().filter(|setting| find(setting.name).is_none()).map(topic_entry));
 
     text.push_str("\n## Settings of the commands\n\nPass these with `-X`, or keep them in a profile or the `[client]` table.\n");

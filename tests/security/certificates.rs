@@ -6,6 +6,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -140,4 +141,29 @@ fn a_node_with_added_certificates_joins_a_running_cluster() {
     eventually("there are two brokers", || run(&first.bootstrap, &create, "").success);
     run_ok(&second.bootstrap, &format!("produce orders hello {trust}"));
     assert_eq!(run_ok(&first.bootstrap, &format!("consume orders -o start -n 1 -f %v {trust}")), "hello");
+}
+
+#[test]
+fn the_expiry_is_that_of_the_first_certificate_of_the_chain_to_end() {
+    let (_folder, certs) = folder();
+    let issue = |name: &str, year: i32, issuer: Option<&Issuer<'_, KeyPair>>| {
+        let key = KeyPair::generate().expect("a key");
+        let mut own = CertificateParams::default();
+        own.distinguished_name.push(DnType::CommonName, name);
+        own.not_after = date_time_ymd(year, 1, 1);
+        let signed = issuer.map_or_else(|| own.self_signed(&key), |issuer| own.signed_by(&key, issuer));
+        (key.serialize_pem(), signed.expect("signing").pem(), Issuer::new(own, key))
+    };
+
+    for (root_year, middle_year) in [(2100, 2200), (2200, 2100)] {
+        let (_, unrelated, _) = issue("unrelated", 2020, None);
+        let (_, root, root_issuer) = issue("root", root_year, None);
+        let (_, middle, middle_issuer) = issue("middle", middle_year, Some(&root_issuer));
+        let (key, leaf, _) = issue("leaf", 2300, Some(&middle_issuer));
+        fs::write(format!("{certs}/broker.pem"), key + &leaf + &middle).expect("writing");
+        fs::write(format!("{certs}/ca.pem"), unrelated + &root).expect("writing");
+
+        let broker = start(&certs, &[&format!("ssl.truststore.location={certs}/ca.pem")]);
+        assert!(http_get(&broker.admin, "/metrics").contains("{port=\"SSL\"} 4102444800"));
+    }
 }

@@ -67,7 +67,7 @@ pub(crate) async fn serve(
         return;
     }
     let (outbox, stall_timeout) =
-        (Arc::new(Outbox::new(caller.budget())), caller.broker.config.connections_max_idle);
+        (Arc::new(Outbox::new(caller.budget())), caller.broker.config().connections_max_idle);
     let mut frames = Frames::new(reading, HANDSHAKE_TIMEOUT);
     let (lost, is_lost) = tokio::sync::oneshot::channel();
     let mut writer = pin!(async {

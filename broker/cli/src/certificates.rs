@@ -68,13 +68,13 @@ fn parse_host(text: &str) -> Result<String, &'static str> {
 const DEFAULT_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 const CLIENT_CA: AuthorityFiles = AuthorityFiles {
-    name: "Alluvium test issuer",
+    names: ["Alluvium CA", "Alluvium test issuer"],
     certificate: "ca.pem",
     key: "ca-key.pem",
     description: "CA of the next two certificates: ssl.truststore.location",
 };
 const NODE_CA: AuthorityFiles = AuthorityFiles {
-    name: "Alluvium test issuer of nodes",
+    names: ["Alluvium CA of nodes", "Alluvium test issuer of nodes"],
     certificate: "node-ca.pem",
     key: "node-ca-key.pem",
     description: "CA of the next certificate: peer.ssl.truststore.location",

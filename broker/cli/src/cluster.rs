@@ -1,5 +1,6 @@
 //! `alluvium cluster`: cluster status, broker administration and replica placement.
 
+mod capacity;
 mod compare;
 mod config;
 mod decommission;
@@ -11,7 +12,9 @@ mod probe;
 mod recover;
 pub(crate) mod redundancy;
 mod release;
+mod restart;
 mod status;
+mod top;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,14 +34,20 @@ pub use self::definitions::fuzz;
 use clap::Subcommand;
 
 use super::Context;
-use crate::error::CommandError;
+use crate::{error::CommandError, http::UrlArgs};
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
     /// Show the cluster ID, and the state and free disk space of each broker
     Info,
-    /// Check brokers, the controller and partitions; exits with status 6 if a check fails
+    /// Check the cluster, and whether it survives a lost broker or rack; exits with status 6 if a check fails
     Health(status::HealthArgs),
+    /// Show how close each broker is to its limits, now and with a broker or a rack lost
+    Capacity(UrlArgs),
+    /// Measure the busiest users, clients, topics and partitions, and the traffic between racks
+    Top(top::TopArgs),
+    /// Restart the brokers one at a time, each with its installed binary
+    Restart(restart::RestartArgs),
     /// Check without credentials that the broker in this container is ready; exits with status 1 if not
     Probe(probe::ProbeArgs),
     /// Show and change settings of running brokers
@@ -75,6 +84,9 @@ impl ClusterCommand {
         match self {
             Self::Info => "cluster info",
             Self::Health(_) => "cluster health",
+            Self::Capacity(_) => "cluster capacity",
+            Self::Top(_) => "cluster top",
+            Self::Restart(_) => "cluster restart",
             Self::Probe(_) => "cluster probe",
             Self::Config(command) => command.name(),
             Self::Maintenance(_) => "cluster maintenance",
@@ -97,6 +109,9 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
     match command {
         ClusterCommand::Info => status::info(context).await,
         ClusterCommand::Health(arguments) => status::health(context, &arguments).await,
+        ClusterCommand::Capacity(urls) => capacity::run(context, &urls).await,
+        ClusterCommand::Top(arguments) => top::run(context, &arguments).await,
+        ClusterCommand::Restart(arguments) => restart::run(context, &arguments).await,
         ClusterCommand::Probe(arguments) => probe::run(context, &arguments).await,
         ClusterCommand::Config(command) => config::run(context, &command).await,
         ClusterCommand::Maintenance(arguments) => maintenance::run(context, &arguments).await,

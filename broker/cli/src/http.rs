@@ -29,6 +29,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -229,6 +230,22 @@ impl Api {
             (200..300, body) => Ok(body),
             (status, body) => Err(failure(item, status, &body)),
         }
+    }
+
+    /// Like `call`, for a response of a known shape.
+    pub(super) async fn call_for<T: DeserializeOwned>(
+        &self,
+        item: &str,
+        request: Request,
+    ) -> Result<T, Failure> {
+        serde_json::from_value(self.call(item, request).await?).map_err(|error| {
+            Failure::local(
+                Exit::Failed,
+                "BAD_RESPONSE",
+                item,
+                format!("{item}: the response is malformed: {error}"),
+            )
+        })
     }
 
     /// Returns the status and the body of the response. Retries while the cluster is unavailable, until the timeout.

@@ -9,6 +9,7 @@
 mod streamed_table;
 
 use std::{
+    collections::BTreeMap,
     io::{self, IsTerminal, Write},
     time::Duration,
 };
@@ -151,6 +152,8 @@ struct Envelope<'a> {
     data: &'a [Value],
     #[serde(skip_serializing_if = "Option::is_none")]
     total: Option<&'a Value>,
+    #[serde(flatten)]
+    sections: BTreeMap<&'a str, &'a [Value]>,
     errors: &'a [Failure],
 }
 
@@ -161,13 +164,21 @@ pub(crate) struct Report {
     columns: Vec<Column>,
     rows: Vec<Value>,
     total: Option<Value>,
+    sections: Vec<Self>,
     failures: Vec<Failure>,
 }
 
 impl Report {
     /// An empty report of `command` (as the user types it, without the program's name).
     pub(crate) fn new(command: &'static str, columns: &[Column]) -> Self {
-        Self { command, columns: columns.to_vec(), rows: Vec::new(), total: None, failures: Vec::new() }
+        Self {
+            command,
+            columns: columns.to_vec(),
+            rows: Vec::new(),
+            total: None,
+            sections: Vec::new(),
+            failures: Vec::new(),
+        }
     }
 
     /// Adds a row: a JSON object that has at least the fields of the columns.
@@ -187,6 +198,11 @@ impl Report {
     /// omit them.
     pub(crate) fn total(&mut self, total: Value) {
         self.total = Some(total);
+    }
+
+    /// Adds a second table. `json` has its rows under the name of its command, and the modes for rows omit it.
+    pub(crate) fn section(&mut self, section: Self) {
+        self.sections.push(section);
     }
 
     /// Adds a failed item.
@@ -214,14 +230,25 @@ impl Report {
 
     fn write(&self, terminal: &Terminal, out: &mut dyn Write) -> io::Result<()> {
         match terminal.mode {
-            OutputMode::Table => self.write_table(false, terminal.color, out),
-            OutputMode::Wide => self.write_table(true, terminal.color, out),
+            OutputMode::Table | OutputMode::Wide => {
+                self.write_table(terminal.mode == OutputMode::Wide, terminal.color, out)?;
+                for section in self.sections.iter().filter(|section| !section.rows.is_empty()) {
+                    writeln!(out)?;
+                    section.write(terminal, out)?;
+                }
+                Ok(())
+            }
             OutputMode::Json => {
                 let envelope = Envelope {
                     v: ENVELOPE_VERSION,
                     command: self.command,
                     data: &self.rows,
                     total: self.total.as_ref(),
+                    sections: self
+                        .sections
+                        .iter()
+                        .map(|section| (section.command, &section.rows[..]))
+                        .collect(),
                     errors: &self.failures,
                 };
                 terminal.write_json(out, &envelope)?;

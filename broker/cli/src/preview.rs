@@ -35,6 +35,7 @@ pub(crate) enum Change {
     Purge { group: String, topic: String },
     DeleteOffsets { group: String, topics: Option<Vec<String>> },
     DeleteQueue { queue: String },
+    Decommission { node: i32 },
 }
 
 impl Change {

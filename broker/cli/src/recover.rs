@@ -167,9 +167,9 @@ pub(super) fn offline_options(
 }
 
 pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
-    let Some(settings) = config.security.peer_tls.clone() else { return Ok(None) };
+    let Some(settings) = &config.security.peer_tls else { return Ok(None) };
     let expiry = IntGauge::new("expiry", "unused").map_err(|error| error.to_string())?;
-    let tls = Tls::start(settings, expiry, &tokio::runtime::Handle::current())?;
+    let tls = Tls::start(settings, config.peer_audience(), expiry, &tokio::runtime::Handle::current())?;
     Ok(Some(peer_encryption(tls, config.security.is_peer_tls_required)))
 }
 

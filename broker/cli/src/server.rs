@@ -191,6 +191,7 @@ fn check_config(config: &Config) -> Result<(), ConfigError> {
     let mut warnings = config.warnings.clone();
     warnings.extend(config.security_gaps());
     warnings.extend(config.expected_lockout());
+    warnings.extend(config.certificate_flaws());
     for warning in warnings {
         eprintln!("warning: {warning}");
     }

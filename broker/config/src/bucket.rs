@@ -196,6 +196,10 @@ fn rejected(values: &Values, name: &'static str, reason: &str) -> ConfigError {
     invalid(values, name, if value.contains(['@', '?']) { "[hidden]" } else { value }, reason.to_owned())
 }
 
+pub(crate) fn normal_url(url: &str) -> String {
+    parse_url(url).map_or_else(|_| url.to_owned(), |(normal, _)| normal)
+}
+
 /// Also returns the normalized URL.
 fn parse_url(url: &str) -> Result<(String, Location), &'static str> {
     const EXPECTED: &str =

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs::File, io::ErrorKind, path::Path};
 
-use alluvium_security::tls::{ClientCertificates, TlsSettings};
+use alluvium_security::tls::{Audience, ClientCertificates, Flaw, TlsSettings};
 
 use super::{Config, ConfigError, Origin, Values};
 
@@ -109,6 +109,26 @@ impl Config {
             ));
         }
         problems
+    }
+
+    /// Who connects to the peer port.
+    pub fn peer_audience(&self) -> Audience {
+        let address = self.peers.as_ref().and_then(|peers| peers.advertise.rsplit_once(':'));
+        Audience { host: address.map(|(host, _)| host.trim_matches(['[', ']']).to_owned()), is_peers: true }
+    }
+
+    /// Why other nodes or clients would reject this node's certificates. Clients may have CAs that this node lacks.
+    pub fn certificate_flaws(&self) -> BTreeSet<String> {
+        let mut found = BTreeSet::new();
+        for TlsPort { prefix, settings } in self.tls_ports() {
+            let is_peers = prefix == "peer.";
+            for flaw in settings.flaws(&Audience { host: None, is_peers }) {
+                if is_peers || flaw == Flaw::Dates {
+                    found.insert(format!("{prefix}ssl.keystore.location: {flaw}"));
+                }
+            }
+        }
+        found
     }
 
     /// Loads the certificates as a start would.

@@ -10,10 +10,14 @@
 //! have a `[client]` table for the CLI's client commands. Kafka's `server.properties` format is accepted too.
 //! No other part of the broker reads environment variables.
 //!
+//! A node's own values of the cluster's settings are only its statement (`cluster`).
+//!
 //! All errors are reported together, so that a file can be fixed in one pass.
 
 pub mod bucket;
 mod certificates;
+mod cluster;
+mod disputes;
 mod environment;
 mod error;
 mod fallbacks;
@@ -41,6 +45,8 @@ pub mod version;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+pub use cluster::{Difference, differences, find_dynamic, is_applied_by_config, may_differ_by_broker};
+pub use disputes::{safest_value, safest_values};
 pub use environment::{UnknownVariable, environment_name, unknown_variables};
 pub use error::ConfigError;
 pub use file::{client_text, properties};
@@ -55,7 +61,7 @@ pub use secure::ADMIN;
 pub use security::{ListenerSecurity, Security};
 pub use settings::{
     BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, Kind, MECHANISM, OUTPUT,
-    PASSWORD, SECURITY, SETTINGS, Setting, TIMEOUT, TOKEN, USER,
+    PASSWORD, SECURITY, SETTINGS, Scope, Setting, TIMEOUT, TOKEN, USER,
 };
 pub use sources::{Origin, Sources, config_files};
 pub use template::annotated;
@@ -276,7 +282,14 @@ impl Config {
     fn from_values(mut values: Values, listener_overrides: ListenerOverrides) -> Result<Self, ConfigError> {
         certificates::apply_directory(&mut values);
         secure::apply(&mut values, &listener_overrides);
+        Self::from_complete_values(values, listener_overrides)
+    }
 
+    /// `values` already have what `certs.dir` and `secure` stand for.
+    fn from_complete_values(
+        values: Values,
+        listener_overrides: ListenerOverrides,
+    ) -> Result<Self, ConfigError> {
         let text = |name: &str| values[name].0.clone();
         let optional = |name: &str| Some(values[name].0.clone()).filter(|value| !value.is_empty());
         let number = |name: &str| -> i64 {

@@ -2,7 +2,9 @@
 
 use log_store::config::{TOPIC_SETTINGS, TopicSetting, closest};
 
-use super::{SETTINGS, Setting, file::is_kafka_name, security::parse_listener_override};
+use super::{
+    SETTINGS, Scope, Setting, cluster::finer_setting, file::is_kafka_name, security::parse_listener_override,
+};
 
 /// Looks up a setting by name.
 pub fn find(name: &str) -> Option<&'static Setting> {
@@ -41,9 +43,16 @@ pub(super) fn suggestion(name: &str) -> Option<&'static str> {
 
 /// Explains why a name that is not a dynamic broker setting cannot be changed at run time.
 pub fn why_not_dynamic(name: &str) -> String {
-    const RESTART: &str = "set it in the file, the environment or a flag, and restart the broker";
+    const RESTART: &str =
+        "it belongs to each node: set it in the file, the environment or a flag, and restart the broker";
 
+    if let Some(finer) = finer_setting(name) {
+        return format!("set {finer} instead");
+    }
     match find(canonical(name)) {
+        Some(setting) if setting.scope == Scope::Fixed => {
+            "it shapes stored data: set it in the files of all brokers, and restart them".to_owned()
+        }
         Some(setting) if setting.has_effect => RESTART.to_owned(),
         Some(_) => "it has no effect in Alluvium".to_owned(),
         None if parse_listener_override(name).is_some() => RESTART.to_owned(),

@@ -22,12 +22,24 @@ pub enum Kind {
     OneOf(&'static [&'static str]),
 }
 
+/// Whose a setting is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Each node has its own value, and reads it at its start.
+    Node,
+    /// The cluster has one value, which can change at run time.
+    Cluster,
+    /// The cluster has one value, which shapes stored data. A node reads it at its start.
+    Fixed,
+}
+
 /// The definition of a server setting.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
     /// The setting's name, which is the same as in Kafka if Kafka has the setting.
     pub name: &'static str,
     pub kind: Kind,
+    pub scope: Scope,
     /// The default value as written in a configuration file; empty means unset.
     pub default: &'static str,
     /// The user-facing description, including the unit.
@@ -56,11 +68,19 @@ const LOWEST: &str = "The minimum allowed for the per-group override of the sett
 const HIGHEST: &str = "The maximum allowed for the per-group override of the setting above (same name, without the 'group.' prefix).";
 
 const fn setting(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Setting {
-    Setting { name, kind, default, meaning, has_effect: true, topic: None }
+    Setting { name, kind, scope: Scope::Cluster, default, meaning, has_effect: true, topic: None }
+}
+
+const fn of_node(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Setting {
+    Setting { scope: Scope::Node, ..setting(name, kind, default, meaning) }
+}
+
+const fn fixed(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Setting {
+    Setting { scope: Scope::Fixed, ..setting(name, kind, default, meaning) }
 }
 
 const fn no_effect(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Setting {
-    Setting { name, kind, default, meaning, has_effect: false, topic: None }
+    Setting { has_effect: false, ..of_node(name, kind, default, meaning) }
 }
 
 /// Defines a broker setting that supplies the default for a topic setting. `name` must be one of the topic setting's
@@ -75,6 +95,7 @@ const fn topic_default(name: &'static str) -> Setting {
                 return Setting {
                     name,
                     kind: kind_of(topic.kind),
+                    scope: Scope::Cluster,
                     default: topic.default,
                     meaning: topic.meaning,
                     has_effect: topic.has_effect,
@@ -88,7 +109,7 @@ const fn topic_default(name: &'static str) -> Setting {
     panic!("no topic setting has this synonym")
 }
 
-/// A setting that `alluvium cluster config` can also change at run time.
+/// A setting that the `replication` crate reads from the metadata.
 const fn dynamic_setting(name: &'static str) -> Setting {
     let mut at = 0;
     while !same(NODE_SETTINGS[at].name, name) {
@@ -134,46 +155,46 @@ const I32_MAX: i64 = i32::MAX as i64;
 
 /// All settings, in the order of `deploy/alluvium.toml`.
 pub const SETTINGS: &[Setting] = &[
-    setting(
+    of_node(
         "node.id",
         integer(0, I32_MAX),
         "1",
         "The node ID of this broker. It is stored in the data directory and verified at startup.",
     ),
-    setting(
+    of_node(
         "broker.rack",
         Kind::Text,
         "",
         "The rack or zone of this broker, reported in Metadata responses for consumers that prefer a nearby replica.",
     ),
-    setting(
+    of_node(
         "node.threads",
         integer(0, 1024),
         "0",
         "The number of worker threads, which share the client connections and the partitions. 0 uses one for each core \
          that the process may use, within the CPU limit of its cgroup.",
     ),
-    setting(
+    of_node(
         "node.memory.bytes",
         integer(0, i64::MAX),
         "",
         "The memory in bytes that the node divides into pools (see manual/reference/memory.md). If unset, it follows the memory limit \
          of the cgroup, `ulimit -d` and the physical memory.",
     ),
-    setting(
+    of_node(
         "log.dir",
         Kind::Text,
         "./alluvium-data",
         "The data directory (`--data-dir`). Kafka's `log.dirs` is an alias, but only one directory is supported.",
     ),
-    setting(
+    of_node(
         "log.dir.allow.empty",
         Kind::Bool,
         "true",
         "Whether the node starts on an empty data directory. Set it to false after the first start, so that a volume \
          that is not mounted stops the node instead of counting as a replaced disk.",
     ),
-    setting(
+    of_node(
         "wal.dir",
         Kind::Text,
         "",
@@ -185,7 +206,7 @@ pub const SETTINGS: &[Setting] = &[
         "300000",
         "How often, in milliseconds, old write-ahead log contents are overwritten, so that deleted records do not remain on disk.",
     ),
-    setting(
+    of_node(
         "wal.file.bytes",
         integer(1 << 20, 1 << 30),
         "67108864",
@@ -193,33 +214,33 @@ pub const SETTINGS: &[Setting] = &[
          log uses up to 8 files. With files of 67108864 bytes or more, it grows under load to as many as 48, within a \
          sixteenth of the free disk space.",
     ),
-    setting(
+    of_node(
         "listeners",
         Kind::List,
         "PLAINTEXT://127.0.0.1:9092",
         "The addresses to listen on for clients, as a comma-separated list of NAME://HOST:PORT. Port 0 picks a free port.",
     ),
-    setting(
+    of_node(
         "advertised.listeners",
         Kind::List,
         "",
         "The address advertised to clients for each listener, as NAME://HOST:PORT. If empty, the addresses in listeners are used.",
     ),
-    setting(
+    of_node(
         "listener.security.protocol.map",
         Kind::List,
         "PLAINTEXT:PLAINTEXT",
         "Maps listener names to security protocols, as NAME:PROTOCOL, where PROTOCOL is PLAINTEXT, SSL, SASL_PLAINTEXT \
          or SASL_SSL. A listener named after its protocol needs no entry.",
     ),
-    setting(
+    of_node(
         "secure",
         Kind::Bool,
         "false",
         "Secures the broker in one step (`--secure`): every listener authenticates its clients, with TLS if there is a \
          certificate; ACLs are enforced; the super user admin is created; and the console is served beside the listener.",
     ),
-    setting(
+    of_node(
         "admin.password",
         Kind::Text,
         "",
@@ -227,20 +248,20 @@ pub const SETTINGS: &[Setting] = &[
          unless `alluvium user create --replace` has set the password. If empty, a new cluster generates one, and one node \
          shows it once. The value is never displayed.",
     ),
-    setting(
+    of_node(
         "admin.password.file",
         Kind::Text,
         "",
         "A file that contains admin.password (`--admin-password-file`).",
     ),
-    setting(
+    of_node(
         "certs.dir",
         Kind::Text,
         "",
         "A directory that `alluvium generate certs` has written (`--certs`). Its files are the defaults of the ssl.* and \
          peer.ssl.* keystores and truststores.",
     ),
-    setting(
+    of_node(
         "ssl.keystore.location",
         Kind::Text,
         "",
@@ -248,7 +269,7 @@ pub const SETTINGS: &[Setting] = &[
          reloaded when they change.",
     ),
     no_effect("ssl.keystore.type", Kind::Text, "PEM", "Only PEM is supported."),
-    setting(
+    of_node(
         "ssl.truststore.location",
         Kind::Text,
         "",
@@ -280,7 +301,7 @@ pub const SETTINGS: &[Setting] = &[
         "SCRAM-SHA-256,SCRAM-SHA-512",
         "The mechanisms enabled on SASL listeners: any of SCRAM-SHA-256, SCRAM-SHA-512, PLAIN and OAUTHBEARER.",
     ),
-    setting(
+    of_node(
         "sasl.jaas.config",
         Kind::Text,
         "",
@@ -401,33 +422,33 @@ pub const SETTINGS: &[Setting] = &[
         "2147483647",
         "The maximum number of new connections per second. A connection that would be delayed by more than a second is closed.",
     ),
-    setting(
+    of_node(
         "admin.ssl.keystore.location",
         Kind::Text,
         "",
         "PEM files with a private key and certificate chain. If set, the admin port uses HTTPS.",
     ),
-    setting(
+    of_node(
         "admin.ssl.truststore.location",
         Kind::Text,
         "",
         "PEM files with CA certificates. If set, clients of the admin port must present a certificate issued by one of these CAs.",
     ),
-    setting(
+    of_node(
         "peer.ssl.keystore.location",
         Kind::Text,
         "",
         "PEM files with this node's private key and a certificate for the host in peer.advertise. If set, connections \
          between nodes use TLS.",
     ),
-    setting(
+    of_node(
         "peer.ssl.truststore.location",
         Kind::Text,
         "",
         "PEM files with the CA that issues node certificates. Anyone with a certificate from this CA is trusted as a \
          node, so it must not issue client certificates.",
     ),
-    setting(
+    of_node(
         "peer.ssl.required",
         Kind::Bool,
         "",
@@ -435,27 +456,27 @@ pub const SETTINGS: &[Setting] = &[
          certificate can still communicate with nodes without one. If unset, a node that has a certificate \
          requires TLS. A node that restricts its clients and has none starts only with false, or with peer.listen on loopback.",
     ),
-    setting(
+    of_node(
         "peer.listen",
         Kind::Text,
         "",
         "The HOST:PORT to listen on for other nodes. If empty, the node runs standalone. Without TLS, anyone who can \
          connect to this port can modify the cluster.",
     ),
-    setting(
+    of_node(
         "peer.advertise",
         Kind::Text,
         "",
         "The HOST:PORT advertised to other nodes, if it differs from peer.listen.",
     ),
-    setting(
+    of_node(
         "peer.seeds",
         Kind::List,
         "",
         "The peer.listen addresses (HOST:PORT) of the nodes that bootstrap the cluster. Use the same list on all of \
          them; it may include this node.",
     ),
-    setting(
+    of_node(
         "cluster.bootstrap",
         Kind::OneOf(&["majority", "all"]),
         "all",
@@ -469,14 +490,14 @@ pub const SETTINGS: &[Setting] = &[
         "How long a node keeps serving after SIGTERM while another node is catching up, stopping, or down and still needed. \
          It does not wait if all nodes are stopping, or if it has no quorum. The service manager's stop timeout must be longer.",
     ),
-    setting(
+    of_node(
         "decommission.exit.enable",
         Kind::Bool,
         "true",
         "Whether the process exits once its node is decommissioned. If false, it answers on the admin port until it is \
          stopped, for service managers that restart every process that exits.",
     ),
-    setting(
+    of_node(
         "cluster.id",
         Kind::Text,
         "",
@@ -492,41 +513,41 @@ pub const SETTINGS: &[Setting] = &[
     dynamic_setting("follower.replication.throttled.rate"),
     dynamic_setting("log.check.interval.ms"),
     dynamic_setting("log.cleaner.backoff.ms"),
-    dynamic_setting("log.cleaner.dedupe.buffer.size"),
+    Setting { scope: Scope::Node, ..dynamic_setting("log.cleaner.dedupe.buffer.size") },
     dynamic_setting("log.cleaner.io.max.bytes.per.second"),
-    setting(
+    of_node(
         "admin.listen",
         Kind::Text,
         "127.0.0.1:9644",
         "The address that serves /metrics, /livez, /readyz and /healthz. An empty value disables it. Port 0 picks a free port.",
     ),
-    setting(
+    of_node(
         "amqp.listen",
         Kind::Text,
         "",
         "The address for AMQP 0-9-1 clients, such as 127.0.0.1:5672. If empty, AMQP is disabled.",
     ),
-    setting(
+    of_node(
         "amqp.listener.name",
         Kind::Text,
         "",
         "The listener whose TLS and authentication settings also apply to AMQP. If empty, it is chosen as for \
          http.listener.name.",
     ),
-    setting(
+    of_node(
         "mqtt.listen",
         Kind::Text,
         "",
         "The address for MQTT clients, such as 127.0.0.1:1883. If it is set, the HTTP port also accepts MQTT over WebSocket.",
     ),
-    setting(
+    of_node(
         "mqtt.listener.name",
         Kind::Text,
         "",
         "The listener whose TLS and authentication settings also apply to mqtt.listen. If empty, it is chosen as for \
          http.listener.name.",
     ),
-    setting(
+    fixed(
         "mqtt.topic",
         Kind::Text,
         "mqtt",
@@ -539,7 +560,7 @@ pub const SETTINGS: &[Setting] = &[
         "1209600",
         "The longest time for which an MQTT session is kept without a connection.",
     ),
-    setting(
+    of_node(
         "mqtt.max.state.bytes",
         Kind::Integer { min: 1 << 16, max: i64::MAX },
         "134217728",
@@ -552,46 +573,46 @@ pub const SETTINGS: &[Setting] = &[
         "20000",
         "The most subscriptions that one MQTT session may have.",
     ),
-    setting(
+    fixed(
         "sqs.account.id",
         Kind::Text,
         "000000000000",
         "The account ID in the URLs and ARNs of SQS queues. Requests may name any account.",
     ),
-    setting(
+    of_node(
         "otlp.endpoint",
         Kind::Text,
         "",
         "The URL of an OpenTelemetry collector for OTLP over HTTP, such as http://collector:4318. If it is set, the broker adds \
          spans to the traces of sampled records.",
     ),
-    setting(
+    of_node(
         "otlp.headers",
         Kind::Text,
         "",
         "Headers for the requests to otlp.endpoint, as NAME=VALUE pairs separated by commas. Values may be percent-encoded.",
     ),
-    setting("otlp.service.name", Kind::Text, "alluvium", "The service.name of the broker's spans."),
-    setting(
+    of_node("otlp.service.name", Kind::Text, "alluvium", "The service.name of the broker's spans."),
+    of_node(
         "otlp.max.spans.per.second",
         Kind::Integer { min: 1, max: 1_000_000 },
         "2000",
         "The maximum number of spans that this broker makes per second. The excess is dropped and counted.",
     ),
-    setting(
+    of_node(
         "schema.registry.listen",
         Kind::Text,
         "",
         "An additional address that serves only the schema registry's API, such as 127.0.0.1:8081. It has the TLS and \
          authentication settings of http.listener.name.",
     ),
-    setting(
+    fixed(
         "kafkastore.topic",
         Kind::Text,
         "_schemas",
         "The topic that stores the schema registry. It must be the same on all nodes.",
     ),
-    setting(
+    of_node(
         "http.listen",
         Kind::Text,
         "127.0.0.1:8082",
@@ -600,28 +621,28 @@ pub const SETTINGS: &[Setting] = &[
          the default port is in use or the first listener has port 0. Without the port, the CLI reaches the HTTP API \
          and the schema registry through a Kafka listener.",
     ),
-    setting(
+    of_node(
         "http.bind",
         Kind::OneOf(&["loopback", "listener"]),
         "loopback",
         "The host that HTTP binds if http.listen is not set. With `listener`, the default under secure and in the container image, it is that of \
          http.listener.name, and a secured broker serves HTTP if that listener authenticates its clients.",
     ),
-    setting(
+    of_node(
         "http.listener.name",
         Kind::Text,
         "",
         "The listener whose TLS and authentication settings also apply to HTTP. If empty, the first listener with \
          authentication is used, or else the first with TLS, or else the first listener.",
     ),
-    setting(
+    of_node(
         "http.advertised.url",
         Kind::Text,
         "",
         "The URL at which browsers reach this broker's HTTP port, such as https://broker-1.example.com:8082. A console continues \
          there if its own broker fails. If empty, it is derived from http.listen and the advertised host.",
     ),
-    setting(
+    of_node(
         "http.allowed.origins",
         Kind::List,
         "",
@@ -642,13 +663,13 @@ pub const SETTINGS: &[Setting] = &[
         "Whether a topic is created automatically when a client requests it.",
     ),
     setting("delete.topic.enable", Kind::Bool, "true", "Whether topics may be deleted."),
-    setting(
+    of_node(
         "socket.request.max.bytes",
         integer(1_024, I32_MAX),
         "104857600",
         "The maximum request size in bytes. A larger request closes the connection.",
     ),
-    setting(
+    of_node(
         "queued.max.request.bytes",
         integer(16 << 20, i64::MAX),
         "268435456",
@@ -661,13 +682,13 @@ pub const SETTINGS: &[Setting] = &[
         "57671680",
         "The maximum size of a fetch response in bytes. The first batch is returned even if it is larger.",
     ),
-    setting(
+    of_node(
         "max.incremental.fetch.session.cache.slots",
         integer(0, 1_000_000),
         "1000",
         "The maximum number of cached incremental fetch sessions. A client whose session is evicted starts a new one automatically.",
     ),
-    setting(
+    of_node(
         "socket.send.buffer.bytes",
         integer(-1, I32_MAX),
         "102400",
@@ -680,7 +701,7 @@ pub const SETTINGS: &[Setting] = &[
         "600000",
         "Connections that are idle for this many milliseconds are closed.",
     ),
-    setting(
+    of_node(
         "max.connections",
         integer(1, I32_MAX),
         "2147483647",
@@ -692,7 +713,7 @@ pub const SETTINGS: &[Setting] = &[
         "2147483647",
         "The maximum number of client connections from one IP address.",
     ),
-    setting(
+    fixed(
         "offsets.topic.num.partitions",
         integer(1, 10_000),
         "50",
@@ -851,7 +872,7 @@ pub const SETTINGS: &[Setting] = &[
         "2000",
         "The maximum number of share sessions on this broker. Each share group member that fetches from it uses one.",
     ),
-    setting(
+    fixed(
         "transaction.state.log.num.partitions",
         integer(1, 10_000),
         "50",
@@ -933,15 +954,15 @@ pub const SETTINGS: &[Setting] = &[
     topic_default("compression.gzip.level"),
     topic_default("compression.lz4.level"),
     topic_default("compression.zstd.level"),
-    setting(
+    fixed(
         bucket::URL,
         Kind::Text,
         "",
         "The bucket for tiered storage: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or \
          file:///DIRECTORY on a file system that all nodes share. \
-         It must be the same on every node, except during a move. With it, topics are uploaded by default.",
+         A node that lacks it uses the cluster's. With it, topics are uploaded by default.",
     ),
-    setting(
+    fixed(
         bucket::ENDPOINT,
         Kind::Text,
         "",
@@ -949,13 +970,13 @@ pub const SETTINGS: &[Setting] = &[
          Storage or the Azure storage account. For S3, AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL comes before that, and \
          AWS_CA_BUNDLE can name a PEM file with the server's CA.",
     ),
-    setting(
+    fixed(
         bucket::REGION,
         Kind::Text,
         "",
         "The region of an S3 bucket. If empty, AWS_REGION or AWS_DEFAULT_REGION is used, or else us-east-1.",
     ),
-    setting(
+    of_node(
         bucket::CREDENTIALS,
         Kind::OneOf(&["keys", "sas", "web-identity", "container", "instance"]),
         "keys",
@@ -964,20 +985,20 @@ pub const SETTINGS: &[Setting] = &[
          web-identity: the identity of a service account on EKS or AKS; container: an ECS task role or EKS Pod \
          Identity; instance: the metadata service of the virtual machine, or of GKE.",
     ),
-    setting(
+    fixed(
         bucket::ENCRYPTION,
         Kind::OneOf(&["default", "AES256", "aws:kms", "aws:kms:dsse"]),
         "default",
         "The server-side encryption that each upload to S3 asks for, in the header x-amz-server-side-encryption. Some \
          bucket policies require it. With default, no header is sent, and the bucket's own encryption applies.",
     ),
-    setting(
+    fixed(
         bucket::KMS_KEY_ID,
         Kind::Text,
         "",
         "The ID or ARN of the KMS key for remote.log.storage.encryption. If empty, S3 uses the key that AWS manages.",
     ),
-    setting(
+    of_node(
         "remote.log.cache.bytes",
         integer(1 << 20, i64::MAX),
         "268435456",
@@ -1006,14 +1027,14 @@ pub const SETTINGS: &[Setting] = &[
          included first, then topics in name order, each with all of its partitions or none. \
          alluvium_metrics_series_left_out counts the omitted series.",
     ),
-    setting(
+    of_node(
         "log.level",
         Kind::Text,
         "info",
         "The log level: error, warn, info, or a filter such as `info,alluvium::connection=warn`. Release builds do not \
          support debug or trace.",
     ),
-    setting("log.format", Kind::OneOf(&["text", "json"]), "text", "The format of the log written to stderr."),
+    of_node("log.format", Kind::OneOf(&["text", "json"]), "text", "The format of the log written to stderr."),
 ];
 
 /// A setting for the CLI's client commands. Precedence, highest first: its flag, `-X name=value`, its environment

@@ -24,6 +24,8 @@ pub enum Origin {
     Set,
     /// The named command-line flag.
     Flag(&'static str),
+    /// The cluster's metadata.
+    Cluster,
 }
 
 impl fmt::Display for Origin {
@@ -34,6 +36,7 @@ impl fmt::Display for Origin {
             Self::Environment(name) => write!(f, "environment variable {name}"),
             Self::Set => f.write_str("--set"),
             Self::Flag(name) => f.write_str(name),
+            Self::Cluster => f.write_str("the cluster's settings"),
         }
     }
 }

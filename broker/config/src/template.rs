@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use metadata::node_settings::NODE_SETTINGS;
 
-use super::{CLIENT_SETTINGS, Kind, SETTINGS, find};
+use super::{CLIENT_SETTINGS, Kind, SETTINGS, Scope, find};
 
 /// Generates `deploy/alluvium.toml`: every setting with its description and default, commented out.
 pub fn annotated() -> String {
@@ -14,7 +14,8 @@ pub fn annotated() -> String {
          (ALLUVIUM_LOG_RETENTION_MS for\n# log.retention.ms), this file, default. In strings, \"${NAME}\" and \
          \"${NAME:default}\" expand to an environment\n# variable. Unknown setting names are errors. The [client] \
          table at the end configures the client commands.\n# You can use Kafka's server.properties instead of this \
-         file (-c FILE).\n",
+         file (-c FILE).\n#\n# Unless a setting has \"Scope: node\", the cluster has one value of it. That changes when all \
+         nodes state the same\n# new one, or with `alluvium cluster config set`.\n",
     );
     for setting in SETTINGS {
         text.push('\n');
@@ -40,8 +41,10 @@ pub fn annotated() -> String {
             }
             Kind::Bool | Kind::Text | Kind::List => {}
         }
-        if NODE_SETTINGS.iter().any(|it| it.name == setting.name) {
-            text.push_str("# `alluvium cluster config set` overrides it at run time.\n");
+        match setting.scope {
+            Scope::Node if setting.has_effect => text.push_str("# Scope: node.\n"),
+            Scope::Fixed => text.push_str("# Scope: cluster, read at a node's start.\n"),
+            Scope::Node | Scope::Cluster => {}
         }
         if !setting.has_effect {
             text.push_str("# Validated and reported for compatibility with tools, but has no effect.\n");

@@ -79,7 +79,7 @@ pub(crate) async fn serve(
             }
             Some(_) = calls.join_next() => {
                 if !is_closing && (!needs_user || connection.user.is_known()) {
-                    deadline = Instant::now() + broker.config.connections_max_idle;
+                    deadline = Instant::now() + broker.config().connections_max_idle;
                 }
                 false
             }

@@ -141,7 +141,7 @@ async fn capacity_of(stream: &mut SendStream<Bytes>, caller: &Caller) -> Option<
             Ok(capacity) => _ = capacity?.ok()?,
             Err(_)
                 if caller.budget().is_under_pressure()
-                    || since.elapsed() >= caller.broker.config.connections_max_idle =>
+                    || since.elapsed() >= caller.broker.config().connections_max_idle =>
             {
                 return None;
             }

@@ -177,8 +177,8 @@ impl Guard {
 
     /// The values of `WWW-Authenticate`.
     pub(super) fn challenges(&self) -> impl Iterator<Item = &'static str> {
-        let mechanisms =
-            || self.authenticator.iter().flat_map(|it| &it.sasl).flat_map(|it| &it.settings.mechanisms);
+        let sasl = self.authenticator.as_ref().and_then(|authenticator| authenticator.current_sasl());
+        let mechanisms = || sasl.iter().flat_map(|sasl| &sasl.settings.mechanisms);
         let basic = mechanisms()
             .any(|it| *it != Mechanism::OauthBearer)
             .then_some(r#"Basic realm="Alluvium", charset="UTF-8""#);

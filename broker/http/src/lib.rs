@@ -35,6 +35,7 @@ mod mirrors;
 mod mqtt;
 mod named_queues;
 mod openapi;
+mod operations;
 mod parameters;
 mod pauses;
 mod preview;
@@ -216,7 +217,8 @@ impl Port {
         spawn: Box<dyn Fn(BoxFuture<'static, ()>) + Send>,
     ) {
         let guests = (!self.is_registry_only).then_some(guests);
-        let (guard, http2) = (Arc::new(Guard::new(&broker.config, &self, guests)), guests.map(|it| it.http2));
+        let (guard, http2) =
+            (Arc::new(Guard::new(&broker.config(), &self, guests)), guests.map(|it| it.http2));
         // Build the router lazily, so that it costs nothing if HTTP is never used.
         let router = LazyLock::new(|| {
             guarded(if guard.is_registry_only { registry_router() } else { router(guard.scheme) }, guard)
@@ -273,7 +275,7 @@ async fn serve_connection(
     if is_http2 && let Some(serve) = http2 {
         return serve(stream, user.caller.clone(), authenticator).await;
     }
-    let write_timeout = WRITE_TIMEOUT.min(broker.config.connections_max_idle);
+    let write_timeout = WRITE_TIMEOUT.min(broker.config().connections_max_idle);
     let stream = Timed::new(stream, write_timeout, Some(Arc::clone(&user.connection.buffered)));
     let routes = TowerToHyperService::new(router);
     let client = user.context.connection.clone();
@@ -333,7 +335,7 @@ openapi::routes! {
     preview,
     search,
     stats,
-    brokers,
+    brokers, operations,
     clients,
     transactions,
     mirrors,

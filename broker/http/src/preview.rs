@@ -71,6 +71,9 @@ enum PlannedChange {
     DeleteQueue {
         queue: String,
     },
+    Decommission {
+        node: i32,
+    },
 }
 
 impl From<PlannedChange> for preview::Change {
@@ -85,6 +88,7 @@ impl From<PlannedChange> for preview::Change {
             PlannedChange::Purge { group, topic } => Self::Purge { group, topic },
             PlannedChange::DeleteOffsets { group, topics } => Self::DeleteOffsets { group, topics },
             PlannedChange::DeleteQueue { queue } => Self::DeleteQueue { queue },
+            PlannedChange::Decommission { node } => Self::Decommission { node },
         }
     }
 }

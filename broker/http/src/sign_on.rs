@@ -36,10 +36,8 @@ struct Login {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/login", security(()), responses((status = 200, body = Login), (status = "default", body = crate::Failure))))]
 async fn describe_login(request: Request) -> Reply<Login> {
     let authenticator = request.extensions().get::<Arc<Authenticator>>().cloned();
-    let Some(issuer) = authenticator.as_ref().and_then(|authenticator| authenticator.sasl.as_ref()?.issuer())
-    else {
-        return Err(not_configured().into());
-    };
+    let sasl = authenticator.and_then(|authenticator| authenticator.current_sasl());
+    let issuer = sasl.as_ref().and_then(|sasl| sasl.issuer()).ok_or_else(not_configured)?;
     let SignOn { issuer: url, client_id, scopes } = issuer.sign_on().ok_or_else(not_configured)?.clone();
 
     let unavailable = |reason| ServiceError::new(ErrorCode::BrokerNotAvailable, reason);
@@ -62,7 +60,8 @@ fn not_configured() -> ServiceError {
 
 /// The origins from which the console gets its tokens, each after a space.
 pub(crate) fn provider_origins(authenticator: Option<&Arc<Authenticator>>) -> String {
-    let issuer = authenticator.and_then(|authenticator| authenticator.sasl.as_ref()?.issuer());
+    let sasl = authenticator.and_then(|authenticator| authenticator.current_sasl());
+    let issuer = sasl.as_ref().and_then(|sasl| sasl.issuer());
     let Some((issuer, sign_on)) = issuer.and_then(|issuer| Some((issuer, issuer.sign_on()?))) else {
         return String::new();
     };

@@ -51,7 +51,7 @@ struct Session {
 /// Show who the caller is
 #[cfg_attr(test, utoipa::path(get, path = "/v1/session", responses((status = 200, body = Session), (status = "default", body = crate::Failure))))]
 async fn describe_session(user: User) -> Reply<Session> {
-    let (principal, config) = (&user.context.principal, &user.broker.config);
+    let (principal, config) = (&user.context.principal, &user.broker.config());
     let name = (!principal.is_anonymous()).then(|| principal.name().to_owned());
     Ok(Json(Session {
         user: name,

@@ -105,9 +105,9 @@ pub async fn serve(
         Ok(Admitted::new(Socket::Plain(stream), context))
     };
 
-    let sasl = authenticator.as_ref().and_then(|authenticator| authenticator.sasl.as_ref());
+    let sasl = authenticator.as_ref().and_then(|authenticator| authenticator.current_sasl());
     let close = match admitted {
-        Ok(admitted) => serve_requests(&broker, admitted, thread, sasl).await,
+        Ok(admitted) => serve_requests(&broker, admitted, thread, sasl.as_deref()).await,
         Err(close) => close,
     };
 
@@ -258,7 +258,7 @@ struct PartialFrame {
 impl Connection {
     fn new(broker: Arc<KafkaBroker>, context: RequestContext) -> Self {
         let now = Instant::now();
-        let timer = Box::pin(tokio::time::sleep_until(now + broker.config.connections_max_idle));
+        let timer = Box::pin(tokio::time::sleep_until(now + broker.config().connections_max_idle));
         let budget = broker.budget.of(&context);
         Self {
             // The ID may be known from the login, which was charged more.
@@ -431,7 +431,7 @@ impl Connection {
     /// Throttles a client that exceeded a quota: no request starts for `delay` (KIP-219).
     fn throttle(&mut self, delay: Duration, context: &Context<'_>) {
         if !delay.is_zero() {
-            self.broker.metrics.throttle(self.context.api, delay);
+            self.broker.count_throttle(&self.context, delay);
             self.pause(delay, context);
         }
     }

@@ -25,8 +25,8 @@ impl KafkaBroker {
     /// Creates the Kafka front end. It also handles requests forwarded by other nodes, until the returned `KafkaBroker`
     /// is dropped.
     pub fn new(broker: &Arc<Broker>, http_relay: HttpRelay) -> Arc<Self> {
-        let fetch_sessions =
-            Sessions::new(broker.config.fetch_session_slots).with_budget(broker.fetch_session_budget.clone());
+        let fetch_sessions = Sessions::new(broker.config().fetch_session_slots)
+            .with_budget(broker.fetch_session_budget.clone());
         let kafka = Arc::new(Self {
             broker: Arc::clone(broker),
             fetch_sessions,

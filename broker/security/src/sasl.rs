@@ -80,6 +80,14 @@ pub struct SaslSettings {
     pub frame_bytes: usize,
 }
 
+impl SaslSettings {
+    /// # Errors
+    /// As [`Sasl::start`].
+    pub fn check(&self) -> Result<(), String> {
+        self.oauth.as_ref().map_or(Ok(()), OauthSettings::check)
+    }
+}
+
 /// The SASL authenticator of one listener.
 pub struct Sasl {
     pub settings: SaslSettings,

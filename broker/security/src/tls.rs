@@ -1,16 +1,18 @@
 //! TLS for Kafka clients, peer nodes and HTTP, configured by Kafka's `ssl.*` settings.
 //!
 //! Certificates are PEM files, which are reloaded when they change. New connections use the new certificate; open ones
-//! are unaffected. If the new files are invalid, the error is logged and the old certificate stays in use.
+//! are unaffected. `reload` decides whether new files replace the old ones.
 
+mod inspection;
 pub mod nodes;
 mod pem;
 pub mod principal;
+mod reload;
 mod trust;
 
-use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use prometheus::IntGauge;
 use rustls::{
     ClientConfig, InvalidMessage, RootCertStore, ServerConfig, SupportedProtocolVersion,
@@ -20,20 +22,24 @@ use rustls::{
     server::{NoClientAuth, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::SingleCertAndKey,
 };
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::Instant,
+};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server::TlsStream};
-use x509_cert::{Certificate, der::Decode};
 
-pub use self::pem::Pem;
 use self::{
+    inspection::Inspected,
     pem::{files, identity, names, trusted},
     trust::{Trust, VERSION_1, is_version_1},
+};
+pub use self::{
+    inspection::{Audience, Flaw, inspect_server},
+    pem::Pem,
 };
 
 /// How long a client may take for the handshake.
 pub const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
-/// How often to check the certificate files for changes.
-const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The TLS settings of one port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,7 +60,12 @@ impl TlsSettings {
     /// # Errors
     /// As [`Tls::start`].
     pub fn check(&self) -> Result<(), String> {
-        read(self).map(drop)
+        read(self, &Audience::default()).map(drop)
+    }
+
+    /// Why `audience` would reject the certificate. Empty if the files cannot be loaded.
+    pub fn flaws(&self, audience: &Audience) -> Vec<Flaw> {
+        read(self, audience).map(|loaded| loaded.own.flaws()).unwrap_or_default()
     }
 
     /// Whether the keystore can be read, and has no certificate for `host`.
@@ -99,60 +110,48 @@ pub struct ClientTls {
 #[derive(Debug)]
 pub struct Tls {
     loaded: ArcSwap<Loaded>,
+    audience: Audience,
+    expiry: IntGauge,
+    rejection: ArcSwapOption<String>,
+    /// When and why the handshake of another node last failed here.
+    failed_peer: ArcSwapOption<(Instant, String)>,
 }
 
 #[derive(Debug)]
 struct Loaded {
+    settings: TlsSettings,
     server: Arc<ServerConfig>,
     /// The TLS client configuration for connections to peers that use the same TLS settings as this node. Set only if
     /// client certificates are required.
     caller: Option<Arc<ClientConfig>>,
-    /// When the certificate expires, in seconds since the epoch. `None` if it cannot be parsed.
-    expiry: Option<i64>,
+    own: Inspected,
 }
 
 impl Tls {
     /// Loads the certificate files, and spawns a task on `runtime` that reloads them when they change. Keeps the
-    /// `expiry` gauge set to the certificate's expiry time.
+    /// `expiry` gauge set to the earliest expiry of the certificate and its issuers.
     ///
     /// # Errors
     /// A file cannot be read, or lacks the expected key or certificate. The message names the file.
     pub fn start(
-        settings: TlsSettings,
+        settings: &TlsSettings,
+        audience: Audience,
         expiry: IntGauge,
         runtime: &tokio::runtime::Handle,
     ) -> Result<Arc<Self>, String> {
         // Warm up the random number generator. Its first call takes over 100 ms, which would delay heartbeats if it
         // happened in a handshake.
         provider().secure_random.fill(&mut [0]).map_err(|_| "the system random number generator failed")?;
-        let mut seen = file_stamps(&settings);
-        let load = move |settings: &TlsSettings| -> Result<Loaded, String> {
-            let loaded = read(settings)?;
-            if let Some(seconds) = loaded.expiry {
-                expiry.set(seconds);
-            }
-            Ok(loaded)
-        };
-        let tls = Arc::new(Self { loaded: ArcSwap::from_pointee(load(&settings)?) });
-        let watched = Arc::clone(&tls);
-        runtime.spawn(async move {
-            loop {
-                tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
-                let before = std::mem::replace(&mut seen, file_stamps(&settings));
-                if before == seen {
-                    continue;
-                }
-                match load(&settings) {
-                    Ok(loaded) => {
-                        watched.loaded.store(Arc::new(loaded));
-                        tracing::info!("reloaded certificates: {}", names(&files(&settings.keystore)));
-                    }
-                    Err(reason) => {
-                        tracing::error!("reload failed; the old certificates stay in use: {reason}")
-                    }
-                }
-            }
+        let seen = reload::stamps(settings);
+        let tls = Arc::new(Self {
+            loaded: ArcSwap::from_pointee(read(settings, &audience)?),
+            audience,
+            expiry,
+            rejection: ArcSwapOption::empty(),
+            failed_peer: ArcSwapOption::empty(),
         });
+        tls.publish_expiry();
+        runtime.spawn(reload::watch(Arc::downgrade(&tls), seen));
         Ok(tls)
     }
 
@@ -176,14 +175,6 @@ impl Tls {
         }
         TlsAcceptor::from(config).accept(stream).await
     }
-}
-
-/// File metadata used to detect changes to contents or permissions.
-fn file_stamps(settings: &TlsSettings) -> Vec<Option<(i64, i64, u64, u64)>> {
-    let paths = settings.keystore.iter().chain(&settings.truststore);
-    paths
-        .map(|path| fs::metadata(path).map(|it| (it.ctime(), it.ctime_nsec(), it.ino(), it.len())).ok())
-        .collect()
 }
 
 /// Describes a handshake failure for the operator.
@@ -305,9 +296,9 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-fn read(settings: &TlsSettings) -> Result<Loaded, String> {
+fn read(settings: &TlsSettings, audience: &Audience) -> Result<Loaded, String> {
     let identity = identity(&files(&settings.keystore))?;
-    let own = identity.cert.first().and_then(|own| Certificate::from_der(own).ok());
+    let own = Inspected::new(identity.cert.clone(), settings, audience);
     if identity.cert.first().is_some_and(|own| is_version_1(own)) {
         tracing::warn!(
             "{}: Kafka's clients accept it, but other nodes and the command line do not: {VERSION_1}",
@@ -321,9 +312,7 @@ fn read(settings: &TlsSettings) -> Result<Loaded, String> {
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     let caller = ClientTls { trusted: files(&settings.truststore), own: files(&settings.keystore) };
     let caller = (settings.clients == ClientCertificates::Required).then(|| caller.load()).transpose()?;
-    let expiry =
-        own.map(|own| own.tbs_certificate.validity.not_after.to_unix_duration().as_secs().cast_signed());
-    Ok(Loaded { server: Arc::new(server), caller, expiry })
+    Ok(Loaded { settings: settings.clone(), server: Arc::new(server), caller, own })
 }
 
 fn verifier(settings: &TlsSettings) -> Result<Arc<dyn ClientCertVerifier>, String> {

@@ -35,10 +35,14 @@ use replication::metadata::access::{
     acl::{Operation, ResourceType},
 };
 
-use crate::{broker::Broker, context::Context, error::HasErrorCode};
+use crate::{
+    broker::{Broker, CurrentConfig},
+    context::Context,
+    error::HasErrorCode,
+};
 
 pub(crate) fn register(broker: &mut Broker) {
-    broker.set_state(quotas::Quotas::new(broker.config.security.quota_burst));
+    broker.set_state(quotas::Quotas::new(broker.config().security.quota_burst));
     broker.set_state(connections::ByUser::default());
     broker.set_state(registry::Registry::new());
     directory_groups::register(broker);
@@ -50,12 +54,28 @@ pub(crate) fn register(broker: &mut Broker) {
 pub type Resource<'a> = (ResourceType, &'a str);
 pub const CLUSTER: Resource<'static> = (ResourceType::Cluster, authorizer::CLUSTER);
 
+/// A configuration that has an authorizer.
+struct CurrentAuthorizer(CurrentConfig);
+
+impl std::ops::Deref for CurrentAuthorizer {
+    type Target = Authorizer;
+
+    fn deref(&self) -> &Authorizer {
+        self.0
+            .security
+            .authorizer
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("the authorizer was checked to exist"))
+    }
+}
+
 /// Authorizes the client of one request against a snapshot of the ACLs.
 pub(crate) struct AccessCheck<'a> {
     pub broker: &'a Broker,
     pub context: &'a Context,
     /// `None` if everything is allowed, because no authorizer is configured or the request comes from a broker.
-    rules: Option<(&'a Authorizer, Arc<Access>)>,
+    rules: Option<(CurrentAuthorizer, Arc<Access>)>,
+
     groups: &'a DirectoryGroups,
     /// Number of authorization decisions passed to the audit log so far.
     logged: AtomicU64,
@@ -65,10 +85,15 @@ impl<'a> AccessCheck<'a> {
     pub(crate) fn new(broker: &'a Broker, context: &'a Context) -> Self {
         let mut check =
             Self { broker, context, rules: None, groups: DirectoryGroups::NONE, logged: AtomicU64::new(0) };
-        if let Some(authorizer) = &broker.config.security.authorizer
-            && !context.is_broker_request
-        {
-            check.rules = Some((authorizer, Arc::clone(&broker.node.metadata().access)));
+        if broker.config().security.authorizer.is_none() || context.is_broker_request {
+            return check;
+        }
+
+        // A decision is cached with its ACLs, so the settings must not be older than those.
+        let access = Arc::clone(&broker.node.metadata().access);
+        let config = broker.config();
+        if config.security.authorizer.is_some() {
+            check.rules = Some((CurrentAuthorizer(config), access));
             check.groups = &context.groups;
         }
         check
@@ -88,9 +113,10 @@ impl<'a> AccessCheck<'a> {
 
     /// Whether the ACLs may have changed since the snapshot was taken.
     pub(crate) fn is_outdated(&self) -> bool {
-        self.rules
-            .as_ref()
-            .is_some_and(|(_, access)| !Arc::ptr_eq(access, &self.broker.node.metadata().access))
+        match &self.rules {
+            Some((_, access)) => !Arc::ptr_eq(access, &self.broker.node.metadata().access),
+            None => !self.context.is_broker_request && self.broker.config().security.authorizer.is_some(),
+        }
     }
 
     /// Whether an ACL allows WRITE on at least one topic, which is enough for an idempotent producer.

@@ -10,7 +10,7 @@ pub(crate) fn register(broker: &mut Broker) {
     rpc::register::<disk_waits::PullDiskWaits>(broker);
     rpc::register::<first_user::SetAdminPassword>(broker);
 
-    if broker.config.peers.is_some() && broker.config.security.authorizer.is_none() {
+    if broker.config().peers.is_some() && broker.config().security.authorizer.is_none() {
         broker.add_task("secure", first_user::watch_for_omitted_secure);
     }
 }

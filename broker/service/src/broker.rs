@@ -1,6 +1,7 @@
 //! The state that all modules share.
 
 pub(crate) mod lending;
+pub(crate) mod live_config;
 pub(crate) mod options;
 mod registry;
 
@@ -9,15 +10,17 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use alluvium_config::Config;
+use alluvium_config::{Config, ConfigError};
 use alluvium_protocol::Str;
 use alluvium_tracing::Exporter;
 pub use options::node_options;
 use replication::{Node, metadata::BrokerInfo};
 
-use self::{lending::Lending, registry::Registry};
+pub use self::live_config::CurrentConfig;
+use self::{lending::Lending, live_config::LiveConfig, registry::Registry};
 pub use crate::context::Context;
 use crate::{
+    accounting::Accounting,
     clock::Clock,
     limits::Limits,
     memory::{
@@ -32,7 +35,8 @@ use crate::{
 
 /// There is one per server. The state of a single module is found with `Broker::state`.
 pub struct Broker {
-    pub config: Config,
+    pub node_id: i32,
+    pub(crate) live_config: Arc<LiveConfig>,
     /// Wall and monotonic time.
     pub clock: Clock,
     /// The replication node, which owns the cluster metadata and the local replicas.
@@ -40,6 +44,7 @@ pub struct Broker {
     /// Looks up partitions by topic name or topic ID.
     pub(crate) partitions: Partitions,
     pub metrics: Metrics,
+    pub(crate) accounting: Accounting,
     pub pools: Pools,
     pub(crate) rejections: Arc<Rejections>,
     /// Limits the memory used by client requests and responses.
@@ -61,21 +66,27 @@ pub struct Broker {
 
 impl Broker {
     /// Creates the shared state. `node` must already be running. `startup::start` completes it.
+    ///
+    /// # Errors
+    /// The node cannot run with the cluster's settings.
     pub fn new(
-        config: Config,
+        own: &Config,
         clock: Clock,
         node: Arc<Node>,
         endpoints: Vec<Endpoint>,
         limits: Limits,
         stopping: Arc<Stopping>,
         metrics: Metrics,
-    ) -> Self {
+    ) -> Result<Self, ConfigError> {
+        let live_config = Arc::new(LiveConfig::new(own, &node)?);
+        let config = Arc::clone(&live_config.current(&node));
         let pools = Pools::new(&config, &limits);
         let rejections = Arc::new(Rejections::new());
-        Self {
+        Ok(Self {
             partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
             exporter: self::options::exporter(&config, &metrics),
             metrics,
+            accounting: Accounting::new(node.metadata().rack(config.node_id).map(str::to_owned)),
             budget: Budget::for_requests(pools.limit(Pool::Requests), &rejections),
             fetch_session_budget: Budget::new(pools.limit(Pool::FetchSessions)),
             pools,
@@ -83,13 +94,24 @@ impl Broker {
             next_worker: AtomicUsize::new(0),
             registry: Registry::default(),
             lending: Lending::default(),
-            config,
+            node_id: config.node_id,
+            live_config,
             clock,
             node,
             limits,
             endpoints,
             stopping,
-        }
+        })
+    }
+
+    /// The configuration in effect. It changes at run time, so do not keep what it says.
+    pub fn config(&self) -> CurrentConfig {
+        self.live_config.current(&self.node)
+    }
+
+    /// For the settings that shape stored data, which do not change while the node runs.
+    pub fn config_at_start(&self) -> &Config {
+        &self.live_config.at_start
     }
 
     /// Whether the client's user or access key has been deleted since it authenticated.
@@ -100,10 +122,22 @@ impl Broker {
         user.is_deleted(access) || client.access_key.as_ref().is_some_and(|id| !access.keys.contains_key(id))
     }
 
+    /// Counts the time for which a quota makes a client wait.
+    pub fn count_throttle(&self, context: &Context, delay: std::time::Duration) {
+        self.metrics.throttle(context.api, delay);
+        self.accounting.count_throttle(context, delay);
+    }
+
+    /// The other nodes that are alive.
+    pub(crate) fn live_peers(&self) -> Vec<i32> {
+        let is_live_peer = |node: &i32| *node != self.node_id && self.node.is_alive(*node);
+        self.node.metadata().brokers.keys().copied().filter(is_live_peer).collect()
+    }
+
     /// The lowest of the limits on client connections.
     pub(crate) fn max_connections(&self) -> usize {
         let by_descriptors = usize::try_from(self.limits.connections()).unwrap_or(usize::MAX);
-        self.config.max_connections.min(by_descriptors).min(self.pools.connections())
+        self.config().max_connections.min(by_descriptors).min(self.pools.connections())
     }
 
     /// Sends the spans that are still buffered, and blocks for at most half a second.
@@ -123,7 +157,7 @@ impl Broker {
     /// On another broker, the listener with the same name is used. Returns `None` if `broker` has no such listener.
     pub(crate) fn address_of(&self, broker: &BrokerInfo, listener: usize) -> Option<BrokerAddress> {
         let own = &self.endpoints[listener];
-        let (host, port) = if broker.id == self.config.node_id {
+        let (host, port) = if broker.id == self.node_id {
             (&own.host, own.port)
         } else {
             let (_, host, port) = broker.endpoints.iter().find(|(name, ..)| *name == own.listener)?;

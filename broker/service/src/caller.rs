@@ -70,7 +70,7 @@ impl Caller {
     }
 
     pub(crate) fn is_local(&self, node: i32) -> bool {
-        node == self.broker.config.node_id
+        node == self.broker.node_id
     }
 
     /// Sends a request to another node, once. That node authorizes it with this caller's identity.

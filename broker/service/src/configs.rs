@@ -1,6 +1,7 @@
 //! The settings of topics, brokers and groups that can change at run time.
 
 pub mod api;
+pub(crate) mod broker_settings;
 pub(crate) mod compaction;
 pub(crate) mod dead_letter_route;
 pub(crate) mod group_settings;

@@ -54,7 +54,7 @@ const PANIC_DELAY: Duration = Duration::from_secs(10);
 
 pub(crate) fn register(broker: &mut Broker) {
     memory::register(broker);
-    if broker.config.peers.is_some() {
+    if broker.config().peers.is_some() {
         broker.add_task("coordinator loading", kinds::follow_cluster);
     }
 }
@@ -140,6 +140,21 @@ impl<M: StateMachine> Coordinators<M> {
             host.read(|machine| sum += value(machine));
         }
         sum
+    }
+
+    /// Calls `configure` with each loaded state that `is_outdated`, and the current time.
+    pub(crate) fn configure(&self, is_outdated: impl Fn(&M) -> bool, configure: impl Fn(&mut M, i64)) {
+        let hosts: Vec<_> = lock(&self.hosts).values().cloned().collect();
+        for host in hosts {
+            let mut needs_change = false;
+            host.read(|machine| needs_change = is_outdated(machine));
+            if needs_change {
+                host.change(|machine, now_ms| {
+                    configure(machine, now_ms);
+                    Outcome::default()
+                });
+            }
+        }
     }
 
     /// Removes the oldest of what is `idle` in any coordinator, until that adds up to `bytes`. Returns what was removed.

@@ -61,13 +61,13 @@ const WAL_BATCH_OVERHEAD: u64 = 8 << 10;
 const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn register(broker: &mut Broker) {
-    broker.set_state(Groups::new(&broker.config, &broker.node));
+    broker.set_state(Groups::new(broker));
     broker.extend::<dyn CoordinatorKind>(&GroupCoordinators);
     broker.add_task("expired offsets", audit::record_expired);
     lost_records::register(broker);
     api::pauses::register(broker);
     history::register(broker);
-    if broker.config.peers.is_some() {
+    if broker.config().peers.is_some() {
         broker.add_task("offsets of deleted topics", forget_deleted_topics);
     }
 }
@@ -97,7 +97,6 @@ pub(crate) trait GroupUser: Sync {
 /// The consumer groups that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct Groups {
-    config: GroupConfig,
     load_timeout: Duration,
     started: Instant,
     /// Whether the failure to create the offsets topic has already been logged.
@@ -121,17 +120,20 @@ fn needs_upload(broker: &Broker, host: &Host<PartitionGroups>, request: &Request
 }
 
 impl Groups {
-    pub(crate) fn new(config: &Config, node: &Arc<Node>) -> Self {
+    pub(crate) fn new(broker: &Broker) -> Self {
+        let config = broker.config();
         let max_batch_bytes = config.wal_file_bytes.saturating_sub(WAL_BATCH_OVERHEAD);
-        let node_id = config.node_id;
+        let node_id = broker.node_id;
         let log_defaults = config.log_defaults.clone();
-        let catalog = Arc::new(NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
+        let node = Arc::downgrade(&broker.node);
+        let catalog =
+            Arc::new(NodeCatalog { node: Weak::clone(&node), config: Arc::clone(&broker.live_config) });
 
-        let config = group_config(config);
-        let coordinator_config = config.clone();
-        let node = Arc::downgrade(node);
         let new_state = move || PartitionGroups {
-            coordinator: Coordinator::with_catalog(coordinator_config.clone(), catalog.clone()),
+            coordinator: Coordinator::with_catalog(
+                group_config(&catalog.config.last_known()),
+                catalog.clone(),
+            ),
             node: Weak::clone(&node),
             node_id,
             log_defaults: log_defaults.clone(),
@@ -140,7 +142,6 @@ impl Groups {
         };
 
         Self {
-            config,
             load_timeout: LOAD_TIMEOUT,
             started: Instant::now(),
             creation_failed: AtomicBool::new(false),
@@ -159,7 +160,7 @@ impl Groups {
         group_id: &str,
         request: Request,
     ) -> Result<Response, GroupError> {
-        if let Some(rejection) = request.rejection(&self.config) {
+        if let Some(rejection) = request.rejection(&group_config(&broker.config())) {
             return Ok(rejection);
         }
 
@@ -253,7 +254,7 @@ impl Groups {
         let code = |rejection: Rejection| GroupError::from(rejection).code();
         let group_id = Arc::clone(&commit.group_id);
         let request = Request::TransactionalCommit(commit, producer);
-        if let Some(Response::OffsetCommit(Err(error))) = request.rejection(&self.config) {
+        if let Some(Response::OffsetCommit(Err(error))) = request.rejection(&group_config(&broker.config())) {
             return Err(error.code());
         }
 
@@ -457,6 +458,14 @@ impl CoordinatorKind for GroupCoordinators {
 
     fn load(&self, broker: &Broker) {
         broker.state::<Groups>().load(broker);
+    }
+
+    fn configure(&self, broker: &Broker) {
+        let config = group_config(&broker.config());
+        broker.state::<Groups>().coordinators.configure(
+            |groups| !groups.coordinator.has_config(&config),
+            |groups, now_ms| groups.coordinator.configure(config.clone(), now_ms),
+        );
     }
 
     fn topic_deleted(&self, broker: &Broker, topic: &TopicInfo) {

@@ -1,9 +1,13 @@
 //! Turns this node's view of broker and partition status (`Assessment`) into named health checks for
 //! `alluvium cluster health`, `/healthz`, metrics and the web console.
 
+pub(crate) mod survival;
+
 use std::{collections::HashSet, hash::Hash, sync::Arc, time::Duration};
 
-use replication::{Assessment, PartitionName, cluster::placement::NodeState, metadata::MetadataImage};
+use replication::{
+    Assessment, Layout, PartitionName, cluster::placement::NodeState, metadata::MetadataImage,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{broker::Broker, tasks::blocking::run_cancellable};
@@ -46,6 +50,17 @@ pub(crate) async fn assess(broker: &Broker) -> Assessment {
     let node = Arc::clone(&broker.node);
     // If the task fails, use the default status. It has no controller, so the cluster is reported as unhealthy.
     run_cancellable(move || node.assess()).await.unwrap_or_default()
+}
+
+/// The metadata, and where its replicas are. `None` if the broker is stopping.
+pub(crate) async fn layout(broker: &Broker) -> Option<(Arc<MetadataImage>, Layout)> {
+    let node = Arc::clone(&broker.node);
+    run_cancellable(move || {
+        let image = node.metadata();
+        let layout = node.layout(&image);
+        (image, layout)
+    })
+    .await
 }
 
 /// Like `assess`, without the failures that end within a moment. Each leader transfer, move and added node causes those.
@@ -94,6 +109,7 @@ pub(crate) async fn assess_now(broker: &Broker) -> Assessment {
 }
 
 pub const CONTROLLER_CHECK: &str = "active controller";
+pub(crate) const BROKERS_CHECK: &str = "brokers that answer";
 pub(crate) const IN_SYNC_CHECK: &str = "partitions with all replicas in sync";
 pub(crate) const FAULTS_CHECK: &str = "brokers without faults";
 
@@ -115,7 +131,7 @@ pub(crate) fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) ->
         first,
     };
     [
-        check("brokers that answer", "brokers_down", "brokers down", Failures::named(down_nodes.collect())),
+        check(BROKERS_CHECK, "brokers_down", "brokers down", Failures::named(down_nodes.collect())),
         check(
             "partitions with a leader",
             "offline_partitions",

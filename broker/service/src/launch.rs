@@ -1,13 +1,14 @@
 //! What the command line and a server's startup code exchange. Neither depends on the other.
 
 mod ephemeral;
+mod program;
 mod sockets;
 
 use std::{path::PathBuf, sync::Arc};
 
 use log_store::disk::Disk;
 
-pub use self::{ephemeral::Ephemeral, sockets::Sockets};
+pub use self::{ephemeral::Ephemeral, program::Program, sockets::Sockets};
 use alluvium_config::Config;
 
 /// Options for starting a server.

@@ -10,6 +10,7 @@
 //! ```
 
 pub mod access;
+mod accounting;
 mod admin;
 mod admission;
 mod amqp;
@@ -18,11 +19,13 @@ pub mod broker;
 pub mod caller;
 mod clients;
 pub mod clock;
+mod cluster_settings;
 mod configs;
 mod context;
 mod coordinators;
 pub mod error;
 mod feature_levels;
+mod fitness;
 mod group_commit;
 mod groups;
 mod health;

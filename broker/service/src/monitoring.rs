@@ -3,6 +3,7 @@
 //! ```text
 //! sampler: counters, lag, events --every 2 s--> outbox --pulled by every node--> History (one hour, whole cluster)
 //! report: disk, replicas, groups --on request, from every node--> Snapshot (shared for 1 s)
+//! load, rates, zones --on request, from every node--> `cluster capacity`, `cluster top`
 //! ```
 //! Every node keeps the history of the whole cluster, and a node that starts copies it from a peer. The history of a
 //! failed node therefore outlives it. Nothing is stored on disk.
@@ -11,11 +12,14 @@ pub mod api;
 pub(crate) mod calls;
 pub(crate) mod events;
 pub(crate) mod history;
+mod load;
 mod memory;
+mod rates;
 pub(crate) mod report;
 pub(crate) mod sampler;
 pub(crate) mod scrape;
 pub(crate) mod snapshot;
+mod zones;
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -35,7 +39,9 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Monitor::default());
     calls::register(broker);
     memory::register(broker);
+    load::register(broker);
     api::shutdown::register(broker);
+    api::restart::register(broker);
 }
 
 #[derive(Default)]

@@ -8,6 +8,8 @@
 //! A preview changes nothing, and never fails. It reports what it cannot measure as unknown, which is not zero.
 
 pub mod api;
+mod cluster;
+mod decommission;
 mod groups;
 mod loss;
 mod measure;

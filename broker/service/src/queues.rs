@@ -333,6 +333,7 @@ impl Queues {
             if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.topic_id)) {
                 TopicCounters::add(&topic.counters.bytes_out, taken.batches.len() as u64);
                 TopicCounters::add(&topic.counters.messages_out, taken.records.len() as u64);
+                broker.accounting.count_read(id, taken.batches.len(), taken.records.len() as u64);
             }
             all.extend(taken.transpose().map(|taken| (id, taken)));
         }

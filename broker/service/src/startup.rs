@@ -1,5 +1,6 @@
 //! Registers the modules with a new broker, and connects tiered storage to them.
 
+mod bucket_choice;
 mod peer_tls;
 
 use std::sync::Arc;
@@ -7,8 +8,12 @@ use std::sync::Arc;
 use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
 use replication::TierOptions;
 
-pub use self::peer_tls::peer_encryption;
-pub use crate::admin::first_user::{AdminSetup, check_secure_is_not_omitted, report_lockout};
+pub use self::{bucket_choice::bucket_choice, peer_tls::peer_encryption};
+pub use crate::{
+    admin::first_user::{AdminSetup, check_secure_is_not_omitted, report_lockout},
+    cluster_settings::state_settings,
+    fitness::start_checks,
+};
 use crate::{
     broker::Broker,
     coordinators,
@@ -22,6 +27,8 @@ const MODULES: &[fn(&mut Broker)] = &[
     crate::clients::register,
     crate::admission::register,
     crate::coordinators::register,
+    crate::cluster_settings::register,
+    crate::fitness::register,
     crate::topics::register,
     crate::keys::register,
     crate::schemas::register,

@@ -38,7 +38,7 @@ pub(crate) fn register(broker: &mut Broker) {
 
 /// The cluster's bucket, or this node's until the controller has created the archive.
 pub(crate) fn bucket_url(broker: &Broker) -> Option<String> {
-    let configured = || broker.config.values.get(URL).map(|it| it.0.clone());
+    let configured = || broker.config().values.get(URL).map(|it| it.0.clone());
     let stored = broker.node.metadata().archive.as_ref().map(|it| it.url.clone());
     stored.or_else(configured).filter(|it| !it.is_empty())
 }

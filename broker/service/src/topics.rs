@@ -95,8 +95,15 @@ pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
     let candidate = |node| Candidate { node, rack: image.rack(node).map(str::to_owned) };
     let all: Vec<Candidate> = image.eligible_nodes().into_iter().map(candidate).collect();
     let live = || all.iter().filter(|candidate| broker.node.is_alive(candidate.node));
-    let has_enough_live = usize::try_from(factor).is_ok_and(|factor| factor <= live().count());
-    let ordered = if has_enough_live { by_racks(live()) } else { by_racks(all.iter()) };
+    let fit = || live().filter(|candidate| broker.node.is_fit(candidate.node));
+    let suffice = |count| usize::try_from(factor).is_ok_and(|factor| factor <= count);
+    let ordered = if suffice(fit().count()) {
+        by_racks(fit())
+    } else if suffice(live().count()) {
+        by_racks(live())
+    } else {
+        by_racks(all.iter())
+    };
     ordered.into_iter().cloned().collect()
 }
 
@@ -123,7 +130,7 @@ pub(crate) async fn create_with_defaults(
     name: &str,
 ) -> Result<Arc<TopicInfo>, MetadataError> {
     let coordinators = coordinator_factor(broker);
-    let config = &broker.config;
+    let config = &broker.config();
     let (partitions, factor, configs) = match name {
         CONSUMER_OFFSETS => (config.offsets_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
         TRANSACTION_STATE => (config.transaction_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),

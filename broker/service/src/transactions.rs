@@ -47,7 +47,7 @@ use crate::{
 use replication::NodeFault;
 
 pub(crate) fn register(broker: &mut Broker) {
-    broker.set_state(Transactions::new(&broker.config));
+    broker.set_state(Transactions::new(broker));
     broker.extend::<dyn CoordinatorKind>(&TransactionCoordinators);
     broker.add_task("transaction markers", watch);
 }
@@ -82,6 +82,13 @@ impl CoordinatorKind for TransactionCoordinators {
 
     fn load(&self, broker: &Broker) {
         broker.state::<Transactions>().load(broker);
+    }
+
+    fn configure(&self, broker: &Broker) {
+        let config = transaction_config(&broker.config());
+        let coordinators = &broker.state::<Transactions>().coordinators;
+        coordinators
+            .configure(|machine| *machine.config() != config, |machine, _| machine.configure(config.clone()));
     }
 
     /// Stops the coordinators if the deleted topic is `__transaction_state`.
@@ -119,15 +126,20 @@ enum Claim {
     CheckAgain,
 }
 
+fn transaction_config(config: &Config) -> TransactionConfig {
+    let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+    TransactionConfig {
+        max_timeout_ms: i32::try_from(ms(config.transaction_max_timeout)).unwrap_or(i32::MAX),
+        id_expiration_ms: ms(config.transactional_id_expiration),
+    }
+}
+
 impl Transactions {
-    pub(crate) fn new(config: &Config) -> Self {
-        let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
-        let config = TransactionConfig {
-            max_timeout_ms: i32::try_from(ms(config.transaction_max_timeout)).unwrap_or(i32::MAX),
-            id_expiration_ms: ms(config.transactional_id_expiration),
-        };
+    pub(crate) fn new(broker: &Broker) -> Self {
+        let config = Arc::clone(&broker.live_config);
+        let new_state = move || Machine::new(transaction_config(&config.last_known()));
         Self {
-            coordinators: Coordinators::new(TRANSACTION_STATE, move || Machine::new(config.clone())),
+            coordinators: Coordinators::new(TRANSACTION_STATE, new_state),
             busy: Mutex::default(),
             fence: fence::Fence::default(),
             creation_failed: AtomicBool::new(false),

@@ -75,7 +75,7 @@ impl Request {
     }
 
     pub(crate) fn account(&self) -> &str {
-        &self.broker.config.sqs_account_id
+        &self.broker.config_at_start().sqs_account_id
     }
 
     pub(crate) fn url(&self, queue: &str) -> String {

@@ -18,7 +18,7 @@ const READY_DELAY: Duration = Duration::from_secs(10);
 /// Stores `password` for `admin` if the broker has the setting `secure`, and reports a lockout.
 pub(super) async fn set_up(broker: &Arc<Broker>, password: Option<Secret>) {
     let weak = Arc::downgrade(broker);
-    let is_json = broker.config.log_json;
+    let is_json = broker.config().log_json;
     let setup = tokio::spawn(async move {
         if let Some(generated) = AdminSetup::run(weak.clone(), password).await {
             show(&generated, is_json);

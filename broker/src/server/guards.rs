@@ -1,22 +1,32 @@
 //! Sets up TLS and SASL for all of a server's ports.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use alluvium_config::{Config, ConfigError, Listener, Origin, Security};
 use alluvium_security::{
     sasl::Sasl,
-    tls::{Tls, TlsSettings},
+    tls::{Audience, Tls, TlsSettings},
 };
 use alluvium_service::{
     access::listener::{AuthenticationThreads, Authenticator},
+    broker::Broker,
     metrics::Metrics,
     startup::peer_encryption,
 };
-use log_store::{data_directory::META, disk::close_to_others};
+use log_store::{
+    data_directory::{ISSUER_KEYS, META},
+    disk::close_to_others,
+};
 use replication::PeerEncryption;
-use tokio::net::TcpSocket;
+use tokio::{net::TcpSocket, runtime::Handle};
 
 use super::RuntimeThread;
+
+const SETTINGS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The TLS and SASL state of each port; `None` for an unsecured port.
 pub(super) struct PortSecurity {
@@ -24,6 +34,8 @@ pub(super) struct PortSecurity {
     pub(super) peers: Option<Arc<dyn PeerEncryption>>,
     /// One for each listener.
     pub(super) authenticators: Vec<Option<Arc<Authenticator>>>,
+    /// The certificates of all ports.
+    pub(super) certificates: Vec<Arc<Tls>>,
 }
 
 impl PortSecurity {
@@ -34,30 +46,73 @@ impl PortSecurity {
         admin: &RuntimeThread,
         auth_threads: &[RuntimeThread],
     ) -> Result<Self, String> {
-        let tls = |port: &str, settings: &Option<TlsSettings>| {
-            let start = |settings| {
-                Tls::start(settings, metrics.certificate_expiry.with_label_values(&[port]), &admin.runtime)
-            };
-            settings.clone().map(start).transpose()
+        let mut certificates = Vec::new();
+        let mut tls = |port: &str, settings: &Option<TlsSettings>, audience: Audience| -> Result<_, String> {
+            let Some(settings) = settings else { return Ok(None) };
+            let expiry = metrics.certificate_expiry.with_label_values(&[port]);
+            let tls = Tls::start(settings, audience, expiry, &admin.runtime)?;
+            certificates.push(Arc::clone(&tls));
+            Ok(Some(tls))
         };
-        let authenticators = config.listeners.iter().map(|Listener { name, security, .. }| {
-            if security.is_open() {
-                return Ok(None);
-            }
-            let keys = config.data_dir.join(log_store::data_directory::ISSUER_KEYS);
-            let sasl =
-                security.sasl.clone().map(|sasl| Sasl::start(sasl, &keys, &admin.runtime)).transpose()?;
-            let threads = AuthenticationThreads::new(
-                auth_threads.iter().map(|thread| thread.runtime.clone()).collect(),
-            );
-            Ok(Some(Arc::new(Authenticator { tls: tls(name, &security.tls)?, sasl, threads })))
-        });
+        let authenticators =
+            config.listeners.iter().map(|Listener { name, security, advertised_host, .. }| {
+                if security.is_open() {
+                    return Ok(None);
+                }
+                let keys = config.data_dir.join(ISSUER_KEYS);
+                let sasl =
+                    security.sasl.clone().map(|sasl| Sasl::start(sasl, &keys, &admin.runtime)).transpose()?;
+                let threads = AuthenticationThreads::new(
+                    auth_threads.iter().map(|thread| thread.runtime.clone()).collect(),
+                );
+                // With `secure`, the default listener keeps its name.
+                let port = if name == "PLAINTEXT" { "clients" } else { name };
+                let audience = Audience { host: Some(advertised_host.clone()), is_peers: false };
+                Ok(Some(Arc::new(Authenticator::new(tls(port, &security.tls, audience)?, sasl, threads))))
+            });
+        let authenticators = authenticators.collect::<Result<_, String>>()?;
+
         let Security { peer_tls, is_peer_tls_required, admin_tls, .. } = &config.security;
-        Ok(Self {
-            authenticators: authenticators.collect::<Result<_, String>>()?,
-            peers: tls("peers", peer_tls)?.map(|tls| peer_encryption(tls, *is_peer_tls_required)),
-            admin: tls("admin", admin_tls)?,
-        })
+        let peers = tls("peers", peer_tls, config.peer_audience())?;
+        let admin = tls("admin", admin_tls, Audience::default())?;
+        let peers = peers.map(|tls| peer_encryption(tls, *is_peer_tls_required));
+        Ok(Self { admin, peers, authenticators, certificates })
+    }
+}
+
+/// Gives the listeners the TLS and SASL settings of `config`. There is one entry of `authenticators` for each.
+pub(super) fn configure_listeners(
+    config: &Config,
+    authenticators: &[Option<Arc<Authenticator>>],
+    runtime: &Handle,
+) -> Result<(), String> {
+    for (listener, authenticator) in config.listeners.iter().zip(authenticators) {
+        let Some(authenticator) = authenticator else { continue };
+        if let Some((tls, settings)) = authenticator.tls.as_ref().zip(listener.security.tls.as_ref()) {
+            tls.configure(settings)?;
+        }
+        if let Some((sasl, settings)) = authenticator.sasl.as_ref().zip(listener.security.sasl.as_ref())
+            && sasl.load().settings != *settings
+        {
+            let keys = config.data_dir.join(ISSUER_KEYS);
+            sasl.store(Arc::new(Sasl::start(settings.clone(), &keys, runtime)?));
+        }
+    }
+    Ok(())
+}
+
+/// Calls [`configure_listeners`] until the broker is dropped.
+pub(super) async fn follow_settings(broker: Weak<Broker>, authenticators: Vec<Option<Arc<Authenticator>>>) {
+    let mut last_error = None;
+    while let Some(config) = broker.upgrade().map(|broker| Arc::clone(&broker.config())) {
+        let error = configure_listeners(&config, &authenticators, &Handle::current()).err();
+        if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            tracing::error!(
+                "the listeners cannot apply the cluster's settings, and keep the earlier ones: {error}"
+            );
+        }
+        last_error = error;
+        tokio::time::sleep(SETTINGS_INTERVAL).await;
     }
 }
 

@@ -11,11 +11,15 @@ use alluvium_service::{
     operations::{queues, tier},
 };
 use replication::{Node, supervise};
+use tokio::time::Instant;
 
 use super::{repeats, threads::RuntimeThread};
 
 /// Lower bound on the configured retention check interval.
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How soon a long wait notices that its interval has changed.
+const SETTING_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts clock correction, retention and the wiping of the write-ahead log.
 pub(super) fn start_housekeeping(
@@ -33,9 +37,10 @@ pub(super) fn start_housekeeping(
     };
     thread.runtime.spawn(supervise("retention", retention));
 
-    let node = Arc::downgrade(node);
-    let interval_ms = broker.config.values["wal.wipe.interval.ms"].0.trim().parse().ok();
-    thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&node), interval_ms)));
+    let (broker, node) = (Arc::downgrade(broker), Arc::downgrade(node));
+    thread
+        .runtime
+        .spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&broker), Weak::clone(&node))));
 }
 
 /// Periodically corrects the clock by those of the other nodes, and reports the log lines that were suppressed.
@@ -50,16 +55,20 @@ async fn clock_correction_loop(node: Weak<Node>, clock: Clock) {
 
 /// Periodically enforces retention and expires idle producers.
 async fn retention_loop(broker: Arc<Broker>, node: Arc<Node>) {
-    let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
-    let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
+    let check_interval = || {
+        let config = broker.config();
+        config.retention_check_interval.min(config.producer_id_expiration).max(MIN_RETENTION_CHECK_INTERVAL)
+    };
     let now_ms = || broker.clock.expiry_ms();
     let mut early = queues::EarlyRetention::default();
     loop {
-        let due = tokio::time::Instant::now() + check_interval.max(MIN_RETENTION_CHECK_INTERVAL);
-        while let Some(left) = due.checked_duration_since(tokio::time::Instant::now()) {
+        let begun = Instant::now();
+        while let Some(left) = check_interval().checked_sub(begun.elapsed()) {
             tokio::time::sleep(left.min(queues::EarlyRetention::TICK)).await;
             early.tick(&broker, now_ms()).await;
         }
+
+        let producers = i64::try_from(broker.config().producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
         queues::prepare_retention(&broker).await;
         node.retention(now_ms(), producers).await;
         tier::allow_long_histories(&broker).await;
@@ -67,10 +76,18 @@ async fn retention_loop(broker: Arc<Broker>, node: Arc<Node>) {
 }
 
 /// Periodically overwrites old write-ahead log contents, so that deleted records do not remain on disk.
-async fn wal_wipe_loop(node: Weak<Node>, interval_ms: Option<u64>) {
-    while let Some(interval) = interval_ms.map(Duration::from_millis) {
-        tokio::time::sleep(interval).await;
-        let Some(node) = node.upgrade() else { return };
+async fn wal_wipe_loop(broker: Weak<Broker>, node: Weak<Node>) {
+    let interval = || {
+        let interval_ms = broker.upgrade()?.config().values["wal.wipe.interval.ms"].0.parse().ok()?;
+        Some(Duration::from_millis(interval_ms))
+    };
+    loop {
+        let begun = Instant::now();
+        while let Some(left) = interval().and_then(|interval| interval.checked_sub(begun.elapsed())) {
+            tokio::time::sleep(left.min(SETTING_CHECK_INTERVAL)).await;
+        }
+
+        let (Some(_), Some(node)) = (interval(), node.upgrade()) else { return };
         // Any panic has already been logged.
         let _ = tokio::task::spawn_blocking(move || node.wipe_wal()).await;
     }

@@ -241,7 +241,7 @@ fn unknown_files(disk: &dyn Disk, data: &Path, found: &Found) -> Result<Vec<Path
 
 /// Whether `name` is a data directory entry that Alluvium creates, other than a partition directory.
 fn is_ours(name: &str) -> bool {
-    const NAMES: [&str; 18] = [
+    const NAMES: [&str; 19] = [
         META,
         LOCK,
         CHECKPOINT,
@@ -255,6 +255,7 @@ fn is_ours(name: &str) -> bool {
         TAKEN_OVER,
         crate::data_directory::ISSUER_KEYS,
         crate::data_directory::LAST_ADMIN_PASSWORD,
+        crate::data_directory::REACHED_ADDRESSES,
         crate::data_directory::SCRUB_PROGRESS,
         UNCLAIMED,
         DAMAGED,

@@ -81,6 +81,9 @@ pub const PAUSES: &str = "pause.version";
 /// The group setting that lists a group's pauses. An older version would ignore it.
 pub const PAUSED: &str = "paused";
 
+/// Enables the dynamic values of the broker settings that 0.3.0 reads only at its start.
+pub const CONFIG: &str = "config.version";
+
 /// The text with which the message of `InvalidChange::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -171,6 +174,11 @@ pub const FEATURES: &[Feature] = &[
         name: ACL_GROUPS,
         newest: 1,
         meaning: "1: ACLs for the groups in tokens; set once a node has the claim's name, or the setting secure",
+    },
+    Feature {
+        name: CONFIG,
+        newest: 1,
+        meaning: "1: run-time values of the broker settings that 0.3.0 reads only at its start; set on first use",
     },
 ];
 

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::{
     ArchiveInfo, BrokerInfo, Configs, FIRST_REPLICA, Gone, MetadataRecord, PeerInfo, TopicInfo,
     access::Access, catalog::Catalog, definitions::Definitions, delta::TopicDelta, features::FeatureLevels,
-    mirrors::MirrorEntries, tombstones::Tombstones,
+    mirrors::MirrorEntries, stated::StatedSettings, tombstones::Tombstones,
 };
 
 /// An immutable snapshot of the cluster metadata. Each change creates a new image.
@@ -30,6 +30,7 @@ pub struct MetadataImage {
     pub deleted_topics: Tombstones,
     /// Dynamic broker configs by node ID; the key `None` holds the cluster-wide defaults.
     pub broker_configs: OrdMap<Option<i32>, Configs>,
+    pub stated: Arc<StatedSettings>,
     /// For collision checks: topic names that contain `.` or `_`, keyed by the name with each `.` replaced by `_`.
     pub by_plain_name: OrdMap<String, Arc<str>>,
     /// The number of replicas on each node that has any.
@@ -52,8 +53,7 @@ pub struct MetadataImage {
     pub archive: Option<ArchiveInfo>,
     /// Offset of the next metadata record to apply.
     pub next_offset: i64,
-    /// This node's static values for dynamic settings. They are not replicated, and apply where no dynamic value is
-    /// set.
+    /// This node's static values for dynamic settings. They are not replicated, and apply until `stated` has values.
     pub static_settings: Arc<Configs>,
 }
 
@@ -76,16 +76,23 @@ impl MetadataImage {
         self.broker_configs.get(&broker).unwrap_or(&NONE)
     }
 
-    /// A broker's default topic config: its static defaults, overridden by cluster-wide dynamic configs, then by its
-    /// own dynamic configs.
-    pub fn log_defaults(&self, broker: i32, static_defaults: &LogConfig) -> LogConfig {
+    /// A broker's default topic config: the stated defaults, overridden by cluster-wide dynamic configs, then by its own
+    /// dynamic configs. `own_defaults` stand in until the cluster has stated ones.
+    pub fn log_defaults(&self, broker: i32, own_defaults: &LogConfig) -> LogConfig {
+        let mut built_in = LogConfig::default();
+        built_in.remote.is_enabled = own_defaults.remote.is_enabled;
+        let stated = self.stated.values.as_ref();
+        let static_defaults = if stated.is_some() { &built_in } else { own_defaults };
+
         let cluster_wide = self.broker_configs(None);
         let of_broker = self.broker_configs(Some(broker));
-        let dynamic_value = |name: &str| of_broker.get(name).or_else(|| cluster_wide.get(name)).cloned();
+        let value_of = |name: &str| {
+            of_broker.get(name).or_else(|| cluster_wide.get(name)).or_else(|| stated?.get(name)).cloned()
+        };
 
         let mut configs = Configs::new();
         for setting in TOPIC_SETTINGS {
-            if let Some((_, value)) = setting.broker_value(dynamic_value) {
+            if let Some((_, value)) = setting.broker_value(value_of) {
                 configs.insert(setting.name.to_owned(), value);
             }
         }
@@ -93,7 +100,10 @@ impl MetadataImage {
         LogConfig::from_settings(&configs, static_defaults).unwrap_or_else(|error| {
             // Users name this target in `log.level`.
             tracing::warn!(target: "replication::metadata", %error, "ignoring invalid dynamic broker settings");
-            static_defaults.clone()
+            let stated = stated.and_then(|values| LogConfig::from_broker_settings(|name| values.get(name).cloned()).ok());
+            let mut defaults = stated.unwrap_or_else(|| own_defaults.clone());
+            defaults.remote.is_enabled = own_defaults.remote.is_enabled;
+            defaults
         })
     }
 
@@ -151,6 +161,15 @@ impl MetadataImage {
                 } else {
                     self.broker_configs.insert(broker, configs);
                 }
+                if broker.is_none() {
+                    self.outdate_authorizations();
+                }
+            }
+            MetadataRecord::Stated(stated) => {
+                if stated.values != self.stated.values {
+                    self.outdate_authorizations();
+                }
+                self.stated = Arc::new(stated);
             }
 
             MetadataRecord::Topic(topic) => self.put_topic(topic),
@@ -175,6 +194,11 @@ impl MetadataImage {
         }
     }
 
+    /// Settings such as `super.users` decide about access too, and a cached decision holds while `access` is the same.
+    fn outdate_authorizations(&mut self) {
+        self.access = Arc::new((*self.access).clone());
+    }
+
     fn allocate_replica_ids_below(&mut self, next: u64) {
         self.allocated_replica_ids = self.allocated_replica_ids.max(next.saturating_sub(FIRST_REPLICA));
     }
@@ -184,6 +208,7 @@ impl MetadataImage {
         if self.peer(gone.node).is_some_and(|peer| peer.directory == directory) {
             Arc::make_mut(&mut self.brokers).remove(&gone.node);
             self.broker_configs.remove(&Some(gone.node));
+            Arc::make_mut(&mut self.stated).remove_node(gone.node);
         }
         self.gone.insert(directory, gone);
     }

@@ -36,6 +36,7 @@ pub mod record;
 mod replay;
 mod replica_counts;
 mod rewrite;
+pub mod stated;
 #[cfg(test)]
 mod tests;
 pub mod tombstones;

@@ -281,11 +281,13 @@ impl MetadataImage {
         Duration::from_millis(text.and_then(|text| text.parse().ok()).unwrap_or(u64::MAX))
     }
 
-    /// The first value that is set: the node's dynamic one, the cluster-wide dynamic one, or this node's static one.
-    fn node_setting(&self, node: Option<i32>, name: &str) -> Option<&str> {
+    /// The first value that is set: the node's dynamic one, the cluster-wide dynamic one, or the stated one.
+    pub fn node_setting(&self, node: Option<i32>, name: &str) -> Option<&str> {
+        // Memory belongs to the node.
+        let stated = self.stated.values.as_ref().filter(|_| name != CLEANER_MEMORY);
         node.and_then(|node| self.broker_configs(Some(node)).get(name))
             .or_else(|| self.broker_configs(None).get(name))
-            .or_else(|| self.static_settings.get(name))
+            .or_else(|| stated.unwrap_or(&self.static_settings).get(name))
             .map(String::as_str)
     }
 }

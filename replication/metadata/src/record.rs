@@ -14,7 +14,7 @@
 //!  4 topic deleted    0  id 16
 //!  5 producer ids     0  i64 first unallocated id
 //!  6 replicas         0  u64 first unallocated id
-//!  7 broker configs   0  i32 broker (-1: all of them), configs { text, text }
+//!  7 broker configs   0  i32 broker (-1: all of them; -2: the stated settings), configs { text, text }
 //!  8 broker gone      0  directory id 16, i32 id, u64 metadata replica
 //!  9 features         0  i64 epoch, levels { text name, i16 level }
 //! 10 credential       0  text user, i8 mechanism, u32 iterations (0: removed, and nothing follows), u64 user id,
@@ -52,7 +52,7 @@
 //!   added after other topics were created, version 2 when replicas were added or the replication factor is fixed, and
 //!   version 3 during a reassignment. Version 4 is for undeleted topics, and needs level 2 of `tier.version`.
 //! - Broker version 1 is written only for cluster members.
-//! - Kind 7 appears only after a dynamic broker config change.
+//! - Older releases take the stated settings for the configs of a broker that does not exist, and keep them.
 //! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 21 also does.
 
 mod access;
@@ -71,7 +71,7 @@ use self::fields::{
 };
 use super::{
     ArchiveInfo, BrokerInfo, Configs, Gone, PeerInfo, REWRITE_BATCH, TopicInfo, access::AccessChange,
-    delta::TopicDelta, features::FeatureLevels,
+    delta::TopicDelta, features::FeatureLevels, stated::StatedSettings,
 };
 
 /// A placeholder directory ID that stands for all lost nodes that the surviving node does not know about. The `Gone`
@@ -81,6 +81,7 @@ pub const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
 
 /// The broker ID that encodes cluster-wide configs.
 const ALL_BROKERS: i32 = -1;
+const STATED_SETTINGS: i32 = -2;
 
 /// The maximum size of a group from `MetadataRecord::chunks`.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
@@ -123,7 +124,9 @@ mod kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetadataRecord {
     /// The cluster's id.
-    Cluster { id: String },
+    Cluster {
+        id: String,
+    },
     /// Registers or updates a broker.
     Broker(BrokerInfo),
     /// Creates or updates a topic.
@@ -131,27 +134,53 @@ pub enum MetadataRecord {
     /// Updates some of a topic's partitions.
     TopicChanged(TopicDelta),
     /// A topic was deleted, and with it its replicas.
-    TopicDeleted { id: Uuid },
+    TopicDeleted {
+        id: Uuid,
+    },
     /// Producer IDs below `next` are allocated.
-    ProducerIds { next: i64 },
+    ProducerIds {
+        next: i64,
+    },
     /// Replica IDs below `next` are allocated.
-    Replicas { next: u64 },
+    Replicas {
+        next: u64,
+    },
     /// The dynamic configs of one broker, or the cluster-wide defaults for `None`.
-    BrokerConfigs { broker: Option<i32>, configs: Configs },
+    BrokerConfigs {
+        broker: Option<i32>,
+        configs: Configs,
+    },
+    Stated(StatedSettings),
     /// A node was decommissioned. No node is allowed to rejoin the cluster with that node's data directory.
-    BrokerGone { directory: Uuid, gone: Gone },
+    BrokerGone {
+        directory: Uuid,
+        gone: Gone,
+    },
     /// The cluster's feature levels.
     Features(FeatureLevels),
     /// A change of users, ACLs or quotas.
     Access(AccessChange),
     /// The settings of a group.
-    GroupConfigs { group: String, configs: Configs },
+    GroupConfigs {
+        group: String,
+        configs: Configs,
+    },
     /// Stores an entry of the catalog, or deletes it if `value` is `None`.
-    CatalogEntry { topic: Uuid, name: String, value: Option<Bytes> },
+    CatalogEntry {
+        topic: Uuid,
+        name: String,
+        value: Option<Bytes>,
+    },
     /// Stores a definition, or deletes it if `value` is `None`.
-    Definition { key: Bytes, value: Option<Bytes> },
+    Definition {
+        key: Bytes,
+        value: Option<Bytes>,
+    },
     /// Stores a part of the mirrors' state, or deletes it if `value` is `None`.
-    MirrorEntry { key: String, value: Option<Bytes> },
+    MirrorEntry {
+        key: String,
+        value: Option<Bytes>,
+    },
     /// The place of tiered storage.
     Archive(ArchiveInfo),
     /// The cluster has stopped using tiered storage.
@@ -195,7 +224,7 @@ impl MetadataRecord {
             Self::TopicDeleted { .. } => kind::TOPIC_DELETED,
             Self::ProducerIds { .. } => kind::PRODUCER_IDS,
             Self::Replicas { .. } => kind::REPLICAS,
-            Self::BrokerConfigs { .. } => kind::BROKER_CONFIGS,
+            Self::BrokerConfigs { .. } | Self::Stated(_) => kind::BROKER_CONFIGS,
             Self::BrokerGone { .. } => kind::BROKER_GONE,
             Self::Features(_) => kind::FEATURES,
             Self::GroupConfigs { .. } => kind::GROUP_CONFIGS,
@@ -237,6 +266,10 @@ impl MetadataRecord {
             Self::BrokerConfigs { broker, configs } => {
                 out.put_i32(broker.unwrap_or(ALL_BROKERS));
                 put_configs(&mut out, configs);
+            }
+            Self::Stated(stated) => {
+                out.put_i32(STATED_SETTINGS);
+                put_configs(&mut out, &stated.encode());
             }
             Self::GroupConfigs { group, configs } => {
                 put_text(&mut out, group);
@@ -300,7 +333,15 @@ impl MetadataRecord {
             (kind::BROKER_CONFIGS, 0) => {
                 let broker = bytes.try_get_i32()?;
                 let configs = get_configs(bytes)?;
-                Self::BrokerConfigs { broker: (broker != ALL_BROKERS).then_some(broker), configs }
+                if broker == STATED_SETTINGS {
+                    let stated = StatedSettings::decode(configs);
+                    Self::Stated(
+                        stated
+                            .ok_or_else(|| malformed("an unknown key in the stated settings".to_owned()))?,
+                    )
+                } else {
+                    Self::BrokerConfigs { broker: (broker != ALL_BROKERS).then_some(broker), configs }
+                }
             }
             (kind::BROKER_GONE, 0) => Self::BrokerGone {
                 directory: get_uuid(bytes)?,

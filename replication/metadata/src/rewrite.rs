@@ -1,6 +1,8 @@
 //! Compaction of the metadata log: the whole image is appended again, so that all earlier records can be deleted.
 
-use super::{MetadataImage, MetadataRecord, REWRITE_RECORDS, features::FeatureLevels};
+use super::{
+    MetadataImage, MetadataRecord, REWRITE_RECORDS, features::FeatureLevels, stated::StatedSettings,
+};
 
 /// A log counts as mostly obsolete once it has this many records for each live one.
 const RECORDS_PER_LIVE_RECORD: usize = 4;
@@ -58,6 +60,10 @@ impl MetadataImage {
         records.extend(self.brokers.values().cloned().map(MetadataRecord::Broker));
         for (&broker, configs) in &self.broker_configs {
             records.push(MetadataRecord::BrokerConfigs { broker, configs: configs.clone() });
+        }
+
+        if *self.stated != StatedSettings::default() {
+            records.push(MetadataRecord::Stated((*self.stated).clone()));
         }
 
         records.extend(self.deleted_topics.iter().map(|id| MetadataRecord::TopicDeleted { id }));

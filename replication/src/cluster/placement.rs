@@ -47,7 +47,7 @@ use crate::{
     context::NodeContext,
     controller::Controller,
     lock,
-    membership::{Membership, replica_stats::Survey, room::WaitingMove},
+    membership::{Membership, replica_stats::Survey, room::WaitingMove, stop_check::Layout},
     metadata::{MetadataError, MetadataImage, MetadataRecord, TopicInfo},
     tasks,
 };
@@ -208,7 +208,7 @@ impl Placement {
         let survey = self.survey_for_decommission(&image).await;
 
         let alive = survey.used_percent.keys().copied().collect();
-        let mut plan = self.new_plan(&image, Presence { alive, lost: BTreeSet::new() }, &survey);
+        let mut plan = self.new_plan(&image, Presence { alive, ..Presence::default() }, &survey);
         let meter = Meter::new(self.context.options.internal_topics);
         let planning = tasks::compute(move || {
             plan.plan_whole_decommission(&meter);
@@ -227,6 +227,19 @@ impl Placement {
              disk space, or raise replica.moves.disk.max.percent",
             left.len()
         )))
+    }
+
+    /// Where the replicas and voters will be once the nodes that leave in `image` have gone. Blocks for the planning.
+    pub(crate) fn planned_layout(&self, image: &MetadataImage) -> Layout {
+        let mut plan = Plan::of_all(image);
+        plan.ignores_disks = true;
+        plan.plan_whole_decommission(&Meter::new(self.context.options.internal_topics));
+
+        let mut planned = image.clone();
+        for record in plan.into_records() {
+            planned.apply(record);
+        }
+        self.membership.settled_layout(&planned, self.reconfiguration.planned_voters(image))
     }
 
     /// Measures the disks, the partitions that are moving, and those that have a replica on a node that leaves.

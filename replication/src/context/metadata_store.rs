@@ -81,6 +81,10 @@ impl MetadataStore {
         self.image.load_full()
     }
 
+    pub(crate) fn next_offset(&self) -> i64 {
+        self.image.load().next_offset
+    }
+
     /// Acquires the metadata change lock.
     pub(crate) async fn change_lock(&self) -> ChangeGuard<'_> {
         let mut change_lock = self.changing.lock().await;

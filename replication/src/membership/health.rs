@@ -45,6 +45,28 @@ pub enum NodeFault {
     TooManyGroups,
     /// Likewise, of open transactions.
     TooManyTransactions,
+    /// Its advertised address does not work, although those of the other nodes do.
+    Address,
+    /// It cannot use the bucket, although another node can.
+    BucketAccess,
+    /// It cannot run with the cluster's settings.
+    Settings,
+    /// Its certificate files are not in use, because they are invalid.
+    Certificate,
+    /// New connections to other nodes fail, although the open ones work.
+    NewConnections,
+}
+
+impl NodeFault {
+    /// Whether the node gets no replicas, and hands over its leaders.
+    pub fn makes_unfit(self) -> bool {
+        matches!(self, Self::Address | Self::BucketAccess | Self::Settings)
+    }
+
+    /// Whether the node might not return after a stop.
+    pub fn endangers_restart(self) -> bool {
+        matches!(self, Self::Settings | Self::Certificate | Self::NewConnections)
+    }
 }
 
 impl fmt::Display for NodeFault {
@@ -62,6 +84,11 @@ impl fmt::Display for NodeFault {
             Self::LostDataDirectory => "its data directory is missing or unreadable",
             Self::TooManyGroups => "groups and their offsets fill the coordinators' memory",
             Self::TooManyTransactions => "transactional IDs fill the coordinators' memory",
+            Self::Address => "its advertised address does not work",
+            Self::BucketAccess => "it cannot use the bucket",
+            Self::Settings => "it cannot apply the cluster's settings",
+            Self::Certificate => "its certificate files are invalid",
+            Self::NewConnections => "new connections to other brokers fail",
             Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
         })
     }
@@ -152,10 +179,14 @@ impl Membership {
         if will_grow { STANDARD_REPLICATION_FACTOR } else { current }
     }
 
-    /// Whether this node's settings let a topic grow to three replicas automatically.
+    /// Whether the settings let a topic grow to three replicas automatically.
     pub(crate) fn may_grow(&self, topic: &TopicInfo) -> bool {
         let options = &self.context.options;
-        let all_grow = options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
+        let image = self.context.metadata();
+        let all_grow = options.cluster.as_ref().is_some_and(|cluster| {
+            let has_factor = image.node_setting(None, "default.replication.factor").is_some();
+            !has_factor && (cluster.topics_grow || image.stated.values.is_some())
+        });
         all_grow || options.internal_topics.contains(&&*topic.name)
     }
 
@@ -198,7 +229,7 @@ impl Membership {
             (NodeFault::DiskTarget, self.misses_disk_target.load(Ordering::Relaxed)),
         ];
         let found = faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault));
-        found.chain(*lock(&self.full_pool)).collect()
+        found.chain(*lock(&self.full_pool)).chain(lock(&self.failed_checks).clone()).collect()
     }
 
     pub(crate) fn report_full_pool(&self, fault: Option<NodeFault>) {

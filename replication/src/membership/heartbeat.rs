@@ -39,7 +39,8 @@ pub(crate) fn is_node_id(entry: i32) -> bool {
     entry >= 0
 }
 
-/// Heartbeat flag: the node declines leadership because its disk is full, it is shutting down, or it stalled recently.
+/// Heartbeat flag: the node declines leadership because its disk is full, it is unfit or shutting down, or it stalled
+/// recently.
 const DECLINES_LEADERSHIP: i32 = -1;
 const DISK_IS_FULL: i32 = -2;
 /// Heartbeat flag: a WAL write or a thread of the node is slow, so peers must not count on the node to take over.
@@ -51,8 +52,10 @@ const ONLY_ON_PROBATION: i32 = -4;
 const CLOCK_IS_CONFIRMED: i32 = -11;
 /// Heartbeat flag: the node knows that a restored cluster has taken the archive over.
 const IS_SUPERSEDED: i32 = -13;
+/// Heartbeat flag: the node must get no new replicas.
+const IS_UNFIT: i32 = -19;
 /// The node faults that fail the cluster's health check, each with the flag that reports it in heartbeats.
-const FAULTS: [(NodeFault, i32); 13] = [
+const FAULTS: [(NodeFault, i32); 18] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
     (NodeFault::StalledDisk, -5),
     (NodeFault::OfflineReplicas, -6),
@@ -66,6 +69,11 @@ const FAULTS: [(NodeFault, i32); 13] = [
     (NodeFault::LostDataDirectory, -16),
     (NodeFault::TooManyGroups, -17),
     (NodeFault::TooManyTransactions, -18),
+    (NodeFault::Address, -20),
+    (NodeFault::BucketAccess, -21),
+    (NodeFault::Settings, -22),
+    (NodeFault::Certificate, -23),
+    (NodeFault::NewConnections, -24),
 ];
 
 /// The state that another node last reported.
@@ -167,12 +175,13 @@ impl Membership {
 
         let progress = self.context.replicas.progress();
         let is_full = self.context.is_disk_full();
-        let cannot_lead = is_full || self.is_leaving();
+        let cannot_lead = is_full || self.is_leaving() || self.is_unfit();
         let is_on_probation = progress.is_on_probation();
         let flags = [
             (DECLINES_LEADERSHIP, cannot_lead || is_on_probation),
             (ONLY_ON_PROBATION, is_on_probation && !cannot_lead),
             (DISK_IS_FULL, is_full),
+            (IS_UNFIT, self.is_unfit()),
             (CLOCK_IS_CONFIRMED, self.is_clock_confirmed()),
             (IS_SUPERSEDED, self.context.is_superseded()),
             (DISK_IS_SLOW, progress.is_disk_slow() || progress.has_slow_thread()),

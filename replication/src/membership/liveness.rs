@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
         Arc, LazyLock, Mutex, Weak,
-        atomic::{AtomicU16, Ordering},
+        atomic::{AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -34,7 +34,7 @@ pub(crate) struct Liveness {
     /// When each local replica began to need an election.
     leaderless: Mutex<HashMap<ReplicaId, Instant>>,
     /// A bit for each [`NodeFault`] that this node's heartbeats report.
-    faults: AtomicU16,
+    faults: AtomicU32,
 }
 
 impl Liveness {
@@ -56,7 +56,7 @@ impl Liveness {
     }
 }
 
-fn bit_of(fault: NodeFault) -> u16 {
+fn bit_of(fault: NodeFault) -> u32 {
     1 << (fault as u8)
 }
 

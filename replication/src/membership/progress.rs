@@ -181,7 +181,11 @@ impl Membership {
         // A controller with a corrupt log cannot replicate the metadata to a new node.
         let is_corrupt = metadata.health() == Health::Corrupt
             && metadata.voters().into_iter().any(|voter| self.is_intact_peer(ReplicaId(voter)));
-        let is_unfit = is_stalled || is_corrupt || self.has_withdrawn();
+        let is_willing =
+            |voter| self.node_of_metadata_replica(voter).is_some_and(|node| self.is_willing_to_lead(node));
+        let has_fitter_voter =
+            self.is_unfit() && metadata.voters().into_iter().map(ReplicaId).any(is_willing);
+        let is_unfit = is_stalled || is_corrupt || has_fitter_voter || self.has_withdrawn();
         if self.context.is_metadata_leader() && !is_unfit {
             return;
         }
@@ -202,7 +206,7 @@ impl Membership {
         let best = candidates.max_by_key(|(replica, match_index)| {
             let is_alive = self.node_of_metadata_replica(*replica).is_some_and(|node| self.is_alive(node));
             let can_repair = is_corrupt && self.is_intact_peer(*replica);
-            (is_alive, can_repair, *match_index)
+            (is_alive, can_repair, has_fitter_voter && is_willing(*replica), *match_index)
         });
         let Some((best, match_index)) = best else { return };
 

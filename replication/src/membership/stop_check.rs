@@ -1,13 +1,17 @@
-//! Decides whether the cluster keeps accepting writes if one node stops.
+//! Decides whether the cluster keeps accepting writes if some nodes stop.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use log_store::ReplicaId;
 
-use super::{Membership, health::PartitionName, replica_stats::Survey};
+use super::{
+    Membership,
+    health::{NodeFault, PartitionName},
+    replica_stats::Survey,
+};
 use crate::metadata::{MetadataImage, TopicInfo, node_settings::NodeState};
 
-/// What would fail if a node stopped now.
+/// What would fail if some nodes stopped now.
 #[derive(Debug, Default)]
 pub struct StopCheck {
     /// `None` if a majority of the metadata voters remains.
@@ -16,7 +20,7 @@ pub struct StopCheck {
     pub partitions: BTreeMap<Shortfall, Vec<PartitionName>>,
     /// The other nodes that do not count.
     pub absent: BTreeMap<i32, Absence>,
-    /// How many partitions the node leads that have another replica.
+    /// How many partitions they lead that have another replica.
     pub leaders: usize,
 }
 
@@ -53,115 +57,168 @@ impl fmt::Display for Absence {
     }
 }
 
-impl Membership {
-    /// Asks the other nodes directly, because heartbeats and the ISR take seconds to show a failure, and the ISR of an
-    /// idle partition does not show a corrupt follower.
-    pub(crate) async fn check_stop(&self, image: &MetadataImage, node: i32) -> StopCheck {
-        let mut held: Vec<(&TopicInfo, i32)> = Vec::new();
-        for topic in image.topics.values() {
-            let counted =
-                topic.indexes().filter(|index| topic.counted_nodes(*index).any(|other| other == node));
-            held.extend(counted.map(|index| (&**topic, index)));
-        }
-        let survey = self.survey_with_disks(&held).await;
+/// The members of the Raft groups, and which of them count.
+pub struct Layout {
+    /// Two sets during a membership change, in which both need a majority. `None` stands for an unknown node.
+    voter_sets: Vec<Vec<Option<i32>>>,
+    /// Why the quorum would need a voter.
+    quorum_cause: Shortfall,
+    partitions: Vec<Standing>,
+    absent: BTreeMap<i32, Absence>,
+}
 
-        let mut check = StopCheck::default();
-        for other in image.brokers.keys().copied().filter(|other| *other != node) {
-            if self.has_lost_data_directory(other) {
-                check.absent.insert(other, Absence::LostDataDirectory);
-            } else if let Some(absence) = absence(image, &survey, other) {
-                check.absent.insert(other, absence);
+/// The replicas of one partition.
+struct Standing {
+    name: PartitionName,
+    nodes: Vec<i32>,
+    /// The replicas that are in sync, intact, and on nodes that count.
+    usable: Vec<i32>,
+    /// How many of those a write with `acks=all` needs.
+    required: usize,
+    /// Why it would have too few.
+    cause: Shortfall,
+    /// `None` if it has no leader, or no other replica.
+    movable_leader: Option<i32>,
+}
+
+impl Layout {
+    pub fn without(&self, stopping: &[i32]) -> StopCheck {
+        let stays = |node: &&i32| !stopping.contains(node);
+        let mut check = StopCheck { absent: self.absent.clone(), ..StopCheck::default() };
+        check.absent.retain(|node, _| !stopping.contains(node));
+
+        let can_vote = |node: &&i32| {
+            stays(node) && self.absent.get(node).is_none_or(|cause| *cause == Absence::FullDisk)
+        };
+        let lacks_majority = |voters: &Vec<Option<i32>>| {
+            voters.iter().flatten().filter(can_vote).count() < majority(voters.len())
+        };
+        check.quorum = self.voter_sets.iter().any(lacks_majority).then_some(self.quorum_cause);
+
+        for standing in &self.partitions {
+            if standing.nodes.iter().all(|node| stays(&node)) {
+                continue;
             }
-        }
-        check.quorum = self.quorum_shortfall(image, node, &check.absent);
-
-        for (topic, index) in held {
-            let leader = self.leader(topic, index);
-            if leader.as_ref().is_some_and(|leader| leader.node == node) && topic.replicas_of(index).len() > 1
-            {
-                check.leaders += 1;
-            }
-
-            let mut remaining = leader.map(|leader| leader.in_sync).unwrap_or_default();
-            remaining.retain(|other| {
-                let is_intact = topic.replica(index, *other).is_some_and(|replica| survey.is_intact(replica));
-                *other != node && is_intact && !check.absent.contains_key(other)
-            });
-
-            if let Some(shortfall) = self.partition_shortfall(image, topic, index, remaining.len()) {
-                check.partitions.entry(shortfall).or_default().push((Arc::clone(&topic.name), index));
+            check.leaders += usize::from(standing.movable_leader.is_some_and(|leader| !stays(&&leader)));
+            if standing.usable.iter().filter(stays).count() < standing.required {
+                check.partitions.entry(standing.cause).or_default().push(standing.name.clone());
             }
         }
         check
     }
 
-    /// Why the metadata quorum needs `node`. `None` if it does not.
-    fn quorum_shortfall(
-        &self,
-        image: &MetadataImage,
-        node: i32,
-        absent: &BTreeMap<i32, Absence>,
-    ) -> Option<Shortfall> {
-        let metadata = &self.context.metadata;
-        let remains = |voter: &&u64| {
-            let Some(other) = self.node_of_metadata_replica(ReplicaId(**voter)) else {
-                return false;
-            };
-            other != node && absent.get(&other).is_none_or(|absence| *absence == Absence::FullDisk)
-        };
-
-        // During a membership change, both the old and the new voters need a majority.
-        let voter_sets = metadata.voter_sets();
-        if voter_sets.iter().all(|voters| voters.iter().filter(remains).count() >= majority(voters.len())) {
-            return None;
-        }
-
-        let voters = metadata.voters().len();
-        if voters == majority(voters) && self.pending_voters(image).is_empty() {
-            Some(Shortfall::TooFewReplicas)
-        } else {
-            Some(Shortfall::OthersUnavailable)
-        }
+    pub fn voter_count(&self) -> usize {
+        self.voter_sets.last().map_or(0, Vec::len)
     }
 
-    /// Why a partition would reject writes with `remaining` in-sync replicas. `None` if it would not.
-    fn partition_shortfall(
+    /// Each partition with its number of replicas.
+    pub fn replica_counts(&self) -> impl Iterator<Item = (&PartitionName, usize)> {
+        self.partitions.iter().map(|standing| (&standing.name, standing.nodes.len()))
+    }
+}
+
+impl Membership {
+    /// Asks the other nodes directly, because heartbeats and the ISR take seconds to show a failure, and the ISR of an
+    /// idle partition does not show a corrupt follower.
+    pub(crate) async fn check_stop(&self, image: &MetadataImage, node: i32) -> StopCheck {
+        let mut held = all_partitions(image);
+        held.retain(|(topic, index)| topic.counted_nodes(*index).any(|other| other == node));
+        let survey = self.survey_with_disks(&held).await;
+        self.layout_of(image, &held, Some(&survey)).without(&[node])
+    }
+
+    /// The layout as heartbeats and the ISR show it.
+    pub(crate) fn layout(&self, image: &MetadataImage) -> Layout {
+        self.layout_of(image, &all_partitions(image), None)
+    }
+
+    /// The layout once all moves have ended, with all nodes up.
+    pub(crate) fn settled_layout(&self, image: &MetadataImage, voters: Vec<i32>) -> Layout {
+        let mut partitions = Vec::new();
+        for (topic, index) in all_partitions(image) {
+            let nodes: Vec<i32> = topic.wanted_nodes(index).collect();
+            partitions.push(Standing { usable: nodes.clone(), ..self.standing(image, topic, index, nodes) });
+        }
+
+        let voter_sets = vec![voters.into_iter().map(Some).collect()];
+        Layout { voter_sets, quorum_cause: Shortfall::TooFewReplicas, partitions, absent: BTreeMap::new() }
+    }
+
+    fn layout_of(
         &self,
         image: &MetadataImage,
-        topic: &TopicInfo,
-        index: i32,
-        remaining: usize,
-    ) -> Option<Shortfall> {
-        let min_in_sync = self.min_in_sync(image, topic);
-        let replicas = topic.counted_nodes(index).count();
-        let factor = replicas.max(topic.former_factor(index));
-        let required = min_in_sync.min(factor).max(majority(replicas));
-        if remaining >= required {
-            return None;
+        held: &[(&TopicInfo, i32)],
+        survey: Option<&Survey>,
+    ) -> Layout {
+        let nodes = image.brokers.keys();
+        let absent: BTreeMap<_, _> =
+            nodes.filter_map(|node| Some((*node, self.absence(image, survey, *node)?))).collect();
+
+        let mut partitions = Vec::new();
+        for &(topic, index) in held {
+            let leader = self.leader(topic, index);
+            let movable_leader =
+                leader.as_ref().map(|leader| leader.node).filter(|_| topic.replicas_of(index).len() > 1);
+            let is_intact = |replica| survey.is_none_or(|survey| survey.is_intact(replica));
+            let mut usable = leader.map(|leader| leader.in_sync).unwrap_or_default();
+            usable.retain(|node| {
+                topic.replica(index, *node).is_some_and(is_intact) && !absent.contains_key(node)
+            });
+
+            let standing = self.standing(image, topic, index, topic.counted_nodes(index).collect());
+            partitions.push(Standing { usable, movable_leader, ..standing });
         }
+
+        let metadata = &self.context.metadata;
+        let node_of = |voter: &u64| self.node_of_metadata_replica(ReplicaId(*voter));
+        let voter_sets =
+            metadata.voter_sets().iter().map(|voters| voters.iter().map(node_of).collect()).collect();
+        let voters = metadata.voters().len();
+        let needs_all = voters == majority(voters) && self.pending_voters(image).is_empty();
+        let quorum_cause = if needs_all { Shortfall::TooFewReplicas } else { Shortfall::OthersUnavailable };
+        Layout { voter_sets, quorum_cause, partitions, absent }
+    }
+
+    /// A partition on `nodes`, none of which is usable yet.
+    fn standing(&self, image: &MetadataImage, topic: &TopicInfo, index: i32, nodes: Vec<i32>) -> Standing {
+        let min_in_sync = self.min_in_sync(image, topic);
+        let factor = nodes.len().max(topic.former_factor(index));
+        let required = min_in_sync.min(factor).max(majority(nodes.len()));
 
         // Waiting helps only if the partition can spare a replica once it has all that it is meant to have.
         let eventual = self.full_replication(image, topic, index).max(topic.wanted(index).count());
-        if eventual == majority(eventual) {
-            Some(Shortfall::TooFewReplicas)
+        let cause = if eventual == majority(eventual) {
+            Shortfall::TooFewReplicas
         } else if eventual <= min_in_sync {
-            Some(Shortfall::MinInSync)
+            Shortfall::MinInSync
         } else {
-            Some(Shortfall::OthersUnavailable)
+            Shortfall::OthersUnavailable
+        };
+        let name = (Arc::clone(&topic.name), index);
+        Standing { name, nodes, usable: Vec::new(), required, cause, movable_leader: None }
+    }
+
+    fn absence(&self, image: &MetadataImage, survey: Option<&Survey>, node: i32) -> Option<Absence> {
+        let is_full = match survey {
+            Some(survey) => survey.disks.get(&node).is_some_and(|disk| disk.full),
+            None if node == self.context.node_id() => self.context.is_disk_full(),
+            None => self.faults_of(node).contains(&NodeFault::FullDisk),
+        };
+
+        if self.has_lost_data_directory(node) {
+            Some(Absence::LostDataDirectory)
+        } else if !survey.map_or_else(|| self.is_alive(node), |survey| survey.has_responded(node)) {
+            Some(Absence::Down)
+        } else if image.node_state(node) == NodeState::Maintenance {
+            Some(Absence::Maintenance)
+        } else {
+            is_full.then_some(Absence::FullDisk)
         }
     }
 }
 
-fn absence(image: &MetadataImage, survey: &Survey, node: i32) -> Option<Absence> {
-    if !survey.has_responded(node) {
-        Some(Absence::Down)
-    } else if image.node_state(node) == NodeState::Maintenance {
-        Some(Absence::Maintenance)
-    } else if survey.disks.get(&node).is_some_and(|disk| disk.full) {
-        Some(Absence::FullDisk)
-    } else {
-        None
-    }
+fn all_partitions(image: &MetadataImage) -> Vec<(&TopicInfo, i32)> {
+    image.topics.values().flat_map(|topic| topic.indexes().map(move |index| (&**topic, index))).collect()
 }
 
 fn majority(replicas: usize) -> usize {

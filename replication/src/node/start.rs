@@ -93,8 +93,8 @@ impl Node {
     /// once all partitions are online.
     ///
     /// # Errors
-    /// The data directory is rejected, or recovery failed. After [`ReplicationError::Suspect`] the node has to be
-    /// started again.
+    /// The data directory is rejected, or recovery failed. After [`ReplicationError::Suspect`] or
+    /// [`ReplicationError::OtherBucket`] the node has to be started again.
     pub fn start(options: NodeOptions) -> BoxFuture<'static, Result<Arc<Self>, ReplicationError>> {
         Box::pin(
             async move { Self::start_with(options, Faults::new(Arc::new(abort)), Arc::new(NoPeers)).await },
@@ -121,6 +121,7 @@ impl Node {
 
         let entered = async {
             node.enter(metadata_replica).await?;
+            node.confirm_bucket()?;
             node.tier.check_at_start().await
         };
         if let Err(error) = entered.await {
@@ -186,6 +187,14 @@ impl Node {
         }
     }
 
+    fn confirm_bucket(&self) -> Result<(), ReplicationError> {
+        let cluster = self.context.options.cluster.as_ref();
+        let Some(choice) = cluster.and_then(|cluster| cluster.bucket_choice.as_ref()) else { return Ok(()) };
+
+        let is_confirmed = choice.confirm(&self.metadata()).map_err(ReplicationError::Rejected)?;
+        if is_confirmed { Ok(()) } else { Err(ReplicationError::OtherBucket) }
+    }
+
     /// Starts the loops that every node runs, even a standalone one.
     fn start_local_loops(&self, restart_requests: mpsc::UnboundedReceiver<ReplicaId>) {
         let context = Arc::downgrade(&self.context);
@@ -237,7 +246,7 @@ impl Node {
             return Err(decommissioned());
         }
 
-        let (Some(peer_transport), Some(ClusterOptions { address, .. })) =
+        let (Some(peer_transport), Some(ClusterOptions { address, is_checked, .. })) =
             (&context.peer_transport, &context.options.cluster)
         else {
             let has_peers =
@@ -259,6 +268,9 @@ impl Node {
             joined = self.registration.join(peer_transport, broker) => joined,
         };
         if joined.is_ok() {
+            if *is_checked {
+                self.membership.begin_unproven_if_new();
+            }
             self.start_control_loops();
         }
 

@@ -62,6 +62,15 @@ async fn identify(net: &dyn Net, address: &str) -> io::Result<Hello> {
 }
 
 impl PeerTransport {
+    /// Why a new TLS connection to a node fails, which the open ones would hide until the next network failure.
+    pub(crate) async fn try_new_connection(&self, node: i32) -> Option<String> {
+        self.net.encryption()?;
+        let address =
+            self.registry.address_of_node(node).filter(|address| self.relay_of(address).is_none())?;
+        let error = timeout(PROBE_TIMEOUT, identify(&*self.net, &address)).await.ok()?.err()?;
+        Some(error.to_string())
+    }
+
     /// The current handshake message of another node. That of an open connection may be old.
     pub(super) async fn identify(&self, address: &str) -> Option<Hello> {
         if address == self.registry.own().address {

@@ -332,6 +332,8 @@ impl Cluster {
                 peer: None,
             },
             cluster: self.uses_peer_protocol.then(|| ClusterOptions {
+                is_checked: false,
+                bucket_choice: None,
                 net: Port::open(member.id, &self.network),
                 address: address(member.id),
                 seeds: self.seeds.iter().map(|node| address(*node)).collect(),

@@ -476,6 +476,7 @@ fn archived_form(
 ) -> Option<MetadataRecord> {
     match record {
         MetadataRecord::Access(AccessChange::Key(..))
+        | MetadataRecord::Stated(_)
         | MetadataRecord::BrokerConfigs { broker: Some(_), .. } => None,
         MetadataRecord::MirrorEntry { key, value } => {
             let redacted = redact(&key, &value?)?;

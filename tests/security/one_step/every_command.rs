@@ -60,6 +60,8 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("transaction describe private-transfer", IsDenied),
     ("cluster config set log.retention.ms=30d --yes", IsDenied),
     ("cluster quorum", IsDenied),
+    ("cluster capacity", IsDenied),
+    ("cluster top --seconds 1", IsDenied),
     ("cluster export", IsDenied),
     ("mirror create private-copy --from SOURCE", IsDenied),
     ("mirror reverse private-copy --from SOURCE --dry-run", IsDenied),

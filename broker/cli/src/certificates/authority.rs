@@ -32,7 +32,8 @@ const UNLIMITED: Duration = DAY.saturating_mul(40_000);
 
 /// The name of a CA, and the files that hold it.
 pub(super) struct AuthorityFiles {
-    pub(super) name: &'static str,
+    /// That of a new CA, and that of one which 0.3.0 created.
+    pub(super) names: [&'static str; 2],
     pub(super) certificate: &'static str,
     pub(super) key: &'static str,
     pub(super) description: &'static str,
@@ -66,6 +67,7 @@ pub(super) struct Issued {
 
 pub(super) struct Authority {
     files: &'static AuthorityFiles,
+    name: &'static str,
     /// For messages.
     certificate_path: PathBuf,
     certificate_pem: String,
@@ -76,20 +78,22 @@ impl Authority {
     /// A new self-signed CA.
     pub(super) fn create(files: &'static AuthorityFiles) -> Result<Self, Failure> {
         let key = KeyPair::generate().map_err(signing_failed)?;
-        let certificate_pem = parameters(files).self_signed(&key).map_err(signing_failed)?.pem();
-        Ok(Self { files, certificate_path: files.certificate.into(), certificate_pem, key })
+        let [name, _] = files.names;
+        let certificate_pem = parameters(name).self_signed(&key).map_err(signing_failed)?.pem();
+        Ok(Self { files, name, certificate_path: files.certificate.into(), certificate_pem, key })
     }
 
     /// The CA that `--keep-ca-keys` wrote into `folder`.
     pub(super) fn load(files: &'static AuthorityFiles, folder: &Path) -> Result<Self, Failure> {
         let certificate_path = folder.join(files.certificate);
         let certificate = read_certificate(&certificate_path)?;
-        if certificate.subject.to_string() != format!("CN={}", files.name) {
+        let subject = certificate.subject.to_string();
+        let Some(name) = files.names.into_iter().find(|name| subject == format!("CN={name}")) else {
             return Err(failed(
                 &certificate_path,
                 "`generate certs` did not create this CA, and cannot issue from it",
             ));
-        }
+        };
 
         let key_path = folder.join(files.key);
         let key_pem = match fs::read_to_string(&key_path) {
@@ -116,7 +120,7 @@ impl Authority {
                 "this file is copied to brokers, so it must not hold a key",
             ));
         }
-        Ok(Self { files, certificate_path, certificate_pem: text, key })
+        Ok(Self { files, name, certificate_path, certificate_pem: text, key })
     }
 
     pub(super) fn certificate_file(&self) -> PemFile {
@@ -159,7 +163,7 @@ impl Authority {
         }
 
         let key = KeyPair::generate().map_err(signing_failed)?;
-        let issuer = Issuer::new(parameters(self.files), &self.key);
+        let issuer = Issuer::new(parameters(self.name), &self.key);
         let certificate = params.signed_by(&key, &issuer).map_err(signing_failed)?;
         let contents = key.serialize_pem() + &certificate.pem();
         Ok(PemFile { name: role.file, contents, description: role.description, is_secret: true })
@@ -172,7 +176,7 @@ impl Authority {
 
         let issuer = certificate.get::<AuthorityKeyIdentifier>().map_err(malformed)?;
         let issuer_id = issuer.and_then(|(_, extension)| extension.key_identifier);
-        let own_id = parameters(self.files).key_identifier(&self.key);
+        let own_id = parameters(self.name).key_identifier(&self.key);
         if issuer_id.is_none_or(|id| id.as_bytes() != own_id.as_slice()) {
             return Err(failed(path, format!("it was not issued by {}", self.certificate_path.display())));
         }
@@ -189,9 +193,9 @@ pub(super) fn expiry(path: &Path) -> Option<String> {
     Some(certificate.validity.not_after.to_date_time().to_string())
 }
 
-fn parameters(files: &AuthorityFiles) -> CertificateParams {
+fn parameters(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, files.name);
+    params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

@@ -1,10 +1,15 @@
 //! `alluvium cluster config`: the settings of running brokers.
 
+use std::collections::BTreeMap;
+
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
 };
-use alluvium_protocol::messages::describe_configs::DescribeConfigsResourceResult as Setting;
+use alluvium_protocol::messages::{
+    describe_cluster::{DescribeClusterRequest, StatedSetting},
+    describe_configs::DescribeConfigsResourceResult as Setting,
+};
 use clap::{Args, Subcommand};
 use log_store::config::closest;
 use serde_json::json;
@@ -30,7 +35,7 @@ const STATIC: i8 = 4;
 
 #[derive(Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Show each broker's settings, and where their values come from
+    /// Show each value once, with its source and the brokers whose files differ
     Get(GetArgs),
     /// Change settings without a restart
     Set(SetArgs),
@@ -71,7 +76,7 @@ pub(crate) struct UnsetArgs {
 
 #[derive(Args)]
 struct Scope {
-    /// Change only this broker's value, which overrides the cluster-wide value
+    /// Change only this broker's value, of a setting for its disk or its replication rate
     #[arg(long, value_name = "ID")]
     node: Option<i32>,
     #[command(flatten)]
@@ -138,39 +143,70 @@ async fn get(context: &Context, command: &'static str, arguments: &GetArgs) -> R
     check_keys(arguments.keys.iter().map(String::as_str), &described)?;
     let columns = [
         Column::left("NAME", "name"),
-        Column::right("BROKER", "broker"),
+        Column::left("BROKER", "brokers").in_csv("broker"),
         Column::left("VALUE", "value"),
         Column::left("SOURCE", "source"),
         Column::left("READ-ONLY", "read_only").wide(),
+        Column::left("DIFFERING", "differing").optional(),
     ];
-    let (mut report, mut shown) = (Report::new(command, &columns), Vec::new());
+    let mut report = Report::new(command, &columns);
+
+    let mut values: BTreeMap<String, Vec<(Setting, Vec<i32>)>> = BTreeMap::new();
+    let asked = described.len();
     for (node, settings) in described {
-        match settings {
-            Ok(settings) => shown.extend(settings.into_iter().map(|setting| (setting, node))),
-            Err(failure) => report.fail(failure),
+        for setting in settings.map_err(|failure| report.fail(failure)).unwrap_or_default() {
+            let is_shown = match &arguments.keys[..] {
+                [] => arguments.all || !setting.read_only,
+                keys => keys.iter().any(|key| **key == *setting.name),
+            };
+            if !is_shown {
+                continue;
+            }
+
+            let known = values.entry(setting.name.to_string()).or_default();
+            let is_same = |other: &Setting| other.value == setting.value && source(other) == source(&setting);
+            match known.iter_mut().find(|(other, _)| is_same(other)) {
+                Some((_, nodes)) => nodes.push(node),
+                None => known.push((setting, vec![node])),
+            }
         }
     }
-    shown.retain(|(setting, _)| match &arguments.keys[..] {
-        [] => arguments.all || !setting.read_only,
-        keys => keys.iter().any(|key| **key == *setting.name),
-    });
-    shown.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
-    for (setting, node) in shown {
-        let source = match setting.config_source {
-            NODE_SOURCE => "node",
-            CLUSTER_SOURCE => "cluster",
-            STATIC => "static",
-            _ => "default",
-        };
+
+    let differences = differences(&client).await?;
+    for (setting, nodes) in values.into_values().flatten() {
+        let mut differing = Vec::new();
+        for difference in differences.iter().filter(|difference| difference.name == setting.name) {
+            if arguments.node.is_none_or(|node| node == difference.broker_id) {
+                differing.push(format!("{} states {}", difference.broker_id, difference.stated));
+            }
+        }
+
+        let brokers = if nodes.len() == asked && asked > 1 { json!("all") } else { json!(nodes) };
         report.row(json!({
             "name": &*setting.name,
-            "broker": node,
+            "broker": (nodes.len() == 1).then(|| nodes[0]),
+            "brokers": brokers,
             "value": setting.value.as_deref(),
-            "source": source,
+            "source": source(&setting),
             "read_only": setting.read_only,
+            "differing": (!differing.is_empty()).then_some(differing),
         }));
     }
     report.print(&context.terminal)
+}
+
+fn source(setting: &Setting) -> &'static str {
+    match setting.config_source {
+        NODE_SOURCE => "node",
+        CLUSTER_SOURCE => "cluster",
+        STATIC => "static",
+        _ => "default",
+    }
+}
+
+async fn differences(client: &Client) -> Result<Vec<StatedSetting>, Failure> {
+    let request = DescribeClusterRequest { include_differences: true, ..Default::default() };
+    Ok(client.cluster_health_with(request).await?.unwrap_or_default().differences)
 }
 
 /// Predicts a setting's effective value after a change. The change sets the override at config level `source` to

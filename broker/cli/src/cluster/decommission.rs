@@ -2,11 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use alluvium_client::{
-    Client,
-    failure::{Exit, Failure},
-};
-use alluvium_config::topic_names::INTERNAL;
+use alluvium_client::{Client, failure::Exit};
 use alluvium_protocol::messages::metadata::{MetadataPartition, MetadataResponse};
 use clap::Args;
 use serde_json::json;
@@ -23,9 +19,11 @@ use super::{
     moves::waiting_moves,
     nodes::{PAUSE, STALL_TIMEOUT, STATE, is_in_state},
     partitions,
-    redundancy::{Reductions, tolerated_failures},
 };
-use crate::error::CommandError;
+use crate::{
+    error::CommandError,
+    preview::{self, Change},
+};
 
 #[derive(Args)]
 pub(crate) struct DecommissionArgs {
@@ -52,7 +50,7 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     if !arguments.cancel {
         // What the controller rejects needs no question.
         client.alter_brokers(Some(broker), &[(STATE, state)], true).await?;
-        loss = lost_redundancy(&client, broker).await?;
+        loss = preview::losses(context, &[Change::Decommission { node: broker }]).await.unwrap_or_default();
     }
     let proceeds = arguments.consent.accepts_loss(&loss, &format!("Decommission broker {broker}?")).await?;
     if proceeds && !stays_in_maintenance {
@@ -111,49 +109,6 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     };
     report.row(json!({ "broker": broker, "state": state, "partitions": left, "bytes": bytes }));
     report.print(&context.terminal)
-}
-
-/// The metadata quorum and the internal topics shrink if too few brokers remain. For any other topic, the controller
-/// rejects the decommission.
-async fn lost_redundancy(client: &Client, broker: i32) -> Result<Vec<String>, Failure> {
-    let Some(cluster) = client.cluster_health().await? else { return Ok(Vec::new()) };
-    let mut staying = cluster.brokers;
-    staying.retain(|other| !other.state.ends_with("decommissioning"));
-    if staying.iter().all(|other| other.broker_id != broker) {
-        return Ok(Vec::new());
-    }
-
-    let voters_before = voters_among(staying.len());
-    let voters_after = voters_among(staying.len() - 1);
-    let mut lines = Vec::new();
-    if voters_after < voters_before {
-        lines.push(format!(
-            "the metadata quorum would go from {voters_before} voters to {voters_after}, and tolerate {}",
-            tolerated_failures(voters_after)
-        ));
-    }
-
-    let mut reductions = Reductions::default();
-    for topic in client.metadata(None).await?.topics {
-        let Some(name) = topic.name.as_deref().filter(|name| INTERNAL.contains(name)) else { continue };
-        for partition in &topic.partitions {
-            let replicas = partition.replica_nodes.len();
-            if replicas >= staying.len() && partition.replica_nodes.contains(&broker) {
-                reductions.add(name, replicas, voters_after);
-            }
-        }
-    }
-    lines.extend(reductions.preview());
-    Ok(lines)
-}
-
-/// The size of the metadata quorum in a cluster of so many brokers.
-fn voters_among(brokers: usize) -> usize {
-    match brokers {
-        5.. => 5,
-        3.. => 3,
-        _ => brokers,
-    }
 }
 
 /// Prints why each replica that remains on `broker` has not moved yet.

@@ -15,7 +15,10 @@ use alluvium_formats::time::parse_duration;
 use alluvium_protocol::{
     Str,
     messages::{
-        describe_cluster::{DescribeClusterBroker, DescribeClusterRequest, HealthCheck},
+        describe_cluster::{
+            DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, HealthCheck,
+            SurvivalCheck,
+        },
         metadata::{MetadataPartition, MetadataResponse},
     },
 };
@@ -43,7 +46,7 @@ pub(crate) struct HealthArgs {
     max_wait: Option<Duration>,
 }
 
-fn duration(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
     parse_duration(text)
         .map(|ms| Duration::from_millis(ms.unsigned_abs()))
         .ok_or("expected a number with a unit: 90s, 10m")
@@ -54,7 +57,11 @@ pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<
     let timeout =
         context.settings.has_timeout_flag.then(|| Duration::from_millis(context.settings.timeout_ms));
     loop {
-        let checked = checks(context).await;
+        let mut survival = Vec::new();
+        let checked = checks(context).await.map(|response| {
+            survival = response.survival;
+            response.health
+        });
         let is_healthy = checked.as_ref().is_ok_and(|checks| checks.iter().all(|check| check.failures == 0));
         if checked
             .as_ref()
@@ -76,7 +83,9 @@ pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<
             continue;
         }
         let checks = checked?;
-        let printed = report(&checks).print(&context.terminal)?;
+        let mut report = report(&checks);
+        report.section(survival_report(&survival));
+        let printed = report.print(&context.terminal)?;
         for warning in checks.iter().flat_map(|check| &check.warnings) {
             crate::notice::warn(warning);
         }
@@ -102,12 +111,15 @@ fn obstacle(checked: &Result<Vec<HealthCheck>, Failure>) -> String {
     }
 }
 
-async fn checks(context: &Context) -> Result<Vec<HealthCheck>, Failure> {
+async fn checks(context: &Context) -> Result<DescribeClusterResponse, Failure> {
     let client = Client::connect(&context.settings).await?;
     let details = DescribeClusterRequest { include_warnings: true, ..Default::default() };
     match client.cluster_health_with(details).await? {
-        Some(response) => Ok(response.health),
-        None => Ok(checks_of_metadata(&client.metadata(None).await?)),
+        Some(response) => Ok(response),
+        None => Ok(DescribeClusterResponse {
+            health: checks_of_metadata(&client.metadata(None).await?),
+            ..Default::default()
+        }),
     }
 }
 
@@ -159,6 +171,24 @@ fn report(checks: &[HealthCheck]) -> Report {
             "which": failing,
             "warnings": warnings,
         }));
+    }
+    report
+}
+
+fn survival_report(checks: &[SurvivalCheck]) -> Report {
+    let columns =
+        [Column::left("IF", "case"), Column::left("SURVIVES", "survives"), Column::left("WHY-NOT", "why")];
+    let mut report = Report::new("survival", &columns);
+    for SurvivalCheck { kind, name, risks } in checks {
+        let case = if name.is_empty() {
+            "all brokers restart in turn".to_owned()
+        } else {
+            format!("{kind} {name} is lost")
+        };
+        let why = risks.iter().map(Str::as_str).collect::<Vec<_>>().join("; ");
+        report.row(
+            json!({"case": case, "kind": &**kind, "name": &**name, "survives": risks.is_empty(), "why": why}),
+        );
     }
     report
 }

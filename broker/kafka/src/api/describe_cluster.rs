@@ -12,8 +12,8 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::{
         describe_cluster::{
-            DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, HealthCheck, StopCheck,
-            WaitingMove,
+            DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, HealthCheck,
+            StatedSetting, StopCheck, SurvivalCheck, WaitingMove,
         },
         metadata::OPERATIONS_NOT_ASKED,
     },
@@ -21,7 +21,7 @@ use alluvium_protocol::{
 use alluvium_service::{
     broker::{Broker, Context},
     operations::{
-        cluster, monitoring,
+        cluster, configs, monitoring,
         topics::{self, ClusterQuery},
     },
 };
@@ -61,8 +61,6 @@ pub(crate) async fn handle(
     };
     let free_bytes =
         if request.include_disks { cluster::free_bytes(broker, context).await } else { Default::default() };
-    let warnings =
-        if request.include_warnings { cluster::health_warnings(broker, context).await } else { Vec::new() };
     let waiting_moves =
         if request.include_waiting_moves { waiting_moves(broker, context).await } else { Vec::new() };
 
@@ -72,6 +70,12 @@ pub(crate) async fn handle(
         include_operations: request.include_cluster_authorized_operations,
     };
     let cluster = topics::describe_cluster(broker, context, query).await;
+    // These come after the checks, which wait for a planned change to end.
+    let (mut survival, mut warnings) = (Vec::new(), Vec::new());
+    if request.include_warnings {
+        survival = cluster::survival(broker, context).await.unwrap_or_default();
+        warnings = cluster::health_warnings(broker, context, &survival).await;
+    }
     let urls =
         if request.include_http_urls { monitoring::http_urls(broker).await } else { Default::default() };
     let mut versions =
@@ -111,9 +115,28 @@ pub(crate) async fn handle(
         health: health.collect(),
         waiting_moves,
         stop_checks,
+        survival: survival.into_iter().map(survival_check).collect(),
+        differences: if request.include_differences { differences(broker, context) } else { Vec::new() },
         cluster_authorized_operations: cluster.authorized_operations.unwrap_or(OPERATIONS_NOT_ASKED),
         ..DescribeClusterResponse::default()
     }
+}
+
+fn survival_check(row: cluster::Survival) -> SurvivalCheck {
+    SurvivalCheck {
+        kind: Str::from_static(row.trouble.name()),
+        name: row.name.into(),
+        risks: row.risks.into_iter().map(Str::from).collect(),
+    }
+}
+
+fn differences(broker: &Broker, context: &Context) -> Vec<StatedSetting> {
+    let stated = configs::differences(broker, context).into_iter().map(|difference| StatedSetting {
+        broker_id: difference.node,
+        name: Str::from_static(difference.name),
+        stated: difference.stated.into(),
+    });
+    stated.collect()
 }
 
 /// Empty for a negative `node`, which requests no check.

@@ -21,7 +21,10 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::configs::{self, ConfigEntry, ConfigResource, DescribeOptions, Source},
+    operations::{
+        cluster,
+        configs::{self, BROKER, ConfigEntry, ConfigResource, DescribeOptions, Source},
+    },
 };
 
 use super::error_response::error_fields;
@@ -40,6 +43,11 @@ pub(crate) async fn handle(
     let results = configs::describe_configs(broker, context, resources.collect(), options);
 
     let results = results.into_iter().map(|(resource, result)| {
+        // Clients send this to the broker that it names.
+        if result.is_ok() && resource.kind == BROKER && resource.name.parse() == Ok(broker.node_id) {
+            cluster::note_arrival(broker, context);
+        }
+
         let (error_code, error_message) = error_fields(&result);
         DescribeConfigsResult {
             error_code,

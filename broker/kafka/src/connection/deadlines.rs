@@ -73,7 +73,7 @@ impl Connection {
             self.fail_expired_produces(now);
 
             let active_at = if self.has_requests_in_flight() { now } else { self.last_active };
-            let idle_at = active_at + self.broker.config.connections_max_idle;
+            let idle_at = active_at + self.broker.config().connections_max_idle;
             if now >= idle_at {
                 return Err(Close::Idle);
             }

@@ -114,7 +114,7 @@ impl Connection {
         }
 
         let length = i32::from_be_bytes(*prefix);
-        let limit = self.broker.config.request_max_bytes.min(self.broker.budget.largest());
+        let limit = self.broker.config().request_max_bytes.min(self.broker.budget.largest());
         match usize::try_from(length) {
             Ok(bytes) if bytes > 0 && bytes <= limit => Ok(Some(bytes)),
             _ => Err(Close::FrameLength { length, limit }),

@@ -65,7 +65,7 @@ async fn establish(
     };
 
     let mut admitted = Admitted::new(socket, context);
-    if let Some(sasl) = &authenticator.sasl {
+    if let Some(sasl) = &authenticator.current_sasl() {
         let Admitted { socket, context, incoming, session } = &mut admitted;
         let authentication =
             Authentication { broker, sasl, socket, context, incoming, memory: Default::default() };

@@ -19,6 +19,7 @@ message! {
         include_waiting_moves: bool = .., tag 10005;
         /// The broker to return a `StopCheck` for.
         stopping_broker: i32 = .., tag 10006, default -1;
+        include_differences: bool = .., tag 10007;
     }
 }
 
@@ -41,6 +42,28 @@ message! {
         health: Vec<HealthCheck> = .., tag 10000;
         waiting_moves: Vec<WaitingMove> = .., tag 10001;
         stop_checks: Vec<StopCheck> = .., tag 10002;
+        differences: Vec<StatedSetting> = .., tag 10003;
+        /// With `include_warnings`.
+        survival: Vec<SurvivalCheck> = .., tag 10004;
+    }
+}
+
+message! {
+    /// Alluvium extension: what would fail without a broker or a rack, or in a restart. Without `risks`, nothing would.
+    SurvivalCheck {
+        /// `broker`, `rack` or `restart`.
+        kind: Str = ..;
+        name: Str = ..;
+        risks: Vec<Str> = ..;
+    }
+}
+
+message! {
+    /// Alluvium extension: a value that a broker states, and that the cluster does not have.
+    StatedSetting {
+        broker_id: i32 = ..;
+        name: Str = ..;
+        stated: Str = ..;
     }
 }
 

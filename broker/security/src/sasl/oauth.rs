@@ -88,6 +88,15 @@ pub struct Issuer {
     read_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
+impl OauthSettings {
+    pub(super) fn check(&self) -> Result<(), String> {
+        if self.url.starts_with("file:") {
+            parse(&read(&self.url)?)?;
+        }
+        Ok(())
+    }
+}
+
 impl Issuer {
     pub(super) fn start(
         settings: OauthSettings,
@@ -107,11 +116,12 @@ impl Issuer {
             endpoints: ArcSwap::from_pointee(Err("the provider has not responded yet".to_owned())),
             read_at: tokio::sync::Mutex::default(),
         });
-        let watched = Arc::clone(&issuer);
+        let watched = Arc::downgrade(&issuer);
         runtime.spawn(async move {
-            loop {
-                let interval = watched.settings.refresh.max(MIN_REFRESH_INTERVAL);
-                let is_complete = watched.refresh().await;
+            while let Some(issuer) = watched.upgrade() {
+                let interval = issuer.settings.refresh.max(MIN_REFRESH_INTERVAL);
+                let is_complete = issuer.refresh().await;
+                drop(issuer);
                 tokio::time::sleep(if is_complete { interval } else { interval.min(RETRY_INTERVAL) }).await;
             }
         });

@@ -2,7 +2,7 @@
 //! the accepting node's certificate must match its host name. Anyone with such a certificate is trusted as a node, so
 //! that CA must not also issue client certificates.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader},
@@ -10,7 +10,7 @@ use tokio::{
 };
 use tokio_rustls::{client, server};
 
-use super::{Tls, call};
+use super::{Tls, call, reason};
 use crate::log_limit::WarningLimiter;
 
 /// The first byte of a TLS handshake.
@@ -64,10 +64,21 @@ impl NodeTls {
         // A one-byte buffer is enough to peek at the first byte. Larger reads bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
 
-        if stream.fill_buf().await? == [HANDSHAKE] {
-            Ok(Accepted::Encrypted(Box::new(self.tls.accept(buffered(stream)).await?)))
+        let first = stream.fill_buf().await?.first().copied();
+        if first == Some(HANDSHAKE) {
+            let accepted = self.tls.accept(buffered(stream)).await;
+            if let Err(error) = &accepted
+                && error.kind() == io::ErrorKind::InvalidData
+            {
+                self.tls.note_failed_peer(reason(error));
+            }
+            Ok(Accepted::Encrypted(Box::new(accepted?)))
         } else if self.is_required {
-            Err(io::Error::other("the peer is not using TLS, which this node requires"))
+            const PLAINTEXT: &str = "the peer is not using TLS, which this node requires";
+            if first.is_some() {
+                self.tls.note_failed_peer(PLAINTEXT.to_owned());
+            }
+            Err(io::Error::other(PLAINTEXT))
         } else {
             Ok(Accepted::Plaintext(stream))
         }
@@ -75,5 +86,18 @@ impl NodeTls {
 
     pub fn is_required(&self) -> bool {
         self.is_required
+    }
+}
+
+impl Tls {
+    fn note_failed_peer(&self, reason: String) {
+        self.failed_peer.store(Some(Arc::new((Instant::now(), reason))));
+    }
+
+    /// Why the last handshake failed that another node began within this time.
+    pub fn failed_peer(&self, within: Duration) -> Option<String> {
+        let failed = self.failed_peer.load();
+        let (at, reason) = failed.as_deref()?;
+        (at.elapsed() < within).then(|| reason.clone())
     }
 }

@@ -136,7 +136,7 @@ impl Author {
 
     /// Those of the author's groups whose ACLs, or whose place in `super.users`, decide about these needs.
     fn deciding_groups(&self, broker: &Broker, needs: &[Need]) -> Vec<String> {
-        let Some(authorizer) = &broker.config.security.authorizer else { return Vec::new() };
+        let Some(authorizer) = &broker.config().security.authorizer else { return Vec::new() };
         let image = broker.node.metadata();
         let principal = Principal::user(&self.name);
         let requester = self.requester(&principal);
@@ -161,7 +161,8 @@ impl Author {
         let image = broker.node.metadata();
         let principal = Principal::user(&self.name);
         let requester = self.requester(&principal);
-        let authorizer = broker.config.security.authorizer.as_ref();
+        let config = broker.config();
+        let authorizer = config.security.authorizer.as_ref();
         authorizer.is_none_or(|authorizer| {
             authorizer.allows_on_any_topic(&image.access.acls, requester, Operation::Read)
         })
@@ -169,7 +170,8 @@ impl Author {
 
     /// Why the broker may not act for this user now.
     pub(crate) fn denial(&self, broker: &Broker, needs: &[Need]) -> Option<String> {
-        let authorizer = broker.config.security.authorizer.as_ref()?;
+        let config = broker.config();
+        let authorizer = config.security.authorizer.as_ref()?;
         if self.is_deleted(broker) {
             return Some(format!("the user '{:.200}' was deleted", self.name));
         }

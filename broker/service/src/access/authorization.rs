@@ -28,7 +28,7 @@ impl ConnectionUser {
         authorization: &str,
     ) -> Result<Option<i64>, ServiceError> {
         let Some((authenticator, sasl)) =
-            authenticator.and_then(|authenticator| Some((authenticator, authenticator.sasl.as_ref()?)))
+            authenticator.and_then(|authenticator| Some((authenticator, authenticator.current_sasl()?)))
         else {
             self.acquire_slot(caller)?;
             return Ok(None);

@@ -5,10 +5,15 @@ use std::time::Duration;
 
 use replication::metadata::access::Quota;
 
-use crate::{access::quotas::TokenBucket, caller::Caller};
+use crate::{access::quotas::TokenBucket, accounting::Flow, caller::Caller};
 
 /// Charges `bytes` to the caller's quota and returns the throttle time.
 pub(crate) fn charge(caller: &Caller, quota: Quota, bytes: usize) -> Duration {
+    if let Quota::Produce | Quota::Fetch = quota {
+        let flow = if quota == Quota::Produce { Flow::Write } else { Flow::Read };
+        caller.broker.accounting.tally(&caller.context, flow, "").add(None, bytes);
+    }
+
     TokenBucket::of(&caller.broker, &caller.context, quota)
         .map_or(Duration::ZERO, |bucket| bucket.take(bytes as f64))
 }
@@ -27,7 +32,7 @@ pub(crate) async fn admit(caller: &Caller, quota: Quota, bytes: usize) {
 
 async fn pause(caller: &Caller, delay: Duration) {
     if !delay.is_zero() {
-        caller.broker.metrics.throttle(caller.context.api, delay);
+        caller.broker.count_throttle(&caller.context, delay);
         tokio::time::sleep(delay).await;
     }
 }

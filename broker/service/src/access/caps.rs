@@ -51,5 +51,5 @@ impl CachedStanding {
 }
 
 pub(crate) fn are_enforced(caller: &Caller) -> bool {
-    caller.broker.config.security.authorizer.is_some()
+    caller.broker.config().security.authorizer.is_some()
 }

@@ -74,7 +74,7 @@ impl ConnectionSlot {
         check_broker_limits(broker).inspect_err(|_| count_rejection(broker, "broker"))?;
 
         let count = counts.entry(address).or_default();
-        let max = broker.config.max_connections_per_ip;
+        let max = broker.config().max_connections_per_ip;
         if *count >= max {
             count_rejection(broker, "address");
             return Err(format!("max.connections.per.ip={max} reached for this address"));
@@ -92,7 +92,7 @@ pub(super) fn count_rejection(broker: &Broker, limit: &str) {
 
 fn check_broker_limits(broker: &Broker) -> Result<(), String> {
     let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
-    let max = broker.config.max_connections;
+    let max = broker.config().max_connections;
     if open >= max {
         return Err(format!("max.connections={max} reached"));
     }

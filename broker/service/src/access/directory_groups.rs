@@ -21,10 +21,7 @@ const FIRST_RETRY: Duration = Duration::from_millis(100);
 const MAX_RETRY: Duration = Duration::from_secs(5);
 
 pub(super) fn register(broker: &mut Broker) {
-    // Version 0.2.0 lacks this level, and would ignore `secure` after a rollback.
-    if broker.config.reads_token_groups() || broker.config.is_secure() {
-        broker.add_task("level of directory groups", raise_level);
-    }
+    broker.add_task("level of directory groups", raise_level);
 }
 
 /// Call this when a token has authenticated a client. A wrong name of the claim would otherwise go unnoticed.
@@ -59,6 +56,13 @@ async fn raise_level(broker: Weak<Broker>) {
     let mut pause = FIRST_RETRY;
     let mut last_reason = String::new();
     while let Some(broker) = broker.upgrade() {
+        // Version 0.2.0 lacks this level, and would ignore `secure` after a rollback.
+        if !broker.config().reads_token_groups() && !broker.config().is_secure() {
+            drop(broker);
+            tokio::time::sleep(MAX_RETRY).await;
+            continue;
+        }
+
         let Err(error) = feature_levels::raise(&broker, (ACL_GROUPS, 1)).await else { return };
         if error.error == ErrorCode::UnsupportedVersion && error.reason != last_reason {
             tracing::warn!(

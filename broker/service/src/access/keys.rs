@@ -167,7 +167,7 @@ pub struct Claim<'a> {
 impl Authenticator {
     /// Fails with SASL_AUTHENTICATION_FAILED if the key is unknown, or the listener takes no passwords.
     pub async fn find_key(&self, caller: &Caller, id: &str) -> Result<Claim<'_>, ServiceError> {
-        let has_passwords = self.sasl.as_ref().is_some_and(|sasl| {
+        let has_passwords = self.current_sasl().is_some_and(|sasl| {
             sasl.settings.mechanisms.iter().any(|mechanism| *mechanism != Mechanism::OauthBearer)
         });
         if !has_passwords {
@@ -188,7 +188,7 @@ impl Authenticator {
     /// Writes the audit log, and waits for the configured delay.
     pub async fn reject(&self, Caller { broker, context }: &Caller, reason: &str) -> ServiceError {
         audit::rejected(broker, context, MECHANISM, reason);
-        sleep(self.sasl.as_ref().map(|sasl| sasl.settings.failure_delay).unwrap_or_default()).await;
+        sleep(self.current_sasl().map(|sasl| sasl.settings.failure_delay).unwrap_or_default()).await;
         ServiceError::new(ErrorCode::SaslAuthenticationFailed, reason)
     }
 }

@@ -20,6 +20,7 @@ use alluvium_security::{
     tls,
     tls::{HANDSHAKE_TIME, Tls},
 };
+use arc_swap::ArcSwap;
 use replication::metadata::access::Access;
 use tokio::{
     net::TcpStream,
@@ -34,7 +35,8 @@ use crate::{broker::Broker, caller::Caller, context::Context, error::ServiceErro
 /// Performs TLS and SASL setup for a listener that is not PLAINTEXT.
 pub struct Authenticator {
     pub tls: Option<Arc<Tls>>,
-    pub sasl: Option<Sasl>,
+    /// Replaced when the settings change. A connection keeps the one with which it has authenticated.
+    pub sasl: Option<ArcSwap<Sasl>>,
     pub threads: AuthenticationThreads,
 }
 
@@ -63,6 +65,14 @@ pub enum HandshakeError {
 }
 
 impl Authenticator {
+    pub fn new(tls: Option<Arc<Tls>>, sasl: Option<Sasl>, threads: AuthenticationThreads) -> Self {
+        Self { tls, sasl: sasl.map(ArcSwap::from_pointee), threads }
+    }
+
+    pub fn current_sasl(&self) -> Option<Arc<Sasl>> {
+        self.sasl.as_ref().map(ArcSwap::load_full)
+    }
+
     /// Performs the TLS handshake. On a listener without SASL, the client certificate determines the principal.
     pub async fn handshake(
         &self,
@@ -104,7 +114,7 @@ impl Authenticator {
         };
 
         if let (None, Some([certificate, ..])) = (&self.sasl, stream.get_ref().1.peer_certificates()) {
-            let rules = &broker.config.listeners[context.listener].security.principals;
+            let rules = &broker.config().listeners[context.listener].security.principals;
             context.principal = Principal::user(&rules.user(certificate).map_err(rejected)?);
             audit::authenticated(broker, context, "SSL");
         }
@@ -119,22 +129,20 @@ impl Authenticator {
         mechanism: Mechanism,
         message: Vec<u8>,
     ) -> Result<Option<i64>, ServiceError> {
-        let settings = &self.sasl.as_ref().ok_or(ErrorCode::UnsupportedSaslMechanism)?.settings;
+        let sasl = self.current_sasl().ok_or(ErrorCode::UnsupportedSaslMechanism)?;
+        let settings = &sasl.settings;
         let mut memory = LoginMemory::default();
         memory.add(broker, context, message.len())?;
 
         let credentials = Credentials::of(broker);
         let arrived = Instant::now();
         let step = {
-            let authenticator = Arc::clone(self);
+            let sasl = Arc::clone(&sasl);
             let credentials = credentials.clone();
             let address = context.peer.ip();
-            async move {
-                let sasl = authenticator.sasl.as_ref()?;
-                Some(credentials.step(sasl, address, Expected::First(mechanism), &message).await)
-            }
+            async move { credentials.step(&sasl, address, Expected::First(mechanism), &message).await }
         };
-        let outcome = tasks::run_on(&replication::Worker::on(self.threads.pick()), step).await.flatten();
+        let outcome = tasks::run_on(&replication::Worker::on(self.threads.pick()), step).await;
 
         match outcome.ok_or(ErrorCode::BrokerNotAvailable)? {
             // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.

@@ -19,7 +19,7 @@ pub(crate) async fn admit(Caller { broker, context }: &Caller) {
         && let Err(wait) = bucket.take_within(1.0, Duration::ZERO)
     {
         let wait = wait.max(backoff).min(MAX_WAIT);
-        broker.metrics.throttle(context.api, wait);
+        broker.count_throttle(context, wait);
         tokio::time::sleep(wait).await;
         backoff += BACKOFF_STEP;
     }

@@ -8,7 +8,10 @@
 use std::{
     collections::HashMap,
     net::IpAddr,
-    sync::{Mutex, PoisonError},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -26,7 +29,7 @@ const MAX_THROTTLE: Duration = Duration::from_millis(i32::MAX as u64);
 pub struct Quotas {
     /// The capacity of each token bucket, expressed as a duration. The capacity in tokens is this duration times the
     /// quota rate.
-    burst: Duration,
+    burst_seconds: AtomicU64,
     buckets: Mutex<Buckets>,
 }
 
@@ -48,7 +51,11 @@ pub(crate) struct TokenBucket<'a> {
 
 impl Quotas {
     pub fn new(burst: Duration) -> Self {
-        Self { burst, buckets: Mutex::default() }
+        Self { burst_seconds: burst.as_secs().into(), buckets: Mutex::default() }
+    }
+
+    fn burst(&self) -> Duration {
+        Duration::from_secs(self.burst_seconds.load(Ordering::Relaxed))
     }
 
     /// Finds the most specific quota for a client. A user-only quota is shared by all of that user's client IDs, and a
@@ -95,13 +102,13 @@ impl<'a> TokenBucket<'a> {
 
     /// The broker-wide token bucket for new connections, if `max.connection.creation.rate` is set.
     fn of_listeners(broker: &'a Broker) -> Option<Self> {
-        let rate = broker.config.security.connection_rate?;
+        let rate = broker.config().security.connection_rate?;
         Some(Self { quotas: broker.state::<Quotas>(), key: (Entity::default(), Quota::Connection), rate })
     }
 
     /// The number of tokens in a full bucket.
     pub(crate) fn capacity(&self) -> f64 {
-        self.rate * self.quotas.burst.as_secs_f64()
+        self.rate * self.quotas.burst().as_secs_f64()
     }
 
     /// Consumes `amount` tokens. Returns the throttle time needed to cover any deficit.
@@ -126,7 +133,7 @@ impl<'a> TokenBucket<'a> {
         let time_for =
             |amount: f64| Duration::from_secs_f64((amount / self.rate).min(MAX_THROTTLE.as_secs_f64()));
         let used = (*full_at - now).as_secs_f64() * *rate;
-        let debt = time_for(used + amount).saturating_sub(self.quotas.burst);
+        let debt = time_for(used + amount).saturating_sub(self.quotas.burst());
         let is_full = used == 0.0;
         let is_taken = debt <= timeout || is_full;
 
@@ -134,6 +141,11 @@ impl<'a> TokenBucket<'a> {
         *rate = self.rate;
         if is_taken { Ok(debt) } else { Err(debt.min(time_for(used))) }
     }
+}
+
+pub(crate) fn configure(broker: &Broker) {
+    let burst = broker.config().security.quota_burst;
+    broker.state::<Quotas>().burst_seconds.store(burst.as_secs(), Ordering::Relaxed);
 }
 
 /// Charges the `request_percentage` quota for the processing time that the connection has used since its last request.

@@ -105,7 +105,7 @@ pub(crate) fn record(broker: &Broker, actor: Actor<'_>, change: Change<'_>) {
     });
     let entry = Entry {
         at_ms: broker.clock.now_ms(),
-        node: broker.config.node_id,
+        node: broker.node_id,
         action: change.action.to_owned(),
         user: user.map(|user| short(user.name())),
         reason: reason.map(short),
@@ -142,7 +142,7 @@ pub(crate) fn listed(items: &[String]) -> String {
 /// The changes that this node has recorded.
 pub(crate) fn local(broker: &Broker) -> Vec<Entry> {
     let store = lock(&broker.state::<Trail>().0);
-    store.entries().filter(|entry| entry.node == broker.config.node_id).cloned().collect()
+    store.entries().filter(|entry| entry.node == broker.node_id).cloned().collect()
 }
 
 /// The changes on all nodes that the client may see. The values of settings require DESCRIBE_CONFIGS.

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use alluvium_config::ADMIN;
+use alluvium_config::{ADMIN, Config};
 use alluvium_security::{
     Principal, StoredUser,
     sasl::scram::{self, ITERATIONS},
@@ -142,7 +142,7 @@ impl AdminSetup {
     /// password that is now that of `admin`, and must be shown. Retries for as long as the broker runs.
     pub async fn run(broker: Weak<Broker>, configured: Option<Secret>) -> Option<Secret> {
         let (data_dir, is_secure) =
-            broker.upgrade().map(|broker| (broker.config.data_dir.clone(), broker.config.is_secure()))?;
+            broker.upgrade().map(|broker| (broker.config().data_dir.clone(), broker.config().is_secure()))?;
         let last = LastPassword::read(&data_dir);
         let is_same = last.is_same_as(configured.as_ref());
 
@@ -172,7 +172,7 @@ impl AdminSetup {
     /// Stores the password if that is needed, and returns once this node knows the outcome, with the password if it was
     /// generated here. Returns `None` if the broker has stopped.
     async fn store(self, broker: &Weak<Broker>) -> Option<Option<Secret>> {
-        let node_id = broker.upgrade()?.config.node_id;
+        let node_id = broker.upgrade()?.node_id;
         let call = self.call(node_id);
 
         let mut was_needed = false;
@@ -250,9 +250,8 @@ impl AdminSetup {
 ///
 /// # Errors
 /// That setting has created `admin`, and this node has neither it nor an authorizer.
-pub fn check_secure_is_not_omitted(broker: &Broker) -> Result<(), String> {
-    let config = &broker.config;
-    let admin = StoredUser::find(&broker.node.metadata().access, &Arc::from(ADMIN));
+pub fn check_secure_is_not_omitted(config: &Config, access: &Access) -> Result<(), String> {
+    let admin = StoredUser::find(access, &Arc::from(ADMIN));
     let was_secured = admin.is_some_and(|admin| admin.id >> 32 == CREATED_BY_SECURE);
 
     if was_secured && config.security.authorizer.is_none() && !config.is_explicitly_insecure() {
@@ -269,7 +268,7 @@ pub fn check_secure_is_not_omitted(broker: &Broker) -> Result<(), String> {
 /// the first step of a rolling restart into an outage.
 pub(super) async fn watch_for_omitted_secure(broker: Weak<Broker>) {
     while let Some(broker) = broker.upgrade() {
-        if let Err(reason) = check_secure_is_not_omitted(&broker) {
+        if let Err(reason) = check_secure_is_not_omitted(&broker.config(), &broker.node.metadata().access) {
             tracing::error!("{reason}");
             broker.node.report_unsecured();
             return;
@@ -284,12 +283,12 @@ pub(super) async fn watch_for_omitted_secure(broker: Weak<Broker>) {
 pub async fn report_lockout(broker: Weak<Broker>) {
     // The local copy of the metadata may lack the first user, so a lockout has to be confirmed.
     while let Some(broker) = broker.upgrade() {
-        if broker.config.lockout(&broker.node.metadata().access).is_none() {
+        if broker.config().lockout(&broker.node.metadata().access).is_none() {
             return;
         }
 
         if let Ok(image) = broker.node.confirmed_metadata().await {
-            if let Some(lockout) = broker.config.lockout(&image.access) {
+            if let Some(lockout) = broker.config().lockout(&image.access) {
                 tracing::warn!("{lockout}");
             }
             return;

@@ -8,7 +8,7 @@ use crate::{broker::Broker, configs::group_settings::GroupSettings, error::Servi
 
 pub(crate) fn limit(broker: &Broker, group: &str) -> Option<u64> {
     let image = broker.node.metadata();
-    GroupSettings::of(&broker.config, &image, group).text("share.max.records").parse().ok()
+    GroupSettings::of(&broker.config(), &image, group).text("share.max.records").parse().ok()
 }
 
 /// Fails if `added` records do not fit. A batch that is larger than the limit fits into an empty queue, because it could

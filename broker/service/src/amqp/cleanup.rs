@@ -144,7 +144,7 @@ fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
         let has_expired = queue.options.expires_ms.is_some_and(|ms| {
             let used = used.entry(topic_id).or_insert(now);
             // Workers may leave because they get nothing, and the backlog must not go with them.
-            let pauses = GroupSettings::of(&broker.config, &image, &queue.storage.topic).pauses();
+            let pauses = GroupSettings::of(&broker.config(), &image, &queue.storage.topic).pauses();
             // The consumers of a mirrored queue are at the source.
             let is_mirrored =
                 broker.partitions.topic_by_id(topic_id).is_some_and(|topic| topic.config.mirror.is_some());

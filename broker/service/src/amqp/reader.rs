@@ -170,7 +170,7 @@ impl Member {
         let leaders = by_leader(broker, &topic.info, 0..topic.partition_count() as i32).await.into_iter();
         let leaders = leaders.map(|(node, indexes)| {
             (
-                node.unwrap_or(broker.config.node_id),
+                node.unwrap_or(broker.node_id),
                 indexes.into_iter().map(|index| PartitionId::new(topic.id(), index)).collect(),
             )
         });

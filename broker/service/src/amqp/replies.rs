@@ -62,7 +62,7 @@ impl Mailbox {
     }
 
     pub fn address(&self) -> String {
-        format!("{REPLY_QUEUE}.{}.{:x}", self.broker.config.node_id, self.id)
+        format!("{REPLY_QUEUE}.{}.{:x}", self.broker.node_id, self.id)
     }
 
     /// Cancel-safe.

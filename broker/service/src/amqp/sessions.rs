@@ -65,7 +65,7 @@ impl Token {
     pub(crate) fn new(broker: &Arc<Broker>) -> Self {
         let id = entropy();
         lock(&broker.state::<Amqp>().sessions.alive).insert(id);
-        Self { broker: Arc::clone(broker), owner: Owner { node: broker.config.node_id, id } }
+        Self { broker: Arc::clone(broker), owner: Owner { node: broker.node_id, id } }
     }
 }
 
@@ -78,7 +78,7 @@ impl Drop for Token {
 /// Whether a connection or a consumer has ended, or its node has exited or been silent for a while. For another node,
 /// only the controller's opinion counts: this node may itself be cut off, or have been paused.
 pub(crate) fn is_gone(broker: &Broker, Owner { node, id }: Owner) -> bool {
-    if node == broker.config.node_id {
+    if node == broker.node_id {
         !lock(&broker.state::<Amqp>().sessions.alive).contains(&id)
     } else {
         broker.node.ended_ago(node).is_some()
@@ -154,7 +154,7 @@ pub(super) async fn request(
     feature_levels::raise(broker, (AMQP, 1)).await?;
     let (changed, offset) = call.send_with_retries(broker, RouteTarget::Controller).await?;
     let (image, deadline) = (broker.node.metadata(), Instant::now() + LEASE);
-    let others = image.brokers.keys().filter(|node| **node != broker.config.node_id).map(async |node| {
+    let others = image.brokers.keys().filter(|node| **node != broker.node_id).map(async |node| {
         let may_have_lease = || {
             broker.node.ended_ago(*node).is_none()
                 && broker.node.last_heard_ago(*node).is_some_and(|it| it < LEASE)
@@ -194,7 +194,7 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
         if !lock(&sessions.alive).is_empty() {
             let _ = timeout(LEASE, sessions.confirm(&broker, RENEW_INTERVAL / 2)).await;
         }
-        let (topology, node) = (known_topology(&broker), broker.config.node_id);
+        let (topology, node) = (known_topology(&broker), broker.node_id);
         let access = Arc::clone(&broker.node.metadata().access);
         if !Arc::ptr_eq(&known, &topology) || !Arc::ptr_eq(&known_access, &access) {
             known = Arc::clone(&topology);

@@ -35,7 +35,7 @@ pub(super) fn parse_id(id: &str) -> Option<(i32, u64)> {
 }
 
 pub(super) fn nodes(broker: &Broker) -> BTreeSet<i32> {
-    broker.node.metadata().brokers.keys().copied().chain([broker.config.node_id]).collect()
+    broker.node.metadata().brokers.keys().copied().chain([broker.node_id]).collect()
 }
 
 /// Adds the client's size to `bytes`, and keeps the client if the sum is within `MAX_BYTES`. Returns whether it is.
@@ -68,7 +68,7 @@ impl Call for ListClients {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         let mut clients = Vec::new();
         let mut bytes = 0;
-        let visit = |state: &State| match self.client_if_matching(broker.config.node_id, state) {
+        let visit = |state: &State| match self.client_if_matching(broker.node_id, state) {
             Some(client) => push_if_fits(&mut clients, &mut bytes, client),
             None => true,
         };
@@ -81,7 +81,7 @@ impl ListClients {
     pub(super) async fn send_to_all(self, broker: &Arc<Broker>) -> Listing {
         let (asked, silent_nodes): (Vec<i32>, Vec<i32>) = nodes(broker)
             .into_iter()
-            .partition(|node| *node == broker.config.node_id || broker.node.is_alive(*node));
+            .partition(|node| *node == broker.node_id || broker.node.is_alive(*node));
         let calls: Vec<_> =
             asked.iter().map(|node| self.clone().send(broker, RouteTarget::Node(*node))).collect();
         let responses = join_all(calls).await;
@@ -160,7 +160,7 @@ impl Call for CloseClient {
         }
 
         let principal = user.as_str();
-        let subject = format_id(broker.config.node_id, self.number);
+        let subject = format_id(broker.node_id, self.number);
         let client_user = lock(&state.details).user.clone();
         tracing::info!(target: "audit", principal, subject, client_user, client_address = %state.peer, "closed a connection");
         Ok(true)

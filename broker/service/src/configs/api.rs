@@ -19,7 +19,7 @@ pub(crate) use alter::{alter_one, authorize_changes};
 pub(crate) use changes::{APPEND, SUBTRACT};
 pub use changes::{ChangeKind, ConfigChange};
 pub(crate) use describe::TopicFacts;
-pub use describe::{DescribeOptions, describe, describe_configs};
+pub use describe::{DescribeOptions, describe, describe_configs, differences};
 pub(crate) use entries::topic_entries;
 pub use entries::{ConfigEntry, Source};
 pub(crate) use overrides::set_node_state;

@@ -21,7 +21,7 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::{error::ServiceError, partitions::losses};
+use crate::{broker::live_config::LiveConfig, error::ServiceError, partitions::losses};
 
 /// The setting that names a group's dead-letter topic (KIP-1191).
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
@@ -265,37 +265,41 @@ fn invalid(reason: String) -> ServiceError {
 }
 
 /// The settings of one group.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) struct GroupSettings<'a> {
-    config: &'a Config,
+    config: Arc<Config>,
     pub(super) own: Option<&'a Configs>,
     pub(crate) kind: QueueKind,
 }
 
 impl<'a> GroupSettings<'a> {
-    pub(crate) fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
-        Self { config, own: image.group_configs.get(group), kind: QueueKind::of(image, group) }
+    pub(crate) fn of(config: &Arc<Config>, image: &'a MetadataImage, group: &str) -> Self {
+        Self {
+            config: Arc::clone(config),
+            own: image.group_configs.get(group),
+            kind: QueueKind::of(image, group),
+        }
     }
 
     /// The same group with other settings of its own.
-    pub(crate) fn with_own(self, own: Option<&'a Configs>) -> Self {
-        Self { own, ..self }
+    pub(crate) fn with_own(&self, own: Option<&'a Configs>) -> Self {
+        Self { own, ..self.clone() }
     }
 
-    pub(crate) fn is_set(self, name: &str) -> bool {
+    pub(crate) fn is_set(&self, name: &str) -> bool {
         self.own.is_some_and(|own| own.contains_key(name))
     }
 
-    pub(crate) fn text(self, name: &str) -> &'a str {
+    pub(crate) fn text(&self, name: &str) -> &str {
         self.own_text(name).unwrap_or_else(|| self.default_text(name))
     }
 
-    pub(super) fn own_text(self, name: &str) -> Option<&'a str> {
+    pub(super) fn own_text(&self, name: &str) -> Option<&'a str> {
         self.own?.get(name).map(String::as_str)
     }
 
     /// The value that applies unless the group has its own.
-    pub(super) fn default_text(self, name: &str) -> &'a str {
+    pub(super) fn default_text(&self, name: &str) -> &str {
         if name == DELIVERY_LIMIT && self.is_set(LACKS_DEAD_LETTERS) && !self.is_set(DEAD_LETTERS) {
             return UNLIMITED_DELIVERIES;
         }
@@ -312,20 +316,20 @@ impl<'a> GroupSettings<'a> {
     }
 
     /// Includes the pauses that have expired since the setting was last changed.
-    pub(crate) fn pauses(self) -> Pauses {
+    pub(crate) fn pauses(&self) -> Pauses {
         self.own_text(PAUSED).and_then(|text| text.parse().ok()).unwrap_or_default()
     }
 
     /// The default applies if the group's own value does not parse.
-    pub(crate) fn number<T: std::str::FromStr + Default>(self, name: &str) -> T {
+    pub(crate) fn number<T: std::str::FromStr + Default>(&self, name: &str) -> T {
         let parse = |text: &str| text.trim().parse().ok();
-        self.own_text(name).and_then(parse).or_else(|| parse(self.default_text(name))).unwrap_or_default()
+        self.own_text(name).and_then(parse).or_else(|| parse(&self.default_text(name))).unwrap_or_default()
     }
 }
 
 /// Validates and normalizes the settings in `next` that differ from `before`, and returns the full set.
 pub(crate) fn checked(
-    config: &Config,
+    config: &Arc<Config>,
     image: &MetadataImage,
     kind: QueueKind,
     before: &Configs,
@@ -338,8 +342,10 @@ pub(crate) fn checked(
         {
             setting.kind = SettingKind::Int { min, max };
         } else if setting.meaning.is_empty() {
-            let [min, max] = [".min.", ".max."]
-                .map(|bound| GroupSettings { config, own: None, kind }.number(&name.replacen('.', bound, 1)));
+            let [min, max] = [".min.", ".max."].map(|bound| {
+                GroupSettings { config: Arc::clone(config), own: None, kind }
+                    .number(&name.replacen('.', bound, 1))
+            });
             setting.kind = SettingKind::Int { min, max };
         }
         let invalid_value =
@@ -361,7 +367,7 @@ pub(crate) fn checked(
         }
         *value = normal;
     }
-    let settings = GroupSettings { config, own: Some(&next), kind };
+    let settings = GroupSettings { config: Arc::clone(config), own: Some(&next), kind };
     for kind in ["consumer", "share"] {
         let (session, heartbeat) =
             (format!("{kind}.session.timeout.ms"), format!("{kind}.heartbeat.interval.ms"));
@@ -437,7 +443,7 @@ impl Reset {
 #[derive(Debug)]
 pub(crate) struct NodeCatalog {
     pub(crate) node: Weak<Node>,
-    pub(crate) config: Config,
+    pub(crate) config: Arc<LiveConfig>,
 }
 
 impl NodeCatalog {
@@ -471,12 +477,13 @@ impl Catalog for NodeCatalog {
     }
 
     fn pauses(&self, group: &str) -> Pauses {
-        GroupSettings::of(&self.config, &self.image(), group).pauses()
+        GroupSettings::of(&self.config.last_known(), &self.image(), group).pauses()
     }
 
     fn rules(&self, group: &str, kind: Kind) -> Rules {
         let image = self.image();
-        let settings = GroupSettings::of(&self.config, &image, group);
+        let config = self.config.last_known();
+        let settings = GroupSettings::of(&config, &image, group);
         let number = |name: &str| settings.number::<i32>(&format!("{}.{name}", kind.name()));
         let migrates = |way| {
             [way, "bidirectional"]

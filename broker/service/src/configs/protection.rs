@@ -57,7 +57,7 @@ pub(super) fn check_defaults(
     let changed = image.with_broker_configs(scope, next.clone());
     for node in image.brokers.keys() {
         let [before, after] =
-            [&*image, &changed].map(|it| it.log_defaults(*node, &broker.config.log_defaults));
+            [&*image, &changed].map(|it| it.log_defaults(*node, &broker.config().log_defaults));
         if before == after {
             continue;
         }

@@ -152,7 +152,7 @@ impl<'a> QueuePolicy<'a> {
         } else {
             Vec::new()
         };
-        Self { group: GroupSettings::of(&broker.config, image, group), declarations }
+        Self { group: GroupSettings::of(&broker.config(), image, group), declarations }
     }
 
     /// False for a plain share group.
@@ -301,7 +301,7 @@ impl<'a> QueuePolicy<'a> {
         }
         let kind = if self.is_queue() { QueueKind::Named } else { QueueKind::Plain };
         let before = self.own();
-        let mut next = group_settings::checked(&broker.config, image, kind, &before, next)?;
+        let mut next = group_settings::checked(&broker.config(), image, kind, &before, next)?;
         group_settings::tidy_pauses(&mut next, broker.clock.now_ms())?;
         if self.declared(ORDER).zip(next.get(ORDER)).is_some_and(|((declared, _), next)| declared != next) {
             return Err(invalid(format!("'{ORDER}' cannot be changed: a FIFO queue orders by key")));

@@ -9,7 +9,7 @@ use crate::{broker::Broker, error::ServiceError, feature_levels};
 
 /// Whether the cluster has a bucket. This node may still lack the URL, while it is added to one node at a time.
 pub(crate) fn has_bucket(broker: &Broker) -> bool {
-    broker.config.has_bucket() || broker.node.metadata().archive.is_some()
+    broker.config().has_bucket() || broker.node.metadata().archive.is_some()
 }
 
 /// Whether a topic setting, which need not be normalized, switches tiered storage on.
@@ -60,7 +60,7 @@ pub(crate) fn check_topic(
 
 /// The topic defaults of `node`, which may have the URL even if this one does not.
 pub(crate) fn log_defaults(broker: &Broker, image: &MetadataImage, node: i32) -> LogConfig {
-    let mut defaults = image.log_defaults(node, &broker.config.log_defaults);
+    let mut defaults = image.log_defaults(node, &broker.config().log_defaults);
     defaults.remote.is_enabled |= image.archive.is_some();
     defaults
 }

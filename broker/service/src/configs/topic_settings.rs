@@ -100,7 +100,7 @@ pub(crate) fn coordinator_factor(broker: &Broker) -> i16 {
 /// The replication factor for a topic that is created without one.
 pub(crate) fn default_factor(broker: &Broker) -> i16 {
     let brokers = broker.node.metadata().eligible_nodes().len();
-    broker.config.default_replication_factor.unwrap_or(brokers.clamp(1, DEFAULT_REPLICAS) as i16)
+    broker.config().default_replication_factor.unwrap_or(brokers.clamp(1, DEFAULT_REPLICAS) as i16)
 }
 
 /// A partition's replica count, excluding replicas that a reassignment is removing.

@@ -26,6 +26,9 @@ pub(crate) trait CoordinatorKind: Sync {
     /// Starts loading the partitions that this node leads.
     fn load(&self, broker: &Broker);
 
+    /// Applies the settings in effect.
+    fn configure(&self, broker: &Broker);
+
     fn topic_deleted(&self, broker: &Broker, topic: &TopicInfo);
 
     /// The topic has left the local metadata, but no known record has deleted it.
@@ -42,6 +45,12 @@ pub(super) fn all(broker: &Broker) -> impl Iterator<Item = &'static dyn Coordina
 pub(crate) fn load(broker: &Broker) {
     for kind in all(broker) {
         kind.load(broker);
+    }
+}
+
+pub(crate) fn configure(broker: &Broker) {
+    for kind in all(broker) {
+        kind.configure(broker);
     }
 }
 

@@ -15,9 +15,12 @@ pub trait HasErrorCode {
 impl HasErrorCode for ReplicationError {
     fn code(&self) -> ErrorCode {
         match self {
-            Self::NotLeader | Self::Stopping | Self::Rejected(_) | Self::Removed(_) | Self::Suspect(_) => {
-                ErrorCode::NotLeaderOrFollower
-            }
+            Self::NotLeader
+            | Self::Stopping
+            | Self::Rejected(_)
+            | Self::Removed(_)
+            | Self::Suspect(_)
+            | Self::OtherBucket => ErrorCode::NotLeaderOrFollower,
             Self::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Self::Mirrored(MirrorState::Mirroring) | Self::Returned => ErrorCode::PolicyViolation,
             Self::NotEnoughReplicas | Self::Mirrored(_) => ErrorCode::NotEnoughReplicas,

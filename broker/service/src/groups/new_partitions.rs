@@ -16,7 +16,7 @@ use crate::{broker::Broker, configs::group_settings::GroupSettings};
 const SETTING: &str = "offsets.new.partitions.from.start";
 
 fn is_enabled(broker: &Broker, image: &MetadataImage, group: &str) -> bool {
-    GroupSettings::of(&broker.config, image, group).text(SETTING) == "true"
+    GroupSettings::of(&broker.config(), image, group).text(SETTING) == "true"
 }
 
 /// The partitions that the group reads from their start unless it has an offset. If there are none, the range begins

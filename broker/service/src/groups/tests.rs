@@ -41,12 +41,13 @@ fn with_broker(timeout: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
         let node = Node::start(options).await.expect("a node");
         let stopping = Arc::new(Stopping::default());
         let metrics = Metrics::new(&[], fsync_seconds).expect("metrics");
-        let mut broker = Broker::new(config, clock, node, Vec::new(), limits, stopping, metrics);
+        let mut broker =
+            Broker::new(&config, clock, node, Vec::new(), limits, stopping, metrics).expect("a broker");
         crate::access::register(&mut broker);
         topics::register(&mut broker);
         crate::coordinators::register(&mut broker);
         register(&mut broker);
-        let mut groups = Groups::new(&broker.config, &broker.node);
+        let mut groups = Groups::new(&broker);
         groups.load_timeout = timeout;
         groups.coordinators.panic_delay = Duration::from_millis(10);
         broker.set_state(groups);

@@ -72,7 +72,8 @@ pub async fn find(caller: &Caller, queue: &str) -> Result<Arc<Topic>, ServiceErr
 async fn find_or_create(caller: &Caller, queue: &str) -> Result<Arc<Topic>, ServiceError> {
     match find(caller, queue).await {
         Err(it)
-            if it.error == ErrorCode::UnknownTopicOrPartition && caller.broker.config.auto_create_topics => {}
+            if it.error == ErrorCode::UnknownTopicOrPartition
+                && caller.broker.config().auto_create_topics => {}
         found => return found,
     }
     let spec = || TopicSpec {
@@ -116,8 +117,7 @@ pub async fn submit(
     validate_delivery_headers(&record)?;
     let broker = &caller.broker;
     if broker.partitions.topic(queue).is_none() {
-        let defaults =
-            broker.node.metadata().log_defaults(broker.config.node_id, &broker.config.log_defaults);
+        let defaults = broker.node.metadata().log_defaults(broker.node_id, &broker.config().log_defaults);
         validate_size(&record, defaults.max_message_bytes)?;
     }
     let topic = find_or_create(caller, queue).await?;

@@ -52,7 +52,7 @@ pub(super) async fn authorize(
     let Some(value) = value else { return Ok(()) };
 
     if value.trim().eq_ignore_ascii_case("true") {
-        if broker.config.security.authorizer.is_none() {
+        if broker.config().security.authorizer.is_none() {
             return Err(ServiceError::new(
                 ErrorCode::InvalidConfig,
                 "acls.enable: this cluster has no authorizer, so it cannot have ACLs: set authorizer.class.name",

@@ -102,7 +102,7 @@ impl Followed {
                 Ok(value)
                     if is_overridden
                         && tiering::enables(name, Some(&value))
-                        && !broker.config.has_bucket() =>
+                        && !broker.config().has_bucket() =>
                 {
                     unsupported.push(format!("{name}={value}"))
                 }

@@ -3,10 +3,13 @@
 //! Results name only the topics and groups that the caller may describe. Figures about brokers or the whole cluster
 //! need DESCRIBE on the cluster.
 
+pub mod capacity;
 mod history;
 pub mod operator;
+pub mod restart;
 pub mod shutdown;
 mod status;
+pub mod top;
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -65,7 +68,7 @@ pub fn own_url(broker: &Broker) -> Option<&str> {
 /// The HTTP URLs of the other brokers, with their node IDs. Like a broker's Kafka address, they are not secret.
 pub fn peer_urls(broker: &Broker) -> Vec<(i32, String)> {
     let (image, history) = (broker.node.metadata(), lock(&broker.state::<Monitor>().history));
-    let urls = history.sources.iter().filter(|(node, _)| **node != broker.config.node_id);
+    let urls = history.sources.iter().filter(|(node, _)| **node != broker.node_id);
     let urls = urls.filter_map(|(node, source)| {
         let (url, peer) = (source.http_url.as_ref()?, image.brokers.get(node)?.peer.as_ref()?);
         // The loopback URL of a broker on another host would name some other program on this one.
@@ -78,7 +81,7 @@ pub fn peer_urls(broker: &Broker) -> Vec<(i32, String)> {
 /// The HTTP URLs of all brokers that have one, by node ID.
 pub async fn http_urls(broker: &Arc<Broker>) -> std::collections::BTreeMap<i32, String> {
     discover_peers(broker).await;
-    let own = own_url(broker).map(|url| (broker.config.node_id, url.to_owned()));
+    let own = own_url(broker).map(|url| (broker.node_id, url.to_owned()));
     peer_urls(broker).into_iter().chain(own).collect()
 }
 
@@ -89,7 +92,7 @@ fn is_loopback(address: &str) -> bool {
 
 /// Asks the peers for their URLs if one is not known yet, as in the first seconds of a cluster.
 pub async fn discover_peers(broker: &Arc<Broker>) {
-    let peers = calls::live_peers(broker);
+    let peers = broker.live_peers();
     if !peers.iter().all(|node| lock(&broker.state::<Monitor>().history).sources.contains_key(node)) {
         calls::pull(broker, false).await;
     }

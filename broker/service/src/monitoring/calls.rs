@@ -29,6 +29,30 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<PullHistory>(broker);
     rpc::register::<PullReport>(broker);
     rpc::register::<PullVersion>(broker);
+    rpc::register::<super::rates::MeasureRates>(broker);
+}
+
+pub(super) struct Responses<T> {
+    pub(super) by_node: BTreeMap<i32, T>,
+    /// The nodes that are down, have failed the call, or run an older version.
+    pub(super) silent_nodes: Vec<i32>,
+}
+
+/// Sends a call to every node, including this one.
+pub(super) async fn ask_all<C: Call>(broker: &Arc<Broker>, call: C) -> Responses<C::Response> {
+    let mut nodes = broker.live_peers();
+    nodes.push(broker.node_id);
+    let responses =
+        join_all(nodes.iter().map(|node| call.clone().send(broker, RouteTarget::Node(*node)))).await;
+
+    let by_node: BTreeMap<_, _> = nodes
+        .into_iter()
+        .zip(responses)
+        .filter_map(|(node, response)| Some((node, response.ok()?)))
+        .collect();
+    let silent_nodes =
+        broker.node.metadata().brokers.keys().copied().filter(|node| !by_node.contains_key(node)).collect();
+    Responses { by_node, silent_nodes }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -101,7 +125,7 @@ impl Call for PullVersion {
 
 /// The version of each node that responds, by node ID.
 pub async fn versions(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
-    let pulls = live_peers(broker).into_iter().map(|peer| async move {
+    let pulls = broker.live_peers().into_iter().map(|peer| async move {
         match PullVersion.send(broker, RouteTarget::Node(peer)).await {
             Ok(version) => Some((peer, version)),
             Err(it) => {
@@ -111,20 +135,15 @@ pub async fn versions(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
     });
     let mut versions = BTreeMap::new();
     versions.extend(join_all(pulls).await.into_iter().flatten());
-    versions.insert(broker.config.node_id, version::with_commit());
+    versions.insert(broker.node_id, version::with_commit());
     versions
-}
-
-pub(crate) fn live_peers(broker: &Broker) -> Vec<i32> {
-    let is_live_peer = |node: &i32| *node != broker.config.node_id && broker.node.is_alive(*node);
-    broker.node.metadata().brokers.keys().copied().filter(is_live_peer).collect()
 }
 
 /// Adds the peers' new samples to the history. If `is_starting`, which means that the outbox still holds all of this
 /// node's samples, a longer history of a peer replaces this node's.
 pub(crate) async fn pull(broker: &Arc<Broker>, is_starting: bool) {
     let history = &broker.state::<Monitor>().history;
-    let pulls = live_peers(broker).into_iter().map(|peer| async move {
+    let pulls = broker.live_peers().into_iter().map(|peer| async move {
         let after = lock(history).sources.get(&peer).map(|it| it.last).unwrap_or_default();
         let Samples { samples, http_url, since_ms } =
             PullSamples { after }.send(broker, RouteTarget::Node(peer)).await.ok()?;
@@ -144,7 +163,7 @@ pub(crate) async fn pull(broker: &Arc<Broker>, is_starting: bool) {
     {
         let mut history = lock(history);
         for sample in lock(&broker.state::<Monitor>().outbox).iter() {
-            copy.add(broker.config.node_id, sample);
+            copy.add(broker.node_id, sample);
         }
         copy.sources.entry(peer).or_default().http_url =
             history.sources.remove(&peer).and_then(|it| it.http_url);

@@ -13,7 +13,7 @@ pub(super) fn register(broker: &mut Broker) {
     broker.add_meter(Pool::SegmentIndexes, |it| it.node.cached_bytes().segment_indexes);
     broker.add_meter(Pool::WriteBehind, |it| it.node.cached_bytes().write_behind);
     broker.add_meter(Pool::Replication, |it| it.node.cached_bytes().replication);
-    if broker.config.has_bucket() {
+    if broker.config().has_bucket() {
         broker.add_meter(Pool::RemoteCache, |it| it.node.tier().cache_bytes());
         broker.add_meter(Pool::RemoteUploads, |it| it.node.tier().upload_bytes());
     }

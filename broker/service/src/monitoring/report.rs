@@ -108,7 +108,7 @@ fn collect(broker: &Broker, listed: &[ListedGroup], is_complete: bool) -> Report
         })
         .collect();
     // A query of a stalled disk could block forever.
-    let disk = broker.node.disk_stall().is_none().then(|| Disk::of(&broker.config.data_dir));
+    let disk = broker.node.disk_stall().is_none().then(|| Disk::of(&broker.config().data_dir));
     Report {
         disk: disk.flatten(),
         replicas,

@@ -47,7 +47,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
     let Some(mut sampler) = broker.upgrade().map(|it| Sampler::new(&it)) else { return };
     while let Some(broker) = broker.upgrade().filter(|it| !it.stopping.is_set()) {
         let is_starting = (sampler.id.sequence as usize) < OUTBOX_SAMPLES;
-        tokio::join!(calls::pull(&broker, is_starting), trail::pull(&broker, calls::live_peers(&broker)));
+        tokio::join!(calls::pull(&broker, is_starting), trail::pull(&broker, broker.live_peers()));
         // Intervals are aligned to the wall clock, so that those of all nodes coincide.
         let now_ms = broker.clock.now_ms();
         let wait_ms = STEP_MS - now_ms.rem_euclid(STEP_MS);
@@ -56,7 +56,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         {
             let (mut history, mut outbox) =
                 (lock(&broker.state::<Monitor>().history), lock(&broker.state::<Monitor>().outbox));
-            history.add(broker.config.node_id, &sample);
+            history.add(broker.node_id, &sample);
             history.age(broker.clock.now_ms());
             // To a broker that is cut off, all others seem down. They must not take its word for that.
             sample.events.retain(|it| !(sampler.is_cut_off && matches!(it.kind, EventKind::BrokerDown(_))));
@@ -164,7 +164,7 @@ impl Sampler {
         }
         lock(&broker.state::<Monitor>().latest).traffic = Arc::new(all);
         let total = topics.iter().map(|(_, traffic)| *traffic).sum();
-        Point { steps: 1, nodes: vec![(broker.config.node_id, total)], topics, ..Point::default() }
+        Point { steps: 1, nodes: vec![(broker.node_id, total)], topics, ..Point::default() }
     }
 
     async fn measure_lag(&mut self, broker: &Broker) {
@@ -215,7 +215,7 @@ impl Sampler {
     }
 
     fn cluster_events(&mut self, broker: &Broker) -> Vec<Event> {
-        let (image, node, now_ms) = (broker.node.metadata(), broker.config.node_id, broker.clock.now_ms());
+        let (image, node, now_ms) = (broker.node.metadata(), broker.node_id, broker.clock.now_ms());
         let (mut before, mut events) = (std::mem::take(&mut self.brokers), Vec::new());
         let mut add = |at_ms, kind| events.push(Event { at_ms, node, kind });
         if self.id.sequence == 1 {
@@ -267,7 +267,7 @@ impl Sampler {
             let cause = it.cause.to_string();
             let cause = cause[..cause.floor_char_boundary(MAX_TEXT_BYTES)].to_owned();
             let kind = EventKind::Rebalance { group: group.to_string(), cause };
-            Event { at_ms: it.started_ms, node: broker.config.node_id, kind }
+            Event { at_ms: it.started_ms, node: broker.node_id, kind }
         });
         events.take(MAX_SAMPLE_EVENTS).collect()
     }

@@ -4,6 +4,7 @@
 
 mod families;
 mod mirrors;
+mod operations;
 mod queues;
 mod schemas;
 mod tier;
@@ -78,7 +79,8 @@ pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     feature_levels(broker, &mut families);
     moves(broker, &mut families);
     cluster_health(broker, &assessment, &mut families);
-    let mut budget = SeriesBudget::new(&broker.config);
+    operations::add(broker, &mut families).await;
+    let mut budget = SeriesBudget::new(&broker.config());
     // The number of per-partition series is limited, and consumer lag matters most to operators. So add the group
     // metrics first, before other metrics can use up the limit.
     groups(broker, &lags, &mut families, &mut budget);
@@ -87,7 +89,7 @@ pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     mirrors::add(broker, &mut families);
     tier::add(broker, &mut families);
     topics(broker, &mut families, &mut budget);
-    if broker.config.metrics_partition_level == PartitionLevel::Auto {
+    if broker.config().metrics_partition_level == PartitionLevel::Auto {
         families.add(
             "alluvium_metrics_series_left_out",
             "gauge",
@@ -151,10 +153,10 @@ fn storage(broker: &Broker, families: &mut Families) {
         families.add("alluvium_storage_free_bytes", "gauge", help, &[], space.free_bytes);
     }
     let mut add = |name, help, bytes| families.add(name, "gauge", help, &[], bytes);
-    if let Some(disk) = Disk::of(&broker.config.data_dir) {
+    if let Some(disk) = Disk::of(&broker.config().data_dir) {
         add("alluvium_storage_size_bytes", "Size of the data disk", disk.total_bytes);
     }
-    if let Some(disk) = broker.config.wal_dir.as_deref().and_then(Disk::of) {
+    if let Some(disk) = broker.config().wal_dir.as_deref().and_then(Disk::of) {
         add("alluvium_wal_disk_size_bytes", "Size of the disk of wal.dir", disk.total_bytes);
         add("alluvium_wal_disk_free_bytes", "Bytes available on the disk of wal.dir", disk.free_bytes);
     }
@@ -237,7 +239,7 @@ fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, budget: &
         let help = "Lower bound on the age of the group's oldest unconsumed record";
         families.add("alluvium_consumer_group_lag_seconds", "gauge", help, &labels, behind_ms / 1000);
 
-        let pauses = GroupSettings::of(&broker.config, &image, group).pauses();
+        let pauses = GroupSettings::of(&broker.config(), &image, group).pauses();
         let paused = of_group.iter().filter(|lag| pauses.covers(&lag.topic, lag.partition, now_ms)).count();
         let help = "Partitions with a committed offset that are paused";
         families.add("alluvium_consumer_group_paused_partitions", "gauge", help, &labels, paused);
@@ -379,7 +381,7 @@ const SERIES_PER_PARTITION: usize = 8;
 
 fn topics(broker: &Broker, families: &mut Families, budget: &mut SeriesBudget) {
     let (mut held, mut led, mut behind, mut too_few) = (0, 0, 0, 0);
-    let own = broker.config.node_id;
+    let own = broker.node_id;
     let image = broker.node.metadata();
     let mut missing: BTreeMap<i32, u64> =
         image.brokers.keys().filter(|node| **node != own).map(|node| (*node, 0)).collect();
@@ -503,7 +505,7 @@ fn partition_series(
 ) {
     let number = index.to_string();
     let labels = [("topic", topic), ("partition", &*number)];
-    let node_id = broker.config.node_id;
+    let node_id = broker.node_id;
     let is_preferred = i64::from(replicas.first() == Some(&node_id));
     let [replicas, in_sync] = [replicas.len(), in_sync].map(|count| i64::try_from(count).unwrap_or(i64::MAX));
     let mut add = |name, help, value: i64| families.add(name, "gauge", help, &labels, value);

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::{
     Monitor,
-    calls::{PullReport, live_peers, versions},
+    calls::{PullReport, versions},
     history::Traffic,
     report::{self, Report},
 };
@@ -106,14 +106,14 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
     if let Some(snapshot) = cached.as_ref().filter(is_fresh) {
         return Ok(Arc::clone(snapshot));
     }
-    let remote = live_peers(broker).into_iter().map(|node| async move {
+    let remote = broker.live_peers().into_iter().map(|node| async move {
         Some((node, PullReport.send(broker, RouteTarget::Node(node)).await.ok()?))
     });
     let local = timeout(LOCAL_TIMEOUT, report::local(broker));
     let in_bucket = remote_sizes(broker, REMOTE_SIZES_TIMEOUT);
     let (local, remote, versions, in_bucket) =
         join4(local, join_all(remote), versions(broker), in_bucket).await;
-    let local = local.ok().flatten().map(|report| (broker.config.node_id, report));
+    let local = local.ok().flatten().map(|report| (broker.node_id, report));
     let (shared, reports) = (Arc::clone(broker), remote.into_iter().flatten().chain(local).collect());
     let snapshot = run_cancellable(move || assemble(&shared, reports, versions, &in_bucket)).await;
     Ok(Arc::clone(cached.insert(Arc::new(snapshot.ok_or(ErrorCode::BrokerNotAvailable)?))))

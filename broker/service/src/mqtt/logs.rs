@@ -45,8 +45,8 @@ pub(crate) enum Log {
 impl Log {
     pub(crate) fn name(self, broker: &Broker) -> &str {
         match self {
-            Self::Messages => &broker.config.mqtt.topic,
-            Self::Retained => &broker.config.mqtt.retained_topic,
+            Self::Messages => &broker.config_at_start().mqtt.topic,
+            Self::Retained => &broker.config_at_start().mqtt.retained_topic,
             Self::Sessions => alluvium_config::topic_names::MQTT_SESSIONS,
         }
     }

@@ -62,7 +62,7 @@ fn size_of_entry(message: &Message) -> usize {
 
 /// The sizes that the index may always have, and with borrowed memory.
 fn limits(broker: &Broker) -> (usize, usize) {
-    let setting = mqtt_state_bytes(&broker.config, broker.pools.total());
+    let setting = mqtt_state_bytes(&broker.config(), broker.pools.total());
     let pool = broker.pools.limit(Pool::MqttRetained);
     let ceiling = setting.saturating_mul(2);
     (if pool < setting { pool } else { ceiling }, ceiling)

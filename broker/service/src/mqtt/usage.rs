@@ -80,7 +80,7 @@ impl Growth {
 
 /// What the coordinator's `memory` counts as, so that one user cannot fill its pool unless the cap is raised.
 fn weigh(broker: &Broker, memory: usize) -> usize {
-    let cap = broker.config.security.max_stored_bytes.min(DEFAULT_CAP) as usize;
+    let cap = broker.config().security.max_stored_bytes.min(DEFAULT_CAP) as usize;
     memory * cap / per_user_limit(broker.pools.limit(Pool::MqttSessions))
 }
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::timeout;
 
-use super::{groups, readers, topics};
+use super::{cluster, decommission::decommission, groups, readers, topics};
 pub use super::{
     loss::{Effect, Loss},
     settings::Edits,
@@ -58,6 +58,9 @@ pub enum Change {
     DeleteQueue {
         queue: String,
     },
+    Decommission {
+        node: i32,
+    },
 }
 
 /// Returns the losses that are not zero. Each change is judged on its own.
@@ -86,7 +89,13 @@ async fn losses_of(caller: &Caller, change: &Change) -> Result<Vec<Loss>, Servic
         Change::DeleteTopic { topic } => Ok(vec![topics::delete(caller, topic).await?]),
         Change::Trim { topic, before } => Ok(vec![topics::trim(caller, topic, before).await?]),
         Change::TopicSettings { topic, settings } => topics::change_settings(caller, topic, settings).await,
-        Change::BrokerSettings { node, settings } => topics::change_defaults(caller, *node, settings).await,
+        Change::BrokerSettings { node, settings } => {
+            let mut losses = topics::change_defaults(caller, *node, settings).await?;
+            if node.is_none() {
+                losses.extend(cluster::change_settings(caller, settings).await);
+            }
+            Ok(losses)
+        }
         Change::GroupSettings { group, settings } => groups::change_settings(caller, group, settings).await,
         Change::Seek { group, topic, offsets } => {
             Ok(vec![groups::seek(caller, group, topic, offsets).await?])
@@ -97,6 +106,7 @@ async fn losses_of(caller: &Caller, change: &Change) -> Result<Vec<Loss>, Servic
             groups::delete_offsets(caller, group, is_selected).await
         }
         Change::DeleteQueue { queue } => groups::delete_queue(caller, queue).await,
+        Change::Decommission { node } => decommission(caller, *node).await,
     }
 }
 

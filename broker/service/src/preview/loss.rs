@@ -19,6 +19,8 @@ pub enum Effect {
     AtRisk(String),
     /// The topic's future records stay unsynced for up to this long.
     Unsynced { flush_ms: u64 },
+    /// The change takes something other than records away: access, offsets or redundancy.
+    Other(String),
     /// The reason why nothing is known.
     Unknown(String),
 }
@@ -30,7 +32,7 @@ impl Effect {
             Self::Skipped => "skipped",
             Self::DeadLettered => "dead_lettered",
             Self::OffsetsDeleted => "offsets_deleted",
-            Self::AtRisk(_) | Self::Unsynced { .. } => "at_risk",
+            Self::AtRisk(_) | Self::Unsynced { .. } | Self::Other(_) => "at_risk",
             Self::Unknown(_) => "unknown",
         }
     }
@@ -132,7 +134,7 @@ impl Loss {
     /// Whether it is certain that nothing is lost.
     pub(super) fn is_zero(&self) -> bool {
         let is_known = self.unmeasured_partitions == 0 && !matches!(self.effect, Effect::Unknown(_));
-        let is_about_later_records = matches!(self.effect, Effect::Unsynced { .. });
+        let is_about_later_records = matches!(self.effect, Effect::Unsynced { .. } | Effect::Other(_));
         is_known && !is_about_later_records && self.records == 0 && self.overdue_records == 0
     }
 }

@@ -159,7 +159,7 @@ async fn measure(
         // Without the manifest, the age and size of the released records are unknown.
         Selection::Expired(_) if !has_manifest && partition.has_released() => return None,
         Selection::Expired(proposal) => {
-            let config = proposal.config_of(broker, topic, broker.config.node_id)?;
+            let config = proposal.config_of(broker, topic, broker.node_id)?;
             let now_ms = broker.clock.now_ms() + LOOK_AHEAD_MS;
             let overdue = partition.predict_retention(&config, range.end, now_ms).await.ok()?;
             overdue_end = overdue.end;

@@ -50,6 +50,7 @@ fn line(loss: &Loss) -> String {
              the records of about the last {} ms are lost",
             digits(*flush_ms)
         ),
+        Effect::Other(text) => text.clone(),
         Effect::Unknown(reason) => format!("the loss is unknown: {reason}"),
     };
     format!("{sentence}.{}", remarks(loss))

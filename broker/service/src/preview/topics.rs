@@ -223,7 +223,7 @@ async fn finished_offsets(
     proposal: &Proposal,
 ) -> BTreeMap<i32, Range<i64>> {
     let mut ranges = all_offsets_of(topic);
-    if let Some(config) = proposal.config_of(broker, topic, broker.config.node_id) {
+    if let Some(config) = proposal.config_of(broker, topic, broker.node_id) {
         let awaited = Awaited::with_settings(broker, topic.name(), &proposal.own_settings(topic), &config);
         let progress = awaited.progress(broker, topic).await;
         for (index, range) in &mut ranges {

@@ -178,7 +178,7 @@ impl Usage {
 
 async fn excess(broker: &Broker) -> DiskExcess {
     let node = Arc::clone(&broker.node);
-    if node.metadata().disk_target(broker.config.node_id).is_none() && !node.is_short_of_space() {
+    if node.metadata().disk_target(broker.node_id).is_none() && !node.is_short_of_space() {
         return DiskExcess::default();
     }
     tasks::run_blocking(move || node.disk_excess()).await.unwrap_or_default()
@@ -202,7 +202,7 @@ async fn candidates(broker: &Broker) -> Vec<Candidate> {
     let Some(Ok(disk)) = tasks::run_blocking(move || node.disk_space()).await else { return Vec::new() };
     let step = disk.free_bytes.saturating_add(disk.used_bytes) / STEPS_PER_DISK;
     let now_ms = broker.clock.expiry_ms();
-    let min_age = broker.node.metadata().disk_target_min_age(broker.config.node_id);
+    let min_age = broker.node.metadata().disk_target_min_age(broker.node_id);
     let min_age_ms = i64::try_from(min_age.as_millis()).unwrap_or(i64::MAX);
 
     let mut candidates = Vec::new();

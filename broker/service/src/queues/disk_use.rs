@@ -32,7 +32,7 @@ pub(crate) async fn measure(broker: &Arc<Broker>, topics: &[Uuid], trims: bool) 
     for id in topics {
         let Some(topic) = broker.partitions.topic_by_id(*id) else { continue };
         for (node, indexes) in by_leader(broker, &topic.info, 0..topic.partition_count() as i32).await {
-            let partitions = nodes.entry(node.unwrap_or(broker.config.node_id)).or_default();
+            let partitions = nodes.entry(node.unwrap_or(broker.node_id)).or_default();
             partitions.extend(indexes.into_iter().map(|index| PartitionId::new(*id, index)));
         }
     }

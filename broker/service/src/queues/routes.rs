@@ -87,7 +87,7 @@ impl RouteFilter {
 
 /// The routes that have an author, those of dead letters first.
 pub(super) async fn find(broker: &Arc<Broker>, filter: RouteFilter) -> Vec<Route> {
-    if broker.config.security.authorizer.is_none() {
+    if broker.config().security.authorizer.is_none() {
         return Vec::new();
     }
     let deadline = Instant::now() + TOPICS_TIMEOUT;
@@ -166,7 +166,7 @@ pub(super) fn register(broker: &mut Broker) {
     let gauge = IntGauge::new("alluvium_suspended_routes", help).expect("the metric's name is valid");
     broker.metrics.registry.register(Box::new(gauge.clone())).expect("the metric's name is unique");
     broker.set_state(Suspended(gauge));
-    if broker.config.security.authorizer.is_some() {
+    if broker.config().security.authorizer.is_some() {
         broker.add_task("suspended routes", watch);
     }
 }

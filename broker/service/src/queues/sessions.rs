@@ -52,7 +52,7 @@ impl Sessions {
             return sessions.remove(consumer).map(|_| Vec::new()).ok_or(ErrorCode::ShareSessionNotFound);
         }
         if epoch == INITIAL_EPOCH {
-            let limit = GroupSettings::of(&broker.config, &broker.node.metadata(), "")
+            let limit = GroupSettings::of(&broker.config(), &broker.node.metadata(), "")
                 .number("share.max.share.sessions");
             let user = context.principal.clone();
             let is_at_user_limit =

@@ -79,7 +79,7 @@ impl Settings {
 
         let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
         let route = broker
-            .config
+            .config()
             .security
             .authorizer
             .as_ref()

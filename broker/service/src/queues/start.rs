@@ -91,7 +91,7 @@ async fn starts(
         }
     };
     let topic = image.topics_by_id.get(&replica.topic_id()).ok_or(ErrorCode::UnknownTopicId)?;
-    let settings = GroupSettings::of(&broker.config, &image, group);
+    let settings = GroupSettings::of(&broker.config(), &image, group);
     let is_set = settings.is_set(RESET) || settings.kind != QueueKind::Plain;
     let reset = if is_set { Reset::parse(settings.text(RESET)).unwrap_or(unset) } else { unset };
     // No job may be skipped.

@@ -28,7 +28,7 @@ pub fn serve_peers<F: Future<Output = Bytes> + Send>(
     broker: &Arc<Broker>,
     handler: impl Fn(Context, Bytes) -> Option<F> + Clone + Send + Sync + 'static,
 ) {
-    if broker.config.peers.is_none() {
+    if broker.config().peers.is_none() {
         return;
     }
 

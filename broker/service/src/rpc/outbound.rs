@@ -51,7 +51,7 @@ async fn attempt(
     debug_assert!(super::inbound::accepts(broker, descriptor.id), "{:?} is not registered", descriptor.id);
 
     let node = match target {
-        RouteTarget::Controller if broker.node.handles_metadata_changes() => broker.config.node_id,
+        RouteTarget::Controller if broker.node.handles_metadata_changes() => broker.node_id,
         RouteTarget::Controller => {
             let response =
                 broker.node.forward_to_controller(wire::encode_call(&*call, &user), REQUEST_TIMEOUT);
@@ -59,7 +59,7 @@ async fn attempt(
         }
         _ => target.node(broker).await?,
     };
-    if node == broker.config.node_id {
+    if node == broker.node_id {
         return run_locally(broker, call, user).await;
     }
 

@@ -136,7 +136,7 @@ impl Call for PullTierStatus {
 }
 
 async fn pull(broker: &Arc<Broker>, node: i32, topics: &[Uuid]) -> Result<NodeReport, ServiceError> {
-    if node != broker.config.node_id && !broker.node.is_alive(node) {
+    if node != broker.node_id && !broker.node.is_alive(node) {
         return Err(ServiceError::new(ErrorCode::NetworkException, "it is down"));
     }
     PullTierStatus { topics: topics.to_vec() }.send(broker, RouteTarget::Node(node)).await
@@ -197,7 +197,7 @@ pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Statu
         }
     }
     if status.archive.is_none() {
-        status.problems.entry(broker.config.node_id).or_insert_with(|| NO_ARCHIVE.to_owned());
+        status.problems.entry(broker.node_id).or_insert_with(|| NO_ARCHIVE.to_owned());
         return status;
     }
     for topic in topics {

@@ -142,6 +142,10 @@ async fn verify(node: &Node, replica: &Arc<Partition>, reads_records: bool) -> R
         total.problems.extend(page.problems);
         total.next_offset = page.next_offset;
     }
+    // A leader that looks into the wrong bucket finds nothing wrong there.
+    if total.objects == 0 && total.problems.is_empty() {
+        total.problems.extend(node.tier().check_marker().await.err().map(|error| error.to_string()));
+    }
     if total.problems.len() > MAX_PROBLEMS {
         total.problems.truncate(MAX_PROBLEMS);
         total.problems.push(format!("the verification ended after {MAX_PROBLEMS} problems"));

@@ -62,7 +62,7 @@ pub async fn find(caller: &Caller, name: &str, auto_create: bool) -> Result<Arc<
     if let Some(topic) = broker.partitions.topic(name) {
         return Ok(topic);
     }
-    if auto_create && broker.config.auto_create_topics {
+    if auto_create && broker.config().auto_create_topics {
         metadata::auto_create(caller, name).boxed().await.map_err(with_name)?;
     } else if name_error(name).is_none() {
         caller.confirm_metadata().boxed().await.map_err(with_name)?;

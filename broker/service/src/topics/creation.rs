@@ -137,7 +137,7 @@ pub(crate) fn check_limits<'a>(
     let reserved = if is_offsets || image.topics.contains_key(CONSUMER_OFFSETS) {
         0
     } else {
-        broker.limits.reserved_for_offsets(broker.config.offsets_topic_partitions.unsigned_abs().into())
+        broker.limits.reserved_for_offsets(broker.config().offsets_topic_partitions.unsigned_abs().into())
     };
     added.into_iter().try_for_each(|(node, more)| {
         let held = image.replica_count(node) + reserved;

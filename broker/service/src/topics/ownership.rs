@@ -8,7 +8,7 @@ use crate::{broker::Broker, error::ServiceError, partitions::Topic};
 pub(crate) const OWNED: &str = "the topic belongs to the schema registry (schema.registry.owner)";
 
 pub(crate) fn registry_topic(broker: &Broker) -> &str {
-    &broker.config.values["kafkastore.topic"].0
+    &broker.config_at_start().values["kafkastore.topic"].0
 }
 
 /// Under another name, the topic is a mirror's copy with the settings of the original.

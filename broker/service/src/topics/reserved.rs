@@ -34,7 +34,7 @@ pub(crate) fn settings(broker: &Broker, name: &str) -> Option<&'static [Setting]
         return Some(&[]);
     }
 
-    let mqtt = &broker.config.mqtt;
+    let mqtt = &broker.config().mqtt;
     let settings = if name == mqtt.topic {
         MQTT_MESSAGES_SETTINGS
     } else if name == mqtt.retained_topic {
@@ -45,7 +45,7 @@ pub(crate) fn settings(broker: &Broker, name: &str) -> Option<&'static [Setting]
         return None;
     };
 
-    let (address, _) = &broker.config.values["mqtt.listen"];
+    let (address, _) = &broker.config().values["mqtt.listen"];
     let has_mqtt = !address.is_empty() || broker.node.metadata().features.level(MQTT) > 0;
     has_mqtt.then_some(settings)
 }

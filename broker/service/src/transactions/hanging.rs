@@ -79,7 +79,7 @@ async fn is_live(broker: &Broker, partition: &Partition, producer_id: ProducerId
 
     let mut is_live = false;
     for (node, led) in by_node {
-        is_live |= if node == broker.config.node_id {
+        is_live |= if node == broker.node_id {
             is_live_here(broker, led, partition, producer_id).await?
         } else {
             is_live_at(broker, node, led, partition, producer_id).await?

@@ -157,7 +157,7 @@ async fn write_at(
     end: End,
     partitions: Targets,
 ) -> Vec<(Arc<str>, i32, ErrorCode)> {
-    if node == broker.config.node_id {
+    if node == broker.node_id {
         return write_locally(broker, Sender::Coordinator, end, partitions).await;
     }
 

@@ -72,7 +72,7 @@ async fn join_once(
     let leader =
         broker.node.leader(topic, partition_for(id, count)).ok_or(ErrorCode::CoordinatorNotAvailable)?;
 
-    if leader.node == broker.config.node_id {
+    if leader.node == broker.node_id {
         let missing = verify_or_add_locally(broker, id, producer, partitions.clone(), mode).await;
         let missing = missing.map_err(|error| error.code())?;
         return if missing.is_empty() { Ok(()) } else { Err(ErrorCode::TransactionAbortable) };

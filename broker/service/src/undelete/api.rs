@@ -120,7 +120,7 @@ pub fn policy(Caller { broker, context }: &Caller) -> UndoPolicy {
     let mut topics = broker.partitions.topics();
     topics.retain(|topic| !is_undoable(broker, topic) && access.may_describe_topic(topic.name()));
     UndoPolicy {
-        delay_ms: Some(image.remote_delete_delay_ms(broker.config.node_id)),
+        delay_ms: Some(image.remote_delete_delay_ms(broker.node_id)),
         excluded_topics: topics.iter().map(|topic| topic.name().to_string()).collect(),
         is_paused: image.is_archive_paused(),
     }

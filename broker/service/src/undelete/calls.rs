@@ -63,7 +63,7 @@ impl Call for ListDeleted {
             Some(directory) => broker.node.tier().description(directory).await?.into_iter().collect(),
         };
 
-        let delay_ms = broker.node.metadata().remote_delete_delay_ms(broker.config.node_id);
+        let delay_ms = broker.node.metadata().remote_delete_delay_ms(broker.node_id);
         let summaries = descriptions.into_iter().map(|deleted| Summary {
             directory: deleted.topic.directory(),
             topic_id: deleted.topic.id,

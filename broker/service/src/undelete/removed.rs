@@ -50,7 +50,7 @@ pub(super) fn register(broker: &mut Broker) {
 /// Uploads a topic's last records if the `planned` settings lower its retention.
 pub(super) async fn prepare_settings(broker: &Arc<Broker>, id: Uuid, planned: &Configs) {
     let Some(topic) = broker.partitions.topic_by_id(id) else { return };
-    let defaults = log_defaults(broker, &broker.node.metadata(), broker.config.node_id);
+    let defaults = log_defaults(broker, &broker.node.metadata(), broker.node_id);
     if keeps_less(planned, &defaults, &topic.config) {
         upload_tails(broker, vec![topic]).await;
     }
@@ -59,7 +59,7 @@ pub(super) async fn prepare_settings(broker: &Arc<Broker>, id: Uuid, planned: &C
 /// The same for the topics that inherit their retention from the `planned` settings of one broker or of all.
 pub(super) async fn prepare_defaults(broker: &Arc<Broker>, scope: Option<i32>, planned: &Configs) {
     let image = broker.node.metadata();
-    let node = scope.unwrap_or(broker.config.node_id);
+    let node = scope.unwrap_or(broker.node_id);
     let before = log_defaults(broker, &image, node);
     let after = log_defaults(broker, &image.with_broker_configs(scope, planned.clone()), node);
     if after.keeps_less_than(&before).is_none() {

@@ -101,8 +101,9 @@ impl Elections {
     /// transfers those that the preferred replica can take. Returns the number of leaderships transferred.
     async fn rebalance(&self, not_preferred: &mut Subset, is_disk_full: bool) -> usize {
         let image = self.context.metadata();
-        let is_draining =
-            image.node_state(self.context.node_id()) != NodeState::Serves || self.membership.is_leaving();
+        let is_draining = image.node_state(self.context.node_id()) != NodeState::Serves
+            || self.membership.is_leaving()
+            || self.membership.is_unfit();
         let partitions = if is_draining || is_disk_full {
             self.context.replicas.partitions()
         } else {
@@ -140,7 +141,7 @@ impl Elections {
 }
 
 /// Moves leadership to preferred replicas once they are in sync. Also moves leadership away from this node while the
-/// node has a full disk, is unreachable or is in maintenance. Runs until the node is dropped.
+/// node has a full disk, is unreachable, unfit or in maintenance. Runs until the node is dropped.
 pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
     let mut due = Instant::now() + INTERVAL;
     let mut is_urgent = false;

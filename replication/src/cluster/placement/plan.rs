@@ -42,6 +42,8 @@ pub(super) struct Presence {
     pub(super) alive: BTreeSet<i32>,
     /// Nodes that have been down for so long that their replicas are reassigned.
     pub(super) lost: BTreeSet<i32>,
+    /// Live nodes that must get no new replicas.
+    pub(super) unfit: BTreeSet<i32>,
 }
 
 /// Moves that are being planned.
@@ -79,7 +81,10 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(super) fn new(image: &MetadataImage, presence: Presence, survey: &Survey) -> Self {
-        let eligible_nodes = image.eligible_nodes().into_iter().filter(|node| presence.alive.contains(node));
+        let eligible_nodes = image
+            .eligible_nodes()
+            .into_iter()
+            .filter(|node| presence.alive.contains(node) && !presence.unfit.contains(node));
         let load: BTreeMap<_, _> =
             eligible_nodes.map(|node| (node, image.replica_count(node) as usize)).collect();
         let mut plan = Self {
@@ -179,7 +184,7 @@ impl Plan {
 
     /// A plan that gives new replicas only to these nodes.
     pub(crate) fn among(image: &MetadataImage, alive: BTreeSet<i32>) -> Self {
-        Self::new(image, Presence { alive, lost: BTreeSet::new() }, &Survey::default())
+        Self::new(image, Presence { alive, ..Presence::default() }, &Survey::default())
     }
 
     /// Replaces a lost replica with a new one on the same node.
@@ -894,7 +899,11 @@ mod tests {
     }
 
     pub(super) fn presence(alive: &[i32], lost: &[i32]) -> Presence {
-        Presence { alive: alive.iter().copied().collect(), lost: lost.iter().copied().collect() }
+        Presence {
+            alive: alive.iter().copied().collect(),
+            lost: lost.iter().copied().collect(),
+            ..Presence::default()
+        }
     }
 
     /// Requests or cancels a reassignment. Returns the target nodes, or `None` if there is nothing to cancel.

@@ -100,7 +100,8 @@ impl Planner {
                 lost.insert(*node);
             }
         }
-        Presence { alive, lost }
+        let unfit = alive.iter().copied().filter(|node| !placement.membership.is_fit(*node)).collect();
+        Presence { alive, lost, unfit }
     }
 
     async fn measure_all(&mut self, placement: &Placement, image: &MetadataImage) {

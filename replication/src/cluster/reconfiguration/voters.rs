@@ -2,8 +2,31 @@
 
 use std::collections::BTreeSet;
 
-use super::Members;
+use log_store::ReplicaId;
+
+use super::{Members, Reconfiguration};
 use crate::{cluster::placement::NodeState, metadata::MetadataImage};
+
+impl Reconfiguration {
+    /// The nodes that would vote with this metadata, if all were up and in sync.
+    pub(crate) fn planned_voters(&self, image: &MetadataImage) -> Vec<i32> {
+        let voters = self.context.metadata.voters();
+        let all: BTreeSet<u64> =
+            image.brokers.keys().filter_map(|node| Some(image.peer(*node)?.replica.0)).collect();
+        let members = Members {
+            learners: &all - &voters,
+            voters,
+            is_joint: false,
+            own: self.context.metadata.replica().0,
+            up_to_date: all,
+            offline: BTreeSet::new(),
+            unfit: BTreeSet::new(),
+        };
+
+        let chosen = choose(image, &members, &BTreeSet::new()).into_iter();
+        chosen.filter_map(|voter| Some(image.broker_of_metadata_replica(ReplicaId(voter))?.id)).collect()
+    }
+}
 
 /// The target set of metadata voters. Nodes in `lost` are demoted if enough others are available.
 pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i32>) -> BTreeSet<u64> {
@@ -54,7 +77,6 @@ pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i
 
 #[cfg(test)]
 mod tests {
-    use log_store::ReplicaId;
     use uuid::Uuid;
 
     use super::*;

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 use uuid::Uuid;
 
 use super::{
-    DECLINES_LEADERSHIP, DISK_IS_FULL, DISK_IS_SLOW, FAULTS, IS_SUPERSEDED, NodesAndFlags, ONLY_ON_PROBATION,
-    PeerStatus,
+    DECLINES_LEADERSHIP, DISK_IS_FULL, DISK_IS_SLOW, FAULTS, IS_SUPERSEDED, IS_UNFIT, NodesAndFlags,
+    ONLY_ON_PROBATION, PeerStatus,
 };
 use crate::{
     NodeFault, Partition,
@@ -174,6 +174,10 @@ impl Membership {
     /// Whether another node is alive and does not decline leadership.
     pub(crate) fn is_willing_to_lead(&self, node: i32) -> bool {
         self.peer_lacks_flag(node, DECLINES_LEADERSHIP)
+    }
+
+    pub(in crate::membership) fn is_fit_peer(&self, node: i32) -> bool {
+        self.peer_lacks_flag(node, IS_UNFIT)
     }
 
     /// Whether a peer would accept leadership from this node, except that it stalled recently.

@@ -88,6 +88,12 @@ impl Unopened {
         let is_recovering = markers::is_interrupted(&options) || markers::is_superseded(&options);
         let known = Arc::new(known_metadata(&directory, &recovered.groups, is_recovering)?);
         let metadata_replica = metadata_replica_id(&options, &directory, &recovered.groups);
+        if let Some(tier) =
+            options.cluster.as_ref().and_then(|cluster| cluster.bucket_choice.as_ref()?.open(&known))
+        {
+            options.tier = Some(tier);
+            options.log_defaults.remote.is_enabled = true;
+        }
 
         let workers = Worker::all_on(&options.runtimes);
         let peer_transport = options.cluster.as_ref().map(|cluster| {

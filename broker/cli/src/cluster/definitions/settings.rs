@@ -2,10 +2,7 @@
 
 use alluvium_service::operations::queues::declared;
 use log_store::config::{SCHEMA_OWNER, TopicSetting};
-use replication::{
-    cluster::placement::NODE_SETTINGS,
-    metadata::access::{Quota, Rate},
-};
+use replication::metadata::access::{Quota, Rate};
 
 pub(super) use crate::hazards::{
     AWAITED_GROUPS, DELIVERY_LIMIT, PROTECTION, REDRIVE, SQS_RETENTION, TIME_TO_LIVE,
@@ -44,9 +41,7 @@ impl Family {
         match self {
             _ if is_state(name) => Err(format!("'{name}' is operational state, not a definition")),
             Self::Cluster => {
-                let default =
-                    alluvium_config::SETTINGS.iter().find(|it| it.name == name).and_then(|it| it.topic);
-                let setting = default.or_else(|| NODE_SETTINGS.iter().find(|it| it.name == name));
+                let setting = alluvium_config::find_dynamic(name);
                 setting.ok_or_else(|| format!("Alluvium has no dynamic broker setting '{name}'"))
             }
             Self::Group => declared::find_setting(name).map_err(|it| it.reason),

@@ -102,7 +102,7 @@ impl<'a> LocalUsers<'a> {
             Kind::Stored => {
                 let local =
                     StoredUser::find(&self.broker.node.metadata().access, &other.name.as_str().into());
-                if local.is_none() && self.broker.config.security.authorizer.is_some() {
+                if local.is_none() && self.broker.config().security.authorizer.is_some() {
                     self.missing.insert(other.name.clone());
                     return Some(NO_USER_ID);
                 }

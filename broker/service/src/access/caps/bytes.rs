@@ -90,7 +90,7 @@ impl Meters {
             return Ok(Some(reservation));
         }
 
-        let configured = caller.broker.config.security.max_stored_bytes;
+        let configured = caller.broker.config().security.max_stored_bytes;
         let (cap, origin) = match standing.of(caller) {
             Standing::Uncapped => return Ok(None),
             Standing::Unauthorized if configured > UNAUTHORIZED_BYTES => {

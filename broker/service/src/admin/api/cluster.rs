@@ -26,8 +26,10 @@ pub use reassignments::{
     OngoingReassignment, Reassignment, ReassignmentResult, alter_reassignments, list_reassignments,
 };
 pub(super) use remote::controller_result;
-pub use stop_check::{StopCheck, check_stop};
+pub use stop_check::{StopCheck, check_stop, survival};
 pub use warnings::{Warning, health_warnings};
+
+pub use crate::{fitness::note_arrival, health::survival::Survival};
 
 /// Per-partition items, grouped by topic name.
 pub type ByTopic<T> = Vec<(Str, Vec<T>)>;

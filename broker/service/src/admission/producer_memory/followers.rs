@@ -128,7 +128,7 @@ fn shared_by_node(broker: &Broker) -> BTreeMap<i32, Shared> {
             continue;
         }
         let assigned = topic.partitions.get(index as usize).map_or(&[][..], Vec::as_slice);
-        for node in assigned.iter().filter(|node| **node != broker.config.node_id) {
+        for node in assigned.iter().filter(|node| **node != broker.node_id) {
             let replicas = by_node.entry(*node).or_default().entry(assigned[0]).or_default();
             replicas.entries += replica.producer_count();
             replicas.is_led_here |= !replica.has_remote_leader();

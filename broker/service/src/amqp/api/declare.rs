@@ -231,9 +231,7 @@ impl Session {
         let Some(queue) = topology.queues.get(name) else { return Ok(()) };
         let topic_id = queue.storage.topic_id;
         match queue.declaration.owner.filter(|it| sessions::is_gone(broker, *it)) {
-            Some(owner) if owner.node == broker.config.node_id => {
-                self.change(Change::Release(vec![owner])).await
-            }
+            Some(owner) if owner.node == broker.node_id => self.change(Change::Release(vec![owner])).await,
             Some(owner) => sessions::request(broker, ReleaseIfGone(owner)).await,
             None if broker.node.metadata().topics_by_id.contains_key(&topic_id) => Ok(()),
             None => self.change(Change::DeleteQueue { name: name.clone(), topic_id, if_unused: false }).await,

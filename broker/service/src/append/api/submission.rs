@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     access::{AccessCheck, quotas::TokenBucket},
+    accounting::{Flow, Tally},
     admission::{producer_memory, queue_length, replicas::check_writable},
     broker::Broker,
     context::Context,
@@ -73,6 +74,7 @@ pub struct Submission<'a> {
     completions: &'a Arc<CompletionQueue>,
     pending: PendingAppend,
     unverified: Vec<UnverifiedBatch>,
+    tally: Tally<'a>,
 }
 
 /// A batch that has passed the synchronous checks.
@@ -119,6 +121,7 @@ impl<'a> Submission<'a> {
             completions,
             pending,
             unverified: Vec::new(),
+            tally: broker.accounting.tally(context, Flow::Write, ""),
         }
     }
 
@@ -187,6 +190,7 @@ impl<'a> Submission<'a> {
         records: Bytes,
     ) -> Result<(), AppendError> {
         TopicCounters::add(&topic.counters.produce_requests, 1);
+        self.tally.add(Some(topic.id()), records.len());
 
         // The key index checks conditions against committed records, so it waits for each commit.
         let acks = if topic.config.has_key_index { Acks::All } else { acks };

@@ -25,6 +25,7 @@ use crate::{
     broker::Broker,
     caller::Caller,
     configs::{
+        broker_settings::decides_about_access,
         dead_letter_route::{DESTINATION, Editor},
         group_settings::{COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS},
         queue_policy::{self, PolicySource, QueuePolicy},
@@ -194,6 +195,7 @@ fn safeguards(current: &Configs) -> Configs {
     let mut kept = current.clone();
     kept.retain(|name, _| {
         [DELETION_PROTECTION, PAUSED, "node.state", "feature.levels.hold"].contains(&name.as_str())
+            || decides_about_access(name)
             || MIRROR_SETTINGS.iter().any(|it| it.name == name)
     });
     kept

@@ -6,7 +6,7 @@ use crate::{broker::Broker, configs::topic_settings, memory::pools::Pool};
 
 /// The value in effect for a setting that is not set. `None` if that is the default in the settings table.
 pub(super) fn in_effect(broker: &Broker, name: &str) -> Option<String> {
-    let config = &broker.config;
+    let config = &broker.config();
     let topic = |name: &str| broker.node.metadata().topics.get(name).cloned();
     Some(match name {
         "default.replication.factor" => topic_settings::internal_factor(broker).to_string(),

@@ -67,7 +67,7 @@ pub fn describe_configs(
     let mut seen = HashSet::new();
     resources.retain(|(resource, _)| seen.insert(resource.clone()));
     // The default budget grows with the node, but one response must not.
-    let mut memory_left = broker.budget.total().min(broker.config.queued_max_bytes) / 2;
+    let mut memory_left = broker.budget.total().min(broker.config().queued_max_bytes) / 2;
     let results = resources.into_iter().map(|(resource, keys)| {
         let mut result = match memory_left {
             0 => Err(ServiceError::new(
@@ -83,6 +83,14 @@ pub fn describe_configs(
         (resource, result)
     });
     results.chain(denied).collect()
+}
+
+/// The values that brokers state, and that the cluster does not have. Empty without DESCRIBE_CONFIGS on the cluster.
+pub fn differences(broker: &Broker, context: &Context) -> Vec<alluvium_config::Difference> {
+    if !AccessCheck::new(broker, context).is_allowed(DescribeConfigs, crate::access::CLUSTER) {
+        return Vec::new();
+    }
+    alluvium_config::differences(&broker.node.metadata())
 }
 
 /// Removes secrets, and the parts that were not requested.
@@ -133,12 +141,9 @@ fn entries_of(
         BROKER if name.is_empty() => Ok(cluster_default_entries(broker, keys.as_ref())),
         // Accept only the canonical form of the node ID. Other spellings (`01`, `+1`) would bypass deduplication and
         // let one request list all settings many times.
-        BROKER if name.as_str() == broker.config.node_id.to_string() => {
-            Ok(broker_entries(broker, keys.as_ref()))
-        }
+        BROKER if name.as_str() == broker.node_id.to_string() => Ok(broker_entries(broker, keys.as_ref())),
         BROKER => {
-            let reason =
-                format!("this is broker {}; send the request to broker '{name}'", broker.config.node_id);
+            let reason = format!("this is broker {}; send the request to broker '{name}'", broker.node_id);
             Err(ServiceError::invalid(reason))
         }
         BROKER_LOGGER => loggers::entries(broker, name, keys.as_ref()),

@@ -99,7 +99,8 @@ fn topic_entry(
     setting: &'static TopicSetting,
     own: &BTreeMap<String, String>,
 ) -> ConfigEntry {
-    let configured = |name: &str| match broker.config.values.get(name) {
+    let stated = broker.live_config.without_dynamic(&broker.node);
+    let configured = |name: &str| match stated.values.get(name) {
         Some((value, origin)) if *origin != Origin::Default => Some(value.clone()),
         _ => None,
     };
@@ -167,6 +168,7 @@ fn topic_entry(
 pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<&str>>) -> Vec<ConfigEntry> {
     let image = broker.node.metadata();
     let settings = QueuePolicy::of(broker, &image, group);
+    let stated = broker.live_config.without_dynamic(&broker.node);
     let entry = |setting: &TopicSetting| {
         let (name, value) = (Str::from_static(setting.name), Str::from(settings.text(setting.name)));
         let of_broker = config::find(&format!("group.{name}"));
@@ -175,8 +177,8 @@ pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<
             synonyms.push((name.clone(), value.clone(), Source::Group));
         }
         if let Some(of_broker) = of_broker {
-            let (name, (value, origin)) =
-                (Str::from_static(of_broker.name), &broker.config.values[of_broker.name]);
+            let (name, (value, origin)) = (Str::from_static(of_broker.name), &stated.values[of_broker.name]);
+            synonyms.extend(dynamic_values(broker, of_broker.name));
             synonyms.extend(
                 (*origin != config::Origin::Default)
                     .then(|| (name.clone(), Str::from(value.as_str()), Source::StaticBroker)),
@@ -216,7 +218,7 @@ fn topic_type(kind: SettingKind) -> i8 {
 /// Returns the dynamic values of a broker setting, highest precedence first.
 fn dynamic_values(broker: &Broker, name: &'static str) -> Vec<(Str, Str, Source)> {
     let image = broker.node.metadata();
-    let scopes = [(Some(broker.config.node_id), Source::Broker), (None, Source::AllBrokers)];
+    let scopes = [(Some(broker.node_id), Source::Broker), (None, Source::AllBrokers)];
     let values = scopes.into_iter().filter_map(|(scope, source)| {
         let value = image.broker_configs(scope).get(name)?;
         Some((Str::from_static(name), Str::from(value.as_str()), source))
@@ -274,7 +276,8 @@ fn broker_entry(
     setting: &'static config::Setting,
     default: &'static str,
 ) -> ConfigEntry {
-    let (value, is_default) = match broker.config.values.get(setting.name) {
+    let stated = broker.live_config.without_dynamic(&broker.node);
+    let (value, is_default) = match stated.values.get(setting.name) {
         Some((value, origin)) => (value.as_str(), *origin == Origin::Default),
         None => (setting.default, true),
     };
@@ -300,9 +303,7 @@ fn broker_entry(
         name: Str::from_static(name),
         value: (!value.is_empty() || may_be_empty).then(|| Str::from(setting.normalize(&value))),
         source,
-        // Only topic defaults and `NODE_SETTINGS` can be changed at run time. Keep this condition consistent with what
-        // AlterConfigs accepts.
-        read_only: setting.topic.is_none() && NODE_SETTINGS.iter().all(|it| it.name != name),
+        read_only: config::find_dynamic(name).is_none(),
         synonyms,
         kind: broker_type(name, setting),
         documentation: Some(Str::from_static(setting.meaning)),

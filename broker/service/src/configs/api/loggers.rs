@@ -75,7 +75,7 @@ pub(super) fn alter(
 }
 
 fn loggers_of(broker: &Broker, node: &str) -> Result<&'static Loggers, ServiceError> {
-    let own = broker.config.node_id;
+    let own = broker.node_id;
     if node != own.to_string() {
         return Err(ServiceError::invalid(format!(
             "this is broker {own}; send the request to broker '{node}'"

@@ -7,13 +7,14 @@ use alluvium_protocol::{ErrorCode, Str};
 use log_store::config::{LogConfig, TopicSetting, normalized};
 use replication::{
     cluster::placement::{NODE_SETTINGS, NodeState},
-    metadata::{Configs, MetadataImage},
+    metadata::{Configs, MetadataImage, features::CONFIG},
 };
 
 use super::{BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, ResourceKind, TOPIC};
 use crate::{
     broker::Broker,
     configs::{
+        broker_settings::check_broker_change,
         compaction::Survey,
         dead_letter_route::{Editor, mark_author},
         group_settings, mirrored, protection,
@@ -23,6 +24,7 @@ use crate::{
         tiering, topic_settings,
     },
     error::ServiceError,
+    feature_levels,
 };
 
 /// Looks up a setting by name. Each resource type has its own set of names.
@@ -104,7 +106,7 @@ pub(super) async fn update(
             broker.node.alter_group(name.to_string(), change).await
         }
         BROKER => {
-            let own = broker.config.node_id;
+            let own = broker.node_id;
             let image = broker.node.metadata();
             let node = match name.as_str() {
                 "" => None,
@@ -120,6 +122,10 @@ pub(super) async fn update(
 
             // These ask the other nodes, so they cannot run under the controller's lock with the checks below.
             let planned = change(image.broker_configs(node), find_broker_setting)?;
+            check_broker_change(broker, node, &planned)?;
+            if !validate_only && planned.keys().any(|name| config::is_applied_by_config(name)) {
+                feature_levels::raise(broker, (CONFIG, 1)).await?;
+            }
             if let Some(node) = node
                 && image.node_state(node) != NodeState::Leaves
                 && is_leaving(&planned)
@@ -144,6 +150,7 @@ pub(super) async fn update(
                 // Kafka returns INVALID_REQUEST for an invalid broker config value (KAFKA-13609).
                 LogConfig::from_broker_settings(|name| next.get(name).cloned())
                     .map_err(|error| ServiceError::invalid(error.to_string()))?;
+                check_broker_change(&controller, node, &next)?;
                 protection::check_defaults(&controller, node, &next)?;
                 releases.check_defaults(&controller, node, &next)?;
                 check_node_settings(&image, node, current, &next)?;
@@ -240,13 +247,10 @@ fn find_topic_setting(name: &str) -> Result<&'static TopicSetting, ServiceError>
     TopicSetting::find(name).map_err(invalid)
 }
 
-/// Looks up a dynamic broker setting, which is either a topic default or a node setting. If a setting has synonyms,
-/// only the one with the highest precedence is dynamic, as in Kafka. For example, `log.retention.ms` is dynamic, but
-/// `log.retention.hours` is not.
+/// If a setting has synonyms, only the one with the highest precedence is dynamic, as in Kafka. For example,
+/// `log.retention.ms` is dynamic, but `log.retention.hours` is not.
 fn find_broker_setting(name: &str) -> Result<&'static TopicSetting, ServiceError> {
-    let setting =
-        config::SETTINGS.iter().find(|setting| setting.name == name).and_then(|setting| setting.topic);
-    setting.or_else(|| NODE_SETTINGS.iter().find(|setting| setting.name == name)).ok_or_else(|| {
+    config::find_dynamic(name).ok_or_else(|| {
         let reason = format!(
             "Cannot update '{name}' dynamically: {}. 'alluvium cluster config get' lists what can be changed at run time",
             config::why_not_dynamic(name)

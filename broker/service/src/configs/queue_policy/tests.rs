@@ -27,7 +27,7 @@ impl Layers<'_> {
         };
 
         read(&QueuePolicy {
-            group: GroupSettings::of(&config, &image, "orders").with_own(Some(&own)),
+            group: GroupSettings::of(&config.into(), &image, "orders").with_own(Some(&own)),
             declarations: vec![Declared {
                 protocol: Protocol::Sqs,
                 values: values(self.declared),

@@ -129,7 +129,7 @@ async fn search(caller: &Caller, group: &str, time_ms: i64) -> Result<Snapshot, 
 }
 
 fn why_there_is_none(broker: &Broker) -> &'static str {
-    if broker.config.offsets_history_interval.is_zero() {
+    if broker.config().offsets_history_interval.is_zero() {
         "offsets.history.interval.ms is 0"
     } else if broker.node.is_upgrading() {
         "it begins once all nodes are upgraded and feature.levels.hold is off"

@@ -52,7 +52,7 @@ pub fn active(caller: &Caller, group: &str) -> Pauses {
 
 fn all_active(broker: &Broker, group: &str) -> Pauses {
     let image = broker.node.metadata();
-    GroupSettings::of(&broker.config, &image, group).pauses().active(broker.clock.now_ms())
+    GroupSettings::of(&broker.config(), &image, group).pauses().active(broker.clock.now_ms())
 }
 
 fn is_queue(broker: &Broker, group: &str) -> bool {

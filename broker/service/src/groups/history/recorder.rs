@@ -4,6 +4,7 @@ use std::{
     collections::{HashMap, VecDeque},
     hash::{BuildHasher, RandomState},
     sync::{Arc, Mutex, Weak},
+    time::Duration,
 };
 
 use alluvium_config::topic_names::OFFSET_HISTORY;
@@ -34,9 +35,7 @@ const BATCH_BYTES: usize = 512 << 10;
 
 pub(super) fn register(broker: &mut Broker) {
     broker.set_state(Recorder::default());
-    if !broker.config.offsets_history_interval.is_zero() {
-        broker.add_task("offset history", run);
-    }
+    broker.add_task("offset history", run);
 }
 
 #[derive(Default)]
@@ -110,7 +109,7 @@ pub(crate) struct PendingChange<'a> {
 impl<'a> PendingChange<'a> {
     pub(crate) async fn begin(broker: &Broker, group: &'a str) -> Self {
         let changes = lock(&broker.state::<Recorder>().backlog).changes.get(group).copied().unwrap_or(0);
-        if broker.config.offsets_history_interval.is_zero() || changes >= MAX_CHANGES_PER_INTERVAL {
+        if broker.config().offsets_history_interval.is_zero() || changes >= MAX_CHANGES_PER_INTERVAL {
             return Self { group, before: None };
         }
 
@@ -209,22 +208,33 @@ impl Sampler {
     }
 }
 
+/// How soon a changed `offsets.history.interval.ms` is noticed.
+const SETTING_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 async fn run(broker: Weak<Broker>) {
     let Some(started) = broker.upgrade() else { return };
-    let interval = started.config.offsets_history_interval;
     let has_unsent = Arc::clone(&started.state::<Recorder>().has_unsent);
     drop(started);
 
     let mut sampler = Sampler::default();
-    let mut next_sample = Instant::now() + interval;
+    let mut sampled = Instant::now();
     let mut is_failing = false;
     loop {
-        let _ = timeout_at(next_sample, has_unsent.notified()).await;
+        let Some(interval) = broker.upgrade().map(|broker| broker.config().offsets_history_interval) else {
+            return;
+        };
+        let next_sample = Some(sampled + interval).filter(|_| !interval.is_zero());
+        let next_check = Instant::now() + SETTING_CHECK_INTERVAL;
+        let woken =
+            timeout_at(next_sample.map_or(next_check, |at| at.min(next_check)), has_unsent.notified()).await;
+        let is_due = next_sample.is_some_and(|at| Instant::now() >= at);
         let Some(broker) = broker.upgrade() else { return };
+        if !is_due && woken.is_err() {
+            continue;
+        }
 
-        let is_due = Instant::now() >= next_sample;
         if is_due {
-            next_sample = Instant::now() + interval;
+            sampled = Instant::now();
             sampler.sample(&broker);
         }
 

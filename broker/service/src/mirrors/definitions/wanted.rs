@@ -298,7 +298,7 @@ impl Translator<'_> {
         let topic = self.mirror.topics.get(group);
         let kind = if topic.is_some() { QueueKind::Named } else { QueueKind::Plain };
         let mut settings =
-            group_settings::checked(&self.broker.config, self.image, kind, &Configs::new(), settings)
+            group_settings::checked(&self.broker.config(), self.image, kind, &Configs::new(), settings)
                 .map_err(|error| error.reason)?;
 
         let author = match &definition.author {
@@ -339,7 +339,7 @@ impl Translator<'_> {
         }
 
         // A route without a user would be exempt from this cluster's ACLs.
-        let lacks_user = self.source.has_only_groups && self.broker.config.security.authorizer.is_some();
+        let lacks_user = self.source.has_only_groups && self.broker.config().security.authorizer.is_some();
         if self.mirror.source_of(destination).is_err() {
             Some(format!(
                 "its dead-letter topic '{destination}' is not mirrored; add it to the mirror's topics"

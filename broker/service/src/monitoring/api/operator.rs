@@ -213,7 +213,7 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
     let (named, rest) = offline.split_at(offline.len().min(100));
     let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
     let remedy = match broker.node.metadata().brokers.len() {
-        0 | 1 => recovery::doctor(&broker.config.data_dir),
+        0 | 1 => recovery::doctor(&broker.config().data_dir),
         _ if offline.iter().all(|it| it.ends_with(NO_LEADER)) => {
             "An election takes about a second. If this lasts, start the brokers that are down; `alluvium cluster recover` \
              continues without them"
@@ -228,9 +228,9 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
 /// Builds the health check for unclaimed files. Recovery sets files aside as unclaimed when their partition is not in
 /// the metadata.
 fn unclaimed(broker: &Broker) -> Option<HealthCheck> {
-    let names = recovery::unclaimed(&RealDisk, &broker.config.data_dir);
+    let names = recovery::unclaimed(&RealDisk, &broker.config().data_dir);
     (!names.is_empty()).then(|| {
-        let dir = broker.config.data_dir.join(UNCLAIMED);
+        let dir = broker.config().data_dir.join(UNCLAIMED);
         let reason = format!(
             "{} holds {}, which no replica serves and which may hold acknowledged records: move them out of the data \
              directory, or restore the metadata that referred to them",

@@ -79,13 +79,22 @@ impl Call for AnnounceStop {
 
 /// Returns once this node may stop. It serves clients as usual in the meantime.
 pub async fn wait_until_safe(broker: &Arc<Broker>) {
-    let limit = broker.config.shutdown_max_wait();
+    let limit = broker.config().shutdown_max_wait();
     if !limit.is_zero() && timeout(limit, wait_for_turn(broker)).await.is_err() {
         tracing::warn!(
             "stopping although the cluster needs this node: controlled.shutdown.max.wait.ms has passed"
         );
     }
     *lock(&broker.state::<Shutdown>().phase) = Phase::Leaving;
+}
+
+/// Makes this node the one that stops next, or says why it has to wait.
+pub(super) async fn take_turn(broker: &Arc<Broker>) -> Option<String> {
+    let objection = announce(broker, Phase::Leaving).await.iter().find_map(Peer::objection);
+    if objection.is_some() {
+        *lock(&broker.state::<Shutdown>().phase) = Phase::Running;
+    }
+    objection
 }
 
 async fn wait_for_turn(broker: &Arc<Broker>) {
@@ -151,7 +160,7 @@ impl Peer {
 async fn announce(broker: &Arc<Broker>, phase: Phase) -> Vec<Peer> {
     *lock(&broker.state::<Shutdown>().phase) = phase;
     let nodes: Vec<_> = broker.node.metadata().brokers.keys().copied().collect();
-    let others = nodes.into_iter().filter(|node| *node != broker.config.node_id);
+    let others = nodes.into_iter().filter(|node| *node != broker.node_id);
     let mut peers = join_all(others.map(|node| ask(broker, node, phase))).await;
     peers.sort_by_key(|peer| peer.status.is_some());
 
@@ -166,7 +175,7 @@ async fn announce(broker: &Arc<Broker>, phase: Phase) -> Vec<Peer> {
 /// their replicas are rebuilt elsewhere.
 async fn can_stop_beside(broker: &Broker, down: &[i32]) -> bool {
     let image = broker.node.metadata();
-    let check = broker.node.check_stop(&image, broker.config.node_id).await;
+    let check = broker.node.check_stop(&image, broker.node_id).await;
     let lacks_replica = |(name, index): &PartitionName| {
         down.iter().any(|node| image.topics[name].replica(*index, *node).is_some())
     };
@@ -174,7 +183,7 @@ async fn can_stop_beside(broker: &Broker, down: &[i32]) -> bool {
 }
 
 async fn ask(broker: &Arc<Broker>, node: i32, phase: Phase) -> Peer {
-    let call = AnnounceStop { node: broker.config.node_id, phase };
+    let call = AnnounceStop { node: broker.node_id, phase };
     let status = match call.send(broker, RouteTarget::Node(node)).await {
         Ok(status) => Some(status),
         Err(error) if error.error == ErrorCode::UnsupportedVersion => {

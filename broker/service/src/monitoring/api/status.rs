@@ -162,7 +162,7 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
     let sees_cluster = access.is_allowed(Describe, CLUSTER);
     let voters = if sees_cluster { reports.values().find_map(|report| report.voters.as_ref()) } else { None };
     let mut urls: BTreeMap<_, _> = peer_urls(broker).into_iter().collect();
-    urls.extend(broker.state::<Monitor>().http_url.get().map(|url| (broker.config.node_id, url.clone())));
+    urls.extend(broker.state::<Monitor>().http_url.get().map(|url| (broker.node_id, url.clone())));
     let down_since = lock(&broker.state::<Monitor>().history).events.down_since.clone();
     let is_user_topic = |id| {
         image

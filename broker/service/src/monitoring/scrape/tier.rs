@@ -16,13 +16,16 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
     }
     let status = broker.node.tier().status();
     let is_up = status.archive.is_some() && status.problem.is_none();
-    families.add(
-        "alluvium_tier_bucket_up",
-        "gauge",
-        "Whether this node can use the bucket",
-        &[],
-        u8::from(is_up),
-    );
+    // During a pause, nothing tries the bucket.
+    if !broker.node.metadata().is_archive_paused() {
+        families.add(
+            "alluvium_tier_bucket_up",
+            "gauge",
+            "Whether this node can use the bucket",
+            &[],
+            u8::from(is_up),
+        );
+    }
     if let Some(uploaded_ms) = status.metadata_uploaded_ms
         && broker.node.handles_metadata_changes()
     {

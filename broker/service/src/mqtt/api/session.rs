@@ -115,8 +115,8 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
         publisher.check(message.clone()).await?;
     }
     let (owner, expiry) = (
-        Some(Owner { node: broker.config.node_id, connection: registration.id }),
-        connect.expiry.min(broker.config.mqtt.max_session_expiry),
+        Some(Owner { node: broker.node_id, connection: registration.id }),
+        connect.expiry.min(broker.config().mqtt.max_session_expiry),
     );
     let min_bytes = min_session_bytes(broker, &key);
     let mut record = Record::read(broker, Log::Sessions.open(broker).await?, key).await?;
@@ -271,7 +271,7 @@ impl Session {
         let release = async {
             while let Some(stored) = self.own() {
                 let will = if keeps_will { stored.will.clone() } else { None };
-                let expiry = self.expiry.min(broker.config.mqtt.max_session_expiry);
+                let expiry = self.expiry.min(broker.config().mqtt.max_session_expiry);
                 let next = Stored {
                     login: stored.login.clone(),
                     position: position.clone(),
@@ -296,7 +296,7 @@ impl Session {
         let shutdown = async {
             broker.stopping.wait().await;
             // The key index of a single node has stopped already.
-            if broker.config.peers.is_some() {
+            if broker.config().peers.is_some() {
                 sleep(SHUTDOWN_TIMEOUT).await;
             }
         };

@@ -93,7 +93,7 @@ impl Batch {
         }
         self.checked = Instant::now();
 
-        let pauses = GroupSettings::of(&broker.config, &broker.node.metadata(), group).pauses();
+        let pauses = GroupSettings::of(&broker.config(), &broker.node.metadata(), group).pauses();
         pauses.covers(Log::Messages.name(broker), 0, broker.clock.now_ms())
     }
 }
@@ -133,7 +133,7 @@ impl Member {
 
     /// A stored session may exceed the pool, because a node with more memory may have accepted its subscriptions.
     pub(super) fn resume(caller: &Caller) -> Result<Self, ServiceError> {
-        Self::admit(caller, caller.broker.config.queued_max_bytes / 8 * 5)
+        Self::admit(caller, caller.broker.config().queued_max_bytes / 8 * 5)
     }
 
     /// The pool's limit applies once all members take `free_bytes`.

@@ -182,7 +182,7 @@ pub fn check_declared_spec(
     if spec.has_jobs || is_new && spec.partitions.is_some_and(|it| it != 1) {
         return Err(ServiceError::invalid("a new AMQP or SQS queue has one partition, and holds no jobs"));
     }
-    settings::checked(&broker.config, &image, QueueKind::Named, &Configs::new(), spec.settings.clone())
+    settings::checked(&broker.config(), &image, QueueKind::Named, &Configs::new(), spec.settings.clone())
         .map(drop)
 }
 

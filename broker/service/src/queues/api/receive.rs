@@ -142,7 +142,7 @@ pub(crate) async fn receive(
         // Start at a random leader, so that none is starved.
         for (node, indexes) in rotate_randomly(leaders.into_iter().collect()) {
             // Treat leaderless partitions as local, so that the local call returns the appropriate error for them.
-            let node = node.unwrap_or(caller.broker.config.node_id);
+            let node = node.unwrap_or(caller.broker.node_id);
             let partitions: Vec<_> =
                 indexes.into_iter().map(|index| PartitionId::new(topic.info.id, index)).collect();
             waits.push(wait_at(caller, node, consumer.group.clone(), partitions.clone(), deadline));

@@ -311,7 +311,7 @@ pub(crate) fn require_not_paused(
     queue: &str,
     shown: impl Display,
 ) -> Result<(), ServiceError> {
-    let pauses = GroupSettings::of(&broker.config, &broker.node.metadata(), queue).pauses();
+    let pauses = GroupSettings::of(&broker.config(), &broker.node.metadata(), queue).pauses();
     if pauses.active(broker.clock.now_ms()).is_empty() {
         return Ok(());
     }

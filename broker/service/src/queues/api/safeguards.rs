@@ -85,7 +85,7 @@ async fn dead_letter_topic(caller: &Caller, group: &str, topic: &str) -> Option<
     }
 
     if !image.topics.contains_key(&*name)
-        && caller.broker.config.auto_create_topics
+        && caller.broker.config().auto_create_topics
         && is_allowed(Operation::Create)
     {
         create_dead_letter_topic(caller, &name).await.ok()?;

@@ -20,6 +20,7 @@ use crate::{
         AccessCheck,
         quotas::{TokenBucket, throttle_time_ms},
     },
+    accounting::Flow,
     broker::{Broker, BrokerAddress},
     configs::{group_settings::Reset, queue_policy::QueuePolicy},
     context::Context,
@@ -223,6 +224,7 @@ async fn acquire(
         is_empty: true,
     };
     let mut bytes = 0;
+    let mut tally = broker.accounting.tally(context, Flow::Read, "");
     for (id, taken) in broker
         .state::<Queues>()
         .take(broker, &budget, user, (member, LockTerms::default()), partitions, limit)
@@ -232,6 +234,7 @@ async fn acquire(
         match taken {
             Ok(taken) => {
                 bytes += taken.batches.len();
+                tally.add(Some(id.topic_id), taken.batches.len());
                 result.acquired = Some(taken);
             }
             Err(error) if error.is_downloading => {}

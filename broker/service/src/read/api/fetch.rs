@@ -18,6 +18,7 @@ mod released;
 use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
+use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use log_store::{EpochEnd, LeaderEpoch, LogSlice, log::Waiting, producer_state::AbortedTransaction};
 use replication::{
@@ -37,6 +38,7 @@ use super::{
 };
 use crate::{
     access::{AccessCheck, CLUSTER, quotas::TokenBucket},
+    accounting::Flow,
     broker::Broker,
     context::{Context, sources::SourceKind},
     error::HasErrorCode,
@@ -190,8 +192,10 @@ pub async fn fetch(
         reads.list.iter().zip(&mut pass.results).filter(|(_, result)| result.unconfirmed_epoch.is_some());
     join_all(unconfirmed.map(|(read, result)| Box::pin(read.confirm_end(result)))).await;
 
+    let mut tally = broker.accounting.tally(context, Flow::Read, options.rack);
     for (read, result) in reads.list.iter().zip(&mut pass.results) {
         read.finish(broker, options.leader_hints, result);
+        tally.add(read.topic.as_ref().map(|topic| topic.id()), result.bytes());
     }
     Ok(pass.results)
 }
@@ -298,7 +302,7 @@ impl Reads {
             budget: is_limited.then(|| broker.budget.of(access.context)),
             has_rack: !options.rack.is_empty(),
             isolation: options.isolation,
-            max_bytes: options.max_bytes.min(broker.config.fetch_max_bytes),
+            max_bytes: options.max_bytes.min(broker.config().fetch_max_bytes),
             list,
         }
     }
@@ -329,7 +333,7 @@ impl Reads {
             let pass = self.read().await;
 
             // A disconnect may go unnoticed until the wait ends, so cap the wait at the idle connection timeout.
-            let wait = self.wait_after(&pass, broker, options).min(broker.config.connections_max_idle);
+            let wait = self.wait_after(&pass, broker, options).min(broker.config().connections_max_idle);
             let deadline = begun + wait;
             let now = Instant::now();
             if now >= deadline {
@@ -361,7 +365,7 @@ impl Reads {
             let download_wait = if self.is_forwarded {
                 POLL_INTERVAL
             } else {
-                broker.node.metadata().remote_fetch_wait(broker.config.node_id)
+                broker.node.metadata().remote_fetch_wait(broker.node_id)
             };
             return options.max_wait.max(download_wait);
         }
@@ -606,6 +610,11 @@ impl Read {
         TopicCounters::add(&topic.counters.fetch_requests, 1);
         TopicCounters::add(&topic.counters.bytes_out, bytes as u64);
         TopicCounters::add(&topic.counters.messages_out, result.record_count);
+        broker.accounting.count_read(
+            PartitionId::new(topic.id(), self.wanted.partition),
+            bytes,
+            result.record_count,
+        );
 
         let Some(code) = result.error else { return };
         TopicCounters::add(&topic.counters.failed_fetch_requests, 1);

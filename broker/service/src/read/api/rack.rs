@@ -16,13 +16,13 @@ pub(super) struct RackFollowers {
 impl RackFollowers {
     /// `None` if there are none, if this broker is not the leader, or if it is in `rack` itself.
     pub(super) fn of(broker: &Broker, topic: &Arc<Topic>, partition: i32, rack: &str) -> Option<Self> {
-        if rack.is_empty() || broker.config.rack.as_deref() == Some(rack) {
+        if rack.is_empty() || broker.config().rack.as_deref() == Some(rack) {
             return None;
         }
 
         let node = &broker.node;
         let leader = node.leader(&topic.info, partition)?;
-        if leader.node != broker.config.node_id {
+        if leader.node != broker.node_id {
             return None;
         }
 

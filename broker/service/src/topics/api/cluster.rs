@@ -149,14 +149,14 @@ pub(super) fn live_brokers<'a>(
 /// Lists the live brokers with their advertised addresses for the client's listener. Brokers without that listener are
 /// omitted.
 pub(super) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context) -> Vec<BrokerAddress> {
-    let others = live_brokers(broker, image).filter(|other| other.id != broker.config.node_id);
+    let others = live_brokers(broker, image).filter(|other| other.id != broker.node_id);
     let others = others.filter_map(|other| broker.address_of(other, context.listener));
     let own = &broker.endpoints[context.listener];
     let own = BrokerAddress {
-        node_id: broker.config.node_id,
+        node_id: broker.node_id,
         host: Str::from(own.host.as_str()),
         port: i32::from(own.port),
-        rack: broker.config.rack.as_deref().map(Str::from),
+        rack: broker.config().rack.as_deref().map(Str::from),
     };
     let mut brokers: Vec<_> = others.chain([own]).collect();
     brokers.sort_by_key(|broker| broker.node_id);

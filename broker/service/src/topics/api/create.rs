@@ -182,7 +182,7 @@ fn requested_partitions(broker: &Broker, topic: &TopicSpec) -> i64 {
         return topic.assignments.len() as i64;
     }
     match topic.num_partitions {
-        -1 => i64::from(broker.config.num_partitions),
+        -1 => i64::from(broker.config().num_partitions),
         partitions => i64::from(partitions.max(0)),
     }
 }
@@ -231,7 +231,7 @@ fn check(broker: &Broker, context: &Context, topic: &TopicSpec) -> Result<NewTop
 /// Spreads replicas over the brokers, using the requested partition count and replication factor.
 fn assign_replicas(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>, ServiceError> {
     let count = match topic.num_partitions {
-        -1 => broker.config.num_partitions,
+        -1 => broker.config().num_partitions,
         count if count > 0 => count,
         count => {
             return Err(ServiceError::new(

@@ -109,7 +109,7 @@ async fn delete_locally(
         // A topic listed twice (even once by name and once by ID) gets only one result.
         let key = identity(topic);
         let Some(same) = entries.remove(&key) else { continue };
-        let found = if !broker.config.delete_topics {
+        let found = if !broker.config().delete_topics {
             Err(ServiceError::new(ErrorCode::TopicDeletionDisabled, "delete.topic.enable is false"))
         } else if same.len() > 1 {
             Err(ServiceError::invalid("duplicate topic in the request"))

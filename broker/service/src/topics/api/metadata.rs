@@ -178,7 +178,7 @@ fn start_creation(
 }
 
 fn charge_creation(access: &AccessCheck<'_>, strict: bool) -> Result<(), ErrorCode> {
-    mutation::charge(access, Some(access.broker.config.num_partitions.into()), strict)
+    mutation::charge(access, Some(access.broker.config().num_partitions.into()), strict)
 }
 
 async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceError> {
@@ -272,7 +272,7 @@ async fn by_name(
     if topic_names::name_error(&name).is_some() {
         return failed(ErrorCode::InvalidTopicException, name);
     }
-    if !(query.auto_create && broker.config.auto_create_topics) {
+    if !(query.auto_create && broker.config().auto_create_topics) {
         return failed(ErrorCode::UnknownTopicOrPartition, name);
     }
     if topic_names::creation_error(&name).is_some() {

@@ -51,7 +51,7 @@ pub fn describe_log_dir(
 ) -> Result<LogDir, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
     let topics = replicas(broker, topics);
-    let directory = &broker.config.data_dir;
+    let directory = &broker.config().data_dir;
     let path = reported_path(broker);
     let usage = match rustix::fs::statvfs(directory) {
         Ok(disk) => Ok(LogDirUsage {
@@ -98,7 +98,7 @@ impl<'a> OwnLogDir<'a> {
 }
 
 fn reported_path(broker: &Broker) -> PathBuf {
-    let directory = &broker.config.data_dir;
+    let directory = &broker.config().data_dir;
     std::path::absolute(directory).unwrap_or_else(|_| directory.clone())
 }
 

@@ -74,7 +74,7 @@ pub async fn unregister_broker(
 
 fn local_quorum(broker: &Broker) -> Result<QuorumDescription, ErrorCode> {
     let quorum = broker.node.quorum().ok_or(ErrorCode::NotLeaderOrFollower)?;
-    let (leader, now) = (broker.config.node_id, broker.clock.now_ms());
+    let (leader, now) = (broker.node_id, broker.clock.now_ms());
     let now_if = |condition: bool| if condition { now } else { -1 };
     let members = |is_voter: bool| {
         let replicas = quorum.replicas.iter().filter(|replica| replica.votes == is_voter);

@@ -16,7 +16,7 @@ pub fn feature_levels(broker: &Broker) -> Arc<FeatureLevels> {
 }
 
 pub fn has_identity(broker: &Broker, cluster_id: &str, node_id: i32) -> bool {
-    broker.config.node_id == node_id && broker.node.metadata().cluster_id.as_str() == cluster_id
+    broker.node_id == node_id && broker.node.metadata().cluster_id.as_str() == cluster_id
 }
 
 /// Returns the disk flusher's statistics. Connections use them for backpressure: they stop reading produce requests

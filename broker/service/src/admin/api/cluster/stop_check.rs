@@ -1,4 +1,4 @@
-//! Says what would fail if a broker stopped now.
+//! Says what would fail if a broker or a rack stopped now.
 
 use std::time::Duration;
 
@@ -13,7 +13,10 @@ use crate::{
     access::{AccessCheck, CLUSTER},
     broker::Broker,
     context::Context,
-    health::list_partitions,
+    health::{
+        self, list_partitions,
+        survival::{self, Survival},
+    },
 };
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,6 +76,19 @@ pub async fn check_stop(broker: &Broker, context: &Context, node: i32) -> Result
         }
     }
 
+    risks.extend(survival::restart_risks(broker, node));
+
     let is_permanent = shortfalls.iter().any(|shortfall| *shortfall != Shortfall::OthersUnavailable);
     Ok(StopCheck { risks, is_permanent, leaders: check.leaders })
+}
+
+/// Whether the cluster survives the loss of each broker and rack, and a restart. Requires DESCRIBE on the cluster.
+pub async fn survival(broker: &Broker, context: &Context) -> Result<Vec<Survival>, ErrorCode> {
+    let access = AccessCheck::new(broker, context);
+    if !access.is_allowed(Describe, CLUSTER) {
+        return Err(ErrorCode::ClusterAuthorizationFailed);
+    }
+
+    let (image, layout) = health::layout(broker).await.ok_or(ErrorCode::BrokerNotAvailable)?;
+    Ok(survival::survival(broker, &image, &layout, |topic| access.may_describe_topic(topic)))
 }

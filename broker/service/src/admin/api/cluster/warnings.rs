@@ -3,15 +3,28 @@
 use std::sync::Arc;
 
 use alluvium_config::topic_names::INTERNAL;
-use replication::{PartitionName, metadata::access::acl::Operation::Describe, tier::SUPERSEDED};
+use replication::{
+    PartitionName,
+    cluster::placement::NodeState,
+    metadata::{
+        MetadataImage,
+        access::acl::Operation::{Describe, DescribeConfigs},
+    },
+    tier::SUPERSEDED,
+};
 
 use super::disks::megabytes;
 use crate::{
     access::{AccessCheck, CLUSTER},
     admin::disk_waits,
     broker::Broker,
+    cluster_settings,
     context::Context,
-    health::{FAULTS_CHECK, IN_SYNC_CHECK, list_names, list_partitions},
+    fitness,
+    health::{
+        BROKERS_CHECK, FAULTS_CHECK, IN_SYNC_CHECK, list_names, list_partitions,
+        survival::{Survival, Trouble, racks},
+    },
 };
 
 pub struct Warning {
@@ -20,20 +33,78 @@ pub struct Warning {
     pub text: String,
 }
 
-/// Names only the topics that the caller may describe. Sizes need DESCRIBE on the cluster.
-pub async fn health_warnings(broker: &Arc<Broker>, context: &Context) -> Vec<Warning> {
+/// Names only the topics that the caller may describe. What concerns brokers needs DESCRIBE on the cluster, and
+/// settings need DESCRIBE_CONFIGS. `survival` is the result of [`super::survival`].
+pub async fn health_warnings(broker: &Arc<Broker>, context: &Context, survival: &[Survival]) -> Vec<Warning> {
     let access = AccessCheck::new(broker, context);
     let mut of_faults: Vec<String> = failing_writes(broker, &access).into_iter().collect();
     let mut of_replicas: Vec<String> = two_replicas(broker, &access).into_iter().collect();
+    let mut of_brokers = Vec::new();
 
+    let image = broker.node.metadata();
     if access.is_allowed(Describe, CLUSTER) {
+        of_brokers = broker_states(broker, &image);
         of_faults.extend(full_disks(broker).await);
+        for (node, findings) in fitness::findings(broker).await {
+            of_faults.extend(
+                findings.faults.iter().chain(&findings.doubts).map(|text| format!("broker {node}: {text}")),
+            );
+        }
         of_replicas.extend(waiting_moves(broker, &access).await);
+        of_replicas.extend(needed_racks(survival));
+        if image.moves_are_paused() {
+            of_replicas
+                .push("all replica moves are paused, also repairs: 'alluvium cluster balance on'".to_owned());
+        }
+    }
+    if access.is_allowed(DescribeConfigs, CLUSTER) {
+        of_faults.extend(alluvium_config::differences(&image).iter().map(cluster_settings::describe));
     }
 
-    let of_faults = of_faults.into_iter().map(|text| Warning { check: FAULTS_CHECK, text });
-    let of_replicas = of_replicas.into_iter().map(|text| Warning { check: IN_SYNC_CHECK, text });
-    of_replicas.chain(of_faults).collect()
+    let mut warnings = Vec::new();
+    for (check, texts) in
+        [(BROKERS_CHECK, of_brokers), (IN_SYNC_CHECK, of_replicas), (FAULTS_CHECK, of_faults)]
+    {
+        warnings.extend(texts.into_iter().map(|text| Warning { check, text }));
+    }
+    warnings
+}
+
+fn broker_states(broker: &Broker, image: &MetadataImage) -> Vec<String> {
+    let has_racks = !racks(image).is_empty();
+    let mut warnings = Vec::new();
+    for &node in image.brokers.keys() {
+        if image.node_state(node) == NodeState::Maintenance {
+            warnings
+                .push(format!("broker {node} is in maintenance: 'alluvium cluster maintenance off {node}'"));
+        }
+        if has_racks && image.rack(node).is_none() {
+            warnings
+                .push(format!("broker {node} has no broker.rack, so two replicas may share its real rack"));
+        }
+
+        let was_never_heard = !broker.node.is_alive(node) && broker.node.last_heard_ago(node).is_none();
+        if let Some(peer) = image.peer(node).filter(|_| was_never_heard && image.replica_count(node) == 0) {
+            warnings.push(format!(
+                "broker {node} has registered, but has never answered at its peer address {}: read its log",
+                peer.address
+            ));
+        }
+    }
+    warnings
+}
+
+/// While a single broker is needed, that explains its rack too.
+fn needed_racks(survival: &[Survival]) -> Vec<String> {
+    let failing =
+        |trouble| survival.iter().filter(move |row| row.trouble == trouble && !row.risks.is_empty());
+    let by_brokers: Vec<&Vec<String>> = failing(Trouble::Broker).map(|row| &row.risks).collect();
+    let racks = failing(Trouble::Rack).filter(|row| !by_brokers.contains(&&row.risks));
+    racks
+        .map(|row| {
+            format!("the cluster would not survive the loss of rack {}: {}", row.name, row.risks.join("; "))
+        })
+        .collect()
 }
 
 fn two_replicas(broker: &Broker, access: &AccessCheck<'_>) -> Option<String> {
@@ -101,7 +172,7 @@ async fn waiting_moves(broker: &Arc<Broker>, access: &AccessCheck<'_>) -> Option
         names.dedup();
 
         let partitions = list_partitions(&names, |topic| access.may_describe_topic(topic));
-        let limit = broker.node.metadata().disk_limit_percent(broker.config.node_id);
+        let limit = broker.node.metadata().disk_limit_percent(broker.node_id);
         return Some(format!(
             "new replicas wait for {size} of disk space, for {partitions}; automatic moves fill a disk to at most \
              {limit} % (replica.moves.disk.max.percent); see 'alluvium cluster moves'"

@@ -126,7 +126,7 @@ fn record(
         }
     }
 
-    for listener in &broker.config.listeners {
+    for listener in &broker.config().listeners {
         let Some(sasl) = &listener.security.sasl else { continue };
         for user in sasl.fixed_users.names().filter(|user| changed.contains(&Str::from(*user))) {
             tracing::warn!(

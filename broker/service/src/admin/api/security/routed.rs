@@ -85,7 +85,7 @@ fn check_removal(
     all: &Acls,
     removed: &[&Acl],
 ) -> Result<(), ServiceError> {
-    let Some(authorizer) = &broker.config.security.authorizer else { return Ok(()) };
+    let Some(authorizer) = &broker.config().security.authorizer else { return Ok(()) };
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let mut left = all.clone();
     for acl in removed {
@@ -157,7 +157,7 @@ pub fn check(
     resource: Resource<'_>,
 ) -> Result<(bool, String), ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).require(Operation::Describe, CLUSTER)?;
-    let Some(authorizer) = &caller.broker.config.security.authorizer else {
+    let Some(authorizer) = &caller.broker.config().security.authorizer else {
         return Ok((true, "ACLs are not enabled".to_owned()));
     };
     let image = caller.broker.node.metadata();
@@ -204,7 +204,7 @@ pub fn preview_quotas(caller: &Caller, alteration: &QuotaAlteration) -> Result<V
 fn lockouts(caller: &Caller, changes: &[Change]) -> Vec<String> {
     let image = caller.broker.node.metadata();
     let rules = Rules {
-        authorizer: caller.broker.config.security.authorizer.clone(),
+        authorizer: caller.broker.config().security.authorizer.clone(),
         acls: image.access.acls.clone(),
         users: image.access.users.keys().map(|(user, _)| user.to_string()).collect(),
         quotas: image.access.quotas.iter().map(|(key, rate)| (key.clone(), rate.value())).collect(),

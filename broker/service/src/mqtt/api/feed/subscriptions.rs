@@ -41,7 +41,7 @@ impl Feed {
         let end = logs::end(&self.caller.broker, self.topic).await?;
         let mut results = Vec::new();
         self.read_limit = self.read_limit.min(end);
-        let mut may_page = self.caller.broker.config.mqtt.max_subscriptions > MAX_INLINE;
+        let mut may_page = self.caller.broker.config().mqtt.max_subscriptions > MAX_INLINE;
         for (name, options, handling) in wanted {
             if may_page && self.needs_pages() && self.subscriptions.get(&name).is_none() {
                 match feature_levels::raise_for(&self.caller.broker, &self.caller.context, (MQTT, 2)).await {
@@ -82,7 +82,7 @@ impl Feed {
         if is_shared {
             AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(name)?;
         }
-        let is_full = self.subscriptions.reaches(self.caller.broker.config.mqtt.max_subscriptions)
+        let is_full = self.subscriptions.reaches(self.caller.broker.config().mqtt.max_subscriptions)
             || self.needs_pages()
             || is_shared && self.members.len() >= MAX_SHARED_SUBSCRIPTIONS;
         if is_full && self.subscriptions.get(name).is_none() {
