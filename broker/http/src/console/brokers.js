@@ -1,12 +1,14 @@
-// The Brokers page: where the replicas are, what is moving, and maintenance and decommissioning.
+// The Brokers page: where the replicas are, what is moving, and maintenance, restarts and decommissioning.
 
 import { cluster, read, send } from "./api.js";
 import { brokerSettingsView } from "./broker-settings.js";
-import { ask, confirmByName, whenLoaded } from "./dialog.js";
+import { ask, whenLoaded } from "./dialog.js";
 import { badge, button, card, figures, h, link, meter, notice, path, span } from "./dom.js";
 import { and, byteRate, count, NONE, plural, size } from "./format.js";
 import { brokerStatus } from "./health.js";
 import { live } from "./live.js";
+import { confirmLoss } from "./losses.js";
+import { OUTLOOK_VIEWS } from "./outlook.js";
 import { tabs } from "./route.js";
 import { table } from "./table.js";
 import { bucketCard, watchTier } from "./tier.js";
@@ -74,16 +76,23 @@ function startMaintenance(broker) {
   whenLoaded(title, read(`stats/cluster?stop=${id}`), open);
 }
 
-/** What the cluster loses in redundancy without a broker, or "". @param {Broker} broker @param {Cluster} cluster */
-function lostRedundancy({ id }, { brokers }) {
-  const left = brokers.filter((other) => other.id !== id && other.state !== "decommissioning").length;
-  if (left === 4) return " With four brokers, the metadata quorum and the internal topics shrink from five replicas to three, and tolerate one failure instead of two.";
-  if (left === 2) return " With two brokers, the metadata quorum tolerates no failure.";
-  return "";
+/** Has the broker check its configuration with the installed binary, and asks. @param {Broker} broker */
+function restart({ id }) {
+  const title = `Restart broker ${id}?`;
+  /** @param {{ run: string, version: string, installed: string }} checked */
+  function open({ run, version, installed }) {
+    const begin = async () => {
+      const { state, reason } = await send("POST", `brokers/${id}/restart`, { run });
+      if (state === "waiting") throw new Error(`The broker cannot stop yet: ${reason}`);
+      return `Broker ${id} is restarting.`;
+    };
+    ask(title, h("p", {}, `It hands over its leaders, and starts again. It runs version ${version}, and ${installed} is installed.`), "Restart", begin);
+  }
+  whenLoaded(title, read(`brokers/${id}/restart`, { method: "POST", body: {} }), open);
 }
 
-/** @param {Broker} broker @param {Cluster} cluster */
-function actions(broker, cluster) {
+/** @param {Broker} broker */
+function actions(broker) {
   const { id, state, replicas } = broker;
   /** @param {string} text @param {() => unknown} click */
   const action = (text, click) => button(text, click, { "aria-label": `${text}: broker ${id}` });
@@ -93,11 +102,12 @@ function actions(broker, cluster) {
     const verb = state === "maintenance" ? "End maintenance" : "Cancel decommission";
     return action(verb, confirm(`Return broker ${id} to service?`, "Leaders and replicas return to it automatically.", "Return to service", "up", `Broker ${id} is back in service.`));
   }
-  const remove = `Its ${plural(replicas, "replica")} move to other brokers. The broker then leaves the cluster for good, and stops. You can cancel until then.${lostRedundancy(broker, cluster)}`;
+  const remove = `Its ${plural(replicas, "replica")} move to other brokers. The broker then leaves the cluster for good, and stops. You can cancel until then.`;
   return [
     action("Maintenance", () => startMaintenance(broker)),
+    action("Restart", () => restart(broker)),
     action("Decommission", () =>
-      confirmByName(`Decommission broker ${id}?`, `broker ${id}`, remove, "Decommission", () => setState(broker, "decommissioning").then(() => `Broker ${id} is being decommissioned.`))),
+      confirmLoss([{ decommission: { node: id } }], `Decommission broker ${id}?`, `broker ${id}`, remove, "Decommission", () => setState(broker, "decommissioning").then(() => `Broker ${id} is being decommissioned.`))),
   ];
 }
 
@@ -162,7 +172,7 @@ function render(cluster, tier) {
   const { brokers, partitions, controller } = cluster;
   const { id, status, version, rack, disk, into, out, leaders, replicas, map } = columnsOf(cluster);
   const voters = brokers.filter((it) => it.voter).map((it) => it.id);
-  const columns = [id, status, version, brokers.some((it) => it.rack) && rack, disk, into, out, brokers.length > 1 && { title: "Actions", style: "actions", cell: (/** @type {Broker} */ broker) => actions(broker, cluster) }];
+  const columns = [id, status, version, brokers.some((it) => it.rack) && rack, disk, into, out, brokers.length > 1 && { title: "Actions", style: "actions", cell: (/** @type {Broker} */ broker) => actions(broker) }];
   const faults = cluster.problems.filter((it) => it.check === "broker_faults");
   return [
     figures({
@@ -189,4 +199,4 @@ function statusView({ signal }) {
 }
 
 /** @param {Page} page @returns {View} */
-export const brokersPage = (page) => tabs({ ...page, tab: page.name }, { Status: statusView, Settings: brokerSettingsView }, "brokers");
+export const brokersPage = (page) => tabs({ ...page, tab: page.name }, { Status: statusView, ...OUTLOOK_VIEWS, Settings: brokerSettingsView }, "brokers");

@@ -157,6 +157,30 @@ export interface Queue {
   pause_warnings?: string[];
 }
 
+export interface Survival {
+  survival: { kind: string; name: string; survives: boolean; risks: string[] }[];
+  warnings: string[];
+}
+
+export interface Capacity {
+  resources: {
+    broker: number; resource: string; part: string; used: number; limit: number;
+    percent: number; percent_broker_lost: number | null; percent_rack_lost: number | null; days_left: number | null;
+  }[];
+  outlook: string[];
+  silent_nodes: number[];
+}
+
+export interface Top {
+  rows: {
+    kind: string; name: string; user: string | null; write_bytes: number; read_bytes: number; write_records: number | null;
+    read_records: number | null; throttled_percent: number | null; topics: string[]; keys: { key: string; percent: number }[];
+  }[];
+  racks: { traffic: string; within: number; between: number; unknown: number }[];
+  silent_nodes: number[];
+  truncated: boolean;
+}
+
 export interface Client {
   id: string;
   node: number;
