@@ -549,3 +549,92 @@ tests:
             exp_annotations:
               summary: "records of topic stuck have waited 40m 0s for their upload"
               runbook: manual/operate/runbooks.md#alluviumuploadsbehind
+  # A rolling change of a setting, and an hour of maintenance, raise nothing.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_setting_differs{instance="a",setting="log.retention.ms"}', values: '1x300'}
+      - {series: 'alluvium_setting_differs{instance="a",setting="num.partitions"}', values: '_x20 1x10 stale'}
+      - {series: 'alluvium_maintenance{instance="a"}', values: '1x300'}
+      - {series: 'alluvium_maintenance{instance="b"}', values: '0x200 1x60'}
+      - {series: 'alluvium_replica_moves_paused{instance="a"}', values: '1x300'}
+      - {series: 'alluvium_cluster_survives{instance="a",kind="rack",name="east"}', values: '0x300'}
+      - {series: 'alluvium_cluster_survives{instance="a",kind="rack",name="west"}', values: '1x50 0x20 1x200'}
+      - {series: 'alluvium_cluster_survives{instance="a",kind="broker",name="1"}', values: '0x300'}
+    alert_rule_test:
+      - eval_time: 31m
+        alertname: AlluviumSettingDiffers
+        exp_alerts:
+          - exp_labels: {setting: "log.retention.ms", severity: "ticket"}
+            exp_annotations:
+              summary: "1 nodes state another value of log.retention.ms than the cluster has"
+              runbook: manual/operate/runbooks.md#alluviumsettingdiffers
+      - eval_time: 65m
+        alertname: AlluviumNeedsOneRack
+        exp_alerts:
+          - exp_labels: {name: "east", severity: "ticket"}
+            exp_annotations:
+              summary: "writes would fail without the rack east"
+              runbook: manual/operate/runbooks.md#alluviumneedsonerack
+      - eval_time: 250m
+        alertname: AlluviumMaintenanceForgotten
+        exp_alerts:
+          - exp_labels: {instance: "a", severity: "ticket"}
+            exp_annotations:
+              summary: "a has been in maintenance for four hours"
+              runbook: manual/operate/runbooks.md#alluviummaintenanceforgotten
+      - eval_time: 250m
+        alertname: AlluviumMovesPaused
+        exp_alerts:
+          - exp_labels: {severity: "ticket"}
+            exp_annotations:
+              summary: "replica moves and repairs have been paused for four hours"
+              runbook: manual/operate/runbooks.md#alluviummovespaused
+  # A Kafka broker has the same metric of idle threads, and a Fetch request waits by design.
+  - interval: 1m
+    input_series:
+      - {series: 'kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent{job="alluvium",instance="a"}', values: '0.125x30'}
+      - {series: 'kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent{job="alluvium",instance="b"}', values: '0.5x30'}
+      - {series: 'kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent{job="kafka",instance="k"}', values: '0.125x30'}
+      - {series: 'alluvium_request_seconds_bucket{instance="a",api="Produce",phase="local",le="1"}', values: '0x30'}
+      - {series: 'alluvium_request_seconds_bucket{instance="a",api="Produce",phase="local",le="2"}', values: '0+60x30'}
+      - {series: 'alluvium_request_seconds_bucket{instance="a",api="Produce",phase="local",le="+Inf"}', values: '0+60x30'}
+      - {series: 'alluvium_request_seconds_bucket{instance="b",api="Fetch",phase="local",le="1"}', values: '0x30'}
+      - {series: 'alluvium_request_seconds_bucket{instance="b",api="Fetch",phase="local",le="2"}', values: '0+60x30'}
+      - {series: 'alluvium_request_seconds_bucket{instance="b",api="Fetch",phase="local",le="+Inf"}', values: '0+60x30'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: AlluviumWorkersBusy
+        exp_alerts:
+          - exp_labels: {job: "alluvium", instance: "a", severity: "ticket"}
+            exp_annotations:
+              summary: "the worker threads of a are 87.5% busy"
+              runbook: manual/operate/runbooks.md#alluviumworkersbusy
+      - eval_time: 20m
+        alertname: AlluviumProduceSlow
+        exp_alerts:
+          - exp_labels: {instance: "a", severity: "ticket"}
+            exp_annotations:
+              summary: "p99 produce latency on a is 1.99s"
+              runbook: manual/operate/runbooks.md#alluviumproduceslow
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_consumer_group_lag_seconds{instance="a",group="dead"}', values: '21660+60x40'}
+      - {series: 'alluvium_consumer_group_lag_seconds{instance="a",group="hourly"}', values: '0+60x40'}
+      - {series: 'alluvium_tier_checkpoint_blocked{cluster="held",instance="a"}', values: '1x40'}
+      - {series: 'alluvium_tier_checkpoint_blocked{cluster="fine",instance="b"}', values: '0x25 1x15'}
+      - {series: 'alluvium_tier_checkpoint_age_seconds{cluster="fine",instance="b"}', values: '300x40'}
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: AlluviumGroupStalled
+        exp_alerts:
+          - exp_labels: {group: "dead", severity: "ticket"}
+            exp_annotations:
+              summary: "group dead has left a record unread for 6h 20m 0s"
+              runbook: manual/operate/runbooks.md#alluviumgroupstalled
+      - eval_time: 35m
+        alertname: AlluviumCheckpointStale
+        exp_alerts:
+          - exp_labels: {cluster: "held", severity: "ticket"}
+            exp_annotations:
+              summary: "the group offsets in the bucket are not being renewed"
+              runbook: manual/operate/runbooks.md#alluviumcheckpointstale

@@ -50,6 +50,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports that acknowledged records may be lost"
           runbook: manual/operate/runbooks.md#alluviumrecordsmaybelost
+      - alert: AlluviumSettingDiffers
+        expr: count by (job, cluster, namespace, service, setting) (alluvium_setting_differs) > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} nodes state another value of {{ $labels.setting }} than the cluster has"
+          runbook: manual/operate/runbooks.md#alluviumsettingdiffers
+      - alert: AlluviumNeedsOneRack
+        expr: min by (job, cluster, namespace, service, name) (alluvium_cluster_survives{kind="rack"}) == 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "writes would fail without the rack {{ $labels.name }}"
+          runbook: manual/operate/runbooks.md#alluviumneedsonerack
+      - alert: AlluviumMaintenanceForgotten
+        expr: alluvium_maintenance == 1
+        for: 4h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has been in maintenance for four hours"
+          runbook: manual/operate/runbooks.md#alluviummaintenanceforgotten
+      - alert: AlluviumMovesPaused
+        expr: max by (job, cluster, namespace, service) (alluvium_replica_moves_paused) == 1
+        for: 4h
+        labels: {severity: ticket}
+        annotations:
+          summary: "replica moves and repairs have been paused for four hours"
+          runbook: manual/operate/runbooks.md#alluviummovespaused
       - alert: AlluviumTooFewCopies
         expr: sum by (job, cluster, namespace, service) (kafka_server_replicamanager_underminisrpartitioncount) > 0
         for: 1m
@@ -113,6 +141,23 @@ groups:
         annotations:
           summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           runbook: manual/operate/runbooks.md#alluviumslowdisk
+      - alert: AlluviumWorkersBusy
+        expr: 1 - avg_over_time(kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent{job=~"alluvium(/.+)?"}[5m]) > 0.8
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the worker threads of {{ $labels.instance }} are {{ $value | humanizePercentage }} busy"
+          runbook: manual/operate/runbooks.md#alluviumworkersbusy
+      - alert: AlluviumProduceSlow
+        expr: |
+          histogram_quantile(0.99, sum by (job, cluster, namespace, service, instance, le) (
+            rate(alluvium_request_seconds_bucket{api="Produce", phase="local"}[5m])
+          )) > 0.5
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "p99 produce latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          runbook: manual/operate/runbooks.md#alluviumproduceslow
       - alert: AlluviumProduceFailing
         expr: |
           # Clients retry the excluded errors after a leader change, and AlluviumTooFewCopies covers NOT_ENOUGH_REPLICAS.
@@ -163,6 +208,13 @@ groups:
         annotations:
           summary: "group {{ $labels.consumergroup }} lags by {{ $value }} records"
           runbook: manual/operate/runbooks.md#alluviumgroupbehind
+      - alert: AlluviumGroupStalled
+        expr: max by (job, cluster, namespace, service, group) (alluvium_consumer_group_lag_seconds) > 6 * 3600
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "group {{ $labels.group }} has left a record unread for {{ $value | humanizeDuration }}"
+          runbook: manual/operate/runbooks.md#alluviumgroupstalled
       - alert: AlluviumQueueDrops
         expr: |
           # A series begins with its first drop, which increase() does not see.
@@ -273,6 +325,15 @@ groups:
         annotations:
           summary: "records of topic {{ $labels.topic }} have waited {{ $value | humanizeDuration }} for their upload"
           runbook: manual/operate/runbooks.md#alluviumuploadsbehind
+      - alert: AlluviumCheckpointStale
+        expr: |
+          max by (job, cluster, namespace, service) (alluvium_tier_checkpoint_blocked) == 1
+          or max by (job, cluster, namespace, service) (alluvium_tier_checkpoint_age_seconds) > 3600
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the group offsets in the bucket are not being renewed"
+          runbook: manual/operate/runbooks.md#alluviumcheckpointstale
       - alert: AlluviumRestarts
         expr: changes(process_start_time_seconds{job=~"alluvium(/.+)?"}[1h]) > 3
         labels: {severity: ticket}
