@@ -252,6 +252,8 @@ fn new_image(source: &Source, options: &NodeOptions, cluster_id: &str) -> Metada
     }
 
     image.apply(MetadataRecord::Broker(options.broker.clone()));
+    // Its first statement then counts as that of all nodes, and the cluster keeps the values for which it has no line.
+    image.apply(MetadataRecord::Stated(image.stated_after(options.broker.id, &Configs::new())));
     image.apply(MetadataRecord::BrokerConfigs { broker: None, configs: cluster_configs(old, options) });
     image.apply(MetadataRecord::Replicas { next: old.next_replica() + u64::from(SKIPPED_IDS) });
     for topic in old.topics.values() {

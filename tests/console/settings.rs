@@ -44,17 +44,17 @@ fn any_node_shows_and_changes_the_settings_of_another() {
     let base = &base_of(&cluster, 0);
     let wait_for_value = |node: i32, value: &str, source: &str| {
         eventually(&format!("broker {node} has {value} from {source}"), || {
-            let found = setting(&get(base, &format!("brokers/{node}/settings")), "message.max.bytes");
+            let found = setting(&get(base, &format!("brokers/{node}/settings")), "log.cleaner.backoff.ms");
             found["value"] == value && found["source"] == source
         });
     };
     assert_eq!(setting(&get(base, "brokers/3/settings"), "node.id")["value"], "3");
 
-    ok(base, "PATCH /v1/cluster/settings", json!({"message.max.bytes": 2_000_000}));
-    ok(base, "PATCH /v1/brokers/3/settings", json!({"message.max.bytes": 3_000_000}));
+    ok(base, "PATCH /v1/cluster/settings", json!({"log.cleaner.backoff.ms": 2_000_000}));
+    ok(base, "PATCH /v1/brokers/3/settings", json!({"log.cleaner.backoff.ms": 3_000_000}));
     wait_for_value(2, "2000000", "cluster");
     wait_for_value(3, "3000000", "broker");
-    ok(base, "PATCH /v1/brokers/3/settings", json!({"message.max.bytes": null}));
+    ok(base, "PATCH /v1/brokers/3/settings", json!({"log.cleaner.backoff.ms": null}));
     wait_for_value(3, "2000000", "cluster");
 
     let (status, error) = send_json(base, "PATCH /v1/cluster/settings", json!({"node.id": 7}));

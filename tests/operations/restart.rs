@@ -76,6 +76,41 @@ fn a_restart_stops_at_the_first_problem_and_can_be_continued() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
+fn edited_files_have_a_preview_and_reach_all_nodes_even_if_they_shape_stored_data() {
+    let mut fleet = Fleet::of(3);
+    fleet.admin("topic create orders -p 1").succeeds();
+    fleet.run_as("admin", "produce orders", "a\nb\n").succeeds();
+
+    let edited = [SHARED, &[("log.retention.ms", "1"), ("mqtt.topic", "devices")]].concat();
+    for id in 1..=3 {
+        let preview = fleet.admin("cluster restart --dry-run").succeeds().stderr;
+        assert!(!preview.contains("orders"), "{preview}");
+        fleet.configure(id, &edited);
+    }
+    let preview = fleet.admin("cluster restart --dry-run").succeeds().stderr;
+    assert!(preview.contains("topic 'orders': deletes"), "{preview}");
+
+    assert_eq!(fleet.admin("cluster restart -O json").succeeds().rows().len(), 5);
+    let rows = fleet.admin("cluster config get mqtt.topic -O json").rows();
+    assert!(rows.len() == 1 && rows[0]["value"] == "devices", "{rows:?}");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_member_that_returns_without_authentication_leads_nothing_and_fails_health() {
+    let mut fleet = Fleet::of(3);
+    fleet.admin("topic create orders -p 6").succeeds();
+    fleet.configure(3, &[SHARED, &[("secure", "false"), ("admin.password", "")]].concat());
+    fleet.nodes.remove(&3);
+    fleet.start(3, "");
+
+    eventually("it is named", || fleet.admin("cluster health").stderr.contains("but not on this one"));
+    assert_eq!(fleet.admin("cluster health").code, 6);
+    assert!(fleet.admin("topic describe orders -O json").rows().iter().all(|row| row["leader"] != 3));
+}
+
+#[test]
 fn a_single_broker_restarts_only_by_force_and_an_ephemeral_one_never() {
     let data = tempfile::tempdir().expect("a directory");
     let broker = Broker::on(data.path(), &["--set=wal.file.bytes=4194304"]);

@@ -123,21 +123,24 @@ fn security_is_enabled_by_rolling_restarts() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn the_controller_reauthorizes_forwarded_requests() {
-    let mut lenient = ["ANONYMOUS", "other", "other"].into_iter().cycle();
-    let mut arguments = || {
-        vec![
-            "--set=authorizer.class.name=StandardAuthorizer".to_owned(),
-            format!("--set=super.users=User:{}", lenient.next().expect("a user")),
-        ]
-    };
-    let mut cluster = Cluster::start(&mut arguments);
-    let brokers = cluster.bootstrap.clone();
-    let has_other_controller =
-        |at: usize| Wire::open(&brokers[at]).call(&make!(metadata::MetadataRequest {}), 12).controller_id > 1;
-    cluster.end(0, StopMode::Killed);
-    eventually("another node is the controller", || has_other_controller(1));
-    cluster.start_all(&mut arguments);
-    eventually("the first node knows the new controller", || has_other_controller(0));
-    fails(&brokers[0], "acl create ANONYMOUS all cluster", 5, "CLUSTER_AUTHORIZATION_FAILED");
-    assert_eq!(run_ok(&brokers[0], "acl list -O jsonl"), "");
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let first = cluster.bootstrap[0].clone();
+    // ACLs hold on the nodes with `secure` before the cluster has them. The first node stops last, and is not the controller.
+    for (at, is_secure) in [(1, true), (2, true), (0, false)] {
+        cluster.end(at, StopMode::Killed);
+        if at == 0 {
+            eventually("another node is the controller", || {
+                let create = "topic create elected --replication-factor 1 --if-not-exists -X user=admin -X password=secret";
+                run(&cluster.bootstrap[1], create, "").success
+            });
+        }
+        let line = if is_secure {
+            "--secure --set=admin.password=secret --set=peer.ssl.required=false"
+        } else {
+            "--set=secure=false"
+        };
+        cluster.start_all(&mut || line.split(' ').map(str::to_owned).collect());
+    }
+    fails(&first, "topic create orders", 5, "AUTHORIZATION_FAILED");
+    assert!(!run_ok(&first, "topic list").contains("orders"));
 }

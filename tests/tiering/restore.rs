@@ -62,6 +62,19 @@ fn a_clone_has_the_topics_offsets_schemas_jobs_and_users() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
+fn a_restored_node_keeps_the_values_for_which_it_has_no_line() {
+    let mut tiered = Tiered::one_node(&["num.partitions=7", "group.max.size=7"]);
+    tiered.ok("tier flush");
+    tiered.arguments.retain(|line| !line.ends_with("=7"));
+    tiered.arguments.push("--set=group.max.size=8".to_owned());
+
+    let clone = start_clone(&tiered, "clone");
+    let values = clone.ok("cluster config get num.partitions group.max.size -O jsonl");
+    assert!(values.contains(r#""value":"7""#) && values.contains(r#""value":"8""#), "{values}");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
 fn groups_and_queues_beyond_a_restored_end_skip_no_new_record() {
     let tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     tiered.ok("topic create t -p 1");

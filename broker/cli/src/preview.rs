@@ -36,6 +36,7 @@ pub(crate) enum Change {
     DeleteOffsets { group: String, topics: Option<Vec<String>> },
     DeleteQueue { queue: String },
     Decommission { node: i32 },
+    Restart { nodes: Vec<i32> },
 }
 
 impl Change {

@@ -93,6 +93,9 @@ pub(super) struct ServerArgs {
     /// Check the configuration and exit
     #[arg(long)]
     check_config: bool,
+    /// For previews of a restart: print this node's values of the cluster's settings as JSON, and exit
+    #[arg(long, hide = true)]
+    print_statement: bool,
     /// Set any setting, such as --set log.retention.hours=24; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -209,6 +212,10 @@ fn parse_feature_level(text: &str) -> Result<(String, i16), &'static str> {
 
 fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandError> {
     let config = load(&arguments, Sources::from_environment().map_err(|error| reject(&error))?)?;
+    if arguments.print_statement {
+        writeln!(io::stdout(), "{}", json!(config.statement()))?;
+        return Ok(Exit::Success);
+    }
     if arguments.check_config {
         check_config(&config).map_err(|error| reject(&error))?;
         return print_config(&config, terminal);

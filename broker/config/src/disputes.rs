@@ -3,7 +3,7 @@
 
 use metadata::Configs;
 
-use super::{Setting, bucket, find};
+use super::{Setting, bucket, cluster::lists_listener, find, security::parse_listener_override};
 
 /// Which of several values of a setting is chosen.
 enum Choice {
@@ -65,6 +65,11 @@ fn choice(name: &str) -> Choice {
 pub fn safest_values(statements: &[&Configs]) -> Configs {
     let mut values = Configs::new();
     for name in statements.iter().flat_map(|statement| statement.keys()) {
+        if let Some((listener, setting)) = parse_listener_override(name) {
+            values.insert(name.clone(), safest_override(statements, name, &listener, setting));
+            continue;
+        }
+
         // Super users mean nothing on a node without ACLs.
         let counts = |statement: &&&Configs| {
             name != "super.users"
@@ -81,6 +86,18 @@ pub fn safest_values(statements: &[&Configs]) -> Configs {
         }
     }
     values
+}
+
+/// A node that has the listener, but not the line `name`, applies its own value of `setting` there.
+fn safest_override(statements: &[&Configs], name: &str, listener: &str, setting: &str) -> String {
+    let mut stated = Vec::new();
+    for statement in statements {
+        if statement.contains_key(name) || lists_listener(statement, listener) {
+            stated.push(statement.get(name).or(statement.get(setting)).map(String::as_str));
+        }
+    }
+    safest_value(setting, &stated)
+        .unwrap_or_else(|| find(setting).map_or("", Setting::effective_default).to_owned())
 }
 
 /// `None` stands for the default, in `stated` and in the result.

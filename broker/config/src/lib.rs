@@ -45,7 +45,9 @@ pub mod version;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-pub use cluster::{Difference, differences, find_dynamic, is_applied_by_config, may_differ_by_broker};
+pub use cluster::{
+    Difference, differences, find_dynamic, find_stated, is_applied_by_config, may_differ_by_broker,
+};
 pub use disputes::{safest_value, safest_values};
 pub use environment::{UnknownVariable, environment_name, unknown_variables};
 pub use error::ConfigError;

@@ -17,7 +17,7 @@ pub const ADMIN: &str = "admin";
 const SECURE: &str = "secure";
 const PASSWORD: &str = "admin.password";
 const PASSWORD_FILE: &str = "admin.password.file";
-const ORIGIN: Origin = Origin::Flag("--secure");
+pub(super) const ORIGIN: Origin = Origin::Flag("--secure");
 
 fn is_on(values: &Values) -> bool {
     values[SECURE].0.eq_ignore_ascii_case("true")

@@ -273,6 +273,8 @@ struct RestartProgress {
     version: Option<String>,
     /// For a request without `run`: the version that a restart would run.
     installed: Option<String>,
+    /// The settings whose cluster value it takes only at its next start.
+    outdated: Vec<String>,
 }
 
 /// Check a broker's configuration with its installed binary, and restart it with that binary
@@ -283,7 +285,7 @@ async fn restart_broker(
     Path(id): Path<i32>,
     Sent(request): Sent<RestartRequest>,
 ) -> Reply<RestartProgress> {
-    let restart::RestartProgress { state, reason, run, version, installed } =
+    let restart::RestartProgress { state, reason, run, version, installed, outdated } =
         restart::restart(&user, id, request.run.as_deref(), request.force).await?;
     let state = match state {
         RestartState::Ready => "ready",
@@ -291,5 +293,5 @@ async fn restart_broker(
         RestartState::Restarting => "restarting",
         RestartState::Restarted => "restarted",
     };
-    Ok(Json(RestartProgress { state, reason, run, version, installed }))
+    Ok(Json(RestartProgress { state, reason, run, version, installed, outdated }))
 }

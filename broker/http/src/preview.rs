@@ -74,6 +74,10 @@ enum PlannedChange {
     Decommission {
         node: i32,
     },
+    /// The nodes start again with their current files. Needs ALTER on the cluster.
+    Restart {
+        nodes: Vec<i32>,
+    },
 }
 
 impl From<PlannedChange> for preview::Change {
@@ -89,6 +93,7 @@ impl From<PlannedChange> for preview::Change {
             PlannedChange::DeleteOffsets { group, topics } => Self::DeleteOffsets { group, topics },
             PlannedChange::DeleteQueue { queue } => Self::DeleteQueue { queue },
             PlannedChange::Decommission { node } => Self::Decommission { node },
+            PlannedChange::Restart { nodes } => Self::Restart { nodes },
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use alluvium_config::{
-    Difference, SETTINGS, Scope, Setting, differences, may_differ_by_broker, safest_value, safest_values,
+    ConfigError, Difference, differences, may_differ_by_broker, safest_value, safest_values,
 };
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
@@ -76,8 +76,12 @@ impl Call for State {
         let controller = Arc::clone(broker);
         let plan = move |image: &MetadataImage| {
             let mut stated = image.stated_after(self.node, &self.statement);
-            if !is_valid(&controller, &stated, image) {
-                stated.values.clone_from(&image.stated.values);
+            if let Err(error) = check(&controller, &stated, image) {
+                tracing::warn!(
+                    "the cluster keeps its settings, although broker {} states others: {error}",
+                    self.node
+                );
+                stated.keep_values_of(&image.stated);
             }
             settle(&controller, image, &mut stated);
             if stated == *image.stated { Vec::new() } else { vec![MetadataRecord::Stated(stated)] }
@@ -86,7 +90,7 @@ impl Call for State {
 
         if let Some((before, after)) = before.as_ref().zip(broker.node.metadata().stated.values.as_ref()) {
             let mut settings = SettingChange::between(before, after);
-            settings.retain(|setting| alluvium_config::find(&setting.name).is_some());
+            settings.retain(|setting| alluvium_config::find_stated(&setting.name).is_some());
             if !settings.is_empty() {
                 let change = Change::new(
                     "settings_changed",
@@ -105,9 +109,9 @@ impl Call for State {
 }
 
 /// Values that change one by one can contradict each other.
-fn is_valid(broker: &Broker, stated: &StatedSettings, image: &MetadataImage) -> bool {
-    let config = broker.live_config.own.with_stated(stated);
-    config.and_then(|config| config.with_dynamic(image.broker_configs(None))).is_ok()
+fn check(broker: &Broker, stated: &StatedSettings, image: &MetadataImage) -> Result<(), ConfigError> {
+    broker.live_config.own.with_stated(stated)?.with_dynamic(image.broker_configs(None))?;
+    Ok(())
 }
 
 /// Chooses the cluster's first values, once all nodes have made a statement. A new cluster waits for its seeds until it is used.
@@ -205,18 +209,5 @@ pub(crate) fn describe(Difference { node, name, stated, of_cluster }: &Differenc
 
 /// The settings whose cluster value this node takes only at its next start.
 pub(crate) fn awaiting_restart(broker: &Broker) -> Vec<&'static str> {
-    let image = broker.node.metadata();
-    let Some(values) = &image.stated.values else { return Vec::new() };
-    let config = broker.config();
-
-    let is_outdated = |setting: &&Setting| {
-        let (own, _) = &config.values[setting.name];
-        let of_cluster = values.get(setting.name).map_or(setting.default, String::as_str);
-        setting.normalize(own) != setting.normalize(of_cluster)
-    };
-    // A node keeps the settings of the bucket that it states.
-    let fixed = SETTINGS
-        .iter()
-        .filter(|setting| setting.scope == Scope::Fixed && !setting.name.starts_with("remote."));
-    fixed.filter(is_outdated).map(|setting| setting.name).collect()
+    broker.config().awaiting_restart(&broker.node.metadata().stated)
 }

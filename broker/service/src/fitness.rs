@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `addresses`: other nodes reach its listeners | after each start, until they do | no replicas and no leaders, or a doubt |
 //! | `bucket`: it can read and write the bucket | as a new node, and after failed uploads | the same, unless all nodes fail |
-//! | it runs with the cluster's settings | always | no replicas and no leaders |
+//! | it runs with the cluster's settings and authentication | always | no replicas and no leaders |
 //! | its certificate files are in use | always | health fails, and so does the check before a stop |
 //! | `connections`: new connections to other nodes work | every ten seconds | the same |
 //!
@@ -57,6 +57,7 @@ pub(crate) fn register(broker: &mut Broker) {
 struct Fitness {
     certificates: OnceLock<Vec<Arc<Tls>>>,
     findings: Mutex<Findings>,
+    listener_error: Mutex<Option<String>>,
     /// The listeners, by position, at whose advertised address a client has arrived.
     arrivals: Mutex<BTreeSet<usize>>,
 }
@@ -113,9 +114,19 @@ async fn run(broker: Weak<Broker>) {
     }
 }
 
+/// Takes the result of the last attempt to give the listeners the cluster's TLS and SASL settings.
+pub fn report_listener_error(broker: &Broker, error: Option<String>) {
+    *lock(&broker.state::<Fitness>().listener_error) = error;
+}
+
 fn add_local_checks(broker: &Broker, round: &mut Round) {
-    if let Some(error) = broker.live_config.error() {
+    let listener_error = lock(&broker.state::<Fitness>().listener_error).clone();
+    if let Some(error) = broker.live_config.error().or(listener_error) {
         round.faults.push((NodeFault::Settings, format!("it cannot apply the cluster's settings: {error}")));
+    }
+    let stated = &broker.node.metadata().stated;
+    if let Some(reason) = broker.live_config.without_dynamic(&broker.node).open_listener(stated) {
+        round.faults.push((NodeFault::OpenListener, reason));
     }
     for name in cluster_settings::awaiting_restart(broker) {
         round.doubts.push(format!("the new value of {name} needs a restart"));

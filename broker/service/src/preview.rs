@@ -15,6 +15,7 @@ mod loss;
 mod measure;
 mod policy;
 mod readers;
+mod restart;
 mod settings;
 mod summary;
 mod topics;
@@ -25,4 +26,5 @@ use crate::{broker::Broker, rpc};
 pub(crate) fn register(broker: &mut Broker) {
     rpc::register::<measure::MeasureRecords>(broker);
     rpc::register::<readers::PullPositions>(broker);
+    rpc::register::<restart::NextStatement>(broker);
 }

@@ -12,7 +12,7 @@ pub use self::{bucket_choice::bucket_choice, peer_tls::peer_encryption};
 pub use crate::{
     admin::first_user::{AdminSetup, check_secure_is_not_omitted, report_lockout},
     cluster_settings::state_settings,
-    fitness::start_checks,
+    fitness::{report_listener_error, start_checks},
 };
 use crate::{
     broker::Broker,

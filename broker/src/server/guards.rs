@@ -15,7 +15,7 @@ use alluvium_service::{
     access::listener::{AuthenticationThreads, Authenticator},
     broker::Broker,
     metrics::Metrics,
-    startup::peer_encryption,
+    startup::{peer_encryption, report_listener_error},
 };
 use log_store::{
     data_directory::{ISSUER_KEYS, META},
@@ -86,32 +86,28 @@ pub(super) fn configure_listeners(
     authenticators: &[Option<Arc<Authenticator>>],
     runtime: &Handle,
 ) -> Result<(), String> {
+    let mut result = Ok(());
     for (listener, authenticator) in config.listeners.iter().zip(authenticators) {
         let Some(authenticator) = authenticator else { continue };
         if let Some((tls, settings)) = authenticator.tls.as_ref().zip(listener.security.tls.as_ref()) {
-            tls.configure(settings)?;
+            result = result.and(tls.configure(settings));
         }
         if let Some((sasl, settings)) = authenticator.sasl.as_ref().zip(listener.security.sasl.as_ref())
             && sasl.load().settings != *settings
         {
-            let keys = config.data_dir.join(ISSUER_KEYS);
-            sasl.store(Arc::new(Sasl::start(settings.clone(), &keys, runtime)?));
+            let started = Sasl::start(settings.clone(), &config.data_dir.join(ISSUER_KEYS), runtime);
+            result = result.and(started.map(|started| sasl.store(Arc::new(started))));
         }
     }
-    Ok(())
+    result
 }
 
 /// Calls [`configure_listeners`] until the broker is dropped.
 pub(super) async fn follow_settings(broker: Weak<Broker>, authenticators: Vec<Option<Arc<Authenticator>>>) {
-    let mut last_error = None;
-    while let Some(config) = broker.upgrade().map(|broker| Arc::clone(&broker.config())) {
-        let error = configure_listeners(&config, &authenticators, &Handle::current()).err();
-        if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-            tracing::error!(
-                "the listeners cannot apply the cluster's settings, and keep the earlier ones: {error}"
-            );
-        }
-        last_error = error;
+    while let Some(broker) = broker.upgrade() {
+        let result = configure_listeners(&broker.config(), &authenticators, &Handle::current());
+        report_listener_error(&broker, result.err());
+        drop(broker);
         tokio::time::sleep(SETTINGS_INTERVAL).await;
     }
 }

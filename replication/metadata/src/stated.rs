@@ -60,6 +60,21 @@ impl StatedSettings {
         self.note_holders();
     }
 
+    /// Takes back what [`Self::state`] has done to the values. A later statement can do it again.
+    pub fn keep_values_of(&mut self, earlier: &Self) {
+        self.values.clone_from(&earlier.values);
+        self.held.clone_from(&earlier.held);
+    }
+
+    /// The values for a cluster that is restored from the bucket, with other nodes and perhaps another bucket.
+    #[must_use]
+    pub fn for_backup(mut self) -> Self {
+        if let Some(values) = &mut self.values {
+            values.retain(|name, _| !name.starts_with("remote.log.storage."));
+        }
+        Self { values: self.values, ..Self::default() }
+    }
+
     fn note_holders(&mut self) {
         let Some(values) = &self.values else { return };
         for (node, statement) in &self.by_node {

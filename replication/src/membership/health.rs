@@ -55,12 +55,14 @@ pub enum NodeFault {
     Certificate,
     /// New connections to other nodes fail, although the open ones work.
     NewConnections,
+    /// It has a listener without the authentication that the other nodes require there.
+    OpenListener,
 }
 
 impl NodeFault {
     /// Whether the node gets no replicas, and hands over its leaders.
     pub fn makes_unfit(self) -> bool {
-        matches!(self, Self::Address | Self::BucketAccess | Self::Settings)
+        matches!(self, Self::Address | Self::BucketAccess | Self::Settings | Self::OpenListener)
     }
 
     /// Whether the node might not return after a stop.
@@ -89,6 +91,7 @@ impl fmt::Display for NodeFault {
             Self::Settings => "it cannot apply the cluster's settings",
             Self::Certificate => "its certificate files are invalid",
             Self::NewConnections => "new connections to other brokers fail",
+            Self::OpenListener => "one of its listeners does not authenticate clients",
             Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
         })
     }

@@ -55,7 +55,7 @@ const IS_SUPERSEDED: i32 = -13;
 /// Heartbeat flag: the node must get no new replicas.
 const IS_UNFIT: i32 = -19;
 /// The node faults that fail the cluster's health check, each with the flag that reports it in heartbeats.
-const FAULTS: [(NodeFault, i32); 18] = [
+const FAULTS: [(NodeFault, i32); 19] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
     (NodeFault::StalledDisk, -5),
     (NodeFault::OfflineReplicas, -6),
@@ -74,6 +74,7 @@ const FAULTS: [(NodeFault, i32); 18] = [
     (NodeFault::Settings, -22),
     (NodeFault::Certificate, -23),
     (NodeFault::NewConnections, -24),
+    (NodeFault::OpenListener, -25),
 ];
 
 /// The state that another node last reported.

@@ -476,8 +476,8 @@ fn archived_form(
 ) -> Option<MetadataRecord> {
     match record {
         MetadataRecord::Access(AccessChange::Key(..))
-        | MetadataRecord::Stated(_)
         | MetadataRecord::BrokerConfigs { broker: Some(_), .. } => None,
+        MetadataRecord::Stated(stated) => Some(MetadataRecord::Stated(stated.for_backup())),
         MetadataRecord::MirrorEntry { key, value } => {
             let redacted = redact(&key, &value?)?;
             Some(MetadataRecord::MirrorEntry { key, value: Some(redacted) })

@@ -15,10 +15,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Context,
+    confirmation::Consent,
     error::CommandError,
     http::{Api, Request, UrlArgs},
     notice::note,
     output::{Column, Report},
+    preview::{self, Change},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,15 +33,14 @@ pub(crate) struct RestartArgs {
     /// Node IDs of the brokers, in the order of their restart [default: all, the controller last]
     #[arg(value_name = "BROKER")]
     nodes: Vec<i32>,
-    /// Only check each broker's configuration, and whether it could stop
-    #[arg(long)]
-    dry_run: bool,
     /// Restart a broker even if that interrupts writes
     #[arg(long)]
     force: bool,
     /// Give up if one broker takes longer than this
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = super::status::duration)]
     max_wait: Duration,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     urls: UrlArgs,
 }
@@ -51,6 +52,7 @@ struct Progress {
     run: Option<String>,
     version: Option<String>,
     installed: Option<String>,
+    outdated: Vec<String>,
 }
 
 pub(super) async fn run(context: &Context, arguments: &RestartArgs) -> Result<Exit, CommandError> {
@@ -76,25 +78,28 @@ pub(super) async fn run(context: &Context, arguments: &RestartArgs) -> Result<Ex
         return report.print(&context.terminal);
     }
 
-    for (position, (node, before)) in checked.into_iter().enumerate() {
-        let (after, result) = if arguments.dry_run {
-            (
-                before.installed,
-                before.reason.map_or("would restart".to_owned(), |reason| format!("would wait: {reason}")),
-            )
-        } else {
-            match restarter.restart(node, before.run.as_deref()).await {
-                Ok(version) => (version, "restarted".to_owned()),
-                Err(failure) => {
-                    let rest: Vec<String> = nodes[position..].iter().map(i32::to_string).collect();
-                    report.fail(
-                        failure.hint(format!("to continue: alluvium cluster restart {}", rest.join(" "))),
-                    );
-                    break;
-                }
+    let changes = [Change::Restart { nodes: nodes.clone() }];
+    if !preview::accept(context, &arguments.consent, &changes, Vec::new(), "Restart the brokers?").await? {
+        for (node, before) in checked {
+            let result =
+                before.reason.map_or("would restart".to_owned(), |reason| format!("would wait: {reason}"));
+            report.row(json!({"broker": node, "before": before.version, "after": before.installed, "result": result}));
+        }
+        return report.print(&context.terminal);
+    }
+
+    restarter.restart_each(checked, "restarted", &mut report).await;
+    if !report.has_failures() {
+        // A value that is read at the start changes with the last broker, when the others have the old one.
+        let mut outdated = Vec::new();
+        for &node in &nodes {
+            let progress = restarter.step(node, None).await?;
+            if !progress.outdated.is_empty() {
+                note(format!("broker {node} needs a second restart for {}", progress.outdated.join(", ")));
+                outdated.push((node, progress));
             }
-        };
-        report.row(json!({"broker": node, "before": before.version, "after": after, "result": result}));
+        }
+        restarter.restart_each(outdated, "restarted again", &mut report).await;
     }
     report.print(&context.terminal)
 }
@@ -125,6 +130,27 @@ impl Restarter<'_> {
                 failure
             }
         })
+    }
+
+    /// Stops at the first failure.
+    async fn restart_each(&self, brokers: Vec<(i32, Progress)>, result: &str, report: &mut Report) {
+        for (position, (node, before)) in brokers.iter().enumerate() {
+            match self.restart(*node, before.run.as_deref()).await {
+                Ok(after) => {
+                    report.row(
+                        json!({"broker": node, "before": before.version, "after": after, "result": result}),
+                    );
+                }
+                Err(failure) => {
+                    let rest: Vec<String> =
+                        brokers[position..].iter().map(|(node, _)| node.to_string()).collect();
+                    report.fail(
+                        failure.hint(format!("to continue: alluvium cluster restart {}", rest.join(" "))),
+                    );
+                    return;
+                }
+            }
+        }
     }
 
     /// Returns the broker's new version.

@@ -133,7 +133,7 @@ fn survival_check(row: cluster::Survival) -> SurvivalCheck {
 fn differences(broker: &Broker, context: &Context) -> Vec<StatedSetting> {
     let stated = configs::differences(broker, context).into_iter().map(|difference| StatedSetting {
         broker_id: difference.node,
-        name: Str::from_static(difference.name),
+        name: difference.name.into(),
         stated: difference.stated.into(),
     });
     stated.collect()

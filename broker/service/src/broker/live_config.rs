@@ -45,11 +45,11 @@ impl LiveConfig {
     /// Fails if this node cannot run with the cluster's settings.
     pub(crate) fn new(own: &Config, node: &Arc<Node>) -> Result<Self, ConfigError> {
         let image = node.metadata();
-        own.check_listeners_of_new_node(&image.stated)?;
         let statement = own.statement();
         let own = own.with_bucket(&own.bucket_of_cluster(&image))?;
 
         let without_dynamic = own.with_stated(&image.stated_after(own.node_id, &statement))?;
+        without_dynamic.check_new_node(&image.stated)?;
         let current = Arc::new(without_dynamic.with_dynamic(image.broker_configs(None))?);
         let basis = Basis {
             stated: Arc::clone(&image.stated),
@@ -117,7 +117,7 @@ impl LiveConfig {
         let without_dynamic = self.own.with_stated(stated)?.with_fixed(&basis.without_dynamic)?;
         let next = without_dynamic.with_dynamic(&basis.dynamic)?;
         basis.without_dynamic = Arc::new(without_dynamic);
-        if next.values != self.current.load().values {
+        if !next.shown().eq(self.current.load().shown()) {
             self.current.store(Arc::new(next));
         }
         Ok(())

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{
     Fitness, Round,
-    probe::{Failure, OwnListener, ProbeListeners},
+    probe::{Failure, OwnListener, ProbeListeners, is_private},
 };
 use crate::{
     broker::{Broker, Endpoint},
@@ -32,7 +32,11 @@ const MAX_RETRY: Duration = Duration::from_secs(30);
 
 /// Call this for a request that clients send only to a broker's advertised address. It outweighs what other nodes find.
 pub fn note_arrival(broker: &Broker, context: &Context) {
-    if !context.is_forwarded {
+    // A client on this machine says nothing about an address that only this machine reaches.
+    let host = broker.endpoints.get(context.listener).map_or("", |endpoint| &endpoint.host);
+    let is_local =
+        context.peer.ip().is_loopback() && is_private(&broker.node.metadata(), broker.node_id, host);
+    if !context.is_forwarded && !is_local {
         lock(&broker.state::<Fitness>().arrivals).insert(context.listener);
     }
 }

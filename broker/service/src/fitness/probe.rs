@@ -117,7 +117,8 @@ impl ProbeListeners {
         };
         let is_certain = 2 * results.iter().filter(is_better).count() > results.len();
         // Nobody needs to be told that this node lacks the CA of all the others, or cannot reach their loopback addresses.
-        let is_expected = failure.reach == Reach::UnknownIssuer || prober.is_private(self.node, &target);
+        let is_expected =
+            failure.reach == Reach::UnknownIssuer || is_private(&image, self.node, &target.host);
         (is_certain || !is_expected).then_some(Failure { is_certain, ..failure })
     }
 }
@@ -132,6 +133,12 @@ fn is_loopback(host: &str) -> bool {
         || host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
+/// Whether `node` advertises a loopback host, although it is on another machine than the other nodes.
+pub(super) fn is_private(image: &MetadataImage, node: i32, host: &str) -> bool {
+    let peer_address = image.peer(node).and_then(|peer| peer.address.rsplit_once(':'));
+    is_loopback(host) && peer_address.is_some_and(|(peer_host, _)| !is_loopback(peer_host))
+}
+
 struct Prober<'a> {
     image: &'a MetadataImage,
     /// This node's listener of the same name.
@@ -139,14 +146,8 @@ struct Prober<'a> {
 }
 
 impl Prober<'_> {
-    /// Whether the address is meant for clients on another machine than this one.
-    fn is_private(&self, node: i32, target: &Endpoint) -> bool {
-        let peer_address = self.image.peer(node).and_then(|peer| peer.address.rsplit_once(':'));
-        is_loopback(&target.host) && peer_address.is_some_and(|(host, _)| !is_loopback(host))
-    }
-
     async fn connect(&self, node: i32, target: &Endpoint) -> Result<(), Failure> {
-        if self.is_private(node, target) {
+        if is_private(self.image, node, &target.host) {
             return Err(Failure::new(Reach::Nowhere, "only its own machine reaches a loopback address"));
         }
 

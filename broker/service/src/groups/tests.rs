@@ -1,6 +1,5 @@
 use std::{net::SocketAddr, time::Instant};
 
-use alluvium_config::Sources;
 use consumer_groups::request::{
     Heartbeat, JoinGroup, LeaveGroup, LeavingMember, ListGroups, OffsetCommit, PartitionCommit, SyncGroup,
 };
@@ -31,9 +30,8 @@ fn with_broker(timeout: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
     let data = tempfile::tempdir().expect("a data directory");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let mut config = Config::load(&Sources::default()).expect("the defaults");
-        config.data_dir = data.path().to_owned();
-        config.wal_file_bytes = 4 << 20;
+        let settings = [("log.dir", data.path().to_str().expect("UTF-8")), ("wal.file.bytes", "4194304")];
+        let config = Config::with(&settings).expect("a configuration");
         let (clock, limits) = (Clock::system(), Limits::raise());
         let fsync_seconds = metrics::fsync_seconds().expect("a histogram");
         let options =

@@ -8,6 +8,8 @@ use std::{
     sync::OnceLock,
 };
 
+use replication::metadata::Configs;
+
 static PROGRAM: OnceLock<Program> = OnceLock::new();
 
 pub struct Program {
@@ -35,6 +37,12 @@ impl Program {
         self.output(Command::new(&self.name).args(&self.arguments).arg("--check-config"))?;
         let version = self.output(Command::new(&self.name).arg("--version"))?;
         Ok(version.trim().trim_start_matches("alluvium ").to_owned())
+    }
+
+    /// The values that the installed binary would state for the cluster's settings. Blocks.
+    pub(crate) fn statement(&self) -> Result<Configs, String> {
+        let printed = self.output(Command::new(&self.name).args(&self.arguments).arg("--print-statement"))?;
+        serde_json::from_str(&printed).map_err(|error| error.to_string())
     }
 
     /// Replaces this process. Returns only if that fails.

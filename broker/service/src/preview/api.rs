@@ -8,14 +8,27 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::timeout;
 
-use super::{cluster, decommission::decommission, groups, readers, topics};
+use super::{
+    cluster,
+    decommission::decommission,
+    groups, readers,
+    restart::restart,
+    settings::{edited, is_rejected},
+    topics,
+};
 pub use super::{
     loss::{Effect, Loss},
     settings::Edits,
     summary::lines,
     unsynced::caching_note,
 };
-use crate::{access::AccessCheck, caller::Caller, error::ServiceError, queues::retention::CONCURRENT_TOPICS};
+use crate::{
+    access::AccessCheck,
+    caller::Caller,
+    configs::{api::BROKER, broker_settings::config_with},
+    error::ServiceError,
+    queues::retention::CONCURRENT_TOPICS,
+};
 
 const CONTROLLER_WAIT: Duration = Duration::from_secs(2);
 
@@ -61,6 +74,10 @@ pub enum Change {
     Decommission {
         node: i32,
     },
+    /// The nodes start again with their current files.
+    Restart {
+        nodes: Vec<i32>,
+    },
 }
 
 /// Returns the losses that are not zero. Each change is judged on its own.
@@ -89,13 +106,7 @@ async fn losses_of(caller: &Caller, change: &Change) -> Result<Vec<Loss>, Servic
         Change::DeleteTopic { topic } => Ok(vec![topics::delete(caller, topic).await?]),
         Change::Trim { topic, before } => Ok(vec![topics::trim(caller, topic, before).await?]),
         Change::TopicSettings { topic, settings } => topics::change_settings(caller, topic, settings).await,
-        Change::BrokerSettings { node, settings } => {
-            let mut losses = topics::change_defaults(caller, *node, settings).await?;
-            if node.is_none() {
-                losses.extend(cluster::change_settings(caller, settings).await);
-            }
-            Ok(losses)
-        }
+        Change::BrokerSettings { node, settings } => broker_settings(caller, *node, settings).await,
         Change::GroupSettings { group, settings } => groups::change_settings(caller, group, settings).await,
         Change::Seek { group, topic, offsets } => {
             Ok(vec![groups::seek(caller, group, topic, offsets).await?])
@@ -107,7 +118,26 @@ async fn losses_of(caller: &Caller, change: &Change) -> Result<Vec<Loss>, Servic
         }
         Change::DeleteQueue { queue } => groups::delete_queue(caller, queue).await,
         Change::Decommission { node } => decommission(caller, *node).await,
+        Change::Restart { nodes } => restart(caller, nodes).await,
     }
+}
+
+async fn broker_settings(
+    caller: &Caller,
+    node: Option<i32>,
+    edits: &Edits,
+) -> Result<Vec<Loss>, ServiceError> {
+    let mut losses = topics::change_defaults(caller, node, edits).await?;
+    let dynamic = edited(caller.broker.node.metadata().broker_configs(None), edits);
+    if let (None, Ok(after)) = (node, config_with(&caller.broker, &dynamic)) {
+        losses.extend(cluster::change_settings(caller, &after));
+    }
+
+    let resource = node.map(|node| node.to_string()).unwrap_or_default();
+    if !losses.is_empty() && is_rejected(caller, BROKER, &resource, edits).await {
+        losses.clear();
+    }
+    Ok(losses)
 }
 
 /// Replaces the losses of the topics that the caller may not describe by one sum for each effect.

@@ -4,15 +4,8 @@ use alluvium_config::Config;
 use alluvium_security::authorizer::Requester;
 use replication::metadata::access::acl::Operation::AlterConfigs;
 
-use super::{
-    loss::{Effect, Loss},
-    settings::{Edits, edited, is_rejected},
-};
-use crate::{
-    access::CLUSTER,
-    caller::Caller,
-    configs::{api::BROKER, broker_settings::config_with},
-};
+use super::loss::{Effect, Loss};
+use crate::{access::CLUSTER, caller::Caller};
 
 /// The changes of a setting that have a consequence.
 #[derive(Clone, Copy)]
@@ -85,17 +78,14 @@ const CONSEQUENCES: &[(&str, When, &str)] = &[
     ),
 ];
 
-pub(super) async fn change_settings(caller: &Caller, edits: &Edits) -> Vec<Loss> {
+pub(super) fn change_settings(caller: &Caller, after: &Config) -> Vec<Loss> {
     let Caller { broker, context } = caller;
     let image = broker.node.metadata();
-    let before = Config::clone(&broker.config());
-    let Ok(after) = config_with(broker, &edited(image.broker_configs(None), edits)) else {
-        return Vec::new();
-    };
+    let before = broker.config();
 
     let mut lines = Vec::new();
     for (name, when, consequence) in CONSEQUENCES {
-        let (old, new) = (value(&before, name), value(&after, name));
+        let (old, new) = (value(&before, name), value(after, name));
         if old != new && when.applies(&old, &new) {
             lines.push(format!("{name} changes from '{old}' to '{new}': {consequence}"));
         }
@@ -112,13 +102,10 @@ pub(super) async fn change_settings(caller: &Caller, edits: &Edits) -> Vec<Loss>
             authorizer.decide(&image.access.acls, requester, AlterConfigs, CLUSTER).allows()
         })
     };
-    if may_change(&before) && !may_change(&after) {
+    if may_change(&before) && !may_change(after) {
         lines.push(format!("{} could no longer change the cluster's settings", requester.principal));
     }
 
-    if lines.is_empty() || is_rejected(caller, BROKER, "", edits).await {
-        return Vec::new();
-    }
     lines.into_iter().map(|line| Loss::new(Effect::Other(line), None)).collect()
 }
 

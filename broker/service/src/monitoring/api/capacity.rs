@@ -135,7 +135,7 @@ fn outlook(rows: &[Usage]) -> Vec<String> {
     if let Some(first) = rows.iter().max_by(|a, b| a.worst().0.total_cmp(&b.worst().0)) {
         let (share, case) = first.worst();
         let part = if first.part.is_empty() { String::new() } else { format!(" ({})", first.part) };
-        let advice = if share >= 1.0 { ": add a broker" } else { "" };
+        let advice = if share >= 0.8 { ": add a broker" } else { "" };
         lines.push(format!(
             "the first limit is the {}{part} of broker {}, at {:.0} % {case}{advice}",
             first.resource,

@@ -21,6 +21,7 @@ use crate::{
     broker::Broker,
     caller::Caller,
     clock::entropy,
+    cluster_settings::awaiting_restart,
     error::ServiceError,
     fitness,
     launch::Program,
@@ -61,6 +62,8 @@ pub struct RestartProgress {
     pub version: Option<String>,
     /// The version that a restart would run, for a call without a run.
     pub installed: Option<String>,
+    /// The settings whose cluster value it takes only at its next start.
+    pub outdated: Vec<String>,
 }
 
 /// Waits until this broker is to stop for a restart.
@@ -97,6 +100,7 @@ pub async fn restart(
                 run: None,
                 version: None,
                 installed: None,
+                outdated: Vec::new(),
             });
         }
         Err(_) => return Err(problem(node, "does not respond")),
@@ -114,7 +118,14 @@ pub async fn restart(
         let risk = if is_forced { None } else { risk_of_stop(caller, node).await? };
         (if risk.is_some() { RestartState::Waiting } else { RestartState::Ready }, risk)
     };
-    Ok(RestartProgress { state, reason, run: Some(status.run), version: Some(status.version), installed })
+    Ok(RestartProgress {
+        state,
+        reason,
+        run: Some(status.run),
+        version: Some(status.version),
+        installed,
+        outdated: status.outdated,
+    })
 }
 
 fn problem(node: i32, what: &str) -> ServiceError {
@@ -168,6 +179,7 @@ struct Status {
     /// Why it has not finished starting.
     lag: Option<String>,
     faults: Vec<String>,
+    outdated: Vec<String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -189,6 +201,7 @@ impl Call for PullStatus {
             lag: behind
                 .or_else(|| (!findings.is_complete).then(|| "it is checking its addresses".to_owned())),
             faults: findings.faults,
+            outdated: awaiting_restart(broker).into_iter().map(str::to_owned).collect(),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The metrics that predict a failure, and those that say who causes the traffic.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed};
 
 use replication::cluster::placement::NodeState;
 
@@ -8,6 +8,7 @@ use super::families::Families;
 use crate::{
     accounting::Flow,
     broker::Broker,
+    cluster_settings::awaiting_restart,
     health::{self, survival::survival},
     monitoring::zones,
 };
@@ -40,11 +41,16 @@ fn states(broker: &Broker, families: &mut Families) {
     let help = "Whether all replica moves are paused";
     families.add("alluvium_replica_moves_paused", "gauge", help, &[], u8::from(image.moves_are_paused()));
 
-    for difference in
-        alluvium_config::differences(&image).iter().filter(|difference| difference.node == broker.node_id)
-    {
-        let help = "1 for each setting whose stated value on this broker is not the cluster's";
-        families.add("alluvium_setting_differs", "gauge", help, &[("setting", difference.name)], 1);
+    let mut differing = BTreeSet::new();
+    for difference in alluvium_config::differences(&image) {
+        if difference.node == broker.node_id {
+            differing.insert(difference.name);
+        }
+    }
+    differing.extend(awaiting_restart(broker).into_iter().map(str::to_owned));
+    for name in differing {
+        let help = "1 for each setting whose stated or running value on this broker is not the cluster's";
+        families.add("alluvium_setting_differs", "gauge", help, &[("setting", &name)], 1);
     }
 }
 
