@@ -34,10 +34,12 @@ pub(super) fn start(certs: &str, more: &[&str]) -> Broker {
     Broker::ephemeral_with(&settings.chain(["--listen", "SSL://127.0.0.1:0"]).collect::<Vec<_>>())
 }
 
-/// Records round-trip over TLS, and new connections use a replaced certificate.
+/// Records round-trip over TLS, and a certificate is replaced only by one of the same CA.
 #[test]
 fn clients_speak_tls() {
-    let ((_first, certs), (_second, next)) = (certificates(), certificates());
+    let (_second, other) = certificates();
+    let certs = format!("{other}/own");
+    run_ok("localhost", &format!("generate certs {certs} --keep-ca-keys"));
     let own = format!("{certs}/broker.pem");
     fs::set_permissions(&own, Permissions::from_mode(0o644)).expect("a mode");
     let broker = start(&certs, &["log.segment.bytes=1048576"]);
@@ -60,12 +62,17 @@ fn clients_speak_tls() {
     fs::write(&own, "nothing").expect("writing");
     broker.wait_for_log("the old certificates stay in use");
     run_ok(at, &format!("topic list {ca}"));
-    let renewed = fs::read_to_string(format!("{next}/broker.pem")).expect("reading");
+
+    // The listener has no truststore, so only the old certificate tells which CA its clients have.
+    fs::copy(format!("{other}/broker.pem"), &own).expect("a copy");
+    broker.wait_for_log("does not verify");
+    run_ok(at, &format!("topic list {ca}"));
+
+    run_ok(at, &format!("generate certs {certs}/next --ca {certs}"));
+    let renewed = fs::read_to_string(format!("{certs}/next/broker.pem")).expect("reading");
     fs::write(&own, format!("\u{feff}{}", renewed.replace('\n', "\r\n"))).expect("writing as on Windows");
-    eventually("the new certificate is used", || {
-        run(at, &format!("topic list -X ca={next}/ca.pem"), "").success
-    });
-    fails(at, &format!("topic list {ca}"), 4, "invalid peer certificate");
+    broker.wait_for_log("reloaded certificates");
+    run_ok(at, &format!("topic list {ca}"));
     fails(at, &format!("generate certs {certs}"), 1, "nothing was written");
 }
 

@@ -13,7 +13,7 @@ use rustls::{
     server::ParsedCertificate,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use x509_cert::{Certificate, TbsCertificate, der::Decode, time::Time};
+use x509_cert::{Certificate, TbsCertificate, der::Decode, ext::pkix::AuthorityKeyIdentifier, time::Time};
 
 use super::{
     TlsSettings,
@@ -97,11 +97,23 @@ impl Inspected {
         Self { chain, expiry: leaf.map(|leaf| earliest_end(leaf, issuers)), begin, lasting }
     }
 
+    /// Whether the chains end at different CAs, as far as names and key IDs tell. A self-signed certificate has no CA.
+    pub(super) fn has_other_ca_than(&self, old: &Self) -> bool {
+        let Some(old) = last_issued(&old.chain) else { return false };
+        let Some(new) = last_issued(&self.chain) else { return true };
+        let key_id = |issued: &TbsCertificate| issued.get::<AuthorityKeyIdentifier>().ok()??.1.key_identifier;
+        old.issuer != new.issuer || key_id(&old).zip(key_id(&new)).is_some_and(|(old, new)| old != new)
+    }
+
     pub(super) fn flaws(&self) -> Vec<Flaw> {
         let now = UnixTime::now().as_secs().cast_signed();
         let is_current = self.begin.zip(self.expiry).is_none_or(|(begin, end)| (begin..=end).contains(&now));
         (!is_current).then_some(Flaw::Dates).into_iter().chain(self.lasting.iter().cloned()).collect()
     }
+}
+
+fn last_issued(chain: &[CertificateDer<'_>]) -> Option<TbsCertificate> {
+    chain.iter().filter_map(parse).rfind(|certificate| certificate.issuer != certificate.subject)
 }
 
 /// Follows the issuers' names. Of several certificates with one name, as after a CA's renewal, the longest counts.

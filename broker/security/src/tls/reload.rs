@@ -13,7 +13,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    Tls, TlsSettings,
+    Flaw, Tls, TlsSettings,
     pem::{files, names},
     read,
 };
@@ -80,7 +80,11 @@ impl Tls {
 
         // The truststore of a listener is about its clients, and may change by itself.
         if self.audience.is_peers || new.own.chain != old.own.chain {
-            let known = old.own.flaws();
+            let mut known = old.own.flaws();
+            // Clients may have a CA that this node lacks, but nothing says that they have a second one.
+            if new.own.has_other_ca_than(&old.own) {
+                known.retain(|flaw| *flaw != Flaw::Issuer);
+            }
             if let Some(flaw) = new.own.flaws().into_iter().find(|flaw| !known.contains(flaw)) {
                 return Err(format!("{}: {flaw}", names(&files(&settings.keystore))));
             }
