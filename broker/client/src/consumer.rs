@@ -141,6 +141,8 @@ struct Shared {
     positions: Mutex<BTreeMap<TopicPartition, Position>>,
     /// Time of the last fetch response.
     last_response: Mutex<Instant>,
+    /// The partitions whose leader has confirmed since their last failure that there is nothing to read.
+    confirmed_idle: Mutex<BTreeSet<TopicPartition>>,
 }
 
 impl Shared {
@@ -177,7 +179,11 @@ impl Fetcher {
         options: FetchOptions,
     ) -> Self {
         let (sender, results) = mpsc::channel(4);
-        let shared = Shared { positions: Mutex::new(positions), last_response: Mutex::new(Instant::now()) };
+        let shared = Shared {
+            positions: Mutex::new(positions),
+            last_response: Mutex::new(Instant::now()),
+            confirmed_idle: Mutex::default(),
+        };
         let task = tokio::spawn(async move {
             let mut offline: BTreeMap<TopicPartition, Offline> = BTreeMap::new();
             let mut outage_warned = false;
@@ -208,6 +214,10 @@ impl Fetcher {
                     && options.skip_unavailable
                     && is_offline(&failure)
                 {
+                    // Its position does not show that an idle partition has recovered in between.
+                    if lock(&shared.confirmed_idle).remove(&partition) {
+                        offline.remove(&partition);
+                    }
                     let position = Some(shared.position(&partition).offset);
                     if let Some(failure) =
                         mark_offline(&client, &mut offline, &partition, position, failure).await
@@ -584,6 +594,9 @@ async fn fetch_from_leader(
             for partition in topic.partitions {
                 let key = TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
                 let position = shared.position(&key);
+                if partition.error_code == 0 && partition.high_watermark == position.offset {
+                    lock(&shared.confirmed_idle).insert(key.clone());
+                }
                 if options.read_committed {
                     open_transactions.note(&key, &partition);
                 }
