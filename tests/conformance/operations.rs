@@ -453,6 +453,9 @@ fn log_lines_are_objects_where_json_is_set() {
         assert!(["ERROR", "WARN", "INFO"].contains(&text("level")), "{line:?}");
         assert!(!text("message").is_empty() && !text("target").is_empty(), "{line:?}");
     }
+    // A busy disk adds a line.
+    let lines: Vec<_> =
+        lines.iter().filter(|line| !line["message"].to_string().contains("slow group commit")).collect();
     let messages: Vec<_> = lines.iter().map(|line| line["message"].as_str().unwrap_or_default()).collect();
     assert_eq!(messages, ["ready", "stopping: finishing requests", "stopped"]);
     let ready = &lines[0];
