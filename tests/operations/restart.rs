@@ -107,7 +107,10 @@ fn a_member_that_returns_without_authentication_leads_nothing_and_fails_health()
 
     eventually("it is named", || fleet.admin("cluster health").stderr.contains("but not on this one"));
     assert_eq!(fleet.admin("cluster health").code, 6);
-    assert!(fleet.admin("topic describe orders -O json").rows().iter().all(|row| row["leader"] != 3));
+    eventually("it leads nothing", || {
+        let partitions = fleet.admin("topic describe orders -O json").rows();
+        partitions.len() == 6 && partitions.iter().all(|row| row["leader"] != 3)
+    });
 }
 
 #[test]

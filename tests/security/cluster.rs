@@ -14,7 +14,6 @@ use crate::support::{
     cluster::{Cluster, StopMode},
     ports::free_addresses,
     wait::eventually,
-    wire::Wire,
 };
 
 /// Does a rolling restart with `arguments` while a producer keeps writing consecutive numbers.

@@ -16,7 +16,6 @@ use tempfile::TempDir;
 use super::{fails, run, run_ok};
 use crate::support::{
     broker::{Broker, try_http_get},
-    wait::eventually,
     wire::Wire,
 };
 
