@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Mapping
 from importlib import metadata
 from pathlib import Path
+from typing import Self
 from urllib.parse import urlsplit
 
 __all__ = ["Broker", "BrokerError", "executable"]
@@ -145,7 +146,7 @@ class Broker:
         self._final_log = self.log
         self._log_file.close()
 
-    def __enter__(self) -> Broker:  # noqa: PYI034 (typing.Self needs Python 3.11)
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -1,6 +1,6 @@
 module alluvium.invalid/clients/kafka-go
 
-go 1.26.0
+go 1.27.0
 
 require github.com/segmentio/kafka-go v0.4.51
 
