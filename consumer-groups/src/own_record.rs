@@ -51,7 +51,7 @@ pub(crate) fn value_of<T: DeserializeOwned>(value: Option<&[u8]>) -> Result<Opti
 
 fn encode(version: i16, value: &impl Serialize) -> Bytes {
     let prefix = version.to_be_bytes().to_vec();
-    postcard::to_extend(value, prefix).expect("these types can be encoded").into()
+    postcard::serialize_with_flavor(value, prefix).expect("these types can be encoded").into()
 }
 
 fn decode<T: DeserializeOwned>(expected_version: i16, bytes: &[u8]) -> Result<T, RecordError> {

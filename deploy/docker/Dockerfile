@@ -1,5 +1,5 @@
 # docker build -f deploy/docker/Dockerfile --build-arg ALLUVIUM_COMMIT="$(git rev-parse --short=8 HEAD)" -t alluvium .
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 # For `alluvium --version`: the build context has no .git.

@@ -669,7 +669,7 @@ impl SnapshotRow {
             return Err(wrong_size(rows));
         }
 
-        Ok(body.chunks_exact(ROW_BYTES).map(Self::decode))
+        Ok(body.as_chunks::<ROW_BYTES>().0.iter().map(|row| Self::decode(row)))
     }
 
     fn of_aborted(aborted: &EndedTransaction) -> Self {

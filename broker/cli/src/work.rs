@@ -248,7 +248,7 @@ impl Worker<'_> {
                 Ok((200, _)) => stored = latest,
                 Ok((status @ (404 | 409), body)) => {
                     lost.send_replace(Some(failure("", status, &body).message));
-                    return std::future::pending().await;
+                    std::future::pending::<()>().await;
                 }
                 _ => {}
             }

@@ -180,6 +180,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let config = secured(&[(PASSWORD_FILE, file.path().to_str().unwrap())]);
 
+        #[expect(clippy::little_endian_bytes, reason = "Windows saves UTF-16 this way")]
         let utf16: Vec<u8> = "\u{feff}pä ss\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for contents in ["pä ss".as_bytes(), "pä ss\n".as_bytes(), "\u{feff}pä ss\r\n".as_bytes(), &utf16]
         {

@@ -287,7 +287,8 @@ impl Index {
 
     /// The aborted transactions that overlap `range`, by their first offset.
     pub(crate) fn aborted_in(&self, range: Range<i64>) -> impl Iterator<Item = EndedTransaction> {
-        let all = self.aborted.chunks_exact(ABORTED_BYTES).map(|mut entry| EndedTransaction {
+        let entries = self.aborted.as_chunks::<ABORTED_BYTES>().0.iter().map(|entry| &entry[..]);
+        let all = entries.map(|mut entry| EndedTransaction {
             producer_id: entry.get_i64(),
             first_offset: entry.get_i64(),
             last_offset: entry.get_i64(),

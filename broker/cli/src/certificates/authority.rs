@@ -53,8 +53,8 @@ impl Lifetime {
     }
 
     fn of(certificate: &TbsCertificate) -> Self {
-        let start = certificate.validity.not_before.to_unix_duration() + BACKDATING;
-        let length = certificate.validity.not_after.to_unix_duration().saturating_sub(start);
+        let start = certificate.validity().not_before.to_unix_duration() + BACKDATING;
+        let length = certificate.validity().not_after.to_unix_duration().saturating_sub(start);
         if length >= UNLIMITED { Self::Unlimited } else { Self::Limited(length) }
     }
 }
@@ -87,7 +87,7 @@ impl Authority {
     pub(super) fn load(files: &'static AuthorityFiles, folder: &Path) -> Result<Self, Failure> {
         let certificate_path = folder.join(files.certificate);
         let certificate = read_certificate(&certificate_path)?;
-        let subject = certificate.subject.to_string();
+        let subject = certificate.subject().to_string();
         let Some(name) = files.names.into_iter().find(|name| subject == format!("CN={name}")) else {
             return Err(failed(
                 &certificate_path,
@@ -108,7 +108,7 @@ impl Authority {
         };
         let key = KeyPair::from_pem(&key_pem)
             .map_err(|error| failed(&key_path, format!("not a private key: {error}")))?;
-        if certificate.subject_public_key_info.subject_public_key.raw_bytes() != key.public_key_raw() {
+        if certificate.subject_public_key_info().subject_public_key.raw_bytes() != key.public_key_raw() {
             return Err(failed(&key_path, format!("this key does not match {}", certificate_path.display())));
         }
 
@@ -174,14 +174,14 @@ impl Authority {
         let certificate = read_certificate(path)?;
         let malformed = |error: x509_cert::der::Error| failed(path, error);
 
-        let issuer = certificate.get::<AuthorityKeyIdentifier>().map_err(malformed)?;
+        let issuer = certificate.get_extension::<AuthorityKeyIdentifier>().map_err(malformed)?;
         let issuer_id = issuer.and_then(|(_, extension)| extension.key_identifier);
         let own_id = parameters(self.name).key_identifier(&self.key);
         if issuer_id.is_none_or(|id| id.as_bytes() != own_id.as_slice()) {
             return Err(failed(path, format!("it was not issued by {}", self.certificate_path.display())));
         }
 
-        let names = certificate.get::<SubjectAltName>().map_err(malformed)?;
+        let names = certificate.get_extension::<SubjectAltName>().map_err(malformed)?;
         let names = names.map(|(_, extension)| extension.0).unwrap_or_default();
         Ok(Issued { hosts: names.iter().filter_map(host).collect(), lifetime: Lifetime::of(&certificate) })
     }
@@ -190,7 +190,7 @@ impl Authority {
 /// When the certificate in a file expires, in RFC 3339 format. `None` if the file has none.
 pub(super) fn expiry(path: &Path) -> Option<String> {
     let certificate = read_certificate(path).ok()?;
-    Some(certificate.validity.not_after.to_date_time().to_string())
+    Some(certificate.validity().not_after.to_date_time().to_string())
 }
 
 fn parameters(name: &str) -> CertificateParams {
@@ -207,7 +207,7 @@ fn read_certificate(path: &Path) -> Result<TbsCertificate, Failure> {
     let der = CertificateDer::from_pem_slice(&pem)
         .map_err(|error| failed(path, format!("there is no certificate: {error}")))?;
     let certificate = Certificate::from_der(&der).map_err(|error| failed(path, error))?;
-    Ok(certificate.tbs_certificate)
+    Ok(certificate.tbs_certificate().clone())
 }
 
 fn host(name: &GeneralName) -> Option<String> {

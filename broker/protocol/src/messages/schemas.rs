@@ -236,10 +236,10 @@ fn jar() -> Result<PathBuf, String> {
         .parse()
         .map_err(|error: toml::de::Error| error.to_string())?;
     let version = table["kafka"].as_str().ok_or("versions.toml has no kafka entry")?;
-    // Use the same download directory as the client tests. Find Cargo's target directory from this executable's path,
-    // which is `TARGET/PROFILE/deps/NAME`.
+    // Use the same download directory as the client tests. Find Cargo's target directory from this executable's path.
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
-    let home = own.ancestors().nth(3).ok_or("no target directory")?.join("tmp/clients");
+    let target = own.ancestors().find(|directory| directory.join("CACHEDIR.TAG").exists());
+    let home = target.ok_or("no target directory")?.join("tmp/clients");
     let jar = home.join(format!("kafka-{version}/libs/kafka-clients-{version}.jar"));
     if !jar.exists() {
         let output =

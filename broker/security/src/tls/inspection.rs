@@ -62,7 +62,7 @@ pub(super) struct Inspected {
 }
 
 fn parse(certificate: &CertificateDer<'_>) -> Option<TbsCertificate> {
-    Certificate::from_der(certificate).ok().map(|parsed| parsed.tbs_certificate)
+    Certificate::from_der(certificate).ok().map(|parsed| parsed.tbs_certificate().clone())
 }
 
 fn seconds(time: Time) -> i64 {
@@ -93,7 +93,7 @@ impl Inspected {
             lasting.push(Flaw::Issuer);
         }
 
-        let begin = leaf.as_ref().map(|leaf| seconds(leaf.validity.not_before));
+        let begin = leaf.as_ref().map(|leaf| seconds(leaf.validity().not_before));
         Self { chain, expiry: leaf.map(|leaf| earliest_end(leaf, issuers)), begin, lasting }
     }
 
@@ -101,8 +101,10 @@ impl Inspected {
     pub(super) fn has_other_ca_than(&self, old: &Self) -> bool {
         let Some(old) = last_issued(&old.chain) else { return false };
         let Some(new) = last_issued(&self.chain) else { return true };
-        let key_id = |issued: &TbsCertificate| issued.get::<AuthorityKeyIdentifier>().ok()??.1.key_identifier;
-        old.issuer != new.issuer || key_id(&old).zip(key_id(&new)).is_some_and(|(old, new)| old != new)
+        let key_id = |issued: &TbsCertificate| {
+            issued.get_extension::<AuthorityKeyIdentifier>().ok()??.1.key_identifier
+        };
+        old.issuer() != new.issuer() || key_id(&old).zip(key_id(&new)).is_some_and(|(old, new)| old != new)
     }
 
     pub(super) fn flaws(&self) -> Vec<Flaw> {
@@ -113,16 +115,16 @@ impl Inspected {
 }
 
 fn last_issued(chain: &[CertificateDer<'_>]) -> Option<TbsCertificate> {
-    chain.iter().filter_map(parse).rfind(|certificate| certificate.issuer != certificate.subject)
+    chain.iter().filter_map(parse).rfind(|certificate| certificate.issuer() != certificate.subject())
 }
 
 /// Follows the issuers' names. Of several certificates with one name, as after a CA's renewal, the longest counts.
 fn earliest_end(leaf: TbsCertificate, mut issuers: Vec<TbsCertificate>) -> i64 {
-    let end = |certificate: &TbsCertificate| seconds(certificate.validity.not_after);
+    let end = |certificate: &TbsCertificate| seconds(certificate.validity().not_after);
     let mut earliest = end(&leaf);
     let mut current = leaf;
-    while current.issuer != current.subject {
-        let candidates = issuers.extract_if(.., |issuer| issuer.subject == current.issuer);
+    while current.issuer() != current.subject() {
+        let candidates = issuers.extract_if(.., |issuer| issuer.subject() == current.issuer());
         let Some(issuer) = candidates.max_by_key(end) else { break };
         earliest = earliest.min(end(&issuer));
         current = issuer;

@@ -115,8 +115,10 @@ fn certified(
         .key_provider
         .load_private_key(key)
         .map_err(|_| "the private key must be RSA (2048 to 8192 bits), ECDSA or Ed25519: generate a new one with openssl req -newkey rsa:2048")?;
-    let parsed = |der: &CertificateDer<'_>| Certificate::from_der(der).ok().map(|it| it.tbs_certificate);
-    let public = |der: &CertificateDer<'_>| parsed(der)?.subject_public_key_info.to_der().ok();
+    let parsed = |der: &CertificateDer<'_>| {
+        Certificate::from_der(der).ok().map(|parsed| parsed.tbs_certificate().clone())
+    };
+    let public = |der: &CertificateDer<'_>| parsed(der)?.subject_public_key_info().to_der().ok();
     let own = rest.iter().position(|it| public(it).as_deref() == key.public_key().as_deref());
     // Clients may accept a certificate that this parser cannot read. So if no certificate matches the private key and
     // the first one cannot be parsed, assume that the first one is the leaf.
@@ -125,9 +127,9 @@ fn certified(
         .ok_or("none of the certificates belongs to the private key")?;
     let mut chain = vec![rest.remove(own)];
     while let Some(last) = chain.last().and_then(parsed)
-        && let Some(issuer) = rest
-            .iter()
-            .position(|it| !chain.contains(it) && parsed(it).is_some_and(|it| it.subject == last.issuer))
+        && let Some(issuer) = rest.iter().position(|it| {
+            !chain.contains(it) && parsed(it).is_some_and(|issuer| issuer.subject() == last.issuer())
+        })
     {
         chain.push(rest.remove(issuer));
     }
@@ -164,10 +166,12 @@ pub(super) fn trusted(files: &[Pem]) -> Result<(RootCertStore, Vec<CertificateDe
 /// Whether this is a CA certificate. X.509 v1 has no CA flag, so a v1 certificate is treated as a CA certificate if it
 /// is self-issued.
 fn may_issue(certificate: &[u8]) -> bool {
-    Certificate::from_der(certificate).is_ok_and(|Certificate { tbs_certificate: it, .. }| match it.version {
-        Version::V3 => matches!(it.get(), Ok(Some((_, BasicConstraints { ca: true, .. })))),
-        _ => it.subject == it.issuer,
-    })
+    let Ok(certificate) = Certificate::from_der(certificate) else { return false };
+    let fields = certificate.tbs_certificate();
+    match fields.version() {
+        Version::V3 => matches!(fields.get_extension(), Ok(Some((_, BasicConstraints { ca: true, .. })))),
+        _ => fields.subject() == fields.issuer(),
+    }
 }
 
 fn certificates(path: &Pem, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {

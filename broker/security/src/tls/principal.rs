@@ -72,9 +72,10 @@ impl MappingRules {
     pub fn user(&self, certificate: &[u8]) -> Result<String, String> {
         let certificate = Certificate::from_der(certificate)
             .map_err(|error| format!("the client's certificate: {error}"))?;
-        let parts = certificate.tbs_certificate.subject.0.iter().rev();
-        let parts: Vec<_> =
-            parts.map(|part| part.0.iter().map(attribute).collect::<Vec<_>>().join("+")).collect();
+        let parts = certificate.tbs_certificate().subject().iter_rdn();
+        let mut parts: Vec<_> =
+            parts.map(|part| part.iter().map(attribute).collect::<Vec<_>>().join("+")).collect();
+        parts.reverse();
         let subject = parts.join(",");
         self.apply(&subject).ok_or_else(|| format!("none of ssl.principal.mapping.rules matches {subject:?}"))
     }

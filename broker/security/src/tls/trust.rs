@@ -22,7 +22,7 @@ pub(super) const VERSION_1: &str = "the certificate has X.509 version 1, which c
     openssl x509 -req -in CSR -CA CA -CAkey CA_KEY -extfile <(echo subjectAltName=DNS:NAME) -out NEW";
 
 pub(super) fn is_version_1(certificate: &[u8]) -> bool {
-    Certificate::from_der(certificate).is_ok_and(|it| it.tbs_certificate.version != Version::V3)
+    Certificate::from_der(certificate).is_ok_and(|parsed| parsed.tbs_certificate().version() != Version::V3)
 }
 
 /// Wraps a rustls verifier to also accept certificates that are listed in the truststore.
@@ -49,7 +49,7 @@ impl<V: ?Sized> Trust<V> {
             .iter()
             .find(|it| it[..] == certificate[..])
             .and_then(|it| Certificate::from_der(it).ok());
-        let validity = listed.ok_or(error)?.tbs_certificate.validity;
+        let validity = *listed.ok_or(error)?.tbs_certificate().validity();
         match [validity.not_before, validity.not_after].map(|it| it.to_unix_duration().as_secs()) {
             [from, _] if now.as_secs() < from => Err(CertificateError::NotValidYet.into()),
             [_, until] if now.as_secs() > until => Err(CertificateError::Expired.into()),

@@ -58,7 +58,7 @@ pub(crate) struct Plan {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(value).expect("these types can be encoded").into()
+    postcard::to_vec(value).expect("these types can be encoded").into()
 }
 
 pub(crate) fn not_found(kind: &str, name: &Name) -> AmqpError {

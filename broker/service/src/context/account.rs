@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn an_account_without_groups_is_stored_as_by_earlier_versions() {
         for (account, earlier) in [(Account::External, None), (Account::Stored(u64::MAX), Some(u64::MAX))] {
-            assert_eq!(postcard::to_stdvec(&account).unwrap(), postcard::to_stdvec(&earlier).unwrap());
+            assert_eq!(postcard::to_vec(&account).unwrap(), postcard::to_vec(&earlier).unwrap());
         }
     }
 }

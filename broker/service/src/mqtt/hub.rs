@@ -215,7 +215,7 @@ impl Hub {
         }
         state.bytes -= size_of_filter(filter);
         let repay = |borrowed: usize| Some(borrowed.saturating_sub(size_of_filter(filter)));
-        let _ = inbox.connection.borrowed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, repay);
+        let _ = inbox.connection.borrowed_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, repay);
         if let Some((user, bytes)) = state.bytes_by_user.remove_entry(&inbox.user) {
             state.bytes_by_user.extend(Some((user, bytes - size_of_filter(filter))).filter(|it| it.1 > 0));
         }

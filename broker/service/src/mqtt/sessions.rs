@@ -137,7 +137,7 @@ pub struct Incoming {
 }
 
 fn encode(value: &impl Serialize) -> Result<Bytes, ServiceError> {
-    Ok(postcard::to_stdvec(value).map_err(|_| ErrorCode::UnknownServerError)?.into())
+    Ok(postcard::to_vec(value).map_err(|_| ErrorCode::UnknownServerError)?.into())
 }
 
 impl Stored {

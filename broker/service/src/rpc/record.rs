@@ -65,7 +65,7 @@ mod tests {
             batch.append(0, Some(b"k"), None, &vec![(part.as_bytes(), Some(part.as_bytes())); count]);
             for_each(&batch.build(), |stored| {
                 let record = WireRecord::from(stored);
-                let encoded = postcard::to_stdvec(&record).unwrap();
+                let encoded = postcard::to_vec(&record).unwrap();
                 let local = allocation_counter::measure(|| drop(WireRecord::from(stored)));
                 let remote = allocation_counter::measure(|| drop(postcard::from_bytes::<WireRecord>(&encoded).unwrap()));
                 assert!(local.bytes_max.max(remote.bytes_max) as usize <= record.memory(), "{local:?} {remote:?}");

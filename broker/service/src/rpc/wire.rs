@@ -68,7 +68,7 @@ fn partition_bytes(fields: &[u8]) -> Option<usize> {
 }
 
 pub(super) fn append(frame: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
-    postcard::to_io(value, frame).expect("these types can be encoded")
+    postcard::serialize_with_flavor(value, frame).expect("these types can be encoded")
 }
 
 pub(super) fn encode_call(call: &dyn AnyCall, user: &Principal) -> Bytes {

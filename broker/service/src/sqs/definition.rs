@@ -39,8 +39,8 @@ impl Definition {
 
     pub(crate) fn encode(&self) -> Bytes {
         let encoded = match &self.author {
-            Some(author) => postcard::to_stdvec(&(self, author)),
-            None => postcard::to_stdvec(self),
+            Some(author) => postcard::to_vec(&(self, author)),
+            None => postcard::to_vec(self),
         };
         encoded.expect("a definition can be encoded").into()
     }

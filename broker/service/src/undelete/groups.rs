@@ -77,7 +77,7 @@ pub(super) struct Saved {
 impl Saved {
     pub(super) fn encode(&self, topic: Uuid) -> Bytes {
         let Some(groups) = self.by_topic.get(&topic) else { return Bytes::new() };
-        postcard::to_allocvec(groups).expect("encoding into memory").into()
+        postcard::to_vec(groups).expect("encoding into memory").into()
     }
 }
 

@@ -72,9 +72,9 @@ fn locks_are_serialized_only_for_versions_that_know_them() {
     world.terms = STORED;
     world.take("a", 1500);
     let change = world.queue.take_change();
-    let bytes = postcard::to_stdvec(&ProgressWithLocks::from(change.clone())).unwrap();
+    let bytes = postcard::to_vec(&ProgressWithLocks::from(change.clone())).unwrap();
     assert_eq!(Progress::from(postcard::from_bytes::<ProgressWithLocks>(&bytes).unwrap()), change);
-    assert!(bytes.starts_with(&postcard::to_stdvec(&change).unwrap()));
+    assert!(bytes.starts_with(&postcard::to_vec(&change).unwrap()));
 }
 
 #[test]

@@ -621,7 +621,7 @@ fn a_follower_catches_up_although_retention_runs_often() {
         let (cluster, [_, offline, _]) = Cluster::led_by_controller(87).await;
         let leader = cluster.wait_for_leader(0).await;
         let traffic = async {
-            for round in 0.. {
+            for round in 0..u32::MAX {
                 sleep_ms(100).await;
                 let appended = leader.append_committed(batch(&[&"x".repeat(2000)])).await.unwrap();
                 if round % 3 == 0 {

@@ -56,7 +56,7 @@ pub(super) struct HistoryRecord {
 impl HistoryRecord {
     pub(super) fn new(group: &str, snapshot: &Snapshot) -> Self {
         let mut value = vec![VERSION];
-        value.extend(postcard::to_stdvec(snapshot).expect("a snapshot has only numbers and sized lists"));
+        value.extend(postcard::to_vec(snapshot).expect("a snapshot has only numbers and sized lists"));
         Self { group: group.to_owned(), value: value.into() }
     }
 

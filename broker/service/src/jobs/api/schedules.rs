@@ -79,13 +79,8 @@ pub async fn set(
     let groups = caller.context.groups.shortened();
     let creator = Context { groups, ..caller.context.clone() };
     let stored = Stored { schedule, creator: client_id_for(&creator)?.to_string(), created_ms };
-    store(
-        caller,
-        &topic,
-        name,
-        Some(postcard::to_stdvec(&stored).expect("a schedule can be encoded").into()),
-    )
-    .await?;
+    store(caller, &topic, name, Some(postcard::to_vec(&stored).expect("a schedule can be encoded").into()))
+        .await?;
     Ok(described(caller, name, stored))
 }
 

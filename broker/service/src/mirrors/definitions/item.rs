@@ -127,11 +127,11 @@ impl Item {
         let content = match self {
             Self::Group(_) => group_value(&visible_settings(value)).map(Vec::from),
             Self::CatalogEntry { name, .. } if name == SQS_ENTRY => postcard::from_bytes::<Definition>(value)
-                .and_then(|queue| postcard::to_stdvec(&(queue.attributes, queue.tags)))
-                .ok(),
+                .ok()
+                .and_then(|queue| postcard::to_vec(&(queue.attributes, queue.tags)).ok()),
             Self::CatalogEntry { .. } => postcard::from_bytes::<Stored>(value)
-                .and_then(|stored| postcard::to_stdvec(&stored.schedule))
-                .ok(),
+                .ok()
+                .and_then(|stored| postcard::to_vec(&stored.schedule).ok()),
             Self::Exchange(_) | Self::AmqpQueue { .. } | Self::Binding { .. } => {
                 self.amqp_key().and_then(|key| portable::declared_part(&key, value)).map(Vec::from)
             }

@@ -199,7 +199,7 @@ impl Translator<'_> {
             client_id_for(&self.users.client(creator)).map_err(|_| "its user's name is too long")?;
         let stored =
             Stored { schedule: schedule.clone(), creator: creator.to_string(), created_ms: *created_ms };
-        Ok(postcard::to_stdvec(&stored).expect("a schedule can be encoded").into())
+        Ok(postcard::to_vec(&stored).expect("a schedule can be encoded").into())
     }
 
     /// Adds those that the patterns match by their names in the ACLs, and those that the mirrored queues depend on.
