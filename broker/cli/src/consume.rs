@@ -588,10 +588,12 @@ impl Membership<'_> {
     /// Chooses each partition's start offset. A partition resumes after its last printed or committed record, whichever
     /// is later. If there is no such record, `--offset` sets the start.
     async fn start_positions(&mut self, owned: &[TopicPartition]) -> Result<StartPositions, Failure> {
+        // This waits for leaders. Only with one can the coordinator tell whether an offset is beyond a loss of records.
+        let watermarks = self.client.each_watermarks(owned).await?;
         self.committed = self.client.committed(self.group).await?;
         let (mut positions, mut offline) = (BTreeMap::new(), Vec::new());
         let mut resumed = 0;
-        for (partition, limits) in self.client.each_watermarks(owned).await? {
+        for (partition, limits) in watermarks {
             let (start, end) = match limits {
                 Ok(limits) => limits,
                 Err(failure) if failure.exit() == Exit::Failed => {

@@ -57,31 +57,36 @@ pub(crate) struct Findings {
     pub(crate) unknown: BTreeSet<EpochPosition>,
 }
 
-/// Asks only the leaders whose epoch has jumped, because no other election loses records (`partitions::losses`).
+/// Asks no leader whose epoch has not jumped, because no other election loses records (`partitions::losses`).
 pub(crate) async fn find_losses(broker: &Arc<Broker>, positions: BTreeSet<EpochPosition>) -> Findings {
     let mut findings = Findings::default();
-    let mut by_leader: BTreeMap<i32, Vec<EpochPosition>> = BTreeMap::new();
+    let mut by_node: BTreeMap<i32, Vec<EpochPosition>> = BTreeMap::new();
     for position in positions {
         let PartitionId { topic_id, index } = position.partition;
         let Some(topic) = broker.partitions.topic_by_id(topic_id) else { continue };
         match broker.partitions.leader(&topic, index) {
             Some(leader) if losses::has_jumped(LeaderEpoch::new(position.leader_epoch), leader.epoch) => {
-                by_leader.entry(leader.node).or_default().push(position);
+                by_node.entry(leader.node).or_default().push(position);
             }
             Some(_) => {}
             None => {
+                // A new leader serves clients before this node has heard of it.
+                let replicas = usize::try_from(index).ok().and_then(|index| topic.info.partitions.get(index));
+                for &node in replicas.into_iter().flatten().filter(|node| broker.node.is_alive(**node)) {
+                    by_node.entry(node).or_default().push(position);
+                }
                 findings.unknown.insert(position);
             }
         }
     }
 
     let mut calls = Vec::new();
-    for (node, positions) in &by_leader {
+    for (node, positions) in &by_node {
         calls.push(FindSurvivors { positions: positions.clone() }.send(broker, RouteTarget::Node(*node)));
     }
     let responses = join_all(calls).await;
 
-    for (positions, response) in by_leader.into_values().zip(responses) {
+    for (positions, response) in by_node.into_values().zip(responses) {
         let mut found = response.unwrap_or_default().into_iter();
         for position in positions {
             if let Some(survivors) = found.next().flatten() {
@@ -91,5 +96,6 @@ pub(crate) async fn find_losses(broker: &Arc<Broker>, positions: BTreeSet<EpochP
             }
         }
     }
+    findings.unknown.retain(|position| !findings.losses.contains_key(position));
     findings
 }
