@@ -143,7 +143,7 @@ impl Call for MeasureRates {
         let seconds = begun.elapsed().as_secs_f64();
         let zones = zones::rates(&zones_before, &zones::totals(broker), seconds);
         let mut rows = Rows { seconds, activities: HashMap::new() };
-        rows.add_writes(written_since(ends)).await;
+        rows.add_writes(broker, written_since(ends)).await;
         for client in counts.clients.into_values() {
             rows.add_client(client);
         }
@@ -157,15 +157,18 @@ impl Call for MeasureRates {
     }
 }
 
-/// Of the partitions that this node leads. Their growth shows the writes of all protocols, at no cost to those.
+/// Their growth shows the writes of all protocols, at no cost to those. Followers count, because they may lead at the end.
 fn high_watermarks(broker: &Broker) -> Vec<(Arc<Partition>, i64)> {
-    let partitions = broker.node.partitions().into_iter();
-    partitions
-        .filter_map(|(_, _, partition)| partition.offsets().ok().map(|log| (partition, log.high_watermark)))
-        .collect()
+    let mut ends = Vec::new();
+    for (_, _, partition) in broker.node.partitions() {
+        if let Ok(log) = partition.offsets().or_else(|_| partition.follower_offsets()) {
+            ends.push((partition, log.high_watermark));
+        }
+    }
+    ends
 }
 
-/// The partitions that have grown, those with the most records first.
+/// The partitions that this node leads and that have grown, those with the most records first.
 fn written_since(ends: Vec<(Arc<Partition>, i64)>) -> Vec<(Arc<Partition>, Range<i64>)> {
     let mut written = Vec::new();
     for (partition, start) in ends {
@@ -210,15 +213,15 @@ impl Rows {
         self.add_partition(id, Rates { read_bytes, read_records, ..Rates::default() }, Vec::new());
     }
 
-    async fn add_writes(&mut self, written: Vec<(Arc<Partition>, Range<i64>)>) {
+    async fn add_writes(&mut self, broker: &Broker, written: Vec<(Arc<Partition>, Range<i64>)>) {
         for (rank, (partition, offsets)) in written.into_iter().enumerate() {
-            // A partition that has lost its leadership meanwhile is left out.
             let Some(bytes) = partition.local_bytes_in(&offsets).await else { continue };
             let write_records = (offsets.end - offsets.start) as f64 / self.seconds;
             let rates = Rates { write_bytes: bytes as f64 / self.seconds, write_records, ..Rates::default() };
 
             let mut keys = Vec::new();
-            if rank < SAMPLED_PARTITIONS {
+            let topic = broker.partitions.topic_by_id(partition.topic_id());
+            if rank < SAMPLED_PARTITIONS && topic.is_some_and(|topic| !topic.is_internal()) {
                 let sampled =
                     local_log::run_blocking(&partition, move |partition| frequent_keys(partition, &offsets));
                 keys = sampled.await.unwrap_or_default();
