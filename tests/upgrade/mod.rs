@@ -596,6 +596,23 @@ fn format_27_of_a_killed_node_opens_intact() {
     assert_eq!(crate::support::http::each(routes, "suspended"), json!([null, null]));
 }
 
+/// The node had stated `num.partitions=3`, and `group.max.size` was set at run time.
+#[test]
+fn format_28_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-28", "killed");
+    let (temporary, _) = unpack("format-28", "killed");
+    let bucket = format!("--set=remote.log.storage.url={}", bucket_url(temporary.path()).expect("a bucket"));
+    let broker = Broker::on(&temporary.path().join("data"), &[&bucket, "--set=http.listen=127.0.0.1:0"]);
+
+    let settings = &ok(&broker.http, "GET /v1/brokers/1/settings", Value::Null)["settings"];
+    let value = |name: &str| {
+        settings.as_array().expect("a list").iter().find(|row| row["name"] == name).expect(name)["value"]
+            .clone()
+    };
+    assert_eq!(value("group.max.size"), "7");
+    assert_eq!(value("num.partitions"), "1", "the node has dropped the line");
+}
+
 /// `history` has released records of two leader epochs, with an aborted transaction and the log start inside an object,
 /// and local records after them. `table` is compacted, and `deleted` is still in the bucket.
 #[test]
