@@ -3,7 +3,10 @@
 use std::{
     collections::BTreeMap,
     ops::Bound,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -26,6 +29,8 @@ use crate::{
 
 /// An index that is older is loaded again, because compaction may have removed tombstones that it has not seen.
 const MAX_AGE: Duration = Duration::from_secs(600);
+/// How old the index may be when it admits a message.
+const ADMISSION_AGE: Duration = Duration::from_millis(250);
 /// How many subjects a search looks at while it holds the lock.
 const SEARCH_STEP: usize = 1024;
 
@@ -46,6 +51,8 @@ pub(crate) struct Retained {
     index: Mutex<Index>,
     /// Held while reading. It has the time at which the last successful read began.
     reading: tokio::sync::Mutex<Option<Instant>>,
+    /// The bytes that this node has admitted since a read last began.
+    unread_bytes: AtomicUsize,
 }
 
 /// The result of one step of a search.
@@ -142,6 +149,7 @@ impl Retained {
         if read.is_some_and(|begun| begun + tolerance >= asked) {
             return Ok(());
         }
+        self.unread_bytes.store(0, Ordering::Relaxed);
         let (begun, topic) = (Instant::now(), Log::Retained.open(broker).await?.id());
         let (floor, ceiling) = limits(broker);
         let is_partial = lock(&self.index).is_partial;
@@ -202,10 +210,14 @@ impl Retained {
     }
 
     /// Fails if the message would make the retained ones exceed their limit.
-    pub(crate) fn check_room(&self, caller: &Caller, message: &Message) -> Result<(), ServiceError> {
+    pub(crate) async fn check_room(&self, caller: &Caller, message: &Message) -> Result<(), ServiceError> {
         let broker = &caller.broker;
-        let mut index = lock(&self.index);
         let limit = broker.pools.limit(Pool::MqttRetained);
+        // A fast publisher would otherwise pass the limit between two reads.
+        let is_outdated = self.unread_bytes.load(Ordering::Relaxed) > limit / 8;
+        self.catch_up(broker, if is_outdated { Duration::ZERO } else { ADMISSION_AGE }).await?;
+
+        let mut index = lock(&self.index);
         if index.bytes + size_of_entry(message) > limit {
             index.sweep(broker.clock.now_ms());
         }
@@ -222,6 +234,7 @@ impl Retained {
                 "the retained messages exceed mqtt.max.state.bytes (or its default for node.memory.bytes)",
             ));
         }
+        self.unread_bytes.fetch_add(new, Ordering::Relaxed);
         Ok(())
     }
 

@@ -107,8 +107,7 @@ impl<T> Publisher<T> {
             let (topic, mut retained) =
                 (broker.partitions.topic_by_id(topic).ok_or_else(logs::deleted)?, None);
             if message.retain {
-                broker.state::<Mqtt>().retained.catch_up(broker, Duration::from_millis(250)).boxed().await?;
-                broker.state::<Mqtt>().retained.check_room(caller, &message)?;
+                broker.state::<Mqtt>().retained.check_room(caller, &message).boxed().await?;
                 retained = Some(Log::Retained.open(broker).await?);
             }
             let record = message.into_record();
