@@ -104,6 +104,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(awaited::Workers::default());
     rpc::register::<drops::CountDrops>(broker);
     rpc::register::<api::safeguards::AddSettings>(broker);
+    rpc::register::<api::safeguards::ReleaseTopics>(broker);
     unseen::register(broker);
     disk_target::register(broker);
 }

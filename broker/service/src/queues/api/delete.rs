@@ -82,6 +82,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     for undeclared in declarations {
         undeclared.await?;
     }
+    super::safeguards::release_topics(broker, name).await?;
     if !is_queue && access.is_allowed(AlterConfigs, (Group, name)) {
         storage::reset_settings(broker, name, storage::POLICY).await?;
     }

@@ -134,3 +134,31 @@ impl Call for AddSettings {
         broker.node.alter_group(group, add).await
     }
 }
+
+/// Makes retention stop waiting for a group that is being deleted. No client may change that setting.
+pub(super) async fn release_topics(broker: &Arc<Broker>, group: &str) -> Result<(), ServiceError> {
+    let image = broker.node.metadata();
+    if !image.group_configs.get(group).is_some_and(|settings| settings.contains_key(WORKED_TOPICS)) {
+        return Ok(());
+    }
+    ReleaseTopics { group: group.to_owned() }.send_with_retries(broker, RouteTarget::Controller).await
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct ReleaseTopics {
+    group: String,
+}
+
+impl Call for ReleaseTopics {
+    type Response = ();
+    const ID: CallId = CallId::Plain(214);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+        let remove = |current: &Configs| {
+            let mut settings = current.clone();
+            settings.remove(WORKED_TOPICS);
+            Ok(settings)
+        };
+        broker.node.alter_group(self.group, remove).await
+    }
+}
