@@ -66,11 +66,15 @@ fn a_rolling_restart_moves_the_bucket_once_the_copy_is_complete() {
     tiered.assert_log("t", 0..30);
     wait_for_health(&tiered, true);
 
-    // A node that gets the former bucket by mistake does not write it.
+    // A node that gets the former bucket by mistake uses the cluster's.
     tiered.arguments = harness::arguments(&old, &[]);
     tiered.stop(0, StopMode::Stopped);
     tiered.start_all();
-    eventually("the node reports its bucket", || tiered.run("tier status").stderr.contains("is only read"));
+    eventually("health names it", || {
+        tiered.run("cluster health").stderr.contains("states remote.log.storage.url")
+    });
+    tiered.append("t", 30..40, 1);
+    tiered.wait_until_released("t", 40);
     assert!(files(&old) == left);
 }
 

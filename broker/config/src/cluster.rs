@@ -258,6 +258,14 @@ impl Config {
         let is_settled = of_cluster.is_some();
         let of_cluster = of_cluster.unwrap_or_default();
 
+        // For `tier remove`, the nodes drop the line one by one while the uploads are paused.
+        let had_url =
+            image.stated.by_node.get(&self.node_id).is_some_and(|last| last.contains_key(bucket::URL));
+        let gives_up = !own.contains_key(bucket::URL) && (had_url || !of_cluster.contains_key(bucket::URL));
+        if archive.is_paused && gives_up {
+            return Configs::new();
+        }
+
         let other_url = own.get(bucket::URL).filter(|url| **url != archive.url);
         let is_wrong = other_url.is_some() && of_cluster.get(bucket::URL) == Some(&archive.url);
         if other_url.is_some() && (archive.is_paused || !is_wrong) {
