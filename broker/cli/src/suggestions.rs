@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue};
 
 /// A command or flag with one of these words in its name can delete or skip records, reduce redundancy, cut off clients,
 /// or bypass a safeguard.
-const DESTRUCTIVE_WORDS: [&str; 42] = [
+const DESTRUCTIVE_WORDS: [&str; 43] = [
     "abort",
     "ack",
     "adopt",
@@ -40,6 +40,7 @@ const DESTRUCTIVE_WORDS: [&str; 42] = [
     "replace",
     "replication",
     "reset",
+    "restart",
     "restore",
     "return",
     "reverse",
