@@ -7,7 +7,7 @@ import { badge, button, card, figures, h, link, meter, notice, path, span } from
 import { and, byteRate, count, NONE, plural, size } from "./format.js";
 import { brokerStatus } from "./health.js";
 import { live } from "./live.js";
-import { confirmLoss } from "./losses.js";
+import { confirmLoss, lossNotices } from "./losses.js";
 import { OUTLOOK_VIEWS } from "./outlook.js";
 import { tabs } from "./route.js";
 import { table } from "./table.js";
@@ -79,16 +79,16 @@ function startMaintenance(broker) {
 /** Has the broker check its configuration with the installed binary, and asks. @param {Broker} broker */
 function restart({ id }) {
   const title = `Restart broker ${id}?`;
-  /** @param {{ run: string, version: string, installed: string }} checked */
-  function open({ run, version, installed }) {
+  /** @param {[{ run: string, version: string, installed: string }, HTMLElement[]]} checked */
+  function open([{ run, version, installed }, losses]) {
     const begin = async () => {
       const { state, reason } = await send("POST", `brokers/${id}/restart`, { run });
       if (state === "waiting") throw new Error(`The broker cannot stop yet: ${reason}`);
       return `Broker ${id} is restarting.`;
     };
-    ask(title, h("p", {}, `It hands over its leaders, and starts again. It runs version ${version}, and ${installed} is installed.`), "Restart", begin);
+    ask(title, [h("p", {}, `It hands over its leaders, and starts again. It runs version ${version}, and ${installed} is installed.`), ...losses], "Restart", begin);
   }
-  whenLoaded(title, read(`brokers/${id}/restart`, { method: "POST", body: {} }), open);
+  whenLoaded(title, Promise.all([read(`brokers/${id}/restart`, { method: "POST", body: {} }), lossNotices([{ restart: { nodes: [id] } }])]), open);
 }
 
 /** @param {Broker} broker */
