@@ -413,7 +413,10 @@ fn a_live_seek_shows_what_it_waits_for_and_its_true_outcome() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_group_goes_back_to_earlier_offsets_and_opts_in_to_added_partitions() {
-    browse_with_member("seekBack", &["--set=offsets.history.interval.ms=200"]);
+    browse_with_member(
+        "seekBack",
+        &["--set=offsets.history.interval.ms=200", "--set=group.offsets.new.partitions.from.start=false"],
+    );
 }
 
 #[test]

@@ -146,19 +146,12 @@ fn top_counts_the_writes_of_a_partition_whose_leader_moves_meanwhile() {
     site.create_on("orders", &[1, 2, 3]);
     eventually("node 1 leads", || site.run("topic describe orders -O json").rows()[0]["leader"] == 1);
 
-    let (brokers, write) = (site.brokers(), |brokers: &str| drop(run(brokers, "produce orders x", "")));
-    let rows = beside(
-        || write(&brokers),
-        || {
-            thread::scope(|scope| {
-                let top = scope
-                    .spawn(|| run(&brokers, "cluster top --by partition --seconds 4 -O json", "").rows());
-                thread::sleep(std::time::Duration::from_secs(1));
-                site.run("cluster maintenance on 1").succeeds();
-                top.join().expect("the rows")
-            })
-        },
-    );
+    // The leader moves about three seconds later.
+    site.run("cluster maintenance on 1").succeeds();
+    let brokers = site.brokers();
+    let write = || drop(run(&brokers, "produce orders x", ""));
+    let rows = beside(write, || site.run("cluster top --by partition --seconds 5 -O json").rows());
+
     let row = rows.iter().find(|row| row["name"] == "orders-0");
     assert!(row.is_some_and(|row| row["write_bytes"].as_u64() > Some(0)), "{rows:?}");
 }

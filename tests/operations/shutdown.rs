@@ -111,16 +111,18 @@ fn nodes_that_wait_for_the_same_node_stop_one_at_a_time() {
 #[test]
 #[ignore = ".ci/run long"]
 fn the_wait_ends_at_its_limit_and_without_a_quorum() {
-    let mut site = Site::new();
-    start(&mut site, &[1, 2, 3], HOUR);
-    site.wait_until_healthy();
-    site.end(&[2], StopMode::Killed);
-    start(&mut site, &[2], "--set=controlled.shutdown.max.wait.ms=1000");
-    site.end(&[1], StopMode::Killed);
-    for (id, reason) in [(2, "controlled.shutdown.max.wait.ms has passed"), (3, "without a quorum")] {
-        site.nodes[&id].terminate();
-        site.nodes[&id].wait_for_log(reason);
-        assert_eq!(next_exit(&mut site), id);
+    let second = "--set=controlled.shutdown.max.wait.ms=1000";
+    for (wait, down, reason) in [
+        (second, &[1][..], "controlled.shutdown.max.wait.ms has passed"),
+        (HOUR, &[1, 2], "without a quorum"),
+    ] {
+        let mut site = Site::new();
+        start(&mut site, &[1, 2, 3], wait);
+        site.wait_until_healthy();
+        site.end(down, StopMode::Killed);
+        site.nodes[&3].terminate();
+        site.nodes[&3].wait_for_log(reason);
+        assert_eq!(next_exit(&mut site), 3);
     }
 }
 

@@ -38,13 +38,19 @@ exports.brokerSettings = async ({ page, open, sees, press, type, toggle, inspect
   await page.getByLabel("Broker", { exact: true }).selectOption("Broker 3");
   await page.waitForResponse(/brokers\/3\/settings/);
   await change("message.max.bytes", "3 MiB", "Only broker 3");
-  await rowOf(page, "message.max.bytes").getByText("Set for broker 3").waitFor();
-  await change("message.max.bytes", "2 MiB", "All brokers");
+  await page.getByRole("alert").getByText("is cluster-wide").waitFor();
+  await press("Cancel");
+
+  const tuning = "log.cleaner.backoff.ms";
+  await type("Filter", "log.");
+  await change(tuning, "3000", "Only broker 3");
+  await rowOf(page, tuning).getByText("Set for broker 3").waitFor();
+  await change(tuning, "2000", "All brokers");
   await sees("Broker 3 keeps its own value.");
-  assert.deepEqual([await valueOn(1, "message.max.bytes"), await valueOn(3, "message.max.bytes")], ["2097152", "3145728"]);
+  assert.deepEqual([await valueOn(1, tuning), await valueOn(3, tuning)], ["2000", "3000"]);
   await inspect("broker-settings");
-  await change("message.max.bytes", "", "Only broker 3");
-  await rowOf(page, "message.max.bytes").getByText("Set for all brokers").waitFor();
+  await change(tuning, "", "Only broker 3");
+  await rowOf(page, tuning).getByText("Set for all brokers").waitFor();
 
   await change("log.retention.ms", "30", "All brokers");
   await sees("Set log.retention.ms to 30 ms for all brokers?");
@@ -53,7 +59,7 @@ exports.brokerSettings = async ({ page, open, sees, press, type, toggle, inspect
   await press("Cancel");
   assert.equal(await valueOn(1, "log.retention.ms"), "");
 
-  await change("message.max.bytes", "plenty", "All brokers");
+  await change(tuning, "plenty", "All brokers");
   await page.getByRole("alert").getByText("plenty").waitFor();
   await press("Cancel");
 

@@ -65,7 +65,7 @@ exports.laterBrokers = async ({ page, base, open, sees, press, api }) => {
   await sees(/Connected to broker [23]/);
 };
 
-const LISTS = ["overview", "topics", "schemas", "groups", "queues", "jobs", "exchanges", "mirrors", "clients", "transactions", "brokers", "brokers/settings", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
+const LISTS = ["overview", "topics", "schemas", "groups", "queues", "jobs", "exchanges", "mirrors", "clients", "transactions", "brokers", "brokers/survival", "brokers/capacity", "brokers/top", "brokers/settings", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
 const ITEMS = [
   "topics/orders/records", "topics/orders/traffic", "topics/orders/partitions", "topics/orders/consumers", "topics/orders/settings",
   "groups/analytics/progress", "groups/analytics/settings",

@@ -227,7 +227,8 @@ exports.pauseQueue = async ({ page, open, sees, press, inspect, api }) => {
     await open(where);
     await sees("Paused until it is resumed.");
   }
-  await sees(warning);
+  // The first worker has added a dead-letter topic.
+  await sees(warning.replace("dropped", "dead-lettered"));
   await inspect("paused-queue", VIEWS);
 
   await press("Resume");
