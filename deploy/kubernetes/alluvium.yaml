@@ -135,6 +135,8 @@ spec:
             - {name: ALLUVIUM_CONTROLLED_SHUTDOWN_MAX_WAIT_MS, value: "86400000"}
             - {name: ALLUVIUM_DECOMMISSION_EXIT_ENABLE, value: "false"}
             - {name: ALLUVIUM_HTTP_BIND, value: loopback}
+            # The NetworkPolicy protects the peer port.
+            - {name: ALLUVIUM_PEER_SSL_REQUIRED, value: "false"}
             - name: ALLUVIUM_NODE_MEMORY_BYTES
               valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
           ports:
