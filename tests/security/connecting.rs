@@ -79,6 +79,7 @@ fn commands_take_client_properties() {
         "\u{feff}bootstrap.servers={address}\r\nsecurity.protocol=sasl_ssl\r\nssl.ca.location=certs/ca.pem\r\n\
          sasl.mechanisms=SCRAM-SHA-256\r\nsasl.username=admin\r\nsasl.password={PASSWORD}\r\n"
     );
+    #[expect(clippy::little_endian_bytes, reason = "Windows saves UTF-16 this way")]
     let utf16: Vec<u8> = librdkafka.encode_utf16().flat_map(u16::to_le_bytes).collect();
     home.write("java", java, 0o600);
     home.write("librdkafka", utf16, 0o644);

@@ -435,6 +435,7 @@ mod tests {
     #[test]
     fn utf16_and_properties_files_are_accepted() {
         let text = "\u{feff}[client]\r\nbrokers = \"file:1\"\r\n";
+        #[expect(clippy::little_endian_bytes, reason = "Windows saves UTF-16 this way")]
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let kafkas = b"process.roles=broker\nlisteners=PLAINTEXT://:9092\n".to_vec();
         let directory = tempfile::tempdir().unwrap();

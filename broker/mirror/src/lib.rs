@@ -111,7 +111,7 @@ struct Running {
 async fn run(host: Host) {
     let mut running: HashMap<String, Running> = HashMap::new();
     let mut had_mirrors = false;
-    for tick in 0_u64.. {
+    for tick in 0..u64::MAX {
         let view = host.view();
         let unpaused = view.mirrors.values().filter(|mirror| !mirror.is_paused());
         let wanted: HashMap<_, _> = unpaused

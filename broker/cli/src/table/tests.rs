@@ -385,6 +385,7 @@ proptest! {
         let lines = rows.iter().map(|(text, number)| format!("\"{}\"{separator}{number}", text.replace('"', "\"\"")));
         let mut table = Vec::from_iter([format!("\u{feff}text{separator}number")].into_iter().chain(lines)).join(end);
         table += if has_last_end { end } else { "" };
+        #[expect(clippy::little_endian_bytes, reason = "Windows saves UTF-16 this way")]
         let bytes: Vec<u8> = if is_utf16 { table.encode_utf16().flat_map(u16::to_le_bytes).collect() } else { table.into() };
         let loaded = load("--csv", None, bytes);
         prop_assert_eq!(loaded.records.len(), rows.len());

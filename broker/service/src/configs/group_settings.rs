@@ -323,7 +323,7 @@ impl<'a> GroupSettings<'a> {
     /// The default applies if the group's own value does not parse.
     pub(crate) fn number<T: std::str::FromStr + Default>(&self, name: &str) -> T {
         let parse = |text: &str| text.trim().parse().ok();
-        self.own_text(name).and_then(parse).or_else(|| parse(&self.default_text(name))).unwrap_or_default()
+        self.own_text(name).and_then(parse).or_else(|| parse(self.default_text(name))).unwrap_or_default()
     }
 }
 

@@ -223,7 +223,7 @@ async fn run(broker: Weak<Broker>) {
         let Some(interval) = broker.upgrade().map(|broker| broker.config().offsets_history_interval) else {
             return;
         };
-        let next_sample = Some(sampled + interval).filter(|_| !interval.is_zero());
+        let next_sample = (!interval.is_zero()).then_some(sampled + interval);
         let next_check = Instant::now() + SETTING_CHECK_INTERVAL;
         let woken =
             timeout_at(next_sample.map_or(next_check, |at| at.min(next_check)), has_unsent.notified()).await;
