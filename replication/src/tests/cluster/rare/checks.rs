@@ -150,16 +150,21 @@ impl History {
     fn check_derived_state(&self, replica: &Partition, offsets: Offsets) {
         let name = self.name(replica);
         let model = lock(&self.workload.model);
+        // After a restart, a replica applies batches again that have let it compact their producers' earlier ones.
+        let unapplied = batches(replica, offsets.high_watermark, offsets.log_end);
+        let is_superseded = |id: i64| {
+            replica.compacted().is_some() && unapplied.iter().any(|batch| batch.header().producer_id == id)
+        };
         // Replicas expire and compact the producers that have stopped at different times.
         let summary = |id: i64, state: &Producer| {
-            let sequence = model.active.contains_key(&id).then(|| (state.epoch, state.last_sequence()));
+            let is_compared = model.active.contains_key(&id) && !is_superseded(id);
+            let sequence = is_compared.then(|| (state.epoch, state.last_sequence()));
             (sequence.is_some() || state.transaction_start.is_some())
                 .then_some((id, (sequence, state.transaction_start)))
         };
         let live =
             BTreeMap::from_iter(replica.producers().iter().filter_map(|(id, state)| summary(*id, state)));
-        // After a restart, a replica applies again the end of a transaction whose first batches it may have compacted.
-        let unapplied = batches(replica, offsets.high_watermark, offsets.log_end);
+        // The same holds for the end of a transaction.
         let may_differ = replica.compacted().is_some() && unapplied.iter().any(|it| it.header().is_control());
         for (from, state) in if may_differ { Vec::new() } else { replica.rebuild_producers() } {
             let rebuilt = BTreeMap::from_iter(state.iter().filter_map(|(id, state)| summary(id, state)));
