@@ -318,6 +318,13 @@ pub(super) fn replayed(
     applied: LogId,
     now_ms: i64,
 ) -> Result<ProducerState, ReplicationError> {
+    // A snapshot is named by its offset, so it may precede a reset at that offset. Repeating a reset changes nothing.
+    let first_unpurged = log.purged().map_or(0, |(floor, _)| floor.index + 1);
+    while next > first_unpurged && matches!(log.heads(next - 1..next)?.pop(), Some(EntryHead::Control { .. }))
+    {
+        next -= 1;
+    }
+
     while next <= applied.index {
         let heads = log.merged_heads(next..applied.index + 1, HEADS_AT_A_TIME.get())?;
         let Some(last) = heads.last() else { break };

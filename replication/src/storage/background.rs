@@ -203,7 +203,7 @@ impl Files {
         self.add(Job::ProducerSnapshot { path: self.snapshot_path(directory, base_offset), bytes });
     }
 
-    /// Makes the producer snapshot at an offset durable: fsyncs the existing file if it is valid, otherwise writes
+    /// Makes the producer snapshot at an offset durable: fsyncs the existing file if it is still right, otherwise writes
     /// `bytes`.
     pub(crate) fn keep_producer_snapshot(
         &self,
@@ -212,21 +212,23 @@ impl Files {
         bytes: &[u8],
     ) -> std::io::Result<()> {
         let path = self.snapshot_path(directory, base_offset);
+        // A reset of the producers takes no offset, and is the only entry that changes the state at one.
+        let has_producers = |state: &ProducerState| state.iter().next().is_some();
+        let is_reset = || ProducerState::from_snapshot(bytes, 0).is_ok_and(|state| !has_producers(&state));
         match self.open_valid_snapshot(&path) {
-            Some(file) => file.sync()?,
-            None => write_file_atomically(&*self.disk, &path, bytes)?,
+            Some((file, state)) if !has_producers(&state) || !is_reset() => file.sync()?,
+            _ => write_file_atomically(&*self.disk, &path, bytes)?,
         }
 
         // The directory itself may be new, if the replica was just added.
         sync_directory(&*self.disk, &self.data_dir.join(directory))
     }
 
-    /// Opens a producer snapshot if it exists and is valid. A snapshot covers only the committed batches before its
-    /// offset, so the snapshot for a given offset never changes.
-    fn open_valid_snapshot(&self, path: &Path) -> Option<Arc<dyn DiskFile>> {
+    /// Opens a producer snapshot if it exists and is valid.
+    fn open_valid_snapshot(&self, path: &Path) -> Option<(Arc<dyn DiskFile>, ProducerState)> {
         let file = self.disk.open(path, Access::Existing).ok()?;
-        ProducerState::from_snapshot(&file.read_all().ok()?, 0).ok()?;
-        Some(file)
+        let state = ProducerState::from_snapshot(&file.read_all().ok()?, 0).ok()?;
+        Some((file, state))
     }
 
     pub(crate) fn snapshot_path(&self, directory: &str, base_offset: i64) -> PathBuf {

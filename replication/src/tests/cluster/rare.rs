@@ -264,6 +264,13 @@ fn more_seeds_with_a_bucket() {
     simulate_with_marks(8..40, "a_faulty_bucket_loses_nothing", history_with_bucket, true);
 }
 
+/// A mirror resets its producers at the offset of a producer snapshot, and a replica then restarts.
+#[test]
+#[ignore = ".ci/run long"]
+fn rare_seeds() {
+    simulate_all([313].into_iter(), "rare_paths_lose_nothing", history);
+}
+
 /// Seed 89 restores a manifest that a trim has overtaken. The others reset one while a release waits for a majority.
 #[test]
 #[ignore = ".ci/run long"]
