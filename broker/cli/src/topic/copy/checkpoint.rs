@@ -275,8 +275,12 @@ async fn pause_to_retry(job: &Job<'_>, failure: Failure, deadline: Instant) -> R
         Some(ErrorCode::TransactionalIdAuthorizationFailed) => {
             denied(source, target, "write", &format!("transactional-id:{name}"))
         }
+        // A commit gets INVALID_TXN_STATE while the abort is the last thing that has happened to the ID.
         Some(
-            ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch | ErrorCode::InvalidProducerIdMapping,
+            ErrorCode::ProducerFenced
+            | ErrorCode::InvalidProducerEpoch
+            | ErrorCode::InvalidProducerIdMapping
+            | ErrorCode::InvalidTxnState,
         ) => failure
             .with_message(
                 "another run of this command has taken over the copy, or this one was suspended too long",
