@@ -18,8 +18,10 @@ use super::{
     },
 };
 
-/// Initial buffer size. The buffer grows if the caller requests a larger record.
+/// The largest initial buffer. The buffer grows if the caller requests a larger record.
 const CHUNK_BYTES: usize = 256 << 10;
+/// The initial buffer of a small compressed batch is this many times as large as the batch.
+const USUAL_RATIO: usize = 8;
 
 /// Reads the records of one batch in order. The stream ends after the first error.
 pub struct RecordStream<'a> {
@@ -61,13 +63,17 @@ impl<'a> RecordStream<'a> {
     pub(super) fn new(batch: &'a RecordBatch) -> Result<Self, CompressionError> {
         let header = batch.header();
         let codec = batch.payload_codec()?;
+        let ratio = if codec == Codec::None { 1 } else { USUAL_RATIO };
+        // Clearing a whole chunk would cost more than reading a small batch.
+        let buffer_bytes = CHUNK_BYTES.min(batch.records.len() * ratio + MAX_VARLONG_BYTES);
+
         Ok(Self {
             source: compression::reader(codec, &batch.records)?,
             codec,
             base_offset: header.base_offset,
             base_timestamp: header.base_timestamp,
             log_append_time: header.is_log_append_time().then_some(header.max_timestamp),
-            buffer: vec![0; CHUNK_BYTES],
+            buffer: vec![0; buffer_bytes],
             start: 0,
             end: 0,
             decompressed: 0,
