@@ -27,11 +27,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use siphasher::sip128::SipHasher13;
 
 use crate::{
     BatchHeader, LeaderEpoch, LogId, Marker, RecordBatch,
     batch::{
-        BatchError, CODEC_MASK, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD,
+        BatchError, CODEC_MASK, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD, RecordStream,
         compression::{self, Codec},
         record::{Record, put_record_with},
     },
@@ -45,7 +46,7 @@ pub(crate) struct OffsetMap {
     /// A hash table with linear probing. It is never filled completely, so a search always ends.
     slots: Vec<KeySlot>,
     used: usize,
-    hashers: [RandomState; 2],
+    hasher: SipHasher13,
 }
 
 type KeyHash = [u64; 2];
@@ -77,11 +78,13 @@ impl OffsetMap {
     /// Sizes the map for `keys` keys, using at most `max_bytes`.
     pub(crate) fn with_key_capacity(keys: u64, max_bytes: usize) -> Self {
         let slots = Self::bytes_for(keys, max_bytes) / Self::SLOT_BYTES;
-        Self { slots: vec![KeySlot::FREE; slots], used: 0, hashers: [RandomState::new(), RandomState::new()] }
+        let random = RandomState::new();
+        let hasher = SipHasher13::new_with_keys(random.hash_one(0), random.hash_one(1));
+        Self { slots: vec![KeySlot::FREE; slots], used: 0, hasher }
     }
 
     fn hash(&self, key: &[u8]) -> KeyHash {
-        [self.hashers[0].hash_one(key), self.hashers[1].hash_one(key)]
+        self.hasher.hash(key).as_u64().into()
     }
 
     /// The slot that holds `hash`, or the free slot in which it belongs.
@@ -93,7 +96,7 @@ impl OffsetMap {
             if slot.is_free() || slot.hash == hash {
                 return at;
             }
-            at = (at + 1) % self.slots.len();
+            at = if at + 1 < self.slots.len() { at + 1 } else { 0 };
         }
     }
 
@@ -102,9 +105,8 @@ impl OffsetMap {
         self.used >= self.slots.len() / 5 * 4
     }
 
-    /// Records the offset of `key`. Offsets must be inserted in increasing order. Returns `false` if the map is full.
-    fn insert(&mut self, key: &[u8], offset: i64) -> bool {
-        let hash = self.hash(key);
+    /// Records the offset of a key. Offsets must be inserted in increasing order. Returns `false` if the map is full.
+    fn insert(&mut self, hash: KeyHash, offset: i64) -> bool {
         let at = self.find_slot(hash);
         if self.slots[at].is_free() {
             if self.is_full() {
@@ -117,27 +119,52 @@ impl OffsetMap {
         true
     }
 
-    /// The latest offset of `key`.
-    fn last(&self, key: &[u8]) -> Option<i64> {
-        let slot = &self.slots[self.find_slot(self.hash(key))];
+    /// The latest offset of a key.
+    fn last(&self, hash: KeyHash) -> Option<i64> {
+        let slot = &self.slots[self.find_slot(hash)];
         if slot.is_free() { None } else { Some(slot.offset) }
     }
 
     /// Inserts the batch's records at or after offset `from`. Returns `false` if the map fills up.
     pub(crate) fn insert_batch(&mut self, batch: &RecordBatch, from: i64) -> Result<bool, BatchError> {
         let mut records = batch.stream()?;
-        while let Some(record) = records.next_record() {
-            let Record { offset, key, .. } = record?;
-            let Some(key) = key else { continue };
-            if offset < from {
-                continue;
-            }
-            if !self.insert(key, offset) {
-                return Ok(false);
+        let mut keyed = Vec::new();
+        while self.hash_keys(&mut records, &mut keyed)? {
+            for record in keyed.iter().filter(|record| record.offset >= from) {
+                if !self.insert(record.hash, record.offset) {
+                    return Ok(false);
+                }
             }
         }
         Ok(true)
     }
+
+    /// Replaces `keyed` with the next records that have a key. Returns whether there were any. A slot is rarely in the
+    /// CPU's cache, and only a loop that does nothing else waits for several of them at once.
+    fn hash_keys(
+        &self,
+        records: &mut RecordStream<'_>,
+        keyed: &mut Vec<KeyedRecord>,
+    ) -> Result<bool, BatchError> {
+        const RECORDS: usize = 256;
+
+        keyed.clear();
+        while keyed.len() < RECORDS
+            && let Some(record) = records.next_record()
+        {
+            let Record { offset, key, value, .. } = record?;
+            if let Some(key) = key {
+                keyed.push(KeyedRecord { hash: self.hash(key), offset, is_tombstone: value.is_none() });
+            }
+        }
+        Ok(!keyed.is_empty())
+    }
+}
+
+struct KeyedRecord {
+    hash: KeyHash,
+    offset: i64,
+    is_tombstone: bool,
 }
 
 /// Inputs other than the offset map that decide whether compaction retains a record.
@@ -239,22 +266,23 @@ impl Filter<'_> {
         header: &BatchHeader,
         is_last_of_active_producer: bool,
     ) -> Result<Retained, BatchError> {
-        let mut retained = 0;
+        // The offsets of the records to retain, in order.
+        let mut retained = Vec::new();
         let mut has_tombstones = false;
         let is_aborted = header.is_transactional() && (self.rules.is_aborted)(header);
         if !is_aborted {
             let mut records = batch.stream()?;
-            while let Some(record) = records.next_record() {
-                let record = record?;
-                if self.should_retain(header, &record) {
-                    retained += 1;
-                    has_tombstones |= record.value.is_none();
+            let mut keyed = Vec::new();
+            while self.keys.hash_keys(&mut records, &mut keyed)? {
+                for record in keyed.iter().filter(|record| self.should_retain(header, record)) {
+                    retained.push(record.offset);
+                    has_tombstones |= record.is_tombstone;
                 }
             }
         }
         coverage::mark_if("compaction removes a tombstone", || self.is_past_delete_horizon(header));
 
-        if retained == 0 {
+        if retained.is_empty() {
             if !is_last_of_active_producer {
                 return Ok(Retained::Nothing);
             }
@@ -263,19 +291,17 @@ impl Filter<'_> {
         }
 
         let new_horizon = if has_tombstones { self.new_delete_horizon(header) } else { None };
-        if retained == header.record_count && new_horizon.is_none() {
+        if retained.len() == header.record_count as usize && new_horizon.is_none() {
             return Ok(Retained::All);
         }
-        let rewritten =
-            rewrite(batch, header.base_offset, new_horizon, |record| self.should_retain(header, record))?;
-        Ok(Retained::Some(rewritten))
+        let is_retained = |record: &Record<'_>| retained.binary_search(&record.offset).is_ok();
+        Ok(Retained::Some(rewrite(batch, header.base_offset, new_horizon, is_retained)?))
     }
 
-    fn should_retain(&self, header: &BatchHeader, record: &Record<'_>) -> bool {
-        let Some(key) = record.key else { return false };
+    fn should_retain(&self, header: &BatchHeader, record: &KeyedRecord) -> bool {
         record.offset >= self.log_start
-            && self.keys.last(key).is_none_or(|last| last <= record.offset)
-            && (record.value.is_some() || !self.is_past_delete_horizon(header))
+            && self.keys.last(record.hash).is_none_or(|last| last <= record.offset)
+            && !(record.is_tombstone && self.is_past_delete_horizon(header))
     }
 
     /// The delete horizon to assign to the batch; `None` if it already has one.
@@ -710,11 +736,13 @@ mod tests {
     #[test]
     fn the_offset_map_is_bounded() {
         let mut keys = OffsetMap::with_key_capacity(1_000_000, 24 * 1000);
-        let taken = (0..2000).take_while(|number: &i64| keys.insert(&number.to_be_bytes(), *number)).count();
+        let taken = (0..2000)
+            .take_while(|number: &i64| keys.insert(keys.hash(&number.to_be_bytes()), *number))
+            .count();
         assert_eq!(taken, 800);
-        assert!(keys.insert(&0_i64.to_be_bytes(), 5000), "a known key needs no new slot");
-        assert_eq!(keys.last(&0_i64.to_be_bytes()), Some(5000));
-        assert_eq!(keys.last(&900_i64.to_be_bytes()), None);
+        assert!(keys.insert(keys.hash(&0_i64.to_be_bytes()), 5000), "a known key needs no new slot");
+        assert_eq!(keys.last(keys.hash(&0_i64.to_be_bytes())), Some(5000));
+        assert_eq!(keys.last(keys.hash(&900_i64.to_be_bytes())), None);
     }
 
     #[test]
