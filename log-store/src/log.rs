@@ -51,6 +51,7 @@ pub use self::{
     entry::{Entry, EntryHead},
     measure::share_of,
     prefix::{Portion, TrimmedPrefix},
+    read::scrub::AfterScrub,
     write::{QueuedWrite, write_to_segments},
 };
 pub use crate::disk::Waiting;

@@ -1,4 +1,4 @@
-//! The log cleaner: compacts logs with `cleanup.policy=compact` one at a time, with throttled I/O.
+//! The log cleaner: compacts logs with `cleanup.policy=compact` one at a time, under the pacer.
 //!
 //! Every `log.cleaner.backoff.ms` the cleaner picks the log with the highest dirty ratio. It compacts the closed
 //! segments that are below the last stable offset and covered by a checkpoint, so that WAL replay no longer touches
@@ -16,7 +16,6 @@ use std::{
         Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicU64, Ordering},
     },
-    thread,
     time::{Duration, Instant},
 };
 
@@ -33,6 +32,7 @@ use crate::{
     lock,
     membership::Membership,
     partition::Health,
+    storage::pacer::{PacedThread, Pacer},
     tasks,
 };
 
@@ -57,54 +57,30 @@ struct Limits {
     rate: u64,
 }
 
-/// The ratio of a compaction's sleep time to its work time. The sleeps leave the disk free most of the time. When other
-/// writes keep the disk busy, the work takes longer, so the sleeps get longer too.
-const SLEEP_RATIO: u32 = 3;
 /// Compactions smaller than this are logged at debug level.
 const LOGGED_BYTES: u64 = 16 << 20;
-/// How long a compaction works between sleeps.
-const WORK_SLICE: Duration = Duration::from_millis(4);
-/// A compaction may be ahead of its rate by this much before it sleeps for that.
+/// A compaction may be ahead of its rate by this much before it sleeps.
 const MAX_LEAD: Duration = Duration::from_millis(20);
 
 /// Maximum delay before a reduced `log.cleaner.backoff.ms` takes effect.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Poll interval and maximum number of polls while the cleaner waits for a checkpoint.
-const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const MAX_CHECKPOINT_POLLS: usize = 12;
+const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_CHECKPOINT_POLLS: usize = 120;
 /// How long a log is skipped after its compaction failed.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(600);
 
-/// Limits a compaction's byte rate and duty cycle.
-struct Throttler {
+/// `log.cleaner.io.max.bytes.per.second`, for one compaction.
+struct RateLimit {
     begun: Instant,
     bytes: u64,
     rate: u64,
-    /// When the last sleep ended.
-    works_since: Instant,
 }
 
-impl Throttler {
-    fn new(rate: u64) -> Self {
-        let now = Instant::now();
-        Self { begun: now, bytes: 0, rate, works_since: now }
-    }
-
-    /// Counts bytes that were processed, and sleeps if a slice of work is over.
-    fn throttle(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
-        let worked = self.works_since.elapsed();
-        if worked < WORK_SLICE {
-            return;
-        }
-        thread::sleep(worked * SLEEP_RATIO);
-
-        let time_at_rate = Duration::from_secs_f64(self.bytes as f64 / self.rate as f64);
-        let lead = time_at_rate.saturating_sub(self.begun.elapsed());
-        if lead > MAX_LEAD {
-            thread::sleep(lead);
-        }
-        self.works_since = Instant::now();
+impl RateLimit {
+    /// How far the compaction is ahead of its rate.
+    fn lead(&self) -> Duration {
+        Duration::from_secs_f64(self.bytes as f64 / self.rate as f64).saturating_sub(self.begun.elapsed())
     }
 }
 
@@ -129,7 +105,8 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
                 let expiry_ms = (cleaner.context.options.expiry_now)();
                 let partition = Arc::clone(&partition);
                 *lock(&cleaner.map_bytes) = dirty_range.map_bytes(limits.memory);
-                move || compact(&partition, dirty_range, limits, peers_compacted_upto, expiry_ms)
+                let pacer = Arc::clone(&cleaner.context.flusher.files().pacer);
+                move || compact(&partition, dirty_range, limits, &pacer, peers_compacted_upto, expiry_ms)
             };
             let joined = tasks::spawn_blocking(job).await;
             let result = joined.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string())));
@@ -352,6 +329,7 @@ fn compact(
     partition: &Partition,
     dirty_range: DirtyRange,
     limits: Limits,
+    pacer: &Arc<Pacer>,
     peers_compacted_upto: i64,
     expiry_ms: i64,
 ) -> Result<Option<CompactionResult>, ReplicationError> {
@@ -379,9 +357,15 @@ fn compact(
         None => false,
     };
 
-    let mut throttler = Throttler::new(limits.rate);
-    let mut should_continue = |bytes| {
-        throttler.throttle(bytes);
+    let mut thread = PacedThread::new(pacer);
+    let mut rate_limit = RateLimit { begun: Instant::now(), bytes: 0, rate: limits.rate };
+    let mut should_continue = |bytes: usize| {
+        rate_limit.bytes += bytes as u64;
+        let lead = rate_limit.lead();
+        if lead > MAX_LEAD {
+            thread.sleep(lead);
+        }
+        thread.give_way();
         partition.health() != Health::Inactive
             && !partition.holds_records()
             && aborted.get().is_none_or(Result::is_ok)
@@ -430,18 +414,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn throttler_limits_rate_and_duty_cycle() {
-        let mut pace = Throttler::new(10_000);
-        for _ in 0..10 {
-            thread::sleep(WORK_SLICE);
-            pace.throttle(100);
-        }
-        let took = pace.begun.elapsed();
-        assert!(took >= WORK_SLICE * 10 * (1 + SLEEP_RATIO), "{took:?}");
-        pace.throttle(1000);
-        thread::sleep(WORK_SLICE);
-        pace.throttle(0);
-        let took = pace.begun.elapsed();
-        assert!(took >= Duration::from_millis(200 - 20), "{took:?}");
+    fn a_compaction_waits_only_for_a_rate_that_is_set() {
+        let lead = |rate| RateLimit { begun: Instant::now(), bytes: 1 << 30, rate }.lead();
+        assert!((1000..=1024).contains(&lead(1 << 20).as_secs()));
+        assert_eq!(lead(u64::MAX), Duration::ZERO);
     }
 }

@@ -115,6 +115,7 @@ pub use partition::{
 };
 pub use peers::{cancellation::Cancellation, traffic::PeerTraffic};
 pub use storage::flusher::FlusherStats;
+pub use storage::pacer::{PacedThread, Pacer};
 pub use storage::space::{DiskExcess, DiskSpace};
 pub use supervisor::supervise;
 pub use workers::Worker;

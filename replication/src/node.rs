@@ -172,6 +172,10 @@ impl Node {
         &self.tier
     }
 
+    pub fn pacer(&self) -> &Arc<crate::Pacer> {
+        &self.context.flusher.files().pacer
+    }
+
     pub fn flusher_stats(&self) -> FlusherStats {
         self.context.flusher.stats()
     }

@@ -101,7 +101,7 @@ use self::{
 pub(crate) use self::{
     compacted::CompactedAppend,
     replica::CheckpointMarks,
-    status::{AwaitedCommit, ClosedSegment, ReplicationProgress},
+    status::{AwaitedCommit, ReplicationProgress},
 };
 pub use self::{
     mirroring::{CopiedBatch, MirrorWriter, Mirroring},

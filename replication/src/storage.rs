@@ -5,10 +5,12 @@
 //! - `write_behind` writes batches to their segments: those of a busy partition later, in large pieces.
 //! - `background` syncs and seals segments, writes checkpoints and deletes files.
 //! - `freeing` frees the blocks of deleted files at a limited rate.
+//! - `pacer` slows background work down while it delays the WAL's syncs.
 //! - `space` rejects appends before the disk is full.
 pub(crate) mod background;
 pub mod flusher;
 pub(crate) mod freeing;
 pub(crate) mod lane;
+pub(crate) mod pacer;
 pub(crate) mod space;
 pub(crate) mod write_behind;

@@ -110,7 +110,6 @@ const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
     ("broker.id", "it is another name of node.id here, without a default of -1"),
     ("listeners", "other addresses"),
     ("log.cleaner.dedupe.buffer.size", "less memory"),
-    ("log.cleaner.io.max.bytes.per.second", "compactions leave the disk to others"),
     ("listener.security.protocol.map", "there is no controller's listener"),
     ("log.dir", "another directory"),
     ("log.dirs", "another directory"),

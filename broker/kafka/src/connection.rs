@@ -449,8 +449,7 @@ impl Connection {
         }
 
         let mut written = 0;
-        let wal_commits = status::flusher_stats(&self.broker).rounds;
-        let result = self.output.poll_write(stream, context, wal_commits, &mut written);
+        let result = self.output.poll_write(stream, context, status::pacer(&self.broker), &mut written);
         self.broker.metrics.bytes_sent.inc_by(written);
         if written > 0 {
             self.context.connection.count_sent(written);

@@ -1,18 +1,17 @@
 //! A connection's queue of unsent responses. Responses are kept as separate pieces to avoid copying.
 //!
-//! The in-memory pieces of all ready responses are sent in one vectored write. File ranges are sent with `sendfile`
-//! from a blocking thread, using a duplicate of the socket's descriptor.
+//! The in-memory pieces of all ready responses are sent in one vectored write. From the first file range on, a blocking
+//! thread sends the pieces, using a duplicate of the socket's descriptor.
 
+mod file;
 mod tls;
 
 use std::{
     collections::VecDeque,
     future::Future,
     io::{self, IoSlice},
-    ops::Range,
-    os::fd::{AsFd, OwnedFd},
     pin::Pin,
-    sync::{Arc, Weak},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -21,11 +20,9 @@ use alluvium_protocol::Piece;
 use alluvium_security::socket::Socket;
 use alluvium_service::memory::Share;
 use bytes::{Buf, Bytes};
-use log_store::{
-    LogSlice,
-    disk::{Advice, DiskFile},
-};
+use log_store::LogSlice;
 use prometheus::Histogram;
+use replication::Pacer;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::{
     io::{AsyncWrite, Interest},
@@ -39,8 +36,6 @@ use tokio::{
 const TURN_BYTES: usize = 512 << 10;
 /// Maximum number of slices per vectored write (Linux allows 1,024).
 const SLICES: usize = 128;
-/// Maximum number of bytes per write for a file that cannot be sent with `sendfile`.
-const COPY_BYTES: usize = 64 << 10;
 
 fn len(piece: &Piece) -> usize {
     match piece {
@@ -93,12 +88,6 @@ struct Receipt {
 /// The response queue of one connection.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// The node's count of WAL group commits, as of the last time this connection sent file data.
-    wal_commits: Option<u64>,
-    /// When this connection last saw `wal_commits` increase.
-    last_commit_seen: Option<Instant>,
-    /// Files for which kernel readahead is enabled.
-    read_ahead: Vec<Weak<dyn DiskFile>>,
     pieces: VecDeque<Piece>,
     bytes: usize,
     receipts: VecDeque<Receipt>,
@@ -106,7 +95,7 @@ pub struct Output {
     added: u64,
     /// The number of pieces ever removed from the queue.
     removed: u64,
-    /// The `sendfile` call in progress.
+    /// The blocking thread that is sending the first pieces.
     sending: Option<JoinHandle<io::Result<usize>>>,
     /// TLS only: plaintext copied from the front of the queue.
     collected: Bytes,
@@ -146,18 +135,17 @@ impl Output {
     }
 
     /// Writes until the queue is empty (`Ready`) or the socket is full. Also yields after writing `TURN_BYTES` from
-    /// memory. Always adds the number of bytes written to `written`. `wal_commits` is the node's count of WAL group
-    /// commits. While that count is increasing, file reads are limited, so that commits get the disk first.
+    /// memory. Always adds the number of bytes written to `written`.
     pub fn poll_write(
         &mut self,
         socket: &mut Socket,
         context: &mut Context<'_>,
-        wal_commits: u64,
+        pacer: &Arc<Pacer>,
         written: &mut u64,
     ) -> Poll<io::Result<()>> {
         let stream = match socket {
             Socket::Plain(stream) => stream,
-            Socket::Tls(stream) => return self.poll_write_tls(stream, context, wal_commits, written),
+            Socket::Tls(stream) => return self.poll_write_tls(stream, context, pacer, written),
         };
 
         let mut turn = TURN_BYTES;
@@ -174,7 +162,7 @@ impl Output {
                     sent
                 }
                 Some(Piece::Slice(LogSlice::File { .. })) => {
-                    ready!(self.poll_send_file(stream, context, wal_commits))?
+                    ready!(self.poll_send_file(stream, context, pacer))?
                 }
             };
             *written += sent as u64;
@@ -219,21 +207,18 @@ impl Output {
         Poll::Ready(Ok(sent))
     }
 
-    /// Sends the file range at the front of the queue from a blocking thread. Resolves to the number of bytes sent.
+    /// Sends the file range at the front of the queue, and the pieces after it, from a blocking thread. Resolves to the number of bytes sent.
     fn poll_send_file(
         &mut self,
         stream: &TcpStream,
         context: &mut Context<'_>,
-        wal_commits: u64,
+        pacer: &Arc<Pacer>,
     ) -> Poll<io::Result<usize>> {
         loop {
             if let Some(sending) = &mut self.sending {
                 let result = ready!(Pin::new(sending).poll(context));
                 self.sending = None;
                 match result.map_err(io::Error::other)? {
-                    Ok(0) => {
-                        return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
-                    }
                     Ok(sent) => return Poll::Ready(Ok(sent)),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => clear_write_readiness(stream),
                     Err(error) => return Poll::Ready(Err(error)),
@@ -241,43 +226,26 @@ impl Output {
             }
 
             ready!(stream.poll_write_ready(context))?;
-            let Some(Piece::Slice(LogSlice::File { file, position, len })) = self.pieces.front() else {
-                return Poll::Ready(Ok(0));
-            };
             let socket = rustix::io::dup(stream)?;
-            let file = Arc::clone(file);
-            let position = *position;
-            let len = *len;
-            let ahead = self.choose_read_ahead(&file, wal_commits);
-            self.sending =
-                Some(tokio::task::spawn_blocking(move || send_file(&socket, &*file, position, len, ahead)));
+            let pieces = self.pieces_for_thread();
+            let pacer = Arc::clone(pacer);
+            self.sending = Some(tokio::task::spawn_blocking(move || file::send(&socket, &pieces, &pacer)));
         }
     }
 
-    /// Chooses the readahead mode for `file`: readahead is off if the node's WAL group commit count (`wal_commits`) has
-    /// increased recently. A connection's first call has no earlier count to compare with, so it allows readahead.
-    fn choose_read_ahead(&mut self, file: &Arc<dyn DiskFile>, wal_commits: u64) -> ReadAhead {
-        let previous_commits = self.wal_commits.replace(wal_commits);
-        if previous_commits.is_some_and(|previous| previous != wal_commits) {
-            self.last_commit_seen = Some(Instant::now());
-        }
-        let is_committing = self.last_commit_seen.is_some_and(|at| at.elapsed() < READ_AHEAD_COOLDOWN);
-
-        let enabled_index =
-            self.read_ahead.iter().position(|known| std::ptr::addr_eq(known.as_ptr(), Arc::as_ptr(file)));
-        match (is_committing, enabled_index) {
-            (false, Some(_)) => ReadAhead::System,
-            (false, None) => {
-                self.read_ahead.retain(|known| known.strong_count() > 0);
-                self.read_ahead.push(Arc::downgrade(file));
-                ReadAhead::System
+    /// The first pieces, up to a run of in-memory ones for which a vectored write is cheaper.
+    fn pieces_for_thread(&self) -> Vec<Piece> {
+        let is_file = |piece: &Piece| matches!(piece, Piece::Slice(LogSlice::File { .. }));
+        let mut pieces = Vec::new();
+        let mut in_memory = 0;
+        for piece in self.pieces.iter().take(SLICES) {
+            in_memory = if is_file(piece) { 0 } else { in_memory + 1 };
+            if in_memory > 1 {
+                break;
             }
-            (true, Some(index)) => {
-                self.read_ahead.swap_remove(index);
-                ReadAhead::Stopped
-            }
-            (true, None) => ReadAhead::Nothing,
+            pieces.push(piece.clone());
         }
+        pieces
     }
 
     /// Removes `sent` bytes from the front of the queue.
@@ -333,97 +301,10 @@ fn clear_write_readiness(stream: &TcpStream) {
     let _: io::Result<()> = stream.try_io(Interest::WRITABLE, probe);
 }
 
-/// The size of each disk read while the WAL is being written. Kernel readahead is off during that time, because it
-/// would queue megabytes of reads in front of the WAL's next `fdatasync`. With readahead, a single consumer raised p99
-/// produce latency 60-fold. Even two concurrent reads of this size caused latency spikes. When the WAL is idle,
-/// readahead is on, because it is faster and needs less CPU.
-const PIECE_BYTES: u64 = 128 << 10;
-
-/// Readahead stays disabled for this long after the last observed WAL commit.
-const READ_AHEAD_COOLDOWN: Duration = Duration::from_secs(1);
-
-/// How long the `sendfile` thread waits for a full socket to become writable. An active client drains 100 KiB in a
-/// fraction of this time. Without this wait, control would return to the connection task whenever the socket filled up.
-/// That would wake the worker, which also serves producers, a thousand times per second per consumer.
-const SOCKET_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
-
-/// An upper bound on the kernel's readahead window.
-const READ_AHEAD_BYTES: u64 = 16 << 20;
-
-/// The readahead mode for sending a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ReadAhead {
-    /// Normal kernel readahead.
-    System,
-    /// Readahead is being turned off. The kernel flags pages that it has read ahead, and accessing a flagged page
-    /// triggers more readahead. Those pages are therefore evicted from the page cache first.
-    Stopped,
-    /// No readahead.
-    Nothing,
-}
-
-/// Waits for the socket to become writable. Returns false on timeout.
-fn wait_writable(socket: &OwnedFd, timeout: Timespec) -> io::Result<bool> {
-    match poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&timeout)) {
-        Ok(ready) => Ok(ready > 0),
-        Err(rustix::io::Errno::INTR) => Ok(true),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Applies the readahead mode to a file. Errors are ignored, since they only affect performance.
-fn apply_read_ahead(file: &dyn DiskFile, range: Range<u64>, ahead: ReadAhead) {
-    let position = range.start;
-    let advice = if ahead == ReadAhead::System { Advice::Normal } else { Advice::Random };
-    _ = file.advise(range, advice);
-    if ahead == ReadAhead::Stopped {
-        _ = file.advise(position..position + READ_AHEAD_BYTES, Advice::DontNeed);
-    }
-}
-
-/// Sends a range of a file, stopping early if the socket is full. If readahead is off, reads `PIECE_BYTES` at a time.
-fn send_file(
-    socket: &OwnedFd,
-    file: &dyn DiskFile,
-    position: u64,
-    len: usize,
-    ahead: ReadAhead,
-) -> io::Result<usize> {
-    let Some(descriptor) = file.descriptor() else { return copy_file(socket, file, position, len) };
-    let end = position + len as u64;
-    apply_read_ahead(file, position..end, ahead);
-
-    let mut offset = position;
-    let mut advised_end = if ahead == ReadAhead::System { end } else { position };
-    while offset < end {
-        if offset == advised_end {
-            advised_end = end.min(offset + PIECE_BYTES);
-            // Without `WillNeed`, the kernel would read this range one page at a time.
-            _ = file.advise(offset..advised_end, Advice::WillNeed);
-        }
-
-        let left = usize::try_from(advised_end - offset).unwrap_or(usize::MAX);
-        match log_store::sys::send_file(socket.as_fd(), descriptor, &mut offset, left) {
-            Ok(0) => break,
-            Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(rustix::io::Errno::AGAIN) if wait_writable(socket, SOCKET_TIMEOUT)? => {}
-            // The socket stays full. If nothing was sent, the next arm reports `WouldBlock`.
-            Err(rustix::io::Errno::AGAIN) if offset > position => break,
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(usize::try_from(offset - position).unwrap_or(usize::MAX))
-}
-
-/// Fallback for `send_file` when the file has no descriptor, as on simulated disks.
-fn copy_file(socket: &OwnedFd, file: &dyn DiskFile, position: u64, len: usize) -> io::Result<usize> {
-    let mut buffer = vec![0; len.min(COPY_BYTES)];
-    let read = file.read_at(&mut buffer, position)?;
-    Ok(rustix::io::write(socket, &buffer[..read])?)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::fd::OwnedFd;
+
     use log_store::disk::{Access, Disk, RealDisk};
     use tokio::{
         io::AsyncReadExt,
@@ -444,28 +325,47 @@ mod tests {
         (client.expect("connected"), stream, socket)
     }
 
-    /// Readahead is enabled while there are no WAL commits. Once commits start, each file's prefetched data is evicted
-    /// from the page cache.
-    #[test]
-    fn readahead_is_disabled_during_commits() {
+    /// The socket fills up many times, within file ranges and between them.
+    #[tokio::test]
+    async fn file_ranges_and_the_bytes_between_them_arrive_in_order() {
         let dir = tempfile::tempdir().expect("a directory");
-        let file = |name| {
-            let path = dir.path().join(name);
-            std::fs::write(&path, b"records").expect("a file");
-            RealDisk.open(&path, Access::Read).expect("an open file")
+        let content: Vec<u8> = (0..3_000_000_u32).map(|at| (at % 251) as u8).collect();
+        std::fs::write(dir.path().join("log"), &content).expect("a file");
+        let file = RealDisk.open(&dir.path().join("log"), Access::Read).expect("an open file");
+
+        let mut pieces = Vec::new();
+        let mut expected = Vec::new();
+        for position in 0..20 {
+            let len = content.len() >> (position % 8 * 2 + 1);
+            pieces.push(Piece::Slice(LogSlice::File {
+                file: Arc::clone(&file),
+                position: position as u64,
+                len,
+            }));
+            expected.extend_from_slice(&content[position..][..len]);
+            for _ in 0..position % 4 {
+                pieces.push(Piece::Encoded(Bytes::from_static(b"between")));
+                expected.extend_from_slice(b"between");
+            }
+        }
+
+        let (mut client, stream, _) = connected().await;
+        let mut socket = Socket::Plain(stream);
+        let mut output = Output { bytes: expected.len(), pieces: pieces.into(), ..Output::default() };
+        let pacer = Arc::default();
+        let mut written = 0;
+        let send =
+            std::future::poll_fn(|context| output.poll_write(&mut socket, context, &pacer, &mut written));
+
+        let mut received = vec![0; expected.len()];
+        let receive = async {
+            for chunk in received.chunks_mut(1 << 20) {
+                sleep(Duration::from_millis(10)).await;
+                client.read_exact(chunk).await.expect("the socket is open");
+            }
         };
-        let (one, other) = (file("one"), file("other"));
-        let mut output = Output::default();
-        assert_eq!(output.choose_read_ahead(&one, 7), ReadAhead::System, "it cannot tell yet");
-        assert_eq!(output.choose_read_ahead(&one, 7), ReadAhead::System);
-        assert_eq!(output.choose_read_ahead(&other, 7), ReadAhead::System);
-        assert_eq!(output.choose_read_ahead(&one, 8), ReadAhead::Stopped);
-        assert_eq!(output.choose_read_ahead(&one, 8), ReadAhead::Nothing, "it was a moment ago");
-        assert_eq!(output.choose_read_ahead(&other, 9), ReadAhead::Stopped, "each file once");
-        assert_eq!(output.choose_read_ahead(&other, 9), ReadAhead::Nothing);
-        output.last_commit_seen = output.last_commit_seen.and_then(|at| at.checked_sub(READ_AHEAD_COOLDOWN));
-        assert_eq!(output.choose_read_ahead(&other, 9), ReadAhead::System, "it is quiet again");
-        assert_eq!(output.choose_read_ahead(&other, 10), ReadAhead::Stopped);
+        tokio::join!(send, receive).0.expect("all is sent");
+        assert!(received == expected && written == expected.len() as u64);
     }
 
     /// Tests a race. The `sendfile` thread finds the socket full. Before the connection task receives that result, the

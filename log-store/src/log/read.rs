@@ -1,4 +1,4 @@
-//! Reading a [`Log`]: by offset for consumers, and by time for ListOffsets. `by_index` reads by Raft index.
+//! Reading a [`Log`]: by offset. `by_time` serves ListOffsets, `by_index` reads by Raft index, and `scrub` checks CRCs.
 //!
 //! A fetch finds its byte range in a segment without reading every batch. The start position is the cached end of an
 //! earlier read, or is found with the index and a short scan of batch headers. The range ends either at an index entry
@@ -6,12 +6,14 @@
 //! the page cache is returned from the memory map. Other data is returned as a file range.
 
 mod by_index;
+mod by_time;
+pub(super) mod scrub;
 
-use std::{cell::Cell, ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Anchor, Boundary, Hint, Log, LogRead, LogSlice, Place, Slot, State, TailBatch, TimedRecord};
+use super::{Anchor, Boundary, Hint, Log, LogRead, LogSlice, Place, Slot, State, TailBatch};
 use crate::{
     BatchHeader, ControlEntry, LogId, LogStoreError, RecordBatch, Threshold,
     batch::HEADER_BYTES,
@@ -29,9 +31,6 @@ use crate::{
 /// just read from disk. In a test that read 64 partitions of 11 MB, a value of 16 MiB took 50% more CPU per byte. This
 /// held with both a cold and a warm cache.
 const TAIL_BYTES: Threshold<u64> = Threshold::new("tail read", 0..=1 << 20);
-
-/// Read size when scrubbing a segment.
-const SCRUB_CHUNK_BYTES: usize = 1 << 20;
 
 /// Retention may remove a segment while it is being read. The read is then repeated once with the segments that are left.
 pub(super) fn retry_if_deleted<T>(read: impl Fn() -> Result<T, LogStoreError>) -> Result<T, LogStoreError> {
@@ -172,14 +171,6 @@ impl Stop {
     fn after(batch: &TailBatch) -> Self {
         Self { position: batch.position + batch.size, offset: Some(batch.next_offset) }
     }
-}
-
-/// The largest timestamp among some batches of a segment.
-#[derive(Clone, Copy)]
-struct LargestTimestamp {
-    timestamp: i64,
-    /// An offset in the batch that has it.
-    offset: i64,
 }
 
 impl State {
@@ -533,7 +524,16 @@ impl Log {
         view.written = state.written_bytes(view);
         drop(state);
 
+        // Reading a header this far ahead of the consumer would disturb the kernel's readahead.
         let handle = handle(view, open)?;
+        if let Some((position, relative_offset)) =
+            view.index_for(handle, waiting)?.offsets.exact_boundary(limit)
+            && position > start
+            && position <= view.written
+        {
+            return Ok(Stop { position, offset: Some(base_offset + i64::from(relative_offset)) });
+        }
+
         match view.seek(handle, SeekTarget::Position(limit), waiting) {
             Ok(SeekResult { position, offset, .. }) if position > start => {
                 return Ok(Stop { position, offset });
@@ -604,193 +604,6 @@ impl Log {
         }
         read.bytes += (range.end - range.start) as usize;
         Ok(())
-    }
-
-    /// The first record below `upper_bound` whose timestamp is at or above `timestamp`. Reads files.
-    ///
-    /// # Errors
-    /// [`LogStoreError::Corrupt`]; I/O errors.
-    pub fn offset_for_time(
-        &self,
-        timestamp: i64,
-        upper_bound: i64,
-    ) -> Result<Option<TimedRecord>, LogStoreError> {
-        retry_if_deleted(|| self.find_time(timestamp, upper_bound))
-    }
-
-    fn find_time(&self, timestamp: i64, upper_bound: i64) -> Result<Option<TimedRecord>, LogStoreError> {
-        let (views, log_start) = self.views();
-        for view in views.iter().filter(|view| view.stats.largest_timestamp >= timestamp) {
-            let index = view.index()?;
-            let base_offset = view.segment.base_offset();
-            let older = index.times.last_before(timestamp);
-            let from = older.map_or(base_offset, |entry| base_offset + i64::from(entry.relative_offset) + 1);
-
-            let found = self.find_batch(view, from.max(log_start), upper_bound, |header, read_batch| {
-                if header.max_timestamp < timestamp {
-                    return Ok(None);
-                }
-                first_record(view, &read_batch()?, log_start, upper_bound, |record_ms| record_ms >= timestamp)
-            })?;
-            if found.is_some() {
-                return Ok(found);
-            }
-        }
-        Ok(None)
-    }
-
-    /// The first record below `upper_bound` with the largest timestamp. Reads files.
-    ///
-    /// # Errors
-    /// [`LogStoreError::Corrupt`]; I/O errors.
-    pub fn offset_of_max_timestamp(&self, upper_bound: i64) -> Result<Option<TimedRecord>, LogStoreError> {
-        retry_if_deleted(|| self.find_max_timestamp(upper_bound))
-    }
-
-    fn find_max_timestamp(&self, upper_bound: i64) -> Result<Option<TimedRecord>, LogStoreError> {
-        let (views, log_start) = self.views();
-        let mut largest: Option<(LargestTimestamp, &View)> = None;
-        for view in &views {
-            let candidate = self.largest_timestamp_in(view, log_start, upper_bound)?;
-            if candidate.timestamp > largest.map_or(-1, |(so_far, _)| so_far.timestamp) {
-                largest = Some((candidate, view));
-            }
-        }
-
-        let Some((largest, view)) = largest else { return Ok(None) };
-        self.find_batch(view, largest.offset, upper_bound, |_, read_batch| {
-            first_record(view, &read_batch()?, log_start, upper_bound, |timestamp| {
-                timestamp == largest.timestamp
-            })
-        })
-    }
-
-    /// The largest timestamp of a segment's batches in `log_start..upper_bound`, or -1 if they have none.
-    fn largest_timestamp_in(
-        &self,
-        view: &View,
-        log_start: i64,
-        upper_bound: i64,
-    ) -> Result<LargestTimestamp, LogStoreError> {
-        let stats = &view.stats;
-        if stats.end_offset <= upper_bound && view.segment.base_offset() >= log_start {
-            return Ok(LargestTimestamp {
-                timestamp: stats.largest_timestamp,
-                offset: stats.largest_timestamp_offset,
-            });
-        }
-
-        // The statistics may describe a batch outside the range, so scan the headers.
-        let mut largest = LargestTimestamp { timestamp: -1, offset: -1 };
-        let from = view.segment.base_offset().max(log_start);
-        self.find_batch(view, from, upper_bound, |header, read_batch| {
-            if header.max_timestamp <= largest.timestamp || header.next_offset() > upper_bound {
-                return Ok(None);
-            }
-
-            let mut timestamp = header.max_timestamp;
-            if header.base_offset < log_start {
-                // The record with that timestamp may be one of those that were deleted.
-                let remaining = Cell::new(-1);
-                first_record(view, &read_batch()?, log_start, upper_bound, |record_ms| {
-                    remaining.set(record_ms.max(remaining.get()));
-                    false
-                })?;
-                timestamp = remaining.get();
-            }
-            if timestamp > largest.timestamp {
-                largest = LargestTimestamp { timestamp, offset: header.last_offset() };
-            }
-            Ok(None::<()>)
-        })?;
-        Ok(largest)
-    }
-
-    /// Verifies a whole closed segment. Checks each batch's CRC and that the offsets are contiguous. To detect stale or
-    /// misplaced batches, also compares the checksum of all batch headers with the value recorded when the segment was
-    /// closed. Afterwards, reads of corrupt batches fail, and other batches remain readable. `should_continue` is
-    /// called with each batch's size, and aborts the check by returning `false`.
-    ///
-    /// # Errors
-    /// [`LogStoreError::Corrupt`] with the position of the first corruption; I/O errors.
-    pub fn scrub(
-        &self,
-        base_offset: i64,
-        mut should_continue: impl FnMut(usize) -> bool,
-    ) -> Result<(), LogStoreError> {
-        let (views, _) = self.views();
-        let Some(view) = views.iter().find(|view| view.segment.base_offset() == base_offset) else {
-            return Ok(());
-        };
-        let open = match view.segment.handle() {
-            Err(error) if is_missing(&error) => return Ok(()),
-            open => open?,
-        };
-
-        let mut walk = HeaderWalk::new(view.segment.path(), &open, 0, 0, view.written)
-            .expecting(base_offset)
-            .reading(SCRUB_CHUNK_BYTES);
-        let mut headers = crc32fast::Hasher::new();
-        let mut corrupt_positions = Vec::new();
-        let mut first_error = None;
-        // Any error other than corruption is passed on.
-        let mut note_corruption = |position, error| match error {
-            LogStoreError::Corrupt { .. } => {
-                corrupt_positions.push(position);
-                first_error.get_or_insert(error);
-                Ok(())
-            }
-            _ => Err(error),
-        };
-        loop {
-            let position = walk.position();
-            let found = match walk.next_waiting() {
-                Ok(Some(found)) => found,
-                Ok(None) => break,
-                // Stop at an unreadable header, because the position of the next batch is unknown.
-                Err(error) => {
-                    note_corruption(position, error)?;
-                    break;
-                }
-            };
-
-            headers.update(&found.head);
-            if !should_continue(found.header.size()) {
-                return Ok(());
-            }
-            if let Err(error) = walk.body(&found) {
-                note_corruption(position, error)?;
-            }
-        }
-
-        view.segment.set_corrupt(corrupt_positions);
-        if let Some(error) = first_error {
-            return Err(error);
-        }
-        if view.written == view.stats.bytes && headers.finalize() != view.stats.headers_crc {
-            return Err(walk.corrupt("its batches are not those that were written"));
-        }
-        Ok(())
-    }
-
-    /// Checks batch CRCs, starting at `offset` and stopping after `bytes` bytes. Returns the base offset of the first
-    /// segment that fails the check. The caller can pass that offset to `Log::scrub`.
-    pub fn find_corrupt_segment(&self, offset: i64, mut bytes: usize) -> Option<i64> {
-        let (views, _) = self.views();
-        for view in views.iter().filter(|view| view.stats.end_offset > offset) {
-            let checked = self.find_batch(view, offset, i64::MAX, |header, read_batch| {
-                bytes = bytes.saturating_sub(header.size());
-                // Reading a batch from the file checks its CRC.
-                read_batch()?;
-                Ok((bytes == 0).then_some(()))
-            });
-            match checked {
-                Ok(None) => {}
-                Ok(Some(())) => break,
-                Err(_) => return Some(view.segment.base_offset()),
-            }
-        }
-        None
     }
 
     /// The segments that are not empty, and the log start offset.
@@ -890,39 +703,6 @@ fn file_slice(
         return Err(missing(view, position));
     }
     Ok(LogSlice::File { file: Arc::clone(&open.file), position, len })
-}
-
-/// Finds the batch's first record that has an offset in `log_start..upper_bound` and a timestamp that satisfies
-/// `wanted`.
-fn first_record(
-    view: &View,
-    batch: &RecordBatch,
-    log_start: i64,
-    upper_bound: i64,
-    wanted: impl Fn(i64) -> bool,
-) -> Result<Option<TimedRecord>, LogStoreError> {
-    let corrupt = |reason: String| LogStoreError::Corrupt {
-        path: view.segment.path(),
-        position: 0,
-        reason: format!("the batch at offset {}: {reason}", batch.base_offset()),
-    };
-
-    let mut records = batch.stream().map_err(|error| corrupt(error.to_string()))?;
-    while let Some(record) = records.next_offset_and_timestamp() {
-        let record = record.map_err(|error| corrupt(error.to_string()))?;
-        if record.offset >= upper_bound {
-            return Ok(None);
-        }
-        if record.offset >= log_start && wanted(record.timestamp) {
-            let leader_epoch = batch.leader_epoch();
-            return Ok(Some(TimedRecord {
-                offset: record.offset,
-                timestamp: record.timestamp,
-                leader_epoch,
-            }));
-        }
-    }
-    Ok(None)
 }
 
 /// The view's open segment, which is opened on first use and kept in `open`.

@@ -359,6 +359,8 @@ impl Node {
                     expected,
                     "time {time} below {upper}"
                 );
+                let cached = self.log.cached_offset_for_time(*time, upper);
+                assert!(cached.is_none() || cached == expected, "time {time} below {upper}: {cached:?}");
             }
         }
         let largest = records.iter().map(|record| record.timestamp).max();
@@ -591,11 +593,11 @@ fn every_flipped_byte_of_a_segment_is_found() {
         std::os::unix::fs::FileExt::write_all_at(&file, &flipped, position as u64).unwrap();
         let opened = Log::open(&node.pool, &node.dir, &node.state, Some(&unchecked), node.config.clone(), 1);
         assert!(matches!(opened, Err(LogStoreError::Corrupt { .. })), "byte {position}: {opened:?}");
-        let scrubbed = node.log.scrub(0, |_| true);
+        let scrubbed = node.log.scrub(0, AfterScrub::Keep, |_| true);
         assert!(matches!(scrubbed, Err(LogStoreError::Corrupt { .. })), "byte {position}: {scrubbed:?}");
         std::os::unix::fs::FileExt::write_all_at(&file, &[*byte], position as u64).unwrap();
     }
-    node.log.scrub(0, |_| true).unwrap();
+    node.log.scrub(0, AfterScrub::Keep, |_| true).unwrap();
     node.reopen();
     node.compare_entries();
 }
@@ -612,7 +614,7 @@ fn an_older_content_of_a_sealed_segment_is_found() {
     node.log.roll();
     node.append(&[103], 10);
     node.flush(usize::MAX, false);
-    node.log.scrub(0, |_| true).unwrap();
+    node.log.scrub(0, AfterScrub::Keep, |_| true).unwrap();
     let mut other = batch_of(&[99], 200, Codec::None);
     other.set_base_offset(1);
     other.set_leader_epoch(LeaderEpoch::new(1));
@@ -620,7 +622,7 @@ fn an_older_content_of_a_sealed_segment_is_found() {
     let file = std::fs::File::options().write(true).open(&segment).unwrap();
     let position = std::fs::metadata(&segment).unwrap().len() - other.size() as u64;
     std::os::unix::fs::FileExt::write_all_at(&file, &other.to_bytes(), position).unwrap();
-    assert!(matches!(node.log.scrub(0, |_| true), Err(LogStoreError::Corrupt { .. })));
+    assert!(matches!(node.log.scrub(0, AfterScrub::Keep, |_| true), Err(LogStoreError::Corrupt { .. })));
 }
 
 #[test]

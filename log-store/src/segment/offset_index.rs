@@ -114,6 +114,15 @@ impl OffsetIndex {
         self.floor(|entry| u64::from(entry.position) <= position)
     }
 
+    /// The position and the relative base offset of the last batch that begins at or before `position`. `None` unless the
+    /// index has that batch and both its neighbours, as it does where batches are larger than the index interval.
+    pub fn exact_boundary(&self, position: u64) -> Option<(u64, u32)> {
+        let after = self.entries.partition_point(|entry| u64::from(entry.position) <= position);
+        let [previous, batch, next] = self.entries.get(after.checked_sub(2)?..)?.first_chunk()?;
+        (previous.ordinal + 2 == next.ordinal)
+            .then_some((batch.position.into(), previous.relative_offset + 1))
+    }
+
     /// The last index entry whose batch number within the segment is at most `ordinal`.
     pub fn floor_by_ordinal(&self, ordinal: u32) -> Option<&OffsetIndexEntry> {
         self.floor(|entry| entry.ordinal <= ordinal)
@@ -167,6 +176,16 @@ mod tests {
         assert_eq!(positions(index.floor_by_position(9099)), Some(5000));
         assert_eq!(positions(index.floor_by_ordinal(6)), Some(9100));
         assert_eq!(positions(index.floor_by_ordinal(7)), Some(14000));
+    }
+
+    #[test]
+    fn a_boundary_is_exact_only_between_indexed_batches() {
+        let mut index = three();
+        assert_eq!([5000, 9100, 14000].map(|position| index.exact_boundary(position)), [None; 3]);
+        index.push(OffsetIndexEntry { relative_offset: 50, position: 19000, ordinal: 8 });
+        index.push(OffsetIndexEntry { relative_offset: 60, position: 24000, ordinal: 9 });
+        let boundaries = [18999, 19000, 23999, 24000].map(|position| index.exact_boundary(position));
+        assert_eq!(boundaries, [None, Some((19000, 41)), Some((19000, 41)), None]);
     }
 
     #[test]

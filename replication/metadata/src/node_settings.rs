@@ -33,13 +33,13 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
     TopicSetting::new(
         RATE,
         SettingKind::Long { min: 1 },
-        "104857600",
+        "9223372036854775807",
         "Maximum bytes per second that this broker sends to replicas that are far behind",
     ),
     TopicSetting::new(
         "follower.replication.throttled.rate",
         SettingKind::Long { min: 1 },
-        "104857600",
+        "9223372036854775807",
         "Accepted for Kafka's tools; only the leader's rate has an effect",
     ),
     TopicSetting::new(
@@ -118,7 +118,7 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
     TopicSetting::new(
         CLEANER_RATE,
         SettingKind::Double { min: 1.0, max: f64::MAX },
-        "52428800",
+        "1.7976931348623157E308",
         "Maximum bytes per second that a compaction reads",
     ),
     TopicSetting::new(

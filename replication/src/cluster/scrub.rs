@@ -1,6 +1,6 @@
-//! Periodically reads all closed segments at a limited rate, to find corruption in data that no consumer reads.
+//! Periodically reads all closed segments under the pacer, to find corruption in data that no consumer reads.
 //!
-//! A pass over large disks takes days, so its progress is kept in a file, and a restart continues from there.
+//! A pass over large disks can take hours, so its progress is kept in a file, and a restart continues from there.
 
 mod progress;
 
@@ -10,12 +10,12 @@ use std::{
     time::Duration,
 };
 
-use log_store::ReplicaId;
+use log_store::{ReplicaId, log::AfterScrub};
 use tokio::time::{Instant, sleep};
 
 use self::progress::{Position, Progress, ProgressFile};
 use super::repair::REPAIR_CHECK_INTERVAL;
-use crate::{Partition, context::NodeContext, partition::ClosedSegment};
+use crate::{Partition, context::NodeContext, storage::pacer::PacedThread, tasks};
 
 /// Maximum delay between startup and the first scrub of a data directory.
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
@@ -23,9 +23,6 @@ const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
 const STARTUP_DELAY: Duration = Duration::from_secs(60);
 /// The minimum time between two saves of the progress.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Scrub rate, in bytes per second.
-const SCRUB_RATE: u64 = 20 << 20;
 
 /// Periodically scrubs closed segments until the node is dropped.
 pub(crate) async fn scrub_segments(context: Weak<NodeContext>) {
@@ -104,7 +101,7 @@ async fn finish_pass(context: &Weak<NodeContext>, pass: Progress, file: &mut Pro
     let mut saved = Instant::now();
     for (&replica, partition) in partitions.range(from.replica..) {
         let segments = partition.upgrade().map(|partition| partition.closed_segments()).unwrap_or_default();
-        for ClosedSegment { base_offset, bytes } in segments {
+        for base_offset in segments {
             let position = Position { replica, offset: base_offset };
             if position < from {
                 continue;
@@ -115,9 +112,14 @@ async fn finish_pass(context: &Weak<NodeContext>, pass: Progress, file: &mut Pro
             }
 
             let Some(partition) = partition.upgrade() else { break };
-            partition.schedule_segment_check(base_offset);
-            drop(partition);
-            sleep(Duration::from_secs_f64(bytes as f64 / SCRUB_RATE as f64)).await;
+            let mut thread = PacedThread::new(&context.upgrade()?.flusher.files().pacer);
+            let check = move || {
+                partition.check_segment(base_offset, AfterScrub::Evict, |_| {
+                    thread.give_way();
+                    partition.is_online()
+                });
+            };
+            tasks::spawn_blocking(check).await.ok()?;
         }
     }
     Some(())

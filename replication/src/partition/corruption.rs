@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use log_store::LogStoreError;
+use log_store::{LogStoreError, log::AfterScrub};
 use tokio::time::Instant;
 
 use super::Partition;
@@ -126,9 +126,14 @@ impl Partition {
 
     /// Verifies the batch CRCs of a segment; later reads of a corrupt batch fail. The callback receives each batch's
     /// size and returns `false` to stop early.
-    pub(crate) fn check_segment(&self, segment: i64, should_continue: impl FnMut(usize) -> bool) {
+    pub(crate) fn check_segment(
+        &self,
+        segment: i64,
+        after: AfterScrub,
+        should_continue: impl FnMut(usize) -> bool,
+    ) {
         let Some(log) = self.log.load_full() else { return };
-        if let Err(error) = log.scrub(segment, should_continue) {
+        if let Err(error) = log.scrub(segment, after, should_continue) {
             self.read_failed(error);
         }
     }

@@ -24,7 +24,7 @@ use crate::{
         invariants::{CommitBasis, Violation},
         snapshot::Members,
     },
-    storage::lane::Lane,
+    storage::{lane::Lane, pacer::Pacer},
     tasks,
 };
 
@@ -63,6 +63,10 @@ impl Partition {
 
     pub(crate) fn lane(&self) -> &Arc<Lane> {
         &self.host.lane
+    }
+
+    pub(crate) fn pacer(&self) -> &Arc<Pacer> {
+        &self.host.files.pacer
     }
 
     pub(crate) fn now_ms(&self) -> i64 {

@@ -38,12 +38,6 @@ pub(crate) struct AwaitedCommit {
     pub(crate) applied: Option<LogId>,
 }
 
-/// A segment that is no longer appended to.
-pub(crate) struct ClosedSegment {
-    pub(crate) base_offset: i64,
-    pub(crate) bytes: u64,
-}
-
 impl Partition {
     /// The last known leader replica and its epoch.
     pub(crate) fn leader(&self) -> Option<(ReplicaId, LeaderEpoch)> {
@@ -320,12 +314,13 @@ impl Partition {
         }
     }
 
-    pub(crate) fn closed_segments(&self) -> Vec<ClosedSegment> {
+    /// The base offsets of the segments that are no longer appended to.
+    pub(crate) fn closed_segments(&self) -> Vec<i64> {
         let Some(log) = self.open_log() else { return Vec::new() };
         log.segments()
             .into_iter()
             .filter(|segment| !segment.active)
-            .map(|segment| ClosedSegment { base_offset: segment.base_offset, bytes: segment.size })
+            .map(|segment| segment.base_offset)
             .collect()
     }
 

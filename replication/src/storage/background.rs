@@ -37,7 +37,10 @@ pub(crate) use self::{
     syncer::{CheckpointPlan, Urgency},
 };
 use self::{checks::Checks, syncer::SyncerState};
-use super::flusher::{Fatal, FatalOnPanic};
+use super::{
+    flusher::{Fatal, FatalOnPanic},
+    pacer::Pacer,
+};
 use crate::{Partition, lock, wait};
 
 pub(crate) type DiskWork = Box<dyn FnOnce(&dyn Disk) + Send>;
@@ -69,6 +72,7 @@ pub(crate) struct Files {
     /// Raft groups whose state was unreadable during recovery.
     corrupt: Mutex<Vec<CorruptGroup>>,
     pub(super) fatal: Fatal,
+    pub(crate) pacer: Arc<Pacer>,
     syncer: Mutex<SyncerState>,
     syncer_changed: Condvar,
     /// The idle callback: runs when a write burst ends, and for scheduled idle checks.
@@ -109,6 +113,7 @@ impl Files {
             data_dir,
             corrupt: Mutex::new(corrupt),
             fatal,
+            pacer: Arc::default(),
             syncer: Mutex::new(SyncerState::new(idle_after)),
             syncer_changed: Condvar::new(),
             idle_callback: OnceLock::new(),

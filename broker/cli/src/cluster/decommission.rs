@@ -152,7 +152,7 @@ fn reason(
         _ if partition.leader_id < 0 => "no leader: a majority of its replicas must be online".to_owned(),
         Some(adding) => match adding.iter().find(|it| !live_brokers.contains(it)) {
             Some(offline) => format!("waiting to be copied to broker {offline}, which is offline"),
-            None => format!("being copied to {adding:?}, limited by leader.replication.throttled.rate"),
+            None => format!("being copied to {adding:?}; leader.replication.throttled.rate may limit that"),
         },
         None if !is_possible => "every online broker has a replica of it already".to_owned(),
         None => "waiting for other moves, or for a disk below replica.moves.disk.max.percent".to_owned(),

@@ -11,18 +11,17 @@ use std::{
 use alluvium_protocol::Piece;
 use alluvium_security::socket::BufferedStream;
 use bytes::{Buf, Bytes};
-use log_store::{
-    LogSlice,
-    disk::{Advice, DiskFile},
-    sys::copy_mapped,
-};
+use log_store::{LogSlice, sys::copy_mapped};
+use replication::{PacedThread, Pacer};
 use tokio::io::AsyncWrite;
 use tokio_rustls::server::TlsStream;
 
-use super::{Output, PIECE_BYTES, ReadAhead, TURN_BYTES, apply_read_ahead};
+use super::{Output, TURN_BYTES, file};
 
 /// How many in-memory bytes are gathered before encryption: four TLS records.
 const COLLECTED_BYTES: usize = 64 << 10;
+/// How many bytes of a file are read at a time.
+const READ_BYTES: usize = 128 << 10;
 
 impl Output {
     /// The TLS counterpart of `Output::poll_write`.
@@ -30,7 +29,7 @@ impl Output {
         &mut self,
         stream: &mut TlsStream<BufferedStream>,
         context: &mut Context<'_>,
-        wal_commits: u64,
+        pacer: &Arc<Pacer>,
         written: &mut u64,
     ) -> Poll<io::Result<()>> {
         let mut turn = TURN_BYTES;
@@ -41,7 +40,7 @@ impl Output {
             }
 
             if self.collected.is_empty() {
-                self.collected = ready!(self.poll_collect(context, wal_commits))?;
+                self.collected = ready!(self.poll_collect(context, pacer))?;
             }
             let max = turn.min(self.collected.len());
             let sent = ready!(Pin::new(&mut *stream).poll_write(context, &self.collected[..max]))?;
@@ -65,17 +64,22 @@ impl Output {
     }
 
     /// Copies the next chunk of the queue into a buffer, reading from disk if necessary.
-    fn poll_collect(&mut self, context: &mut Context<'_>, wal_commits: u64) -> Poll<io::Result<Bytes>> {
+    fn poll_collect(&mut self, context: &mut Context<'_>, pacer: &Arc<Pacer>) -> Poll<io::Result<Bytes>> {
         let Some(Piece::Slice(LogSlice::File { file, position, len })) = self.pieces.front() else {
             return Poll::Ready(self.collect_from_memory());
         };
         let file = Arc::clone(file);
         let position = *position;
-        let len = (*len).min(PIECE_BYTES as usize);
+        let len = (*len).min(READ_BYTES);
 
         if self.reading.is_none() {
-            let ahead = self.choose_read_ahead(&file, wal_commits);
-            self.reading = Some(tokio::task::spawn_blocking(move || read_file(&*file, position, len, ahead)));
+            let pacer = Arc::clone(pacer);
+            self.reading = Some(tokio::task::spawn_blocking(move || {
+                let mut thread = PacedThread::new(&pacer);
+                let read = file::read(&*file, position, len);
+                thread.give_way();
+                read
+            }));
         }
 
         let Some(reading) = &mut self.reading else { return Poll::Pending };
@@ -104,21 +108,4 @@ impl Output {
         }
         Ok(collected.into())
     }
-}
-
-/// Reads up to `len` bytes of a file. Fails if the file ends at or before `position`.
-fn read_file(file: &dyn DiskFile, position: u64, len: usize, ahead: ReadAhead) -> io::Result<Bytes> {
-    let range = position..position + len as u64;
-    apply_read_ahead(file, range.clone(), ahead);
-    if ahead != ReadAhead::System {
-        _ = file.advise(range, Advice::WillNeed);
-    }
-
-    let mut buffer = vec![0; len];
-    let read = file.read_at(&mut buffer, position)?;
-    buffer.truncate(read);
-    if buffer.is_empty() {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok(buffer.into())
 }

@@ -26,7 +26,7 @@ fn a_hollow_segment_is_valid_and_a_read_in_progress_keeps_its_bytes() {
     assert!(node.log.trimmed_prefix(u64::MAX).unwrap().is_none());
     node.append(&[103], 10);
     node.flush(usize::MAX, false);
-    node.log.scrub(0, |_| true).unwrap();
+    node.log.scrub(0, AfterScrub::Keep, |_| true).unwrap();
     assert!(node.bytes(&begun) == node.bytes(&read(&node)));
     node.compare_entries();
 }

@@ -105,7 +105,7 @@ fn scrub_as_leader(partition: &Partition) -> bool {
     let leads = || epoch() == Some(begun_in);
 
     for segment in log.segments().iter() {
-        let scrubbed = log.scrub(segment.base_offset, |_| leads());
+        let scrubbed = log.scrub(segment.base_offset, log_store::log::AfterScrub::Keep, |_| leads());
         // If this replica has lost leadership, its log may have been truncated during the scrub. Ignore read errors in
         // that case.
         if !leads() {

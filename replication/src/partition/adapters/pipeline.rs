@@ -24,7 +24,7 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
     type_config::alias::LogIdOf,
 };
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::{network::Peer, throttle::CatchUpMeter};
 use crate::{
@@ -44,11 +44,15 @@ type Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Maximum number of requests in flight to one follower.
 const MAX_IN_FLIGHT: Threshold<usize> = Threshold::new("pipeline depth", 1..=8);
+/// The same for a follower that is far behind. Its requests are large, and its node's producers wait behind them.
+const MAX_CATCH_UP_IN_FLIGHT: usize = 3;
 /// How long a commit index update is delayed if consumers read from the follower. They see the last records of a burst
 /// this much later.
 const COMMIT_DELAY_WITH_READERS: Duration = Duration::from_millis(2);
 /// How long it is delayed otherwise. With many partitions, prompt updates would double the number of requests.
 const COMMIT_DELAY: Duration = Duration::from_millis(250);
+/// Limits the pacer's pause after a request, whose time may be that of a slow link and not of a disk.
+const MAX_PAUSE: Duration = Duration::from_millis(25);
 
 /// A request that has been taken from openraft.
 struct Next {
@@ -127,6 +131,7 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
 
         self.in_flight.len() < MAX_IN_FLIGHT.get()
             && !newest.is_exclusive
+            && (!self.catch_up.is_far_behind() || self.in_flight.len() < MAX_CATCH_UP_IN_FLIGHT)
             && own.has_entries_after(newest.last.map(|last| last.index), context.waker())
             && own.lane().window().has_room()
     }
@@ -193,7 +198,9 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
             None
         };
 
-        let is_exclusive = self.is_first || is_merged || throttled.is_some();
+        let may_wait =
+            throttled.is_some() && (self.peer.throttle.has_rate() || own.pacer().is_slowing_down());
+        let is_exclusive = self.is_first || is_merged || may_wait;
         Next { request, last, bytes, throttled, is_exclusive }
     }
 
@@ -266,10 +273,19 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
         }
 
         let Some(throttled) = throttled else { return peer.transport.append(peer.target, request, channel) };
+        let pacer = Arc::clone(own.pacer());
         async move {
             let is_urgent = || peer.own.upgrade().is_none_or(|own| own.waits_for(peer.target.replica));
             peer.throttle.take(throttled, is_urgent).await;
-            peer.transport.append(peer.target, request, channel).await
+
+            let step = pacer.step();
+            let reply = peer.transport.append(peer.target, request, channel).await;
+            // New writes are not held back, so that the follower catches up however busy the partition is.
+            let pause = step.end().min(MAX_PAUSE);
+            if throttled > 0 && !pause.is_zero() && !is_urgent() {
+                sleep(pause).await;
+            }
+            reply
         }
         .boxed()
     }

@@ -54,6 +54,11 @@ impl Throttle {
         self.debt().rate = rate.max(1) as f64;
     }
 
+    /// Whether an operator has set a rate.
+    pub(super) fn has_rate(&self) -> bool {
+        lock(&self.debt).rate < i64::MAX as f64
+    }
+
     /// Locks the debt, less what the rate has paid off by now.
     fn debt(&self) -> MutexGuard<'_, Debt> {
         let mut debt = lock(&self.debt);
@@ -118,6 +123,11 @@ pub(super) struct CatchUpMeter {
 }
 
 impl CatchUpMeter {
+    /// Whether the follower was [`FAR_BEHIND`] at the last request.
+    pub(super) fn is_far_behind(&self) -> bool {
+        self.missing.is_some()
+    }
+
     /// For a request of `bytes` to a follower whose log ends at index `last`: the bytes to throttle, or `None` if the
     /// follower is not [`FAR_BEHIND`].
     pub(super) fn charge(&mut self, leader: &Partition, last: u64, bytes: u64) -> Option<u64> {

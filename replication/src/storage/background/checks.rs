@@ -1,13 +1,14 @@
-//! The thread `segment-check`: verifies the CRCs of segments and of fetched ranges, at a limited rate.
+//! The thread `segment-check`: verifies the CRCs of segments and of fetched ranges.
 
 use std::{
     collections::VecDeque,
     sync::{Arc, Weak},
-    time::Duration,
 };
 
+use log_store::log::AfterScrub;
+
 use super::Files;
-use crate::{Partition, lock};
+use crate::{Partition, lock, storage::pacer::PacedThread};
 
 /// Batches whose CRCs are to be checked.
 #[derive(Clone, Copy)]
@@ -35,10 +36,6 @@ struct QueuedCheck {
     partition: Weak<Partition>,
     check: Check,
 }
-
-/// The checker thread sleeps after this many bytes, to limit its CPU and disk use.
-const CHECK_CHUNK_BYTES: usize = 4 << 20;
-const CHECK_PAUSE: Duration = Duration::from_millis(10);
 
 impl Files {
     /// Queues a background CRC check, either of a whole segment or of the batches that one read covers. The
@@ -71,7 +68,7 @@ impl Files {
         }
     }
 
-    /// Runs CRC checks at a limited rate until the queue is empty. Clients verify each batch's CRC themselves, so
+    /// Runs CRC checks until the queue is empty. Clients verify each batch's CRC themselves, so
     /// delaying a check is safe.
     fn run_checks(&self) {
         while let Some(QueuedCheck { partition, check }) = self.next_check() {
@@ -84,13 +81,9 @@ impl Files {
             };
             let Some(base_offset) = base_offset else { continue };
 
-            let mut bytes_since_pause = 0;
-            partition.check_segment(base_offset, |batch_bytes| {
-                bytes_since_pause += batch_bytes;
-                if bytes_since_pause >= CHECK_CHUNK_BYTES {
-                    bytes_since_pause = 0;
-                    std::thread::sleep(CHECK_PAUSE);
-                }
+            let mut thread = PacedThread::new(&self.pacer);
+            partition.check_segment(base_offset, AfterScrub::Keep, |_| {
+                thread.give_way();
                 !lock(&self.checks).stopping
             });
         }

@@ -15,7 +15,11 @@ use log_store::{
 };
 
 use super::{Files, write_indexes};
-use crate::{Partition, lock, storage::write_behind::WriteBehind, wait, wait_for};
+use crate::{
+    Partition, lock,
+    storage::{pacer::PacedThread, write_behind::WriteBehind},
+    wait, wait_for,
+};
 
 /// After a segment becomes dirty, the node writes this many bytes before it fsyncs the segment. The value is large
 /// because each fsync of a file that has grown costs a file system journal commit, however little data is flushed. With
@@ -51,9 +55,6 @@ const RATE_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum pause between writeback chunks when the write rate is low.
 const WRITE_BACK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Maximum pause between writeback chunks after a burst, so that the node is soon ready for the next burst.
-const SHORT_WRITE_BACK_PAUSE: Duration = Duration::from_millis(1);
-
 /// Pause between chunks when zero-filling a new WAL file. A pause of 1 ms was too short: p99 latency rose from 7 ms to
 /// 37 ms while a file was being created. This was measured at 1,000 records/s, with three nodes on one disk.
 const ZERO_FILL_PAUSE: Duration = Duration::from_millis(25);
@@ -62,7 +63,7 @@ const ZERO_FILL_PAUSE: Duration = Duration::from_millis(25);
 #[derive(Clone, Copy)]
 pub(crate) enum Urgency {
     Normal,
-    /// Less than normal: after a write burst or a crash.
+    /// Only by the pacer: after a write burst or a crash, and for a compaction that waits.
     Expedited,
 }
 
@@ -124,8 +125,8 @@ pub(super) struct SyncerState {
     allowance: u64,
     /// Total bytes written when the budget was last refilled.
     written_at_refill: u64,
-    /// Maximum pause between writeback chunks when the write rate is low.
-    pause: Duration,
+    /// Of the queued or running checkpoint.
+    urgency: Urgency,
     /// Wake the syncer when the node's total bytes written reaches this value.
     wake_at: Option<u64>,
     checkpoint: Option<QueuedCheckpoint>,
@@ -149,7 +150,7 @@ impl SyncerState {
             idle_check_at: None,
             allowance: 0,
             written_at_refill: 0,
-            pause: WRITE_BACK_PAUSE,
+            urgency: Urgency::Normal,
             wake_at: None,
             checkpoint: None,
             unthrottled: false,
@@ -290,14 +291,16 @@ impl Files {
         let checkpoint = Checkpoint { salt, position, groups, corrupt: lock(&self.corrupt).clone() };
 
         let mut syncer = lock(&self.syncer);
-        syncer.pause = match urgency {
-            Urgency::Normal => WRITE_BACK_PAUSE,
-            Urgency::Expedited => SHORT_WRITE_BACK_PAUSE,
-        };
+        syncer.urgency = urgency;
         syncer.checkpoint =
             Some(QueuedCheckpoint { checkpoint, write_behind, touched, done: Box::new(done) });
         drop(syncer);
         self.syncer_changed.notify_all();
+    }
+
+    /// Expedites the checkpoint that is queued or running.
+    pub(crate) fn expedite_checkpoint(&self) {
+        lock(&self.syncer).urgency = Urgency::Expedited;
     }
 
     /// The loop of the thread `segment-sync`. It ends when the node stops, or at a fatal error.
@@ -308,7 +311,7 @@ impl Files {
             if let Some(queued) = syncer.checkpoint.take() {
                 drop(syncer);
                 let written = self.write_checkpoint(&queued);
-                lock(&self.syncer).pause = WRITE_BACK_PAUSE;
+                lock(&self.syncer).urgency = Urgency::Normal;
                 match written {
                     Ok(is_written) => (queued.done)(is_written),
                     Err(error) => return (self.fatal)(&error),
@@ -378,10 +381,14 @@ impl Files {
         lock(&self.syncer).reset_throttle();
 
         let mut unsynced = segment.unsynced_bytes();
+        let mut paced = None;
         while unsynced >= MIN_CHUNK {
             let mut left = unsynced;
             while left > 0 {
                 let Some(chunk) = self.next_chunk(left) else { return Ok(()) };
+                if matches!(lock(&self.syncer).urgency, Urgency::Expedited) {
+                    paced.get_or_insert_with(|| PacedThread::new(&self.pacer)).give_way();
+                }
                 segment.write_back(chunk)?;
                 evict(segment);
                 left -= chunk;
@@ -415,7 +422,10 @@ impl Files {
     /// `left`. While the flusher is waiting, throttling is off and this returns `None`.
     pub(crate) fn next_chunk(&self, left: u64) -> Option<u64> {
         let mut syncer = lock(&self.syncer);
-        let resume_at = Instant::now() + syncer.pause;
+        let resume_at = match syncer.urgency {
+            Urgency::Normal => Instant::now() + WRITE_BACK_PAUSE,
+            Urgency::Expedited => Instant::now(),
+        };
 
         while syncer.allowance == 0 {
             // The budget is refilled once the node's writes have earned a chunk, or when the pause is over.

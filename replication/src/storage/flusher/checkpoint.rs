@@ -187,11 +187,17 @@ impl Flusher {
         lock(&self.growth_error).clone()
     }
 
-    /// Starts a checkpoint, unless the node is busy. A busy node will start a checkpoint soon anyway.
+    /// Starts or expedites a checkpoint, unless the node is busy. A busy node will start a checkpoint soon anyway.
     pub(crate) fn cover(self: &Arc<Self>) {
         let mut durable = lock(&self.durable);
-        if self.may_checkpoint(&durable) && !self.files.is_busy() && !self.is_ending() {
-            self.begin_checkpoint(&mut durable, Urgency::Normal);
+        if self.files.is_busy() || self.is_ending() {
+            return;
+        }
+
+        if self.may_checkpoint(&durable) {
+            self.begin_checkpoint(&mut durable, Urgency::Expedited);
+        } else if durable.checkpointing {
+            self.files.expedite_checkpoint();
         }
         test_hook! { self.keep_in_lockstep(durable); }
     }

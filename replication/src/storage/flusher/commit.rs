@@ -206,6 +206,7 @@ impl Flusher {
 
         let bytes_with_placed = wal_bytes as u64 + round.builder.placed_bytes();
         let begun_at = (self.monotonic)();
+        self.files.pacer.begin_sync();
         durable.wal.write(&mut round.builder)?;
         round.steps.end("the WAL write");
 
@@ -216,6 +217,7 @@ impl Flusher {
 
         let synced_at = (self.monotonic)();
         (self.on_sync)(synced_at.saturating_sub(written_at));
+        self.files.pacer.end_sync(synced_at.saturating_sub(begun_at), wal_bytes as u64);
         let disk_time = synced_at.saturating_sub(begun_at) + std::mem::take(&mut round.segment_sync_time);
         self.segment_syncer.note_round(bytes_with_placed, disk_time);
         self.rounds.fetch_add(1, Ordering::Relaxed);

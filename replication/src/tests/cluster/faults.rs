@@ -122,7 +122,7 @@ impl Cluster {
     pub(super) fn scrub(&self, at: usize) {
         for partition in self.node(at).context.replicas.partitions() {
             for segment in partition.closed_segments() {
-                partition.check_segment(segment.base_offset, |_| true);
+                partition.check_segment(segment, log_store::log::AfterScrub::Keep, |_| true);
             }
         }
     }

@@ -25,6 +25,11 @@ pub fn flusher_stats(broker: &Broker) -> replication::FlusherStats {
     broker.node.flusher_stats()
 }
 
+/// Slows reads of old records down while they delay the WAL's syncs.
+pub fn pacer(broker: &Broker) -> &Arc<replication::Pacer> {
+    broker.node.pacer()
+}
+
 /// Whether this node has given up all leadership because of a local fault.
 pub fn has_withdrawn(broker: &Broker) -> bool {
     broker.node.has_withdrawn()
