@@ -54,6 +54,13 @@ impl Partition {
         found.map(Ready).map_err(|error| self.read_failed(error))
     }
 
+    /// See [`log_store::Log::cached_offset_for_time`].
+    pub fn cached_offset_for_time(&self, timestamp: i64, isolation: Isolation) -> Option<TimedRecord> {
+        let offsets = self.offsets().ok().filter(|offsets| offsets.log_start >= offsets.local_start)?;
+        let found = self.log().cached_offset_for_time(timestamp, offsets.visible_to(isolation));
+        if self.has_released_since(offsets) { None } else { found }
+    }
+
     /// The first record with the largest timestamp. Reads files.
     ///
     /// # Errors

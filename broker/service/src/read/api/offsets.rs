@@ -1,7 +1,7 @@
 //! Looks up offsets by timestamp or leader epoch, in the partitions that this node leads.
 //!
-//! A timestamp lookup reads index files and batches, so it runs on a blocking thread. Before returning the latest
-//! offset, the leader confirms its leadership with the other replicas, because an isolated former leader would return a
+//! A timestamp lookup reads index files and batches, so it runs on a blocking thread unless they are in memory. Before
+//! returning the latest offset, the leader confirms its leadership with the other replicas, because an isolated former leader would return a
 //! stale offset. A lookup whose download from the bucket outlasts the request fails with KAFKA_STORAGE_ERROR.
 
 use std::{
@@ -83,6 +83,10 @@ pub struct ListedOffset {
 
 impl ListedOffset {
     pub const NONE: Self = Self { offset: -1, timestamp: -1, leader_epoch: LeaderEpoch::NONE };
+
+    fn of(TimedRecord { offset, timestamp, leader_epoch }: TimedRecord) -> Self {
+        Self { offset, timestamp, leader_epoch }
+    }
 }
 
 /// Requires DESCRIBE on each topic. A partition listed twice gets a single INVALID_REQUEST result. `timeout` limits
@@ -191,6 +195,14 @@ async fn offset(
     let offsets = partition.offsets().map_err(|error| error.code())?;
     check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
 
+    if let OffsetQuery::Timestamp(timestamp) = wanted.query {
+        // A request can list thousands of partitions.
+        tokio::task::coop::consume_budget().await;
+        if let Some(record) = partition.cached_offset_for_time(timestamp, isolation) {
+            return Ok(ListedOffset::of(record));
+        }
+    }
+
     let at = |offset, leader_epoch| ListedOffset { offset, leader_epoch, ..ListedOffset::NONE };
     match wanted.query {
         OffsetQuery::Latest => Ok(match isolation {
@@ -262,11 +274,7 @@ fn search(
         }),
     };
 
-    Ok(found.map_or(ListedOffset::NONE, |TimedRecord { offset, timestamp, leader_epoch }| ListedOffset {
-        offset,
-        timestamp,
-        leader_epoch,
-    }))
+    Ok(found.map_or(ListedOffset::NONE, ListedOffset::of))
 }
 
 fn end_offset(
