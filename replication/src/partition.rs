@@ -317,6 +317,11 @@ impl Partition {
         self.readers.add(waiter);
     }
 
+    /// Like [`Partition::wait`], for the next change only. That also adds `key` to [`FetchWaiter::take_changed`].
+    pub fn report_next_change(&self, waiter: &Arc<FetchWaiter>, key: u64) {
+        self.readers.add_once(waiter, key);
+    }
+
     /// The total size of the segments, in bytes.
     pub fn size(&self) -> u64 {
         self.log.load().as_ref().map_or(0, |log| log.size())

@@ -275,6 +275,35 @@ fn a_session_rotates_partitions_within_max_bytes() {
     assert_eq!(seen, [0, 1, 2, 3], "none starves");
 }
 
+/// A session reads only the partitions that report a change, so each must do so every time, whether or not a fetch waits.
+#[test]
+fn a_session_gets_each_record_of_its_quiet_partitions() {
+    const PARTITIONS: i32 = 20;
+    let (mut reader, mut writer) = (Wire::open(shared()), Wire::open(shared()));
+    let topic = fresh("quiet");
+    let id = create(&mut writer, &topic, PARTITIONS, &[]);
+    let all = (0..PARTITIONS).map(|partition| wanted(partition, 0)).collect();
+    let session_id = reader.call(&FetchRequest { session_epoch: 0, ..fetch_of(id, all) }, 13).session_id;
+
+    let mut advanced = Vec::new();
+    for round in 0..3 * PARTITIONS {
+        let partition = round * 7 % PARTITIONS;
+        let listed = fetch_of(id, advanced);
+        let request =
+            FetchRequest { session_id, session_epoch: round + 1, max_wait_ms: LONG_POLL_MS, ..listed };
+        let mut write = || produce(&mut writer, 9, &topic, id, partition, batch(&["a"])).base_offset;
+
+        let (offset, response) = if round % 3 == 0 {
+            (write(), reader.call(&request, 13))
+        } else {
+            let correlation = reader.send(&request, 13);
+            (write(), reader.receive::<FetchRequest>(13, correlation))
+        };
+        assert_eq!(summarize(&response), [(partition, 0, 1)], "round {round}");
+        advanced = vec![wanted(partition, offset + 1)];
+    }
+}
+
 #[test]
 fn the_server_caps_a_response() {
     let broker = Broker::ephemeral_with(&["--set", "fetch.max.bytes=100000"]);

@@ -17,11 +17,25 @@ const FOLLOWER_READERS_MS: i64 = 60_000;
 pub struct FetchWaiter {
     /// Notified when a watched partition changes.
     pub wake: Notify,
+    changed: Mutex<Vec<u64>>,
+}
+
+impl FetchWaiter {
+    /// The keys of the partitions that have changed since `Partition::report_next_change`.
+    pub fn take_changed(&self) -> Vec<u64> {
+        std::mem::take(&mut lock(&self.changed))
+    }
+}
+
+struct Registration {
+    waiter: Weak<FetchWaiter>,
+    /// Set if the registration is for one change only.
+    key: Option<u64>,
 }
 
 #[derive(Default)]
 pub(super) struct Readers {
-    waiters: Mutex<Vec<Weak<FetchWaiter>>>,
+    waiters: Mutex<Vec<Registration>>,
     /// When a consumer last read from this replica as a follower, in milliseconds since the epoch. 0 if none has.
     follower_read_ms: AtomicI64,
     /// The first offset that a group has not finished. It holds for one retention check, because a group can be rewound.
@@ -30,22 +44,26 @@ pub(super) struct Readers {
 
 impl Readers {
     pub(super) fn add(&self, waiter: &Arc<FetchWaiter>) {
+        push(&mut lock(&self.waiters), waiter, None);
+    }
+
+    pub(super) fn add_once(&self, waiter: &Arc<FetchWaiter>, key: u64) {
         let mut waiters = lock(&self.waiters);
-        // Drop the fetches that have ended before the vector grows. An idle partition never calls `wake`.
-        if waiters.len() == waiters.capacity() {
-            waiters.retain(|waiter| waiter.strong_count() > 0);
+        match waiters.iter_mut().find(|known| known.waiter.as_ptr() == Arc::as_ptr(waiter)) {
+            Some(known) => known.key = Some(key),
+            None => push(&mut waiters, waiter, Some(key)),
         }
-        waiters.push(Arc::downgrade(waiter));
     }
 
     /// Wakes the waiting fetches, and forgets those that have ended.
     pub(super) fn wake(&self) {
-        lock(&self.waiters).retain(|waiter| match waiter.upgrade() {
-            Some(waiter) => {
-                waiter.wake.notify_one();
-                true
+        lock(&self.waiters).retain(|registration| {
+            let Some(waiter) = registration.waiter.upgrade() else { return false };
+            if let Some(key) = registration.key {
+                lock(&waiter.changed).push(key);
             }
-            None => false,
+            waiter.wake.notify_one();
+            registration.key.is_none()
         });
     }
 
@@ -66,4 +84,12 @@ impl Readers {
     pub(super) fn take_unfinished(&self) -> i64 {
         self.unfinished_from.swap(0, Ordering::Relaxed)
     }
+}
+
+fn push(waiters: &mut Vec<Registration>, waiter: &Arc<FetchWaiter>, key: Option<u64>) {
+    // Drop the fetches that have ended before the vector grows. An idle partition never calls `wake`.
+    if waiters.len() == waiters.capacity() {
+        waiters.retain(|known| known.waiter.strong_count() > 0);
+    }
+    waiters.push(Registration { waiter: Arc::downgrade(waiter), key });
 }

@@ -43,13 +43,13 @@ const LARGE_FRAME_WAIT: Duration = Duration::from_secs(1);
 
 pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: FetchRequest) -> FetchResponse {
     let by_id = context.version >= TOPIC_IDS;
-    let fetch_context = match broker.fetch_sessions.begin(&request, by_id, broker.clock.now_ms()) {
+    let mut fetch_context = match broker.fetch_sessions.begin(&request, by_id, broker.clock.now_ms()) {
         Ok(fetch_context) => fetch_context,
         Err(code) => return FetchResponse { error_code: code.number(), ..FetchResponse::default() },
     };
 
     let options = options(context, &request);
-    let results = match read::fetch(broker, context, options, &fetch_context.targets).await {
+    let results = match read::fetch(broker, context, options, &mut fetch_context).await {
         Ok(results) => results,
         Err(Throttled(delay)) => {
             return FetchResponse {
@@ -74,10 +74,10 @@ pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: Fet
         }
 
         // Consecutive partitions of a topic share one entry.
-        let key = &target.fetch.topic;
+        let key = &target.topic;
         let mut partition = encode(context.version, result);
         if request.include_append_times && !partition.records.is_empty() {
-            let segments = read::segments_read(broker, &target.fetch, partition.records.len());
+            let segments = read::segments_read(broker, target, partition.records.len());
             let time = |segment: &SegmentSummary| AppendTime {
                 end_offset: segment.end_offset,
                 last_append_ms: segment.last_append_ms,

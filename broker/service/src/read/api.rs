@@ -16,7 +16,7 @@ pub mod search;
 pub use alluvium_config::topic_names::MAX_NAME;
 pub use cursor::{Cursor, Gap, rotate_randomly};
 pub use fetch::{
-    EmptyBatches, FetchOptions, FetchTarget, FetchedPartition, PartitionFetch, Throttled, fetch,
+    EmptyBatches, FetchOptions, FetchTarget, FetchTargets, FetchedPartition, PartitionFetch, Throttled, fetch,
 };
 use log_store::segment::SegmentSummary;
 pub use offsets::{

@@ -7,27 +7,30 @@
 //! (id, 0), (id, -1)     full fetch, close session    as for (0, 0), (0, -1)
 //! (id, next epoch)      incremental fetch            only partitions that changed
 //! ```
-//! A session's partitions are read in order. A partition that returned records moves to the end, so that none
-//! starves. When the cache is full, a new session evicts one that has been idle for two minutes, or else a smaller
-//! one. A session with many unknown partitions is not cached, nor is one that does not fit into the memory pool. The
-//! client then falls back to full fetches.
+//! When the cache is full, a new session evicts one that has been idle for two minutes, or else a smaller one. A session
+//! with many unknown partitions is not cached, nor is one that does not fit into the memory pool. The client then falls
+//! back to full fetches.
+
+mod partitions;
 
 use std::{
-    collections::{BTreeMap, HashMap, hash_map::Entry},
+    collections::{HashMap, hash_map::Entry},
     sync::{Arc, Mutex, PoisonError},
 };
 
 use alluvium_protocol::{
-    ErrorCode, Str,
+    ErrorCode,
     messages::fetch::{FetchPartition, FetchRequest},
 };
 use alluvium_service::{
     clock::entropy,
     memory::{Budget, Share},
-    operations::read::{FetchTarget, FetchedPartition, MAX_NAME, PartitionFetch, TopicKey},
+    operations::read::{FetchTarget, FetchTargets, FetchedPartition, MAX_NAME, PartitionFetch, TopicKey},
 };
 use log_store::LeaderEpoch;
+use replication::FetchWaiter;
 
+use self::partitions::{Due, Partitions};
 use crate::api::produce::topic_key;
 
 /// A session idle for this long can be evicted by a new session of any size.
@@ -38,7 +41,7 @@ const MAX_UNKNOWN: usize = 64;
 /// The estimated memory of a session, and of each of its topics and partitions.
 const SESSION_BYTES: usize = 1536;
 const TOPIC_BYTES: usize = 512;
-const PARTITION_BYTES: usize = 192;
+const PARTITION_BYTES: usize = 256;
 
 /// The session ID of a fetch that has no session.
 const NO_SESSION: i32 = 0;
@@ -47,31 +50,11 @@ const INITIAL_EPOCH: i32 = 0;
 /// The session epoch of a full fetch that wants no session.
 const FINAL_EPOCH: i32 = -1;
 
-/// One partition to fetch.
-#[derive(Clone, Debug)]
-pub struct Target {
-    pub fetch: FetchTarget,
-    /// The partition's position in the session's read order.
-    position: u64,
-}
-
-impl Target {
-    fn new(topic: Arc<TopicKey>, wanted: PartitionFetch, position: u64) -> Self {
-        Self { fetch: FetchTarget { topic, wanted }, position }
-    }
-}
-
-impl AsRef<FetchTarget> for Target {
-    fn as_ref(&self) -> &FetchTarget {
-        &self.fetch
-    }
-}
-
-/// A request's partitions, merged with those cached in its session.
+/// The partitions that a request reads.
 #[derive(Debug)]
 pub struct FetchContext {
-    /// The partitions in read order.
-    pub targets: Vec<Target>,
+    /// In read order.
+    pub targets: Vec<FetchTarget>,
     kind: Kind,
 }
 
@@ -83,11 +66,11 @@ pub struct FinishedFetch {
     pub session_id: i32,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 enum Kind {
     Sessionless,
     New { by_id: bool },
-    Incremental { id: i32 },
+    Incremental { id: i32, due: Due },
 }
 
 /// The fetch session cache.
@@ -103,59 +86,41 @@ struct Session {
     by_id: bool,
     next_epoch: i32,
     used_ms: i64,
-    /// The partitions by their position in the read order.
-    partitions: BTreeMap<u64, CachedPartition>,
-    /// The keys of `partitions`, by topic and partition index.
-    positions: HashMap<Arc<TopicKey>, HashMap<i32, u64>>,
-    next_position: u64,
+    partitions: Arc<Mutex<Partitions>>,
+    /// The number of `partitions`.
+    size: usize,
     memory: Option<Share>,
-}
-
-#[derive(Debug)]
-struct CachedPartition {
-    target: Target,
-    last_sent: SentOffsets,
-}
-
-/// The offsets of a partition that a response reports to the client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct SentOffsets {
-    high_watermark: i64,
-    log_start_offset: i64,
-}
-
-impl SentOffsets {
-    const NONE: Self = Self { high_watermark: -1, log_start_offset: -1 };
-
-    fn of(result: &FetchedPartition) -> Self {
-        Self { high_watermark: result.high_watermark, log_start_offset: result.log_start_offset }
-    }
 }
 
 impl FetchContext {
     /// The session ID for an empty (throttled) response, which neither creates nor updates a session.
     pub fn session_id(&self) -> i32 {
-        if let Kind::Incremental { id } = self.kind { id } else { NO_SESSION }
+        if let Kind::Incremental { id, .. } = self.kind { id } else { NO_SESSION }
+    }
+}
+
+impl FetchTargets for FetchContext {
+    fn targets(&self) -> &[FetchTarget] {
+        &self.targets
+    }
+
+    fn session(&self) -> Option<(&Arc<FetchWaiter>, &[u64])> {
+        let Kind::Incremental { due, .. } = &self.kind else { return None };
+        Some((&due.waiter, &due.keys))
+    }
+
+    fn add_changed(&mut self) -> bool {
+        let Kind::Incremental { due, .. } = &mut self.kind else { return false };
+        due.update(&mut self.targets)
     }
 }
 
 impl Session {
-    fn new(by_id: bool, now_ms: i64) -> Self {
-        Self {
-            by_id,
-            next_epoch: 1,
-            used_ms: now_ms,
-            partitions: BTreeMap::new(),
-            positions: HashMap::new(),
-            next_position: 0,
-            memory: None,
-        }
-    }
-
     /// Charges the session's current size. Returns whether it fits.
     fn try_charge(&mut self, budget: &Budget) -> bool {
-        let bytes =
-            SESSION_BYTES + TOPIC_BYTES * self.positions.len() + PARTITION_BYTES * self.partitions.len();
+        let partitions = lock(&self.partitions);
+        self.size = partitions.len();
+        let bytes = SESSION_BYTES + TOPIC_BYTES * partitions.topics() + PARTITION_BYTES * self.size;
         if self.memory.as_ref().is_none_or(|share| share.bytes() != bytes) {
             // Release the old charge first, so that it does not count against the new one.
             self.memory = None;
@@ -165,69 +130,10 @@ impl Session {
         }
         self.memory.is_some()
     }
+}
 
-    /// Returns the `Arc` that the session already holds for this topic key. Allocates a new one if the topic is not in
-    /// the session.
-    fn shared_key(&self, key: &TopicKey) -> Arc<TopicKey> {
-        match (self.positions.get_key_value(key), key) {
-            (Some((known, _)), _) => Arc::clone(known),
-            // Copy the name, because a slice would keep the whole request buffer alive.
-            (None, TopicKey::Name(name)) => Arc::new(TopicKey::Name(Str::from(&**name))),
-            (None, TopicKey::Id(id)) => Arc::new(TopicKey::Id(*id)),
-        }
-    }
-
-    /// Appends a partition to the end of the read order.
-    fn put(&mut self, topic: Arc<TopicKey>, wanted: PartitionFetch, last_sent: SentOffsets) {
-        let position = self.next_position;
-        self.next_position += 1;
-        self.positions.entry(Arc::clone(&topic)).or_default().insert(wanted.partition, position);
-        self.partitions
-            .insert(position, CachedPartition { target: Target::new(topic, wanted, position), last_sent });
-    }
-
-    /// Removes the partitions that an incremental request lists as forgotten.
-    fn forget_partitions(&mut self, request: &FetchRequest) {
-        for topic in &request.forgotten_topics {
-            let key = topic_key(self.by_id, topic.name.clone(), topic.topic_id);
-            let Some(positions) = self.positions.get_mut(&key) else { continue };
-            for partition in &topic.partitions {
-                if let Some(position) = positions.remove(partition) {
-                    self.partitions.remove(&position);
-                }
-            }
-            if positions.is_empty() {
-                self.positions.remove(&key);
-            }
-        }
-    }
-
-    /// Updates the partitions that an incremental request lists, and appends those that are new.
-    fn update_partitions(&mut self, request: &FetchRequest) {
-        for topic in &request.topics {
-            // Look up the topic once rather than per partition, because hashing a long name is expensive.
-            let key = self.shared_key(&topic_key(self.by_id, topic.name.clone(), topic.topic_id));
-            let mut positions = self.positions.remove(&key).unwrap_or_default();
-            for wanted in &topic.partitions {
-                let known =
-                    positions.get(&wanted.partition).and_then(|position| self.partitions.get_mut(position));
-                match known {
-                    Some(cached) => cached.target.fetch.wanted = decode(wanted),
-                    None => {
-                        let position = self.next_position;
-                        self.next_position += 1;
-                        positions.insert(wanted.partition, position);
-                        let target = Target::new(Arc::clone(&key), decode(wanted), position);
-                        self.partitions
-                            .insert(position, CachedPartition { target, last_sent: SentOffsets::NONE });
-                    }
-                }
-            }
-            if !positions.is_empty() {
-                self.positions.insert(key, positions);
-            }
-        }
-    }
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Sessions {
@@ -250,7 +156,7 @@ impl Sessions {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<i32, Session>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sessions)
     }
 
     /// Starts a fetch. An incremental request is merged into its session; a full request closes the session it refers
@@ -277,21 +183,25 @@ impl Sessions {
             return Err(ErrorCode::FetchSessionTopicIdError);
         }
 
-        session.forget_partitions(request);
-        session.update_partitions(request);
-        if session.partitions.is_empty() {
+        lock(&session.partitions).apply(request, by_id);
+        let fits = session.try_charge(&self.budget);
+        if session.size == 0 {
             sessions.remove(&request.session_id);
             return Ok(FetchContext { targets: Vec::new(), kind: Kind::Sessionless });
         }
-        if !session.try_charge(&self.budget) {
+        if !fits {
             sessions.remove(&request.session_id);
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
 
         session.next_epoch = if session.next_epoch == i32::MAX { 1 } else { session.next_epoch + 1 };
         session.used_ms = now_ms;
-        let targets = session.partitions.values().map(|cached| cached.target.clone()).collect();
-        Ok(FetchContext { targets, kind: Kind::Incremental { id: request.session_id } })
+        let mut due = Due::of(&session.partitions);
+        drop(sessions);
+
+        let mut targets = Vec::new();
+        due.update(&mut targets);
+        Ok(FetchContext { targets, kind: Kind::Incremental { id: request.session_id, due } })
     }
 
     /// Completes a fetch by recording its results in the session. `results` has one entry per target, in the same
@@ -305,31 +215,26 @@ impl Sessions {
         let with_all_partitions =
             |session_id: i32| FinishedFetch { included: vec![true; results.len()], session_id };
 
-        match fetch_context.kind {
+        match &fetch_context.kind {
             Kind::Sessionless => with_all_partitions(NO_SESSION),
             Kind::New { by_id } => {
-                with_all_partitions(self.create(&fetch_context.targets, by_id, results, now_ms))
+                with_all_partitions(self.create(&fetch_context.targets, *by_id, results, now_ms))
             }
-            Kind::Incremental { id } => {
-                let mut sessions = self.lock();
-                // The session was closed or evicted during the fetch. The client finds out on its next request.
-                let Some(session) = sessions.get_mut(&id) else { return with_all_partitions(id) };
-
-                let mut included = Vec::with_capacity(results.len());
-                for (target, result) in fetch_context.targets.iter().zip(results) {
-                    included.push(session.record_response(target.position, result));
-                }
-
+            // If the session was closed or evicted during the fetch, the client finds out on its next request.
+            Kind::Incremental { id, due } => {
                 if is_too_costly_to_cache(&fetch_context.targets, results) {
-                    sessions.remove(&id);
+                    self.lock().remove(id);
                 }
-                FinishedFetch { included, session_id: id }
+                FinishedFetch {
+                    included: due.record_response(&fetch_context.targets, results),
+                    session_id: *id,
+                }
             }
         }
     }
 
     /// Caches a session for the partitions of a full fetch. Returns its ID, or `NO_SESSION` if it cannot be cached.
-    fn create(&self, targets: &[Target], by_id: bool, results: &[FetchedPartition], now_ms: i64) -> i32 {
+    fn create(&self, targets: &[FetchTarget], by_id: bool, results: &[FetchedPartition], now_ms: i64) -> i32 {
         if targets.is_empty() || is_too_costly_to_cache(targets, results) {
             return NO_SESSION;
         }
@@ -340,18 +245,9 @@ impl Sessions {
         }
         let id = unused_id(&sessions);
 
-        let mut session = Session::new(by_id, now_ms);
-        for (target, result) in targets.iter().zip(results) {
-            let key = session.shared_key(&target.fetch.topic);
-            // If a partition is listed twice, the last entry wins.
-            if let Some(positions) = session.positions.get(&key)
-                && let Some(position) = positions.get(&target.fetch.wanted.partition)
-            {
-                session.partitions.remove(position);
-            }
-            session.put(key, target.fetch.wanted, SentOffsets::of(result));
-        }
-
+        let partitions = Arc::new(Mutex::new(Partitions::of(targets, results)));
+        let mut session =
+            Session { by_id, next_epoch: 1, used_ms: now_ms, partitions, size: 0, memory: None };
         if !session.try_charge(&self.budget) {
             // Free the memory of the idle sessions, and try again.
             sessions.retain(|_, cached| now_ms - cached.used_ms < IDLE_MS);
@@ -362,28 +258,6 @@ impl Sessions {
 
         sessions.insert(id, session);
         id
-    }
-}
-
-impl Session {
-    /// Remembers the high watermark and log start offset in a partition's fetch result. Returns true if the result has
-    /// anything new and must therefore be included in the incremental response.
-    fn record_response(&mut self, position: u64, result: &FetchedPartition) -> bool {
-        let Some(cached) = self.partitions.get_mut(&position) else { return true };
-        let offsets = SentOffsets::of(result);
-        let changed = cached.last_sent != offsets;
-        // After a failed read, both offsets are -1. The next successful read therefore counts as a change and is
-        // included in the response, as in Kafka.
-        cached.last_sent = offsets;
-
-        if result.bytes() > 0 {
-            // Move the partition to the end of the read order, so that it cannot starve the others.
-            if let Some(CachedPartition { target, last_sent }) = self.partitions.remove(&position) {
-                self.put(target.fetch.topic, target.fetch.wanted, last_sent);
-            }
-            return true;
-        }
-        changed || result.is_urgent()
     }
 }
 
@@ -400,7 +274,7 @@ fn unused_id(sessions: &HashMap<i32, Session>) -> i32 {
 
 /// Lists the partitions of a full fetch. As in Kafka, a partition that appears several times in the request is listed
 /// once, where it first appears, but with the values of its last entry.
-fn targets(request: &FetchRequest, by_id: bool) -> Vec<Target> {
+fn targets(request: &FetchRequest, by_id: bool) -> Vec<FetchTarget> {
     let mut positions: HashMap<_, HashMap<i32, usize>> = HashMap::new();
     let mut targets = Vec::new();
     for topic in &request.topics {
@@ -408,7 +282,7 @@ fn targets(request: &FetchRequest, by_id: bool) -> Vec<Target> {
         // A topic name may be long, so it is hashed once for all its partitions.
         let positions = positions.entry(Arc::clone(&key)).or_default();
         for wanted in &topic.partitions {
-            let target = Target::new(Arc::clone(&key), decode(wanted), 0);
+            let target = FetchTarget { topic: Arc::clone(&key), wanted: decode(wanted) };
             match positions.entry(wanted.partition) {
                 Entry::Occupied(position) => targets[*position.get()] = target,
                 Entry::Vacant(position) => {
@@ -432,7 +306,7 @@ fn decode(wanted: &FetchPartition) -> PartitionFetch {
 }
 
 /// Whether a session must not be cached because it has too many unknown partitions or an overlong topic name.
-fn is_too_costly_to_cache(targets: &[Target], results: &[FetchedPartition]) -> bool {
+fn is_too_costly_to_cache(targets: &[FetchTarget], results: &[FetchedPartition]) -> bool {
     let is_unknown = |result: &FetchedPartition| {
         matches!(
             result.error,
@@ -444,7 +318,7 @@ fn is_too_costly_to_cache(targets: &[Target], results: &[FetchedPartition]) -> b
         )
     };
     let has_overlong_name =
-        |target: &Target| matches!(&*target.fetch.topic, TopicKey::Name(name) if name.len() > MAX_NAME);
+        |target: &FetchTarget| matches!(&*target.topic, TopicKey::Name(name) if name.len() > MAX_NAME);
 
     let unknown = results.iter().filter(|result| is_unknown(result)).count();
     unknown > MAX_UNKNOWN || targets.iter().any(has_overlong_name)
@@ -470,9 +344,8 @@ fn choose_victim(sessions: &HashMap<i32, Session>, partitions: usize, now_ms: i6
         return Some(*id);
     }
 
-    let (id, smallest) =
-        sessions.iter().min_by_key(|(_, session)| (session.partitions.len(), session.used_ms))?;
-    (smallest.partitions.len() < partitions).then_some(*id)
+    let (id, smallest) = sessions.iter().min_by_key(|(_, session)| (session.size, session.used_ms))?;
+    (smallest.size < partitions).then_some(*id)
 }
 
 #[cfg(test)]
@@ -502,7 +375,7 @@ mod tests {
     }
 
     fn served(fetch_context: &FetchContext) -> Vec<i32> {
-        fetch_context.targets.iter().map(|target| target.fetch.wanted.partition).collect()
+        fetch_context.targets.iter().map(|target| target.wanted.partition).collect()
     }
 
     fn create(sessions: &Sessions, partitions: &[i32], now_ms: i64) -> i32 {
@@ -511,39 +384,38 @@ mod tests {
         sessions.finish(&fetch_context, &results, now_ms).session_id
     }
 
-    #[test]
-    fn incremental_response_has_only_changes_and_partitions_with_records_rotate() {
+    #[tokio::test(start_paused = true)]
+    async fn only_partitions_that_may_have_changed_are_read_and_those_with_records_rotate() {
         let sessions = Sessions::new(10);
         let id = create(&sessions, &[0, 1, 2], 0);
-        assert!(id > 0);
-        let fetch_context = sessions.begin(&request(id, 1, &[]), false, 0).unwrap();
-        assert_eq!(served(&fetch_context), [0, 1, 2]);
-        let mut with_records = result(5);
-        with_records.records.push(log_store::LogSlice::Bytes("x".into()));
-        let finished = sessions.finish(&fetch_context, &[with_records, result(0), result(1)], 0);
-        assert_eq!(finished, FinishedFetch { included: vec![true, false, true], session_id: id });
-        let fetch_context = sessions.begin(&request(id, 2, &[]), false, 0).unwrap();
-        assert_eq!(served(&fetch_context), [1, 2, 0]);
-        assert_eq!(
-            sessions.finish(&fetch_context, &[result(0), result(1), result(5)], 0).included,
-            [false; 3]
-        );
-        let mut forget = request(id, 3, &[7]);
-        forget.forgotten_topics =
-            vec![ForgottenTopic { name: "t".into(), partitions: vec![1, 9], ..ForgottenTopic::default() }];
-        let fetch_context = sessions.begin(&forget, false, 0).unwrap();
-        assert_eq!(served(&fetch_context), [2, 0, 7]);
+        let mut epoch = 0;
+        let mut fetch =
+            |listed: &[i32], forgotten: &[i32], expected: &[i32], results: &[FetchedPartition]| {
+                epoch += 1;
+                let partitions = forgotten.to_vec();
+                let forgotten_topics =
+                    vec![ForgottenTopic { name: "t".into(), partitions, ..Default::default() }];
+                let request = FetchRequest { forgotten_topics, ..request(id, epoch, listed) };
+                let fetch_context = sessions.begin(&request, false, 0).unwrap();
+                assert_eq!(served(&fetch_context), expected, "in epoch {epoch}");
+                sessions.finish(&fetch_context, results, 0).included
+            };
+
+        let with_records =
+            FetchedPartition { records: vec![log_store::LogSlice::Bytes("x".into())], ..result(5) };
+        assert_eq!(fetch(&[], &[], &[0, 1, 2], &[with_records, result(0), result(1)]), [true, false, true]);
+        // The client is at the end of partition 1 only.
+        assert_eq!(fetch(&[], &[], &[2, 0], &[result(1), result(5)]), [false, false]);
+
         let failed =
             FetchedPartition { error: Some(ErrorCode::UnknownTopicOrPartition), ..Default::default() };
-        assert_eq!(
-            sessions.finish(&fetch_context, &[result(1), result(5), failed.clone()], 0).included,
-            [false, false, true]
-        );
-        let fetch_context = sessions.begin(&request(id, 4, &[]), false, 0).unwrap();
-        assert_eq!(
-            sessions.finish(&fetch_context, &[result(1), result(5), failed], 0).included,
-            [false, false, true]
-        );
+        assert_eq!(fetch(&[7], &[2, 0, 9], &[7], std::slice::from_ref(&failed)), [true]);
+        assert_eq!(fetch(&[1], &[], &[1, 7], &[result(0), failed]), [false, true]);
+        assert_eq!(fetch(&[], &[], &[7], &[result(0)]), [true]);
+        assert!(fetch(&[], &[], &[], &[]).is_empty());
+
+        tokio::time::advance(partitions::SWEEP_INTERVAL).await;
+        assert_eq!(fetch(&[], &[], &[1, 7], &[result(0), result(0)]), [false, false]);
     }
 
     #[test]

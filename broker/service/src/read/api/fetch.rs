@@ -2,7 +2,8 @@
 //!
 //! A fetch completes when `min_bytes` are available, when a partition has an error or a diverging epoch, or after
 //! `max_wait`. A delayed fetch uses one timer and one waiter, which is registered for watermark changes on all its
-//! partitions. Reads are tried from memory first; a read that needs disk I/O is repeated on a blocking thread.
+//! partitions. In a fetch session, the waiter outlasts the fetch, and only the partitions that have changed are read.
+//! Reads are tried from memory first; a read that needs disk I/O is repeated on a blocking thread.
 //!
 //! A client that sends a rack ID may be redirected to a follower, which serves records up to its own high watermark
 //! (KIP-392). The leader validates the client's position first, because clients reset it only on the leader's word.
@@ -15,7 +16,7 @@
 mod compacted;
 mod released;
 
-use std::{sync::Arc, time::Duration};
+use std::{mem::take, pin::pin, sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
@@ -70,8 +71,23 @@ pub struct FetchTarget {
     pub wanted: PartitionFetch,
 }
 
-impl AsRef<Self> for FetchTarget {
-    fn as_ref(&self) -> &Self {
+/// The partitions of a fetch.
+pub trait FetchTargets {
+    fn targets(&self) -> &[FetchTarget];
+
+    /// In a fetch session: its waiter, and the key under which each target reports its next change there.
+    fn session(&self) -> Option<(&Arc<FetchWaiter>, &[u64])> {
+        None
+    }
+
+    /// Adds the session's partitions that may have changed to the targets. Returns whether there were new ones.
+    fn add_changed(&mut self) -> bool {
+        false
+    }
+}
+
+impl FetchTargets for Vec<FetchTarget> {
+    fn targets(&self) -> &[FetchTarget] {
         self
     }
 }
@@ -166,7 +182,7 @@ pub async fn fetch(
     broker: &Broker,
     context: &Context,
     mut options: FetchOptions<'_>,
-    targets: &[impl AsRef<FetchTarget>],
+    targets: &mut (dyn FetchTargets + Send + Sync),
 ) -> Result<Vec<FetchedPartition>, Throttled> {
     let bucket = TokenBucket::of(broker, context, Quota::Fetch);
     if let Some(bucket) = &bucket {
@@ -175,8 +191,7 @@ pub async fn fetch(
 
     let (reads, mut pass) = loop {
         let access = AccessCheck::new(broker, context);
-        let reads = Arc::new(Reads::new(broker, &access, &options, targets));
-        let pass = reads.read_and_wait(broker, &options).await;
+        let (reads, pass) = read_and_wait(broker, &access, &options, targets).await;
         if !access.is_outdated() {
             break (reads, pass);
         }
@@ -198,6 +213,64 @@ pub async fn fetch(
         tally.add(read.topic.as_ref().map(|topic| topic.id()), result.bytes());
     }
     Ok(pass.results)
+}
+
+async fn read_and_wait(
+    broker: &Broker,
+    access: &AccessCheck<'_>,
+    options: &FetchOptions<'_>,
+    targets: &mut (dyn FetchTargets + Send + Sync),
+) -> (Arc<Reads>, ReadPass) {
+    let mut reads = Arc::new(Reads::new(broker, access, options, targets.targets()));
+    let mut waiter = targets.session().map(|(waiter, _)| Arc::clone(waiter));
+    let is_empty = waiter.is_none() && reads.list.is_empty();
+    let begun = Instant::now();
+    let mut timer = pin!(sleep_until(begun));
+    let mut is_first_pass = true;
+
+    loop {
+        if targets.add_changed() {
+            reads = Arc::new(Reads::new(broker, access, options, targets.targets()));
+        }
+        reads.report_to_session(targets);
+        let pass = reads.read().await;
+
+        // A disconnect may go unnoticed until the wait ends, so cap the wait at the idle connection timeout.
+        let deadline =
+            begun + reads.wait_after(&pass, broker, options).min(broker.config().connections_max_idle);
+        let now = Instant::now();
+        if take(&mut is_first_pass) && pass.has_bucket_fault && pass.bytes == 0 {
+            // A consumer may repeat its fetch at once, for as long as the outage lasts.
+            let _ = timeout(options.max_wait.min(POLL_INTERVAL), reads.new_waiter().wake.notified()).await;
+            return (reads, pass);
+        }
+        if now >= deadline || is_empty {
+            return (reads, pass);
+        }
+
+        let Some(waiter) = &waiter else {
+            // Read again, because records may have arrived before the waiter was registered.
+            waiter = Some(reads.new_waiter());
+            continue;
+        };
+
+        let next_read = if pass.downloading > 0 { deadline.min(now + POLL_INTERVAL) } else { deadline };
+        if pass.downloading > 0 && pass.downloading == reads.list.len() {
+            // Each append and each other reader's download wakes this fetch too.
+            let backoff = (now - begun) / 4;
+            sleep_until(next_read.min(now + backoff)).await;
+        }
+
+        if next_read != timer.deadline() {
+            timer.as_mut().reset(next_read);
+        }
+        tokio::select! {
+            biased;
+            () = broker.stopping.wait() => return (reads, pass),
+            () = waiter.wake.notified() => {}
+            () = &mut timer => {}
+        }
+    }
 }
 
 /// The partition reads of one fetch.
@@ -270,7 +343,7 @@ impl Reads {
         broker: &Broker,
         access: &AccessCheck<'_>,
         options: &FetchOptions<'_>,
-        targets: &[impl AsRef<FetchTarget>],
+        targets: &[FetchTarget],
     ) -> Self {
         let authorize = |name: &str| {
             if options.is_replica {
@@ -283,13 +356,13 @@ impl Reads {
         };
 
         let mut list = Vec::with_capacity(targets.len());
-        for targets in targets.chunk_by(|left, right| left.as_ref().topic == right.as_ref().topic) {
-            let topic = broker.partitions.authorized_topic(&targets[0].as_ref().topic, authorize);
+        for targets in targets.chunk_by(|left, right| left.topic == right.topic) {
+            let topic = broker.partitions.authorized_topic(&targets[0].topic, authorize);
             if let Ok(topic) = &topic {
                 access.context.connection.polls(SourceKind::Topic, topic.name());
             }
             for target in targets {
-                list.push(Read::new(broker, target.as_ref().wanted, topic.clone(), options));
+                list.push(Read::new(broker, target.wanted, topic.clone(), options));
             }
         }
 
@@ -307,55 +380,23 @@ impl Reads {
         }
     }
 
-    async fn read_and_wait(self: &Arc<Self>, broker: &Broker, options: &FetchOptions<'_>) -> ReadPass {
-        let pass = self.read().await;
-        let has_only_bucket_fault = pass.has_bucket_fault && pass.bytes == 0;
-        if self.wait_after(&pass, broker, options).is_zero() && !has_only_bucket_fault {
-            return pass;
+    /// Lets each partition report its next change to the session, if there is one.
+    fn report_to_session(&self, targets: &dyn FetchTargets) {
+        let Some((waiter, keys)) = targets.session() else { return };
+        for (read, key) in self.list.iter().zip(keys) {
+            if let Ok(partition) = &read.partition {
+                partition.report_next_change(waiter, *key);
+            }
         }
+    }
 
-        let waiter = Arc::new(FetchWaiter::default());
+    /// A waiter for a fetch without a session.
+    fn new_waiter(&self) -> Arc<FetchWaiter> {
+        let waiter = Arc::default();
         for partition in self.list.iter().filter_map(|read| read.partition.as_ref().ok()) {
             partition.wait(&waiter);
         }
-
-        if pass.has_bucket_fault {
-            // A consumer may repeat its fetch at once, for as long as the outage lasts.
-            let _ = timeout(options.max_wait.min(POLL_INTERVAL), waiter.wake.notified()).await;
-            return pass;
-        }
-
-        let begun = Instant::now();
-        let timer = sleep_until(begun);
-        tokio::pin!(timer);
-        loop {
-            // Read again: records may have arrived before the waiter was registered, or since the previous pass.
-            let pass = self.read().await;
-
-            // A disconnect may go unnoticed until the wait ends, so cap the wait at the idle connection timeout.
-            let wait = self.wait_after(&pass, broker, options).min(broker.config().connections_max_idle);
-            let deadline = begun + wait;
-            let now = Instant::now();
-            if now >= deadline {
-                return pass;
-            }
-
-            let next_read = if pass.downloading > 0 { deadline.min(now + POLL_INTERVAL) } else { deadline };
-            if pass.downloading == self.list.len() {
-                // Each append and each other reader's download wakes this fetch too.
-                let backoff = (now - begun) / 4;
-                sleep_until(next_read.min(now + backoff)).await;
-            }
-
-            if next_read != timer.deadline() {
-                timer.as_mut().reset(next_read);
-            }
-            tokio::select! {
-                () = waiter.wake.notified() => {}
-                () = &mut timer => {}
-                () = broker.stopping.wait() => return pass,
-            }
-        }
+        waiter
     }
 
     /// How long the fetch may wait in total, if `pass` is all that it has. Zero if `pass` completes it.
@@ -372,7 +413,7 @@ impl Reads {
 
         // A response holds at most `max_bytes`, so never wait for more than that.
         let min_bytes = options.min_bytes.min(self.max_bytes);
-        let is_complete = pass.urgent || pass.available >= min_bytes || self.list.is_empty();
+        let is_complete = pass.urgent || pass.available >= min_bytes;
         if is_complete { Duration::ZERO } else { options.max_wait }
     }
 

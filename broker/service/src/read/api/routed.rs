@@ -132,9 +132,9 @@ async fn local_fetch(mut caller: Caller, request: NodeFetch) -> Result<Vec<Loade
     };
     let topic = Arc::new(TopicKey::Id(request.topic_id));
     let target = |wanted| FetchTarget { topic: Arc::clone(&topic), wanted };
-    let targets: Vec<_> = request.partitions.into_iter().map(target).collect();
+    let mut targets: Vec<_> = request.partitions.into_iter().map(target).collect();
 
-    let results = super::fetch(&caller.broker, &caller.context, options, &targets).await;
+    let results = super::fetch(&caller.broker, &caller.context, options, &mut targets).await;
     let results = results.map_err(|_| ErrorCode::ThrottlingQuotaExceeded)?;
 
     // If the batches cannot be loaded, return the retriable `NotLeader`, as a fetch from another node would.
