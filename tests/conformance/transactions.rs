@@ -616,3 +616,23 @@ pub(crate) fn call_in(wire: &mut Wire, key: i16, version: i16) {
         }
     }
 }
+
+/// A client backs off for 20 ms or more after CONCURRENT_TRANSACTIONS, which is longer than markers usually take.
+#[test]
+fn the_next_transaction_waits_for_the_markers_of_the_last() {
+    let mut wire = Wire::open(shared());
+    let topic = fresh("next");
+    let id = create(&mut wire, &topic, 1, &[]);
+    let mut producer = Transactional::begin(&mut wire, &fresh("next"));
+
+    for _ in 0..10 {
+        let sent = Instant::now();
+        let response = wire.call(&producer.add_request(&topic, 0), 3);
+        let code = response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code;
+        assert!(code == 0 || sent.elapsed() >= Duration::from_millis(100), "error {code} without a wait");
+
+        assert_eq!(producer.add(&mut wire, 3, &topic, 0), 0);
+        assert_eq!(producer.produce(&mut wire, 9, (&topic, id), "value"), 0);
+        assert_eq!(producer.end(&mut wire, 3, true), 0);
+    }
+}

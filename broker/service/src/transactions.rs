@@ -32,7 +32,7 @@ use consumer_groups::{
 use futures_util::future::try_join_all;
 use log_store::coverage;
 use replication::metadata::{TopicInfo, access::acl::ResourceType};
-use tokio::task::JoinHandle;
+use tokio::{sync::Notify, task::JoinHandle};
 pub use verification::VerificationMode;
 pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
 
@@ -118,12 +118,27 @@ pub(crate) struct Transactions {
     fence: fence::Fence,
 }
 
-/// What the task that writes the markers of a transactional ID does after the current ones.
-#[derive(Debug, PartialEq, Eq)]
-enum Claim {
-    Release,
-    /// A newer commit or abort decision may have been made meanwhile.
-    CheckAgain,
+/// A task writes the markers of a transactional ID.
+#[derive(Debug)]
+struct Claim {
+    /// Whether a newer commit or abort decision may have been made meanwhile.
+    must_check_again: bool,
+    /// Wakes the requests of the producer's next transaction. `None` once the last one is complete.
+    completed: Option<Arc<Notify>>,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.complete();
+    }
+}
+
+impl Claim {
+    fn complete(&mut self) {
+        if let Some(completed) = self.completed.take() {
+            completed.notify_waiters();
+        }
+    }
 }
 
 fn transaction_config(config: &Config) -> TransactionConfig {
@@ -166,6 +181,22 @@ impl Transactions {
         // Confirm leadership before responding. A deposed coordinator does not know of newer transactions. It would
         // mistake the commit of a newer transaction for a retried commit of the last one it knows.
         Ok(host.submit_linearizable(request, may_be_stale).await?)
+    }
+
+    /// Like `submit`, for a request that needs the producer's previous transaction to be complete. Its markers are usually
+    /// still being written, and after CONCURRENT_TRANSACTIONS a client would back off for much longer than that takes.
+    async fn submit_after_markers(
+        &self,
+        broker: &Broker,
+        id: &str,
+        request: Request,
+    ) -> Result<Response, TransactionError> {
+        let completed =
+            lock(&self.busy).get(id).and_then(|claim| Some(claim.completed.clone()?.notified_owned()));
+        if let Some(completed) = completed {
+            _ = tokio::time::timeout(verification::CONCURRENT_TXN_TIMEOUT, completed).await;
+        }
+        self.submit(broker, id, request).await
     }
 
     /// Whether this node coordinates an open transaction with this ID.
@@ -254,18 +285,20 @@ impl Transactions {
     fn try_claim(&self, id: &Arc<str>) -> bool {
         let mut busy = lock(&self.busy);
         if let Some(claim) = busy.get_mut(id) {
-            *claim = Claim::CheckAgain;
+            claim.must_check_again = true;
+            claim.completed.get_or_insert_default();
             return false;
         }
-        busy.insert(Arc::clone(id), Claim::Release);
+        busy.insert(Arc::clone(id), Claim { must_check_again: false, completed: Some(Arc::default()) });
         true
     }
 
     /// Gives up the claim on `id`. If a newer decision may have been made meanwhile, keeps the claim and returns false.
     fn try_release(&self, id: &Arc<str>) -> bool {
         let mut busy = lock(&self.busy);
-        if busy.get(id) == Some(&Claim::CheckAgain) {
-            busy.insert(Arc::clone(id), Claim::Release);
+        if let Some(claim) = busy.get_mut(id)
+            && std::mem::take(&mut claim.must_check_again)
+        {
             return false;
         }
         busy.remove(id);
@@ -363,7 +396,12 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
         return;
     }
 
+    let id = Arc::clone(&decision.id);
     if let Ok(completed) = host.submit(Request::Complete(decision)) {
+        // The next transaction's first record can share a sync with this one.
+        if let Some(claim) = lock(&broker.state::<Transactions>().busy).get_mut(&id) {
+            claim.complete();
+        }
         // If the completion record is lost, the next coordinator writes the markers again.
         let _ = completed.await;
     }

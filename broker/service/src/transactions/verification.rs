@@ -23,7 +23,7 @@ use crate::{broker::Broker, error::HasErrorCode, rpc::kafka::forward_to_node};
 
 /// How long a partition leader keeps retrying after CONCURRENT_TRANSACTIONS. That error means that the producer's
 /// previous transaction is still completing.
-const CONCURRENT_TXN_TIMEOUT: Duration = Duration::from_millis(100);
+pub(super) const CONCURRENT_TXN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The backoff between retries on CONCURRENT_TRANSACTIONS.
 const RETRY_BACKOFF: Duration = Duration::from_millis(5);
 /// Timeout for a request to the coordinator.
@@ -124,7 +124,7 @@ pub(crate) async fn add(
     partitions: Partitions,
 ) -> Result<(), ErrorCode> {
     let add = Request::Add { id: Arc::from(id), producer, partitions, bumps: false };
-    let added = match broker.state::<Transactions>().submit(broker, id, add).await {
+    let added = match broker.state::<Transactions>().submit_after_markers(broker, id, add).await {
         Ok(Response::Add(added)) => added,
         Ok(other) => unreachable!("unexpected response to Add: {other:?}"),
         Err(error) => Err(error),
@@ -145,7 +145,7 @@ pub(crate) async fn verify_or_add_locally(
         VerificationMode::VerifyOnly => Request::Find { id: owned, producer, partitions },
         VerificationMode::Add => Request::Add { id: owned, producer, partitions, bumps: true },
     };
-    match broker.state::<Transactions>().submit(broker, id, request).await? {
+    match broker.state::<Transactions>().submit_after_markers(broker, id, request).await? {
         Response::Add(added) => added.map(|()| BTreeMap::new()),
         Response::Find(missing) => missing,
         other => unreachable!("unexpected response to Add or Find: {other:?}"),
