@@ -15,6 +15,7 @@ pub(crate) mod restore;
 
 use std::{
     collections::BTreeSet,
+    hash::{BuildHasher, RandomState},
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -41,7 +42,6 @@ use uuid::Uuid;
 use self::lag::{EndOffsetHistory, GroupLag};
 use crate::{
     broker::Broker,
-    clock::entropy,
     configs::group_settings::NodeCatalog,
     context::Context,
     coordinators::{Coordinators, Host, Rejection, StateMachine, kinds::CoordinatorKind},
@@ -638,7 +638,9 @@ impl StateMachine for PartitionGroups {
             self.coordinator.expire_consumers(now_ms);
         }
 
-        let entropy = u128::from(entropy()) << 64 | u128::from(entropy());
+        // Each `RandomState` has new secret keys, and costs no system call.
+        let random = RandomState::new();
+        let entropy = u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1));
         self.coordinator.handle(request, token, entropy, now_ms)
     }
 

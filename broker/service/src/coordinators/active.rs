@@ -22,7 +22,7 @@ const REWRITE_FACTOR: u64 = 4;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check whether another node may have become coordinator, so that waiting requests can fail before
 /// `COMMIT_TIMEOUT`.
-const REPLACEMENT_CHECK: Duration = Duration::from_millis(500);
+pub(super) const REPLACEMENT_CHECK: Duration = Duration::from_millis(500);
 /// Once corrections to the wall clock add up to this many milliseconds, the state machine's deadlines are shifted to
 /// match. Anything less is too small to affect a session timeout.
 const CLOCK_STEP_MS: i64 = 100;
@@ -42,6 +42,8 @@ pub(super) struct Active<M: StateMachine> {
     rewrite: Option<Rewrite>,
     /// The clock correction that has already been applied to all deadlines.
     correction_ms: i64,
+    /// Set while the coordinator's task will wake within `REPLACEMENT_CHECK`: the deadline that it also wakes for.
+    pub(super) watched_deadline_ms: Option<i64>,
 }
 
 /// An uncommitted append and the responses that are waiting for it.
@@ -99,6 +101,7 @@ impl<M: StateMachine> Active<M> {
             log_bytes,
             rewrite: None,
             correction_ms,
+            watched_deadline_ms: None,
         }
     }
 
@@ -112,6 +115,12 @@ impl<M: StateMachine> Active<M> {
             self.correction_ms = correction_ms;
         }
         now_ms
+    }
+
+    /// Whether the coordinator's task would wake too late for a new append, or for the state machine's next deadline.
+    pub(super) fn needs_wakeup(&self) -> bool {
+        self.watched_deadline_ms
+            .is_none_or(|watched| self.machine.next_deadline().is_some_and(|next| next < watched))
     }
 
     /// Registers a request. Returns its token for the state machine, and the channel on which the response will arrive.

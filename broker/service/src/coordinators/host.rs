@@ -172,9 +172,12 @@ impl<M: StateMachine> Host<M> {
         let outcome = active.machine.handle(request, token, now_ms);
         let has_appended = !outcome.records.is_empty();
         active.apply(self, outcome, verification);
+        let needs_wakeup = active.needs_wakeup();
         drop(state);
 
-        self.changed.notify_one();
+        if needs_wakeup {
+            self.changed.notify_one();
+        }
         Ok(Submitted { response, has_appended })
     }
 

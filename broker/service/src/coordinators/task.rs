@@ -1,12 +1,17 @@
 //! A coordinator's own task: loads the state, sends responses as appends commit, and runs the state machine's timers.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use log_store::Threshold;
 use replication::{AppendResult, FetchWaiter, ReplicationError};
 use tokio::time::Instant;
 
-use super::{Host, StateMachine, active::Active, host::State, load::Loaded};
+use super::{
+    Host, StateMachine,
+    active::{Active, REPLACEMENT_CHECK},
+    host::State,
+    load::Loaded,
+};
 use crate::tasks;
 
 /// Delay between appending a state snapshot and deleting the log records that precede it. This limits how often a busy
@@ -108,6 +113,9 @@ impl<M: StateMachine> Host<M> {
         // The loss of leadership wakes a partition's waiters.
         let waiter = Arc::new(FetchWaiter::default());
         self.partition.wait(&waiter);
+        let mut timer = pin!(tokio::time::sleep(IDLE_TICK_INTERVAL));
+        // While requests keep coming, the timer runs anyway, so that they need not wake this task.
+        let mut busy_until = Instant::now();
 
         loop {
             #[cfg(test)]
@@ -115,6 +123,10 @@ impl<M: StateMachine> Host<M> {
 
             // Requests whose appends were committed before the epoch ended still get their responses.
             self.completions.drain(&mut finished);
+            let now = Instant::now();
+            if !finished.is_empty() {
+                busy_until = now + REPLACEMENT_CHECK;
+            }
             for (token, result) in finished.drain(..) {
                 self.finish(token, result);
             }
@@ -122,17 +134,22 @@ impl<M: StateMachine> Host<M> {
             let (deadline_ms, next_overdue_check) = {
                 let mut state = self.current_state();
                 let Some(active) = state.active() else { return };
-                (active.machine.next_deadline(), active.fail_overdue(|| self.may_be_replaced()))
+                let deadline_ms = active.machine.next_deadline();
+                let next_check =
+                    active.fail_overdue(|| self.may_be_replaced()).or(busy_until.checked_duration_since(now));
+                active.watched_deadline_ms = next_check.map(|_| deadline_ms.unwrap_or(i64::MAX));
+                (deadline_ms, next_check)
             };
             let until_tick =
                 deadline_ms.map_or(IDLE_TICK_INTERVAL, |deadline_ms| self.time_until(deadline_ms));
             let wait = until_tick.min(next_overdue_check.unwrap_or(Duration::MAX));
+            timer.as_mut().reset(now + wait);
 
             tokio::select! {
                 () = self.completions.finished() => {}
                 () = waiter.wake.notified() => {}
                 () = self.changed.notified() => {}
-                () = tokio::time::sleep(wait) => self.tick(),
+                () = &mut timer => self.tick(),
             }
         }
     }
