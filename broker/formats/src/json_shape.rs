@@ -50,6 +50,14 @@ impl Shape {
     }
 }
 
+/// An upper bound on the values and lines in some JSON, found without parsing it.
+pub fn max_items(json: &[u8]) -> usize {
+    // Sums of one byte each let the compiler use vector instructions.
+    let count =
+        |chunk: &[u8]| chunk.iter().map(|byte| u8::from(matches!(byte, b',' | b'\n' | b'{'))).sum::<u8>();
+    json.chunks(128).map(|chunk| usize::from(count(chunk))).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -126,7 +126,7 @@ fn read_error(error: &(dyn std::error::Error + 'static)) -> ServiceError {
 
 /// An upper bound on the memory for parsing a body: copies of its bytes, plus overhead per item.
 pub(super) fn estimate_working_memory(body: &[u8]) -> usize {
-    let items = body.iter().filter(|byte| matches!(byte, b',' | b'\n' | b'{')).count();
+    let items = alluvium_formats::json_shape::max_items(body);
     // Unescaping a string and converting UTF-16 each take a further buffer, which grows by doubling.
     let is_utf16 = matches!(
         body,

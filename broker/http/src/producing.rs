@@ -3,7 +3,7 @@
 use std::io::Cursor;
 
 use alluvium_formats::{
-    records::json::{JsonReader, NO_VALUE, ProducedRecord, parse_record},
+    records::json::{JsonReader, ListedRecord, NO_VALUE, ProducedRecord, parse_record},
     text_input::{TextInput, decode_text},
 };
 use alluvium_protocol::ErrorCode;
@@ -22,7 +22,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::value::RawValue;
 
 use super::{
@@ -54,7 +54,20 @@ struct NewRecords {
 
 /// A request body that is a bare JSON array of records.
 #[derive(Deserialize)]
-struct RecordArray(#[serde(deserialize_with = "bounded")] Vec<Box<RawValue>>);
+#[serde(bound = "")]
+struct RecordArray<T: DeserializeOwned>(#[serde(deserialize_with = "bounded")] Vec<T>);
+
+/// `NewRecords`, if all of them are valid.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ValidRecords {
+    #[serde(deserialize_with = "bounded")]
+    records: Vec<ListedRecord>,
+}
+
+const MAX_HEADERS: usize = 1_000_000;
+/// The shortest JSON of a header: `"":0,`.
+const MIN_HEADER_BYTES: usize = 5;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams))]
@@ -260,7 +273,24 @@ pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError
         Some(first @ (b'[' | b'{')) => *first == b'[',
         _ => decode_text(body).is_ok_and(|text| text.trim_start().starts_with('[')),
     };
-    let listed = if is_list { parse::<RecordArray>(body)?.0 } else { parse::<NewRecords>(body)?.records };
+
+    if body.len() <= MAX_HEADERS * MIN_HEADER_BYTES {
+        let valid = if is_list {
+            parse(body).map(|RecordArray(records)| records)
+        } else {
+            parse(body).map(|ValidRecords { records }| records)
+        };
+        if let Ok(records) = valid {
+            return Ok(records.into_iter().map(|ListedRecord(record)| record).collect());
+        }
+    }
+
+    // One record at a time, which takes another pass, but names an invalid one.
+    let listed = if is_list {
+        parse::<RecordArray<Box<RawValue>>>(body)?.0
+    } else {
+        parse::<NewRecords>(body)?.records
+    };
     let records = listed.into_iter().enumerate().map(|(at, record)| {
         if !record.get().starts_with('{') {
             return Err(ServiceError::invalid(format!(
@@ -277,7 +307,6 @@ pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError
 fn collect(
     records: impl Iterator<Item = Result<ProducedRecord, ServiceError>>,
 ) -> Result<Vec<ProducedRecord>, ServiceError> {
-    const MAX_HEADERS: usize = 1_000_000;
     let mut all = Vec::with_capacity(records.size_hint().0);
     let mut headers = 0;
     for record in records {

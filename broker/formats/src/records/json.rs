@@ -23,7 +23,7 @@ use serde_json::{Map, Value, value::RawValue};
 
 use super::{
     json_parts::parse_headers,
-    json_text::{Fields, canonical},
+    json_text::{Fields, canonical, unescape},
 };
 use crate::{
     text_input::{InputError, TextInput},
@@ -380,8 +380,23 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
     if text.trim_ascii_start().starts_with(b"\"") {
         return Err(no_object());
     }
-    let Fields(fields) = serde_json::from_slice(text)
+    let fields = serde_json::from_slice(text)
         .map_err(|error| if error.is_data() { no_object() } else { not_json(text, &error) })?;
+    record_of(fields)
+}
+
+/// A record inside a larger document, parsed in the same pass. Its error gives no reason; [`parse_record`] does.
+pub struct ListedRecord(pub ProducedRecord);
+
+impl<'de> serde::Deserialize<'de> for ListedRecord {
+    fn deserialize<D: serde::Deserializer<'de>>(object: D) -> Result<Self, D::Error> {
+        record_of(Fields::deserialize(object)?)
+            .map(Self)
+            .map_err(|_| serde::de::Error::custom("an invalid record"))
+    }
+}
+
+fn record_of(Fields(fields): Fields<'_>) -> Result<ProducedRecord, RecordError> {
     let has = |field: &str| fields.iter().any(|(name, _)| name == field);
     if !["value", "key", "payload"].iter().any(|field| has(field)) {
         let present: Vec<String> =
@@ -394,7 +409,7 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
     let mut record = ProducedRecord::default();
     for (field, json) in &fields {
         let type_error = |wanted: &str| format!("field '{field}' is not {wanted}");
-        let value = &match field.as_str() {
+        let value = &match &**field {
             "partition" | "timestamp" | "ts" | "headers" if json.get().len() > FIELD_BYTES => {
                 return Err(format!("field '{field}' has more than {FIELD_BYTES} bytes").into());
             }
@@ -407,7 +422,7 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
             }
             _ => Value::Null,
         };
-        match field.as_str() {
+        match &**field {
             "partition" => {
                 let partition = value.as_i64().and_then(|number| i32::try_from(number).ok());
                 record.partition = match (partition.filter(|number| *number >= 0), value.is_null()) {
@@ -505,18 +520,19 @@ fn parse_bytes(
     json: &RawValue,
     as_text: fn(&RawValue) -> String,
 ) -> Result<Option<Bytes>, String> {
-    let string = |json: &RawValue| {
-        serde_json::from_str::<String>(json.get())
-            .map_err(|_| format!("field '{field}' contains an unpaired Unicode surrogate"))
+    let string = |json| {
+        unescape(json).ok_or_else(|| format!("field '{field}' contains an unpaired Unicode surrogate"))
     };
     // The error for a string would quote all of it.
-    let object = json.get().starts_with('{').then(|| serde_json::from_str(json.get()).ok()).flatten();
+    let may_be_base64 =
+        json.get().starts_with('{') && (json.get().contains("base64") || json.get().contains("\\u"));
+    let object = may_be_base64.then(|| serde_json::from_str(json.get()).ok()).flatten();
     let fields = object.map(|Fields(fields)| fields).unwrap_or_default();
     let bytes = match (json.get(), &fields[..]) {
         ("null", _) => return Ok(None),
-        (text, _) if text.starts_with('"') => string(json)?.into_bytes(),
+        (text, _) if text.starts_with('"') => string(json)?,
         (_, [(name, encoded)]) if name == "base64" && encoded.get().starts_with('"') => {
-            decode_base64(&string(encoded)?)
+            decode_base64(&String::from_utf8_lossy(&string(encoded)?))
                 .ok_or_else(|| format!("field '{field}' is not {{\"base64\": \"..\"}} with base64 in it"))?
         }
         _ => as_text(json).into_bytes(),

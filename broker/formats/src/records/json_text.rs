@@ -1,6 +1,8 @@
 //! Processes JSON as raw text. A parsed tree would use up to a hundred times more memory, and would lose numeric
 //! precision and field order.
 
+use std::borrow::Cow;
+
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
@@ -8,7 +10,10 @@ use serde_json::value::RawValue;
 const MAX_FIELDS: usize = 32;
 
 /// An object's fields with unparsed values, up to a fixed maximum count.
-pub(super) struct Fields<'a>(pub(super) Vec<(String, &'a RawValue)>);
+pub(super) struct Fields<'a>(pub(super) Vec<(Cow<'a, str>, &'a RawValue)>);
+
+#[derive(serde::Deserialize)]
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
 impl<'a> Deserialize<'a> for Fields<'a> {
     fn deserialize<D: Deserializer<'a>>(object: D) -> Result<Self, D::Error> {
@@ -24,7 +29,7 @@ impl<'a> Visitor<'a> for Fields<'a> {
     }
 
     fn visit_map<A: MapAccess<'a>>(mut self, mut fields: A) -> Result<Self, A::Error> {
-        while let Some(name) = fields.next_key::<String>()? {
+        while let Some(Name(name)) = fields.next_key()? {
             self.0.retain(|(earlier, _)| *earlier != name);
             if self.0.len() < MAX_FIELDS {
                 self.0.push((name, fields.next_value()?));
@@ -34,6 +39,25 @@ impl<'a> Visitor<'a> for Fields<'a> {
         }
         Ok(self)
     }
+}
+
+/// The bytes of a JSON string. `None` if it has an unpaired surrogate.
+pub(super) fn unescape(string: &RawValue) -> Option<Vec<u8>> {
+    let quoted = string.get();
+    let mut rest = &quoted.as_bytes()[1..quoted.len() - 1];
+    let mut bytes = Vec::with_capacity(rest.len());
+
+    // JSON inside a string has an escaped quote every few bytes, and the parser is slow to restart after each.
+    while let Some(at) = rest.iter().position(|byte| *byte == b'\\') {
+        let escaped @ (b'"' | b'\\') = rest[at + 1] else {
+            return serde_json::from_str(quoted).ok().map(String::into_bytes);
+        };
+        bytes.extend_from_slice(&rest[..at]);
+        bytes.push(escaped);
+        rest = &rest[at + 2..];
+    }
+    bytes.extend_from_slice(rest);
+    Some(bytes)
 }
 
 const PUNCTUATION: [char; 6] = ['[', ']', '{', '}', ':', ','];
@@ -95,6 +119,14 @@ mod tests {
         assert_eq!(of(r#"[1.50, 15e-1 ,{"1.50":-1E2},0.00,true]"#), r#"[1.5,1.5,{"1.50":-100.0},0.0,true]"#);
         let kept = "[100,12345678901234567890123,0.12345678901234567890,1e999,1e-999]";
         assert_eq!(of(kept), kept);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn strings_are_unescaped_as_the_parser_does(text in r#""(\\["\\/n]|\\u(00e9|d83d|de00)|[a-cé ]){0,12}""#) {
+            let expected = serde_json::from_str(&text).ok().map(String::into_bytes);
+            assert_eq!(unescape(serde_json::from_str(&text).unwrap()), expected);
+        }
     }
 
     #[test]
