@@ -213,8 +213,10 @@ impl<'a> Source<'a> {
 
         let plan = checkpoint.plan;
         let mut sizes: BTreeMap<i32, usize> = BTreeMap::new();
+        let mut partitions = Vec::new();
         let taken = self.reader.take_while(&mut |selected| {
-            let size = sizes.entry(target_partition(&plan, selected)).or_default();
+            let partition = target_partition(&plan, selected);
+            let size = sizes.entry(partition).or_default();
             let bytes = selected.record.batch_bytes();
             if records_left == 0 || (*size > 0 && *size + bytes > max_bytes) {
                 return false;
@@ -222,12 +224,13 @@ impl<'a> Source<'a> {
 
             *size += bytes;
             records_left -= 1;
+            partitions.push(partition);
             true
         });
 
         let mut batches = Batches::new();
-        for selected in taken {
-            batches.entry(target_partition(&plan, &selected)).or_default().push(selected);
+        for (selected, partition) in taken.into_iter().zip(partitions) {
+            batches.entry(partition).or_default().push(selected);
         }
         self.record_positions(checkpoint);
         batches

@@ -205,7 +205,9 @@ impl<'a> Writer<'a> {
 
 fn encode(records: &[Selected], intent: Intent) -> RecordBatch {
     let codec = records.first().map(|first| first.codec).unwrap_or_default();
-    let mut builder = BatchBuilder::new(codec).producer(intent.producer_id, SYNCED_EPOCH, intent.sequence);
+    let bytes = records.iter().map(|selected| selected.record.batch_bytes()).sum();
+    let mut builder =
+        BatchBuilder::new(codec).capacity(bytes).producer(intent.producer_id, SYNCED_EPOCH, intent.sequence);
     for Selected { record, .. } in records {
         let headers: Vec<_> =
             record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
