@@ -17,7 +17,7 @@
 //! - If a batch is rejected because of individual records, the remaining records are resent.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -124,7 +124,7 @@ pub struct Producer {
     topic: Arc<str>,
     options: ProducerOptions,
     now_ms: Box<dyn Fn() -> i64 + Send + Sync>,
-    partition_senders: HashMap<i32, mpsc::UnboundedSender<Queued>>,
+    partition_senders: BTreeMap<i32, mpsc::UnboundedSender<Queued>>,
     partitions: Vec<i32>,
     deliveries: mpsc::UnboundedSender<Delivery>,
     buffer_space: Arc<Semaphore>,
@@ -150,7 +150,7 @@ impl Producer {
             topic,
             options,
             now_ms: Box::new(now_ms),
-            partition_senders: HashMap::new(),
+            partition_senders: BTreeMap::new(),
             partitions,
             deliveries,
             buffer_space: Arc::new(Semaphore::new(BUFFER_BYTES)),
@@ -165,7 +165,10 @@ impl Producer {
     pub async fn send(&mut self, record: ProducedRecord, token: u64) -> Result<(), Failure> {
         let partition = self.partition_for(&record, size_of(&record))?;
         let buffer_space = u32::try_from(buffer_space_for(&record)).unwrap_or(u32::MAX);
-        if let Ok(permit) = self.buffer_space.acquire_many(buffer_space).await {
+        // Unlike `acquire_many`, this does not make the task yield after every hundred records.
+        if let Ok(permit) = self.buffer_space.try_acquire_many(buffer_space) {
+            permit.forget();
+        } else if let Ok(permit) = self.buffer_space.acquire_many(buffer_space).await {
             permit.forget();
         }
         let timestamp = record.timestamp.unwrap_or_else(|| (self.now_ms)());
@@ -400,7 +403,8 @@ impl PartitionSender {
     }
 
     fn encode(&self, records: Vec<Queued>, producer: Option<(i64, i16, i32)>, deadline: Instant) -> Batch {
-        let mut builder = BatchBuilder::new(self.options.codec);
+        let bytes = records.iter().map(|queued| size_of(&queued.record)).sum();
+        let mut builder = BatchBuilder::new(self.options.codec).capacity(bytes);
         if let Some((id, epoch, sequence)) = producer {
             builder = builder.producer(id, epoch, sequence);
         }
@@ -671,7 +675,7 @@ impl PartitionSender {
         let mut others = Vec::new();
         for (record_index, queued) in whole.records.into_iter().enumerate() {
             match rejected.remove(&record_index) {
-                Some(failure) => self.deliver(&queued, Err(failure)),
+                Some(failure) => self.fail(vec![queued], &failure),
                 None => others.push(queued),
             }
         }
@@ -747,6 +751,7 @@ impl PartitionSender {
     }
 
     fn written(&self, records: Vec<Queued>, base_offset: i64) {
+        self.release(&records);
         for (ordinal, queued) in (0_i64..).zip(records) {
             let offset = if base_offset < 0 { -1 } else { base_offset + ordinal };
             self.deliver(&queued, Ok(offset));
@@ -754,13 +759,17 @@ impl PartitionSender {
     }
 
     fn fail(&self, records: Vec<Queued>, failure: &Failure) {
+        self.release(&records);
         for queued in records {
             self.deliver(&queued, Err(failure.clone()));
         }
     }
 
+    fn release(&self, records: &[Queued]) {
+        self.buffer_space.add_permits(records.iter().map(|queued| buffer_space_for(&queued.record)).sum());
+    }
+
     fn deliver(&self, queued: &Queued, result: Result<i64, Failure>) {
-        self.buffer_space.add_permits(buffer_space_for(&queued.record));
         // the receiver may have been dropped
         let _ = self.deliveries.send(Delivery {
             token: queued.token,
