@@ -1,13 +1,22 @@
 """What the benchmarks of one server share: the server itself, the load generator of tests/peers, the machine's memory."""
-import argparse, importlib.machinery, importlib.util, json, mmap, os, re, signal, socket, statistics, struct, subprocess, time, urllib.request
+import argparse, json, os, re, signal, socket, statistics, struct, subprocess, sys, time, urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.normpath(os.path.join(HERE, "..", ".."))
-_loader = importlib.machinery.SourceFileLoader("measure", os.path.join(ROOT, "tests", "peers", "measure"))
-measure = importlib.util.module_from_spec(importlib.util.spec_from_loader("measure", _loader))
-_loader.exec_module(measure)
+PEERS = os.path.expanduser(os.environ.get("PEERS_HOME", "~/.cache/alluvium-peers"))
+sys.path.insert(0, os.path.join(ROOT, "tests", "peers"))
+import usage, warmup
+
+
+def kload_bin() -> str:
+    """Builds tests/peers/kload.c, if it has changed. Needs cc and librdkafka."""
+    source, program = f"{ROOT}/tests/peers/kload.c", f"{PEERS}/bin/kload"
+    if not os.path.exists(program) or os.path.getmtime(program) < os.path.getmtime(source):
+        os.makedirs(os.path.dirname(program), exist_ok=True)
+        subprocess.run(["cc", "-O2", "-w", "-o", program, source, "-lrdkafka", "-lpthread"], check=True)
+    return program
 
 
 def arguments(doc, **defaults):
@@ -34,24 +43,6 @@ def fill_page_cache(dir):
         for mib in range(free):
             os.sendfile(nowhere.fileno(), file.fileno(), mib << 20, 1 << 20)
     return filled
-
-
-def durable_rate(dir, secs=3):
-    """MB/s that the device of `dir` makes durable: 256 KiB at a time past the page cache, each synced, over a file that is there."""
-    size, pieces, path = 256 << 10, 256, f"{dir}/device"
-    with mmap.mmap(-1, size) as piece, open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_DIRECT), "wb", buffering=0) as file:
-        piece.write(os.urandom(size))
-        for at in range(pieces):
-            os.pwrite(file.fileno(), piece, at * size)
-        os.fsync(file)
-        begun, written = time.monotonic(), 0
-        while time.monotonic() < begun + secs:
-            os.pwrite(file.fileno(), piece, written % (pieces * size))
-            os.fdatasync(file)
-            written += size
-        rate = written / (time.monotonic() - begun) / 1e6
-    os.unlink(path)
-    return rate
 
 
 def free_addresses(count: int) -> list[str]:
@@ -96,7 +87,7 @@ class Server:
             self.process.wait()
 
     def kload_command(self, mode, topic, *args):
-        return [measure.kload_bin(), mode, "-b", self.bootstrap, "-t", topic, *map(str, args)]
+        return [kload_bin(), mode, "-b", self.bootstrap, "-t", topic, *map(str, args)]
 
     def kload(self, mode, topic, *args):
         return json.loads(subprocess.run(self.kload_command(mode, topic, *args), stdout=subprocess.PIPE, check=True, text=True).stdout)
@@ -135,10 +126,10 @@ class Server:
         return float(re.search(rf"^{name} (\S+)", self.metrics(), re.M).group(1))
 
     def cpu_s(self):
-        return measure.cpu([self.pid])
+        return usage.cpu([self.pid])
 
     def rss_mb(self):
-        return measure.status([self.pid], "VmRSS")
+        return usage.status([self.pid], "VmRSS")
 
 
 def three_nodes(stack: ExitStack, binary: str, folder: str, *args: str) -> list[Server]:

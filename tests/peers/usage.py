@@ -1,23 +1,33 @@
-"""What the processes of a broker, and the whole machine, have used so far."""
+"""What the processes of a broker, and the kernel's threads, have used so far."""
 
 import os
 import re
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+KTHREADD = 2
 BLOCK_BYTES = 512
 
 
 def cpu(pids: Sequence[int]) -> float:
     """CPU seconds, in user space and in the kernel."""
-    ticks = 0
-    for pid in pids:
-        fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / TICKS_PER_SECOND
+    # The ID of a process's CPU clock, as clock_getcpuclockid computes it.
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+
+
+def kernel_threads() -> dict[int, float]:
+    """The CPU seconds of each of the kernel's threads. They write back the files of a broker that does not sync."""
+    seconds = {}
+    for pid in Path(f"/proc/{KTHREADD}/task/{KTHREADD}/children").read_text().split():
+        with suppress(OSError):  # the thread has exited
+            seconds[int(pid)] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9
+    return seconds
+
+
+def kernel_cpu_since(before: dict[int, float]) -> float:
+    return sum(seconds - before.get(pid, 0) for pid, seconds in kernel_threads().items())
 
 
 def total(pids: Sequence[int], file: str, key: str) -> int:
@@ -27,20 +37,6 @@ def total(pids: Sequence[int], file: str, key: str) -> int:
 def status(pids: Sequence[int], key: str) -> float:
     """MiB of a memory figure, such as VmRSS."""
     return total(pids, "status", key) / 1024
-
-
-def reset_peak_memory(pids: Sequence[int]) -> None:
-    for pid in pids:
-        with suppress(OSError):
-            Path(f"/proc/{pid}/clear_refs").write_text("5")
-
-
-def written(pids: Sequence[int]) -> int:
-    """Bytes, or 0 where the kernel does not count them."""
-    try:
-        return total(pids, "io", "write_bytes")
-    except OSError:
-        return 0
 
 
 def log_files(data: Path) -> Iterator[Path]:
@@ -68,24 +64,3 @@ def disk_space(pids: Sequence[int], data: Path) -> int:
             found = path.stat()
             blocks[found.st_ino] = found.st_blocks
     return sum(blocks.values()) * BLOCK_BYTES
-
-
-@dataclass(frozen=True)
-class Host:
-    """Ticks of all the machine's processors."""
-
-    total: int
-    idle: int
-    steal: int
-    iowait: int
-
-    @staticmethod
-    def now() -> "Host":
-        ticks = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
-        return Host(total=sum(ticks), idle=ticks[3] + ticks[4], steal=ticks[7], iowait=ticks[4])
-
-    def since(self, earlier: "Host") -> "Host":
-        return Host(max(1, self.total - earlier.total), self.idle - earlier.idle, self.steal - earlier.steal, self.iowait - earlier.iowait)
-
-    def busy_seconds(self) -> float:
-        return (self.total - self.idle) / TICKS_PER_SECOND

@@ -1,0 +1,3 @@
+module alluvium.invalid/bench/load
+
+go 1.27.0
