@@ -603,6 +603,10 @@ impl Transport for PeerTransport {
         self.registry.accepts_merged(peer)
     }
 
+    fn node_of(&self, peer: Target) -> Option<i32> {
+        self.registry.node_of(peer)
+    }
+
     fn vote(
         &self,
         peer: Target,

@@ -609,7 +609,7 @@ impl PeerRegistry {
     }
 
     /// The node to which the metadata assigns a replica.
-    fn node_of(&self, target: Target) -> Option<i32> {
+    pub(super) fn node_of(&self, target: Target) -> Option<i32> {
         let image = self.image.load();
         image.topics_by_id.get(&target.topic)?.node_of(target.partition, target.replica)
     }

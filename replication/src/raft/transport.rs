@@ -67,6 +67,11 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
         false
     }
 
+    /// The ID of the peer's node, if it is known.
+    fn node_of(&self, _peer: Target) -> Option<i32> {
+        None
+    }
+
     /// Sends a vote request, or a pre-vote request if `is_pre_vote` is set.
     fn vote(
         &self,

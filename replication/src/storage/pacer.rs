@@ -3,7 +3,7 @@
 //! Compaction, scrubbing, moves and reads of old records do their I/O in *steps*. A sync that overlaps no step shows how
 //! long syncs usually take, and one that overlaps a step and takes much longer counts as delayed. The larger the share of
 //! delayed syncs, the longer work pauses. It always gets at least a quarter of the time, so that it ends even on a disk
-//! whose syncs vary for other reasons.
+//! whose syncs vary for other reasons. A move does not pause, but sends fewer requests at once.
 //!
 //! A thread pauses only while a sync is running. That keeps the kernel's readahead, whose large pages cost a sixth of the
 //! CPU time of small explicit reads, and still empties the disk's queue for each sync.
@@ -132,7 +132,7 @@ pub(crate) struct Step {
 
 impl Step {
     /// Returns how long to wait before the next step.
-    pub(crate) fn end(self) -> Duration {
+    fn end(self) -> Duration {
         self.begun.elapsed().mul_f64(MAX_PAUSE_RATIO * self.pacer.slowdown())
     }
 }

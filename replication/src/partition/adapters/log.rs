@@ -174,7 +174,11 @@ impl RaftLog {
         // Uncommitted entries could be truncated while the blocking thread reads them, so that thread reads only
         // committed entries.
         if log.bytes_after(committed.start) > OLD_BYTES.get() {
-            let read = tasks::spawn_blocking(move || read_committed(&log, committed, max_bytes));
+            let step = self.partition.pacer().step();
+            let read = tasks::spawn_blocking(move || {
+                let _step = step;
+                read_committed(&log, committed, max_bytes)
+            });
             // A join error means that the runtime is shutting down.
             return read.await.unwrap_or(Ok(Vec::new()));
         }

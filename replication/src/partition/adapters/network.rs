@@ -73,6 +73,10 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
+    pub(super) fn node(&self) -> Option<i32> {
+        self.transport.node_of(self.target)
+    }
+
     /// If reassignments are paused and the peer is a learner, returns a future that completes when they resume.
     pub(super) fn pause(&self) -> Option<BoxFuture<'static, ()>> {
         let is_paused = *self.throttle.paused.borrow();

@@ -24,9 +24,15 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
     type_config::alias::LogIdOf,
 };
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, Sleep, sleep_until},
+};
 
-use super::{network::Peer, throttle::CatchUpMeter};
+use super::{
+    network::Peer,
+    throttle::{CatchUpMeter, MAX_CATCH_UP_IN_FLIGHT},
+};
 use crate::{
     Partition,
     metadata::METADATA_TOPIC_ID,
@@ -44,15 +50,11 @@ type Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Maximum number of requests in flight to one follower.
 const MAX_IN_FLIGHT: Threshold<usize> = Threshold::new("pipeline depth", 1..=8);
-/// The same for a follower that is far behind. Its requests are large, and its node's producers wait behind them.
-const MAX_CATCH_UP_IN_FLIGHT: usize = 3;
 /// How long a commit index update is delayed if consumers read from the follower. They see the last records of a burst
 /// this much later.
 const COMMIT_DELAY_WITH_READERS: Duration = Duration::from_millis(2);
 /// How long it is delayed otherwise. With many partitions, prompt updates would double the number of requests.
 const COMMIT_DELAY: Duration = Duration::from_millis(250);
-/// Limits the pacer's pause after a request, whose time may be that of a slow link and not of a disk.
-const MAX_PAUSE: Duration = Duration::from_millis(25);
 
 /// A request that has been taken from openraft.
 struct Next {
@@ -62,6 +64,8 @@ struct Next {
     bytes: u64,
     /// If the follower is far behind, the bytes that count against the throttle.
     throttled: Option<u64>,
+    /// Set if the throttle has admitted those already.
+    slot: Option<OwnedSemaphorePermit>,
     /// Whether no other request may be in flight together with this one.
     is_exclusive: bool,
 }
@@ -198,10 +202,12 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
             None
         };
 
-        let may_wait =
-            throttled.is_some() && (self.peer.throttle.has_rate() || own.pacer().is_slowing_down());
+        let is_at_full_speed = throttled.is_some() && !own.pacer().is_slowing_down();
+        let slot = is_at_full_speed.then(|| self.peer.throttle.admit_at_once(self.peer.node())).flatten();
+        // A later request would overtake one that waits.
+        let may_wait = throttled.is_some() && slot.is_none();
         let is_exclusive = self.is_first || is_merged || may_wait;
-        Next { request, last, bytes, throttled, is_exclusive }
+        Next { request, last, bytes, throttled, slot, is_exclusive }
     }
 
     /// Takes the next request, if it should be sent now.
@@ -227,11 +233,11 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
     }
 
     fn send(&mut self, own: &Arc<Partition>, next: Next) {
-        let Next { request, last: expected_last, bytes, throttled, is_exclusive } = next;
+        let Next { request, last: expected_last, bytes, throttled, slot, is_exclusive } = next;
         let prev = request.prev_log_id;
         let last = last_entry(&request);
 
-        let reply = self.start_rpc(own, request, throttled);
+        let reply = self.start_rpc(own, request, throttled, slot);
         self.is_first = false;
 
         let pipelined = if self.in_flight.is_empty() { None } else { Some(own.lane().window().take(bytes)) };
@@ -254,6 +260,7 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
         own: &Partition,
         request: Request,
         throttled: Option<u64>,
+        slot: Option<OwnedSemaphorePermit>,
     ) -> RpcFuture<'a, AppendReply> {
         let peer = self.peer;
         let is_heartbeat = self.is_first && request.entries.is_empty();
@@ -276,16 +283,15 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
         let pacer = Arc::clone(own.pacer());
         async move {
             let is_urgent = || peer.own.upgrade().is_none_or(|own| own.waits_for(peer.target.replica));
-            peer.throttle.take(throttled, is_urgent).await;
+            // While syncs are delayed, one request at a time goes to a node.
+            let slots = if pacer.is_slowing_down() { MAX_CATCH_UP_IN_FLIGHT } else { 1 };
+            let _slot = match slot {
+                Some(slot) => Some(slot),
+                None => peer.throttle.admit(peer.node(), slots, throttled, is_urgent).await,
+            };
 
-            let step = pacer.step();
-            let reply = peer.transport.append(peer.target, request, channel).await;
-            // New writes are not held back, so that the follower catches up however busy the partition is.
-            let pause = step.end().min(MAX_PAUSE);
-            if throttled > 0 && !pause.is_zero() && !is_urgent() {
-                sleep(pause).await;
-            }
-            reply
+            let _step = pacer.step();
+            peer.transport.append(peer.target, request, channel).await
         }
         .boxed()
     }

@@ -1,14 +1,15 @@
-//! Limits the rate at which a node sends old entries to replicas that are far behind.
+//! Limits how many old entries a node sends to replicas that are far behind: at once, and per second.
 
 use std::{
+    collections::BTreeMap,
     pin::pin,
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use log_store::{Threshold, coverage};
 use tokio::{
-    sync::watch,
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{Instant, timeout},
 };
 
@@ -17,6 +18,9 @@ use crate::{Partition, lock};
 /// Replication to a replica is throttled if the replica is missing more than this many bytes of committed data. The
 /// throttle does not apply while a commit is waiting for that replica.
 pub(crate) const FAR_BEHIND: Threshold<u64> = Threshold::new("far behind", 1024..=4 << 20);
+/// How many requests for such replicas may be in flight to one node, however many partitions catch up. They are large, and
+/// that node's producers wait behind them.
+pub(super) const MAX_CATCH_UP_IN_FLIGHT: usize = 3;
 /// How often a throttled replication request checks the rate, and whether it is holding up a commit.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A request may go this early, so that late timers do not lower the rate.
@@ -28,6 +32,8 @@ pub(crate) struct Throttle {
     debt: Mutex<Debt>,
     /// Keeps the waiting requests in order.
     turn: tokio::sync::Mutex<()>,
+    /// By the receiving node. A request holds a slot until its response.
+    slots: Mutex<BTreeMap<Option<i32>, Arc<Semaphore>>>,
     /// Whether replication to learners is paused.
     pub(super) paused: watch::Sender<bool>,
 }
@@ -44,7 +50,12 @@ struct Debt {
 impl Default for Throttle {
     fn default() -> Self {
         let debt = Debt { bytes: 0.0, updated_at: Instant::now(), rate: u64::MAX as f64 };
-        Self { debt: Mutex::new(debt), turn: Default::default(), paused: watch::Sender::default() }
+        Self {
+            debt: Mutex::new(debt),
+            turn: Default::default(),
+            slots: Mutex::default(),
+            paused: watch::Sender::default(),
+        }
     }
 }
 
@@ -55,7 +66,7 @@ impl Throttle {
     }
 
     /// Whether an operator has set a rate.
-    pub(super) fn has_rate(&self) -> bool {
+    fn has_rate(&self) -> bool {
         lock(&self.debt).rate < i64::MAX as f64
     }
 
@@ -74,24 +85,43 @@ impl Throttle {
         self.paused.send_if_modified(|was| std::mem::replace(was, paused) != paused);
     }
 
-    /// Waits until the rate limit admits `bytes`, or until `is_urgent` returns true.
-    pub(super) async fn take(&self, bytes: u64, is_urgent: impl Fn() -> bool) {
+    fn slots_of(&self, node: Option<i32>) -> Arc<Semaphore> {
+        let new = || Arc::new(Semaphore::new(MAX_CATCH_UP_IN_FLIGHT));
+        Arc::clone(lock(&self.slots).entry(node).or_insert_with(new))
+    }
+
+    /// A slot for a request to `node`, if no rate is set and one is free.
+    pub(super) fn admit_at_once(&self, node: Option<i32>) -> Option<OwnedSemaphorePermit> {
+        if self.has_rate() { None } else { self.slots_of(node).try_acquire_owned().ok() }
+    }
+
+    /// Waits until the rate limit admits `bytes`, and for `slots`. Returns without them once `is_urgent` returns true.
+    pub(super) async fn admit(
+        &self,
+        node: Option<i32>,
+        slots: usize,
+        bytes: u64,
+        is_urgent: impl Fn() -> bool,
+    ) -> Option<OwnedSemaphorePermit> {
         if bytes == 0 || is_urgent() {
-            return;
+            return None;
         }
 
         let admitted = async {
-            let _turn = self.turn.lock().await;
+            let turn = self.turn.lock().await;
             while let Err(wait) = self.try_take(bytes) {
                 tokio::time::sleep(wait.min(CHECK_INTERVAL)).await;
             }
+            drop(turn);
+            self.slots_of(node).acquire_many_owned(slots as u32).await.ok()
         };
         let mut admitted = pin!(admitted);
 
         loop {
-            let is_admitted = timeout(CHECK_INTERVAL, &mut admitted).await.is_ok();
-            if is_admitted || is_urgent() {
-                return;
+            match timeout(CHECK_INTERVAL, &mut admitted).await {
+                Ok(slot) => return slot,
+                Err(_) if is_urgent() => return None,
+                Err(_) => {}
             }
         }
     }
@@ -149,5 +179,29 @@ impl CatchUpMeter {
         let free = self.credit.clamp(0, bytes.cast_signed());
         self.credit -= free;
         Some(bytes - free.cast_unsigned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn all_partitions_share_the_slots_of_a_receiving_node() {
+        let throttle = Throttle::default();
+        let mut slots: Vec<_> = std::iter::from_fn(|| throttle.admit_at_once(Some(2))).collect();
+        assert_eq!(slots.len(), MAX_CATCH_UP_IN_FLIGHT);
+        assert!(throttle.admit_at_once(Some(3)).is_some(), "a slow node holds up no other");
+        assert!(
+            throttle.admit(Some(2), 1, 1, || true).now_or_never().is_some(),
+            "a commit waits for no slot"
+        );
+
+        let mut waiting = pin!(throttle.admit(Some(2), 1, 1, || false));
+        assert!((&mut waiting).now_or_never().is_none());
+        slots.pop();
+        assert!(waiting.await.is_some());
     }
 }
