@@ -21,6 +21,8 @@ const TOLERANCE: Duration = Duration::from_millis(1);
 const BYTES_PER_SYNC_TIME: u64 = 256 << 10;
 /// A sync counts for this much in the averages, or for more if the syncs are rare.
 const MIN_WEIGHT: f64 = 1.0 / 256.0;
+/// One slow sync of a quiet node must not become the usual time.
+const MAX_USUAL_WEIGHT: f64 = 1.0 / 16.0;
 /// A sync that is older than this says nothing about the present.
 const MEMORY: Duration = Duration::from_secs(2);
 /// The shares of delayed syncs at which work begins to slow down, and at which it is slowest.
@@ -47,7 +49,7 @@ struct State {
     paused_threads: usize,
     last_step_end: Option<Instant>,
     last_sync_end: Option<Instant>,
-    /// The average time of the syncs that overlapped no step.
+    /// The average time of the syncs that overlapped no step, and of those that were much faster despite one.
     usual_sync: Option<Duration>,
     delayed_share: f64,
 }
@@ -59,8 +61,9 @@ impl State {
 
         let overlaps_step = self.running_steps > 0 || self.last_step_end.is_some_and(|end| now - end < took);
         let took = took.div_f64(1.0 + bytes as f64 / BYTES_PER_SYNC_TIME as f64);
-        let usual = self.usual_sync.unwrap_or(took);
-        if !overlaps_step {
+        let usual = *self.usual_sync.get_or_insert(took);
+        if !overlaps_step || took < usual / 2 {
+            let weight = weight.min(MAX_USUAL_WEIGHT);
             self.usual_sync = Some(usual.mul_f64(1.0 - weight) + took.mul_f64(weight));
         }
 
@@ -221,6 +224,20 @@ mod tests {
         assert_eq!(node.sync(1000, 20 * USUAL), 0.0);
         node.state.running_steps = 1;
         assert_eq!(node.sync(1000, 25 * USUAL), 0.0);
+    }
+
+    #[test]
+    fn one_slow_sync_does_not_become_the_usual_time() {
+        let mut quiet = Node::new();
+        quiet.now += 2 * MEMORY;
+        quiet.sync(1, 30 * USUAL);
+        quiet.state.running_steps = 1;
+        assert_eq!(quiet.sync(20, 20 * USUAL), 1.0);
+
+        let mut new = Node { state: State { running_steps: 1, ..State::default() }, now: Instant::now() };
+        new.sync(1, 30 * USUAL);
+        new.sync(1000, USUAL);
+        assert_eq!(new.sync(20, 20 * USUAL), 1.0);
     }
 
     #[test]
