@@ -64,9 +64,9 @@ const MAX_LEAD: Duration = Duration::from_millis(20);
 
 /// Maximum delay before a reduced `log.cleaner.backoff.ms` takes effect.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Poll interval and maximum number of polls while the cleaner waits for a checkpoint.
-const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(25);
-const MAX_CHECKPOINT_POLLS: usize = 120;
+/// How long the cleaner waits for a checkpoint, and its first pause between two looks. The pauses grow with the wait.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
+const MIN_CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a log is skipped after its compaction failed.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(600);
 
@@ -131,14 +131,21 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
 /// If no other log is ready, waits briefly for that checkpoint, so that compaction is not delayed by a whole backoff
 /// interval.
 async fn next_log(cleaner: &Weak<Cleaner>) -> Option<Candidate> {
-    for _ in 0..MAX_CHECKPOINT_POLLS {
+    cleaner.upgrade()?.roll_overdue_segments();
+
+    let begun = tokio::time::Instant::now();
+    while begun.elapsed() < CHECKPOINT_TIMEOUT {
         let choice = cleaner.upgrade()?.dirtiest();
         match choice {
             Choice::Ready(candidate) => return Some(candidate),
             Choice::NothingDue => return None,
             Choice::AwaitsCheckpoint => {}
         }
-        tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
+
+        // This waits for the flusher's sync.
+        let flusher = Arc::clone(&cleaner.upgrade()?.context.flusher);
+        tasks::spawn_blocking(move || flusher.cover()).await.ok()?;
+        tokio::time::sleep(MIN_CHECKPOINT_POLL_INTERVAL.max(begun.elapsed() / 4)).await;
     }
     None
 }
@@ -151,7 +158,7 @@ struct Candidate {
 
 enum Choice {
     Ready(Candidate),
-    /// A log is due, but no checkpoint covers enough of it. One has been requested.
+    /// A log is due, but no checkpoint covers enough of it.
     AwaitsCheckpoint,
     NothingDue,
 }
@@ -202,6 +209,18 @@ impl Cleaner {
         Limits { memory, rate: image.cleaner_rate(node) }
     }
 
+    /// Closes the active segments whose records would otherwise miss `max.compaction.lag.ms`.
+    fn roll_overdue_segments(&self) {
+        let now_ms = (self.context.options.expiry_now)();
+        for partition in self.eligible_partitions() {
+            let is_overdue = partition.open_log().is_some_and(|log| log.is_roll_overdue(now_ms));
+            if is_overdue && stable_upto(&partition).is_some() && partition.offsets().is_ok() {
+                // If this fails, as on a mirrored partition, the next round finds the same.
+                partition.append(roll_marker(), Acks::All, Completion::Discard);
+            }
+        }
+    }
+
     /// Chooses the log with the highest dirty ratio among those due for compaction.
     fn dirtiest(&self) -> Choice {
         let now_ms = (self.context.options.expiry_now)();
@@ -210,14 +229,7 @@ impl Cleaner {
         for partition in self.eligible_partitions() {
             let Some(log) = partition.open_log() else { continue };
             let config = log.config();
-            if partition.is_internal() || !config.cleanup_policy.compact || partition.holds_records() {
-                continue;
-            }
             let Some(stable) = stable_upto(&partition) else { continue };
-            if partition.offsets().is_ok() && log.is_roll_overdue(now_ms) {
-                // If this fails, as on a mirrored partition, the next round finds the same.
-                partition.append(roll_marker(), Acks::All, Completion::Discard);
-            }
 
             let is_due = |dirty_range: &DirtyRange| {
                 dirty_ratio(dirty_range) > config.min_cleanable_dirty_ratio
@@ -236,10 +248,7 @@ impl Cleaner {
             .max_by(|one, other| dirty_ratio(&one.dirty_range).total_cmp(&dirty_ratio(&other.dirty_range)));
         match dirtiest {
             Some(candidate) => Choice::Ready(candidate),
-            None if lacks_checkpoint => {
-                self.context.flusher.cover();
-                Choice::AwaitsCheckpoint
-            }
+            None if lacks_checkpoint => Choice::AwaitsCheckpoint,
             None => Choice::NothingDue,
         }
     }
@@ -257,6 +266,10 @@ impl Cleaner {
         });
         drop(failed);
 
+        partitions.retain(|partition| {
+            let is_compacted = partition.open_log().is_some_and(|log| log.config().cleanup_policy.compact);
+            is_compacted && !partition.is_internal() && !partition.holds_records()
+        });
         // Compaction would remove the tombstones of released records.
         partitions
             .retain(|partition| !partition.has_released() && partition.remote.try_lock_cleaning().is_ok());

@@ -311,10 +311,15 @@ impl Files {
             if let Some(queued) = syncer.checkpoint.take() {
                 drop(syncer);
                 let written = self.write_checkpoint(&queued);
-                lock(&self.syncer).urgency = Urgency::Normal;
                 match written {
                     Ok(is_written) => (queued.done)(is_written),
                     Err(error) => return (self.fatal)(&error),
+                }
+
+                // Until `done`, the checkpoint could still be expedited.
+                let mut syncer = lock(&self.syncer);
+                if syncer.checkpoint.is_none() {
+                    syncer.urgency = Urgency::Normal;
                 }
                 continue;
             }

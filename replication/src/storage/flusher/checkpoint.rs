@@ -189,8 +189,11 @@ impl Flusher {
 
     /// Starts or expedites a checkpoint, unless the node is busy. A busy node will start a checkpoint soon anyway.
     pub(crate) fn cover(self: &Arc<Self>) {
+        if self.files.is_busy() {
+            return;
+        }
         let mut durable = lock(&self.durable);
-        if self.files.is_busy() || self.is_ending() {
+        if self.is_ending() {
             return;
         }
 
