@@ -1,8 +1,11 @@
 //! What a replica knows of those who read it.
 
-use std::sync::{
-    Arc, Mutex, Weak,
-    atomic::{AtomicI64, Ordering},
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicI64, Ordering},
+    },
 };
 
 use tokio::sync::Notify;
@@ -27,15 +30,16 @@ impl FetchWaiter {
     }
 }
 
-struct Registration {
-    waiter: Weak<FetchWaiter>,
-    /// Set if the registration is for one change only.
-    key: Option<u64>,
+#[derive(Default)]
+struct Waiters {
+    fetches: Vec<Weak<FetchWaiter>>,
+    /// Those that wait for one change, with their keys, by their addresses.
+    sessions: HashMap<usize, (Weak<FetchWaiter>, u64)>,
 }
 
 #[derive(Default)]
 pub(super) struct Readers {
-    waiters: Mutex<Vec<Registration>>,
+    waiters: Mutex<Waiters>,
     /// When a consumer last read from this replica as a follower, in milliseconds since the epoch. 0 if none has.
     follower_read_ms: AtomicI64,
     /// The first offset that a group has not finished. It holds for one retention check, because a group can be rewound.
@@ -44,26 +48,35 @@ pub(super) struct Readers {
 
 impl Readers {
     pub(super) fn add(&self, waiter: &Arc<FetchWaiter>) {
-        push(&mut lock(&self.waiters), waiter, None);
+        let fetches = &mut lock(&self.waiters).fetches;
+        // Drop the fetches that have ended before the vector grows. An idle partition never calls `wake`.
+        if fetches.len() == fetches.capacity() {
+            fetches.retain(|waiter| waiter.strong_count() > 0);
+        }
+        fetches.push(Arc::downgrade(waiter));
     }
 
     pub(super) fn add_once(&self, waiter: &Arc<FetchWaiter>, key: u64) {
-        let mut waiters = lock(&self.waiters);
-        match waiters.iter_mut().find(|known| known.waiter.as_ptr() == Arc::as_ptr(waiter)) {
-            Some(known) => known.key = Some(key),
-            None => push(&mut waiters, waiter, Some(key)),
+        let sessions = &mut lock(&self.waiters).sessions;
+        let is_new = sessions.insert(Arc::as_ptr(waiter).addr(), (Arc::downgrade(waiter), key)).is_none();
+        if is_new && sessions.len() == sessions.capacity() {
+            sessions.retain(|_, (waiter, _)| waiter.strong_count() > 0);
         }
     }
 
     /// Wakes the waiting fetches, and forgets those that have ended.
     pub(super) fn wake(&self) {
-        lock(&self.waiters).retain(|registration| {
-            let Some(waiter) = registration.waiter.upgrade() else { return false };
-            if let Some(key) = registration.key {
-                lock(&waiter.changed).push(key);
-            }
+        let mut waiters = lock(&self.waiters);
+        for (_, (waiter, key)) in waiters.sessions.drain() {
+            let Some(waiter) = waiter.upgrade() else { continue };
+            lock(&waiter.changed).push(key);
             waiter.wake.notify_one();
-            registration.key.is_none()
+        }
+
+        waiters.fetches.retain(|waiter| {
+            let Some(waiter) = waiter.upgrade() else { return false };
+            waiter.wake.notify_one();
+            true
         });
     }
 
@@ -84,12 +97,4 @@ impl Readers {
     pub(super) fn take_unfinished(&self) -> i64 {
         self.unfinished_from.swap(0, Ordering::Relaxed)
     }
-}
-
-fn push(waiters: &mut Vec<Registration>, waiter: &Arc<FetchWaiter>, key: Option<u64>) {
-    // Drop the fetches that have ended before the vector grows. An idle partition never calls `wake`.
-    if waiters.len() == waiters.capacity() {
-        waiters.retain(|known| known.waiter.strong_count() > 0);
-    }
-    waiters.push(Registration { waiter: Arc::downgrade(waiter), key });
 }
