@@ -135,8 +135,8 @@ impl<M: StateMachine> Host<M> {
                 let mut state = self.current_state();
                 let Some(active) = state.active() else { return };
                 let deadline_ms = active.machine.next_deadline();
-                let next_check =
-                    active.fail_overdue(|| self.may_be_replaced()).or(busy_until.checked_duration_since(now));
+                let until_idle = (now < busy_until).then(|| busy_until - now);
+                let next_check = active.fail_overdue(|| self.may_be_replaced()).or(until_idle);
                 active.watched_deadline_ms = next_check.map(|_| deadline_ms.unwrap_or(i64::MAX));
                 (deadline_ms, next_check)
             };
