@@ -104,6 +104,11 @@ impl FetchTargets for FetchContext {
         &self.targets
     }
 
+    fn partition_count(&self) -> usize {
+        let Kind::Incremental { due, .. } = &self.kind else { return self.targets.len() };
+        due.session_size()
+    }
+
     fn session(&self) -> Option<(&Arc<FetchWaiter>, &[u64])> {
         let Kind::Incremental { due, .. } = &self.kind else { return None };
         Some((&due.waiter, &due.keys))

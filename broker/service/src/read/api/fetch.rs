@@ -75,6 +75,11 @@ pub struct FetchTarget {
 pub trait FetchTargets {
     fn targets(&self) -> &[FetchTarget];
 
+    /// The number of targets, and of the session's other partitions.
+    fn partition_count(&self) -> usize {
+        self.targets().len()
+    }
+
     /// In a fetch session: its waiter, and the key under which each target reports its next change there.
     fn session(&self) -> Option<(&Arc<FetchWaiter>, &[u64])> {
         None
@@ -255,7 +260,7 @@ async fn read_and_wait(
         };
 
         let next_read = if pass.downloading > 0 { deadline.min(now + POLL_INTERVAL) } else { deadline };
-        if pass.downloading > 0 && pass.downloading == reads.list.len() {
+        if pass.downloading > 0 && pass.downloading == targets.partition_count() {
             // Each append and each other reader's download wakes this fetch too.
             let backoff = (now - begun) / 4;
             sleep_until(next_read.min(now + backoff)).await;

@@ -202,6 +202,10 @@ impl Due {
         Self { partitions: Arc::clone(partitions), waiter, keys: Vec::new(), version: None }
     }
 
+    pub(super) fn session_size(&self) -> usize {
+        lock(&self.partitions).len()
+    }
+
     /// Replaces `targets` if more partitions have become due. Returns whether it did.
     pub(super) fn update(&mut self, targets: &mut Vec<FetchTarget>) -> bool {
         let mut partitions = lock(&self.partitions);
