@@ -1,5 +1,7 @@
 //! Checks the CRCs of stored batches.
 
+use std::collections::VecDeque;
+
 use crate::{Log, LogStoreError, disk::Advice, partition_files::is_missing, segment::HeaderWalk};
 
 /// Read size when scrubbing a segment.
@@ -39,13 +41,14 @@ impl Log {
             open => open?,
         };
 
-        let was_cached = open.is_resident(0, view.written as usize).unwrap_or(false);
-        let mut evicted = if after == AfterScrub::Evict && !was_cached { 0 } else { view.written };
-        let mut evict_upto = |position| {
-            // A failure only costs memory.
-            _ = open.file.advise(evicted..position, Advice::DontNeed);
-            evicted = evicted.max(position);
-        };
+        let mut cold_ranges: VecDeque<_> = (0..view.written)
+            .step_by(EVICTION_BYTES as usize)
+            .map(|start| start..view.written.min(start + EVICTION_BYTES))
+            .filter(|range| {
+                let len = (range.end - range.start) as usize;
+                after == AfterScrub::Evict && !open.is_resident(range.start, len).unwrap_or(false)
+            })
+            .collect();
 
         let mut walk = HeaderWalk::new(view.segment.path(), &open, 0, 0, view.written)
             .expecting(base_offset)
@@ -82,12 +85,11 @@ impl Log {
                 note_corruption(position, error)?;
             }
 
-            let step_end = walk.position() / EVICTION_BYTES * EVICTION_BYTES;
-            if step_end > position {
-                evict_upto(step_end);
+            while let Some(range) = cold_ranges.pop_front_if(|range| range.end <= walk.position()) {
+                // A failure only costs memory.
+                _ = open.file.advise(range, Advice::DontNeed);
             }
         }
-        evict_upto(view.written);
 
         view.segment.set_corrupt(corrupt_positions);
         if let Some(error) = first_error {
