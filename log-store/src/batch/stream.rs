@@ -150,7 +150,7 @@ impl<'a> RecordStream<'a> {
         let Some(RecordLength { field_bytes, body_bytes }) = self.record_length()? else { return Ok(None) };
         self.start += field_bytes;
 
-        if body_bytes > self.buffer.len() {
+        if body_bytes > CHUNK_BYTES.max(self.buffer.len()) {
             return self.read_large(body_bytes).map(Some);
         }
         if !self.fill(body_bytes)? {
