@@ -216,12 +216,19 @@ impl Segment {
         Ok(open)
     }
 
+    /// Like `handle`, but opens no file.
+    pub(crate) fn handle_if_open(&self) -> Option<Arc<OpenSegment>> {
+        self.pinned_or_pooled().filter(|_| !self.is_gone())
+    }
+
+    fn pinned_or_pooled(&self) -> Option<Arc<OpenSegment>> {
+        let pinned = lock(&self.pinned).clone();
+        pinned.or_else(|| self.pool.find(self.key))
+    }
+
     /// Like `handle`, but does not check whether the segment is being deleted.
     fn opened(&self) -> Result<Arc<OpenSegment>, LogStoreError> {
-        if let Some(open) = &*lock(&self.pinned) {
-            return Ok(Arc::clone(open));
-        }
-        if let Some(open) = self.pool.find(self.key) {
+        if let Some(open) = self.pinned_or_pooled() {
             return Ok(open);
         }
 

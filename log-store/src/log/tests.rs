@@ -503,6 +503,15 @@ fn query_results(node: &Node) -> Vec<String> {
 }
 
 #[test]
+fn a_repeated_lookup_by_time_does_not_wait() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = stopped(dir.path(), indexed_segments(), 1200);
+    let expected = node.log.offset_for_time(2000, i64::MAX).unwrap();
+    assert!(expected.is_some());
+    assert_eq!(node.log.cached_offset_for_time(2000, i64::MAX), expected);
+}
+
+#[test]
 fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = stopped(dir.path(), indexed_segments(), 1200);

@@ -27,7 +27,7 @@ impl Log {
         let log_start = state.log_start;
         drop(state);
 
-        let open = view.segment.handle().ok()?;
+        let open = view.segment.handle_if_open()?;
         let index = view.index_for(&open, Waiting::Never).ok()?;
         let older = index.times.last_before(timestamp);
         let from = view.segment.base_offset() + older.map_or(0, |entry| i64::from(entry.relative_offset) + 1);
