@@ -160,9 +160,12 @@ impl LostWriteDetector {
 
     /// Whether the peer has not restarted since the last handshake recorded for its data directory. Compares the `run`
     /// IDs, which identify a process incarnation.
+    ///
+    /// A rejoin makes this node forget the ID, though its connection to the peer may stay open and so never tell it again.
+    /// The next process to connect then counts as the last one: the controller has just found that there is no other.
     pub(super) fn is_last_run(&self, node: &Hello) -> bool {
-        let last_run = lock(&self.rounds).get(&node.directory).map(|known| known.run);
-        last_run == node.run.map(|run| run.id)
+        let known = lock(&self.rounds).get(&node.directory).copied();
+        known == Some(Known::default()) || known.map(|known| known.run) == node.run.map(|run| run.id)
     }
 
     /// Records a handshake with a peer that has lost no writes.
@@ -339,9 +342,11 @@ mod tests {
             lost_writes.reset_after_rejoin(Uuid::nil(), ReplicaId(5));
             lost_writes.record_durable_round(1, 97);
             assert_eq!(lost_writes.lost_round(&rejoined(2, 65)), None, "a late message of the old run");
+            assert!(lost_writes.is_last_run(&rejoined(2, 65)), "it is no duplicate of itself");
             if !is_met_first {
                 lost_writes.record_handshake(&rejoined(2, 65));
             }
+            assert!(!lost_writes.is_last_run(&rejoined(3, 65)));
             lost_writes.record_durable_round(2, 70);
             assert_eq!(lost_writes.lost_round(&rejoined(3, 69)), Some(70));
         }
