@@ -50,7 +50,8 @@ pub fn annotated() -> String {
             text.push_str("# Validated and reported for compatibility with tools, but has no effect.\n");
         }
         let bare = matches!(setting.kind, Kind::Integer { .. } | Kind::Double { .. } | Kind::Bool);
-        let quoted = !bare || setting.default.is_empty();
+        // A number with an exponent would be shown with all its digits.
+        let quoted = !bare || setting.default.is_empty() || setting.default.contains('E');
         let quote = if quoted { "\"" } else { "" };
         let _ = writeln!(text, "#\"{}\" = {quote}{}{quote}", setting.name, setting.default);
     }
