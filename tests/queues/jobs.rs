@@ -194,7 +194,9 @@ fn a_redrive_sends_a_selection_once() {
     let (base, at) = (&broker.http, &broker.bootstrap);
     keep_dead_letters(at);
     settle(base, "reject", json!({"receipts": each(&receive(base, 4), "receipt")}));
-    ok(base, "GET /v1/topics/dead/records?offset=0:3&wait=20", Value::Null);
+    eventually("four dead letters are written", || {
+        ok(base, "GET /v1/topics/dead/records?offset=start", Value::Null)["records"][3].is_object()
+    });
     let sent = |body| settle(base, "redrive", body).1["sent"].clone();
     assert_eq!(
         [json!({"letters": ["0:2"]}), json!({"letters": ["0:2"]}), json!({"letters": []})].map(sent),
