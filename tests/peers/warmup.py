@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 STEADY_TURNS = 3
 TOLERANCE = 0.05
-MAX_TURNS = 40
+MAX_TURNS = 120
 
 
 @dataclass(frozen=True)
