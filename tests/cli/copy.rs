@@ -146,7 +146,9 @@ fn a_second_run_takes_over_from_the_first() {
     suspended.signal(Signal::STOP);
     run_ok("topic copy twice twice-to");
     suspended.signal(Signal::CONT);
-    assert_eq!(suspended.end().code, 1);
+    // If it was stopped before it had read the progress, it finds nothing left to copy.
+    let second = suspended.end();
+    assert!(matches!(second.code, 0 | 1), "{second:?}");
     assert_is_copied(shared(), "twice");
 }
 
