@@ -143,12 +143,13 @@ fn a_second_run_takes_over_from_the_first() {
     let first = running.end();
     assert!(first.code == 1 && first.stderr.contains("taken over"), "{first:?}");
 
+    // A run that is stopped before it has read the progress would find nothing left to copy, and succeed.
+    let copied_by_first = count_in(shared(), "twice-to");
+    eventually("the second run writes", || count_in(shared(), "twice-to") > copied_by_first);
     suspended.signal(Signal::STOP);
     run_ok("topic copy twice twice-to");
     suspended.signal(Signal::CONT);
-    // If it was stopped before it had read the progress, it finds nothing left to copy.
-    let second = suspended.end();
-    assert!(matches!(second.code, 0 | 1), "{second:?}");
+    assert_eq!(suspended.end().code, 1);
     assert_is_copied(shared(), "twice");
 }
 
