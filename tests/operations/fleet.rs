@@ -195,7 +195,7 @@ impl Fleet {
             read == expected
         });
         let printed = text("producer.err") + &text("consumer.err");
-        assert!(!printed.contains("error:"), "{printed}");
+        assert!(!printed.contains("error"), "{printed}");
     }
 }
 

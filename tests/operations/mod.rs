@@ -92,7 +92,7 @@ impl CliOutput {
 
 fn run(brokers: &str, line: &str, input: &str) -> CliOutput {
     let mut child = Command::new("timeout")
-        .arg("240")
+        .arg("90")
         .arg(program())
         .args(line.split_whitespace())
         .env("ALLUVIUM_BROKERS", brokers)

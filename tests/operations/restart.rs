@@ -16,7 +16,7 @@ use crate::support::{
 };
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run timing"]
 fn six_secured_nodes_restart_under_load_without_a_client_error() {
     let mut fleet = Fleet::of(6);
     let load = fleet.load();
