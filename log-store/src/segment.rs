@@ -14,7 +14,7 @@
 //! `sync` makes a segment durable. `index` maintains the index files, whose formats are defined in
 //! [`offset_index`], [`time_index`] and [`raft_file`].
 
-mod eviction;
+pub(crate) mod eviction;
 mod index;
 mod mapped;
 pub mod offset_index;

@@ -11,7 +11,7 @@ use crate::{Threshold, disk::Advice};
 /// The end of a segment stays cached: after a failover, consumers and the other follower continue there.
 const KEPT_BYTES: Threshold<u64> = Threshold::new("cached tail", 0..=8 << 20);
 /// Evicted ranges are multiples of this, because the kernel keeps a large page that is only partly in the range.
-const STEP_BYTES: Threshold<u64> = Threshold::new("cached tail", 4096..=4 << 20);
+pub(crate) const STEP_BYTES: Threshold<u64> = Threshold::new("cached tail", 4096..=4 << 20);
 
 #[derive(Debug, Default)]
 pub(super) struct Eviction {

@@ -2,12 +2,15 @@
 
 use std::collections::VecDeque;
 
-use crate::{Log, LogStoreError, disk::Advice, partition_files::is_missing, segment::HeaderWalk};
+use crate::{
+    Log, LogStoreError,
+    disk::Advice,
+    partition_files::is_missing,
+    segment::{HeaderWalk, eviction},
+};
 
 /// Read size when scrubbing a segment.
 const SCRUB_CHUNK_BYTES: usize = 1 << 20;
-/// Evicted ranges are multiples of this, because the kernel keeps a large page that is only partly in the range.
-const EVICTION_BYTES: u64 = 8 << 20;
 
 /// What becomes of a segment that a scrub has brought into the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,9 +44,10 @@ impl Log {
             open => open?,
         };
 
+        let step = eviction::STEP_BYTES.get();
         let mut cold_ranges: VecDeque<_> = (0..view.written)
-            .step_by(EVICTION_BYTES as usize)
-            .map(|start| start..view.written.min(start + EVICTION_BYTES))
+            .step_by(step as usize)
+            .map(|start| start..view.written.min(start + step))
             .filter(|range| {
                 let len = (range.end - range.start) as usize;
                 after == AfterScrub::Evict && !open.is_resident(range.start, len).unwrap_or(false)
