@@ -218,7 +218,8 @@ impl Segment {
 
     /// Like `handle`, but opens no file.
     pub(crate) fn handle_if_open(&self) -> Option<Arc<OpenSegment>> {
-        self.pinned_or_pooled().filter(|_| !self.is_gone())
+        let open = self.pinned_or_pooled()?;
+        if self.is_gone() { None } else { Some(open) }
     }
 
     fn pinned_or_pooled(&self) -> Option<Arc<OpenSegment>> {

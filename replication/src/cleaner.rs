@@ -268,11 +268,13 @@ impl Cleaner {
 
         partitions.retain(|partition| {
             let is_compacted = partition.open_log().is_some_and(|log| log.config().cleanup_policy.compact);
-            is_compacted && !partition.is_internal() && !partition.holds_records()
+            let is_exempt = partition.is_internal() || partition.holds_records();
+            // Compaction would remove the tombstones of released records.
+            is_compacted
+                && !is_exempt
+                && !partition.has_released()
+                && partition.remote.try_lock_cleaning().is_ok()
         });
-        // Compaction would remove the tombstones of released records.
-        partitions
-            .retain(|partition| !partition.has_released() && partition.remote.try_lock_cleaning().is_ok());
         partitions
     }
 

@@ -79,7 +79,8 @@ impl Input {
         let handover = Arc::new(Handover::default());
         let sender = Sender(Arc::clone(&handover));
         let read_all = move || {
-            let (mut read, mut is_all_skipped) = (reader.into_records(text), from > 1);
+            let mut read = reader.into_records(text);
+            let mut is_all_skipped = from > 1;
             loop {
                 let next = match read() {
                     Ok(None) if is_all_skipped => {
@@ -89,7 +90,7 @@ impl Input {
                     Ok(Some((number, _))) if number < from => continue,
                     Err(invalid) if invalid.number < from && !invalid.last => continue,
                     Ok(Some((number, record))) => complete(record)
-                        .map(|it| (number, it))
+                        .map(|record| (number, record))
                         .map_err(|reason| InputError { number, reason, hint: None, last: false }),
                     Err(invalid) => Err(invalid),
                 };
@@ -216,14 +217,17 @@ impl Drop for Sender {
 /// or first line.
 pub(super) fn input_format_warning(name: &str, first: &[u8]) -> Option<&'static str> {
     let is_name = |cell: &[u8]| {
-        let cell = cell.strip_prefix(b"\"").and_then(|it| it.strip_suffix(b"\"")).unwrap_or(cell);
+        let cell = cell.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(cell);
         cell.first().is_some_and(u8::is_ascii_alphabetic)
-            && cell.iter().all(|it| it.is_ascii_alphanumeric() || !it.is_ascii() || b"_- .()/%#".contains(it))
+            && cell
+                .iter()
+                .all(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii() || b"_- .()/%#".contains(byte))
     };
     let is_header = |separator: &u8| {
         // A tab-separated line needs at least three cells to count as a header, since two could be a key and a value.
         let min = if *separator == b'\t' { 3 } else { 2 };
-        first.split(|it| it == separator).count() >= min && first.split(|it| it == separator).all(is_name)
+        let mut cells = first.split(|byte| byte == separator);
+        cells.clone().count() >= min && cells.all(is_name)
     };
     if [".csv", ".tsv"].iter().any(|end| name.to_ascii_lowercase().ends_with(end))
         || b",;\t".iter().any(is_header)

@@ -1,8 +1,9 @@
 //! Looks up offsets by timestamp or leader epoch, in the partitions that this node leads.
 //!
 //! A timestamp lookup reads index files and batches, so it runs on a blocking thread unless they are in memory. Before
-//! returning the latest offset, the leader confirms its leadership with the other replicas, because an isolated former leader would return a
-//! stale offset. A lookup whose download from the bucket outlasts the request fails with KAFKA_STORAGE_ERROR.
+//! returning the latest offset, the leader confirms its leadership with the other replicas, because an isolated former
+//! leader would return a stale offset. A lookup whose download from the bucket outlasts the request fails with
+//! KAFKA_STORAGE_ERROR.
 
 use std::{
     collections::{HashMap, HashSet},
