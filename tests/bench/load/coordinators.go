@@ -42,9 +42,12 @@ func commit() mode {
 // retryWhileEnding repeats a request while the previous transaction is still being completed, or a coordinator loads.
 func retryWhileEnding(api string, request func() (code int)) {
 	const loadInProgress, notAvailable, notCoordinator, notEnoughReplicas, concurrentTransactions = 14, 15, 16, 19, 51
-	for {
+	for deadline := time.Now().Add(time.Minute); ; {
 		switch code := request(); code {
 		case loadInProgress, notAvailable, notCoordinator, notEnoughReplicas, concurrentTransactions:
+			if time.Now().After(deadline) {
+				require(api, code)
+			}
 			time.Sleep(time.Millisecond)
 		default:
 			require(api, code)
