@@ -39,7 +39,7 @@ const MAX_BYTES: Threshold<usize> = Threshold::new("delayed bytes", 8192..=32 <<
 /// The memory that describes an entry, here and in the log's tail.
 const ENTRY_BYTES: usize = 384;
 /// Delayed writes that two sweeps have seen are due.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(150);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// A partition is busy after this many writes in a row, each within `SWEEP_INTERVAL` of the one before.
 const BUSY_WRITES: Threshold<u32> = Threshold::new("writes of a busy partition", 0..=16);
 
