@@ -103,9 +103,7 @@ fn print_listing(context: &Context, name: &'static str, mut listing: Value) -> R
         report.row(client);
     }
     for node in listing["silent_nodes"].as_array().into_iter().flatten() {
-        terminal.warn(&format!(
-            "the connections of node {node} are missing: it did not respond, or runs an older version"
-        ));
+        terminal.warn(&format!("the connections of node {node} are missing: it did not respond"));
     }
     if listing["truncated"].as_bool() == Some(true) {
         terminal.warn("the list is truncated: narrow it with --protocol, --for-user or --consumes");

@@ -1,6 +1,5 @@
 //! A client for the brokers' HTTP API, for the commands that have no Kafka API. It sends the requests through the Kafka
-//! port (`relay`), and continues with another broker if one fails. It uses the HTTP port only with `--url`, or if all
-//! brokers are too old to relay.
+//! port (`relay`), and continues with another broker if one fails. It uses the HTTP port only with `--url`.
 
 mod relay;
 
@@ -12,11 +11,10 @@ use std::{
 };
 
 use alluvium_client::{
-    Client,
     connection::{Connection, ConnectionError},
     failure::{Exit, Failure},
 };
-use alluvium_protocol::{ErrorCode, messages::describe_cluster::DescribeClusterRequest};
+use alluvium_protocol::ErrorCode;
 use alluvium_security::tls;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -150,7 +148,7 @@ pub(super) struct Api {
     /// Never empty. Either all are relays, or none is.
     urls: RefCell<Vec<Uri>>,
     settings: Settings,
-    /// When the brokers were last asked for their URLs. `None` if the user gave the URLs.
+    /// When the brokers were last asked for their addresses. `None` if the user gave the URLs.
     discovered: Option<Cell<Instant>>,
     /// The index of the URL in use.
     current: Cell<usize>,
@@ -174,7 +172,7 @@ impl Api {
     pub(super) async fn connect(context: &Context, arguments: &UrlArgs) -> Result<Self, Failure> {
         let settings = &context.settings;
         if !arguments.is_given() {
-            return Self::new(settings, discover(settings).await?, Some(Instant::now()));
+            return Self::over_kafka(context).await?.ok_or_else(not_served);
         }
 
         if settings.uses_login() {
@@ -185,18 +183,10 @@ impl Api {
         Self::new(settings, arguments.url.clone(), None)
     }
 
-    /// Uses only the Kafka port. Returns `None` for Kafka and older versions, which do not serve the API there.
+    /// Uses only the Kafka port. Returns `None` for Kafka, which does not serve the API.
     pub(super) async fn over_kafka(context: &Context) -> Result<Option<Self>, Failure> {
         let settings = &context.settings;
-        let client = Client::connect(settings).await?;
-        if !relay::is_supported(&*client.any_broker().await?) {
-            return Ok(None);
-        }
-
-        let urls = relay::discover(&client).await?;
-        if urls.is_empty() {
-            return Ok(None);
-        }
+        let Some(urls) = relay::discover(settings).await? else { return Ok(None) };
         Self::new(settings, urls, Some(Instant::now())).map(Some)
     }
 
@@ -217,11 +207,6 @@ impl Api {
             has_warned_of_password: Cell::new(false),
             timeout: Duration::from_millis(settings.timeout_ms),
         })
-    }
-
-    /// Whether requests carry the password or token over HTTP, without TLS.
-    pub(super) fn exposes_password(&self) -> bool {
-        self.settings.credentials.is_some() && self.tls.is_none() && !relay::is_relay(&self.urls.borrow()[0])
     }
 
     /// Sends a request, and fails unless it succeeds. `item` names what it concerns.
@@ -306,12 +291,14 @@ impl Api {
         // The bootstrap brokers may be the ones that are gone.
         let mut settings = self.settings.clone();
         for url in self.urls.borrow().iter() {
-            if relay::is_relay(url) && !settings.brokers.contains(&relay::address(url)) {
+            if !settings.brokers.contains(&relay::address(url)) {
                 settings.brokers.push(relay::address(url));
             }
         }
 
-        let Ok(Ok(urls)) = timeout(DISCOVERY_INTERVAL, discover(&settings)).await else { return };
+        let Ok(Ok(Some(urls))) = timeout(DISCOVERY_INTERVAL, relay::discover(&settings)).await else {
+            return;
+        };
         if urls != *self.urls.borrow() {
             self.current.set(0);
             self.urls.replace(urls);
@@ -400,7 +387,8 @@ impl Api {
         let host = url.host().unwrap_or_default();
         let port = url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
         let address = format!("{host}:{port}");
-        if self.exposes_password() && !is_loopback(host) && !self.has_warned_of_password.replace(true) {
+        let exposes_password = self.settings.credentials.is_some() && self.tls.is_none();
+        if exposes_password && !is_loopback(host) && !self.has_warned_of_password.replace(true) {
             warn("this command sends the password or token over HTTP, without TLS");
         }
 
@@ -419,22 +407,6 @@ async fn start(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> 
     Ok(Link::Http(sender))
 }
 
-/// The relays, or else the HTTP URLs of brokers that are too old to relay. The result is not empty.
-async fn discover(settings: &Settings) -> Result<Vec<Uri>, Failure> {
-    let client = Client::connect(settings).await?;
-    let relays = relay::discover(&client).await?;
-    if !relays.is_empty() {
-        return Ok(relays);
-    }
-
-    let urls = advertised_urls(&client).await?;
-    if urls.is_empty() {
-        return Err(no_address());
-    }
-    check_urls(settings, &urls)?;
-    Ok(urls)
-}
-
 fn check_urls(settings: &Settings, urls: &[Uri]) -> Result<(), Failure> {
     let scheme = http_scheme(settings);
     if let Some(url) = urls.iter().find(|url| url.scheme_str() != Some(scheme) || url.host().is_none()) {
@@ -444,21 +416,10 @@ fn check_urls(settings: &Settings, urls: &[Uri]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn advertised_urls(client: &Client) -> Result<Vec<Uri>, Failure> {
-    let request = DescribeClusterRequest { include_http_urls: true, ..Default::default() };
-    let brokers = client.request(&request).await?.brokers;
-    let urls = brokers.iter().filter_map(|broker| {
-        let url: Uri = broker.http_url.parse().ok()?;
-        // The loopback address of another machine would lead to a different server.
-        (!is_loopback(url.host()?) || is_loopback(&broker.host)).then_some(url)
-    });
-    Ok(urls.collect())
-}
-
-fn no_address() -> Failure {
-    let message = "this command needs the HTTP API, and no broker advertises an address for it that is reachable from here";
-    Failure::local(Exit::Unreachable, "UNREACHABLE", "--url", message)
-        .hint("upgrade the brokers, pass --url, or set http.listen and http.advertised.url on the brokers")
+fn not_served() -> Failure {
+    let message = "this command needs Alluvium's HTTP API, which the broker does not serve";
+    Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", "--brokers", message)
+        .hint("pass the address of an Alluvium broker, version 0.3.0 or later")
 }
 
 pub(super) fn items(list: &Value) -> &[Value] {

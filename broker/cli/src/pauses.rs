@@ -82,7 +82,7 @@ impl PauseClient {
         let Some(api) = Api::over_kafka(context).await? else {
             let message = "these brokers cannot pause a group";
             return Err(Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", group, message)
-                .hint("upgrade all nodes first; Kafka has no pauses"));
+                .hint("Kafka has no pauses"));
         };
         Ok(Self { api, group: group.to_owned(), uncommitted: None })
     }

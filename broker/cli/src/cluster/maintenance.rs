@@ -6,13 +6,7 @@ use alluvium_client::{
     Client,
     failure::{Exit, Failure},
 };
-use alluvium_protocol::{
-    ErrorCode,
-    messages::{
-        describe_cluster::{DescribeClusterRequest, HealthCheck},
-        metadata::MetadataResponse,
-    },
-};
+use alluvium_protocol::{ErrorCode, messages::describe_cluster::DescribeClusterRequest};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -203,7 +197,9 @@ async fn readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
     }
 
     let Some(check) = cluster.stop_checks.first() else {
-        return Ok(estimate(&client.metadata(None).await?, &cluster.health, broker, others));
+        let message = format!("the cluster did not report whether broker {broker} can stop");
+        return Err(Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", format!("broker {broker}"), message)
+            .hint("Kafka has no maintenance state"));
     };
     Ok(Readiness {
         risks: check.risks.iter().map(ToString::to_string).collect(),
@@ -211,39 +207,6 @@ async fn readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
         leaders: usize::try_from(check.leaders).unwrap_or(0),
         others,
     })
-}
-
-/// For a version that has no check of its own, as during an upgrade: requires a healthy cluster and three replicas.
-fn estimate(
-    metadata: &MetadataResponse,
-    health: &[HealthCheck],
-    broker: i32,
-    others: BTreeSet<i32>,
-) -> Readiness {
-    let mut leaders = 0;
-    let mut unprotected = Vec::new();
-    for (name, partition) in partitions(metadata) {
-        let replicas = &partition.replica_nodes;
-        if partition.leader_id == broker && replicas.len() > 1 {
-            leaders += 1;
-        }
-        if replicas.contains(&broker) && replicas.len() < 3 {
-            unprotected.push(name);
-        }
-    }
-
-    let mut risks = Vec::new();
-    if let Some(first) = unprotected.first() {
-        let count = count_of(unprotected.len(), "partition");
-        risks.push(format!("writes would fail for {count} with one or two replicas, such as {first}"));
-    }
-    for check in health.iter().filter(|check| check.failures > 0) {
-        risks.push(format!("the health check '{}' fails", check.name));
-    }
-    for other in &others {
-        risks.push(format!("broker {other} is in maintenance"));
-    }
-    Readiness { risks, is_permanent: !unprotected.is_empty(), leaders, others }
 }
 
 /// Paces the polling, and says what it waits for once that takes longer than a normal drain.

@@ -59,8 +59,6 @@ pub(super) async fn balance(context: &Context, arguments: &BalanceArgs) -> Resul
     if arguments.switch == Balance::Pause {
         client.set_on_broker(None, PAUSE, Some("true")).await?;
     } else {
-        // Older brokers do not know the `PAUSE` setting, and reject all other changes while an unknown setting is
-        // stored. So unset `PAUSE` first.
         client.set_on_broker(None, PAUSE, None).await?;
         client.set_on_broker(None, MOVES, (!moves).then_some("false")).await?;
     }

@@ -1,16 +1,12 @@
-//! `alluvium cluster health` and `info`. Both show the status that a broker reports. For Apache Kafka and older
-//! Alluvium versions, they derive it from a Metadata response.
+//! `alluvium cluster health` and `info`. Both show the status that a broker reports. For Apache Kafka, they
+//! derive it from a Metadata response.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use alluvium_client::{
     Client, bracketed,
     failure::{Exit, Failure},
 };
-use alluvium_config::version;
 use alluvium_formats::time::parse_duration;
 use alluvium_protocol::{
     Str,
@@ -211,8 +207,6 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
         ],
     );
     let listed = response.brokers.into_iter().map(|it| DescribeClusterBroker {
-        http_url: Default::default(),
-        software_version: Default::default(),
         free_bytes: -1,
         broker_id: it.node_id,
         host: it.host,
@@ -220,13 +214,11 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
         rack: it.rack,
         is_fenced: false,
         state: Str::from_static("up"),
+        ..Default::default()
     });
-    let details = DescribeClusterRequest { include_disks: true, ..Default::default() };
+    let details =
+        DescribeClusterRequest { include_disks: true, include_versions: true, ..Default::default() };
     let described = client.cluster_health_with(details).await?;
-    let versions = match &described {
-        Some(described) => versions(&client, &described.brokers).await,
-        None => BTreeMap::new(),
-    };
     let mut brokers = described.map_or_else(|| listed.collect(), |it| it.brokers);
     brokers.sort_by_key(|broker| broker.broker_id);
     for broker in brokers {
@@ -244,36 +236,9 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
             "cluster_id": response.cluster_id.as_deref(),
             "rack": broker.rack.as_deref(),
             "state": &*broker.state,
-            "version": versions.get(&broker.broker_id).map(Str::as_str),
+            "version": (!broker.software_version.is_empty()).then_some(&*broker.software_version),
             "free_bytes": (broker.free_bytes >= 0).then_some(broker.free_bytes),
         }));
     }
     report.print(&context.terminal)
-}
-
-/// How long `cluster info` waits for each broker that it asks for versions.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The versions of an Alluvium cluster's nodes. Only an upgraded node reports them, so the others are asked too if the
-/// first does not.
-async fn versions(client: &Client, brokers: &[DescribeClusterBroker]) -> BTreeMap<i32, Str> {
-    let request = DescribeClusterRequest { include_versions: true, ..Default::default() };
-    let mut versions = BTreeMap::new();
-    let live = brokers.iter().filter(|it| !it.is_fenced).map(|it| Some(it.broker_id));
-    for node in [None].into_iter().chain(live) {
-        let response = tokio::time::timeout(VERSION_TIMEOUT, async {
-            match node {
-                None => client.request(&request).await.ok(),
-                Some(node) => client.node(node).await.ok()?.request(&request).await.ok(),
-            }
-        });
-        let Ok(Some(mut response)) = response.await else { continue };
-        response.brokers.retain(|it| !it.software_version.is_empty());
-        if !response.brokers.is_empty() {
-            versions.extend(response.brokers.into_iter().map(|it| (it.broker_id, it.software_version)));
-            break;
-        }
-        versions.extend(node.map(|node| (node, Str::from_static(version::UNREPORTED))));
-    }
-    versions
 }

@@ -1,6 +1,6 @@
 //! What the HTTP API knows about groups beyond Kafka's APIs: their pauses and their recent history.
 //!
-//! The group commands also work without it, against Kafka, against older brokers, and for users who are denied.
+//! The group commands also work without it, against Kafka and for users who are denied.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -34,7 +34,7 @@ impl Insight {
         Self { api, timeout: Duration::from_millis(context.settings.timeout_ms) }
     }
 
-    /// `None` if the broker lacks the route or the group, or the user lacks the permission. The error is a reason.
+    /// `None` for Kafka, if the group does not exist, or if the user lacks the permission. The error is a reason.
     async fn get(&self, request: Request) -> Result<Option<Value>, String> {
         let Some(api) = &self.api else { return Ok(None) };
         let Ok(response) = tokio::time::timeout(self.timeout, api.send(&request)).await else {
@@ -43,7 +43,7 @@ impl Insight {
 
         match response.map_err(|failure| failure.message)? {
             (200, body) => Ok(Some(body)),
-            (401 | 403 | 404 | 405, _) => Ok(None),
+            (401 | 403 | 404, _) => Ok(None),
             (status, body) => Err(failure("", status, &body).message),
         }
     }

@@ -8,7 +8,6 @@ use alluvium_client::{
     failure::Failure,
 };
 use alluvium_protocol::{ErrorCode, messages::relay_http::RelayHttpRequest};
-use futures_util::{StreamExt, stream::FuturesUnordered};
 use hyper::Uri;
 
 use super::{RawResponse, Request};
@@ -26,41 +25,27 @@ pub(super) fn address(url: &Uri) -> String {
     url.authority().map(ToString::to_string).unwrap_or_default()
 }
 
-pub(super) fn is_supported(connection: &Connection) -> bool {
-    connection.supports::<RelayHttpRequest>()
-}
-
-/// The brokers' addresses, beginning with one that relays. It is empty if none does, as with Kafka and older versions.
-/// During an upgrade, the others may reject a request, which then goes to the next one.
-pub(super) async fn discover(client: &Client) -> Result<Vec<Uri>, Failure> {
-    let brokers = client.metadata(Some(&[])).await?.brokers;
-    let mut addresses: Vec<String> =
-        brokers.iter().map(|broker| format!("{}:{}", bracketed(&broker.host), broker.port)).collect();
-
-    let Some(first) = find_relay(client, &addresses).await? else { return Ok(Vec::new()) };
-    addresses.retain(|address| *address != first);
-    addresses.insert(0, first);
-
-    Ok(addresses.iter().filter_map(|address| format!("{SCHEME}://{address}").parse().ok()).collect())
-}
-
-/// Prefers the bootstrap broker, whose address works even if the advertised ones do not.
-async fn find_relay(client: &Client, addresses: &[String]) -> Result<Option<String>, Failure> {
+/// The brokers' addresses, of which there is at least one. `None` for Kafka, which does not relay.
+///
+/// The bootstrap broker comes first, because its address works even if the advertised ones do not.
+pub(super) async fn discover(settings: &Settings) -> Result<Option<Vec<Uri>>, Failure> {
+    let client = Client::connect(settings).await?;
     let bootstrap = client.any_broker().await?;
-    if is_supported(&bootstrap) {
-        return Ok(Some(bootstrap.address().to_owned()));
+    if !bootstrap.supports::<RelayHttpRequest>() {
+        return Ok(None);
     }
 
-    let others = addresses.iter().filter(|address| *address != bootstrap.address());
-    let mut opening: FuturesUnordered<_> = others.map(|address| client.open_dedicated(address)).collect();
-    while let Some(opened) = opening.next().await {
-        if let Ok(connection) = opened
-            && is_supported(&connection)
-        {
-            return Ok(Some(connection.address().to_owned()));
+    let mut addresses = vec![bootstrap.address().to_owned()];
+    for broker in client.metadata(Some(&[])).await?.brokers {
+        let address = format!("{}:{}", bracketed(&broker.host), broker.port);
+        if address != bootstrap.address() {
+            addresses.push(address);
         }
     }
-    Ok(None)
+
+    let urls: Vec<Uri> =
+        addresses.iter().filter_map(|address| format!("{SCHEME}://{address}").parse().ok()).collect();
+    Ok((!urls.is_empty()).then_some(urls))
 }
 
 pub(super) async fn open(settings: &Settings, url: &Uri) -> Result<Connection, ConnectionError> {

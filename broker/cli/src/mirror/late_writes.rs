@@ -48,8 +48,6 @@ async fn check(mirror: &Mirror, topics: &[&Value]) -> Result<LateWrites, Failure
                 Some(count) => count.as_i64().ok_or("a partition has no leader that responds"),
                 None => Ok(0),
             },
-            // A node of an earlier release lacks the route.
-            Err(failure) if failure.name == "UNSUPPORTED_VERSION" => Ok(number(&topic["lag"])),
             Err(failure) => Err(failure.message.as_str()),
         };
         if let Err(reason) = count {

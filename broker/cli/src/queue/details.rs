@@ -26,10 +26,6 @@ pub(super) async fn fetch(context: &Context, urls: &UrlArgs, name: &str) -> Opti
     let request = Request::new(Method::GET, format!("queues/{}", encoded(name)));
     let fetched = async {
         let api = Api::connect(context, urls).await.map_err(|failure| failure.message)?;
-        // With brokers that cannot relay, this command must not begin to send a password in plain text.
-        if api.exposes_password() && !urls.is_given() {
-            return Err("without TLS, that needs --url".to_owned());
-        }
         api.call(name, request).await.map_err(|it| it.message)
     };
     let fetched = tokio::time::timeout(TIMEOUT, fetched)

@@ -94,17 +94,11 @@ async fn plan_declaration(context: &Context, arguments: &mut CreateArgs) -> Resu
 pub(super) async fn create(context: &Context, mut it: CreateArgs) -> Result<Exit, CommandError> {
     let queue = plan_declaration(context, &mut it).await?;
 
-    let mut body = json!({
+    let body = json!({
         "jobs": it.jobs, "partitions": it.partitions, "dead_letters": !it.no_dead_letters && it.protocol.is_none(), "attempts": it.attempts,
         "backoff": it.backoff, "lock": it.lock, "ttl": it.ttl, "max_records": it.max_records, "order": it.order,
+        "vhost": it.vhost, "protocol": it.protocol,
     });
-    // An older broker rejects these fields.
-    if let Some(vhost) = &it.vhost {
-        body["vhost"] = vhost.as_str().into();
-    }
-    if let Some(protocol) = it.protocol {
-        body["protocol"] = protocol.into();
-    }
     let request =
         Request::new(Method::PUT, format!("queues/{}", encoded(&queue.stored))).body(body.to_string());
     let columns = [

@@ -68,7 +68,7 @@ impl QueueName {
     }
 }
 
-/// Reads from the HTTP API, which Kafka and older brokers lack. Only the outer error means that no broker can be reached.
+/// Reads from the HTTP API, which Kafka lacks. Only the outer error means that no broker can be reached.
 pub(super) async fn ask(
     context: &Context,
     urls: Option<&UrlArgs>,
@@ -90,7 +90,6 @@ pub(super) async fn ask(
     };
     Ok(match response {
         Ok((200, body)) => Ok(body),
-        Ok((404 | 405, _)) => Err(unsupported()),
         Ok((status, body)) => Err(failure("queues", status, &body)),
         Err(failure) => Err(failure),
     })
@@ -98,7 +97,7 @@ pub(super) async fn ask(
 
 fn unsupported() -> Failure {
     Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", "--vhost", "the broker cannot look up AMQP names")
-        .hint("upgrade all nodes, or use the name of the queue's topic without --vhost")
+        .hint("use the name of the queue's topic without --vhost")
 }
 
 /// Like `look_up`, and points out a queue in another virtual host that the user may have meant.

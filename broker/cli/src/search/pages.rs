@@ -61,6 +61,8 @@ impl Pages {
         let filter = &arguments.filter;
         let mut conditions = json!({
             "key": filter.key,
+            "headers": filter.header,
+            "fields": filter.field,
             "text": filter.text,
             "match_case": filter.match_case,
             "decode": arguments.print.decode,
@@ -68,16 +70,6 @@ impl Pages {
         });
         if arguments.isolation == "read_uncommitted" {
             conditions["isolation"] = json!(arguments.isolation);
-        }
-        // An older broker rejects the lists, so a single condition does without them.
-        for (single, list, given) in
-            [("header", "headers", &filter.header), ("field", "fields", &filter.field)]
-        {
-            if given.len() > 1 {
-                conditions[list] = json!(given);
-            } else {
-                conditions[single] = json!(given.first());
-            }
         }
 
         Self {

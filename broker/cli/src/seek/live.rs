@@ -52,7 +52,7 @@ impl Approach {
             return Ok(Self::Direct);
         }
 
-        // Kafka and older versions know no pauses.
+        // Kafka has no pauses.
         if let Ok(client) = PauseClient::connect(context, group).await
             && let Ok(status) = client.status().await
             && !status.pauses.is_empty()

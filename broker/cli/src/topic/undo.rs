@@ -27,7 +27,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_NAMES: usize = 20;
 const PAUSED: &str = "Uploads are paused, so the records that are not in the bucket yet cannot be restored.";
 
-/// A cluster's means to undo deletions. Kafka and older releases have none.
+/// A cluster's means to undo deletions. Kafka has none.
 #[derive(Default)]
 pub(crate) struct Undo {
     /// `None` unless the cluster writes a bucket.
@@ -40,11 +40,7 @@ pub(crate) struct Undo {
 impl Undo {
     pub(super) async fn connect(context: &Context) -> Result<Self, Failure> {
         let Some(api) = Api::over_kafka(context).await? else { return Ok(Self::default()) };
-        let policy = match api.send(&Request::new(Method::GET, "undelete-policy".to_owned())).await? {
-            (200, policy) => policy,
-            (404, _) => return Ok(Self::default()),
-            (status, body) => return Err(failure("the bucket", status, &body)),
-        };
+        let policy = api.call("the bucket", Request::new(Method::GET, "undelete-policy".to_owned())).await?;
 
         let Some(delay_ms) = policy["delay_ms"].as_i64() else { return Ok(Self::default()) };
         Ok(Self {

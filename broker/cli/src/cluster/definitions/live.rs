@@ -28,7 +28,7 @@ use alluvium_service::operations::configs::Source;
 use log_store::config::{REMOTE_STORAGE, SCHEMA_OWNER, TOPIC_SETTINGS};
 use replication::metadata::{
     Configs,
-    features::{AMQP, GROUPS, SQS},
+    features::{AMQP, SQS},
 };
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ use super::{
     model::{Definitions, Entry, Key, Kind},
     settings::{AWAITED_GROUPS, Family, is_state},
 };
-use crate::{Context, acl, http::UrlArgs, output::count_of};
+use crate::{Context, acl, http::UrlArgs};
 
 /// Keeps a response far below a broker's memory limit.
 const RESOURCES_PER_REQUEST: usize = 200;
@@ -134,7 +134,7 @@ impl Live {
             if has_queues {
                 (queue_kinds, live.read_queues(context, client, urls).await)
             } else {
-                (vec![Kind::Group], live.read_groups(client, is_used(GROUPS)).await)
+                (vec![Kind::Group], live.read_groups(client).await)
             },
             (vec![Kind::User], live.read_users(client).await),
             (vec![Kind::Quota], live.read_quotas(client).await),
@@ -311,20 +311,10 @@ impl Live {
         Ok(())
     }
 
-    async fn read_groups(&mut self, client: &Client, has_settings: bool) -> Result<(), Failure> {
+    async fn read_groups(&mut self, client: &Client) -> Result<(), Failure> {
         let names = match list(client, Family::Group).await {
-            Err(failure) if failure.name == "UNSUPPORTED_API" && !has_settings => Vec::new(),
-            Err(failure) if failure.name == "UNSUPPORTED_API" => {
-                let (groups, mut failures) = client.groups().await?;
-                failures.pop().map_or(Ok(()), Err)?;
-                let remark = format!(
-                    "any settings beyond those of the {} in use, which this broker cannot list",
-                    count_of(groups.len(), "group")
-                );
-                self.omissions.push((Kind::Group, remark));
-                self.definitions.complete.remove(&Kind::Group);
-                groups.into_keys().collect()
-            }
+            // Kafka lists the settings of groups only since 4.1.
+            Err(failure) if failure.name == "UNSUPPORTED_API" => Vec::new(),
             listed => listed?,
         };
         self.describe(client, Family::Group, &names).await
