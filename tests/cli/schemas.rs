@@ -3,7 +3,7 @@
 use super::{Broker, json::document, run_with};
 
 /// Each command, and what it prints as CSV after its header.
-pub(super) const COMMANDS: [(&str, &str); 10] = [
+pub(super) const COMMANDS: [(&str, &str); 9] = [
     ("schema register orders -", "orders,1,1,AVRO"),
     ("schema check orders -", "orders,true"),
     ("schema list", "orders,1,1,AVRO,1,BACKWARD"),
@@ -13,7 +13,6 @@ pub(super) const COMMANDS: [(&str, &str); 10] = [
     ("schema delete orders --dry-run", "orders,1,would be deleted"),
     ("schema import --from URL", "orders,1,1,AVRO,false"),
     ("schema adopt", "orders,1,1,AVRO,1,BACKWARD"),
-    ("schema indexes", "orders.proto,1,"),
 ];
 
 #[test]
@@ -25,10 +24,6 @@ fn schema_commands_print_in_every_format() {
         run_with(&broker.bootstrap, &format!("-O {format} {}", line.replace("URL", &broker.http)), schema)
     };
     for (line, row) in COMMANDS {
-        if line == "schema indexes" {
-            let nested = "syntax = 'proto3'; message M { map<bool, M> m = 1; message N {} }";
-            run_with(&broker.bootstrap, "schema register orders.proto -", nested);
-        }
         for format in ["table", "wide", "json", "jsonl", "csv", "name"] {
             let ran = run(format, line);
             assert!(

@@ -1,4 +1,4 @@
-//! The requests of Confluent's Protobuf serializers, and `schema indexes`.
+//! The requests of Confluent's Protobuf serializers.
 
 use serde_json::{Value, json};
 
@@ -51,16 +51,4 @@ fn each_serializer_gets_an_id_whose_text_has_its_message_indexes() {
 
     run_ok(&broker.bootstrap, "schema delete s 1 --yes", "");
     assert_eq!(post("", FROM_JAVA)["error_code"], 40401);
-    let listed = run_ok(&broker.bootstrap, "schema indexes -O jsonl", "");
-    let rows = listed.lines().map(|line| {
-        let row: Value = serde_json::from_str(line).expect("JSON");
-        Value::from_iter(["id", "message", "indexes", "old_indexes", "old_read_as"].map(|it| row[it].clone()))
-    });
-    assert_eq!(
-        Value::from_iter(rows),
-        json!([
-            [1, "Order.Created", [0, 0], [0, 1], "Order.Cancelled"],
-            [1, "Order.Cancelled", [0, 1], [0, 2], "Order.Cancelled"]
-        ])
-    );
 }

@@ -3,7 +3,6 @@
 pub(super) mod codecs;
 mod file;
 mod import;
-mod indexes;
 
 use std::io::{self, IsTerminal, Write};
 
@@ -44,8 +43,6 @@ pub(super) enum SchemaCommand {
     Import(ImportArgs),
     /// Take over the schemas topic of a stopped registry, or of a restored backup, and skip 1,000 IDs
     Adopt(UrlArgs),
-    /// List the nested Protobuf messages to which older versions gave other message indexes
-    Indexes(UrlArgs),
 }
 
 #[derive(Args)]
@@ -133,7 +130,6 @@ impl SchemaCommand {
             Self::Mode(_) => "schema mode",
             Self::Import(_) => "schema import",
             Self::Adopt(_) => "schema adopt",
-            Self::Indexes(_) => "schema indexes",
         }
     }
 
@@ -147,8 +143,7 @@ impl SchemaCommand {
             | Self::Config(ConfigArgs { urls, .. })
             | Self::Mode(ModeArgs { urls, .. })
             | Self::Import(ImportArgs { urls, .. })
-            | Self::Adopt(urls)
-            | Self::Indexes(urls) => urls,
+            | Self::Adopt(urls) => urls,
         }
     }
 }
@@ -220,7 +215,6 @@ pub(super) async fn run(context: &Context, command: SchemaCommand) -> Result<Exi
             report
         }
         SchemaCommand::Import(arguments) => import::run(name, api, &arguments).await?,
-        SchemaCommand::Indexes(_) => indexes::run(name, api).await?,
         SchemaCommand::Adopt(_) => {
             let adopted = api.call("schemas", Request::new(Method::POST, "schemas/adopt".to_owned())).await?;
             note(format!(

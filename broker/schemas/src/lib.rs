@@ -30,7 +30,7 @@ pub use self::{
     compatibility::{Level, Policy, Problem},
     decoder::{Decoder, Notes},
     file::SchemaRequest,
-    protobuf::{MovedMessage, is_descriptor, normalized},
+    protobuf::{is_descriptor, normalized},
     schema::{Encoder, Encoders, JsonStyle, Schema, fuzz},
     source::{Format, Reference, Source},
     work::{Cancellation, Stopwatch},

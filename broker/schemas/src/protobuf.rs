@@ -33,10 +33,7 @@ use self::{
     indexes::Indexes,
     link::{Linked, link},
 };
-pub use self::{
-    descriptor::is_descriptor,
-    indexes::{MovedMessage, normalized},
-};
+pub use self::{descriptor::is_descriptor, indexes::normalized};
 use crate::{
     limits::Origin,
     source::{Dependencies, without_mark},

@@ -13,7 +13,7 @@ use crate::{
     avro::{Avro, without_comments},
     json::JsonSchema,
     limits::Origin,
-    protobuf::{MovedMessage, Protobuf},
+    protobuf::Protobuf,
     source::{Dependencies, Find, without_mark},
     wire::{self, Framed, Part, SchemaKey},
     work,
@@ -143,14 +143,6 @@ impl Schema {
         hash.update(serde_json::json!([self.format(), references]).to_string().as_bytes());
         hash.update(identity.as_bytes());
         hash.finish().as_ref()[..20].iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
-    /// Empty unless this is Protobuf.
-    pub fn moved_messages(&self) -> Vec<MovedMessage> {
-        match &self.parsed {
-            Parsed::Protobuf(protobuf) => protobuf.moved_messages(),
-            _ => Vec::new(),
-        }
     }
 
     /// A Protobuf schema as a `FileDescriptorProto` in base64.

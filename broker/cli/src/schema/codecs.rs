@@ -62,10 +62,7 @@ fn source_of(described: Value) -> Result<(i32, Arc<Source>), String> {
 }
 
 /// Fetches the references of a schema, and parses it. The inner error says why the schema cannot be used.
-pub(super) async fn parse(
-    api: &Api,
-    described: Value,
-) -> Result<Result<(i32, Arc<Schema>), String>, Failure> {
+async fn parse(api: &Api, described: Value) -> Result<Result<(i32, Arc<Schema>), String>, Failure> {
     let (id, source) = match source_of(described) {
         Ok(found) => found,
         Err(reason) => return Ok(Err(reason)),

@@ -122,8 +122,6 @@ pub(super) fn implied_messages(file: &FileDescriptor) -> HashSet<String> {
 
 pub(super) struct Indexes {
     messages: BTreeMap<Vec<i32>, MessageDescriptor>,
-    /// The messages that protoc gives other positions, with those.
-    moved: Vec<(MessageDescriptor, Vec<i32>)>,
     has_mixed_level: bool,
 }
 
@@ -141,23 +139,13 @@ impl Indexes {
         let moved = moves.into_iter().map(|(new, old)| (messages[&new].clone(), old));
         let moved: Vec<_> = moved.filter(|(message, _)| !message.is_map_entry()).collect();
         // Records with protoc's positions stay readable wherever Confluent's reading finds no message.
-        for (message, old) in &moved {
-            if messages.get(old).is_none_or(is_implied) {
-                messages.insert(old.clone(), message.clone());
+        for (message, old) in moved {
+            if messages.get(&old).is_none_or(is_implied) {
+                messages.insert(old, message);
             }
         }
-        Self { messages, moved, has_mixed_level }
+        Self { messages, has_mixed_level }
     }
-}
-
-/// A message whose indexes differ from its positions in protoc's descriptor, which older versions of the broker used.
-#[derive(Debug, PartialEq, Eq)]
-pub struct MovedMessage {
-    pub name: String,
-    pub indexes: Vec<i32>,
-    pub old_indexes: Vec<i32>,
-    /// The message as which a record with the old indexes is read.
-    pub old_read_as: String,
 }
 
 impl Protobuf {
@@ -208,16 +196,6 @@ impl Protobuf {
     /// Whether a declared message stands beside an implied one, so that the indexes depend on the schema's spelling.
     pub(crate) fn has_mixed_level(&self) -> bool {
         self.indexes.has_mixed_level
-    }
-
-    pub(crate) fn moved_messages(&self) -> Vec<MovedMessage> {
-        let describe = |(message, old): &(MessageDescriptor, Vec<i32>)| MovedMessage {
-            name: message.full_name().to_owned(),
-            indexes: positions(message.path()),
-            old_indexes: old.clone(),
-            old_read_as: self.indexes.messages[old].full_name().to_owned(),
-        };
-        self.indexes.moved.iter().map(describe).collect()
     }
 }
 

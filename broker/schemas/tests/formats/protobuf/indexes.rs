@@ -99,7 +99,7 @@ fn a_spelling_is_found_without_parsing_the_stored_versions() {
 #[test]
 fn a_descriptor_is_stored_as_text_that_protoc_counts_in_the_same_way() {
     let text = "message Order { map<int32, int32> a = 1; message Created {} map<int32, int32> b = 2; }";
-    assert_eq!(parse(Protobuf, compiled("order.proto", text)).moved_messages(), []);
+    assert_eq!(nested(&parse(Protobuf, compiled("order.proto", text))), "AEntry Created BEntry");
 }
 
 #[test]
