@@ -320,8 +320,9 @@ impl Config {
             });
         let unknown =
             listener_overrides.keys().filter(|name| listeners.iter().all(|listener| listener.name != **name));
-        let warnings =
+        let mut warnings: Vec<String> =
             unknown.map(|name| format!("there is no listener {name}: its settings are ignored")).collect();
+        warnings.extend(logging::unknown_targets(&text("log.level")));
         let mut config = Self {
             node_id: int("node.id"),
             rack: optional("broker.rack"),

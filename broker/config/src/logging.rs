@@ -4,6 +4,26 @@ use log_store::config::closest;
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing_subscriber::EnvFilter;
 
+/// How the log targets begin: with a crate, or with a name that a log call gives. Modules are not listed, because their
+/// names may change between releases.
+const TARGET_PREFIXES: [&str; 15] = [
+    "alluvium_",
+    "alluvium::connection",
+    "alluvium::ephemeral",
+    "alluvium::server",
+    "audit",
+    "h2",
+    "log_store",
+    "metadata",
+    "object_store",
+    "openraft",
+    "replication",
+    "rustls",
+    "tokio_tungstenite",
+    "tungstenite",
+    "ureq",
+];
+
 /// Parses `log.level` into a filter. openraft reports clean shutdowns and slow peers as errors, so its logs are
 /// disabled unless `log.level` names openraft. The `replication` crate logs the real errors.
 ///
@@ -36,101 +56,48 @@ pub fn log_filter(level: &str) -> Result<EnvFilter, String> {
     let openraft = if level.contains("openraft") { "" } else { ",openraft=off" };
     // It logs each retry.
     let store = if level.contains("object_store") { "" } else { ",object_store=off" };
-    EnvFilter::try_new(format!("{}{level}{openraft}{store}", aliased_directives(level)))
+    EnvFilter::try_new(format!("{level}{openraft}{store}"))
         .map_err(|error| format!("invalid log filter: {error}"))
 }
 
-/// Alternative log target names that `log.level` accepts for compatibility with existing configurations, as (alias,
-/// module path).
-const TARGET_ALIASES: &[(&str, &str)] = &[
-    ("alluvium::api::describe_log_dirs", "alluvium_service::admin::api::cluster::log_dirs"),
-    ("alluvium::clock", "alluvium_service::clock"),
-    ("alluvium::connection::place", "alluvium_service::access::connections"),
-    ("alluvium::coordinators", "alluvium_service::coordinators"),
-    ("alluvium::gateway", "alluvium_http"),
-    ("alluvium::groups", "alluvium_service::groups"),
-    ("alluvium::partitions", "alluvium_service::partitions"),
-    ("alluvium::producer_memory", "alluvium_service::admission::producer_memory"),
-    ("alluvium::queues", "alluvium_service::queues"),
-    ("alluvium::security", "alluvium_security"),
-    ("alluvium::transactions", "alluvium_service::transactions"),
-    ("alluvium_service::operations::cluster", "alluvium_service::admin::api::cluster"),
-    ("alluvium_service::operations::mqtt", "alluvium_service::mqtt::api"),
-    ("alluvium_service::producer_memory", "alluvium_service::admission::producer_memory"),
-    ("alluvium_service::queues::dead_letters", "alluvium_service::sqs::dead_letters"),
-    ("alluvium_service::traces", "alluvium_service::broker::options"),
-    ("log_store::rescued", "log_store::recovery::spill"),
-    ("replication::cluster::hearing", "replication::membership::heartbeat"),
-    ("replication::cluster::joining", "replication::cluster::bootstrap"),
-    ("replication::cluster::joining", "replication::cluster::registration"),
-    ("replication::cluster::known_loss", "replication::peers::known_loss"),
-    ("replication::cluster::liveness", "replication::membership::liveness"),
-    ("replication::cluster::rejoining", "replication::cluster::registration::rejoin"),
-    ("replication::controller", "replication::context::metadata_store"),
-    ("replication::elections", "replication::cluster::elections"),
-    ("replication::events", "replication::context::events"),
-    ("replication::features", "replication::controller::feature_levels"),
-    ("replication::files", "replication::storage::background"),
-    ("replication::flusher", "replication::storage::flusher"),
-    ("replication::members", "replication::cluster::reconfiguration"),
-    ("replication::mending", "replication::cluster::repair"),
-    ("replication::metadata::controller", "replication::controller"),
-    ("replication::metadata::controller_client", "replication::controller::client"),
-    ("replication::metadata::features", "replication::controller::feature_levels"),
-    ("replication::metadata::store", "replication::context::metadata_store"),
-    ("replication::partition::replica", "replication::partition::corruption"),
-    ("replication::partition::replicas", "replication::replicas"),
-    ("replication::partition::replicas::raft_task", "replication::partition::raft_task"),
-    ("replication::partition::rest", "replication::partition::hibernation"),
-    ("replication::partition::storage", "replication::storage"),
-    ("replication::peers::book", "replication::peers::registry"),
-    ("replication::peers::promises", "replication::peers::lost_writes"),
-    ("replication::placement", "replication::cluster::placement"),
-    ("replication::progress", "replication::membership::progress"),
-    ("replication::replicas::raft_task", "replication::partition::raft_task"),
-    ("replication::space", "replication::storage::space"),
-];
+/// A warning for each directive of `log.level` whose target cannot select any log line.
+pub(crate) fn unknown_targets(level: &str) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for directive in level.split(',').filter(|directive| directive.contains('=')) {
+        let target = directive.split(['=', '[']).next().unwrap_or_default().trim();
 
-/// Rewrites the `target=level` directives whose target is in `TARGET_ALIASES` to use the real module path. Each output
-/// directive ends with a comma. Directives for more specific targets come later, and so take precedence.
-fn aliased_directives(filter: &str) -> String {
-    let mut directives: Vec<_> = filter.split(',').filter_map(|it| it.trim().split_once('=')).collect();
-    directives.sort_by_key(|(target, _)| target.len());
-    let mut translated = String::new();
-    for (target, level) in directives {
-        for (alias, module) in TARGET_ALIASES.iter().filter(|(_, module)| !module.starts_with(target)) {
-            let submodule = target.strip_prefix(alias).filter(|rest| rest.starts_with("::"));
-            if let Some(rest) = submodule.or(alias.starts_with(target).then_some("")) {
-                translated += &format!("{module}{rest}={level},");
-            }
+        // A directive selects every target that begins with its own.
+        let is_known = |prefix: &&str| prefix.starts_with(target) || target.starts_with(prefix);
+        if !TARGET_PREFIXES.iter().any(is_known) {
+            warnings.push(format!(
+                "log.level: '{target}' is ignored, because it names no module; each log line shows its module"
+            ));
         }
     }
-    translated
+    warnings
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::Config;
 
     #[test]
-    fn aliases_select_their_modules() {
-        for (filter, added) in [
-            ("warn,alluvium=info,replication=off,replication::membership=info", ""),
-            ("replication::storage::space=off", ""),
-            ("replication::partition::storage::space=off", "replication::storage::space=off,"),
-            (
-                "replication::partition::replicas=off",
-                "replication::replicas=off,replication::partition::raft_task=off,",
-            ),
-            ("replication::partition=off", "replication::replicas=off,replication::storage=off,"),
-            ("alluvium::connection=off", "alluvium_service::access::connections=off,"),
-            (
-                "alluvium::queues::hosted=info,alluvium::gateway=off",
-                "alluvium_http=off,alluvium_service::queues::hosted=info,",
-            ),
+    fn a_filter_that_names_no_module_gets_a_warning() {
+        let warnings = |level: &str| Config::with(&[("log.level", level)]).unwrap().warnings;
+
+        for level in [
+            "info",
+            "warn,alluvium=info,alluvium::connection=warn,audit=off",
+            "info,alluvium_service::groups=off,replication::tier=warn,log_store=error,openraft=warn",
+            "warn,[request]=info,replication[request]=info",
         ] {
-            assert_eq!(aliased_directives(filter), added);
-            assert!(log_filter(filter).is_ok());
+            assert_eq!(warnings(level), Vec::<String>::new(), "{level}");
+        }
+
+        for target in ["alluvium::gateway", "replicaton", "kafka.controller"] {
+            let warnings = warnings(&format!("info,audit=off,{target}=off"));
+            assert_eq!(warnings.len(), 1, "{warnings:?}");
+            assert!(warnings[0].starts_with(&format!("log.level: '{target}' is ignored")), "{warnings:?}");
         }
     }
 }

@@ -57,7 +57,7 @@ impl Admission {
             Err(limit) => {
                 broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
                 if let Some(more) = self.rejections.try_log(broker.clock.instant() - self.begun) {
-                    tracing::warn!(%peer, more, "connection rejected: {limit}");
+                    tracing::warn!(target: "alluvium::connection", %peer, more, "connection rejected: {limit}");
                 }
                 None
             }
