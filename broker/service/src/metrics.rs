@@ -1,8 +1,5 @@
 //! The Prometheus metrics that are updated as events occur. `monitoring::scrape` computes the others.
 
-#[cfg(target_os = "linux")]
-mod process;
-
 use std::{sync::Mutex, time::Duration};
 
 use prometheus::{
@@ -107,8 +104,9 @@ impl Metrics {
     /// Only if two metrics have the same name, which is a bug.
     pub fn new(apis: &[&'static str], fsync_seconds: Histogram) -> prometheus::Result<Self> {
         let registry = Registry::new();
+        // The prometheus crate has this collector only on Linux.
         #[cfg(target_os = "linux")]
-        registry.register(Box::new(process::ProcessCollector::new()?))?;
+        registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self()))?;
         let requests = HistogramVec::new(
             HistogramOpts::new("alluvium_request_seconds", "Request duration by API and phase")
                 .buckets(SECONDS.to_vec()),
