@@ -15,7 +15,7 @@ use serde_json::Value;
 pub(crate) use self::parse::without_comments;
 use crate::{
     limits::DEPTH,
-    tree::{self, SerdeRoom},
+    tree::{self, InlineBudget},
 };
 
 type Id = usize;
@@ -125,7 +125,7 @@ impl Avro {
     }
 
     pub(crate) fn inlined(&self) -> Result<Value, String> {
-        let mut room = SerdeRoom::default();
+        let mut room = InlineBudget::default();
         let mut outline = room.convert(&self.outline)?;
         self.expand(&mut outline, &mut HashSet::new(), &mut room, 0)?;
         Ok(outline)
@@ -136,7 +136,7 @@ impl Avro {
         &self,
         outline: &mut Value,
         defined: &mut HashSet<String>,
-        room: &mut SerdeRoom,
+        room: &mut InlineBudget,
         depth: usize,
     ) -> Result<(), String> {
         if depth > 2 * DEPTH {

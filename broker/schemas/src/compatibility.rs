@@ -76,6 +76,6 @@ impl fmt::Display for Problem {
 }
 
 /// Appends a segment to a path for messages, unless the path is already longer than is shown.
-pub(crate) fn below(path: &str, segment: &str) -> String {
+pub(crate) fn child_path(path: &str, segment: &str) -> String {
     if path.len() > 500 { path.to_owned() } else { format!("{path}/{segment:.100}") }
 }

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use crate::{
     Format, Reference,
     avro::without_comments,
-    source::without_mark,
+    source::without_bom,
     tree::{self, Value},
 };
 
@@ -67,7 +67,7 @@ fn is_among(word: &str, words: &str) -> bool {
 impl SchemaRequest {
     /// `extension` is in lower case. `stated` is the format that the user has named.
     pub fn from_file(text: &str, extension: &str, stated: Option<Format>) -> Result<Self, String> {
-        let bare = without_comments(without_mark(text));
+        let bare = without_comments(without_bom(text));
         let Ok(json) = tree::parse(&bare) else { return Self::plain(text, extension, stated) };
         let data = if json.get("command").is_some() { json["data"].as_array() } else { None };
         let listed = json.as_array().or(data);
@@ -113,10 +113,10 @@ impl SchemaRequest {
     }
 
     fn plain(text: &str, extension: &str, stated: Option<Format>) -> Result<Self, String> {
-        if without_mark(text).trim().is_empty() {
+        if without_bom(text).trim().is_empty() {
             return Err("it is empty".to_owned());
         }
-        let bare = without_comments(without_mark(text));
+        let bare = without_comments(without_bom(text));
         let schema_type = match (stated, extension) {
             (Some(format), _) => format,
             (_, "avsc" | "avro") => Format::Avro,

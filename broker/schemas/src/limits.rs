@@ -40,7 +40,7 @@ impl Origin {
 }
 
 /// The size that a payload may have as JSON. Names and defaults come from the schema, so a few bytes can become many.
-pub(crate) fn json_bytes(payload: usize) -> usize {
+pub(crate) fn max_json_bytes(payload: usize) -> usize {
     JSON_BYTES.min((256 << 10) + 200 * payload)
 }
 

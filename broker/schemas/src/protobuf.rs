@@ -36,7 +36,7 @@ use self::{
 pub use self::{descriptor::is_descriptor, indexes::normalized};
 use crate::{
     limits::Origin,
-    source::{Dependencies, without_mark},
+    source::{Dependencies, without_bom},
 };
 
 /// The file name that Confluent's clients give a schema.
@@ -55,7 +55,7 @@ pub(crate) struct Protobuf {
 
 impl Protobuf {
     pub(crate) fn parse(text: &str, dependencies: &Dependencies, origin: Origin) -> Result<Self, String> {
-        let parse = |mut cost: Cost| Self::parse_counting(without_mark(text), dependencies, &mut cost);
+        let parse = |mut cost: Cost| Self::parse_counting(without_bom(text), dependencies, &mut cost);
         // The limits decide whether options are dropped, so a schema within them must be read as it was when it was new.
         match parse(Cost::default()) {
             Err(_) if origin == Origin::Stored => parse(Cost::unlimited()),

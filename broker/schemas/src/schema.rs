@@ -14,18 +14,18 @@ use crate::{
     json::JsonSchema,
     limits::Origin,
     protobuf::Protobuf,
-    source::{Dependencies, Find, without_mark},
+    source::{Dependencies, Find, without_bom},
     wire::{self, Framed, Part, SchemaKey},
     work,
 };
 
 /// Begins the fingerprint of a Protobuf schema whose message indexes depend on its spelling. Older versions stored one fingerprint
 /// for all spellings, without this mark.
-pub(crate) const INDEXED: &str = "i";
+pub(crate) const INDEXED_PREFIX: &str = "i";
 
 /// The part of a fingerprint that all spellings of a Protobuf schema share. `None` if their message indexes cannot differ.
 pub(crate) fn without_indexes(fingerprint: &str) -> Option<&str> {
-    Some(fingerprint.strip_prefix(INDEXED)?.split_once('-')?.0)
+    Some(fingerprint.strip_prefix(INDEXED_PREFIX)?.split_once('-')?.0)
 }
 
 /// How Avro values look as JSON. The other formats have one style each.
@@ -56,7 +56,7 @@ fn turn_for(source: &Source, dependencies: &Dependencies) -> work::Turn {
 
 /// The text as it is stored, unless it is a Protobuf descriptor.
 pub(crate) fn stored_layout(source: &Source) -> String {
-    let text = without_mark(&source.text);
+    let text = without_bom(&source.text);
     // Only the bare name of an Avro primitive is not JSON.
     let compact = |text: &str| {
         serde_json::from_str::<&RawValue>(text)
@@ -129,7 +129,7 @@ impl Schema {
             Parsed::Json(json) => self.digest(&json.identity),
             Parsed::Protobuf(protobuf) if protobuf.has_mixed_level() => {
                 let shared = self.digest(&protobuf.identity_without_indexes());
-                format!("{INDEXED}{shared}-{}", self.digest(&protobuf.identity()))
+                format!("{INDEXED_PREFIX}{shared}-{}", self.digest(&protobuf.identity()))
             }
             Parsed::Protobuf(protobuf) => self.digest(&protobuf.identity()),
         }

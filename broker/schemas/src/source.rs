@@ -112,25 +112,25 @@ impl Walk<'_> {
     }
 }
 
-pub(crate) fn without_mark(text: &str) -> &str {
+pub(crate) fn without_bom(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')
 }
 
 /// Parses the JSON of a schema and its references, which share one limit.
-pub(crate) struct Trees {
+pub(crate) struct TreeParser {
     max_values: usize,
     values: usize,
     pub(crate) memory: usize,
 }
 
-impl Trees {
+impl TreeParser {
     pub(crate) fn new(origin: Origin) -> Self {
         Self { max_values: origin.limit(MAX_VALUES), values: 0, memory: 0 }
     }
 
     pub(crate) fn parse(&mut self, text: &str) -> Result<Value, String> {
         checkpoint();
-        let counted = Counted::up_to(without_mark(text).as_bytes(), LEVELS, self.max_values)?;
+        let counted = Counted::up_to(without_bom(text).as_bytes(), LEVELS, self.max_values)?;
         self.values += counted.values;
         self.memory += counted.memory();
         if self.values > self.max_values {

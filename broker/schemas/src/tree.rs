@@ -15,7 +15,7 @@ pub(crate) use self::{
     parse::{Counted, LEVELS, MAX_VALUES, fuzz, parse},
 };
 
-/// The limit of `SerdeRoom`.
+/// The limit of `InlineBudget`.
 const SERDE_BYTES: usize = 48 << 20;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -191,9 +191,9 @@ impl fmt::Display for Value {
 
 /// Limits the memory of one inlined schema, which is built as a `serde_json::Value`.
 #[derive(Default)]
-pub(crate) struct SerdeRoom(usize);
+pub(crate) struct InlineBudget(usize);
 
-impl SerdeRoom {
+impl InlineBudget {
     pub(crate) fn convert(&mut self, value: &Value) -> Result<serde_json::Value, String> {
         self.take_value(value)?;
         Ok(serde_json::json!(value))

@@ -150,7 +150,7 @@ pub(crate) fn prefix(id: i32) -> Vec<u8> {
 
 /// Reads a variable-length integer, as Avro and Protobuf write it.
 #[inline]
-pub(crate) fn varint(bytes: &mut &[u8]) -> Option<u64> {
+pub(crate) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for (at, byte) in bytes.iter().take(10).enumerate() {
         value |= u64::from(byte & 0x7f) << (7 * at);
@@ -163,8 +163,8 @@ pub(crate) fn varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 #[inline]
-pub(crate) fn zigzag(bytes: &mut &[u8]) -> Option<i64> {
-    varint(bytes).map(|it| (it >> 1).cast_signed() ^ -(it & 1).cast_signed())
+pub(crate) fn take_zigzag(bytes: &mut &[u8]) -> Option<i64> {
+    take_varint(bytes).map(|it| (it >> 1).cast_signed() ^ -(it & 1).cast_signed())
 }
 
 pub(crate) fn put_zigzag(value: i64, out: &mut Vec<u8>) {

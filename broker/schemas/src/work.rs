@@ -68,7 +68,7 @@ pub(crate) fn turn(bytes: usize) -> Turn {
 }
 
 /// Takes a turn for work that has grown to `bytes`, unless it has one.
-pub(crate) fn grow(held: &mut Turn, bytes: usize) {
+pub(crate) fn ensure_turn(held: &mut Turn, bytes: usize) {
     if bytes > SMALL_WORK_BYTES && held.is_none() {
         *held = turn(bytes);
     }

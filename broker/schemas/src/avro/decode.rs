@@ -5,9 +5,9 @@ use std::io::Write;
 use super::{Avro, Decimal, Id, Type};
 use crate::{
     JsonStyle,
-    limits::{DEPTH, Mismatch, Steps, json_bytes},
-    wire::zigzag,
-    work::{Turn, grow, turn},
+    limits::{DEPTH, Mismatch, Steps, max_json_bytes},
+    wire::take_zigzag,
+    work::{Turn, ensure_turn, turn},
 };
 
 /// Without `WRITES`, nothing is allocated.
@@ -37,7 +37,7 @@ impl Avro {
             rest,
             steps,
             style,
-            limit: json_bytes(rest.len()),
+            limit: max_json_bytes(rest.len()),
             out: Vec::new(),
             turn: if WRITES { turn(12 * rest.len()) } else { None },
         };
@@ -96,7 +96,7 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
     }
 
     fn long(&mut self) -> Result<i64, Mismatch> {
-        zigzag(&mut self.rest).ok_or_else(truncated)
+        take_zigzag(&mut self.rest).ok_or_else(truncated)
     }
 
     fn length(&mut self) -> Result<usize, Mismatch> {
@@ -156,7 +156,7 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
         }
         // Names come from the schema, so a small payload can become large too.
         if WRITES {
-            grow(&mut self.turn, 2 * self.out.len());
+            ensure_turn(&mut self.turn, 2 * self.out.len());
         }
         match &self.avro.types[id] {
             Type::Null => self.put("null"),

@@ -81,7 +81,7 @@ impl Writer<'_> {
     /// Notes `rounding` unless the number that is stored equals `value`.
     fn note(&mut self, value: &Value, stored: impl std::fmt::LowerExp, rounding: Rounding) {
         if let (Some(worst), Value::Number(number)) = (&mut self.rounding, value) {
-            let is_same = Digits::of(&stored) == Some(number.value())
+            let is_same = Digits::from_float(&stored) == Some(number.value())
                 && format!("{stored:e}").starts_with('-') == number.text().starts_with('-');
             *worst = if is_same { *worst } else { rounding.max(*worst) };
         }
@@ -96,7 +96,7 @@ impl Writer<'_> {
         let of = &self.avro.types[id];
         // Defaults and the padding of decimals come from the schema, so a small value can become large too.
         let padding = if let Type::Fixed(_, size, Some(_)) = of { *size } else { 0 };
-        work::grow(self.turn, 3 * (self.out.len() + padding));
+        work::ensure_turn(self.turn, 3 * (self.out.len() + padding));
         let written = match (of, value) {
             (Type::Null, Value::Null) => Some(()),
             (Type::Boolean, Value::Bool(it)) => {

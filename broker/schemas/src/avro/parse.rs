@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use super::{Avro, Decimal, Field, Id, Name, Symbols, Type, unqualified};
 use crate::{
     limits::{DERIVED_BYTES, Mismatch, NAME_BYTES, Origin, PARTS, Steps},
-    source::{Dependencies, Trees},
+    source::{Dependencies, TreeParser},
     tree::{Object, Value},
     work::Turn,
 };
@@ -22,7 +22,7 @@ struct Parser {
     /// The named types so far, and those that the current document defines further on.
     names: HashMap<String, Id>,
     later: HashMap<String, Id>,
-    trees: Trees,
+    trees: TreeParser,
     parts: usize,
     name_bytes: usize,
     origin: Origin,
@@ -46,7 +46,7 @@ impl Avro {
             avro,
             names: HashMap::new(),
             later: HashMap::new(),
-            trees: Trees::new(origin),
+            trees: TreeParser::new(origin),
             parts: 0,
             name_bytes: 0,
             origin,

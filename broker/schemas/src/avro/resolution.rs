@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use super::{Avro, Field, Id, Name, Type, unqualified};
 use crate::{
     Problem,
-    compatibility::{MAX_PROBLEMS, below},
+    compatibility::{MAX_PROBLEMS, child_path},
     limits::Steps,
 };
 
@@ -109,8 +109,8 @@ impl Resolution<'_> {
                     );
                 }
             },
-            (Type::Array(ours), Type::Array(theirs)) => self.queue(*ours, *theirs, below(path, "items")),
-            (Type::Map(ours), Type::Map(theirs)) => self.queue(*ours, *theirs, below(path, "values")),
+            (Type::Array(ours), Type::Array(theirs)) => self.queue(*ours, *theirs, child_path(path, "items")),
+            (Type::Map(ours), Type::Map(theirs)) => self.queue(*ours, *theirs, child_path(path, "values")),
             (Type::Record(_, ours), Type::Record(_, theirs)) => self.fields(ours, theirs, path),
             (Type::Enum(_, ours), Type::Enum(_, theirs)) => {
                 self.steps.take(theirs.names.len());
@@ -187,13 +187,18 @@ impl Resolution<'_> {
                 .filter_map(|name| by_name.get(name))
                 .collect();
             for written in &matches {
-                self.queue(field.of, **written, below(path, &field.name));
+                self.queue(field.of, **written, child_path(path, &field.name));
             }
             if matches.is_empty() && field.default.is_none() {
                 let reason =
                     "the reader's field has no valid default, and the writer lacks the field".to_owned();
                 let remedy = "give the field a default of its type, or keep it in both schemas";
-                self.report(&below(path, &field.name), "READER_FIELD_MISSING_DEFAULT_VALUE", reason, remedy);
+                self.report(
+                    &child_path(path, &field.name),
+                    "READER_FIELD_MISSING_DEFAULT_VALUE",
+                    reason,
+                    remedy,
+                );
             }
         }
     }

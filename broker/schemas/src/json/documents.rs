@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use super::Id;
 use crate::{
     limits::{DERIVED_BYTES, NAME_BYTES, Origin, PARTS},
-    source::{Dependencies, Trees},
+    source::{Dependencies, TreeParser},
     tree::Value,
 };
 
@@ -67,7 +67,7 @@ pub(super) struct Documents<'a> {
 pub(super) fn parse_all<'a>(
     text: &str,
     dependencies: &'a Dependencies,
-    trees: &mut Trees,
+    trees: &mut TreeParser,
 ) -> Result<Vec<(&'a str, Value)>, String> {
     let mut all = vec![("", trees.parse(text)?)];
     for (reference, source) in dependencies.iter().rev() {

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     limits::Origin,
-    source::{Dependencies, Trees},
-    tree::{self, SerdeRoom},
+    source::{Dependencies, TreeParser},
+    tree::{self, InlineBudget},
 };
 
 /// Keywords that name places, which no longer exist.
@@ -22,18 +22,18 @@ struct Inliner<'a> {
     /// The targets of references, which become `definitions`.
     targets: Vec<Id>,
     is_target: std::collections::HashSet<Id>,
-    room: SerdeRoom,
+    room: InlineBudget,
 }
 
 impl JsonSchema {
     pub(crate) fn inlined(text: &str, dependencies: &Dependencies, place: &str) -> Result<Value, String> {
-        let all = parse_all(text, dependencies, &mut Trees::new(Origin::Stored))?;
+        let all = parse_all(text, dependencies, &mut TreeParser::new(Origin::Stored))?;
         let mut inliner = Inliner {
             documents: Documents::of(&all, Origin::Stored)?,
             place,
             targets: Vec::new(),
             is_target: [0].into(),
-            room: SerdeRoom::default(),
+            room: InlineBudget::default(),
         };
         let mut root = inliner.copy(&all[0].1)?;
         while let Some(id) = inliner.targets.pop() {

@@ -29,7 +29,7 @@ pub(super) fn is_multiple(number: &Number, of: &Number) -> bool {
     }
     let number = number.value();
     let short = Some(of.value()).filter(|it| it.digits.len() <= 37);
-    let of = short.or_else(|| Digits::of(of.to_f64())).unwrap_or_default();
+    let of = short.or_else(|| Digits::from_float(of.to_f64())).unwrap_or_default();
     let Ok(divisor) = of.digits.parse::<u128>() else { return false };
     // The divisor has fewer than 128 factors 2 or 5, so further zeros change nothing.
     let zeros = (0..(number.power - of.power).min(128)).map(|_| b'0');

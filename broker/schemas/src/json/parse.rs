@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     limits::{DEPTH, DERIVED_BYTES, Origin, Steps},
-    source::{Dependencies, Trees},
+    source::{Dependencies, TreeParser},
     tree::{Number, Object, Value},
     work::Turn,
 };
@@ -34,7 +34,7 @@ impl JsonSchema {
         origin: Origin,
         turn: Turn,
     ) -> Result<Self, String> {
-        let mut trees = Trees::new(origin);
+        let mut trees = TreeParser::new(origin);
         let all = parse_all(text, dependencies, &mut trees)?;
         let mut documents = Documents::of(&all, origin)?;
         let mut patterns = Patterns::new(turn);

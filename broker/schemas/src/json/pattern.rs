@@ -11,7 +11,7 @@ use fancy_regex::Regex;
 use self::form::{Form, KEPT_STACK_BYTES};
 use crate::{
     limits::Steps,
-    work::{Turn, checkpoint, grow, inner_turn},
+    work::{Turn, checkpoint, ensure_turn, inner_turn},
 };
 
 const MAX_PATTERNS: usize = 500;
@@ -111,7 +111,7 @@ impl Patterns {
         let mut reason = format!("the patterns of a schema may take {} MiB", MEMORY >> 20);
         for (size, form) in attempts {
             checkpoint();
-            grow(&mut self.turn, self.memory + form.memory(size));
+            ensure_turn(&mut self.turn, self.memory + form.memory(size));
             match form.compile(size) {
                 Ok(regex) => return Ok(self.add(source, form.clone(), size, regex)),
                 Err(error) if size == SIZES[2] => reason = error,

@@ -14,7 +14,7 @@ use super::{
     mapping::well_known,
     payload::{Entry, Walk, entries, put_sized},
 };
-use crate::source::without_mark;
+use crate::source::without_bom;
 
 const FILE: &str = "google.protobuf.FileDescriptorProto";
 /// Field numbers in `descriptor.proto`.
@@ -23,7 +23,7 @@ pub(super) const NESTED_TYPE: u32 = 3;
 const SOURCE_CODE_INFO: u32 = 9;
 
 pub(super) fn bytes_of(text: &str) -> Option<Vec<u8>> {
-    decode_base64(without_mark(text).trim()).filter(|it| !it.is_empty())
+    decode_base64(without_bom(text).trim()).filter(|it| !it.is_empty())
 }
 
 /// Whether a Protobuf schema is a descriptor in base64, and not source text.

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     limits::{DEPTH, SCHEMA_BYTES},
-    wire::{put_zigzag, zigzag},
+    wire::{put_zigzag, take_zigzag},
 };
 
 /// Follows a group's name in the name of its placeholder.
@@ -151,10 +151,10 @@ impl Indexes {
 impl Protobuf {
     /// Reads the message indexes: their count, then a position for each level. A count of 0 means the first message.
     pub(super) fn select(&self, indexes: &mut &[u8]) -> Option<MessageDescriptor> {
-        let count = usize::try_from(zigzag(indexes)?).ok()?;
+        let count = usize::try_from(take_zigzag(indexes)?).ok()?;
         let mut positions = [0; LEVELS];
         for position in positions.get_mut(..count)? {
-            *position = zigzag(indexes)?.try_into().ok()?;
+            *position = take_zigzag(indexes)?.try_into().ok()?;
         }
         self.indexes.messages.get(&positions[..count.max(1)]).cloned()
     }

@@ -17,8 +17,8 @@ use super::{
     payload::{EIGHT_BYTES, Entry, FOUR_BYTES, GROUP, SIZED, VARINT, Walk, entries, take},
 };
 use crate::{
-    limits::{DEPTH, Mismatch, SMALL_WORK_BYTES, json_bytes},
-    wire::varint,
+    limits::{DEPTH, Mismatch, SMALL_WORK_BYTES, max_json_bytes},
+    wire::take_varint,
     work::turn,
 };
 
@@ -74,7 +74,7 @@ fn text(bytes: &[u8]) -> Result<&str, Mismatch> {
 /// The value of an integer, an enum or a boolean, or the bits of a floating-point number. No bytes stand for the default.
 fn integer(field: &Field, mut bytes: &[u8]) -> i128 {
     let bits = match field.wire_type {
-        VARINT => varint(&mut bytes),
+        VARINT => take_varint(&mut bytes),
         FOUR_BYTES => bytes.try_get_u32_le().ok().map(u64::from),
         EIGHT_BYTES => bytes.try_get_u64_le().ok(),
         _ => None,
@@ -146,7 +146,7 @@ impl Writer {
 
     fn put(&mut self, value: impl Serialize) -> Result<(), Mismatch> {
         self.count_memory();
-        let limit = json_bytes(self.bytes);
+        let limit = max_json_bytes(self.bytes);
         serde_json::to_writer(Limited(&mut self.out, limit), &value).map_err(|error| {
             if error.is_io() {
                 Mismatch::too_large_as_json(limit)

@@ -19,7 +19,7 @@ use super::{
     text,
 };
 use crate::{
-    source::{Dependencies, without_mark},
+    source::{Dependencies, without_bom},
     work::checkpoint,
 };
 
@@ -72,7 +72,7 @@ impl Failure {
 pub(super) fn link(text: &str, dependencies: &Dependencies, cost: &mut Cost) -> Result<Linked, String> {
     // The schema's own references come last, and win over those of its references.
     let referenced =
-        dependencies.iter().map(|(reference, source)| (&*reference.name, without_mark(&source.text)));
+        dependencies.iter().map(|(reference, source)| (&*reference.name, without_bom(&source.text)));
     let texts: HashMap<_, _> = referenced.chain([(ROOT, text)]).collect();
     let mut attempt = |lacks_options| {
         cost.restart();

@@ -7,7 +7,7 @@ use super::{Protobuf, adapt::is_proto3, encode, json};
 use crate::{
     limits::{DEPTH, Mismatch, Steps},
     tree::{Counted, LEVELS},
-    wire::{Framed, varint},
+    wire::{Framed, take_varint},
     work::turn,
 };
 
@@ -73,11 +73,11 @@ pub(super) fn take<'a>(rest: &mut &'a [u8], wire_type: u64) -> Result<&'a [u8], 
     let length = match wire_type {
         VARINT => {
             let before = *rest;
-            return varint(rest).map(|_| &before[..before.len() - rest.len()]).ok_or_else(truncated);
+            return take_varint(rest).map(|_| &before[..before.len() - rest.len()]).ok_or_else(truncated);
         }
         EIGHT_BYTES => Some(8),
         FOUR_BYTES => Some(4),
-        SIZED => varint(rest).and_then(|it| usize::try_from(it).ok()),
+        SIZED => take_varint(rest).and_then(|it| usize::try_from(it).ok()),
         _ => return Err(Mismatch::new(format!("the wire type {wire_type} is invalid here"))),
     };
     length.and_then(|it| rest.split_off(..it)).ok_or_else(truncated)
@@ -94,7 +94,7 @@ pub(super) struct Entry<'a> {
 
 impl<'a> Entry<'a> {
     fn take(rest: &mut &'a [u8]) -> Result<Self, Mismatch> {
-        let tag = varint(rest).ok_or_else(truncated)?;
+        let tag = take_varint(rest).ok_or_else(truncated)?;
         let wire_type = tag & 7;
         let bytes = if wire_type == GROUP { take_group(rest) } else { take(rest, wire_type) }?;
         Ok(Self { number: (tag >> 3) as u32, wire_type, bytes })
@@ -117,7 +117,7 @@ fn take_group<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Mismatch> {
     let mut inner = 0_usize;
     loop {
         let contents = &start[..start.len() - rest.len()];
-        match varint(rest).ok_or_else(truncated)? & 7 {
+        match take_varint(rest).ok_or_else(truncated)? & 7 {
             GROUP_END if inner == 0 => return Ok(contents),
             GROUP_END => inner -= 1,
             GROUP => inner += 1,
@@ -163,7 +163,7 @@ impl Walk {
             return Err(Mismatch::too_deep());
         }
         while !rest.is_empty() || group.is_some() {
-            let tag = varint(rest).ok_or_else(truncated)?;
+            let tag = take_varint(rest).ok_or_else(truncated)?;
             if tag & 7 == GROUP_END && group == Some(tag >> 3) {
                 break;
             }

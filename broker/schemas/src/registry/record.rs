@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
 use super::Attachment;
-use crate::{Format, Reference, Source, schema::INDEXED};
+use crate::{Format, Reference, Source, schema::INDEXED_PREFIX};
 
 /// A null value deletes its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl SchemaValue {
             indexed_fingerprint: Option<String>,
         }
         let mut value = self.clone();
-        let indexed_fingerprint = value.fingerprint.take_if(|it| it.starts_with(INDEXED));
+        let indexed_fingerprint = value.fingerprint.take_if(|it| it.starts_with(INDEXED_PREFIX));
         Key::of_version(&self.subject, self.version).with(&Stored { value, indexed_fingerprint })
     }
 }

@@ -13,8 +13,8 @@ use crate::{
     Format, Problem, Schema, Source, Stopwatch,
     compatibility::MAX_PROBLEMS,
     limits::{NAME_BYTES, REFERENCES, SCHEMA_BYTES},
-    schema::INDEXED,
-    source::without_mark,
+    schema::INDEXED_PREFIX,
+    source::without_bom,
     tree,
     wire::SchemaKey,
 };
@@ -38,7 +38,7 @@ struct Candidate {
 
 /// A fingerprint has numbers only as doubles, but a JSON Schema validates with all their digits.
 fn long_numbers(source: &Source) -> Option<Vec<tree::Number>> {
-    let text = (source.format == Format::Json).then(|| without_mark(&source.text))?;
+    let text = (source.format == Format::Json).then(|| without_bom(&source.text))?;
     Some(tree::parse(text).ok()?.long_numbers())
 }
 
@@ -51,7 +51,8 @@ impl Candidate {
 
     /// Whether a stored fingerprint was computed in the same way as this schema's.
     fn is_comparable(&self, stored: &str) -> bool {
-        stored.starts_with(INDEXED) || !self.fingerprint.as_ref().is_some_and(|it| it.starts_with(INDEXED))
+        stored.starts_with(INDEXED_PREFIX)
+            || !self.fingerprint.as_ref().is_some_and(|it| it.starts_with(INDEXED_PREFIX))
     }
 }
 

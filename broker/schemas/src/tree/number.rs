@@ -52,7 +52,7 @@ impl Digits {
     }
 
     /// The shortest digits that identify a float or a double. `None` unless it is finite.
-    pub(crate) fn of(float: impl fmt::LowerExp) -> Option<Self> {
+    pub(crate) fn from_float(float: impl fmt::LowerExp) -> Option<Self> {
         Self::parse(&format!("{float:e}"))
     }
 
@@ -101,7 +101,11 @@ impl Number {
             && length >= DOUBLE_DIGITS - 1
             && self.to_f64().is_normal()
             && (length <= DOUBLE_DIGITS || length <= EXACT_DIGITS && printed().as_ref() == Some(&written));
-        is_double.then(|| Digits::of(self.to_f64())).flatten().filter(|it| it.power < 0).unwrap_or(written)
+        is_double
+            .then(|| Digits::from_float(self.to_f64()))
+            .flatten()
+            .filter(|it| it.power < 0)
+            .unwrap_or(written)
     }
 
     pub(crate) fn is_integer(&self) -> bool {
@@ -115,7 +119,7 @@ impl Number {
     /// Whether neither a 64-bit integer nor a double has this value.
     pub(super) fn is_long(&self) -> bool {
         matches!(self, Self::Text(text) if text.parse::<u64>().is_err())
-            && Digits::of(self.to_f64()) != Some(self.value())
+            && Digits::from_float(self.to_f64()) != Some(self.value())
     }
 
     pub(crate) fn compare(&self, other: &Self) -> Ordering {

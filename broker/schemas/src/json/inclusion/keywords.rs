@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use super::{Inclusion, Problems, WIDEN, writer::Writer};
 use crate::{
     Policy, Problem,
-    compatibility::{MAX_PROBLEMS, below},
+    compatibility::{MAX_PROBLEMS, child_path},
     json::{
         ANY_COUNT, ARRAY, Assertions, Count, FRACTION, Id, NUMBER, Node, OBJECT, STRING, names_of,
         number::{Bound, is_multiple},
@@ -86,7 +86,7 @@ impl<'a> Inclusion<'a> {
             if problems.len() >= MAX_PROBLEMS || !self.steps.take(1 + writer.all.len()) {
                 break;
             }
-            let path = below(path, &if at < listed { at.to_string() } else { "items".to_owned() });
+            let path = child_path(path, &if at < listed { at.to_string() } else { "items".to_owned() });
             problems.extend(
                 item(reader, at).into_iter().flat_map(|ours| self.nested(theirs.clone(), ours, &path)),
             );
@@ -118,7 +118,7 @@ impl<'a> Inclusion<'a> {
             if problems.len() >= MAX_PROBLEMS {
                 return problems;
             }
-            problems.extend(self.property(writer, reader, name, &below(path, name)));
+            problems.extend(self.property(writer, reader, name, &child_path(path, name)));
         }
         let patterns = reader.pattern_properties.iter().map(|(it, id)| (Some(&*it.source), *id));
         for (pattern, id) in patterns.chain(reader.additional_properties.map(|id| (None, id))) {
@@ -130,7 +130,7 @@ impl<'a> Inclusion<'a> {
         }
         if let Some(ours) = reader.property_names {
             let theirs = self.nodes(writer).filter_map(|it| it.property_names).collect();
-            problems.extend(self.nested(theirs, ours, &below(path, "propertyNames")));
+            problems.extend(self.nested(theirs, ours, &child_path(path, "propertyNames")));
         }
         problems
     }
@@ -219,7 +219,7 @@ impl<'a> Inclusion<'a> {
         let problems = added.into_iter().take(MAX_PROBLEMS).map(|name| {
             let reason = "the reader requires this property, and the writer may leave it out";
             Problem::new(
-                &below(path, name),
+                &child_path(path, name),
                 "REQUIRED_PROPERTY_ADDED",
                 reason,
                 "make it optional in the reader, or give it a default",
