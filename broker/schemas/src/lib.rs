@@ -23,6 +23,7 @@ pub mod registry;
 mod schema;
 mod source;
 mod tree;
+mod varint;
 pub mod wire;
 mod work;
 

@@ -6,7 +6,7 @@ use super::{Avro, Decimal, Id, Type};
 use crate::{
     JsonStyle,
     limits::{DEPTH, Mismatch, Steps, max_json_bytes},
-    wire::take_zigzag,
+    varint::take_zigzag,
     work::{Turn, ensure_turn, turn},
 };
 

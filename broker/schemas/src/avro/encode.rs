@@ -9,7 +9,7 @@ use crate::{
     JsonStyle,
     limits::{DEPTH, JSON_BYTES, Mismatch, Steps},
     tree::{Counted, Digits, Object, Value},
-    wire::put_zigzag,
+    varint::put_zigzag,
     work::{self, Turn},
 };
 

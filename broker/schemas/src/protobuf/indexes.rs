@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     limits::{DEPTH, SCHEMA_BYTES},
-    wire::{put_zigzag, take_zigzag},
+    varint::{put_zigzag, take_zigzag},
 };
 
 /// Follows a group's name in the name of its placeholder.

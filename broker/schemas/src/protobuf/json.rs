@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     limits::{DEPTH, Mismatch, SMALL_WORK_BYTES, max_json_bytes},
-    wire::take_varint,
+    varint::take_varint,
     work::turn,
 };
 

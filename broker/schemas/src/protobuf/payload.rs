@@ -7,7 +7,8 @@ use super::{Protobuf, adapt::is_proto3, encode, json};
 use crate::{
     limits::{DEPTH, Mismatch, Steps},
     tree::{Counted, LEVELS},
-    wire::{Framed, take_varint},
+    varint::take_varint,
+    wire::Framed,
     work::turn,
 };
 
