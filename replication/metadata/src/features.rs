@@ -15,10 +15,15 @@ use super::InvalidChange;
 /// Levels by feature name. A missing feature has level 0 (disabled).
 pub type Levels = BTreeMap<String, i16>;
 
+/// The oldest release that can share a cluster with this version.
+pub const OLDEST_PEER: &str = "0.3.0";
+
 /// A feature that this version supports.
 #[derive(Clone, Copy, Debug)]
 pub struct Feature {
     pub name: &'static str,
+    /// The level that [`OLDEST_PEER`] supports, and therefore every node of a cluster.
+    pub baseline: i16,
     /// The highest supported level.
     pub newest: i16,
     /// Describes what each level enables.
@@ -92,91 +97,113 @@ pub const SILENT: &str = "which does not answer";
 pub const FEATURES: &[Feature] = &[
     Feature {
         name: "alluvium.version",
+        baseline: 1,
         newest: 1,
         meaning: "1: the cluster tracks feature levels and rejects versions that do not support them",
     },
     Feature {
         name: "transaction.version",
+        baseline: 2,
         newest: 2,
         meaning: "2: transactions, with a new producer epoch for each; set on first use",
     },
     Feature {
         name: super::access::FEATURE,
+        baseline: 1,
         newest: 1,
         meaning: "1: users, ACLs and quotas; set on first use",
     },
     Feature {
         name: GROUPS,
+        baseline: 1,
         newest: 1,
         meaning: "1: groups with group.protocol=consumer, and group settings; set on first use",
     },
-    Feature { name: QUEUES, newest: 1, meaning: "1: share groups; set on first use" },
+    Feature { name: QUEUES, baseline: 1, newest: 1, meaning: "1: share groups; set on first use" },
     Feature {
         name: ASSIGNMENTS,
+        baseline: 1,
         newest: 1,
         meaning: "1: only the changed partitions of a topic are written to the metadata log; set by the first \
                   reassignment in a topic with 1,000 partitions or more",
     },
     Feature {
         name: JOBS,
+        baseline: 2,
         newest: 2,
         meaning: "1: the key index, jobs, schedules, named queues and long locks; 2: more cron dialects; each set on first use",
     },
     Feature {
         name: AMQP,
+        baseline: 2,
         newest: 2,
         meaning: "1: AMQP exchanges, queues and bindings; 2: the queue arguments x-max-length-bytes and \
                   x-consumer-timeout; each set on first use",
     },
     Feature {
         name: SCHEMAS,
+        baseline: 1,
         newest: 1,
         meaning: "1: the schema registry and schema validation; set on first use",
     },
-    Feature { name: SQS, newest: 1, meaning: "1: SQS queues and access keys; set on first use" },
+    Feature { name: SQS, baseline: 1, newest: 1, meaning: "1: SQS queues and access keys; set on first use" },
     Feature {
         name: MQTT,
+        baseline: 2,
         newest: 2,
         meaning: "1: MQTT messages and sessions; 2: persistent sessions with more than 1,000 subscriptions; each set on first use",
     },
     Feature {
         name: POLICIES,
+        baseline: 1,
         newest: 1,
         meaning: "1: queue settings that override an AMQP or SQS declaration; set on first use",
     },
     Feature {
         name: ROUTES,
+        baseline: 1,
         newest: 1,
         meaning: "1: AMQP and SQS routes that remember their users; set on first use with an authorizer",
     },
     Feature {
         name: RETENTION,
+        baseline: 1,
         newest: 1,
         meaning: "1: protected topics, the disk target, and freeing space within a segment; set on first use",
     },
     Feature {
         name: MIRRORS,
+        baseline: 2,
         newest: 2,
         meaning: "1: mirrors of other clusters; 2: their copies of queues and ACLs, start positions, OAUTHBEARER, and the ways back; each set on first use",
     },
     Feature {
         name: TIER,
+        baseline: 2,
         newest: 2,
         meaning: "1: tiered storage, set once the controller has a bucket; 2: undeleted topics, long histories and moving or removing the bucket, set on first use",
     },
-    Feature { name: WRITE_CACHING, newest: 1, meaning: "1: topics with write caching; set on first use" },
+    Feature {
+        name: WRITE_CACHING,
+        baseline: 1,
+        newest: 1,
+        meaning: "1: topics with write caching; set on first use",
+    },
     Feature {
         name: PAUSES,
+        baseline: 1,
         newest: 1,
         meaning: "1: paused groups and queues, and live seeks; set on first use",
     },
     Feature {
         name: ACL_GROUPS,
+        baseline: 1,
         newest: 1,
         meaning: "1: ACLs for the groups in tokens; set once a node has the claim's name, or the setting secure",
     },
     Feature {
         name: CONFIG,
+        baseline: 0,
         newest: 1,
         meaning: "1: run-time values of the broker settings that 0.3.0 reads only at its start; set on first use",
     },
@@ -223,6 +250,11 @@ pub fn lower_for_process(levels: Levels) {
 /// The highest levels that this version supports.
 pub fn known() -> Levels {
     FEATURES.iter().map(|feature| (feature.name.to_owned(), supported_level(feature))).collect()
+}
+
+/// Whether a node with these highest levels runs [`OLDEST_PEER`] or a later version.
+pub fn supports_baseline(known: &Levels) -> bool {
+    FEATURES.iter().all(|feature| known.get(feature.name).copied().unwrap_or(0) >= feature.baseline)
 }
 
 fn supported_level(feature: &Feature) -> i16 {

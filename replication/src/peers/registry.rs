@@ -28,7 +28,8 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     Partition, ReplicationError, lock,
     metadata::{
-        METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, cluster_id, features::Levels,
+        METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, cluster_id,
+        features::{Levels, OLDEST_PEER, supports_baseline},
         record::UNKNOWN_DIRECTORIES,
     },
     raft::transport::Target,
@@ -46,6 +47,8 @@ pub(crate) enum PeerVersion {
 
 /// How long this node keeps reporting a split brain after its last contact with the other side of the split.
 const SPLIT_BRAIN_TTL: Duration = Duration::from_secs(5);
+/// The shortest time between two warnings about peers that are too old. Such a peer reconnects many times a second.
+const VERSION_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// This node's handshake message, and what it knows about its peers.
 #[derive(Debug)]
@@ -90,6 +93,8 @@ struct KnownPeers {
     versions: HashMap<i32, PeerVersion>,
     /// See [`PeerRegistry::block_former_addresses`].
     blocked: HashSet<Arc<str>>,
+    /// When this node last warned about a peer that is too old.
+    last_version_warning: Option<Instant>,
 }
 
 /// The error message for a duplicate node ID.
@@ -198,6 +203,7 @@ impl PeerRegistry {
             ));
         }
 
+        self.check_version(other)?;
         let image = self.image.load();
         if let Some((name, level)) = image.features.unknown_to(&other.features) {
             return Err(format!(
@@ -226,6 +232,29 @@ impl PeerRegistry {
             ));
         }
         Ok(())
+    }
+
+    /// Rejects a peer that is older than [`OLDEST_PEER`]. Also logs the advice, because the side that connects treats
+    /// such a peer as merely unreachable.
+    fn check_version(&self, other: &Hello) -> Result<(), String> {
+        if supports_baseline(&other.features) {
+            return Ok(());
+        }
+
+        let advice = format!(
+            "node {} at {} runs a version older than {OLDEST_PEER}, and cannot share a cluster with node {}: upgrade it \
+             to {OLDEST_PEER} first",
+            other.node,
+            other.address,
+            self.own().node
+        );
+
+        let mut peers = lock(&self.peers);
+        if peers.last_version_warning.is_none_or(|warned| warned.elapsed() >= VERSION_WARNING_INTERVAL) {
+            peers.last_version_warning = Some(Instant::now());
+            tracing::warn!("{advice}");
+        }
+        Err(advice)
     }
 
     /// Whether a peer belongs to another cluster. If so, neither node can fence the other, even if one cluster is a
