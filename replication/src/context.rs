@@ -22,7 +22,7 @@ use crate::{
     NodeOptions, Partition, ReplicationError,
     archive::store::Archive,
     metadata::{MetadataImage, TopicInfo},
-    peers::{PeerTransport, registry::PeerVersion},
+    peers::PeerTransport,
     replicas::Replicas,
     storage::{
         flusher::Flusher,
@@ -120,14 +120,9 @@ impl NodeContext {
             return self.options.replica_limit;
         }
 
-        let version = self.peer_transport.as_ref().and_then(|transport| transport.registry.version_of(node));
-        match version {
-            Some(PeerVersion::Current { replica_limit }) => replica_limit,
-            Some(PeerVersion::SingleThreaded) => {
-                self.options.replica_limit.min(self.options.written_segments as u64)
-            }
-            None => self.options.replica_limit,
-        }
+        let reported =
+            self.peer_transport.as_ref().and_then(|transport| transport.registry.replica_limit_of(node));
+        reported.unwrap_or(self.options.replica_limit)
     }
 
     /// Whether this node is the controller.

@@ -570,10 +570,6 @@ impl Node {
         Box::pin(self.controller.change_features(changes, cause, validate_only))
     }
 
-    pub fn is_upgrading(&self) -> bool {
-        self.controller.is_upgrading()
-    }
-
     pub fn runs_older_version(&self, node: i32) -> bool {
         self.controller.runs_older_version(node)
     }

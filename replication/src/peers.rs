@@ -68,7 +68,6 @@ use crate::{
     net::Net,
     raft::{
         entry::TypeConfig,
-        merged::has_merged,
         snapshot::SnapshotContents,
         transport::{AppendReply, Channel, RpcFuture, Target, Transport},
     },
@@ -331,7 +330,7 @@ impl PeerTransport {
         runtimes: PeerRuntimes,
     ) -> Arc<Self> {
         Arc::new(Self {
-            run: own.run.map_or(0, |run| run.id),
+            run: own.run.id,
             registry: Arc::new(PeerRegistry::new(own, pinned_cluster, lost_writes)),
             net,
             links: RwLock::default(),
@@ -419,7 +418,7 @@ impl PeerTransport {
         let run = bytes.try_get_u64();
         let round = bytes.try_get_u64();
 
-        // Older versions omit these fields.
+        // A starting node's heartbeat request is empty.
         if let (Ok(run), Ok(round)) = (run, round) {
             self.registry.lost_writes.record_durable_round(run, round);
         }
@@ -581,26 +580,14 @@ impl Transport for PeerTransport {
         request: AppendEntriesRequest<TypeConfig>,
         channel: Channel,
     ) -> RpcFuture<'_, AppendReply> {
-        // The peer may have been downgraded while the request waited for the throttle.
-        if has_merged(&request) && !self.accepts_merged(peer) {
-            let error =
-                raft_unreachable(format!("replica {} no longer accepts merged batches", peer.replica));
-            return std::future::ready(Err(error)).boxed();
-        }
-
         let timeout = if channel == Channel::Priority { CONTROL_TIMEOUT } else { APPEND_TIMEOUT };
         let body = codec::put_append(request);
         self.request_replica(peer, APPEND, body, Delivery { channel, timeout }, codec::get_appended)
             .map_ok(|response| {
-                // Older versions do not say whether they have readers, so assume that they do.
-                let has_readers = response.trailer.first().is_none_or(|flag| *flag != 0);
+                let has_readers = response.trailer.first().is_some_and(|flag| *flag != 0);
                 AppendReply { response: response.decoded, has_readers }
             })
             .boxed()
-    }
-
-    fn accepts_merged(&self, peer: Target) -> bool {
-        self.registry.accepts_merged(peer)
     }
 
     fn node_of(&self, peer: Target) -> Option<i32> {

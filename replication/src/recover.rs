@@ -157,7 +157,7 @@ impl Report {
         for (peer, hello) in join_all(probes).await {
             match hello {
                 Ok(Some(hello)) if hello.cluster == image.cluster_id => {
-                    let awaits_rejoin = hello.is_suspect == Some(true);
+                    let awaits_rejoin = hello.is_suspect;
                     running.insert(hello.node, !awaits_rejoin);
                 }
                 Ok(_) => {}

@@ -171,7 +171,6 @@ fn a_binding_leads_from_its_exchange_to_its_queue() {
 fn queues_of_every_kind_are_managed_and_match_the_api_and_the_cli() {
     let broker = Broker::ephemeral_with(&amqp::SETTINGS);
     browse("manageQueues", &broker.http, &[&program().to_string_lossy(), &broker.bootstrap]);
-    browse("olderBroker", &broker.http, &[]);
 }
 
 fn properties_of_every_type() -> Properties {

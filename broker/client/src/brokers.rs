@@ -174,13 +174,12 @@ impl Client {
         if code == 0 { Ok(()) } else { Err(rejected()) }
     }
 
-    /// Fetches broker states and cluster health. Returns `None` from Apache Kafka or an older Alluvium version, which
-    /// do not report health.
+    /// Fetches broker states and cluster health. Returns `None` from Apache Kafka, which does not report health.
     pub async fn cluster_health(&self) -> Result<Option<DescribeClusterResponse>, Failure> {
         self.cluster_health_with(DescribeClusterRequest::default()).await
     }
 
-    /// Like `cluster_health`, and also fetches what `details` requests. An older version leaves those fields empty.
+    /// Like `cluster_health`, and also fetches what `details` requests. Version 0.3.0 leaves the newer fields empty.
     pub async fn cluster_health_with(
         &self,
         details: DescribeClusterRequest,

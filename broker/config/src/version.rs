@@ -13,10 +13,7 @@ pub fn commit() -> &'static str {
     COMMIT.get().copied().unwrap_or("unknown")
 }
 
-/// For example, `0.2.0 (1a2b3c4d)`.
+/// For example, `0.3.0 (1a2b3c4d)`.
 pub fn with_commit() -> String {
     format!("{} ({})", env!("CARGO_PKG_VERSION"), commit())
 }
-
-/// The version of all builds that cannot tell other nodes theirs.
-pub const UNREPORTED: &str = "0.1.0";

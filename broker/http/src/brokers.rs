@@ -134,7 +134,7 @@ struct BrokerStats {
     /// The version and commit, such as `0.2.0 (1a2b3c4d)`. Missing if the broker does not respond.
     version: Option<String>,
     alive: bool,
-    /// False if the broker is down, slow or runs an older version. Its traffic and sizes are then missing everywhere.
+    /// False if the broker is down or slow. Its traffic and sizes are then missing everywhere.
     reporting: bool,
     /// `up`, `maintenance` or `decommissioning`, whether or not the broker is alive.
     state: &'static str,

@@ -32,7 +32,7 @@ struct ClientParams {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Clients {
     clients: Vec<Client>,
-    /// The nodes whose connections are missing, because they did not respond or run an older version.
+    /// The nodes whose connections are missing, because they did not respond.
     silent_nodes: Vec<i32>,
     /// Whether more connections match than fit in a response.
     truncated: bool,

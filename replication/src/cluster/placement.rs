@@ -261,7 +261,6 @@ impl Placement {
     fn new_plan(&self, image: &MetadataImage, presence: Presence, survey: &Survey) -> Plan {
         let mut plan = Plan::new(image, presence, survey);
         plan.limits = image.brokers.keys().map(|node| (*node, self.context.replica_limit(*node))).collect();
-        plan.is_upgrading = self.controller.is_upgrading();
         plan
     }
 }

@@ -200,7 +200,7 @@ pub(crate) struct Settled {
 }
 
 /// Encodes completed reassignments. They were checked against a metadata image, and `as_of` is that image's next
-/// offset. `as_of` is encoded as an extra entry with a nil topic ID. Older versions ignore that entry.
+/// offset. `as_of` is encoded as an extra entry with a nil topic ID.
 pub(crate) fn report(mut settled: Vec<Settled>, as_of: i64) -> Bytes {
     settled.push(Settled {
         topic: Uuid::nil(),

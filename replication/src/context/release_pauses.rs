@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::NodeContext;
 
-/// The body of a `ReadIndex` request that precedes a release. Older versions ignore it.
+/// The body of a `ReadIndex` request that precedes a release.
 pub(crate) const BEFORE_RELEASE: &[u8] = &[1];
 
 /// A long change of the metadata postpones a release, and does not let its request fail.

@@ -100,12 +100,6 @@ impl Controller {
         own.unknown_to(&reported).is_some()
     }
 
-    /// Whether an older version runs in the cluster, or the operator keeps the option to return to one.
-    pub(crate) fn is_upgrading(&self) -> bool {
-        let image = self.context.metadata();
-        image.holds_feature_levels() || image.brokers.keys().any(|node| self.runs_older_version(*node))
-    }
-
     /// Each node's supported levels from its last handshake, even if it is down now; `None` if there has been no
     /// handshake.
     fn known_levels(&self, image: &MetadataImage) -> BTreeMap<i32, Option<Levels>> {

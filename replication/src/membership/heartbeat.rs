@@ -204,7 +204,7 @@ impl Membership {
     fn decode_heartbeat(&self, mut bytes: Bytes) -> Option<Heartbeat> {
         let node = bytes.try_get_i32().ok()?;
         let leads_version = bytes.try_get_u64().ok()?;
-        let system_time_ms = bytes.try_get_i64().unwrap_or(0);
+        let system_time_ms = bytes.try_get_i64().ok()?;
         let mut heartbeat = Heartbeat {
             node,
             leads_version,

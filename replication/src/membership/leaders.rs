@@ -2,7 +2,7 @@
 //! changes since then.
 //!
 //! ```text
-//!  request     u64 known version; empty if there is none, and from older nodes
+//!  request     u64 known version; empty if there is none
 //!  whole list  u64 version | { u64 replica | i32 leader epoch | u32 ISR bitmask }
 //!  changes     u64 version | { u64 replica | i32 leader epoch, or -1 | u32 ISR bitmask | topic ID 16 | i32 partition } | u8 1
 //! ```

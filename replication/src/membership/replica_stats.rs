@@ -5,8 +5,8 @@
 //!  response   u8 disk usage in percent | { u64 replica | i64 log start | i64 high watermark | u64 bytes | i64 compacted up to }
 //! ```
 //! For a replica ID with its highest bit set, the response has the local start offset instead of the log start offset.
-//! For the ID `DISK`, which older versions ignore, the row is `u64 DISK | u64 free | u64 used | u64 reserve | u64 is full`.
-//! A replica with corrupt records reports -1 as its compacted offset. Nodes that time out or do not support the request are omitted.
+//! For the ID `DISK`, the row is `u64 DISK | u64 free | u64 used | u64 reserve | u64 is full`.
+//! A replica with corrupt records reports -1 as its compacted offset. Nodes that time out are omitted.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -49,7 +49,7 @@ pub(crate) struct ReplicaStats {
 pub(crate) struct Survey {
     /// Disk usage by node ID.
     pub(crate) used_percent: BTreeMap<i32, u8>,
-    /// The disks of the nodes that were asked for `DISK`, and whose version reports it.
+    /// The disks of the nodes that were asked for `DISK`.
     pub(crate) disks: BTreeMap<i32, DiskSpace>,
     pub(crate) replicas: HashMap<ReplicaId, ReplicaStats>,
 }

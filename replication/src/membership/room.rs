@@ -33,7 +33,7 @@ pub struct WaitingMove {
 /// The disk space that is left once the running moves are complete.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
-    /// Lacks the nodes of older versions, on which everything counts as fitting.
+    /// Lacks the nodes that did not report their disk, on which everything counts as fitting.
     disks: BTreeMap<i32, DiskSpace>,
     /// The bytes that each node has yet to receive.
     incoming: BTreeMap<i32, u64>,

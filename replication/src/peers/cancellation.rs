@@ -1,7 +1,7 @@
 //! Tells the handler of a forwarded client request that its sender no longer waits for the response.
 //!
 //! The sender writes a `CANCEL` request with the same correlation ID, and gets one response for both. Closing the
-//! connection cancels all its requests. An older node fails the `CANCEL` and completes the request.
+//! connection cancels all its requests.
 
 use std::{collections::HashMap, convert::Infallible, sync::Mutex};
 

@@ -16,7 +16,7 @@
 //!  snapshot      vote | u32 bytes | `SnapshotContents` | producer state
 //!   response     vote
 //! ```
-//! Each response ends with u64 run ID | u64 last durable group commit (see `LostWriteDetector`); older versions omit these.
+//! Each response ends with u64 run ID | u64 last durable group commit (see `LostWriteDetector`).
 //! A response to an append then has u8 whether consumers read from the follower.
 //! Batch records are not copied: they are sent as the log's slices and received as slices of the frame.
 

@@ -73,23 +73,21 @@ pub(crate) struct Hello {
     pub(crate) address: String,
     /// The addresses of the initial voters, sorted.
     pub(crate) initial_voters: Vec<String>,
-    /// Identifies the sender's process incarnation. Older versions omit this and all later fields.
-    pub(crate) run: Option<Run>,
+    /// Identifies the sender's process incarnation.
+    pub(crate) run: Run,
     /// In a reply: nonzero if the connecting node has lost acknowledged writes.
     pub(crate) lost: u64,
     /// The highest supported level of each feature.
     pub(crate) features: Levels,
     /// Set in a reply to tell the connecting node that it was decommissioned.
     pub(crate) is_gone: bool,
-    /// Whether the sender has lost acknowledged writes and connects only to rejoin the cluster. `None` if the sender's
-    /// version does not support rejoining.
-    pub(crate) is_suspect: Option<bool>,
+    /// Whether the sender has lost acknowledged writes and connects only to rejoin the cluster.
+    pub(crate) is_suspect: bool,
     /// The address to relay this connection to. The reply echoes it if the peer agrees to relay.
     pub(crate) relay_to: Option<String>,
-    /// The largest number of replicas that the sender can hold. Older versions omit this and all later fields. The
-    /// versions that send it accept merged batches.
+    /// The largest number of replicas that the sender can hold. A probe's message ends before this field.
     pub(crate) replica_limit: Option<u64>,
-    /// What the connecting node uses the connection for.
+    /// What the connecting node uses the connection for. A reply ends before this field.
     pub(crate) channel: Option<Channel>,
 }
 
@@ -97,8 +95,7 @@ impl Hello {
     /// Encodes the whole message, from the magic number on.
     fn encode(&self) -> Bytes {
         let mut body = BytesMut::new();
-        self.put_required_fields(&mut body);
-        self.put_optional_fields(&mut body);
+        self.put_fields(&mut body);
 
         let mut out = BytesMut::with_capacity(8 + PREFIX_BYTES + body.len());
         out.put_u32(MAGIC);
@@ -108,8 +105,8 @@ impl Hello {
         out.freeze()
     }
 
-    /// Writes the fields that every version sends.
-    fn put_required_fields(&self, body: &mut BytesMut) {
+    /// The fields have no tags, so an absent one ends the message.
+    fn put_fields(&self, body: &mut BytesMut) {
         put_text(body, &self.cluster);
         body.put_i32(self.node);
         body.put_slice(self.directory.as_bytes());
@@ -120,23 +117,18 @@ impl Hello {
         for initial_voter in &self.initial_voters {
             put_text(body, initial_voter);
         }
-    }
 
-    /// Writes the fields that later versions have added. They have no tags, so an absent one ends the message.
-    fn put_optional_fields(&self, body: &mut BytesMut) {
-        let Some(run) = self.run else { return };
-        body.put_u64(run.id);
-        body.put_u64(run.after);
+        body.put_u64(self.run.id);
+        body.put_u64(self.run.after);
         body.put_u64(self.lost);
         body.put_u32(self.features.len() as u32);
         for (name, level) in &self.features {
             put_text(body, name);
             body.put_i16(*level);
         }
-        body.put_u8(self.is_gone.into());
 
-        let Some(is_suspect) = self.is_suspect else { return };
-        body.put_u8(is_suspect.into());
+        body.put_u8(self.is_gone.into());
+        body.put_u8(self.is_suspect.into());
         put_text(body, self.relay_to.as_deref().unwrap_or_default());
 
         let Some(replica_limit) = self.replica_limit else { return };
@@ -151,55 +143,50 @@ impl Hello {
 
     /// Decodes the body of the message: what follows the checksum.
     fn decode(mut body: Bytes) -> io::Result<Self> {
-        let mut hello = Self::get_required_fields(&mut body)?;
-        if !body.is_empty() {
-            hello.get_optional_fields(&mut body)?;
-        }
-        Ok(hello)
+        // The fields are read in the order in which they are written here.
+        Ok(Self {
+            cluster: get_text(&mut body)?,
+            node: body.try_get_i32()?,
+            directory: Uuid::from_u128(body.try_get_u128()?),
+            replica: ReplicaId(body.try_get_u64()?),
+            address: get_text(&mut body)?,
+            initial_voters: get_initial_voters(&mut body)?,
+            run: Run { id: body.try_get_u64()?, after: body.try_get_u64()? },
+            lost: body.try_get_u64()?,
+            features: get_levels(&mut body)?,
+            is_gone: body.try_get_u8()? != 0,
+            is_suspect: body.try_get_u8()? != 0,
+            relay_to: Some(get_text(&mut body)?).filter(|address| !address.is_empty()),
+            replica_limit: body.try_get_u64().ok(),
+            channel: match body.try_get_u16() {
+                Ok(PRIORITY_CHANNEL) => Some(Channel::Priority),
+                Ok(index) => Some(Channel::Bulk(index)),
+                Err(_) => None,
+            },
+        })
+    }
+}
+
+fn get_initial_voters(bytes: &mut Bytes) -> io::Result<Vec<String>> {
+    let count = bytes.try_get_u32()? as usize;
+    if count > bytes.len() / LENGTH_BYTES {
+        return Err(malformed(format!("{count} initial voters in {} bytes", bytes.len())));
+    }
+    (0..count).map(|_| get_text(bytes)).collect()
+}
+
+fn get_levels(bytes: &mut Bytes) -> io::Result<Levels> {
+    let count = bytes.try_get_u32()? as usize;
+    if count > bytes.len() / MIN_FEATURE_BYTES {
+        return Err(malformed(format!("{count} features in {} bytes", bytes.len())));
     }
 
-    fn get_required_fields(bytes: &mut Bytes) -> io::Result<Self> {
-        let cluster = get_text(bytes)?;
-        let node = bytes.try_get_i32()?;
-        let directory = Uuid::from_u128(bytes.try_get_u128()?);
-        let replica = ReplicaId(bytes.try_get_u64()?);
-        let address = get_text(bytes)?;
-
-        let count = bytes.try_get_u32()? as usize;
-        if count > bytes.len() / LENGTH_BYTES {
-            return Err(malformed(format!("{count} initial voters in {} bytes", bytes.len())));
-        }
-        let initial_voters = (0..count).map(|_| get_text(bytes)).collect::<io::Result<_>>()?;
-
-        Ok(Self { cluster, node, directory, replica, address, initial_voters, ..Self::default() })
+    let mut levels = Levels::new();
+    for _ in 0..count {
+        let name = get_text(bytes)?;
+        levels.insert(name, bytes.try_get_i16()?);
     }
-
-    fn get_optional_fields(&mut self, bytes: &mut Bytes) -> io::Result<()> {
-        self.run = Some(Run { id: bytes.try_get_u64()?, after: bytes.try_get_u64()? });
-        self.lost = bytes.try_get_u64()?;
-
-        let count = bytes.try_get_u32()? as usize;
-        if count > bytes.len() / MIN_FEATURE_BYTES {
-            return Err(malformed(format!("{count} features in {} bytes", bytes.len())));
-        }
-        for _ in 0..count {
-            let name = get_text(bytes)?;
-            let level = bytes.try_get_i16()?;
-            self.features.insert(name, level);
-        }
-
-        // Builds up to Git commit 1b9a3b5 omit the remaining fields.
-        self.is_gone = bytes.try_get_u8().is_ok_and(|flag| flag != 0);
-        self.is_suspect = bytes.try_get_u8().ok().map(|flag| flag != 0);
-        self.relay_to = get_text(bytes).ok().filter(|address| !address.is_empty());
-        self.replica_limit = bytes.try_get_u64().ok();
-        self.channel = match bytes.try_get_u16() {
-            Ok(PRIORITY_CHANNEL) => Some(Channel::Priority),
-            Ok(index) => Some(Channel::Bulk(index)),
-            Err(_) => None,
-        };
-        Ok(())
-    }
+    Ok(levels)
 }
 
 pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
@@ -498,11 +485,11 @@ mod tests {
             replica: ReplicaId(5),
             address: "host:1".to_owned(),
             initial_voters: vec!["host:1".to_owned(), "other:2".to_owned()],
-            run: Some(Run { id: 6, after: 7 }),
+            run: Run { id: 6, after: 7 },
             lost: 8,
             features: Levels::from([("a".to_owned(), 1)]),
             is_gone: true,
-            is_suspect: Some(true),
+            is_suspect: true,
             relay_to: Some("third:3".to_owned()),
             replica_limit: Some(9),
             channel: Some(Channel::Bulk(2)),
@@ -511,21 +498,9 @@ mod tests {
 
     #[tokio::test]
     async fn handshake_round_trips_and_rejects_invalid_input() {
-        let earlier = Hello {
-            run: None,
-            lost: 0,
-            features: Levels::new(),
-            is_gone: false,
-            is_suspect: None,
-            relay_to: None,
-            replica_limit: None,
-            channel: None,
-            ..hello()
-        };
-        let single_threaded = Hello { replica_limit: None, channel: None, ..hello() };
-        for hello in
-            [hello(), earlier, single_threaded, Hello { channel: Some(Channel::Priority), ..hello() }]
-        {
+        let probe = Hello { replica_limit: None, channel: None, ..hello() };
+        let reply = Hello { channel: None, ..hello() };
+        for hello in [hello(), probe, reply, Hello { channel: Some(Channel::Priority), ..hello() }] {
             assert_eq!(read_hello(&mut &hello.encode()[..]).await.unwrap(), hello);
         }
         let bytes = hello().encode();

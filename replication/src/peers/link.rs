@@ -328,7 +328,7 @@ impl Dialer {
         let other = read_hello(&mut stream).await?;
         let rejection = read_rejection(&mut stream).await?;
 
-        // Check that the reply echoes `relay_to`, because older versions ignore relay requests.
+        // A node relays only to addresses that it knows, and then echoes `relay_to`.
         if !rejection.is_empty() || other.relay_to != own.relay_to {
             return Err(io::Error::other(format!("{relay} does not relay to it")));
         }
@@ -380,7 +380,7 @@ impl Dialer {
             self.registry.mark_decommissioned();
         }
         if reports_loss {
-            self.registry.record_reported_loss(own, &rejection, other);
+            self.registry.record_reported_loss(own, &rejection);
         }
         Failure::Rejected(rejection)
     }
@@ -392,7 +392,7 @@ impl Dialer {
         // If one of the following checks fails, the problem is with the peer, so it is treated as unreachable.
         self.registry.check(&other).map_err(Failure::Unreachable)?;
         self.registry.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
-        if other.is_suspect == Some(true) || self.registry.is_claimant(&other) {
+        if other.is_suspect || self.registry.is_claimant(&other) {
             return Err(Failure::Unreachable("it is waiting to rejoin".to_owned()));
         }
         if let Some(loss) = self.registry.describe_lost_writes(&other) {

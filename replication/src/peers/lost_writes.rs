@@ -150,7 +150,7 @@ impl LostWriteDetector {
     /// Checks whether a peer has lost writes: it reported a group commit as durable, but no longer had that group
     /// commit after restarting. If so, returns the number of the group commit.
     pub(super) fn lost_round(&self, node: &Hello) -> Option<u64> {
-        let run = node.run?;
+        let run = node.run;
         let known = lock(&self.rounds).get(&node.directory).copied()?;
 
         let has_restarted = known.run != run.id;
@@ -165,12 +165,12 @@ impl LostWriteDetector {
     /// The next process to connect then counts as the last one: the controller has just found that there is no other.
     pub(super) fn is_last_run(&self, node: &Hello) -> bool {
         let known = lock(&self.rounds).get(&node.directory).copied();
-        known == Some(Known::default()) || known.map(|known| known.run) == node.run.map(|run| run.id)
+        known == Some(Known::default()) || known.map(|known| known.run) == Some(node.run.id)
     }
 
     /// Records a handshake with a peer that has lost no writes.
     pub(super) fn record_handshake(&self, node: &Hello) {
-        let Some(run) = node.run else { return };
+        let run = node.run;
         let mut rounds = lock(&self.rounds);
         let known = rounds.entry(node.directory).or_default();
 
@@ -295,12 +295,7 @@ mod tests {
     use super::*;
 
     fn node(id: u64, after: u64) -> Hello {
-        Hello {
-            cluster: "c".to_owned(),
-            replica: ReplicaId(2),
-            run: Some(Run { id, after }),
-            ..Hello::default()
-        }
+        Hello { cluster: "c".to_owned(), replica: ReplicaId(2), run: Run { id, after }, ..Hello::default() }
     }
 
     /// A peer that restarts with lost writes is rejected, even if the detecting node has restarted too. A peer that
@@ -319,11 +314,6 @@ mod tests {
         for lost_writes in [lost_writes, LostWriteDetector::read(&RealDisk, dir.path())] {
             assert_eq!(lost_writes.lost_round(&node(3, 8)), Some(9));
             assert_eq!(lost_writes.lost_round(&node(3, 9)), None);
-            assert_eq!(
-                lost_writes.lost_round(&Hello::default()),
-                None,
-                "an older version does not report it"
-            );
             lost_writes.record_handshake(&node(3, 12));
             assert_eq!(lost_writes.lost_round(&node(4, 11)), Some(12));
         }
@@ -367,7 +357,7 @@ mod tests {
             (Some(96), None)
         );
         lost_writes.record_handshake(&rejoined);
-        assert_eq!(lost_writes.lost_round(&Hello { run: Some(Run { id: 3, after: 65 }), ..rejoined }), None);
+        assert_eq!(lost_writes.lost_round(&Hello { run: Run { id: 3, after: 65 }, ..rejoined }), None);
     }
 
     proptest! {

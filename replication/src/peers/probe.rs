@@ -10,7 +10,6 @@ use tokio::{
 use super::{
     PeerTransport,
     frame::{Hello, read_hello, write_hello},
-    lost_writes::Run,
 };
 use crate::net::{Net, PeerEncryption, Tcp};
 
@@ -55,8 +54,7 @@ pub(crate) async fn responds_to_tls(address: &str) -> bool {
 async fn identify(net: &dyn Net, address: &str) -> io::Result<Hello> {
     let mut stream = net.connect(address).await?;
 
-    let anonymous =
-        Hello { node: PROBE_NODE_ID, run: Some(Run::default()), is_suspect: Some(true), ..Hello::default() };
+    let anonymous = Hello { node: PROBE_NODE_ID, is_suspect: true, ..Hello::default() };
     write_hello(&mut stream, &anonymous).await?;
     read_hello(&mut stream).await
 }

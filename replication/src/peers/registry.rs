@@ -35,16 +35,6 @@ use crate::{
     raft::transport::Target,
 };
 
-/// What a peer's handshake shows about its version.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum PeerVersion {
-    /// It reports no replica limit, keeps every active segment open, and takes a merged batch for a single entry.
-    SingleThreaded,
-    Current {
-        replica_limit: u64,
-    },
-}
-
 /// How long this node keeps reporting a split brain after its last contact with the other side of the split.
 const SPLIT_BRAIN_TTL: Duration = Duration::from_secs(5);
 /// The shortest time between two warnings about peers that are too old. Such a peer reconnects many times a second.
@@ -90,7 +80,8 @@ struct KnownPeers {
     fence: Option<BootstrapFence>,
     /// Each node's supported feature levels.
     features: HashMap<i32, Levels>,
-    versions: HashMap<i32, PeerVersion>,
+    /// The largest number of replicas that each node can hold.
+    replica_limits: HashMap<i32, u64>,
     /// See [`PeerRegistry::block_former_addresses`].
     blocked: HashSet<Arc<str>>,
     /// When this node last warned about a peer that is too old.
@@ -404,7 +395,7 @@ impl PeerRegistry {
         }
 
         let lost_round = self.lost_writes.lost_round(other)?;
-        let recovered_round = other.run?.after;
+        let recovered_round = other.run.after;
         Some(format!(
             "node {} lost records or votes: it had written round {} of its write-ahead log, according to node {}, but \
              started with round {}. Its disk lost writes, or an old copy of its data directory was restored",
@@ -416,23 +407,14 @@ impl PeerRegistry {
     }
 
     /// Records a peer's report that this node lost acknowledged writes.
-    pub(super) fn record_reported_loss(&self, sent_hello: &Hello, loss: &str, reporter: &Hello) {
+    pub(super) fn record_reported_loss(&self, sent_hello: &Hello, loss: &str) {
         let own = lock(&self.own);
         if own.replica != sent_hello.replica || own.is_suspect != sent_hello.is_suspect {
             // This node began to rejoin after it sent the handshake, so the peer's response is stale. Ignore it.
             return;
         }
 
-        let supports_rejoin = reporter.is_suspect.is_some();
-        let error = if supports_rejoin {
-            ReplicationError::Suspect(loss.to_owned())
-        } else {
-            ReplicationError::Rejected(format!(
-                "{loss}. Node {} cannot rejoin by itself, because node {} runs an earlier version",
-                own.node, reporter.node
-            ))
-        };
-        self.disowned.send_replace(Some(error));
+        self.disowned.send_replace(Some(ReplicationError::Suspect(loss.to_owned())));
     }
 
     /// Checks that a connection to `address` reached the intended node. With a stale DNS name or a reused IP address,
@@ -471,10 +453,6 @@ impl PeerRegistry {
         let own_cluster = self.own().cluster;
         let has_cluster = !other.cluster.is_empty();
         let has_valid_replica = self.has_valid_replica(&other, &own_cluster);
-        let version = match other.replica_limit {
-            Some(replica_limit) => PeerVersion::Current { replica_limit },
-            None => PeerVersion::SingleThreaded,
-        };
 
         if has_cluster && other.cluster != own_cluster && !self.is_across_id_change(&other) {
             self.admit_cluster_of(&other)?;
@@ -483,7 +461,9 @@ impl PeerRegistry {
 
         let mut peers = lock(&self.peers);
         peers.features.insert(other.node, other.features);
-        peers.versions.insert(other.node, version);
+        if let Some(limit) = other.replica_limit {
+            peers.replica_limits.insert(other.node, limit);
+        }
         if peers.blocked.contains(&address) {
             // A member still runs at a former address, so the cluster has not moved.
             peers.blocked.clear();
@@ -643,20 +623,9 @@ impl PeerRegistry {
         image.topics_by_id.get(&target.topic)?.node_of(target.partition, target.replica)
     }
 
-    /// What a node's last handshake showed about its version; `None` before the first handshake.
-    pub(crate) fn version_of(&self, node: i32) -> Option<PeerVersion> {
-        lock(&self.peers).versions.get(&node).copied()
-    }
-
-    #[cfg(test)]
-    pub(crate) fn pretend_version(&self, node: i32, version: PeerVersion) {
-        lock(&self.peers).versions.insert(node, version);
-    }
-
-    /// Whether the node of a replica runs a version that accepts merged batches.
-    pub(super) fn accepts_merged(&self, target: Target) -> bool {
-        let version = self.node_of(target).and_then(|node| self.version_of(node));
-        matches!(version, Some(PeerVersion::Current { .. }))
+    /// The largest number of replicas that a node can hold; `None` before the first handshake.
+    pub(crate) fn replica_limit_of(&self, node: i32) -> Option<u64> {
+        lock(&self.peers).replica_limits.get(&node).copied()
     }
 
     pub(crate) fn address_of_node(&self, node: i32) -> Option<Arc<str>> {

@@ -126,12 +126,10 @@ impl PeerTransport {
         drop(handshake_guard);
 
         let worker = match other.channel {
-            Some(Channel::Priority) => &self.runtimes.heartbeat,
+            Some(Channel::Priority) | None => &self.runtimes.heartbeat,
             Some(Channel::Bulk(index)) => {
                 self.runtimes.bulk_worker(index, other.node.unsigned_abs() as usize)
             }
-            // Older versions do not say what a connection is for.
-            None => self.runtimes.bulk_worker(0, 0),
         };
         let serving = tasks::boxed(Arc::clone(&self).serve_requests(stream, other));
         let mut task = tasks::AbortOnDrop(worker.spawn(serving));
@@ -149,8 +147,7 @@ impl PeerTransport {
         }
 
         // A suspect already knows of its loss, and must be able to connect in order to rejoin.
-        let loss =
-            if other.is_suspect == Some(true) { None } else { self.registry.describe_lost_writes(&other) };
+        let loss = if other.is_suspect { None } else { self.registry.describe_lost_writes(&other) };
         let is_gone = self.registry.is_gone(&other) && !self.registry.is_foreign(&other);
         let identity_error = match self.registry.check(&other) {
             Ok(()) => self.duplicate_id_rejection(&other).await,
@@ -190,8 +187,7 @@ impl PeerTransport {
 
         // If the peer has simply restarted, the heartbeat above reaches the same process that is now connecting. In
         // that case no second process uses the node ID.
-        let is_duplicate =
-            other.run.is_some() && !heartbeat.is_empty() && !self.registry.lost_writes.is_last_run(other);
+        let is_duplicate = !heartbeat.is_empty() && !self.registry.lost_writes.is_last_run(other);
         is_duplicate.then(|| id_in_use(other.node, &address))
     }
 
@@ -201,10 +197,8 @@ impl PeerTransport {
             return self.relay(stream, address).await;
         }
 
-        let restrictions = Restrictions {
-            is_suspect: other.is_suspect == Some(true),
-            is_claimant: self.registry.is_claimant(&other),
-        };
+        let restrictions =
+            Restrictions { is_suspect: other.is_suspect, is_claimant: self.registry.is_claimant(&other) };
         if restrictions.is_admitted() {
             self.registry.record_handshake(other.clone()).map_err(io::Error::other)?;
         }

@@ -6,7 +6,7 @@
 //! | entries from the reader | meaning | what is sent |
 //! | --- | --- | --- |
 //! | one or two `Skipped` | a probe: whether the follower has all entries up to the last one | no entries, and that one as the previous log ID |
-//! | …, a merged batch, `Skipped`, … | entries that compaction has emptied | the merged batch; or some of its entries one by one, if the follower needs that |
+//! | …, a merged batch, `Skipped`, … | entries that compaction has emptied | the merged batch, which the follower expands if it needs to |
 
 use log_store::{LogId, Threshold};
 use openraft::raft::AppendEntriesRequest;

@@ -62,11 +62,6 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
         channel: Channel,
     ) -> RpcFuture<'_, AppendReply>;
 
-    /// Whether the peer accepts requests with merged batches; see `merged`.
-    fn accepts_merged(&self, _peer: Target) -> bool {
-        false
-    }
-
     /// The ID of the peer's node, if it is known.
     fn node_of(&self, _peer: Target) -> Option<i32> {
         None

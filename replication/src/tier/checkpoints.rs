@@ -39,7 +39,7 @@ use crate::{
     },
     lock,
     membership::Membership,
-    metadata::{MetadataImage, TopicInfo, features},
+    metadata::{MetadataImage, TopicInfo},
     peers::{NodeRequest, RETRY, TIMEOUT},
     replicas::log_config,
 };
@@ -50,8 +50,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const CONCURRENT_SNAPSHOTS: usize = 8;
 /// The requests share a connection with the heartbeats.
 const PARTITIONS_PER_REQUEST: usize = 1000;
-/// The releases that support this level of `tier.version` know the requests. The cluster need not have the level.
-const SUPPORTED_LEVEL: i16 = 2;
 
 pub(super) struct Checkpoints {
     tier: Weak<Tier>,
@@ -214,20 +212,8 @@ impl Checkpoints {
 
     /// Why the cluster cannot take checkpoints.
     fn obstacle(&self, image: &MetadataImage) -> Option<String> {
-        if let Some(topic) = self.group_topic(image)
-            && !self.is_uploaded(image, topic)
-        {
-            return Some(format!("{} is not uploaded", topic.name));
-        }
-
-        let registry = &self.resources.context.peer_transport.as_ref()?.registry;
-        for node in image.brokers.keys() {
-            let Some(levels) = registry.levels_of(*node) else { continue };
-            if levels.get(features::TIER).is_none_or(|level| *level < SUPPORTED_LEVEL) {
-                return Some(format!("node {node} runs an earlier release"));
-            }
-        }
-        None
+        let topic = self.group_topic(image)?;
+        if self.is_uploaded(image, topic) { None } else { Some(format!("{} is not uploaded", topic.name)) }
     }
 
     async fn take(&self, round: Round, reusable: &[Snapshot]) -> Result<Checkpoint, ReplicationError> {

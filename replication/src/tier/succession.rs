@@ -113,7 +113,7 @@ impl Succession {
             return Ok(());
         }
 
-        // Only a version that can change its ID reports a take-over.
+        // Every live node must know of the take-over.
         let is_unaware =
             |node: &i32| self.membership.is_alive(*node) && !self.membership.reports_take_over(*node);
         let unaware = if self.context.is_superseded() {
@@ -123,7 +123,7 @@ impl Succession {
         };
         if let Some(node) = unaware {
             return Err(MetadataError::Feature(format!(
-                "node {node} does not report the take-over: try again, and upgrade it if it runs an older version"
+                "node {node} does not report the take-over: try again"
             )));
         }
 

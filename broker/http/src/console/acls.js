@@ -34,7 +34,7 @@ const resource = (type, text, name = text.trim()) =>
 export async function confirmLockouts(change) {
   /** @type {{ warnings: string[] }} */
   const { warnings } = await read("lockouts/preview", { method: "POST", body: change }).catch((error) => {
-    // The change itself reports invalid input. An older broker has no preview, and ACLs may deny it.
+    // The change itself reports invalid input. ACLs may deny the preview.
     if (error instanceof ApiError && error.status >= 400 && error.status < 500) return { warnings: [] };
     throw error;
   });

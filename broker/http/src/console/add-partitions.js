@@ -12,7 +12,7 @@ import { messageOf } from "./live.js";
 const FROM_START = "offsets.new.partitions.from.start";
 const CHECKED_GROUPS = 30;
 
-/** False also if the user may not see the setting, or the broker is too old to have it. @param {string} group */
+/** False also if the user may not see the setting. @param {string} group */
 async function lacksSetting(group) {
   /** @type {{ settings: Setting[] }} */
   const { settings } = await read(path`groups/${group}/settings`).catch(() => ({ settings: [] }));

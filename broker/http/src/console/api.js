@@ -97,13 +97,6 @@ export async function read(to, options = {}) {
   throw new ApiError("No broker responds.", 0);
 }
 
-/** Like `read`, but returns null if the broker is too old to have the route. @param {string} to @param {Options} [options] */
-export const readIfSupported = (to, options) =>
-  read(to, options).catch((error) => {
-    if (error instanceof ApiError && (error.status === 405 || (error.status === 404 && error.code === "INVALID_REQUEST"))) return null;
-    throw error;
-  });
-
 /** Sends a change once. It is not retried, because it may have been applied. @param {string} method @param {string} to @param {unknown} [body] @returns {Promise<any>} */
 export async function send(method, to, body) {
   const used = base;

@@ -1,6 +1,6 @@
 // The connections of all protocols on all brokers, and closing one.
 
-import { readIfSupported, send } from "./api.js";
+import { read, send } from "./api.js";
 import { ask, options } from "./dialog.js";
 import { button, empty, h, link, notice, path, search, span } from "./dom.js";
 import { and, byteRate, count, dateTime, label, NONE } from "./format.js";
@@ -53,7 +53,7 @@ const searchedText = (it) => [it.client_id, it.software, it.protocol, it.user, i
 
 /** @param {Clients} clients */
 const gaps = ({ silent_nodes: silent, truncated }) => [
-  silent.length > 0 && notice("warn", `The clients of ${silent.length > 1 ? "brokers" : "broker"} ${and(silent)} are missing. A broker that is down or runs an older version reports none.`),
+  silent.length > 0 && notice("warn", `The clients of ${silent.length > 1 ? "brokers" : "broker"} ${and(silent)} are missing. A broker that is down reports none.`),
   truncated && notice("warn", "There are too many connections to list, and the filter covers only the listed ones. Choose a protocol, or use ", h("code", {}, "alluvium client list"), "."),
 ];
 
@@ -66,14 +66,14 @@ export function clientsPage(page) {
     name: "Clients",
     sort: "connected",
     async load(selection, signal) {
-      /** @type {Clients | null} */
-      const data = await readIfSupported(`clients${search({ protocol: page.query.protocol, consumes })}`, { signal });
-      return { ...selected(data?.clients ?? [], selection, searchedText, ORDERS), data };
+      /** @type {Clients} */
+      const data = await read(`clients${search({ protocol: page.query.protocol, consumes })}`, { signal });
+      return { ...selected(data.clients, selection, searchedText, ORDERS), data };
     },
     columns: () => CLIENT_COLUMNS,
     key: (it) => it.id,
     above: (data) => data && gaps(data),
-    empty: (data) => (data ? empty("No clients") : empty("Not available", "This broker runs an older version, which does not list its clients.")),
+    empty: () => empty("No clients"),
     controls: [
       h("select", { "aria-label": "Protocol", change }, options({ "": "All protocols", ...PROTOCOLS }, page.query.protocol)),
       consumes && h("p", {}, `Only the consumers of ${label(consumes)}. `, link("clients", "Show all")),

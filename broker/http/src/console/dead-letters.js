@@ -125,14 +125,14 @@ function exchangeCard({ name, dead_letters: { routing_key: key, queues } }, exch
     queues.length ? table("Dead-letter queues", columns, queues) : empty("No queue receives them", "To keep them, bind a queue to the exchange."));
 }
 
-/** @param {Page} page @param {Queue | null} queue @returns {Promise<Child>} */
+/** @param {Page} page @param {Queue} queue @returns {Promise<Child>} */
 async function destination(page, queue) {
-  const { name, signal } = page;
-  if (queue && queue.dead_letters.exchange !== null) return exchangeCard(queue, queue.dead_letters.exchange);
-  const topic = queue ? queue.dead_letters.topic : (await read(path`groups/${name}`, { signal })).dead_letters;
+  const { name } = page;
+  if (queue.dead_letters.exchange !== null) return exchangeCard(queue, queue.dead_letters.exchange);
+  const { topic } = queue.dead_letters;
   if (topic) return letters(page, topic, await readProgress(name));
-  const [noun, setting] = queue?.kind === "amqp" ? ["exchange", "amqp.dead.letter.exchange"] : ["topic", "errors.deadletterqueue.topic.name"];
-  const advice = `Records that are rejected or reach the delivery limit are dropped${queue ? "" : ", unless it has a dead-letter exchange"}. To keep them, set`;
+  const [noun, setting] = queue.kind === "amqp" ? ["exchange", "amqp.dead.letter.exchange"] : ["topic", "errors.deadletterqueue.topic.name"];
+  const advice = "Records that are rejected or reach the delivery limit are dropped. To keep them, set";
   return h("div", { class: "card" }, empty(`This queue has no dead-letter ${noun}`, advice, link(path`queues/${name}/settings?filter=dead`, setting)));
 }
 

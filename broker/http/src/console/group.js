@@ -149,7 +149,7 @@ function progressView(page) {
     return [
       pauseNotice(pauses, pause, group),
       Boolean(pauses?.length) && pauseWarnings(queue),
-      isQueue ? warnings(queue) : diagnosis(name, group, lastMinute ?? history, rebalances, now()),
+      queue ? warnings(queue) : diagnosis(name, group, lastMinute ?? history, rebalances, now()),
       summary(name, group, queue, lastMinute ?? history),
       charts(history, rebalances, isQueue),
       queue && [dropsCard(queue), routesCard(queue), consumersCard(queue)],

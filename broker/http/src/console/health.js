@@ -43,7 +43,7 @@ export function banner(cluster, withLink) {
   const silent = cluster.brokers.filter((it) => !it.reporting).map((it) => it.id);
   if (!silent.length) return null;
   const subject = silent.length > 1 ? `Brokers ${and(silent)} report` : `Broker ${silent[0]} reports`;
-  return notice("warn", h("strong", {}, `${subject} no statistics.`), " Rates, sizes and groups are incomplete. A broker that is overloaded or runs an older version does not report.");
+  return notice("warn", h("strong", {}, `${subject} no statistics.`), " Rates, sizes and groups are incomplete. A broker that is overloaded does not report.");
 }
 
 /** @param {Broker} broker @param {Cluster} cluster */

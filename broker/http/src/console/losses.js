@@ -1,6 +1,6 @@
 // What an action would lose, in the broker's words, which the command line shows too.
 
-import { readIfSupported } from "./api.js";
+import { read } from "./api.js";
 import { ask, confirmByName, whenLoaded } from "./dialog.js";
 import { notice } from "./dom.js";
 import { printable } from "./format.js";
@@ -8,13 +8,13 @@ import { printable } from "./format.js";
 /** @import { Child } from "./types.js" */
 
 /**
- * A notice for each loss. There are none if nothing is lost, or if the broker is too old to tell.
+ * A notice for each loss. There are none if nothing is lost.
  * @param {object[]} changes As `POST /v1/preview` takes them. @returns {Promise<HTMLElement[]>}
  */
 export async function lossNotices(changes) {
-  /** @type {{ lines: string[] } | null} */
-  const preview = await readIfSupported("preview", { method: "POST", body: { changes } });
-  return (preview?.lines ?? []).map((line) => notice("warn", printable(line[0].toUpperCase() + line.slice(1))));
+  /** @type {{ lines: string[] }} */
+  const preview = await read("preview", { method: "POST", body: { changes } });
+  return preview.lines.map((line) => notice("warn", printable(line[0].toUpperCase() + line.slice(1))));
 }
 
 /**

@@ -1,6 +1,6 @@
 // The mirrors, and the topics of one.
 
-import { read, readIfSupported, send } from "./api.js";
+import { read, send } from "./api.js";
 import { ask } from "./dialog.js";
 import { badge, button, empty, figures, h, link, notice, path } from "./dom.js";
 import { capitalized, count, duration, label, NONE, plural, printable, sum } from "./format.js";
@@ -102,15 +102,14 @@ export function mirrorsPage(page) {
   const list = listing(page, {
     name: "Mirrors",
     async load(selection, signal) {
-      /** @type {{ mirrors: Mirror[] } | null} */
-      const data = await readIfSupported("mirrors", { signal });
-      return { ...selected(data?.mirrors ?? [], selection, (it) => `${it.name} ${sourceOf(it)}`), data };
+      /** @type {{ mirrors: Mirror[] }} */
+      const data = await read("mirrors", { signal });
+      return { ...selected(data.mirrors, selection, (it) => `${it.name} ${sourceOf(it)}`), data };
     },
     columns: () => columns,
     key: (it) => it.name,
-    empty: (data) => (data
-      ? empty("No mirrors yet", "A mirror copies topics and group offsets from Kafka or another Alluvium. Choose New mirror, or run:", h("code", {}, "alluvium mirror create NAME --from HOST:PORT"))
-      : empty("Not available", "This broker runs an older version, which has no mirrors.")),
+    empty: () =>
+      empty("No mirrors yet", "A mirror copies topics and group offsets from Kafka or another Alluvium. Choose New mirror, or run:", h("code", {}, "alluvium mirror create NAME --from HOST:PORT")),
   });
   return { content: list.content, actions: button("New mirror", newMirror, { class: "primary" }) };
 }

@@ -1,6 +1,6 @@
 // Pauses of groups and queues: how they are shown, and the dialogs that begin and end them.
 
-import { ApiError, now, read, readIfSupported, send } from "./api.js";
+import { ApiError, now, read, send } from "./api.js";
 import { ask, choice, field, row, whenLoaded } from "./dialog.js";
 import { badge, h, notice, path } from "./dom.js";
 import { and, clock, count, dateTime, groupLabel, label, longDuration, parseDuration, plural, sum } from "./format.js";
@@ -13,10 +13,10 @@ import { readQueue } from "./queue.js";
 const NAMED = 5;
 const MAX_PARTITIONS = 10_000;
 
-/** Null if the broker is too old or cannot tell, so that a page does not depend on it. @param {string} name @param {AbortSignal} [signal] @returns {Promise<PauseStatus | null>} */
-export const readPause = (name, signal) => readIfSupported(path`groups/${name}/pause`, { signal }).catch(() => null);
+/** Null if the broker cannot tell, so that a page does not depend on it. @param {string} name @param {AbortSignal} [signal] @returns {Promise<PauseStatus | null>} */
+export const readPause = (name, signal) => read(path`groups/${name}/pause`, { signal }).catch(() => null);
 
-/** The groups and queues that have a pause; none if the broker is too old. @param {AbortSignal} signal @returns {Promise<GroupRow[]>} */
+/** The groups and queues that have a pause; none if the broker cannot tell. @param {AbortSignal} signal @returns {Promise<GroupRow[]>} */
 export const readPaused = (signal) => read("stats/groups?paused=true", { signal }).then(({ groups }) => groups, () => []);
 
 /** @param {Pause[]} pauses @param {string} topic @param {number | null} partition Null asks about the whole topic. */

@@ -1,7 +1,7 @@
 // The dialogs that create, purge and delete a queue.
 
 import { read, send } from "./api.js";
-import { ask, choice, confirmByName, field, row, whenLoaded } from "./dialog.js";
+import { ask, choice, field, row, whenLoaded } from "./dialog.js";
 import { h, path } from "./dom.js";
 import { and, groupLabel, label, plural } from "./format.js";
 import { confirmLoss } from "./losses.js";
@@ -85,20 +85,8 @@ function consequences({ owned_topics: topics, counts, bindings, consumers }) {
   ];
 }
 
-/** All that an older broker can do. @param {string} name */
-function deleteShareGroup(name) {
-  const text = "This broker runs an older version, which cannot delete a queue. It can delete only the share group: the queue and its records stay, and finished records may be delivered again.";
-  confirmByName(`Delete only the share group ${label(name)}?`, name, text, "Delete share group", async () => {
-    await send("DELETE", path`groups/${name}`);
-    go("queues");
-    return `The share group ${label(name)} was deleted.`;
-  });
-}
-
 /** @param {string} name */
 export const deleteQueue = (name) => whenLoaded("Delete queue", readQueue(name), (queue) => {
-  if (!queue) return deleteShareGroup(name);
-
   const shown = groupLabel(queue);
   return confirmLoss([{ delete_queue: { queue: name } }], `Delete queue ${shown}?`, queue.amqp?.name ?? name, consequences(queue), "Delete queue", async () => {
     const { deleted_topics: topics } = await send("DELETE", path`queues/${name}`);

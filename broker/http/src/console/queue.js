@@ -1,6 +1,6 @@
 // What a queue has beyond its share group: a kind, consumers of any protocol, drops, declarations and bindings.
 
-import { readIfSupported } from "./api.js";
+import { read } from "./api.js";
 import { CLIENT_COLUMNS, protocolName } from "./clients.js";
 import { badge, card, empty, h, link, notice, path, span } from "./dom.js";
 import { capitalized, count, label, printable } from "./format.js";
@@ -14,8 +14,8 @@ import { PAGE_ROWS, table } from "./table.js";
 const KINDS = { share: "Share group", named: "Named", jobs: "Jobs" };
 const MAX_BINDINGS = 500;
 
-/** @param {string} name @param {AbortSignal} [signal] @returns {Promise<Queue | null>} Null from an older broker, which describes only the share group. */
-export const readQueue = (name, signal) => readIfSupported(path`queues/${name}`, { signal });
+/** @param {string} name @param {AbortSignal} [signal] @returns {Promise<Queue>} */
+export const readQueue = (name, signal) => read(path`queues/${name}`, { signal });
 
 /** @param {string} kind */
 export const kindName = (kind) => KINDS[kind] ?? protocolName(kind);
@@ -29,9 +29,8 @@ export const hasConsumers = ({ state, consumers }) => consumers.length > 0 || st
 /** Links to the list of exchanges, because a queue's description does not name its virtual host. @param {string} name */
 export const exchangeLink = (name) => (name && name !== "amq.default" ? link(path`exchanges?filter=${name}`, label(name)) : "amq.default");
 
-/** @param {Queue | null} queue */
-export const warnings = (queue) =>
-  queue ? queue.warnings.map((it) => notice("warn", messageOf(it))) : notice("plain", "This broker runs an older version, which omits what AMQP and SQS clients have declared, and their consumers.");
+/** @param {Queue} queue */
+export const warnings = (queue) => queue.warnings.map((it) => notice("warn", messageOf(it)));
 
 /** @param {Queue} queue */
 export const consumersCard = ({ name, consumers }) =>
@@ -82,4 +81,4 @@ function declared({ name, declarations, bindings, settings }) {
 
 /** @param {Page} page @returns {View} */
 export const declarationsView = (page) =>
-  ({ content: live(page.signal, (signal) => readQueue(page.name, signal), (queue) => [warnings(queue), queue && declared(queue)]).element });
+  ({ content: live(page.signal, (signal) => readQueue(page.name, signal), (queue) => [warnings(queue), declared(queue)]).element });

@@ -1,6 +1,5 @@
 // The list of queues of every kind, with their records by state.
 
-import { read } from "./api.js";
 import { latest, sparkline } from "./chart.js";
 import { badge, button, empty, h, link, path, span } from "./dom.js";
 import { count, duration, NONE, rate } from "./format.js";
@@ -17,13 +16,13 @@ const CONCURRENT_READS = 3;
 /** Counting is work for the leaders, so a longer list is refreshed less often. */
 const MS_PER_QUEUE = 300;
 
-/** @type {Map<string, { queue?: Queue | null, counts?: Counts, at: number, isLoading: boolean }>} */
+/** @type {Map<string, { queue?: Queue, counts?: Counts, at: number, isLoading: boolean }>} */
 const known = new Map();
 
 /** @param {string} name */
 async function describe(name) {
   const queue = await readQueue(name);
-  return { queue, counts: (queue ?? (await read(path`groups/${name}`))).counts };
+  return { queue, counts: queue.counts };
 }
 
 /** Reads the counts that are due, without holding up the table. @param {GroupRow[]} queues @param {() => void} redraw */

@@ -195,8 +195,7 @@ async function preview(name, topics, values) {
 function open(name, group) {
   const topics = topicsOf(group);
   const isQueue = group.kind === "share";
-  // An older broker knows only positions, in one topic at a time.
-  const targets = !group.pauses ? { position: TARGETS.position } : isQueue ? QUEUE_TARGETS : TARGETS;
+  const targets = isQueue ? QUEUE_TARGETS : TARGETS;
   const topic = topics.length ? topicChoice(topics, targets === TARGETS && topics.length > 1) : field("Topic", "topic");
   const scope = h("fieldset", {}, row(topic, field("Partition", "partition", { type: "number", min: 0, placeholder: "all" })));
   const inputs = Object.entries({

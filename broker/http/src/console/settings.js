@@ -72,7 +72,7 @@ function edit(page, resource, setting) {
   element.querySelector("input")?.select();
 }
 
-/** Adds the source of the value, which only the queue's description has. @param {Setting} setting @param {Queue | null} [queue] @returns {Setting} */
+/** Adds the source of the value, which only the queue's description has. @param {Setting} setting @param {Queue} [queue] @returns {Setting} */
 function withSource(setting, queue) {
   const found = queue?.settings.find((it) => it.name === setting.name);
   return found ? { ...setting, ...found, set: found.source !== "default" } : setting;
@@ -89,7 +89,7 @@ export function settingsList(page, resource, applies = () => true) {
   return listing(page, {
     name: "Settings",
     async load(selection, signal) {
-      /** @type {[{ settings: Setting[] }, Queue | null | undefined]} */
+      /** @type {[{ settings: Setting[] }, Queue | undefined]} */
       const [{ settings }, queue] = await Promise.all([
         read(`${resource}/settings`, { signal }),
         // A share group can be configured before it exists, and while its coordinator is down.

@@ -34,7 +34,6 @@ export interface Partition {
   start: number | null;
   end: number | null;
   bytes: number | null;
-  /** Older brokers omit it. */
   remote_bytes?: number | null;
   offline: boolean;
 }
@@ -130,7 +129,6 @@ export interface Group {
   state: string;
   members: { id: string; client: string; host: string; assignment: Record<string, number[]> }[];
   partitions: { topic: string; partition: number; offset: number; lag: number | null; paused?: boolean; counts?: Counts }[];
-  /** Older brokers omit it, and cannot pause. */
   pauses?: Pause[];
   dead_letters: string | null;
   counts?: Counts;
@@ -231,7 +229,6 @@ export interface Setting {
   value: string;
   set: boolean;
   meaning: string;
-  /** Older brokers omit these. */
   source?: string;
   read_only?: boolean;
   sensitive?: boolean;

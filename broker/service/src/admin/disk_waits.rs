@@ -46,7 +46,7 @@ impl Call for PullDiskWaits {
     }
 }
 
-/// Empty if there is no controller, or if it runs an older version.
+/// Empty if there is no controller, or if it does not respond.
 pub(super) async fn current(broker: &Arc<Broker>) -> DiskWaits {
     let Some(controller) = broker.node.active_controller() else { return DiskWaits::default() };
     PullDiskWaits.send(broker, RouteTarget::Node(controller)).await.unwrap_or_default()

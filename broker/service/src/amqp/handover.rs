@@ -4,7 +4,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::assigned::PartitionId;
 use serde::{Deserialize, Serialize};
@@ -51,9 +50,8 @@ pub(super) async fn take_over(
     let leader = RouteTarget::Leader(&topic.info, index);
     let group = &queue.storage.topic;
     let partition = PartitionId::new(topic.id(), index);
-    for member in
-        unless_unsupported(LockOwners { group: group.clone(), partition }.send(broker, leader).await)?
-    {
+    let owners = LockOwners { group: group.clone(), partition }.send(broker, leader).await?;
+    for member in owners {
         let Some(reader) = reader_of(&member) else { continue };
         let has_ended = broker.node.ended_ago(reader.node).is_some();
         match if has_ended {
@@ -72,11 +70,6 @@ pub(super) async fn take_over(
         }
     }
     Ok(true)
-}
-
-/// A leader of an older version lets the locks expire.
-pub(super) fn unless_unsupported<T: Default>(result: Result<T, ServiceError>) -> Result<T, ServiceError> {
-    result.or_else(|it| if it.error == ErrorCode::UnsupportedVersion { Ok(T::default()) } else { Err(it) })
 }
 
 /// Asks a reader's own node.

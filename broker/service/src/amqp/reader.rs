@@ -13,13 +13,7 @@ use futures_util::future::select_all;
 use log_store::LeaderEpoch;
 use replication::metadata::access::Quota;
 
-use super::{
-    Amqp,
-    handover::{self, unless_unsupported},
-    known_topology,
-    sessions::Token,
-    topology::Queue,
-};
+use super::{Amqp, handover, known_topology, sessions::Token, topology::Queue};
 use crate::{
     access::byte_rate,
     broker::Broker,
@@ -151,7 +145,7 @@ impl Member {
                 except: self.locks.offsets(partition, member),
                 is_attempt: false,
             };
-            unless_unsupported(call.send(broker, RouteTarget::Leader(&topic.info, index)).await)?;
+            call.send(broker, RouteTarget::Leader(&topic.info, index)).await?;
             takes.in_doubt.remove(&index);
         }
         if takes.not_taken_over.contains(&index) && !handover::take_over(broker, queue, topic, index).await? {

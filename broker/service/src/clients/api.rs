@@ -57,7 +57,7 @@ pub struct Filter {
 pub struct Listing {
     /// By node, and then the oldest first.
     pub clients: Vec<Client>,
-    /// The nodes that are down, slow or of an older version.
+    /// The nodes that are down or slow.
     pub silent_nodes: Vec<i32>,
     pub is_truncated: bool,
 }
@@ -93,7 +93,6 @@ pub async fn close(caller: &Caller, id: &str) -> Result<(), ServiceError> {
     match closed {
         Ok(true) => Ok(()),
         Ok(false) => Err(unknown()),
-        Err(error) if error.error == ErrorCode::UnsupportedVersion => Err(error),
         Err(_) => Err(ServiceError::new(ErrorCode::RequestTimedOut, format!("node {node} did not respond"))),
     }
 }

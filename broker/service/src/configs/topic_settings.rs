@@ -88,9 +88,6 @@ pub(crate) fn internal_factor(broker: &Broker) -> i16 {
 
 /// The replication factor of a new `__consumer_offsets` or `__transaction_state`. It grows later if more nodes are up.
 pub(crate) fn coordinator_factor(broker: &Broker) -> i16 {
-    if broker.node.is_upgrading() {
-        return internal_factor(broker);
-    }
     let image = broker.node.metadata();
     let eligible = image.eligible_nodes();
     let live: Vec<_> = eligible.iter().copied().filter(|node| broker.node.is_alive(*node)).collect();

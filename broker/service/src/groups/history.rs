@@ -4,8 +4,7 @@
 //! coordinators ── each interval, and around a seek or a deletion ──> `recorder` ──> `log`: __offset_history ──> at a time
 //!              └─ each offset carries its last seek (`consumer_groups::Carried`) ─────────────────────────────> before a seek
 //! ```
-//! No request waits for the recorder, and it drops what it cannot write. A seek can therefore be undone without the topic, which
-//! is not created while the cluster has nodes of an older version.
+//! No request waits for the recorder, and it drops what it cannot write. A seek can therefore be undone without the topic.
 
 pub(super) mod log;
 pub(super) mod recorder;

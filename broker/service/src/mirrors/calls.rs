@@ -33,7 +33,6 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<DescribeMirrors>(broker);
     rpc::register::<PullProgress>(broker);
     rpc::register::<StopPartitions>(broker);
-    rpc::register::<CommitMirrored>(broker);
     rpc::register::<CheckReadiness>(broker);
     rpc::register::<CopyOffsets>(broker);
     rpc::register::<ReadOwnBatch>(broker);
@@ -126,22 +125,6 @@ impl Call for StopPartitions {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         stopping::stop(broker, self.partitions).await
-    }
-}
-
-/// Nodes that lack `CopyOffsets` send and get this instead.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct CommitMirrored {
-    pub(super) offsets: GroupOffsets,
-}
-
-impl Call for CommitMirrored {
-    type Response = ();
-    const ID: CallId = CallId::Plain(84);
-    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(10));
-
-    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
-        groups::commit(broker, self.offsets, false).await.map(drop)
     }
 }
 

@@ -88,15 +88,11 @@ impl Call for DescribeDefinitions {
     }
 }
 
-/// Fills in `definition_problems`, which the status of an older version lacks.
+/// Fills in `definition_problems`, which `DescribeMirrors` leaves out.
 pub(super) async fn add_problems(
     broker: &Arc<Broker>,
     mirrors: &mut [MirrorStatus],
 ) -> Result<(), ServiceError> {
-    if broker.node.controller().is_some_and(|node| broker.node.runs_older_version(node)) {
-        return Ok(());
-    }
-
     for mirror in mirrors {
         let call = DescribeDefinitions { mirror: mirror.name.clone() };
         mirror.definition_problems = call.send_with_retries(broker, RouteTarget::Controller).await?;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::ErrorCode;
 use consumer_groups::{
     Coordinator, GroupError,
     assigned::PartitionId,
@@ -12,7 +11,7 @@ use log_store::config::MirrorState;
 use replication::metadata::features::QUEUES;
 use serde::{Deserialize, Serialize};
 
-use super::calls::{CommitMirrored, CopyOffsets};
+use super::calls::CopyOffsets;
 use crate::{
     broker::Broker,
     caller::Caller,
@@ -73,13 +72,8 @@ pub struct HeldOffset {
 pub(super) async fn send(broker: &Arc<Broker>, copy: &GroupOffsets) -> Result<Vec<HeldOffset>, ServiceError> {
     let mut held = Vec::new();
     for offsets in copy.parts() {
-        let call = CopyOffsets { offsets: offsets.clone(), replaces: false };
-        match call.send(broker, coordinator_of(&copy.group)).await {
-            Err(error) if error.error == ErrorCode::UnsupportedVersion => {
-                CommitMirrored { offsets }.send(broker, coordinator_of(&copy.group)).await?;
-            }
-            result => held.extend(result?),
-        }
+        let call = CopyOffsets { offsets, replaces: false };
+        held.extend(call.send(broker, coordinator_of(&copy.group)).await?);
     }
     Ok(held)
 }

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use alluvium_config::version;
-use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use futures_util::future::join_all;
 use replication::ReplicationError;
@@ -126,12 +125,8 @@ impl Call for PullVersion {
 /// The version of each node that responds, by node ID.
 pub async fn versions(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
     let pulls = broker.live_peers().into_iter().map(|peer| async move {
-        match PullVersion.send(broker, RouteTarget::Node(peer)).await {
-            Ok(version) => Some((peer, version)),
-            Err(it) => {
-                (it.error == ErrorCode::UnsupportedVersion).then(|| (peer, version::UNREPORTED.to_owned()))
-            }
-        }
+        let version = PullVersion.send(broker, RouteTarget::Node(peer)).await.ok()?;
+        Some((peer, version))
     });
     let mut versions = BTreeMap::new();
     versions.extend(join_all(pulls).await.into_iter().flatten());

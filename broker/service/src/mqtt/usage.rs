@@ -105,11 +105,7 @@ fn measure(caller: &Caller) -> Measurement {
     let call = MeasureSessions { user: caller.context.principal.name().to_owned() };
     Box::pin(async move {
         let topic = broker.partitions.topic(Log::Sessions.name(&broker))?;
-        match call.send(&broker, RouteTarget::Leader(&topic.info, 0)).await {
-            // A coordinator of an earlier version has no cap.
-            Err(error) if error.error == ErrorCode::UnsupportedVersion => Some(0),
-            measured => measured.ok(),
-        }
+        call.send(&broker, RouteTarget::Leader(&topic.info, 0)).await.ok()
     })
 }
 

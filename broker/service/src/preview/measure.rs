@@ -117,17 +117,14 @@ pub(super) async fn at_leaders(
             calls.push(call.send(broker, RouteTarget::Node(node)));
         }
 
-        let mut has_older_leader = false;
         for response in join_all(calls).await {
-            has_older_leader |=
-                response.as_ref().is_err_and(|error| error.error == ErrorCode::UnsupportedVersion);
             for (index, measured) in response.unwrap_or_default() {
                 ranges.remove(&index);
                 results.insert(index, Some(measured));
             }
         }
 
-        if ranges.is_empty() || has_older_leader || Instant::now() >= deadline {
+        if ranges.is_empty() || Instant::now() >= deadline {
             return results;
         }
         sleep(RETRY_BACKOFF).await;

@@ -35,7 +35,6 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<Wait>(broker);
     rpc::register::<WaitAndCheck>(broker);
     rpc::register::<Take>(broker);
-    rpc::register::<TakeWithGroupLock>(broker);
     rpc::register::<TakeShare>(broker);
     rpc::register::<Settle>(broker);
     rpc::register::<SettleWithReports>(broker);
@@ -137,24 +136,6 @@ impl Call for Take {
             all.retain(|(_, taken)| taken.is_ok());
         }
         all.into_iter().map(|(partition, taken)| Ok((partition.index, taken?))).collect()
-    }
-}
-
-/// `Take` without `lock_ms`. Only nodes of earlier versions send it.
-#[derive(Clone, Serialize, Deserialize)]
-struct TakeWithGroupLock {
-    consumer: ShareConsumer,
-    partitions: Vec<PartitionId>,
-    limit: FetchLimit,
-}
-
-impl Call for TakeWithGroupLock {
-    type Response = Acquired;
-    const ID: CallId = CallId::Plain(4);
-
-    async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Acquired, ServiceError> {
-        let Self { consumer, partitions, limit } = self;
-        Take { consumer, partitions, limit, lock_ms: None }.handle(broker, user).await
     }
 }
 

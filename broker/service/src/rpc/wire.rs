@@ -1,7 +1,7 @@
 //! The frames of calls. All but the API key is encoded with `postcard`.
 //!
 //! ```text
-//! request    API key (i16) | `CallId` | the call's fields | user name (optional)
+//! request    API key (i16) | `CallId` | the call's fields | user name
 //! response   0 | the response     or     1 | error code | reason     or     nothing, if the call is unknown
 //! ```
 
@@ -25,8 +25,8 @@ const HEAD: usize = 3;
 const SUCCESS: u8 = 0;
 const FAILURE: u8 = 1;
 
-/// Identifies a type of call. A new one is `Plain`, with an unused number from 32 to 127. Nodes of earlier versions use
-/// the lower numbers and the other forms. `tests/layout/calls.txt` lists all.
+/// Identifies a type of call. A new one is `Plain`, with an unused number from 32 to 127. The lower numbers and the other
+/// forms date from earlier versions. `tests/layout/calls.txt` lists all but 4 and 84, which 0.3.0 still accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallId {
     Plain(u8),
@@ -99,11 +99,7 @@ pub(super) fn decode_call(known: &[&Descriptor], frame: &[u8]) -> Option<(Box<dy
     let (descriptor, fields) =
         known.iter().find_map(|descriptor| Some((descriptor, descriptor.id.strip(frame)?)))?;
     let (call, rest) = (descriptor.decode)(&fields)?;
-    let user = if rest.is_empty() {
-        Principal::anonymous()
-    } else {
-        Principal::user(postcard::from_bytes(rest).ok()?)
-    };
+    let user = Principal::user(postcard::from_bytes(rest).ok()?);
     Some((call, user))
 }
 
@@ -159,7 +155,7 @@ mod tests {
         }
     }
 
-    /// Version 72b73904 encodes calls as nested enums. `Some` is variant 1.
+    /// The forms of `CallId` are the encodings of nested enums. `Some` is variant 1.
     #[derive(Serialize)]
     enum Earlier<'a> {
         Plain(PartitionId, &'a str),
@@ -178,7 +174,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_call_with_or_without_a_user_is_read_by_both_versions(topic: u128, index: i32, text: String) {
+        fn each_form_of_a_call_is_read_by_both_versions(topic: u128, index: i32, text: String) {
             let partition = PartitionId::new(Uuid::from_u128(topic), index);
             let earlier = [
                 (KEY, Earlier::Plain(partition, &text)),
@@ -188,7 +184,7 @@ mod tests {
             ];
             for (id, earlier) in IDS.into_iter().zip(earlier) {
                 let frame = append(Vec::new(), &earlier);
-                prop_assert!(decode_call(&known(), &frame).unwrap().1.is_anonymous());
+                prop_assert!(decode_call(&known(), &frame).is_none());
                 let frame = append(frame, &"ann");
                 prop_assert!(decode_call(&known(), &frame[..frame.len() - 1]).is_none());
                 let (call, user) = decode_call(&known(), &frame).unwrap();

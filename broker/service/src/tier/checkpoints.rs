@@ -98,8 +98,6 @@ pub(super) async fn finish_flush(broker: &Arc<Broker>, user: &Principal, id: Uui
     match has_ended {
         Ok(true) => {}
         Ok(false) => metadata.result = Ok(None),
-        // The controller of an earlier release uploads no checkpoint, so a restore gets the offsets that were flushed.
-        Err(error) if error.error == ErrorCode::UnsupportedVersion => {}
         Err(error) => metadata.result = Err(error),
     }
 }

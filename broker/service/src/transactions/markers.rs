@@ -41,7 +41,7 @@ pub struct End {
     /// Whether the marker's producer epoch is higher than that of the transaction's batches.
     pub bumped: bool,
     /// The sequence number that `Fence` uses to reject delayed markers. It is 0 if the producer epoch already
-    /// identifies the transaction, or if the marker comes from an operator or an older broker version.
+    /// identifies the transaction, or if the marker comes from an operator.
     pub number: i64,
     /// No coordinator has sent this marker before, so no duplicate of it is in flight.
     pub is_first_attempt: bool,

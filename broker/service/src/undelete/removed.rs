@@ -140,15 +140,7 @@ pub(crate) async fn at_leaders(
 
         let mut all = Worked::default();
         for response in join_all(calls).await {
-            let worked = match response {
-                // An older release keeps no removed records.
-                Err(error)
-                    if error.error == ErrorCode::UnsupportedVersion && !matches!(work, Work::CopyTo(_)) =>
-                {
-                    continue;
-                }
-                response => response?,
-            };
+            let worked = response?;
             all.removed.extend(worked.removed);
             all.is_running |= worked.is_running;
         }

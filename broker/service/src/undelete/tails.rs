@@ -84,14 +84,13 @@ pub(super) async fn upload(
 ) -> BTreeSet<PartitionId> {
     let begun = Instant::now();
     let mut uploaded = BTreeSet::new();
-    let mut given_up = BTreeSet::new();
     loop {
         let mut by_leader: BTreeMap<i32, Vec<PartitionId>> = BTreeMap::new();
         let mut has_failure = false;
         for topic in topics {
             for index in topic.indexes() {
                 let partition = PartitionId::new(topic.id, index);
-                if uploaded.contains(&partition) || given_up.contains(&partition) {
+                if uploaded.contains(&partition) {
                     continue;
                 }
                 match RouteTarget::Leader(topic, index).node(broker).await {
@@ -111,14 +110,7 @@ pub(super) async fn upload(
         let mut is_running = false;
         let mut held_back = BTreeSet::new();
         for (partitions, response) in by_leader.into_values().zip(join_all(calls).await) {
-            let tails = match response {
-                Ok(tails) => tails,
-                Err(error) if error.error == ErrorCode::UnsupportedVersion => {
-                    given_up.extend(partitions);
-                    continue;
-                }
-                Err(_) => vec![Tail::Failed; partitions.len()],
-            };
+            let tails = response.unwrap_or_else(|_| vec![Tail::Failed; partitions.len()]);
             for (partition, tail) in partitions.into_iter().zip(tails) {
                 match tail {
                     Tail::Uploaded => _ = uploaded.insert(partition),

@@ -9,14 +9,12 @@
 //!
 //! The bucket of tiered storage is a candidate too. If it has records that the best replica lacks, that node gets a new
 //! replica, which is filled from the bucket. In `LeadAlone`, its ID has the highest bit set. In `LogEnds`, that bit asks
-//! for the local start offset instead of the end offset, and the next bit for the log start offset. An older node knows
-//! no such replica, and leaves it out.
+//! for the local start offset instead of the end offset, and the next bit for the log start offset.
 //!
 //! ```text
 //!  LogEnds     { u64 replica }  ->  { u64 replica | u64 term | u64 index + 1 | i64 end offset | u8 flags | u32 sets { u32 voters { u64 } } }
 //!  LeadAlone   i64 metadata offset | { u64 replica }
 //! ```
-//! An older node takes any flag for `CORRUPT`. The others are set only with write caching, which excludes such nodes.
 
 pub(crate) mod lost_tails;
 pub(crate) mod undeleted;

@@ -58,7 +58,7 @@ pub(crate) struct Plan {
     load: BTreeMap<i32, usize>,
     /// The planned replica count on each node, for the topics that the plan has looked at.
     topic_load: HashMap<Uuid, BTreeMap<i32, usize>>,
-    /// The disk usage of each node. Older versions report only this, and no sizes for `room`.
+    /// The disk usage of each node.
     used_percent: BTreeMap<i32, u8>,
     /// The disk space that the running and the planned moves leave.
     room: Room,
@@ -68,8 +68,6 @@ pub(crate) struct Plan {
     pub(super) waiting: BTreeMap<PartitionName, WaitingMove>,
     /// The largest number of replicas that each node can hold, if known.
     pub(super) limits: BTreeMap<i32, u64>,
-    /// If set, internal topics keep three replicas. An older controller would not shrink them for a decommission.
-    pub(super) is_upgrading: bool,
     /// The number of large replicas being copied to each node.
     incoming: BTreeMap<i32, usize>,
     max_incoming: usize,
@@ -99,7 +97,6 @@ impl Plan {
             ignores_disks: false,
             waiting: BTreeMap::new(),
             limits: BTreeMap::new(),
-            is_upgrading: false,
             incoming: BTreeMap::new(),
             max_incoming: MAX_INCOMING,
             next_replica: image.next_replica(),
@@ -572,7 +569,7 @@ impl Plan {
             // An internal topic first gets the standard factor, and only then the wider one.
             let widens =
                 grows_by_default && meter.is_internal(topic) && placed.len() >= STANDARD_REPLICATION_FACTOR;
-            if widens && !plan.is_upgrading {
+            if widens {
                 factor = factor.max(coordinator_factor);
             }
             if topic.is_pinned(index)

@@ -122,7 +122,7 @@ impl Bootstrap<'_> {
         replicas: &Replicas,
         groups: &mut Vec<RecoveredGroup>,
     ) -> Result<ReplicaId, ReplicationError> {
-        self.peer_transport.update_hello_and_reconnect(|own| own.is_suspect = Some(true));
+        self.peer_transport.update_hello_and_reconnect(|own| own.is_suspect = true);
         let held: Vec<_> = groups.iter().map(|group| replicas.unopened(group)).collect();
         let own = self.peer_transport.registry.own();
         let alone = held
@@ -158,7 +158,7 @@ impl Bootstrap<'_> {
 
         self.peer_transport.update_hello_and_reconnect(|own| {
             own.replica = metadata;
-            own.is_suspect = Some(false);
+            own.is_suspect = false;
         });
         Ok(metadata)
     }

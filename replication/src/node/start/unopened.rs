@@ -104,9 +104,8 @@ impl Unopened {
                 replica: metadata_replica,
                 address: cluster.address.clone(),
                 initial_voters: cluster.initial_voters(),
-                run: Some(Run { id: (options.entropy)(), after: recovered.last_round }),
+                run: Run { id: (options.entropy)(), after: recovered.last_round },
                 features: features::known(),
-                is_suspect: Some(false),
                 replica_limit: Some(options.replica_limit),
                 ..Hello::default()
             };

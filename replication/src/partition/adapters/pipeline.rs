@@ -39,7 +39,7 @@ use crate::{
     partition::hibernation::StayAwake,
     raft::{
         entry::{TypeConfig, to_raft},
-        merged::{expand, has_merged, last_entry, remove_skipped},
+        merged::{has_merged, last_entry, remove_skipped},
         transport::{AppendReply, Channel, RpcFuture},
         window::Pipelined,
     },
@@ -184,14 +184,11 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
         }
     }
 
-    /// Puts a request into the form that the follower accepts, and decides how it is to be sent.
+    /// Removes the placeholders from a request, and decides how it is to be sent.
     fn prepare(&mut self, own: &Partition, mut request: Request) -> Next {
         remove_skipped(&mut request);
         let last = last_entry(&request);
         let is_merged = has_merged(&request);
-        if is_merged && !self.peer.transport.accepts_merged(self.peer.target) {
-            expand(&mut request);
-        }
 
         let bytes = request.entries.iter().map(|entry| entry.payload.size() as u64).sum();
         // A new leader cannot serve until it has found the follower's log end, so probes bypass the throttle.

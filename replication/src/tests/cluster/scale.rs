@@ -16,11 +16,7 @@ use crate::{
         features::{ASSIGNMENTS, Cause, FeatureChange},
     },
     node::start::Opened,
-    peers::registry::PeerVersion,
-    raft::{
-        entry::{Payload, RaftEntry, to_raft, vote_to_raft},
-        transport::{Target, Transport},
-    },
+    raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
     tests::{Clock, batch, options_on, sequenced},
 };
 
@@ -419,22 +415,6 @@ fn a_reassignment_respects_the_limit_of_its_target() {
         );
         assert_eq!((node.metadata().replica_count(4), node.metadata().replica_count(1)), (1, 2));
         drop(node);
-        cluster.end().await;
-    });
-}
-
-#[test]
-fn a_node_of_the_single_threaded_version_gets_fewer_replicas_and_no_merged_batches() {
-    on_virtual_time(async {
-        let cluster = Cluster::found(1, 3, Mutation::None).await;
-        let (context, topic) = (Arc::clone(&cluster.node(0).context), &cluster.topics[0]);
-        let transport = context.peer_transport.clone().unwrap();
-        let target = Target { topic: topic.id, partition: 0, replica: topic.replica(0, 2).unwrap() };
-        assert_eq!((context.replica_limit(2), transport.accepts_merged(target)), (u64::MAX, true));
-        transport.registry.pretend_version(2, PeerVersion::SingleThreaded);
-        let open_segments = context.options.written_segments as u64;
-        assert_eq!((context.replica_limit(2), transport.accepts_merged(target)), (open_segments, false));
-        drop((context, transport));
         cluster.end().await;
     });
 }

@@ -107,25 +107,6 @@ exports.manageQueues = async (user, ...cli) => {
   await row(page, "Topics", "events").getByText("7 days", { exact: true }).waitFor();
 };
 
-/** The routes respond as those of a version without queue objects do. */
-exports.olderBroker = async ({ page, open, press, sees, api }) => {
-  await api("queues/old", {}, "PUT");
-  await api("topics/old/records", { records: [{ value: "one" }] });
-  for (const [url, code] of [["**/v1/queues/old", 405], ["**/v1/clients", 404]]) {
-    await page.route(url, (route) => route.fulfill({ status: code, json: { error: "INVALID_REQUEST", message: "see /v1/openapi.json" } }));
-  }
-  await open("queues");
-  await row(page, "Queues", "old").locator("[data-label=Ready]").getByText("1").waitFor();
-  for (const [tab, text] of Object.entries({ progress: "In flight", "dead-letters": "Stored in old.dead", declarations: "older", settings: "share.order" })) {
-    await open(`queues/old/${tab}`);
-    await Promise.all([text, "runs an older version"].map(sees));
-  }
-  await press("Delete queue");
-  await sees("Delete only the share group old?");
-  await open("clients");
-  await sees("does not list its clients");
-};
-
 exports.amqpQueue = async (user, ...cli) => {
   const { page, open, press, type, sees, inspect, api } = user;
   await agree(user, cli, "shipping", [2, 1, 0, 1]);

@@ -2,8 +2,8 @@
 //!
 //! A node reports its entries on request. Until the next report, all leaders may add entries at once. So each assumes
 //! that the others add as much, in proportion to their quotas (see `quota`). Quotas thus limit how fast a node fills,
-//! and one leader's partitions can still take all of it. For a node that does not answer, because it is down or of an
-//! earlier version, they limit all growth since its last report.
+//! and one leader's partitions can still take all of it. For a node that does not answer, they limit all growth
+//! since its last report.
 
 use std::{
     collections::BTreeMap,

@@ -131,8 +131,6 @@ async fn search(caller: &Caller, group: &str, time_ms: i64) -> Result<Snapshot, 
 fn why_there_is_none(broker: &Broker) -> &'static str {
     if broker.config().offsets_history_interval.is_zero() {
         "offsets.history.interval.ms is 0"
-    } else if broker.node.is_upgrading() {
-        "it begins once all nodes are upgraded and feature.levels.hold is off"
     } else {
         "it begins within offsets.history.interval.ms of the first commit"
     }

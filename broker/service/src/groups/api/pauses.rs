@@ -247,13 +247,7 @@ async fn edit(caller: &Caller, group: &str, kind: ChangeKind, entries: &Pauses) 
 
 async fn ask_coordinator(broker: &Arc<Broker>, group: &str) -> Result<Progress, ServiceError> {
     let call = GetRelease { group: group.to_owned(), metadata_offset: broker.node.metadata().next_offset };
-    call.send_with_retries(broker, coordinator_of(group)).await.map_err(|error| {
-        if error.error == ErrorCode::UnsupportedVersion {
-            let reason = "the group's coordinator runs an older version: pauses need all nodes upgraded";
-            return ServiceError::new(error.error, reason);
-        }
-        error
-    })
+    call.send_with_retries(broker, coordinator_of(group)).await
 }
 
 #[derive(Clone, Serialize, Deserialize)]

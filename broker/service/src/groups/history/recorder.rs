@@ -260,8 +260,7 @@ async fn send(broker: &Arc<Broker>, may_create_topic: bool) -> Result<(), Servic
 
         let topic = match broker.partitions.topic(OFFSET_HISTORY) {
             Some(topic) => Arc::clone(&topic.info),
-            // An older version would show the topic to clients as one of theirs.
-            None if !may_create_topic || broker.node.is_upgrading() => return Ok(()),
+            None if !may_create_topic => return Ok(()),
             None => topics::create_with_defaults(broker, OFFSET_HISTORY).await?,
         };
 

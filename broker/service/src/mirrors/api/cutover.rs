@@ -14,7 +14,6 @@ use crate::{
     },
     caller::Caller,
     error::ServiceError,
-    feature_levels,
     groups::coordinator_of,
     mirrors::{
         Mirrors,
@@ -137,8 +136,5 @@ async fn check(
     max_age: Duration,
 ) -> Result<Readiness, ServiceError> {
     let call = CheckReadiness { name: name.to_owned(), goal, max_age_ms: max_age.as_millis() as u64 };
-    call.send_with_retries(&caller.broker, RouteTarget::Controller).await.map_err(|mut error| {
-        feature_levels::name_older_controller(&caller.broker, &mut error);
-        error
-    })
+    call.send_with_retries(&caller.broker, RouteTarget::Controller).await
 }

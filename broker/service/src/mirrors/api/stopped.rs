@@ -52,10 +52,6 @@ impl StoppedCopies {
         }
 
         let leader = RouteTarget::Leader(&topic.info, partition.index);
-        match (ReadOwnBatch { partition, offset }).send(&self.broker, leader).await {
-            // With a node that old, no source can be following this cluster's log.
-            Err(error) if error.error == ErrorCode::UnsupportedVersion => Ok(None),
-            result => result,
-        }
+        ReadOwnBatch { partition, offset }.send(&self.broker, leader).await
     }
 }

@@ -144,7 +144,7 @@ pub struct BrokerStatus {
     pub http_url: Option<String>,
     pub version: Option<String>,
     pub is_alive: bool,
-    /// False if the broker is down, slow or runs an older version. Its traffic, sizes and groups are then missing.
+    /// False if the broker is down or slow. Its traffic, sizes and groups are then missing.
     pub has_reported: bool,
     /// `up`, `maintenance` or `decommissioning`, whether or not the broker is alive.
     pub state: &'static str,

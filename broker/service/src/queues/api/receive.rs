@@ -234,16 +234,9 @@ async fn wait_at(
     deadline: Instant,
 ) -> bool {
     let wait = Wait { group, partitions, wait: deadline - Instant::now() };
-    let call = WaitAndCheck { wait: wait.clone() };
-    match call.send_as(broker, RouteTarget::Node(node), &context.principal).await {
-        Ok(is_empty) => is_empty,
-        Err(error) if error.error == ErrorCode::UnsupportedVersion => {
-            let _ = wait.send_as(broker, RouteTarget::Node(node), &context.principal).await;
-            false
-        }
-        // The next attempt reports the error.
-        Err(_) => false,
-    }
+    let call = WaitAndCheck { wait };
+    // The next attempt reports an error.
+    call.send_as(broker, RouteTarget::Node(node), &context.principal).await.unwrap_or(false)
 }
 
 /// One request for records to a leader.

@@ -76,8 +76,7 @@ fn title(route: &Route) -> String {
 async fn replace_authors(caller: &Caller, route: &Route) -> Result<(), ServiceError> {
     let broker = &caller.broker;
     let changed = || {
-        let reason =
-            format!("{} has changed meanwhile, or the controller runs an older version", title(route));
+        let reason = format!("{} has changed meanwhile", title(route));
         ServiceError::new(ErrorCode::InvalidRecordState, reason)
     };
     if let Some(group) = dead_letter_group(route) {
