@@ -94,19 +94,21 @@ fn a_bad_line_is_reported_and_can_be_skipped() {
 
     let (topic, ran) = produce("windows-1252.jsonl", "--jsonl");
     assert_eq!(ran.code, 2, "{ran:?}");
-    assert!(ran.stderr.contains("line 2") && ran.stderr.contains("iconv"), "{ran:?}");
+    assert!(ran.stderr.contains("line 2") && ran.stderr.contains("--encoding"), "{ran:?}");
     assert_eq!(records_in(&topic), 1);
 }
 
-/// Non-UTF-8 lines may be intentional, so they are sent unchanged, with a single warning.
 #[test]
-fn non_utf8_lines_cause_one_warning() {
+fn a_line_that_is_not_utf8_stops_the_input_until_its_encoding_is_named() {
     let (topic, ran) = produce("windows-1252.txt", "");
-    assert_eq!(ran.code, 0, "{ran:?}");
-    assert_eq!(ran.stderr.matches("not UTF-8").count(), 1, "{ran:?}");
-    assert!(ran.stderr.contains("line 2") && ran.stderr.contains("iconv"), "{ran:?}");
-    let latin = |base64: &str| (Value::Null, json!({ "base64": base64 }));
-    assert_eq!(pairs(&topic), [(Value::Null, "on time".into()), latin("WvxyaWNo"), latin("Q29t6Q==")]);
+    assert_eq!(ran.code, 2, "{ran:?}");
+    for part in ["line 2: it is not valid UTF-8", "--encoding", "--from-line 2"] {
+        assert!(ran.stderr.contains(part), "{part}: {ran:?}");
+    }
+    assert_eq!(records_in(&topic), 1);
+
+    run_ok(&format!("produce {topic} --encoding windows-1252 --from-line 2 -F {}", file("windows-1252.txt")));
+    assert_eq!(pairs(&topic), ["on time", "Zürich", "Comé"].map(|value| (Value::Null, value.into())));
 }
 
 /// By default, `produce` reads an empty key as null, so that records without a key are spread over the partitions. With

@@ -47,12 +47,15 @@ fn a_stated_encoding_is_converted_and_checked() {
     assert_eq!(produce("--csv --encoding cp932", japanese).code, 0);
     assert_eq!(produce("--key-column k --encoding windows-1251", b"{\"k\":\"\xe4\xe0\"}").code, 0);
     let ran = produce("--encoding shift_jis", b"fine\n\x93\n");
-    assert!(
-        ran.code == 2 && ran.stderr.contains("line 2: cannot be read: it is not valid Shift_JIS"),
-        "{ran:?}"
-    );
+    assert!(ran.code == 2 && ran.stderr.contains("line 2: it is not valid Shift_JIS"), "{ran:?}");
+    let ran = produce("", b"o\0k\0\n\0");
+    assert!(ran.code == 2 && ran.stderr.contains("line 1: it contains a NUL"), "{ran:?}");
+    assert_eq!(produce("--encoding utf-16le", b"o\0k\0\n\0").code, 0);
     let printed = run_ok(r"consume encodings -e -f %k%v\n").stdout;
-    assert_eq!(Vec::from_iter(printed.lines()), [r#"{"a":"東京","b":"ポ"}"#, r#"да{"k":"да"}"#, "fine"]);
+    assert_eq!(
+        Vec::from_iter(printed.lines()),
+        [r#"{"a":"東京","b":"ポ"}"#, r#"да{"k":"да"}"#, "fine", "ok"]
+    );
 }
 
 #[test]

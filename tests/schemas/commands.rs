@@ -24,7 +24,7 @@ fn the_first_example_of_the_manual_works() {
 }
 
 #[test]
-fn schema_files_may_have_any_usual_encoding() {
+fn schema_files_are_utf8_or_have_a_byte_order_mark() {
     let (broker, folder) = (start(), tempfile::tempdir().expect("a directory"));
     let texts = [
         ("a.avsc", "{\"type\": \"enum\", \"name\": \"E\",\n \"doc\": \"é\", \"symbols\": [\"A\"]}\n"),
@@ -34,12 +34,17 @@ fn schema_files_may_have_any_usual_encoding() {
     for ((name, text), (id, kind)) in texts.into_iter().zip([(1, "AVRO"), (2, "PROTOBUF"), (3, "JSON")]) {
         let (path, windows) = (folder.path().join(name), format!("\u{feff}{}", text.replace('\n', "\r\n")));
         let utf16 = windows.encode_utf16().flat_map(|it| it.swap_bytes().to_be_bytes()).collect();
-        for bytes in [windows.into_bytes(), text.into(), utf16, text.chars().map(|it| it as u8).collect()] {
+        for bytes in [windows.into_bytes(), text.into(), utf16] {
             fs::write(&path, bytes).expect("a file");
             let printed =
                 run_ok(&broker.bootstrap, &format!("schema register {name} {} -O csv", path.display()), "");
             assert_eq!(printed, format!("subject,version,id,type\n{name},1,{id},{kind}\n"));
         }
+
+        let latin_1: Vec<u8> = text.chars().map(|character| character as u8).collect();
+        fs::write(&path, latin_1).expect("a file");
+        let ran = run(&broker.bootstrap, &format!("schema register {name} {}", path.display()), "");
+        assert_fails(ran, 2, "it is not valid UTF-8; save it as UTF-8");
     }
     assert_eq!(run_ok(&broker.bootstrap, "schema get b.proto", ""), texts[1].1);
     assert_fails(
@@ -110,7 +115,7 @@ fn produce_stops_at_a_line_that_does_not_fit_and_consume_output_can_be_produced_
         (&*original, &original),
         ("000000000206616e6e:00000000010200,000000000206616e6e:00000000010402026e,", &copy)
     );
-    run_ok(at, "produce t", "\0\0\0\0\x09\n");
+    run_ok(at, "produce t --encoding utf-8", "\0\0\0\0\x09\n");
     let ran = run(at, "consume t -e -g g --decode -f %v\\n", "");
     assert!(
         ran.stdout.starts_with("{\"id\":1,\"note\":null}\n")

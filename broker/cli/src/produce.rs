@@ -44,7 +44,7 @@ use crate::error::CommandError;
 
 #[derive(Args)]
 #[command(
-    after_help = "Without -f, --csv and --jsonl each line is a value. Lines end in \\n or \\r\\n; UTF-16 is converted.\nFormats \
+    after_help = "Without -f, --csv and --jsonl each line is a value. Lines end in \\n or \\r\\n.\nFormats \
      (-f): %k key (none if empty), %v value, %p partition, %d timestamp; %K %V lengths that are read first, such as -f \
      '%V{big32}%v', which keeps every byte; \\n \\t \\xNN.\nJSON (--jsonl): \
      {\"key\":\"k\",\"value\":\"v\",\"timestamp\":1700000000000,\"headers\":[[\"name\",\"value\"]]}, one per line or \
@@ -84,7 +84,7 @@ pub(super) struct ProduceArgs {
     pub(super) table: TableArgs,
     #[command(flatten)]
     schemas: EncodeArgs,
-    /// The input's character encoding, such as windows-1251 or shift_jis [default: UTF-8 or UTF-16]
+    /// The input's character encoding, such as windows-1251 or shift_jis [default: by its byte-order mark, or else UTF-8]
     #[arg(long, value_name = "NAME", value_parser = encoding::parse_label, conflicts_with_all = ["values", "tombstone"])]
     encoding: Option<&'static encoding_rs::Encoding>,
     /// In lines, formats and CSV, the text that stands for null, as `consume --null` writes it
@@ -257,10 +257,7 @@ fn open_input(arguments: &ProduceArgs) -> Result<TextInput, Failure> {
             Failure::usage(&name, format!("{name}: {error}"))
         })?,
     };
-    Ok(match arguments.encoding {
-        Some(stated) => encoding::decoded(text, stated),
-        None => text,
-    })
+    Ok(text.with_encoding(arguments.encoding))
 }
 
 /// Produces the values given as arguments, and prints one row per record.

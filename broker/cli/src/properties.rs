@@ -14,7 +14,7 @@ use std::{
 };
 
 use alluvium_client::failure::Failure;
-use alluvium_formats::text_input::decode_properties;
+use alluvium_formats::text_input::decode_text;
 use alluvium_security::{
     sasl::tokens::{ClientCredentials, Tokens, parse_extensions},
     tls::Pem,
@@ -92,7 +92,7 @@ pub(super) fn decode(
 ) -> Result<Settings, Failure> {
     let file = path.display().to_string();
     let invalid = |reason: String| Failure::usage(&file, format!("{file}: {reason}"));
-    let text = decode_properties(bytes).map_err(invalid)?;
+    let text = decode_text(bytes).map_err(invalid)?;
     let (settings, ignored) = convert(&text, path.parent().unwrap_or(path), purpose).map_err(invalid)?;
 
     warnings.extend(ignored.iter().map(|warning| format!("{file}: {warning}")));
@@ -134,7 +134,7 @@ pub(super) fn tokens(settings: &Settings) -> Result<Option<Tokens>, String> {
 
 /// Reads the input as a `client.properties`, without opening the files that it names.
 pub fn fuzz(input: &[u8]) {
-    for value in decode_properties(input).map(|text| parse(&text)).unwrap_or_default().values() {
+    for value in decode_text(input).map(|text| parse(&text)).unwrap_or_default().values() {
         drop(add_login(&mut Settings::new(), value));
     }
 }
@@ -212,8 +212,9 @@ fn provided(mut rest: &str, folder: &Path) -> Result<String, String> {
             Some(("env", name)) => std::env::var(name).map_err(|_| "its environment variable is not set")?,
             Some(("file", place)) => {
                 let (path, key) = place.rsplit_once(':').ok_or("expected ${file:PATH:KEY}")?;
-                let text = std::fs::read_to_string(locate(path, folder)?)
-                    .map_err(|error| format!("{path}: {error}"))?;
+                let bytes =
+                    std::fs::read(locate(path, folder)?).map_err(|error| format!("{path}: {error}"))?;
+                let text = decode_text(&bytes).map_err(|reason| format!("{path}: {reason}"))?;
                 parse(&text).remove(key).ok_or_else(|| format!("{path} has no key '{key}'"))?
             }
             _ => return Err("only the config providers env and file are supported".to_owned()),

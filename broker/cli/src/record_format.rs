@@ -358,10 +358,6 @@ fn write_text(bytes: &[u8], style: Style, out: &mut Vec<u8>) {
     }
 }
 
-/// Shown for a line that is not UTF-8. Only a note, since the encoding may be intentional.
-const NOT_UTF8: &str =
-    "the line is not UTF-8 and is sent unchanged; --encoding windows-1252, or iconv, converts a Windows file";
-
 /// Maximum value of a length field in the input.
 const MAX_FIELD_BYTES: u64 = 100 << 20;
 
@@ -435,10 +431,7 @@ impl RecordReader {
                 // Skip a blank line that does not match the format.
                 Err(_) if line.trim_ascii().is_empty() => continue,
                 Err(reason) => Err(InputError { number, reason, hint: None, last: false }),
-                Ok(record) => {
-                    let remark = std::str::from_utf8(&line).is_err().then_some(NOT_UTF8);
-                    Ok(Some((number, ProducedRecord { remark: record.remark.or(remark), ..record })))
-                }
+                Ok(record) => Ok(Some((number, record))),
             };
             self.line = line;
             return read;

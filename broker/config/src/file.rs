@@ -1,5 +1,4 @@
-//! Reads configuration files: TOML or Kafka's `server.properties`, in UTF-8 or UTF-16, with or without a byte-order
-//! mark. A properties file may also be in Latin-1.
+//! Reads configuration files: TOML or Kafka's `server.properties`, in UTF-8, or in UTF-16 with a byte-order mark.
 //!
 //! | entry in `server.properties` | handling |
 //! | --- | --- |
@@ -14,7 +13,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use alluvium_formats::text_input::{decode_properties, decode_text};
+use alluvium_formats::text_input::decode_text;
 
 use super::{
     ConfigError, Origin, SETTINGS, bucket,
@@ -49,14 +48,12 @@ pub(super) struct Contents {
 pub(super) fn read(path: &Path, environment: &BTreeMap<String, String>) -> Result<Contents, ConfigError> {
     let fail = |reason: String| ConfigError::File { path: path.to_owned(), reason };
     let bytes = std::fs::read(path).map_err(|error| fail(error.to_string()))?;
-    let text = decode_properties(&bytes).map_err(fail)?;
+    let text = decode_text(&bytes).map_err(fail)?;
     // Java also treats a lone carriage return as a line ending.
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     if path.extension().is_some_and(|extension| extension == "properties") || is_properties(&text) {
         return Ok(from_kafka(path, properties(&text)));
     }
-    // TOML does not allow Latin-1.
-    decode_text(&bytes).map_err(fail)?;
     let values = parse_file(path, &text, environment)?;
     Ok(Contents { values, ..Contents::default() })
 }
@@ -65,9 +62,10 @@ pub(super) fn read(path: &Path, environment: &BTreeMap<String, String>) -> Resul
 /// has no client settings.
 ///
 /// # Errors
-/// The contents are TOML, and not valid UTF-8 or UTF-16.
+/// The contents are not valid UTF-8 or UTF-16.
 pub fn client_text(bytes: &[u8]) -> Result<String, String> {
-    if is_properties(&decode_properties(bytes)?) { Ok(String::new()) } else { decode_text(bytes) }
+    let text = decode_text(bytes)?;
+    Ok(if is_properties(&text) { String::new() } else { text })
 }
 
 /// Whether the text is a Java properties file: it is not valid TOML, and all its names and values are unquoted.

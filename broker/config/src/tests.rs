@@ -327,15 +327,14 @@ fn unenforceable_kafka_settings_are_rejected_together() {
 }
 
 #[test]
-fn properties_may_be_latin_1() {
-    let bytes = b"# r\xe9seau\nbroker.rack=Z\xfcrich\nlog.dir=/donn\xc3\xa9es\n";
+fn properties_in_latin_1_are_rejected_with_their_line() {
+    const REASON: &str = "line 2: it is not valid UTF-8; save it as UTF-8";
+    let bytes = b"log.dir=/donn\xc3\xa9es\nbroker.rack=Z\xfcrich\n";
     for name in ["server.properties", "kafka.conf"] {
-        let config = in_file(name, bytes).unwrap();
-        assert_eq!(config.rack.as_deref(), Some("Zürich"));
-        assert_eq!(config.data_dir, Path::new("/données"));
+        let error = in_file(name, bytes).unwrap_err().to_string();
+        assert!(error.contains(REASON), "{error}");
     }
-    assert_eq!(crate::client_text(bytes), Ok(String::new()));
-    assert_eq!(crate::client_text(b"[client]\n# \xe9").unwrap_err(), "not valid UTF-8 in line 2");
+    assert_eq!(crate::client_text(bytes).unwrap_err(), REASON);
 }
 
 #[test]
@@ -358,14 +357,14 @@ fn files_come_in_every_encoding_that_editors_write() {
         ("with a mark", [b"\xef\xbb\xbf", text.as_bytes()].concat()),
         ("UTF-16", [&[0xff, 0xfe][..], &little].concat()),
         ("the other way round", [&[0xfe, 0xff][..], &big].concat()),
-        ("UTF-16 without a mark", little.clone()),
     ] {
         let config = in_file("a.toml", &bytes).unwrap();
         assert_eq!((config.node_id, config.rack.as_deref()), (7, Some("\u{e9}")), "{what}");
     }
     for (bytes, words) in [
         (b"\"broker.rack\" = \"\xe9\"".to_vec(), "not valid UTF-8"),
-        ([&[0xff, 0xfe][..], &little[..5]].concat(), "it begins as UTF-16"),
+        ([&[0xff, 0xfe][..], &little[..5]].concat(), "not valid UTF-16LE"),
+        (little.clone(), "UTF-16 without a byte-order mark; save it as UTF-8"),
     ] {
         let error = in_file("a.toml", &bytes).unwrap_err().to_string();
         assert!(error.contains(words), "{error}");

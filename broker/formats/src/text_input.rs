@@ -1,20 +1,26 @@
-//! Line-oriented text input with encoding detection. All lines from files or standard input are read through this
-//! module.
+//! Turns the bytes of a file, of standard input or of a request into text, and into numbered lines.
 //!
-//! ```text
-//! bytes -> strip byte-order mark -> UTF-8 (UTF-16 is converted on the fly) -> numbered lines
-//! ```
+//! A byte-order mark decides the encoding. Without one, it is the encoding that the user has stated, or else UTF-8.
+//! Nothing is guessed or replaced, because garbled text would be stored for good: invalid bytes are an error.
+//!
 //! Lines end in `\n` or `\r\n`; the last terminator is optional. Only one line is held in memory. Unsupported
 //! input (compressed files, UTF-32) gives an error that says how to convert it.
 
 use std::{
     fs::File,
-    io::{self, BufRead, BufReader, Chain, Cursor, Read},
+    io::{self, BufRead, BufReader, Cursor, Read},
     path::Path,
 };
 
+use bytes::Bytes;
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
+
 /// Maximum line length, which exceeds any record size that a broker accepts.
 const MAX_LINE_BYTES: u64 = 100 << 20;
+
+/// The limits of the text that is decoded in one step. The smallest step has room for any character.
+const MIN_STEP_BYTES: usize = 64;
+const MAX_STEP_BYTES: usize = 16 << 10;
 
 /// Magic numbers of unsupported file types, each with a description and a command that converts it.
 const NOT_TEXT: [(&[u8], &str); 7] = [
@@ -35,8 +41,9 @@ pub struct TextInput {
     /// The file name or `standard input`, for messages.
     name: String,
     input: Input,
-    /// Whether the encoding has been detected.
-    begun: bool,
+    encoding: EncodingFlag,
+    /// Whether `input` yields UTF-8. Until text is first asked for, it yields the raw bytes.
+    is_decoded: bool,
     /// Lines read so far.
     number: u64,
 }
@@ -70,7 +77,30 @@ impl TextInput {
     }
 
     pub fn new(name: String, input: Input) -> Self {
-        Self { name, input, begun: false, number: 0 }
+        Self { name, input, encoding: EncodingFlag::Unavailable, is_decoded: false, number: 0 }
+    }
+
+    /// An input that is in memory. UTF-8 is not copied.
+    ///
+    /// # Errors
+    /// As [`decode_text`].
+    pub fn of_bytes(name: String, bytes: Bytes) -> Result<Self, String> {
+        let text = match str::from_utf8(&bytes) {
+            Ok(text) if !text.contains('\0') => {
+                bytes.slice_ref(text.strip_prefix('\u{feff}').unwrap_or(text).as_bytes())
+            }
+            _ => Bytes::from(decode_text(&bytes)?),
+        };
+        Ok(Self { is_decoded: true, ..Self::new(name, Box::new(Cursor::new(text))) })
+    }
+
+    /// For a command that has `--encoding`, which errors then name. `stated` is the flag's value.
+    pub fn with_encoding(mut self, stated: Option<&'static Encoding>) -> Self {
+        self.encoding = stated.map_or(EncodingFlag::Omitted, EncodingFlag::Stated);
+        if stated.is_some() {
+            self.begin_decoding();
+        }
+        self
     }
 
     /// The file's name as it was given, or `standard input`.
@@ -83,7 +113,7 @@ impl TextInput {
         self.number
     }
 
-    /// The raw bytes, for binary formats.
+    /// The bytes, for binary formats. They are converted only if an encoding is stated.
     pub fn bytes(&mut self) -> &mut dyn BufRead {
         &mut self.input
     }
@@ -98,7 +128,7 @@ impl TextInput {
     /// # Errors
     /// As [`TextInput::next_line`].
     pub fn piece(&mut self) -> Result<&[u8], String> {
-        self.begin()?;
+        self.begin_decoding();
         self.input.fill_buf().map_err(read_error)
     }
 
@@ -114,7 +144,7 @@ impl TextInput {
     pub fn next_line(&mut self, line: &mut Vec<u8>) -> Result<bool, String> {
         line.clear();
         self.number += 1;
-        self.begin()?;
+        self.begin_decoding();
         let read = (&mut self.input).take(MAX_LINE_BYTES + 1).read_until(b'\n', line).map_err(read_error)?;
         if read == 0 {
             self.number -= 1;
@@ -135,45 +165,21 @@ impl TextInput {
         Ok(true)
     }
 
-    /// Detects the encoding on first use: skips any byte-order mark and sets up UTF-16 conversion.
-    fn begin(&mut self) -> Result<(), String> {
-        if std::mem::replace(&mut self.begun, true) {
-            return Ok(());
+    fn begin_decoding(&mut self) {
+        if !self.is_decoded {
+            let raw = std::mem::replace(&mut self.input, Box::new(io::empty()));
+            self.input = Box::new(Decoding::new(raw, self.encoding));
+            self.is_decoded = true;
         }
-        let mut head = Vec::new();
-        // The input may be a terminal: once the first line is complete, do not wait for more.
-        while head.len() < 4 && !head.contains(&b'\n') {
-            let Some(byte) = self.input.by_ref().bytes().next().transpose().map_err(read_error)? else {
-                break;
-            };
-            head.push(byte);
-        }
-        if let Some((_, what)) = NOT_TEXT.iter().find(|(magic, _)| head.starts_with(magic)) {
-            return Err(format!("{what} converts it to text"));
-        }
-        let is_text = |byte: u8| byte.is_ascii_graphic() || matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
-        let (mark, utf16) = match head[..] {
-            [0xef, 0xbb, 0xbf, ..] => (3, None),
-            [0xff, 0xfe, ..] => (2, Some(Endian::Little)),
-            [0xfe, 0xff, ..] => (2, Some(Endian::Big)),
-            // UTF-16 without a byte-order mark: in ASCII text, every other byte is zero.
-            [first, 0, second, 0] if is_text(first) && is_text(second) => (0, Some(Endian::Little)),
-            [0, first, 0, second] if is_text(first) && is_text(second) => (0, Some(Endian::Big)),
-            _ => (0, None),
-        };
-        head.drain(..mark);
-        let rest = std::mem::replace(&mut self.input, Box::new(io::empty()));
-        let whole = Cursor::new(head).chain(rest);
-        self.input = match utf16 {
-            None => Box::new(whole),
-            Some(endian) => Box::new(BufReader::with_capacity(1 << 16, Utf16 { input: whole, endian })),
-        };
-        Ok(())
     }
 }
 
 fn read_error(error: io::Error) -> String {
-    format!("cannot be read: {error}")
+    if error.kind() == io::ErrorKind::InvalidData {
+        error.to_string()
+    } else {
+        format!("cannot be read: {error}")
+    }
 }
 
 impl Read for TextInput {
@@ -187,7 +193,7 @@ impl Read for TextInput {
 /// Yields the text as UTF-8, including line terminators.
 impl BufRead for TextInput {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        self.begin().map_err(io::Error::other)?;
+        self.begin_decoding();
         self.input.fill_buf()
     }
 
@@ -200,88 +206,146 @@ impl BufRead for TextInput {
     }
 }
 
-#[derive(Clone, Copy)]
-enum Endian {
-    Little,
-    Big,
-}
-
-/// A reader that converts UTF-16 to UTF-8.
-struct Utf16 {
-    input: Chain<Cursor<Vec<u8>>, Input>,
-    endian: Endian,
-}
-
-impl Utf16 {
-    /// Reads the next 16-bit code unit, or `None` at the end of the input.
-    fn unit(&mut self) -> io::Result<Option<u16>> {
-        let mut bytes = [0; 2];
-        match self.input.read(&mut bytes[..1])? {
-            0 => return Ok(None),
-            _ => self.input.read_exact(&mut bytes[1..]).map_err(|_| invalid("ends inside a character"))?,
-        }
-        let [first, second] = bytes.map(u16::from);
-        Ok(Some(match self.endian {
-            Endian::Little => second << 8 | first,
-            Endian::Big => first << 8 | second,
-        }))
+/// Decodes UTF-8, or UTF-16 with a byte-order mark, as Windows editors write it.
+///
+/// # Errors
+/// The bytes are not such text. The message names the line, and says how to save the file.
+pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
+    let mut text = String::with_capacity(bytes.len());
+    match Decoding::new(bytes, EncodingFlag::Unavailable).read_to_string(&mut text) {
+        Ok(_) => Ok(text),
+        Err(error) => Err(format!("line {}: {error}", text.split('\n').count())),
     }
 }
 
-impl Read for Utf16 {
-    /// Reads whole characters and stops at a newline, so that interactive input does not block on the next line.
+/// Reads a whole text file, or standard input if `path` is `-`.
+///
+/// # Errors
+/// The input cannot be read, has more than `max_bytes`, or is rejected by [`decode_text`].
+pub fn read_text(path: &Path, max_bytes: u64) -> Result<String, String> {
+    let opened = if path == Path::new("-") { Ok(TextInput::stdin()) } else { TextInput::open(path) };
+    let raw = opened.map_err(|error| error.to_string())?.input;
+
+    let mut bytes = Vec::new();
+    raw.take(max_bytes + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
+    if bytes.len() as u64 > max_bytes {
+        return Err(format!("it has more than {} MiB", max_bytes >> 20));
+    }
+    decode_text(&bytes)
+}
+
+/// What `--encoding` says about an input.
+#[derive(Clone, Copy)]
+enum EncodingFlag {
+    /// The reader of this input has no such flag.
+    Unavailable,
+    Omitted,
+    Stated(&'static Encoding),
+}
+
+impl EncodingFlag {
+    /// What the user can do about bytes that are not text.
+    fn advice(self) -> &'static str {
+        match self {
+            Self::Unavailable => "save it as UTF-8",
+            Self::Omitted => "name its encoding with --encoding, such as windows-1252, utf-16le or utf-8",
+            Self::Stated(_) => "check --encoding",
+        }
+    }
+}
+
+/// Converts an input to UTF-8. It yields the text before invalid bytes first, so that the error can name their line.
+struct Decoding<R> {
+    input: R,
+    flag: EncodingFlag,
+    decoder: Decoder,
+    /// The result of the last step, of which `consumed` bytes have been read.
+    text: String,
+    consumed: usize,
+    state: State,
+}
+
+/// What follows the text that has been decoded.
+enum State {
+    Start,
+    More,
+    End,
+    Invalid(String),
+}
+
+impl<R: BufRead> Decoding<R> {
+    fn new(input: R, flag: EncodingFlag) -> Self {
+        let encoding = match flag {
+            EncodingFlag::Stated(encoding) => encoding,
+            EncodingFlag::Unavailable | EncodingFlag::Omitted => UTF_8,
+        };
+        let decoder = encoding.new_decoder();
+        Self { input, flag, decoder, text: String::new(), consumed: 0, state: State::Start }
+    }
+
+    /// Decodes what has arrived. It does not wait for more, because the input may be a terminal.
+    fn step(&mut self) -> io::Result<()> {
+        let piece = self.input.fill_buf()?;
+        if matches!(self.state, State::Start)
+            && let Some((_, what)) = NOT_TEXT.iter().find(|(magic, _)| piece.starts_with(magic))
+        {
+            self.state = State::Invalid(format!("{what} converts it to text"));
+            return Ok(());
+        }
+
+        let is_last = piece.is_empty();
+        self.consumed = 0;
+        self.text.clear();
+        self.text.reserve(piece.len().clamp(MIN_STEP_BYTES, MAX_STEP_BYTES));
+        let (result, read) =
+            self.decoder.decode_to_string_without_replacement(piece, &mut self.text, is_last);
+        self.input.consume(read);
+
+        let invalid = |fault: &str| State::Invalid(format!("{fault}; {}", self.flag.advice()));
+        self.state = match result {
+            DecoderResult::Malformed(..) => {
+                invalid(&format!("it is not valid {}", self.decoder.encoding().name()))
+            }
+            DecoderResult::InputEmpty if is_last => State::End,
+            DecoderResult::InputEmpty | DecoderResult::OutputFull => State::More,
+        };
+
+        // ASCII in UTF-16 is also valid UTF-8, with a NUL beside each character.
+        if !matches!(self.flag, EncodingFlag::Stated(_))
+            && let Some(position) = self.text.find('\0')
+        {
+            self.text.truncate(position);
+            self.state = invalid("it contains a NUL, like binary data or UTF-16 without a byte-order mark");
+        }
+        Ok(())
+    }
+}
+
+impl<R: BufRead> Read for Decoding<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let mut length = 0;
-        while length + 4 <= into.len() {
-            let Some(unit) = self.unit()? else { break };
-            let character = match char::from_u32(u32::from(unit)) {
-                Some(character) => character,
-                // one half of a surrogate pair
-                None => {
-                    let pair = [Some(unit), self.unit()?].into_iter().flatten();
-                    let mut characters = char::decode_utf16(pair);
-                    match (characters.next(), characters.next()) {
-                        (Some(Ok(character)), None) => character,
-                        _ => return Err(invalid("contains an unpaired surrogate")),
-                    }
+        let read = self.fill_buf()?.read(into)?;
+        self.consume(read);
+        Ok(read)
+    }
+}
+
+impl<R: BufRead> BufRead for Decoding<R> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        while self.consumed == self.text.len() {
+            match &self.state {
+                State::Start | State::More => self.step()?,
+                State::End => break,
+                State::Invalid(reason) => {
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, reason.clone()));
                 }
-            };
-            length += character.encode_utf8(&mut into[length..]).len();
-            if character == '\n' {
-                break;
             }
         }
-        Ok(length)
+        Ok(&self.text.as_bytes()[self.consumed..])
     }
-}
 
-fn invalid(reason: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("it begins as UTF-16, but {reason}"))
-}
-
-/// Decodes UTF-8 or UTF-16 file contents. Windows editors write both, with a leading byte-order mark.
-pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
-    String::from_utf8(without_utf16(bytes)?).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        format!("not valid UTF-8 in line {}", valid.split(|byte| *byte == b'\n').count())
-    })
-}
-
-/// Like `decode_text`, but a line that is not UTF-8 is Latin-1, which is the encoding of Java's properties files.
-pub fn decode_properties(bytes: &[u8]) -> Result<String, String> {
-    let decode = |line: &[u8]| match str::from_utf8(line) {
-        Ok(text) => text.to_owned(),
-        Err(_) => line.iter().copied().map(char::from).collect(),
-    };
-    Ok(without_utf16(bytes)?.split_inclusive(|byte| b"\r\n".contains(byte)).map(decode).collect())
-}
-
-/// Removes a byte-order mark, and converts UTF-16.
-fn without_utf16(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let mut text = Vec::new();
-    let mut input = TextInput::new(String::new(), Box::new(io::Cursor::new(bytes.to_vec())));
-    input.read_to_end(&mut text).map_err(|error| error.to_string())?;
-    Ok(text)
+    fn consume(&mut self, bytes: usize) {
+        self.consumed += bytes;
+    }
 }
 
 #[cfg(test)]
@@ -290,9 +354,16 @@ mod tests {
 
     use super::*;
 
-    /// Reads all lines with their line numbers.
+    fn input(bytes: &[u8]) -> TextInput {
+        TextInput::new("text".to_owned(), Box::new(Cursor::new(bytes.to_vec())))
+    }
+
     fn lines(bytes: &[u8]) -> Result<Vec<(u64, String)>, String> {
-        let mut text = TextInput::new("text".to_owned(), Box::new(Cursor::new(bytes.to_vec())));
+        read_lines(&mut input(bytes))
+    }
+
+    /// Reads all lines with their line numbers.
+    fn read_lines(text: &mut TextInput) -> Result<Vec<(u64, String)>, String> {
         let (mut line, mut lines) = (Vec::new(), Vec::new());
         while text.next_line(&mut line)? {
             lines.push((text.number(), String::from_utf8_lossy(&line).into_owned()));
@@ -316,15 +387,49 @@ mod tests {
             (b"PK\x03\x04xl", "zip"),
             (&[0xff, 0xfe, 0, 0, b'a', 0, 0, 0], "UTF-32"),
             (b"one\rtwo\rthree", "carriage return"),
-            (&[0xff, 0xfe, b'a', 0, b'b'], "inside a character"),
-            (&[0xff, 0xfe, 0, 0xdc, b'b', 0], "unpaired surrogate"),
         ] {
             let error = lines(bytes).expect_err(named);
             assert!(error.contains(named), "{error}");
         }
-        // A line may contain a carriage return or invalid UTF-8.
+        // A line may contain a carriage return.
         assert_eq!(lines(b"one\rtwo\n").expect("a line").len(), 1);
-        assert_eq!(lines(b"Z\xfcrich").expect("a line").len(), 1);
+    }
+
+    #[test]
+    fn invalid_bytes_are_an_error_that_names_their_line() {
+        let far = ["é\n".repeat(MAX_STEP_BYTES).as_bytes(), b"\xfc"].concat();
+        for (bytes, line, fault) in [
+            (&b"Bern\nZ\xfcrich\n"[..], 2, "it is not valid UTF-8"),
+            (b"a\n\n\xc3", 3, "it is not valid UTF-8"),
+            (&far[..], MAX_STEP_BYTES as u64 + 1, "it is not valid UTF-8"),
+            (b"\xff\xfea\0\n\0b", 2, "it is not valid UTF-16LE"),
+            (b"\xfe\xff\xdc\0\0b", 1, "it is not valid UTF-16BE"),
+            (b"a\0\n\0", 1, "it contains a NUL"),
+            (b"\0a\0\n", 1, "it contains a NUL"),
+        ] {
+            let error = decode_text(bytes).expect_err(fault);
+            assert!(error.starts_with(&format!("line {line}: {fault}")), "{error}");
+            assert!(error.ends_with("save it as UTF-8"), "{error}");
+            assert_eq!(TextInput::of_bytes(String::new(), bytes.to_vec().into()).err(), Some(error));
+
+            let mut text = input(bytes).with_encoding(None);
+            let error = read_lines(&mut text).expect_err(fault);
+            assert!(error.starts_with(fault) && error.contains("--encoding"), "{error}");
+            assert_eq!(text.number(), line, "{error}");
+        }
+    }
+
+    #[test]
+    fn a_stated_encoding_applies_unless_there_is_a_byte_order_mark() {
+        for (encoding, bytes, line) in [
+            (encoding_rs::WINDOWS_1252, &b"Z\xfcrich"[..], "Zürich"),
+            (encoding_rs::WINDOWS_1252, "\u{feff}Zürich".as_bytes(), "Zürich"),
+            (encoding_rs::UTF_16LE, b"a\0\n\0", "a"),
+            (UTF_8, b"a\0b", "a\0b"),
+        ] {
+            let read = read_lines(&mut input(bytes).with_encoding(Some(encoding)));
+            assert_eq!(read, Ok(vec![(1, line.to_owned())]));
+        }
     }
 
     #[test]
@@ -360,19 +465,17 @@ mod tests {
             for end in ["\n", "\r\n"] {
                 let whole = text.join(end) + if last_end { end } else { "" };
                 let marked = format!("\u{feff}{whole}");
-                let mut saved = vec![
+                let saved = [
                     ("UTF-8", whole.clone().into_bytes()),
                     ("UTF-8 with a mark", marked.clone().into_bytes()),
                     ("UTF-16, little", utf16(&marked, little)),
                     ("UTF-16, big", utf16(&marked, u16::to_be_bytes)),
                 ];
-                let latin = |character: char| character.is_ascii() && character != '\n';
-                if whole.len() >= 2 && whole.chars().take(2).all(latin) {
-                    saved.push(("UTF-16 without a mark", utf16(&whole, little)));
-                    saved.push(("UTF-16 without a mark, big", utf16(&whole, u16::to_be_bytes)));
-                }
                 for (how, bytes) in saved {
                     prop_assert_eq!(lines(&bytes), Ok(expected.clone()), "{} {:?}", how, end);
+                    let in_memory = TextInput::of_bytes(String::new(), bytes.into());
+                    let read = in_memory.and_then(|mut input| read_lines(&mut input));
+                    prop_assert_eq!(read, Ok(expected.clone()), "{} {:?}", how, end);
                 }
             }
         }

@@ -128,10 +128,7 @@ fn read_error(error: &(dyn std::error::Error + 'static)) -> ServiceError {
 pub(super) fn estimate_working_memory(body: &[u8]) -> usize {
     let items = alluvium_formats::json_shape::max_items(body);
     // Unescaping a string and converting UTF-16 each take a further buffer, which grows by doubling.
-    let is_utf16 = matches!(
-        body,
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1..=255, 0, ..] | [1..=255, 0, 1..=255, 0, ..]
-    );
+    let is_utf16 = matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     let copies = 3 + 3 * usize::from(body.contains(&b'\\')) + 4 * usize::from(is_utf16);
     PARSER_BYTES + copies * body.len() + 220 * items
 }

@@ -1,7 +1,5 @@
 //! Producing records over HTTP.
 
-use std::io::Cursor;
-
 use alluvium_formats::{
     records::json::{JsonReader, ListedRecord, NO_VALUE, ProducedRecord, parse_record},
     text_input::{TextInput, decode_text},
@@ -328,8 +326,8 @@ fn record_parse_error(location: std::fmt::Arguments<'_>, reason: &str) -> Servic
 }
 
 pub(super) fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, ServiceError> {
-    let (mut text, mut reader) =
-        (TextInput::new("the body".to_owned(), Box::new(Cursor::new(body))), JsonReader::default());
+    let mut text = TextInput::of_bytes("the body".to_owned(), body).map_err(ServiceError::invalid)?;
+    let mut reader = JsonReader::default();
     let lines = std::iter::from_fn(|| reader.next(&mut text).transpose());
     collect(lines.take(MAX_RECORDS + 1).map(|line| {
         line.map(|(_, record)| record)

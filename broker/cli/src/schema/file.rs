@@ -59,13 +59,7 @@ impl SchemaFile {
         if bytes.len() > FILE_BYTES {
             return Err(too_large());
         }
-        // A file from an older Windows editor has accents in its comments and docs.
-        let is_legacy = str::from_utf8(&bytes).is_err() && !bytes.contains(&0);
-        let text = if is_legacy {
-            encoding_rs::WINDOWS_1252.decode(&bytes).0.into_owned()
-        } else {
-            decode_text(&bytes).map_err(invalid)?
-        };
+        let text = decode_text(&bytes).map_err(invalid)?;
         let extension = self.path.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
         let mut request = SchemaRequest::from_file(&text, &extension, self.schema_type).map_err(invalid)?;
         if request.schema.len() > SCHEMA_BYTES {

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    io::{self, Chain, Cursor, Read},
+    io::{Chain, Cursor, Read},
 };
 
 use alluvium_formats::text_input::{InputError, TextInput};
@@ -14,9 +14,6 @@ use super::{Notes, Options, Row, fatal_error, numbers, row_error, rows::Rows, wi
 const SEPARATORS: [u8; 4] = *b"\t;,|";
 const MAX_HEADER_BYTES: usize = 1 << 20;
 const MAX_TITLE_ROWS: u64 = 20;
-const NOT_UTF8: &str = "text that is not UTF-8 is read as Windows-1252; --encoding names another encoding";
-const UNKNOWN_ENCODING: &str = "the text is not UTF-8, and does not look like Windows-1252; name its encoding, such as \
-     --encoding shift_jis, gbk, euc-kr or windows-1251";
 const ONE_COLUMN: &str = "the header has one column, but this row has a separator: is the first line a title, or --separator wrong?";
 
 pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
@@ -61,8 +58,7 @@ impl Csv {
         notes: &mut Notes,
     ) -> Result<Option<Self>, InputError> {
         let arguments = &options.arguments;
-        let invalid = |error: io::Error| fatal_error(1, error.to_string());
-        let mut first = first_row(&mut text).map_err(invalid)?;
+        let mut first = first_row(&mut text)?;
         if [&b"{\""[..], b"[{", b"[\n", b"{\n", b"[\r", b"{\r"]
             .iter()
             .any(|it| first.trim_ascii_start().starts_with(it))
@@ -74,10 +70,10 @@ impl Csv {
             first.trim_ascii_start().strip_prefix(b"sep=").filter(|it| it.len() == 2).map(|it| it[0]);
         if declared.is_some() {
             first.retain(|it| b"\r\n".contains(it));
-            first.extend(first_row(&mut text).map_err(invalid)?);
+            first.extend(first_row(&mut text)?);
         }
         let has_header = !arguments.no_header && arguments.columns.is_empty();
-        let samples = sample_rows(&mut first, &mut text, options).map_err(invalid)?;
+        let samples = sample_rows(&mut first, &mut text, options)?;
         let stated = arguments.separator.or(declared);
         let [separator, later] =
             samples.each_ref().map(|it| stated.unwrap_or_else(|| separator_of(it, has_header)));
@@ -159,11 +155,9 @@ impl Csv {
                 return Ok(None);
             };
             if cells.iter().any(|it| !it.trim_ascii().is_empty()) {
-                let cells: Option<_> = cells.into_iter().map(|it| decode(it, notes)).collect();
-                return Ok(Some((
-                    line,
-                    cells.ok_or_else(|| fatal_error(line, UNKNOWN_ENCODING.to_owned()))?,
-                )));
+                let cells: Result<Vec<String>, _> = cells.into_iter().map(String::from_utf8).collect();
+                let cells = cells.map_err(|error| fatal_error(line, error.to_string()))?;
+                return Ok(Some((line, cells)));
             }
         }
     }
@@ -249,38 +243,17 @@ fn check_header(cells: &[String], notes: &mut Notes) {
     }
 }
 
-/// Decodes a cell as UTF-8, or else as Windows-1252. `None` if it is invalid in both.
-fn decode(cell: Vec<u8>, notes: &mut Notes) -> Option<String> {
-    let cell = match String::from_utf8(cell) {
-        Ok(text) => return Some(text),
-        Err(error) => error.into_bytes(),
-    };
-    const UNASSIGNED: [u8; 5] = [0x81, 0x8d, 0x8f, 0x90, 0x9d];
-    const SPACE_AND_QUOTES: [u8; 3] = [0xa0, 0xab, 0xbb];
-    // Western text has a few such bytes among ASCII letters. Other scripts have whole words of them.
-    let is_high = |it: &u8| !it.is_ascii() && !SPACE_AND_QUOTES.contains(it);
-    let has_run =
-        |length| cell.windows(length).any(|it| it.iter().all(is_high) && it[0] != it[1] && it[1] != it[2]);
-    let has_letters = cell.iter().any(u8::is_ascii_lowercase)
-        || cell.windows(2).any(|it| it.iter().all(u8::is_ascii_uppercase));
-    if cell.iter().any(|it| UNASSIGNED.contains(it)) {
-        return None;
-    }
-    let text = encoding_rs::WINDOWS_1252.decode_without_bom_handling(&cell).0.into_owned();
-    notes.note("encoding", None, || format!("'{text:.40}': {NOT_UTF8}"));
-    if has_run(if has_letters { 5 } else { 3 }) {
-        notes.warn("script", || format!("'{text:.40}' may be garbled: {UNKNOWN_ENCODING}"));
-    }
-    Some(text)
-}
-
 /// Reads through the first row that is not blank, including its line terminator.
-fn first_row(text: &mut TextInput) -> io::Result<Vec<u8>> {
+fn first_row(text: &mut TextInput) -> Result<Vec<u8>, InputError> {
+    let first_line = text.number() + 1;
     let mut row: Vec<u8> = Vec::new();
     let mut is_quoted = false;
     let mut has_text = false;
     for byte in text.bytes_of_text().take(MAX_HEADER_BYTES) {
-        let byte = byte?;
+        let byte = byte.map_err(|error| {
+            let ended_lines = row.iter().filter(|byte| **byte == b'\n').count() as u64;
+            fatal_error(first_line + ended_lines, error.to_string())
+        })?;
         // The quote in `5" disk` opens nothing.
         is_quoted ^= byte == b'"' && (is_quoted || !row.last().is_some_and(u8::is_ascii_alphanumeric));
         row.push(byte);
@@ -294,7 +267,11 @@ fn first_row(text: &mut TextInput) -> io::Result<Vec<u8>> {
 
 /// The text outside quotes of the rows that show the separator. With `--columns`, the rows that `--from-line` skips may be
 /// titles, so these are the first and the last row up to there that have enough cells. Further rows are appended to `read`.
-fn sample_rows(read: &mut Vec<u8>, text: &mut TextInput, options: &Options) -> io::Result<[Vec<u8>; 2]> {
+fn sample_rows(
+    read: &mut Vec<u8>,
+    text: &mut TextInput,
+    options: &Options,
+) -> Result<[Vec<u8>; 2], InputError> {
     let bare = |row: &[u8]| row.split(|byte| *byte == b'"').step_by(2).collect::<Vec<_>>().join(&b'"');
     let columns = options.arguments.columns.len();
     let mut rows = vec![bare(read)];

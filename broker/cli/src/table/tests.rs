@@ -37,7 +37,8 @@ fn load(flags: &str, schema: Option<(Format, &str)>, input: impl AsRef<[u8]>) ->
     let loaded = Rc::new(RefCell::new(Loaded::default()));
     let shared = Rc::clone(&loaded);
     let notes = Notes::to(move |_, message| shared.borrow_mut().notes += &(message + "\n"));
-    let text = TextInput::new(String::new(), Box::new(Cursor::new(input.as_ref().to_vec())));
+    let text =
+        TextInput::new(String::new(), Box::new(Cursor::new(input.as_ref().to_vec()))).with_encoding(None);
     let result = TableReader::start(text, &options, notes).and_then(|mut reader| {
         while let Some((line, mut record)) = reader.next()? {
             options.encoders.encode(&mut record).map_err(|it| row_error(line, it))?;
@@ -280,11 +281,20 @@ fn rows_are_read_as_people_save_them() {
         loaded.assert_note(note);
         assert_eq!(loaded.values[0], first, "{table}");
     }
-    load("--csv", None, b"Gr\xf6\xdfe,n\n1,2").assert_note("line 1: 'Größe'");
-    load("--csv", None, b"\xab\xc9\xbb,GR\xd6\xdf\xc9\n1,2").assert_note("Windows-1252");
-    load("--csv", None, b"\xc8\xec\xff,n\n1,2").assert_note("may be garbled");
-    load("--csv", None, b"\xbd\x96\xbe,n\n1,2").assert_note("'½–¾'");
-    load("--csv", None, b"\x8f\x5a,n\n1,2").assert_error("--encoding");
+}
+
+#[test]
+fn a_table_that_is_not_utf8_stops_at_the_invalid_row() {
+    for (table, line, records) in [
+        (&b"Gr\xf6\xdfe,n\n1,2"[..], 1, 0),
+        (b"sep=;\n\nGr\xf6\xdfe;n\n1;2", 3, 0),
+        (b"city,n\nBern,1\nZ\xfcrich,2\nChur,3", 3, 1),
+    ] {
+        let loaded = load("--csv", None, table);
+        loaded
+            .assert_error(&format!("line {line}: it is not valid UTF-8; name its encoding with --encoding"));
+        assert_eq!(loaded.records.len(), records, "{loaded:?}");
+    }
 }
 
 #[test]
@@ -330,7 +340,7 @@ fn keys_and_times_come_from_columns() {
     let loaded = load(
         flags,
         None,
-        b"sep=;\r\nid;at;city\r\n007;15.01.2013 10:00;Z\xfcrich\r\n;;\r\n\r\nNA;1/15/2013 10:00 AM;5\" disk",
+        "sep=;\r\nid;at;city\r\n007;15.01.2013 10:00;Zürich\r\n;;\r\n\r\nNA;1/15/2013 10:00 AM;5\" disk",
     );
     let seen = loaded
         .records

@@ -468,9 +468,7 @@ fn record_of(Fields(fields): Fields<'_>) -> Result<ProducedRecord, RecordError> 
 /// Explains why the input is not valid JSON, with hints for common mistakes.
 fn not_json(text: &[u8], error: &serde_json::Error) -> RecordError {
     let trimmed = text.trim_ascii();
-    let reason = if std::str::from_utf8(text).is_err() {
-        "it is not UTF-8; convert a Windows file with iconv -f WINDOWS-1252 -t UTF-8 FILE"
-    } else if trimmed.starts_with(b"{\"v\":") {
+    let reason = if trimmed.starts_with(b"{\"v\":") {
         "this is the output of -O json; convert it to JSON Lines with jq -c '.data[]' FILE"
     } else if trimmed.starts_with(b"{'") {
         "not JSON, but a printed Python dict; use json.dumps"
@@ -636,8 +634,6 @@ mod tests {
             let error = parse_record(line.as_bytes()).unwrap_err();
             assert!(error.contains(reason), "{line}: {error}");
         }
-        let error = parse_record(b"{\"value\":\"Z\xfcrich\"}").unwrap_err();
-        assert!(error.contains("iconv"), "{error}");
         for (text, hint) in [
             ("plain text", "leave out --jsonl"),
             (r#"[{"a":1}]"#, "each element"),

@@ -1,9 +1,9 @@
 //! Reads and writes definitions as TOML.
 
-use std::{io::Read, net::IpAddr, path::Path};
+use std::{net::IpAddr, path::Path};
 
 use alluvium_config::{toml_error, topic_names};
-use alluvium_formats::{printable, text_input::TextInput};
+use alluvium_formats::{printable, text_input::read_text};
 use alluvium_service::operations::sqs::attributes;
 use replication::metadata::Configs;
 use serde_json::{Value, json};
@@ -21,15 +21,7 @@ const MAX_TEXT_BYTES: usize = i16::MAX as usize;
 const MAX_AMQP_BYTES: usize = 255;
 
 pub(super) fn read(path: &Path) -> Result<Definitions, String> {
-    let input = match path.to_str() {
-        Some("-") => TextInput::stdin(),
-        _ => TextInput::open(path).map_err(|it| it.to_string())?,
-    };
-    let mut text = String::new();
-    if input.take(MAX_BYTES + 1).read_to_string(&mut text).map_err(|it| it.to_string())? as u64 > MAX_BYTES {
-        return Err(format!("it has more than {} MiB", MAX_BYTES >> 20));
-    }
-    parse(&text)
+    parse(&read_text(path, MAX_BYTES)?)
 }
 
 /// What parses must also be written in a form that parses.

@@ -1,8 +1,8 @@
 //! Reads RabbitMQ's exported definitions. An error names its place, and quotes no value: the file holds credentials.
 
-use std::{io::Read, path::Path};
+use std::path::Path;
 
-use alluvium_formats::text_input::TextInput;
+use alluvium_formats::text_input::read_text;
 use serde_json::{Map, Value};
 
 const MAX_BYTES: u64 = 256 << 20;
@@ -17,16 +17,9 @@ pub(super) struct Entry {
 }
 
 pub(super) fn read(path: &Path) -> Result<Entry, String> {
-    let input = match path.to_str() {
-        Some("-") => TextInput::stdin(),
-        _ => TextInput::open(path).map_err(|it| it.to_string())?,
-    };
-    let mut text = Vec::new();
-    if input.take(MAX_BYTES + 1).read_to_end(&mut text).map_err(|it| it.to_string())? as u64 > MAX_BYTES {
-        return Err(format!("it has more than {} MiB", MAX_BYTES >> 20));
-    }
+    let text = read_text(path, MAX_BYTES)?;
     let sections = ["queues", "exchanges", "bindings", "policies", "vhosts", "users"];
-    match serde_json::from_slice::<Value>(&text).map_err(|it| format!("it is not valid JSON: {it}"))? {
+    match serde_json::from_str::<Value>(&text).map_err(|it| format!("it is not valid JSON: {it}"))? {
         Value::Object(fields) if sections.iter().any(|it| fields.contains_key(*it)) => {
             Ok(Entry { place: String::new(), fields })
         }
