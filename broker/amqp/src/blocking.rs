@@ -1,36 +1,39 @@
-//! Tells a client while its messages wait for disk space.
+//! Sends `connection.blocked` when a client's messages begin to wait for disk space, and `connection.unblocked` when
+//! none waits any more.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use alluvium_service::lock;
 
-use crate::{handshake::Client, reply::Reply};
+use crate::{client::Client, frame::CONNECTION_CHANNEL, reply::Reply};
 
-/// The number of a connection's channels that are blocked. `None` if the client does not understand `connection.blocked`.
-pub(crate) type BlockedChannels = Option<Mutex<usize>>;
-
-/// Counts a channel as blocked, until it is dropped.
-pub(crate) struct Blocked(Arc<Client>);
+/// Counts a channel as blocked until it is dropped.
+pub(crate) struct Blocked {
+    client: Arc<Client>,
+}
 
 impl Blocked {
     pub(crate) fn new(client: &Arc<Client>) -> Self {
-        if let Some(mut count) = client.blocked.as_ref().map(lock) {
+        if let Some(blocked_channels) = &client.blocked_channels {
+            let mut count = lock(blocked_channels);
             if *count == 0 {
-                client.outbox.send(0, &Reply::Blocked);
+                client.outbox.send(CONNECTION_CHANNEL, &Reply::Blocked);
             }
             *count += 1;
         }
-        Self(Arc::clone(client))
+
+        Self { client: Arc::clone(client) }
     }
 }
 
 impl Drop for Blocked {
     fn drop(&mut self) {
-        if let Some(mut count) = self.0.blocked.as_ref().map(lock) {
-            *count -= 1;
-            if *count == 0 {
-                self.0.outbox.send(0, &Reply::Unblocked);
-            }
+        let Some(blocked_channels) = &self.client.blocked_channels else { return };
+
+        let mut count = lock(blocked_channels);
+        *count -= 1;
+        if *count == 0 {
+            self.client.outbox.send(CONNECTION_CHANNEL, &Reply::Unblocked);
         }
     }
 }

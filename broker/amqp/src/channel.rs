@@ -1,10 +1,12 @@
-//! The task of one channel.
+//! The task of one channel. It handles the client's commands in order, and meanwhile confirms published messages
+//! (`publisher`) and delivers messages to consumers (`consumers`).
 
 mod consumers;
 mod publisher;
 mod requests;
+mod unacked;
 
-use std::sync::Arc;
+use std::{iter, mem, sync::Arc};
 
 use alluvium_service::{
     memory::Share,
@@ -12,24 +14,23 @@ use alluvium_service::{
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use self::{
-    consumers::{Consumers, Unacked},
-    publisher::Publisher,
-};
+use self::{consumers::Consumers, publisher::Publisher, unacked::Unacked};
 use crate::{
+    client::Client,
     content::Publish,
-    frame::Fault,
-    handshake::Client,
-    method::{CHANNEL, MethodId, PUBLISH, Request},
+    fault::Fault,
+    ids::{self, MethodId},
+    method::Request,
     outbox::Outbox,
     reply::Reply,
 };
 
-/// Commands that have arrived together are handled together, so that consumers get their credit in one piece.
+/// Up to this many commands that have arrived together are handled together, so that consumers get their credit in one
+/// piece.
 const COMMANDS_PER_ROUND: usize = 256;
 
 pub(crate) enum Command {
-    /// The permit counts the message as unconfirmed.
+    /// The permit counts the message against the connection's limit of unconfirmed bytes.
     Publish(Box<Publish>, Option<OwnedSemaphorePermit>),
     Settle {
         id: MethodId,
@@ -43,20 +44,59 @@ pub(crate) enum Command {
         no_wait: bool,
         _memory: Share,
     },
-    /// `channel.close`, or `channel.close-ok` if it is an answer.
-    Close {
-        is_answer: bool,
-    },
-    /// Closes the channel after the earlier commands.
+    Close(Close),
+    /// Closes the channel with an error, after the earlier commands.
     Fail(Fault),
 }
 
-/// What a transaction holds back until it commits.
-#[derive(Default)]
-struct Transaction {
-    publishes: Vec<Publish>,
-    bytes: usize,
-    dispositions: Vec<(u64, Unacked, Disposition)>,
+/// The client's last method on a channel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Close {
+    /// `channel.close`, which the server must answer.
+    Request,
+    /// `channel.close-ok`.
+    Answer,
+}
+
+/// Runs a channel until it is closed or its commands end. An error closes the connection.
+pub(crate) async fn run(
+    client: Arc<Client>,
+    number: u16,
+    mut commands: mpsc::Receiver<Command>,
+) -> Result<(), Fault> {
+    let mut channel = Channel::new(client, number);
+    channel.send(&Reply::OpenChannelOk);
+
+    let served = channel.serve(&mut commands).await;
+    let closed = channel.close().await;
+
+    let close = match served {
+        Ok(close) => {
+            closed?;
+            close
+        }
+        Err(fault) if fault.error.code.is_soft() => {
+            closed?;
+            channel.send(&Reply::Close(&fault));
+            skip_until_close(&mut commands).await
+        }
+        Err(fault) => return Err(fault),
+    };
+    if close == Some(Close::Request) {
+        channel.send(&Reply::Ok(ids::CHANNEL_CLOSE));
+    }
+    Ok(())
+}
+
+/// Drops commands, which frees their memory, until the client closes the channel. Returns `None` if the connection
+/// ends first.
+async fn skip_until_close(commands: &mut mpsc::Receiver<Command>) -> Option<Close> {
+    while let Some(command) = commands.recv().await {
+        if let Command::Close(close) = command {
+            return Some(close);
+        }
+    }
+    None
 }
 
 struct Channel {
@@ -64,73 +104,58 @@ struct Channel {
     number: u16,
     publisher: Publisher,
     consumers: Consumers,
-    /// Set once the channel is transactional.
+    /// Set from `tx.select` on.
     transaction: Option<Transaction>,
-    /// An empty queue name stands for this one.
-    last_declared: Option<String>,
+    /// The queue that an empty name stands for.
+    last_declared_queue: Option<String>,
 }
 
-/// Runs until the channel is closed or its commands end. An error closes the connection.
-pub(crate) async fn run(
-    client: Arc<Client>,
-    number: u16,
-    mut commands: mpsc::Receiver<Command>,
-) -> Result<(), Fault> {
-    let (publisher, consumers) = (Publisher::new(&client, number), Consumers::new(&client, number));
-    let mut channel =
-        Channel { client, number, publisher, consumers, transaction: None, last_declared: None };
-    channel.send(&Reply::OpenChannelOk);
-    let served = channel.serve(&mut commands).await;
-    let closed = channel.close().await;
-    let mut last = match served {
-        Ok(last) => closed.map(|()| last)?,
-        Err(fault) if fault.error.code.is_soft() => {
-            closed?;
-            channel.send(&Reply::Close(&fault));
-            None
-        }
-        Err(fault) => return Err(fault),
-    };
-    while !matches!(last, Some(Command::Close { .. })) {
-        let Some(command) = commands.recv().await else { return Ok(()) };
-        // Dropping the command frees its memory.
-        last = Some(command).filter(|it| matches!(it, Command::Close { .. }));
-    }
-    if let Some(Command::Close { is_answer: false }) = last {
-        channel.send(&Reply::Ok((CHANNEL, 40)));
-    }
-    Ok(())
+/// What a transaction holds back until it commits.
+#[derive(Default)]
+struct Transaction {
+    publishes: Vec<Publish>,
+    /// The memory of `publishes`.
+    bytes: usize,
+    settlements: Vec<Settlement>,
+}
+
+/// The client's acknowledgement or rejection of a delivery.
+struct Settlement {
+    tag: u64,
+    unacked: Unacked,
+    disposition: Disposition,
 }
 
 impl Channel {
-    fn send(&self, reply: &Reply<'_>) {
-        self.client.outbox.send(self.number, reply);
+    fn new(client: Arc<Client>, number: u16) -> Self {
+        let publisher = Publisher::new(&client, number);
+        let consumers = Consumers::new(&client, number);
+        Self { client, number, publisher, consumers, transaction: None, last_declared_queue: None }
     }
 
-    /// Returns the `Close` command, or `None` if the connection has ended.
-    async fn serve(&mut self, commands: &mut mpsc::Receiver<Command>) -> Result<Option<Command>, Fault> {
+    /// Serves the channel until the client closes it. Returns `None` if the connection ends first.
+    async fn serve(&mut self, commands: &mut mpsc::Receiver<Command>) -> Result<Option<Close>, Fault> {
         loop {
-            self.publisher.confirm()?;
+            self.publisher.confirm_finished()?;
             self.consumers.start_fetches();
-            let first = tokio::select! {
-                done = self.publisher.oldest_is_done() => {
-                    done?;
+
+            let received = tokio::select! {
+                finished = self.publisher.wait_for_oldest() => {
+                    finished?;
                     continue;
                 }
-                handled = self.consumers.next_event() => {
+                handled = self.consumers.handle_next_event() => {
                     handled?;
                     continue;
                 }
-                command = commands.recv() => command,
+                received = commands.recv() => received,
             };
-            let Some(first) = first else { return Ok(None) };
-            for command in [first]
-                .into_iter()
-                .chain(std::iter::from_fn(|| commands.try_recv().ok()))
-                .take(COMMANDS_PER_ROUND)
-            {
-                if matches!(command, Command::Close { .. }) {
-                    return Ok(Some(command));
+            let Some(first) = received else { return Ok(None) };
+
+            let queued = iter::from_fn(|| commands.try_recv().ok());
+            for command in iter::once(first).chain(queued).take(COMMANDS_PER_ROUND) {
+                if let Command::Close(close) = command {
+                    return Ok(Some(close));
                 }
                 self.handle(command).await?;
             }
@@ -141,71 +166,91 @@ impl Channel {
         if !self.client.outbox.has_room_for_replies() {
             self.client.outbox.wait_until(Outbox::has_room_for_replies).await;
         }
+
         let (method, result) = match command {
-            Command::Publish(publish, permit) => (PUBLISH, self.publish(*publish, permit).await),
+            Command::Publish(publish, permit) => (ids::BASIC_PUBLISH, self.publish(*publish, permit).await),
             Command::Settle { id, tag, is_multiple, disposition } => {
                 (id, self.settle(tag, is_multiple, disposition))
             }
             Command::Request { id, request, no_wait, .. } => {
-                (id, Box::pin(self.request(id, *request, no_wait)).await)
+                (id, Box::pin(self.handle_request(id, *request, no_wait)).await)
             }
             Command::Fail(fault) => return Err(fault),
-            Command::Close { .. } => return Ok(()),
+            Command::Close(_) => return Ok(()),
         };
         result.map_err(|error| Fault { error, method })
     }
 
+    /// Publishes a message, or adds it to the transaction.
     async fn publish(
         &mut self,
         mut publish: Publish,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<(), AmqpError> {
-        if let Some(reply_to) = publish.message.properties.reply_to.as_mut().filter(|it| *it == REPLY_QUEUE) {
-            let missing = || PreconditionFailed.because("fast reply consumer does not exist");
-            *reply_to = self.consumers.reply_address().ok_or_else(missing)?.into();
+        // For a direct reply, the pseudo-queue stands for the address of this channel's reply consumer.
+        if let Some(reply_to) = &mut publish.message.properties.reply_to
+            && *reply_to == REPLY_QUEUE
+        {
+            let Some(address) = self.consumers.reply_address() else {
+                return Err(PreconditionFailed.because("fast reply consumer does not exist"));
+            };
+            *reply_to = address.into();
         }
+
         let Some(transaction) = &mut self.transaction else {
             return self.publisher.publish(publish, permit).await;
         };
         self.client.session.check_message(&publish.message).await?;
+
         transaction.bytes += publish.memory.bytes();
-        let max = self.client.session.caller.broker.budget.total() / 8;
-        if transaction.bytes > max && !transaction.publishes.is_empty() {
-            return Err(
-                PreconditionFailed.because(format!("the transaction's messages take more than {max} bytes"))
-            );
+        let max_bytes = self.client.session.caller.broker.budget.total() / 8;
+        if transaction.bytes > max_bytes && !transaction.publishes.is_empty() {
+            let reason = format!("the transaction's messages take more than {max_bytes} bytes");
+            return Err(PreconditionFailed.because(reason));
         }
+
         transaction.publishes.push(publish);
         Ok(())
     }
 
+    /// Acknowledges or rejects deliveries, or adds that to the transaction.
     fn settle(&mut self, tag: u64, is_multiple: bool, disposition: Disposition) -> Result<(), AmqpError> {
         for (tag, unacked) in self.consumers.remove_unacked(tag, is_multiple)? {
             match &mut self.transaction {
-                Some(transaction) => transaction.dispositions.push((tag, unacked, disposition)),
+                Some(transaction) => transaction.settlements.push(Settlement { tag, unacked, disposition }),
                 None => unacked.settle(disposition),
             }
         }
         Ok(())
     }
 
-    /// Waits until the earlier publishes and acknowledgements are stored. Also delivers the messages that have left
-    /// their queues, so that a count or a cancellation does not overtake them.
+    /// Waits until the earlier publishes and acknowledgements are stored.
+    ///
+    /// Also delivers the messages that have left their queues, so that a count or a cancellation does not overtake them.
     async fn flush(&mut self) -> Result<(), AmqpError> {
         self.publisher.flush().await?;
         self.consumers.finish_takes().await?;
         self.consumers.flush().await
     }
 
+    /// Drops the transaction's messages, and makes the deliveries that it has settled unacknowledged again.
     fn roll_back(&mut self) {
-        let dispositions = self.transaction.iter_mut().flat_map(|it| std::mem::take(it).dispositions);
-        self.consumers.restore_unacked(dispositions.map(|(tag, unacked, _)| (tag, unacked)));
+        let Some(transaction) = &mut self.transaction else { return };
+
+        for Settlement { tag, unacked, .. } in mem::take(transaction).settlements {
+            self.consumers.restore_unacked(tag, unacked);
+        }
     }
 
     /// Ends the consumers, and returns the unacknowledged messages to their queues.
     async fn close(&mut self) -> Result<(), Fault> {
         self.roll_back();
+
         let (published, consumed) = tokio::join!(self.publisher.flush(), self.consumers.close());
-        Ok(published.and(consumed)?)
+        published.and(consumed).map_err(Fault::from)
+    }
+
+    fn send(&self, reply: &Reply<'_>) {
+        self.client.outbox.send(self.number, reply);
     }
 }

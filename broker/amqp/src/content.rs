@@ -1,47 +1,19 @@
 //! Assembles a published message from its method, header and body frames.
 
-use std::time::Duration;
-
 use alluvium_formats::{amqp::message::Message, records::HEADER_MEMORY};
 use alluvium_service::{
     memory::{Budget, Share},
     operations::amqp::{AmqpError, ReplyCode::*},
 };
-use tokio::time::timeout;
 
-use crate::frame::{Frame, Payload};
+use crate::{
+    frame::{Frame, Payload},
+    memory::reserve,
+};
 
 const MAX_BODY_BYTES: usize = 16 << 20;
-/// The memory of a command besides its frames.
-const COMMAND_BYTES: usize = 1024;
-/// The frame itself, its table without `BCC`, the record's envelope, and the batch.
-const FRAME_COPIES: usize = 4;
-/// How long a connection waits for memory, or for the rest of a message whose memory it holds.
-pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for the memory of a method or header frame, and of the record that it announces.
-pub(crate) async fn reserve(
-    budget: &Budget,
-    frame_bytes: usize,
-    record_bytes: usize,
-) -> Result<Share, AmqpError> {
-    let bytes = (COMMAND_BYTES + FRAME_COPIES * frame_bytes + record_bytes).min(budget.largest());
-    match budget.try_take(bytes) {
-        Some(memory) => Ok(memory),
-        None => Box::pin(timeout(MEMORY_TIMEOUT, budget.take(bytes))).await.map_err(|_| reject(budget)),
-    }
-}
-
-/// Counts and logs that a connection has waited too long for memory.
-pub(crate) fn reject(budget: &Budget) -> AmqpError {
-    budget.reject();
-    exhausted()
-}
-
-pub(crate) fn exhausted() -> AmqpError {
-    ResourceError.because("the broker's memory for clients is exhausted (queued.max.request.bytes)")
-}
-
+/// A message that a client publishes.
 pub(crate) struct Publish {
     pub(crate) message: Message,
     pub(crate) is_mandatory: bool,
@@ -50,80 +22,101 @@ pub(crate) struct Publish {
     pub(crate) memory: Share,
 }
 
-pub(crate) enum Content {
-    /// The header comes next.
-    Begun {
-        exchange: String,
-        routing_key: String,
-        is_mandatory: bool,
-    },
-    Body {
-        publish: Box<Publish>,
-        body: Vec<u8>,
-        missing: usize,
-    },
-    /// The body of a message that is too large is skipped.
-    Skipped {
-        missing: u64,
-    },
+/// A message whose frames have not all arrived.
+pub(crate) enum PartialMessage {
+    /// Only `basic.publish` has arrived.
+    AwaitingHeader { exchange: String, routing_key: String, is_mandatory: bool },
+    /// The header has arrived, and the memory for the whole message is reserved.
+    AwaitingBody { publish: Box<Publish>, body: Vec<u8>, missing_bytes: usize },
+    /// The header has announced a body that is too large.
+    Skipping { missing_bytes: u64 },
 }
 
-pub(crate) enum Step {
-    Open(Content),
+/// What has become of a message after another of its frames.
+pub(crate) enum Progress {
+    Incomplete(PartialMessage),
     Complete(Box<Publish>),
     /// The message is rejected. The rest of it must be skipped.
-    TooLarge(AmqpError, Content),
+    TooLarge(AmqpError, PartialMessage),
+    /// The last frame of a rejected message has been skipped.
     Skipped,
 }
 
-impl Content {
-    /// The part of the body that has its memory, and has not arrived yet.
+impl PartialMessage {
+    /// The size of the part of the body that has its memory, but has not arrived yet.
     pub(crate) fn reserved_bytes(&self) -> usize {
-        if let Self::Body { missing, .. } = self { *missing } else { 0 }
+        match self {
+            Self::AwaitingBody { missing_bytes, .. } => *missing_bytes,
+            Self::AwaitingHeader { .. } | Self::Skipping { .. } => 0,
+        }
     }
 
-    pub(crate) async fn add(self, frame: Frame, budget: &Budget) -> Result<Step, AmqpError> {
-        let (mut publish, body, missing) = match (self, frame.payload) {
-            (
-                Self::Begun { exchange, routing_key, is_mandatory },
-                Payload::Header { body_bytes, properties },
-            ) => {
-                let max = MAX_BODY_BYTES.min(budget.largest());
-                let Some(missing) = usize::try_from(body_bytes).ok().filter(|it| *it <= max) else {
-                    let reason =
-                        format!("message size {body_bytes} is larger than configured max size {max}");
-                    return Ok(Step::TooLarge(
-                        PreconditionFailed.because(reason),
-                        Self::Skipped { missing: body_bytes },
-                    ));
+    /// Adds the channel's next frame. If that is the header, waits for the memory of the whole message.
+    pub(crate) async fn add(self, frame: Frame, budget: &Budget) -> Result<Progress, AmqpError> {
+        match self {
+            Self::AwaitingHeader { exchange, routing_key, is_mandatory } => {
+                let Payload::Header { body_bytes, properties } = frame.payload else {
+                    return Err(UnexpectedFrame.because("expected a content header"));
                 };
-                let headers = HEADER_MEMORY * properties.text_header_count();
-                let memory = reserve(budget, frame.bytes, missing + headers).await?;
+
+                let max_bytes = MAX_BODY_BYTES.min(budget.largest());
+                if body_bytes > max_bytes as u64 {
+                    return Ok(too_large(body_bytes, max_bytes));
+                }
+                let body_bytes = body_bytes as usize;
+
+                let record_bytes = body_bytes + HEADER_MEMORY * properties.text_header_count();
+                let memory = reserve(budget, frame.payload_bytes, record_bytes).await?;
+
                 let message =
                     Message { exchange, routing_key, properties: *properties, ..Message::default() };
-                let publish = Publish { message, is_mandatory, bytes: frame.bytes + missing, memory };
-                (Box::new(publish), Vec::with_capacity(missing), missing)
+                let publish =
+                    Publish { message, is_mandatory, bytes: frame.payload_bytes + body_bytes, memory };
+                Ok(progress_of(Box::new(publish), Vec::with_capacity(body_bytes), body_bytes))
             }
-            (Self::Body { publish, mut body, missing }, Payload::Body(part)) => {
-                let missing = missing.checked_sub(part.len());
-                let missing =
-                    missing.ok_or_else(|| FrameError.because("a body is longer than its header says"))?;
-                body.extend_from_slice(&part);
-                (publish, body, missing)
+            Self::AwaitingBody { publish, mut body, missing_bytes } => {
+                let part = body_part(&frame.payload)?;
+                if part.len() > missing_bytes {
+                    return Err(FrameError.because("a body is longer than its header says"));
+                }
+
+                body.extend_from_slice(part);
+                Ok(progress_of(publish, body, missing_bytes - part.len()))
             }
-            (Self::Skipped { missing }, Payload::Body(part)) => {
-                let missing = missing.saturating_sub(part.len() as u64);
-                return Ok(if missing == 0 { Step::Skipped } else { Step::Open(Self::Skipped { missing }) });
+            Self::Skipping { missing_bytes } => {
+                let part = body_part(&frame.payload)?;
+                match missing_bytes.saturating_sub(part.len() as u64) {
+                    0 => Ok(Progress::Skipped),
+                    missing_bytes => Ok(Progress::Incomplete(Self::Skipping { missing_bytes })),
+                }
             }
-            (Self::Begun { .. }, _) => return Err(UnexpectedFrame.because("expected a content header")),
-            _ => return Err(UnexpectedFrame.because("expected a content body")),
-        };
-        if missing > 0 {
-            return Ok(Step::Open(Self::Body { publish, body, missing }));
         }
-        publish.message.body = body.into();
-        Ok(Step::Complete(publish))
     }
+}
+
+fn body_part(payload: &Payload) -> Result<&[u8], AmqpError> {
+    match payload {
+        Payload::Body(part) => Ok(&part[..]),
+        _ => Err(UnexpectedFrame.because("expected a content body")),
+    }
+}
+
+/// Completes the message, unless a part of its body is missing.
+fn progress_of(mut publish: Box<Publish>, body: Vec<u8>, missing_bytes: usize) -> Progress {
+    if missing_bytes > 0 {
+        return Progress::Incomplete(PartialMessage::AwaitingBody { publish, body, missing_bytes });
+    }
+
+    publish.message.body = body.into();
+    Progress::Complete(publish)
+}
+
+fn too_large(body_bytes: u64, max_bytes: usize) -> Progress {
+    let reason = format!("message size {body_bytes} is larger than configured max size {max_bytes}");
+    Progress::TooLarge(
+        PreconditionFailed.because(reason),
+        PartialMessage::Skipping { missing_bytes: body_bytes },
+    )
 }
 
 #[cfg(test)]
@@ -137,7 +130,7 @@ mod tests {
     use super::*;
     use crate::{
         frame::{HEADER, MAX_FRAME_BYTES, METHOD, put_frame},
-        method::{Method, Request},
+        method::{BindRequest, Method, Request},
     };
 
     /// The smallest values of each kind.
@@ -175,8 +168,8 @@ mod tests {
             let mut stored = None;
             let real = measure(|| {
                 let frame = Frame::split(&mut input, MAX_FRAME_BYTES).unwrap().unwrap();
-                let begun = Content::Begun { exchange: String::new(), routing_key: String::new(), is_mandatory: false };
-                let Some(Ok(Step::Complete(publish))) = begun.add(frame, &budget).now_or_never() else { panic!("incomplete") };
+                let begun = PartialMessage::AwaitingHeader { exchange: String::new(), routing_key: String::new(), is_mandatory: false };
+                let Some(Ok(Progress::Complete(publish))) = begun.add(frame, &budget).now_or_never() else { panic!("incomplete") };
                 let record = publish.message.to_record();
                 drop(pack([&record].into_iter(), 1 << 20, None, 0));
                 stored = Some((record, publish.memory.bytes()));
@@ -201,7 +194,7 @@ mod tests {
             let real = measure(|| {
                 let frame = Frame::split(&mut bind, MAX_FRAME_BYTES).unwrap().unwrap();
                 let Payload::Method(_, Method::Request { request, .. }) = frame.payload else { panic!("no request") };
-                let Request::Bind { mut arguments, .. } = *request else { panic!("no binding") };
+                let Request::Bind(BindRequest { mut arguments, .. }) = *request else { panic!("no binding") };
                 arguments.sort();
             });
             prop_assert!(real.bytes_max as usize <= charge, "{real:?} for {charge}");

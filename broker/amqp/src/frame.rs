@@ -1,41 +1,67 @@
-//! Frames.
+//! Decodes and encodes frames.
 //!
 //! ```text
 //!  u8 type | u16 channel | u32 size | payload | u8 0xCE
+//!
+//!  type          payload
 //!  1 method      u16 class, u16 method, fields
 //!  2 header      u16 class, u16 0, u64 body size, properties
 //!  3 body        a part of the body
 //!  8 heartbeat   nothing
 //! ```
 
-use alluvium_formats::amqp::{properties::Properties, wire::Malformed};
-use alluvium_service::operations::amqp::{AmqpError, ReplyCode};
+use alluvium_formats::amqp::{
+    properties::Properties,
+    wire::{Malformed, put_sized},
+};
+use alluvium_service::operations::amqp::ReplyCode::{FrameError, SyntaxError, UnexpectedFrame};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::method::{BASIC, Method, MethodId};
+use crate::{
+    fault::Fault,
+    ids::{self, MethodId},
+    method::Method,
+};
 
 pub(crate) const METHOD: u8 = 1;
 pub(crate) const HEADER: u8 = 2;
 pub(crate) const BODY: u8 = 3;
 pub(crate) const HEARTBEAT: u8 = 8;
-const END: u8 = 0xCE;
-const PREFIX_BYTES: usize = 7;
+
+/// The channel of heartbeats, and of the methods that concern the whole connection.
+pub(crate) const CONNECTION_CHANNEL: u16 = 0;
+
+pub(crate) const MAX_FRAME_BYTES: usize = 128 << 10;
 /// The size of a frame without its payload.
 pub(crate) const OVERHEAD: usize = PREFIX_BYTES + 1;
-pub(crate) const MAX_FRAME_BYTES: usize = 128 << 10;
+const PREFIX_BYTES: usize = 7;
+/// Where the payload's size begins in the prefix.
+const SIZE_POSITION: usize = 3;
+const END_MARKER: u8 = 0xCE;
 
-/// Why a connection or a channel is closed.
-#[derive(Debug)]
-pub(crate) struct Fault {
-    pub(crate) error: AmqpError,
-    /// The method that caused it, or zeros.
-    pub(crate) method: MethodId,
+/// Decodes frames until one is incomplete or malformed, and returns their number. For fuzzing.
+pub fn decode_all(input: &[u8]) -> usize {
+    let mut buffer = BytesMut::from(input);
+    let mut count = 0;
+    while let Ok(Some(_)) = Frame::split(&mut buffer, MAX_FRAME_BYTES) {
+        count += 1;
+    }
+    count
 }
 
-impl From<AmqpError> for Fault {
-    fn from(error: AmqpError) -> Self {
-        Self { error, method: (0, 0) }
-    }
+/// Appends a frame whose payload `put_payload` writes.
+pub(crate) fn put_frame(out: &mut Vec<u8>, kind: u8, channel: u16, put_payload: impl FnOnce(&mut Vec<u8>)) {
+    out.put_u8(kind);
+    out.put_u16(channel);
+    put_sized(out, put_payload);
+    out.put_u8(END_MARKER);
+}
+
+#[derive(Debug)]
+pub(crate) struct Frame {
+    pub(crate) channel: u16,
+    pub(crate) payload: Payload,
+    pub(crate) payload_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -46,88 +72,71 @@ pub(crate) enum Payload {
     Heartbeat,
 }
 
-#[derive(Debug)]
-pub(crate) struct Frame {
-    pub(crate) channel: u16,
-    pub(crate) payload: Payload,
-    /// The size of the payload.
-    pub(crate) bytes: usize,
-}
-
 impl Frame {
-    /// The size of the first frame's payload, or 0 if `buffer` does not have it yet.
+    /// The size of the first frame's payload, or 0 if `buffer` does not have that field yet.
     pub(crate) fn announced_bytes(buffer: &[u8]) -> usize {
-        buffer.get(3..PREFIX_BYTES).map_or(0, |mut size| size.get_u32() as usize)
+        buffer.get(SIZE_POSITION..PREFIX_BYTES).map_or(0, |mut size| size.get_u32() as usize)
     }
 
-    /// Removes the first frame from `buffer`, if it is complete.
+    /// Removes the first frame from `buffer` and decodes it, if it is complete.
     pub(crate) fn split(buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Self>, Fault> {
         let Some(mut prefix) = buffer.get(..PREFIX_BYTES) else { return Ok(None) };
-        let (kind, channel, bytes) = (prefix.get_u8(), prefix.get_u16(), prefix.get_u32() as usize);
-        let invalid = |reason| Err(ReplyCode::FrameError.because(reason).into());
-        let unexpected = |reason| Err(ReplyCode::UnexpectedFrame.because(reason).into());
-        // Some clients do not count the overhead.
-        if bytes > max_bytes {
-            return invalid(format!("a frame has {bytes} bytes, but frame_max is {max_bytes}"));
+        let kind = prefix.get_u8();
+        let channel = prefix.get_u16();
+        let payload_bytes = prefix.get_u32() as usize;
+
+        // Only the payload counts against the limit, because some clients do not count the overhead.
+        if payload_bytes > max_bytes {
+            let reason = format!("a frame has {payload_bytes} bytes, but frame_max is {max_bytes}");
+            return Err(FrameError.because(reason).into());
         }
-        match buffer.get(PREFIX_BYTES + bytes) {
-            None => return Ok(None),
-            Some(&END) => {}
-            Some(_) => return invalid("a frame lacks its end marker".to_owned()),
+        let Some(&last_byte) = buffer.get(PREFIX_BYTES + payload_bytes) else { return Ok(None) };
+        if last_byte != END_MARKER {
+            return Err(FrameError.because("a frame lacks its end marker").into());
         }
-        let mut payload = buffer.split_to(bytes + OVERHEAD);
-        payload.advance(PREFIX_BYTES);
-        payload.truncate(bytes);
-        // Decoded fields are slices, which must not keep the whole read buffer alive.
-        let copy = || Bytes::copy_from_slice(&payload);
-        let payload = match kind {
-            METHOD => Method::decode(copy()).map(|(id, method)| Payload::Method(id, method))?,
-            HEADER if payload.get(..2).is_some_and(|class| class != BASIC.to_be_bytes()) => {
-                return unexpected("a content header is not of the class basic".to_owned());
-            }
-            HEADER => {
-                decode_header(copy()).map_err(|Malformed(reason)| ReplyCode::SyntaxError.because(reason))?
-            }
-            BODY => Payload::Body(payload),
-            HEARTBEAT if channel == 0 => Payload::Heartbeat,
-            HEARTBEAT => return unexpected(format!("a heartbeat is not valid on channel {channel}")),
-            _ => return invalid(format!("a frame has the unknown type {kind}")),
-        };
-        Ok(Some(Self { channel, payload, bytes }))
+
+        let mut encoded = buffer.split_to(payload_bytes + OVERHEAD);
+        encoded.advance(PREFIX_BYTES);
+        encoded.truncate(payload_bytes);
+
+        let payload = Payload::decode(kind, channel, encoded)?;
+        Ok(Some(Self { channel, payload, payload_bytes }))
     }
 }
 
-fn decode_header(mut input: Bytes) -> Result<Payload, Malformed> {
-    let (_class, _weight, body_bytes) = (input.try_get_u16()?, input.try_get_u16()?, input.try_get_u64()?);
-    Ok(Payload::Header { body_bytes, properties: Box::new(Properties::decode(&mut input)?) })
-}
+impl Payload {
+    /// Decodes the payload of a frame of the type `kind`.
+    ///
+    /// Methods and headers are copied first. Their decoded fields are slices, which must not keep the whole read buffer
+    /// alive.
+    fn decode(kind: u8, channel: u16, encoded: BytesMut) -> Result<Self, Fault> {
+        match kind {
+            METHOD => {
+                let (id, method) = Method::decode(Bytes::copy_from_slice(&encoded))?;
+                Ok(Self::Method(id, method))
+            }
+            HEADER => {
+                if encoded.get(..2).is_some_and(|class| class != ids::BASIC.to_be_bytes()) {
+                    return Err(UnexpectedFrame.because("a content header is not of the class basic").into());
+                }
+                Self::decode_header(Bytes::copy_from_slice(&encoded))
+                    .map_err(|Malformed(reason)| SyntaxError.because(reason).into())
+            }
+            BODY => Ok(Self::Body(encoded)),
+            HEARTBEAT if channel == CONNECTION_CHANNEL => Ok(Self::Heartbeat),
+            HEARTBEAT => {
+                Err(UnexpectedFrame.because(format!("a heartbeat is not valid on channel {channel}")).into())
+            }
+            _ => Err(FrameError.because(format!("a frame has the unknown type {kind}")).into()),
+        }
+    }
 
-/// Decodes frames until one is incomplete or malformed, and returns their number. For fuzzing.
-pub fn decode_all(input: &[u8]) -> usize {
-    let mut buffer = BytesMut::from(input);
-    std::iter::from_fn(|| Frame::split(&mut buffer, MAX_FRAME_BYTES).ok()?).count()
-}
-
-/// Appends a frame whose payload `put` writes.
-pub(crate) fn put_frame(out: &mut Vec<u8>, kind: u8, channel: u16, put: impl FnOnce(&mut Vec<u8>)) {
-    out.put_u8(kind);
-    out.put_u16(channel);
-    alluvium_formats::amqp::wire::put_sized(out, put);
-    out.put_u8(END);
-}
-
-/// Why no more frames are read.
-pub(crate) enum End {
-    /// The client has sent `connection.close`.
-    Closed,
-    /// The socket was closed, failed, or stayed silent.
-    Lost,
-    Fault(Fault),
-}
-
-impl<T: Into<Fault>> From<T> for End {
-    fn from(fault: T) -> Self {
-        Self::Fault(fault.into())
+    fn decode_header(mut input: Bytes) -> Result<Self, Malformed> {
+        let _class = input.try_get_u16()?;
+        let _weight = input.try_get_u16()?;
+        let body_bytes = input.try_get_u64()?;
+        let properties = Box::new(Properties::decode(&mut input)?);
+        Ok(Self::Header { body_bytes, properties })
     }
 }
 
@@ -154,7 +163,7 @@ mod tests {
             });
             let split = |bytes: &[u8]| Frame::split(&mut bytes.into(), MAX_FRAME_BYTES);
             prop_assert!(matches!(split(&bytes[..bytes.len() - 1]), Ok(None)));
-            prop_assert!(split(&bytes).map_or_else(|it| !it.error.code.is_soft(), |it| it.is_some()));
+            prop_assert!(split(&bytes).map_or_else(|fault| !fault.error.code.is_soft(), |frame| frame.is_some()));
         }
     }
 }

@@ -1,19 +1,25 @@
-//! AMQP 0-9-1, for RabbitMQ's clients. `deploy/manual/guides/amqp.md` is the manual.
+//! The AMQP 0-9-1 front end, for RabbitMQ's clients. `deploy/manual/guides/amqp.md` is the manual.
 //!
 //! ```text
 //!  socket ──> `connection`: `frame`s, `method`s, `content` ──> one `channel` task each ──> service operations
 //!  socket <── `outbox` <── `reply` ─────────────────────────────────┘
 //! ```
-//! Invariants: a channel handles its commands in order. A method that has an answer waits for the channel's earlier
-//! publishes and acknowledgements. No length from the wire sizes an allocation before the memory budget has granted it.
+//! Invariants:
+//! - a channel handles its commands in order;
+//! - a method that has an answer waits for the channel's earlier publishes and acknowledgements;
+//! - no length from the wire sizes an allocation before the memory budget has granted it.
 
 mod blocking;
 mod channel;
+mod client;
 mod connection;
 mod content;
+mod fault;
 mod frame;
 mod handshake;
+mod ids;
 mod input;
+mod memory;
 mod method;
 mod outbox;
 mod reply;
@@ -22,7 +28,8 @@ use alluvium_service::access::port::Protocol;
 
 pub use self::frame::decode_all;
 
-/// A static, so that the server is compiled in this crate and not where it is started.
+/// The entry point of the AMQP port. It is a static so that the server's code is compiled in this crate, and not in the
+/// one that starts it.
 pub static PROTOCOL: Protocol = Protocol {
     id: "amqp",
     name: "AMQP",

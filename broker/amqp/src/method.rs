@@ -1,4 +1,4 @@
-//! The methods that clients send.
+//! Decodes the methods that clients send.
 
 use alluvium_formats::amqp::{
     table::Table,
@@ -7,19 +7,10 @@ use alluvium_formats::amqp::{
 use alluvium_service::operations::amqp::{Disposition, Exchange, QueueFlags, ReplyCode};
 use bytes::{Buf, Bytes};
 
-use crate::frame::Fault;
-
-/// A class and a method.
-pub(crate) type MethodId = (u16, u16);
-
-pub(crate) const CONNECTION: u16 = 10;
-pub(crate) const CHANNEL: u16 = 20;
-pub(crate) const EXCHANGE: u16 = 40;
-pub(crate) const QUEUE: u16 = 50;
-pub(crate) const BASIC: u16 = 60;
-pub(crate) const CONFIRM: u16 = 85;
-pub(crate) const TX: u16 = 90;
-pub(crate) const PUBLISH: MethodId = (BASIC, 40);
+use crate::{
+    fault::Fault,
+    ids::{self, MethodId},
+};
 
 #[derive(Debug)]
 pub(crate) enum Method {
@@ -48,45 +39,38 @@ pub(crate) enum Method {
         is_mandatory: bool,
         is_immediate: bool,
     },
-    /// `basic.ack`, `basic.nack` or `basic.reject`. With `is_multiple`, tag 0 stands for all.
+    /// `basic.ack`, `basic.nack` or `basic.reject`. With `is_multiple`, tag 0 stands for all deliveries.
     Settle {
         tag: u64,
         is_multiple: bool,
         disposition: Disposition,
     },
-    /// A method with an answer, which `no_wait` suppresses.
     Request {
         request: Box<Request>,
+        /// Suppresses the answer.
         no_wait: bool,
     },
 }
 
+/// A method of an open channel that has an answer.
 #[derive(Debug)]
 pub(crate) enum Request {
     Flow {
         is_active: bool,
     },
-    /// `None` for a passive declaration.
     DeclareExchange {
         name: String,
+        /// `None` for a passive declaration.
         exchange: Option<Exchange>,
     },
     DeleteExchange {
         name: String,
         if_unused: bool,
     },
-    /// Binds or unbinds an exchange or a queue.
-    Bind {
-        destination: String,
-        source: String,
-        routing_key: String,
-        arguments: Table,
-        is_queue: bool,
-        exists: bool,
-    },
-    /// `None` for a passive declaration.
+    Bind(BindRequest),
     DeclareQueue {
         name: String,
+        /// `None` for a passive declaration.
         flags: Option<QueueFlags>,
         arguments: Table,
     },
@@ -125,134 +109,210 @@ pub(crate) enum Request {
     Rollback,
 }
 
-/// Consecutive bit fields share a byte, from its lowest bit on.
-fn bits<const N: usize>(input: &mut Bytes) -> Result<[bool; N], Malformed> {
-    let byte = input.try_get_u8()?;
-    Ok(std::array::from_fn(|at| byte >> at & 1 == 1))
-}
-
-/// Skips the reserved field that comes before the first name in most methods.
-fn first_name(input: &mut Bytes) -> Result<String, Malformed> {
-    input.try_get_u16()?;
-    text(input)
+/// Binds an exchange or a queue to the exchange `source`, or unbinds it.
+#[derive(Debug)]
+pub(crate) struct BindRequest {
+    pub(crate) destination: String,
+    pub(crate) source: String,
+    pub(crate) routing_key: String,
+    pub(crate) arguments: Table,
+    /// Whether `destination` names a queue, and not an exchange.
+    pub(crate) is_queue: bool,
+    /// True for a bind, and false for an unbind.
+    pub(crate) should_exist: bool,
 }
 
 impl Method {
+    /// Decodes the payload of a method frame.
     pub(crate) fn decode(mut input: Bytes) -> Result<(MethodId, Self), Fault> {
-        let id = (input.try_get_u16().unwrap_or(0), input.try_get_u16().unwrap_or(0));
-        let error = match Self::decode_fields(id, &mut input) {
+        let id =
+            MethodId { class: input.try_get_u16().unwrap_or(0), method: input.try_get_u16().unwrap_or(0) };
+
+        let error = match decode_fields(id, &mut input) {
             Ok(Some(method)) => return Ok((id, method)),
             Ok(None) => {
-                ReplyCode::NotImplemented.because(format!("class {} has no method {} here", id.0, id.1))
+                let reason = format!("class {} has no method {} here", id.class, id.method);
+                ReplyCode::NotImplemented.because(reason)
             }
             Err(Malformed(reason)) => ReplyCode::SyntaxError.because(reason),
         };
         Err(Fault { error, method: id })
     }
-
-    fn decode_fields(id: MethodId, input: &mut Bytes) -> Result<Option<Self>, Malformed> {
-        let requeued = |requeues| if requeues { Disposition::Release } else { Disposition::Reject };
-        Ok(Some(match id {
-            (CONNECTION, 11) => Self::StartOk {
-                properties: Table::decode(input)?,
-                mechanism: text(input)?,
-                response: long_string(input)?,
-            },
-            (CONNECTION, 31) => Self::TuneOk {
-                max_channel: input.try_get_u16()?,
-                max_frame_bytes: input.try_get_u32()?,
-                heartbeat_seconds: input.try_get_u16()?,
-            },
-            (CONNECTION, 40) => Self::Open { vhost: text(input)? },
-            (CONNECTION, 50) => Self::Close,
-            (CONNECTION, 51) => Self::CloseOk,
-            (CONNECTION, 70) => Self::UpdateSecret,
-            (CHANNEL, 10) => short_string(input).map(|_| Self::OpenChannel)?,
-            (CHANNEL, 40) => Self::CloseChannel,
-            (CHANNEL, 41) => Self::CloseChannelOk,
-            PUBLISH => {
-                let (exchange, routing_key, [is_mandatory, is_immediate]) =
-                    (first_name(input)?, text(input)?, bits(input)?);
-                Self::Publish { exchange, routing_key, is_mandatory, is_immediate }
-            }
-            (BASIC, 80) => Self::Settle {
-                tag: input.try_get_u64()?,
-                is_multiple: bits::<1>(input)?[0],
-                disposition: Disposition::Accept,
-            },
-            (BASIC, 90) => Self::Settle {
-                tag: input.try_get_u64()?,
-                is_multiple: false,
-                disposition: requeued(bits::<1>(input)?[0]),
-            },
-            (BASIC, 120) => {
-                let (tag, [is_multiple, requeues]) = (input.try_get_u64()?, bits(input)?);
-                Self::Settle { tag, is_multiple, disposition: requeued(requeues) }
-            }
-            _ => match Request::decode(id, input)? {
-                Some((request, no_wait)) => Self::Request { request: Box::new(request), no_wait },
-                None => return Ok(None),
-            },
-        }))
-    }
 }
 
-impl Request {
-    fn decode(id: MethodId, input: &mut Bytes) -> Result<Option<(Self, bool)>, Malformed> {
-        Ok(Some(match id {
-            (CHANNEL, 20) => (Self::Flow { is_active: bits::<1>(input)?[0] }, false),
-            (EXCHANGE, 10) => {
-                let (name, kind) = (first_name(input)?, text(input)?);
-                let [is_passive, is_durable, is_auto_delete, is_internal, no_wait] = bits(input)?;
-                let exchange = Exchange {
-                    kind,
-                    is_durable,
-                    is_auto_delete,
-                    is_internal,
-                    arguments: Table::decode(input)?,
-                };
-                (Self::DeclareExchange { name, exchange: (!is_passive).then_some(exchange) }, no_wait)
-            }
-            (EXCHANGE, 20) => {
-                let (name, [if_unused, no_wait]) = (first_name(input)?, bits(input)?);
-                (Self::DeleteExchange { name, if_unused }, no_wait)
-            }
-            (EXCHANGE, 30 | 40) | (QUEUE, 20 | 50) => {
-                let (destination, source, routing_key) = (first_name(input)?, text(input)?, text(input)?);
-                let no_wait = id != (QUEUE, 50) && bits::<1>(input)?[0];
-                let (arguments, is_queue, exists) = (Table::decode(input)?, id.0 == QUEUE, id.1 < 40);
-                (Self::Bind { destination, source, routing_key, arguments, is_queue, exists }, no_wait)
-            }
-            (QUEUE, 10) => {
-                let name = first_name(input)?;
-                let [is_passive, is_durable, is_exclusive, is_auto_delete, no_wait] = bits(input)?;
-                let flags = (!is_passive).then_some(QueueFlags { is_durable, is_exclusive, is_auto_delete });
-                (Self::DeclareQueue { name, flags, arguments: Table::decode(input)? }, no_wait)
-            }
-            (QUEUE, 30) => (Self::PurgeQueue { name: first_name(input)? }, bits::<1>(input)?[0]),
-            (QUEUE, 40) => {
-                let (name, [if_unused, if_empty, no_wait]) = (first_name(input)?, bits(input)?);
-                (Self::DeleteQueue { name, if_unused, if_empty }, no_wait)
-            }
-            (BASIC, 10) => {
-                let (prefetch_bytes, prefetch, [is_global]) =
-                    (input.try_get_u32()?, input.try_get_u16()?, bits(input)?);
-                (Self::Qos { prefetch_bytes, prefetch, is_global }, false)
-            }
-            (BASIC, 20) => {
-                let (queue, tag, [_no_local, no_ack, is_exclusive, no_wait]) =
-                    (first_name(input)?, text(input)?, bits(input)?);
-                (Self::Consume { queue, tag, no_ack, is_exclusive }, no_wait)
-            }
-            (BASIC, 30) => (Self::Cancel { tag: text(input)? }, bits::<1>(input)?[0]),
-            (BASIC, 70) => (Self::Get { queue: first_name(input)?, no_ack: bits::<1>(input)?[0] }, false),
-            // The first is `basic.recover-async`.
-            (BASIC, 100 | 110) => (Self::Recover { requeues: bits::<1>(input)?[0] }, id.1 == 100),
-            (CONFIRM, 10) => (Self::SelectConfirms, bits::<1>(input)?[0]),
-            (TX, 10) => (Self::SelectTx, false),
-            (TX, 20) => (Self::Commit, false),
-            (TX, 30) => (Self::Rollback, false),
-            _ => return Ok(None),
-        }))
-    }
+/// Decodes the fields of the method `id`. Returns `None` if the broker does not implement that method.
+fn decode_fields(id: MethodId, input: &mut Bytes) -> Result<Option<Method>, Malformed> {
+    let method = match id {
+        ids::CONNECTION_START_OK => Method::StartOk {
+            properties: Table::decode(input)?,
+            mechanism: text(input)?,
+            response: long_string(input)?,
+        },
+        ids::CONNECTION_TUNE_OK => Method::TuneOk {
+            max_channel: input.try_get_u16()?,
+            max_frame_bytes: input.try_get_u32()?,
+            heartbeat_seconds: input.try_get_u16()?,
+        },
+        ids::CONNECTION_OPEN => Method::Open { vhost: text(input)? },
+        ids::CONNECTION_CLOSE => Method::Close,
+        ids::CONNECTION_CLOSE_OK => Method::CloseOk,
+        ids::CONNECTION_UPDATE_SECRET => Method::UpdateSecret,
+        ids::CHANNEL_OPEN => {
+            let _reserved = short_string(input)?;
+            Method::OpenChannel
+        }
+        ids::CHANNEL_CLOSE => Method::CloseChannel,
+        ids::CHANNEL_CLOSE_OK => Method::CloseChannelOk,
+        ids::BASIC_PUBLISH => {
+            let exchange = first_name(input)?;
+            let routing_key = text(input)?;
+            let [is_mandatory, is_immediate] = bits(input)?;
+            Method::Publish { exchange, routing_key, is_mandatory, is_immediate }
+        }
+        ids::BASIC_ACK => {
+            let tag = input.try_get_u64()?;
+            let is_multiple = bit(input)?;
+            Method::Settle { tag, is_multiple, disposition: Disposition::Accept }
+        }
+        ids::BASIC_REJECT => {
+            let tag = input.try_get_u64()?;
+            let requeues = bit(input)?;
+            Method::Settle { tag, is_multiple: false, disposition: rejection(requeues) }
+        }
+        ids::BASIC_NACK => {
+            let tag = input.try_get_u64()?;
+            let [is_multiple, requeues] = bits(input)?;
+            Method::Settle { tag, is_multiple, disposition: rejection(requeues) }
+        }
+        _ => return decode_request(id, input),
+    };
+    Ok(Some(method))
+}
+
+/// Like `decode_fields`, for the methods that become a `Method::Request`.
+fn decode_request(id: MethodId, input: &mut Bytes) -> Result<Option<Method>, Malformed> {
+    let method = match id {
+        ids::CHANNEL_FLOW => {
+            let is_active = bit(input)?;
+            always_answered(Request::Flow { is_active })
+        }
+        ids::EXCHANGE_DECLARE => decode_exchange_declare(input)?,
+        ids::EXCHANGE_DELETE => {
+            let name = first_name(input)?;
+            let [if_unused, no_wait] = bits(input)?;
+            answered_unless(no_wait, Request::DeleteExchange { name, if_unused })
+        }
+        ids::EXCHANGE_BIND | ids::EXCHANGE_UNBIND | ids::QUEUE_BIND | ids::QUEUE_UNBIND => {
+            decode_bind(id, input)?
+        }
+        ids::QUEUE_DECLARE => decode_queue_declare(input)?,
+        ids::QUEUE_PURGE => {
+            let name = first_name(input)?;
+            let no_wait = bit(input)?;
+            answered_unless(no_wait, Request::PurgeQueue { name })
+        }
+        ids::QUEUE_DELETE => {
+            let name = first_name(input)?;
+            let [if_unused, if_empty, no_wait] = bits(input)?;
+            answered_unless(no_wait, Request::DeleteQueue { name, if_unused, if_empty })
+        }
+        ids::BASIC_QOS => {
+            let prefetch_bytes = input.try_get_u32()?;
+            let prefetch = input.try_get_u16()?;
+            let is_global = bit(input)?;
+            always_answered(Request::Qos { prefetch_bytes, prefetch, is_global })
+        }
+        ids::BASIC_CONSUME => {
+            let queue = first_name(input)?;
+            let tag = text(input)?;
+            let [_no_local, no_ack, is_exclusive, no_wait] = bits(input)?;
+            answered_unless(no_wait, Request::Consume { queue, tag, no_ack, is_exclusive })
+        }
+        ids::BASIC_CANCEL => {
+            let tag = text(input)?;
+            let no_wait = bit(input)?;
+            answered_unless(no_wait, Request::Cancel { tag })
+        }
+        ids::BASIC_GET => {
+            let queue = first_name(input)?;
+            let no_ack = bit(input)?;
+            always_answered(Request::Get { queue, no_ack })
+        }
+        ids::BASIC_RECOVER | ids::BASIC_RECOVER_ASYNC => {
+            let requeues = bit(input)?;
+            answered_unless(id == ids::BASIC_RECOVER_ASYNC, Request::Recover { requeues })
+        }
+        ids::CONFIRM_SELECT => {
+            let no_wait = bit(input)?;
+            answered_unless(no_wait, Request::SelectConfirms)
+        }
+        ids::TX_SELECT => always_answered(Request::SelectTx),
+        ids::TX_COMMIT => always_answered(Request::Commit),
+        ids::TX_ROLLBACK => always_answered(Request::Rollback),
+        _ => return Ok(None),
+    };
+    Ok(Some(method))
+}
+
+fn decode_exchange_declare(input: &mut Bytes) -> Result<Method, Malformed> {
+    let name = first_name(input)?;
+    let kind = text(input)?;
+    let [is_passive, is_durable, is_auto_delete, is_internal, no_wait] = bits(input)?;
+    let arguments = Table::decode(input)?;
+
+    let exchange = Exchange { kind, is_durable, is_auto_delete, is_internal, arguments };
+    let exchange = if is_passive { None } else { Some(exchange) };
+    Ok(answered_unless(no_wait, Request::DeclareExchange { name, exchange }))
+}
+
+fn decode_queue_declare(input: &mut Bytes) -> Result<Method, Malformed> {
+    let name = first_name(input)?;
+    let [is_passive, is_durable, is_exclusive, is_auto_delete, no_wait] = bits(input)?;
+    let arguments = Table::decode(input)?;
+
+    let flags = if is_passive { None } else { Some(QueueFlags { is_durable, is_exclusive, is_auto_delete }) };
+    Ok(answered_unless(no_wait, Request::DeclareQueue { name, flags, arguments }))
+}
+
+fn decode_bind(id: MethodId, input: &mut Bytes) -> Result<Method, Malformed> {
+    let destination = first_name(input)?;
+    let source = text(input)?;
+    let routing_key = text(input)?;
+    // `queue.unbind` lacks this field.
+    let no_wait = if id == ids::QUEUE_UNBIND { false } else { bit(input)? };
+    let arguments = Table::decode(input)?;
+
+    let is_queue = id.class == ids::QUEUE;
+    let should_exist = matches!(id, ids::EXCHANGE_BIND | ids::QUEUE_BIND);
+    let bind = BindRequest { destination, source, routing_key, arguments, is_queue, should_exist };
+    Ok(answered_unless(no_wait, Request::Bind(bind)))
+}
+
+fn always_answered(request: Request) -> Method {
+    answered_unless(false, request)
+}
+
+fn answered_unless(no_wait: bool, request: Request) -> Method {
+    Method::Request { request: Box::new(request), no_wait }
+}
+
+fn rejection(requeues: bool) -> Disposition {
+    if requeues { Disposition::Release } else { Disposition::Reject }
+}
+
+fn bit(input: &mut Bytes) -> Result<bool, Malformed> {
+    let [bit] = bits::<1>(input)?;
+    Ok(bit)
+}
+
+/// Reads `N` consecutive bit fields. They share a byte, and the first is its lowest bit.
+fn bits<const N: usize>(input: &mut Bytes) -> Result<[bool; N], Malformed> {
+    let byte = input.try_get_u8()?;
+    Ok(std::array::from_fn(|index| (byte >> index) & 1 == 1))
+}
+
+/// Reads a method's first name, after the reserved field that precedes it in most methods.
+fn first_name(input: &mut Bytes) -> Result<String, Malformed> {
+    let _reserved = input.try_get_u16()?;
+    text(input)
 }

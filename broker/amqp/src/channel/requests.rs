@@ -1,24 +1,30 @@
 //! Handles the methods of a channel that have an answer.
 
+use std::mem;
+
+use alluvium_formats::amqp::table::Table;
 use alluvium_service::operations::amqp::{
-    AmqpError, Binding, Destination, QueueState, REPLY_QUEUE, ReplyCode::*,
+    AmqpError, Binding, Destination, QueueFlags, QueueState, REPLY_QUEUE, ReplyCode::*,
 };
 
-use super::{Channel, Transaction};
+use super::{Channel, Settlement, Transaction};
 use crate::{
-    method::{MethodId, Request},
+    ids::MethodId,
+    method::{BindRequest, Request},
     reply::Reply,
 };
 
 impl Channel {
-    pub(super) async fn request(
+    /// Executes a request once the channel's earlier commands have taken effect, and answers it unless `no_wait` is set.
+    pub(super) async fn handle_request(
         &mut self,
         id: MethodId,
         request: Request,
         no_wait: bool,
     ) -> Result<(), AmqpError> {
         self.flush().await?;
-        if let Some(reply) = self.answer(id, request).await?
+
+        if let Some(reply) = self.execute(id, request).await?
             && !no_wait
         {
             self.send(&reply);
@@ -26,119 +32,165 @@ impl Channel {
         Ok(())
     }
 
-    fn queue_name(&self, name: String) -> Result<String, AmqpError> {
+    /// Executes a request. Returns its answer, or `None` if that has been sent already.
+    async fn execute(&mut self, id: MethodId, request: Request) -> Result<Option<Reply<'static>>, AmqpError> {
+        let reply = match request {
+            Request::Flow { is_active } => {
+                self.consumers.is_paused = !is_active;
+                Reply::FlowOk { is_active }
+            }
+            Request::DeclareExchange { name, exchange } => {
+                self.client.session.declare_exchange(&name, exchange).await?;
+                Reply::Ok(id)
+            }
+            Request::DeleteExchange { name, if_unused } => {
+                self.client.session.delete_exchange(&name, if_unused).await?;
+                Reply::Ok(id)
+            }
+            Request::Bind(request) => {
+                let should_exist = request.should_exist;
+                let binding = self.binding_of(request)?;
+                self.client.session.set_binding(binding, should_exist).await?;
+                Reply::Ok(id)
+            }
+            Request::DeclareQueue { name, flags, arguments } => {
+                Reply::DeclareQueueOk(self.declare_queue(name, flags, arguments).await?)
+            }
+            Request::PurgeQueue { name } => {
+                let queue = self.resolve_queue(name)?;
+                Reply::MessageCount(id, self.client.session.purge_queue(&queue).await?)
+            }
+            Request::DeleteQueue { name, if_unused, if_empty } => {
+                let queue = self.resolve_queue(name)?;
+                Reply::MessageCount(id, self.client.session.delete_queue(&queue, if_unused, if_empty).await?)
+            }
+            Request::Qos { prefetch_bytes, prefetch, is_global } => {
+                if prefetch_bytes != 0 {
+                    return Err(NotImplemented.because("prefetch_size!=0"));
+                }
+                self.consumers.set_prefetch(prefetch, is_global);
+                Reply::Ok(id)
+            }
+            Request::Consume { queue, tag, no_ack, is_exclusive } => {
+                let queue = self.resolve_queue(queue)?;
+                Reply::ConsumerTag(id, self.consumers.add(&queue, tag, no_ack, is_exclusive).await?)
+            }
+            Request::Cancel { tag } => {
+                self.consumers.cancel(|consumer_tag| consumer_tag == tag).await?;
+                Reply::ConsumerTag(id, tag)
+            }
+            Request::Get { queue, no_ack } => {
+                let queue = self.resolve_queue(queue)?;
+                self.consumers.answer_get(&queue, no_ack).await?;
+                return Ok(None);
+            }
+            Request::Recover { requeues } => {
+                if !requeues {
+                    return Err(NotImplemented.because("requeue=false"));
+                }
+                self.consumers.requeue_all();
+                self.consumers.flush().await?;
+                Reply::Ok(id)
+            }
+            Request::SelectConfirms => {
+                self.select_confirms()?;
+                Reply::Ok(id)
+            }
+            Request::SelectTx => {
+                self.select_transactions()?;
+                Reply::Ok(id)
+            }
+            Request::Commit => {
+                self.commit().await?;
+                Reply::Ok(id)
+            }
+            Request::Rollback => {
+                self.require_transaction()?;
+                self.roll_back();
+                Reply::Ok(id)
+            }
+        };
+        Ok(Some(reply))
+    }
+
+    fn binding_of(&self, request: BindRequest) -> Result<Binding, AmqpError> {
+        let BindRequest { destination, source, mut routing_key, arguments, is_queue, .. } = request;
+        let session = &self.client.session;
+
+        let destination = if is_queue {
+            // If both are empty, the routing key is the name of the last declared queue too.
+            if destination.is_empty() {
+                routing_key = self.resolve_queue(routing_key)?;
+            }
+            Destination::Queue(session.name(&self.resolve_queue(destination)?))
+        } else {
+            Destination::Exchange(session.name(&destination))
+        };
+        Ok(Binding { source: session.name(&source), destination, routing_key, arguments })
+    }
+
+    /// Declares a queue. Without `flags`, the declaration is passive, and only describes the queue.
+    async fn declare_queue(
+        &mut self,
+        name: String,
+        flags: Option<QueueFlags>,
+        arguments: Table,
+    ) -> Result<QueueState, AmqpError> {
+        let state = match flags {
+            // The address of a direct reply is not a queue, so there is nothing to create.
+            Some(_) if name.starts_with(REPLY_QUEUE) => QueueState { name, messages: 0, consumers: 1 },
+            Some(flags) => self.client.session.declare_queue(&name, flags, arguments).await?,
+            None => {
+                let queue = self.resolve_queue(name)?;
+                self.client.session.describe_queue(&queue).await?
+            }
+        };
+
+        self.last_declared_queue = Some(state.name.clone());
+        Ok(state)
+    }
+
+    /// Replaces an empty name with that of the queue that the channel has declared last.
+    fn resolve_queue(&self, name: String) -> Result<String, AmqpError> {
         if name.is_empty() {
-            self.last_declared.clone().ok_or_else(|| NotFound.because("no previously declared queue"))
+            self.last_declared_queue.clone().ok_or_else(|| NotFound.because("no previously declared queue"))
         } else {
             Ok(name)
         }
     }
 
-    /// Returns `None` if the answer has been sent.
-    async fn answer(&mut self, id: MethodId, request: Request) -> Result<Option<Reply<'static>>, AmqpError> {
-        let session = &self.client.session;
-        match request {
-            Request::Flow { is_active } => {
-                self.consumers.is_paused = !is_active;
-                return Ok(Some(Reply::FlowOk { is_active }));
-            }
-            Request::DeclareExchange { name, exchange } => session.declare_exchange(&name, exchange).await?,
-            Request::DeleteExchange { name, if_unused } => session.delete_exchange(&name, if_unused).await?,
-            Request::Bind { destination, source, mut routing_key, arguments, is_queue, exists } => {
-                if is_queue && destination.is_empty() && routing_key.is_empty() {
-                    routing_key = self.queue_name(routing_key)?;
-                }
-                let destination = if is_queue {
-                    Destination::Queue(session.name(&self.queue_name(destination)?))
-                } else {
-                    Destination::Exchange(session.name(&destination))
-                };
-                session
-                    .set_binding(
-                        Binding { source: session.name(&source), destination, routing_key, arguments },
-                        exists,
-                    )
-                    .await?
-            }
-            Request::DeclareQueue { name, flags, arguments } => {
-                let state = match flags {
-                    Some(_) if name.starts_with(REPLY_QUEUE) => {
-                        QueueState { name, messages: 0, consumers: 1 }
-                    }
-                    Some(flags) => session.declare_queue(&name, flags, arguments).await?,
-                    None => session.describe_queue(&self.queue_name(name)?).await?,
-                };
-                self.last_declared = Some(state.name.clone());
-                return Ok(Some(Reply::DeclareQueueOk(state)));
-            }
-            Request::PurgeQueue { name } => {
-                return Ok(Some(Reply::Count(id, session.purge_queue(&self.queue_name(name)?).await?)));
-            }
-            Request::DeleteQueue { name, if_unused, if_empty } => {
-                return Ok(Some(Reply::Count(
-                    id,
-                    session.delete_queue(&self.queue_name(name)?, if_unused, if_empty).await?,
-                )));
-            }
-            Request::Qos { prefetch_bytes: 0, prefetch, is_global } => {
-                self.consumers.set_prefetch(prefetch, is_global)
-            }
-            Request::Qos { .. } => return Err(NotImplemented.because("prefetch_size!=0")),
-            Request::Consume { queue, tag, no_ack, is_exclusive } => {
-                let queue = self.queue_name(queue)?;
-                return Ok(Some(Reply::Tag(
-                    id,
-                    self.consumers.add(&queue, tag, no_ack, is_exclusive).await?,
-                )));
-            }
-            Request::Cancel { tag } => {
-                self.consumers.cancel(|it| it == tag).await?;
-                return Ok(Some(Reply::Tag(id, tag)));
-            }
-            Request::Get { queue, no_ack } => {
-                let queue = self.queue_name(queue)?;
-                return self.consumers.get(&queue, no_ack).await.map(|()| None);
-            }
-            Request::Recover { requeues: false } => return Err(NotImplemented.because("requeue=false")),
-            Request::Recover { .. } => {
-                self.consumers.requeue_all();
-                self.consumers.flush().await?;
-            }
-            Request::SelectConfirms if self.transaction.is_some() => {
-                return Err(PreconditionFailed.because("cannot switch from tx to confirm mode"));
-            }
-            Request::SelectConfirms => _ = self.publisher.confirmed.get_or_insert(0),
-            Request::SelectTx if self.publisher.confirmed.is_some() => {
-                return Err(PreconditionFailed.because("cannot switch from confirm to tx mode"));
-            }
-            Request::SelectTx => _ = self.transaction.get_or_insert_default(),
-            Request::Commit | Request::Rollback if self.transaction.is_none() => {
-                return Err(PreconditionFailed.because("channel is not transactional"));
-            }
-            Request::Commit => self.commit().await?,
-            Request::Rollback => self.roll_back(),
+    fn select_confirms(&mut self) -> Result<(), AmqpError> {
+        if self.transaction.is_some() {
+            return Err(PreconditionFailed.because("cannot switch from tx to confirm mode"));
         }
-        Ok(Some(Reply::Ok(id)))
+
+        self.publisher.enable_confirms();
+        Ok(())
     }
 
-    /// A commit is not atomic. It stores the messages before the acknowledgements, so a failure loses nothing.
+    fn select_transactions(&mut self) -> Result<(), AmqpError> {
+        if self.publisher.sends_confirms() {
+            return Err(PreconditionFailed.because("cannot switch from confirm to tx mode"));
+        }
+
+        self.transaction.get_or_insert_default();
+        Ok(())
+    }
+
+    /// Stores the transaction's messages, and then its acknowledgements. A commit is not atomic, but in this order a
+    /// failure loses nothing.
     async fn commit(&mut self) -> Result<(), AmqpError> {
-        self.publisher.is_transactional = true;
-        self.publisher.has_overflowed = false;
-        for publish in
-            self.transaction.as_mut().map(|it| std::mem::take(&mut it.publishes)).unwrap_or_default()
-        {
-            self.publisher.publish(publish, None).await?;
-        }
-        self.publisher.flush().await?;
-        if self.publisher.has_overflowed {
-            return Err(PreconditionFailed.because("partial tx completion"));
-        }
-        if let Some(transaction) = self.transaction.replace(Transaction::default()) {
-            for (_, unacked, disposition) in transaction.dispositions {
-                unacked.settle(disposition);
-            }
+        let publishes = mem::take(&mut self.require_transaction()?.publishes);
+        self.publisher.commit(publishes).await?;
+
+        let Transaction { settlements, .. } = mem::take(self.require_transaction()?);
+        for Settlement { unacked, disposition, .. } in settlements {
+            unacked.settle(disposition);
         }
         self.consumers.flush().await
+    }
+
+    fn require_transaction(&mut self) -> Result<&mut Transaction, AmqpError> {
+        self.transaction.as_mut().ok_or_else(|| PreconditionFailed.because("channel is not transactional"))
     }
 }
