@@ -4,7 +4,7 @@
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt, path::Path, time::Duration};
 
 use alluvium_client::{
-    Client, Options,
+    Client, Options, bracketed,
     connection::Connection,
     failure::{Exit, Failure},
 };
@@ -125,8 +125,7 @@ fn local_host(host: &str) -> String {
     match host.trim_matches(['[', ']']) {
         "" | "0.0.0.0" => "127.0.0.1".to_owned(),
         "::" => "[::1]".to_owned(),
-        host if host.contains(':') => format!("[{host}]"),
-        host => host.to_owned(),
+        host => bracketed(host),
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use alluvium_client::failure::Failure;
+use alluvium_client::{failure::Failure, lock};
 use alluvium_formats::{
     records::json::{JsonReader, ProducedRecord},
     text_input::{InputError, TextInput},
@@ -178,7 +178,7 @@ impl Queued {
 
 impl Handover {
     fn queued(&self) -> MutexGuard<'_, Queued> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queued)
     }
 
     fn close(&self) {

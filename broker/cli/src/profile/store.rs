@@ -11,7 +11,6 @@ use std::{
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::config_files;
 use alluvium_formats::text_input::decode_text;
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::settings::{exposure, is_secret};
@@ -134,6 +133,6 @@ pub(crate) fn lock_directory(path: &Path) -> io::Result<File> {
     fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE))?;
 
     let directory = File::open(path)?;
-    flock(&directory, FlockOperation::LockExclusive)?;
+    directory.lock()?;
     Ok(directory)
 }
