@@ -1,6 +1,6 @@
 //! Sends calls.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
 use super::{
-    erased::{AnyCall, AnyResult},
+    erased::{AnyCall, AnyResult, Descriptor},
     routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
     wire,
 };
@@ -55,7 +55,7 @@ async fn attempt(
         RouteTarget::Controller => {
             let response =
                 broker.node.forward_to_controller(wire::encode_call(&*call, &user), REQUEST_TIMEOUT);
-            return wire::decode_result(descriptor, &response.await?);
+            return decode_response(descriptor, &response.await?, "the controller");
         }
         _ => target.node(broker).await?,
     };
@@ -65,14 +65,16 @@ async fn attempt(
 
     let response =
         broker.node.forward_to_node(node, wire::encode_call(&*call, &user), REQUEST_TIMEOUT).await?;
+    decode_response(descriptor, &response, format_args!("node {node}"))
+}
+
+fn decode_response(call: &Descriptor, response: &[u8], responder: impl Display) -> AnyResult {
     // A node sends an empty response to a call that it does not know, among other failures.
     if response.is_empty() {
-        return Err(ServiceError::new(
-            ErrorCode::UnsupportedVersion,
-            format!("node {node} runs an older version"),
-        ));
+        let reason = format!("{responder} runs an older version");
+        return Err(ServiceError::new(ErrorCode::UnsupportedVersion, reason));
     }
-    wire::decode_result(descriptor, &response)
+    wire::decode_result(call, response)
 }
 
 /// Fails with the same errors as a call to another node.
