@@ -4,42 +4,48 @@ use std::fmt;
 
 /// A check reports at most this many problems.
 pub(crate) const MAX_PROBLEMS: usize = 20;
+/// A problem's path and its reason are each truncated to this length.
+const MAX_SHOWN_CHARS: usize = 500;
 
-/// Backward: the new schema reads the data of the old one. Forward: the old schema reads the data of the new one.
+/// A compatibility level: which earlier versions a new schema is compared with, and in which directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Level {
     pub name: &'static str,
+    /// The new schema must read the data of the old one.
     pub(crate) is_backward: bool,
+    /// The old schema must read the data of the new one.
     pub(crate) is_forward: bool,
-    /// Whether all versions count, or only the latest.
+    /// All versions are compared, and not only the latest.
     pub(crate) is_transitive: bool,
 }
 
-const fn level(name: &'static str, is_backward: bool, is_forward: bool, is_transitive: bool) -> Level {
-    Level { name, is_backward, is_forward, is_transitive }
-}
-
 impl Level {
-    pub const DEFAULT: Self = Self::ALL[0];
+    pub const DEFAULT: Self = Self::BACKWARD;
     pub const ALL: [Self; 7] = [
-        level("BACKWARD", true, false, false),
-        level("BACKWARD_TRANSITIVE", true, false, true),
-        level("FORWARD", false, true, false),
-        level("FORWARD_TRANSITIVE", false, true, true),
-        level("FULL", true, true, false),
-        level("FULL_TRANSITIVE", true, true, true),
-        level("NONE", false, false, false),
+        Self::BACKWARD,
+        Self { name: "BACKWARD_TRANSITIVE", is_transitive: true, ..Self::BACKWARD },
+        Self::FORWARD,
+        Self { name: "FORWARD_TRANSITIVE", is_transitive: true, ..Self::FORWARD },
+        Self::FULL,
+        Self { name: "FULL_TRANSITIVE", is_transitive: true, ..Self::FULL },
+        Self::NONE,
     ];
 
+    const NONE: Self = Self { name: "NONE", is_backward: false, is_forward: false, is_transitive: false };
+    const BACKWARD: Self = Self { name: "BACKWARD", is_backward: true, ..Self::NONE };
+    const FORWARD: Self = Self { name: "FORWARD", is_forward: true, ..Self::NONE };
+    const FULL: Self = Self { name: "FULL", is_backward: true, is_forward: true, ..Self::NONE };
+
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|it| it.name.eq_ignore_ascii_case(name))
+        Self::ALL.into_iter().find(|level| level.name.eq_ignore_ascii_case(name))
     }
 }
 
-/// For JSON Schema. `Lenient` assumes that data has only the properties that its schema declares.
+/// How strictly JSON Schemas are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
     Strict,
+    /// Assumes that data has only the properties that its schema declares.
     Lenient,
 }
 
@@ -60,7 +66,13 @@ impl Problem {
         remedy: &'static str,
     ) -> Self {
         let path = if path.is_empty() { "/" } else { path };
-        Self { path: format!("{path:.500}"), rule, reason: format!("{:.500}", reason.to_string()), remedy }
+        let reason = reason.to_string();
+        Self {
+            path: format!("{path:.MAX_SHOWN_CHARS$}"),
+            rule,
+            reason: format!("{reason:.MAX_SHOWN_CHARS$}"),
+            remedy,
+        }
     }
 
     pub(crate) fn too_complex() -> Self {
@@ -75,7 +87,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Appends a segment to a path for messages, unless the path is already longer than is shown.
+/// Appends a segment to the path of a `Problem`, unless the path is already longer than is shown.
 pub(crate) fn child_path(path: &str, segment: &str) -> String {
-    if path.len() > 500 { path.to_owned() } else { format!("{path}/{segment:.100}") }
+    if path.len() > MAX_SHOWN_CHARS { path.to_owned() } else { format!("{path}/{segment:.100}") }
 }

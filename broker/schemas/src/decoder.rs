@@ -1,4 +1,6 @@
-//! Shows the keys and values of records as JSON. The caller looks up the schemas that `Decoder::missing` names.
+//! Converts the keys and values of records to JSON.
+//!
+//! A decoder does not look up schemas. Its caller asks `Decoder::missing` which ones a record needs, and inserts them.
 
 use std::sync::Arc;
 
@@ -11,13 +13,15 @@ use crate::{
     wire::{Part, Parts, SchemaKey},
 };
 
-/// `Decoder::trim` empties a decoder whose schemas take more memory than this.
-const MEMORY: usize = 64 << 20;
+/// A decoder is full once its schemas take more memory than this.
+const MAX_MEMORY_BYTES: usize = 64 << 20;
+/// The memory that is counted for a lookup that failed.
+const FAILED_LOOKUP_BYTES: usize = 200;
 
 /// A schema with its ID, or the reason why it is not available.
-type Found = Result<(i32, Arc<Schema>), String>;
+type Lookup = Result<(i32, Arc<Schema>), String>;
 
-/// What became of a record's key and value. A part that names no schema has neither an ID nor an error.
+/// The result of decoding a record's key and value. A part that names no schema has neither an ID nor an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Notes {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -33,7 +37,7 @@ pub struct Notes {
 #[derive(Clone)]
 pub struct Decoder {
     style: JsonStyle,
-    schemas: HashMap<SchemaKey, Found>,
+    schemas: HashMap<SchemaKey, Lookup>,
     memory: usize,
 }
 
@@ -42,14 +46,15 @@ impl Decoder {
         Self { style, schemas: HashMap::new(), memory: 0 }
     }
 
+    /// The schemas that `record` names, and that have not been inserted.
     pub fn missing<'a>(&'a self, record: Parts<'a>) -> impl Iterator<Item = SchemaKey> + 'a {
         let keys = Part::BOTH.into_iter().filter_map(move |part| Some(record.framed(part)?.ok()?.key));
         keys.filter(|key| !self.schemas.contains_key(key))
     }
 
-    pub fn insert(&mut self, key: SchemaKey, found: Found) {
-        self.memory += found.as_ref().map_or(200, |(_, schema)| schema.memory());
-        self.schemas.insert(key, found);
+    pub fn insert(&mut self, key: SchemaKey, lookup: Lookup) {
+        self.memory += lookup.as_ref().map_or(FAILED_LOOKUP_BYTES, |(_, schema)| schema.memory());
+        self.schemas.insert(key, lookup);
     }
 
     pub fn memory(&self) -> usize {
@@ -61,37 +66,69 @@ impl Decoder {
     }
 
     pub fn is_full(&self) -> bool {
-        self.memory > MEMORY
+        self.memory > MAX_MEMORY_BYTES
     }
 
+    /// Drops all schemas if the decoder is full.
     pub fn trim(&mut self) {
         if self.is_full() {
             self.clear();
         }
     }
 
-    /// Replaces the key and the value by their JSON text, where they have one.
+    /// Replaces the key and the value by their JSON text, if they can be decoded.
     pub fn replace(&self, record: &mut ConsumedRecord) -> Notes {
         let ([key, value], notes) = self.decode((&*record).into());
-        record.key = key.map(Into::into).or(record.key.take());
-        record.value = value.map(Into::into).or(record.value.take());
+
+        if let Some(json) = key {
+            record.key = Some(json.into());
+        }
+        if let Some(json) = value {
+            record.value = Some(json.into());
+        }
         notes
     }
 
-    /// The key and the value as JSON text, or `None` where the bytes stay as they are.
+    /// Returns the key and the value as JSON text. Each is `None` if it names no schema, or cannot be decoded.
     pub fn decode(&self, record: Parts<'_>) -> ([Option<Vec<u8>>; 2], Notes) {
-        let [(key, key_schema_id, key_error), (value, value_schema_id, value_error)] =
-            Part::BOTH.map(|part| {
-                let Some(Ok(framed)) = record.framed(part) else { return (None, None, None) };
-                match self.schemas.get(&framed.key) {
-                    Some(Ok((id, schema))) => match schema.decode(&framed, self.style) {
-                        Ok(json) => (Some(json), Some(*id), None),
-                        Err(reason) => (None, None, Some(format!("does not match schema {id}: {reason}"))),
-                    },
-                    Some(Err(reason)) => (None, None, Some(reason.clone())),
-                    None => (None, None, Some(format!("{}: the batch uses too many schemas", framed.key))),
-                }
-            });
-        ([key, value], Notes { key_schema_id, value_schema_id, key_error, value_error })
+        let key = self.decode_part(record, Part::Key);
+        let value = self.decode_part(record, Part::Value);
+
+        let notes = Notes {
+            key_schema_id: key.schema_id,
+            value_schema_id: value.schema_id,
+            key_error: key.error,
+            value_error: value.error,
+        };
+        ([key.json, value.json], notes)
+    }
+
+    fn decode_part(&self, record: Parts<'_>, part: Part) -> DecodedPart {
+        let Some(Ok(framed)) = record.framed(part) else { return DecodedPart::default() };
+
+        let (id, schema) = match self.schemas.get(&framed.key) {
+            Some(Ok(found)) => found,
+            Some(Err(reason)) => return DecodedPart::failed(reason.clone()),
+            None => return DecodedPart::failed(format!("{}: the batch uses too many schemas", framed.key)),
+        };
+
+        match schema.decode(&framed, self.style) {
+            Ok(json) => DecodedPart { json: Some(json), schema_id: Some(*id), error: None },
+            Err(reason) => DecodedPart::failed(format!("does not match schema {id}: {reason}")),
+        }
+    }
+}
+
+/// A decoded key or value, and its share of the `Notes`.
+#[derive(Default)]
+struct DecodedPart {
+    json: Option<Vec<u8>>,
+    schema_id: Option<i32>,
+    error: Option<String>,
+}
+
+impl DecodedPart {
+    fn failed(reason: String) -> Self {
+        Self { error: Some(reason), ..Self::default() }
     }
 }

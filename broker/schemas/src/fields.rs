@@ -1,9 +1,11 @@
-//! The types of a schema's fields, in terms that all formats share. Input without types of its own, such as CSV, needs them to
-//! build the JSON that an `Encoder` with `JsonStyle::Plain` takes.
+//! The types of a schema's fields, in terms that all formats share.
+//!
+//! Input without types of its own, such as CSV, needs them to build the JSON that an `Encoder` with `JsonStyle::Plain`
+//! accepts.
 
 use std::ops::RangeInclusive;
 
-/// The values that a field takes.
+/// The values that a field accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldType {
     /// The alternatives besides null.
@@ -21,6 +23,7 @@ pub enum Presence {
     Defaulted,
 }
 
+/// One of the types that a field accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Branch {
     pub kind: Kind,
@@ -46,7 +49,7 @@ pub enum Kind {
     Double,
     /// A number that keeps all its digits.
     Decimal,
-    /// The same in a string.
+    /// A `Decimal` in a string.
     DecimalText,
     /// `confluent.type.Decimal`.
     DecimalMessage,
@@ -65,7 +68,7 @@ pub enum Kind {
     LocalTimestamp {
         unit_ns: i128,
     },
-    /// A string in RFC 3339.
+    /// A timestamp as a string in the format of RFC 3339.
     TimestampText,
     /// A UUID as a string of 16 characters, one for each byte.
     UuidBytes,

@@ -1,5 +1,4 @@
-//! The state of a schema registry, and the three schema formats. This crate does no I/O, so a schema cannot make the broker open
-//! a file or a connection.
+//! The state of a schema registry, and the three schema formats: Avro, Protobuf and JSON Schema.
 //!
 //! ```text
 //! registry   records of the schemas topic -> Image; a Change to an Image -> records
@@ -8,14 +7,18 @@
 //! tree       JSON with exact numbers and known memory, for Avro and JSON Schema
 //! wire       the schema ID in front of a payload, or in a header
 //! ```
-//! Avro and JSON Schema are implemented here because their libraries cannot limit the time and the recursion that a schema or
-//! a record causes. `limits` has those limits, and `work` stops what is no longer needed.
+//!
+//! This crate does no I/O, so a schema cannot make the broker open a file or a connection.
+//!
+//! Avro and JSON Schema are implemented here because their libraries cannot limit the time and the recursion that a
+//! schema or a record causes. `limits` has those limits, and `work` cancels operations that nobody waits for.
 
 mod avro;
 mod compatibility;
 mod decoder;
 pub mod fields;
 mod file;
+mod fuzzing;
 mod json;
 pub mod limits;
 mod protobuf;
@@ -31,8 +34,9 @@ pub use self::{
     compatibility::{Level, Policy, Problem},
     decoder::{Decoder, Notes},
     file::SchemaRequest,
-    protobuf::{is_descriptor, normalized},
-    schema::{Encoder, Encoders, JsonStyle, Schema, fuzz},
+    fuzzing::fuzz,
+    protobuf::{MovedMessage, is_descriptor, normalized},
+    schema::{Encoder, Encoders, JsonStyle, Schema},
     source::{Format, Reference, Source},
     work::{Cancellation, Stopwatch},
 };

@@ -1,9 +1,10 @@
-//! Finds the schema of a key or value, where Confluent's serializers put it.
+//! Finds the schema ID of a key or value, in the two places where Confluent's serializers put it.
 //!
 //! ```text
 //! prefix   0, ID (4 bytes), [message indexes], payload
 //! header   1, GUID (16 bytes), [message indexes]    or    0, ID, [message indexes]
 //! ```
+//!
 //! Only Protobuf has message indexes.
 
 use std::fmt;
@@ -12,8 +13,14 @@ use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use log_store::batch::record::Record;
 use uuid::Uuid;
 
+/// The length of the magic byte and the schema ID.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
+/// The magic bytes, which tell whether an ID or a GUID follows.
+const MAGIC_ID: u8 = 0;
+const MAGIC_GUID: u8 = 1;
+
+/// A part of a record that can have a schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Key,
@@ -30,6 +37,7 @@ impl Part {
         }
     }
 
+    /// The name of the header that can hold this part's schema ID.
     pub(crate) fn header(self) -> &'static [u8] {
         match self {
             Self::Key => b"__key_schema_id",
@@ -43,7 +51,7 @@ impl Part {
     }
 }
 
-/// The parts of a record that concern schemas.
+/// A record's key and value, with their schema ID headers. Both arrays are indexed by `Part`.
 #[derive(Clone, Copy)]
 pub struct Parts<'a> {
     data: [Option<&'a [u8]>; 2],
@@ -54,14 +62,15 @@ impl<'a> Parts<'a> {
     pub fn new(
         key: Option<&'a [u8]>,
         value: Option<&'a [u8]>,
-        all: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
+        all_headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) -> Self {
         let mut headers = [None; 2];
-        for (name, value) in all {
-            if let Some(part) = Part::BOTH.into_iter().find(|it| it.header() == name) {
-                headers[part as usize] = value;
+        for (name, header_value) in all_headers {
+            if let Some(part) = Part::BOTH.into_iter().find(|part| part.header() == name) {
+                headers[part as usize] = header_value;
             }
         }
+
         Self { data: [key, value], headers }
     }
 
@@ -70,19 +79,24 @@ impl<'a> Parts<'a> {
         self.data.into_iter().flatten().map(<[u8]>::len).sum()
     }
 
-    /// `None` for a null. The error says why the bytes name no schema.
+    /// Separates a part's schema ID from its payload. Returns `None` if the part is null, and an error if it names no
+    /// schema.
     #[inline]
     pub fn framed(&self, part: Part) -> Option<Result<Framed<'a>, &'static str>> {
         let data = self.data[part as usize]?;
-        Some(match self.headers[part as usize] {
-            Some(header) => split(header)
-                .map(|(key, indexes)| Framed { key, indexes: Some(indexes), payload: data })
-                .ok_or("its schema ID header is malformed"),
-            None => match split(data) {
+
+        let framed = if let Some(header) = self.headers[part as usize] {
+            match split_schema_key(header) {
+                Some((key, indexes)) => Ok(Framed { key, indexes: Some(indexes), payload: data }),
+                None => Err("its schema ID header is malformed"),
+            }
+        } else {
+            match split_schema_key(data) {
                 Some((key @ SchemaKey::Id(_), payload)) => Ok(Framed { key, indexes: None, payload }),
                 _ => Err("it does not begin with the magic byte 0 and a schema ID"),
-            },
-        })
+            }
+        };
+        Some(framed)
     }
 }
 
@@ -107,6 +121,7 @@ impl<'a> From<&'a ConsumedRecord> for Parts<'a> {
     }
 }
 
+/// How a record names its schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SchemaKey {
     Id(i32),
@@ -122,6 +137,7 @@ impl fmt::Display for SchemaKey {
     }
 }
 
+/// A key or value whose schema is known.
 #[derive(Clone, Copy)]
 pub struct Framed<'a> {
     pub key: SchemaKey,
@@ -130,20 +146,25 @@ pub struct Framed<'a> {
     pub(crate) payload: &'a [u8],
 }
 
+/// The magic byte and the ID, which precede a payload.
+pub(crate) fn prefix(id: i32) -> Vec<u8> {
+    [&[MAGIC_ID][..], &id.to_be_bytes()].concat()
+}
+
+/// Reads a magic byte and an ID or GUID, and returns the remaining bytes too.
 #[inline]
-fn split(bytes: &[u8]) -> Option<(SchemaKey, &[u8])> {
-    match bytes.split_first()? {
-        (0, rest) => {
+fn split_schema_key(bytes: &[u8]) -> Option<(SchemaKey, &[u8])> {
+    let (magic, rest) = bytes.split_first()?;
+    match *magic {
+        MAGIC_ID => {
             let (id, rest) = rest.split_first_chunk()?;
-            Some(i32::from_be_bytes(*id)).filter(|id| *id > 0).map(|id| (SchemaKey::Id(id), rest))
+            let id = i32::from_be_bytes(*id);
+            (id > 0).then_some((SchemaKey::Id(id), rest))
         }
-        (1, rest) => {
-            rest.split_first_chunk().map(|(guid, rest)| (SchemaKey::Guid(Uuid::from_bytes(*guid)), rest))
+        MAGIC_GUID => {
+            let (guid, rest) = rest.split_first_chunk()?;
+            Some((SchemaKey::Guid(Uuid::from_bytes(*guid)), rest))
         }
         _ => None,
     }
-}
-
-pub(crate) fn prefix(id: i32) -> Vec<u8> {
-    [&[0][..], &id.to_be_bytes()].concat()
 }
