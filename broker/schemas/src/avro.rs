@@ -1,33 +1,68 @@
-//! Avro schemas, as the specification 1.12 defines them. A schema is a graph whose nodes are numbered, so recursion needs no
-//! special case.
+//! Avro schemas, as version 1.12 of the specification defines them.
+//!
+//! A schema is a graph whose types refer to each other by number, so recursive types need no special case. Beside the
+//! graph, a schema keeps its JSON as an *outline*, in which each named type is replaced by its full name. The outline
+//! has what the graph leaves out, such as docs and logical types.
+//!
+//! `parse` builds a schema, `decode` and `encode` convert its values, and `resolution` checks compatibility.
 
+mod comments;
 mod decode;
+mod defaults;
 mod encode;
 mod fields;
+mod inline;
 mod numbers;
 mod parse;
 mod resolution;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
-use serde_json::Value;
+pub(crate) use self::comments::without_comments;
+use crate::{JsonStyle, tree::Value};
 
-pub(crate) use self::parse::without_comments;
-use crate::{
-    limits::DEPTH,
-    tree::{self, InlineBudget},
-};
-
-type Id = usize;
+/// An index into `Avro::types`.
+type TypeId = usize;
 
 pub(crate) struct Avro {
     types: Vec<Type>,
-    root: Id,
-    /// The root, and the definition of each named type. They refer to named types by their full names.
-    outline: tree::Value,
-    definitions: BTreeMap<String, tree::Value>,
-    /// At least the memory that the fields above take.
+    root: TypeId,
+    /// The outline of the root type.
+    outline: Value,
+    /// The outline of each named type's definition, by its full name.
+    definitions: BTreeMap<String, Value>,
+    /// An upper bound on the memory of the fields above.
     pub(crate) memory: usize,
+}
+
+impl Avro {
+    /// The name of the root type.
+    pub(crate) fn name(&self) -> &str {
+        self.types[self.root].name()
+    }
+
+    /// The text from which the fingerprint is computed.
+    pub(crate) fn identity(&self) -> String {
+        serde_json::to_string(&(&self.outline, &self.definitions)).expect("the keys are strings")
+    }
+
+    /// Whether the schema is just `bytes`. Confluent's serializers write such a value without its length.
+    fn is_raw_bytes(&self) -> bool {
+        matches!(self.types[self.root], Type::Bytes(None))
+    }
+
+    /// Whether JSON in this style leaves out the name of a union's branch. It can if only one branch is not null.
+    fn omits_branch_name(&self, branches: &[TypeId], style: JsonStyle) -> bool {
+        if style != JsonStyle::Plain {
+            return false;
+        }
+
+        match branches {
+            [] | [_] => true,
+            [first, second] => self.types[*first].is_null() || self.types[*second].is_null(),
+            _ => false,
+        }
+    }
 }
 
 enum Type {
@@ -39,44 +74,23 @@ enum Type {
     Double,
     Bytes(Option<Decimal>),
     String,
-    Array(Id),
-    Map(Id),
-    Union(Vec<Id>),
-    Fixed(Name, usize, Option<Decimal>),
+    Array(TypeId),
+    Map(TypeId),
+    Union(Vec<TypeId>),
+    Fixed { name: Name, size: usize, decimal: Option<Decimal> },
     Enum(Name, Symbols),
     Record(Name, Vec<Field>),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Decimal {
-    precision: u32,
-    scale: u32,
-}
-
-#[derive(Clone)]
-struct Name {
-    full: String,
-    aliases: Vec<String>,
-}
-
-struct Symbols {
-    names: Vec<String>,
-    positions: HashMap<String, usize>,
-    has_default: bool,
-}
-
-struct Field {
-    name: String,
-    aliases: Vec<String>,
-    of: Id,
-    /// Only a default that fits the type. Other registries store schemas with invalid ones, so they are no error.
-    default: Option<tree::Value>,
-}
-
 impl Type {
+    fn is_null(&self) -> bool {
+        matches!(self, Self::Null)
+    }
+
+    /// The name and the aliases, if this is a named type.
     fn named(&self) -> Option<&Name> {
         match self {
-            Self::Fixed(name, ..) | Self::Enum(name, _) | Self::Record(name, _) => Some(name),
+            Self::Fixed { name, .. } | Self::Enum(name, _) | Self::Record(name, _) => Some(name),
             _ => None,
         }
     }
@@ -95,72 +109,58 @@ impl Type {
             Self::Array(_) => "array",
             Self::Map(_) => "map",
             Self::Union(_) => "union",
-            Self::Fixed(name, ..) | Self::Enum(name, _) | Self::Record(name, _) => &name.full,
+            Self::Fixed { name, .. } | Self::Enum(name, _) | Self::Record(name, _) => &name.full,
+        }
+    }
+
+    fn decimal(&self) -> Option<Decimal> {
+        match self {
+            Self::Bytes(decimal) | Self::Fixed { decimal, .. } => *decimal,
+            _ => None,
         }
     }
 }
 
+/// The logical type `decimal`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Decimal {
+    precision: u32,
+    scale: u32,
+}
+
+impl Decimal {
+    /// The most digits that always fit into an `i128`.
+    const MAX_SHOWN_DIGITS: u32 = 38;
+
+    /// Whether JSON in this style has the decimal as a string of digits, and not as its bytes.
+    fn is_shown_as_digits(self, style: JsonStyle) -> bool {
+        style == JsonStyle::Plain && self.precision <= Self::MAX_SHOWN_DIGITS
+    }
+}
+
+#[derive(Clone)]
+struct Name {
+    full: String,
+    aliases: Vec<String>,
+}
+
+/// The symbols of an enum.
+struct Symbols {
+    names: Vec<String>,
+    /// The index of each symbol in `names`.
+    indexes: HashMap<String, usize>,
+    has_default: bool,
+}
+
+struct Field {
+    name: String,
+    aliases: Vec<String>,
+    type_id: TypeId,
+    /// The default, if it is valid for the type. See `defaults`.
+    default: Option<Value>,
+}
+
+/// A name without its namespace.
 fn unqualified(name: &str) -> &str {
     name.rsplit('.').next().unwrap_or(name)
-}
-
-impl Avro {
-    pub(crate) fn name(&self) -> &str {
-        self.types[self.root].name()
-    }
-
-    pub(crate) fn identity(&self) -> String {
-        serde_json::to_string(&(&self.outline, &self.definitions)).expect("the keys are strings")
-    }
-
-    /// Confluent's serializers write a value of the schema `bytes` without its length.
-    fn is_raw(&self) -> bool {
-        matches!(self.types[self.root], Type::Bytes(None))
-    }
-
-    /// Whether a union has one branch at most besides null.
-    fn is_optional(&self, branches: &[Id]) -> bool {
-        branches.len() < 2
-            || branches.len() == 2 && branches.iter().any(|it| matches!(self.types[*it], Type::Null))
-    }
-
-    pub(crate) fn inlined(&self) -> Result<Value, String> {
-        let mut room = InlineBudget::default();
-        let mut outline = room.convert(&self.outline)?;
-        self.expand(&mut outline, &mut HashSet::new(), &mut room, 0)?;
-        Ok(outline)
-    }
-
-    /// Replaces the first use of each name by its definition.
-    fn expand(
-        &self,
-        outline: &mut Value,
-        defined: &mut HashSet<String>,
-        room: &mut InlineBudget,
-        depth: usize,
-    ) -> Result<(), String> {
-        if depth > 2 * DEPTH {
-            return Err("its types are nested too deeply to be inlined".to_owned());
-        }
-        if let Some((name, definition)) = outline.as_str().and_then(|it| self.definitions.get_key_value(it))
-            && defined.insert(name.clone())
-        {
-            *outline = room.convert(definition)?;
-            let (namespace, short) = name.rsplit_once('.').unwrap_or(("", name));
-            outline["name"] = short.into();
-            if depth > 0 || !namespace.is_empty() {
-                outline["namespace"] = namespace.into();
-            }
-        }
-        let nested = match outline.get("type").and_then(Value::as_str) {
-            Some("record" | "error") => {
-                let fields = outline["fields"].as_array_mut().into_iter().flatten();
-                fields.map(|it| &mut it["type"]).collect()
-            }
-            Some("array") => vec![&mut outline["items"]],
-            Some("map") => vec![&mut outline["values"]],
-            _ => outline.as_array_mut().into_iter().flatten().collect(),
-        };
-        nested.into_iter().try_for_each(|it| self.expand(it, defined, room, depth + 1))
-    }
 }

@@ -1,8 +1,10 @@
-//! Reads Avro's binary encoding, to validate it or to write it as JSON.
+//! Reads Avro's binary encoding, either to validate it or to convert it to JSON.
 
 use std::io::Write;
 
-use super::{Avro, Decimal, Id, Type};
+use serde::Serialize;
+
+use super::{Avro, Decimal, Field, Type, TypeId};
 use crate::{
     JsonStyle,
     limits::{DEPTH, Mismatch, Steps, max_json_bytes},
@@ -10,16 +12,10 @@ use crate::{
     work::{Turn, ensure_turn, turn},
 };
 
-/// Without `WRITES`, nothing is allocated.
-struct Reader<'a, const WRITES: bool> {
-    avro: &'a Avro,
-    rest: &'a [u8],
-    steps: Steps,
-    style: JsonStyle,
-    limit: usize,
-    out: Vec<u8>,
-    turn: Turn,
-}
+/// The memory that decoding is expected to need for each byte of the payload.
+const MEMORY_PER_BYTE: usize = 12;
+/// The bytes by which a control character grows when it is escaped as `\u0000`.
+const ESCAPE_GROWTH_BYTES: usize = 5;
 
 impl Avro {
     pub(crate) fn validate(&self, payload: &[u8]) -> Result<(), Mismatch> {
@@ -30,27 +26,288 @@ impl Avro {
         self.read::<true>(payload, style)
     }
 
-    fn read<const WRITES: bool>(&self, rest: &[u8], style: JsonStyle) -> Result<Vec<u8>, Mismatch> {
-        let steps = Steps::for_record(rest.len());
-        let mut reader = Reader::<WRITES> {
+    fn read<const WRITES_JSON: bool>(&self, payload: &[u8], style: JsonStyle) -> Result<Vec<u8>, Mismatch> {
+        let mut reader = Reader::<WRITES_JSON> {
             avro: self,
-            rest,
-            steps,
+            rest: payload,
+            steps: Steps::for_record(payload.len()),
             style,
-            limit: max_json_bytes(rest.len()),
             out: Vec::new(),
-            turn: if WRITES { turn(12 * rest.len()) } else { None },
+            max_out_bytes: max_json_bytes(payload.len()),
+            turn: if WRITES_JSON { turn(MEMORY_PER_BYTE * payload.len()) } else { None },
         };
-        if self.is_raw() {
-            reader.bytes(rest.len(), None)?;
+
+        if self.is_raw_bytes() {
+            reader.bytes(payload.len(), None)?;
         } else {
             reader.value(self.root, 0)?;
         }
+
         match reader.rest.len() {
             0 => Ok(reader.out),
             bytes => Err(Mismatch::new(format!("{bytes} bytes follow the value"))),
         }
     }
+}
+
+/// Reads one payload. Unless `WRITES_JSON` is set, the `put` methods do nothing, and nothing is allocated.
+struct Reader<'a, const WRITES_JSON: bool> {
+    avro: &'a Avro,
+    /// The part of the payload that has not been read.
+    rest: &'a [u8],
+    steps: Steps,
+    style: JsonStyle,
+    out: Vec<u8>,
+    max_out_bytes: usize,
+    turn: Turn,
+}
+
+/// The types whose items come in blocks.
+#[derive(Clone, Copy, PartialEq)]
+enum Collection {
+    Array,
+    Map,
+}
+
+impl<'a, const WRITES_JSON: bool> Reader<'a, WRITES_JSON> {
+    fn value(&mut self, id: TypeId, depth: usize) -> Result<(), Mismatch> {
+        if !self.steps.take(1) {
+            return Err(Mismatch::too_costly());
+        }
+        if WRITES_JSON {
+            if self.out.len() > self.max_out_bytes {
+                return Err(Mismatch::too_large_as_json(self.max_out_bytes));
+            }
+            // Names come from the schema, so a small payload can become large too.
+            ensure_turn(&mut self.turn, 2 * self.out.len());
+        }
+
+        match &self.avro.types[id] {
+            Type::Null => self.put("null"),
+            Type::Boolean => match self.take(1)?[0] {
+                byte @ (0 | 1) => self.put_json(&(byte == 1)),
+                byte => return Err(out_of_range("boolean", byte.into())),
+            },
+            Type::Int => {
+                let long = self.take_long()?;
+                let int = i32::try_from(long).map_err(|_| out_of_range("int", long))?;
+                self.put_json(&int);
+            }
+            Type::Long => {
+                let long = self.take_long()?;
+                self.put_json(&long);
+            }
+            Type::Float => {
+                let bits = self.take_little_endian(4)?;
+                self.put_float(f32::from_bits(bits as u32));
+            }
+            Type::Double => {
+                let bits = self.take_little_endian(8)?;
+                self.put_float(f64::from_bits(bits));
+            }
+            Type::Bytes(decimal) => {
+                let length = self.take_length()?;
+                self.bytes(length, *decimal)?;
+            }
+            Type::Fixed { size, decimal, .. } => self.bytes(*size, *decimal)?,
+            Type::String => _ = self.string()?,
+            Type::Enum(_, symbols) => {
+                let symbol = self.take_choice("enum index", &symbols.names)?;
+                self.put_json(symbol);
+            }
+            Type::Union(branches) => self.union(branches, depth)?,
+            _ if depth == DEPTH => return Err(Mismatch::too_deep()),
+            Type::Array(items) => self.collection(Collection::Array, *items, depth + 1)?,
+            Type::Map(values) => self.collection(Collection::Map, *values, depth + 1)?,
+            Type::Record(_, fields) => self.record(fields, depth + 1)?,
+        }
+        Ok(())
+    }
+
+    fn union(&mut self, branches: &'a [TypeId], depth: usize) -> Result<(), Mismatch> {
+        let avro = self.avro;
+        let branch = *self.take_choice("union index", branches)?;
+        if !WRITES_JSON || avro.types[branch].is_null() || avro.omits_branch_name(branches, self.style) {
+            return self.value(branch, depth);
+        }
+
+        self.put("{");
+        self.put_json(avro.types[branch].name());
+        self.put(":");
+        self.value(branch, depth)?;
+        self.put("}");
+        Ok(())
+    }
+
+    fn record(&mut self, fields: &[Field], depth: usize) -> Result<(), Mismatch> {
+        self.put("{");
+        for (index, field) in fields.iter().enumerate() {
+            if index > 0 {
+                self.put(",");
+            }
+            self.put_json(&field.name);
+            self.put(":");
+            self.value(field.type_id, depth).map_err(|mismatch| mismatch.within(&field.name))?;
+        }
+        self.put("}");
+        Ok(())
+    }
+
+    /// Reads blocks, each of which is a count and that many items, up to a count of 0.
+    fn collection(
+        &mut self,
+        collection: Collection,
+        item_type: TypeId,
+        depth: usize,
+    ) -> Result<(), Mismatch> {
+        let is_map = collection == Collection::Map;
+        self.put(if is_map { "{" } else { "[" });
+
+        let mut index = 0_usize;
+        loop {
+            let count = self.take_long()?;
+            if count == 0 {
+                break;
+            }
+
+            // A negative count is followed by the size of the block.
+            let stated_bytes = if count < 0 { Some(self.take_length()?) } else { None };
+            let bytes_before = self.rest.len();
+            for _ in 0..count.unsigned_abs() {
+                if index > 0 {
+                    self.put(",");
+                }
+                if is_map {
+                    let key = self.string()?;
+                    self.put(":");
+                    self.value(item_type, depth).map_err(|mismatch| mismatch.within(key))?;
+                } else {
+                    self.value(item_type, depth).map_err(|mismatch| mismatch.within(index))?;
+                }
+                index += 1;
+            }
+
+            if stated_bytes.is_some_and(|bytes| bytes != bytes_before - self.rest.len()) {
+                return Err(Mismatch::new("a block does not have the size that it states"));
+            }
+        }
+
+        self.put(if is_map { "}" } else { "]" });
+        Ok(())
+    }
+
+    fn string(&mut self) -> Result<&'a str, Mismatch> {
+        let length = self.take_length()?;
+        let text =
+            str::from_utf8(self.take(length)?).map_err(|_| Mismatch::new("the string is not UTF-8"))?;
+
+        self.require_room(text.as_bytes())?;
+        self.put_json(text);
+        Ok(text)
+    }
+
+    /// Reads the contents of `bytes` or `fixed`.
+    fn bytes(&mut self, length: usize, decimal: Option<Decimal>) -> Result<(), Mismatch> {
+        let bytes = self.take(length)?;
+        if !WRITES_JSON {
+            return Ok(());
+        }
+
+        if let Some(decimal) = decimal
+            && decimal.is_shown_as_digits(self.style)
+        {
+            return self.put_decimal(bytes, decimal.scale as usize);
+        }
+
+        // JSON has each byte as one character, from U+0000 to U+00FF.
+        self.require_room(bytes)?;
+        self.put_json(&bytes.iter().copied().map(char::from).collect::<String>());
+        Ok(())
+    }
+
+    fn take(&mut self, bytes: usize) -> Result<&'a [u8], Mismatch> {
+        self.rest.split_off(..bytes).ok_or_else(truncated)
+    }
+
+    fn take_long(&mut self) -> Result<i64, Mismatch> {
+        take_zigzag(&mut self.rest).ok_or_else(truncated)
+    }
+
+    fn take_length(&mut self) -> Result<usize, Mismatch> {
+        let length = self.take_long()?;
+        usize::try_from(length).map_err(|_| out_of_range("length", length))
+    }
+
+    fn take_little_endian(&mut self, bytes: usize) -> Result<u64, Mismatch> {
+        Ok(self.take(bytes)?.iter().rfold(0, |bits, byte| (bits << 8) | u64::from(*byte)))
+    }
+
+    /// Reads an index, and returns the choice at that index. `what` names the index in an error.
+    fn take_choice<T>(&mut self, what: &str, choices: &'a [T]) -> Result<&'a T, Mismatch> {
+        let index = self.take_long()?;
+        let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
+        choice.ok_or_else(|| out_of_range(what, index))
+    }
+
+    fn put(&mut self, text: &str) {
+        if WRITES_JSON {
+            self.out.extend(text.as_bytes());
+        }
+    }
+
+    fn put_json(&mut self, value: &(impl Serialize + ?Sized)) {
+        if WRITES_JSON {
+            serde_json::to_writer(&mut self.out, value).expect("a vector takes any output");
+        }
+    }
+
+    fn put_float(&mut self, value: impl Serialize + Into<f64> + Copy) {
+        match value.into() {
+            f64::INFINITY => self.put("\"Infinity\""),
+            f64::NEG_INFINITY => self.put("\"-Infinity\""),
+            number if number.is_nan() => self.put("\"NaN\""),
+            _ => self.put_json(&value),
+        }
+    }
+
+    /// Writes a decimal as a string, with `scale` digits after the point.
+    fn put_decimal(&mut self, bytes: &[u8], scale: usize) -> Result<(), Mismatch> {
+        let unscaled =
+            from_twos_complement(bytes).ok_or_else(|| Mismatch::new("the decimal exceeds its precision"))?;
+
+        let digits = format!("{:0width$}", unscaled.unsigned_abs(), width = scale + 1);
+        let (whole, fraction) = digits.split_at(digits.len() - scale);
+        let minus = if unscaled < 0 { "-" } else { "" };
+        let point = if scale > 0 { "." } else { "" };
+        write!(self.out, "\"{minus}{whole}{point}{fraction}\"").expect("a vector takes any output");
+        Ok(())
+    }
+
+    /// Fails if `text`, escaped as JSON, would take the output over its limit.
+    ///
+    /// A control character can grow from one byte to six. They are counted only if the worst case would not fit.
+    fn require_room(&self, text: &[u8]) -> Result<(), Mismatch> {
+        let fits_with = |escapes: usize| {
+            self.out.len() + text.len() + ESCAPE_GROWTH_BYTES * escapes <= self.max_out_bytes
+        };
+        if !WRITES_JSON || fits_with(text.len()) {
+            return Ok(());
+        }
+
+        let long_escapes = text.iter().filter(|&&byte| byte < b' ' && !b"\n\r\t".contains(&byte)).count();
+        if fits_with(long_escapes) { Ok(()) } else { Err(Mismatch::too_large_as_json(self.max_out_bytes)) }
+    }
+}
+
+/// Reads a big-endian signed integer of any length. `None` if it exceeds 128 bits.
+fn from_twos_complement(bytes: &[u8]) -> Option<i128> {
+    let is_negative = bytes.first().is_some_and(|first| *first >= 0x80);
+
+    let mut value: i128 = if is_negative { -1 } else { 0 };
+    for byte in bytes {
+        value = value.checked_mul(256)?.checked_add(i128::from(*byte))?;
+    }
+    Some(value)
 }
 
 #[cold]
@@ -61,183 +318,4 @@ fn truncated() -> Mismatch {
 #[cold]
 fn out_of_range(what: &str, number: i64) -> Mismatch {
     Mismatch::new(format!("the {what} {number} is out of range"))
-}
-
-impl<'a, const WRITES: bool> Reader<'a, WRITES> {
-    fn put(&mut self, text: &str) {
-        if WRITES {
-            self.out.extend(text.as_bytes());
-        }
-    }
-
-    fn put_json(&mut self, value: &(impl serde::Serialize + ?Sized)) {
-        if WRITES {
-            serde_json::to_writer(&mut self.out, value).expect("a vector takes any output");
-        }
-    }
-
-    /// The escape of a control character has six bytes.
-    fn require_room(&self, text: &[u8]) -> Result<(), Mismatch> {
-        let is_long_escape = |it: &&u8| **it < b' ' && !b"\n\r\t".contains(it);
-        let exceeds = |escapes: usize| self.out.len() + text.len() + 5 * escapes > self.limit;
-        if WRITES && exceeds(text.len()) && exceeds(text.iter().filter(is_long_escape).count()) {
-            return Err(Mismatch::too_large_as_json(self.limit));
-        }
-        Ok(())
-    }
-
-    fn put_float(&mut self, value: impl serde::Serialize + Into<f64> + Copy) {
-        match value.into() {
-            f64::INFINITY => self.put("\"Infinity\""),
-            f64::NEG_INFINITY => self.put("\"-Infinity\""),
-            number if number.is_nan() => self.put("\"NaN\""),
-            _ => self.put_json(&value),
-        }
-    }
-
-    fn long(&mut self) -> Result<i64, Mismatch> {
-        take_zigzag(&mut self.rest).ok_or_else(truncated)
-    }
-
-    fn length(&mut self) -> Result<usize, Mismatch> {
-        self.long().and_then(|it| usize::try_from(it).map_err(|_| out_of_range("length", it)))
-    }
-
-    fn take(&mut self, bytes: usize) -> Result<&'a [u8], Mismatch> {
-        self.rest.split_off(..bytes).ok_or_else(truncated)
-    }
-
-    fn little_endian(&mut self, bytes: usize) -> Result<u64, Mismatch> {
-        Ok(self.take(bytes)?.iter().rfold(0, |all, byte| all << 8 | u64::from(*byte)))
-    }
-
-    fn choose<T>(&mut self, what: &str, from: &'a [T]) -> Result<&'a T, Mismatch> {
-        let index = self.long()?;
-        usize::try_from(index).ok().and_then(|it| from.get(it)).ok_or_else(|| out_of_range(what, index))
-    }
-
-    fn string(&mut self) -> Result<&'a str, Mismatch> {
-        let length = self.length()?;
-        let text =
-            str::from_utf8(self.take(length)?).map_err(|_| Mismatch::new("the string is not UTF-8"))?;
-        self.require_room(text.as_bytes())?;
-        self.put_json(text);
-        Ok(text)
-    }
-
-    fn bytes(&mut self, length: usize, decimal: Option<Decimal>) -> Result<(), Mismatch> {
-        let bytes = self.take(length)?;
-        match decimal.filter(|it| it.is_shown(self.style)) {
-            _ if !WRITES => {}
-            Some(Decimal { scale, .. }) => {
-                let sign = -i128::from(bytes.first().is_some_and(|it| *it >= 0x80));
-                let unscaled =
-                    bytes.iter().try_fold(sign, |all, it| all.checked_mul(256)?.checked_add((*it).into()));
-                let unscaled = unscaled.ok_or_else(|| Mismatch::new("the decimal exceeds its precision"))?;
-                let digits = format!("{:01$}", unscaled.unsigned_abs(), scale as usize + 1);
-                let (whole, fraction) = digits.split_at(digits.len() - scale as usize);
-                let (minus, point) = (if unscaled < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
-                write!(self.out, "\"{minus}{whole}{point}{fraction}\"").expect("a vector takes any output");
-            }
-            None => {
-                self.require_room(bytes)?;
-                self.put_json(&bytes.iter().copied().map(char::from).collect::<String>());
-            }
-        }
-        Ok(())
-    }
-
-    fn value(&mut self, id: Id, depth: usize) -> Result<(), Mismatch> {
-        if !self.steps.take(1) {
-            return Err(Mismatch::too_costly());
-        }
-        if WRITES && self.out.len() > self.limit {
-            return Err(Mismatch::too_large_as_json(self.limit));
-        }
-        // Names come from the schema, so a small payload can become large too.
-        if WRITES {
-            ensure_turn(&mut self.turn, 2 * self.out.len());
-        }
-        match &self.avro.types[id] {
-            Type::Null => self.put("null"),
-            Type::Boolean => match self.take(1)?[0] {
-                byte @ (0 | 1) => self.put_json(&(byte == 1)),
-                byte => return Err(out_of_range("boolean", byte.into())),
-            },
-            Type::Int => {
-                let number = self.long()?;
-                self.put_json(&i32::try_from(number).map_err(|_| out_of_range("int", number))?);
-            }
-            Type::Long => self.long().map(|it| self.put_json(&it))?,
-            Type::Float => self.little_endian(4).map(|it| self.put_float(f32::from_bits(it as u32)))?,
-            Type::Double => self.little_endian(8).map(|it| self.put_float(f64::from_bits(it)))?,
-            Type::Bytes(decimal) => self.length().and_then(|it| self.bytes(it, *decimal))?,
-            Type::Fixed(_, size, decimal) => self.bytes(*size, *decimal)?,
-            Type::String => _ = self.string()?,
-            Type::Enum(_, symbols) => {
-                self.choose("enum index", &symbols.names).map(|it| self.put_json(it))?
-            }
-            Type::Union(branches) => {
-                let branch = *self.choose("union index", branches)?;
-                let is_bare = !WRITES
-                    || matches!(self.avro.types[branch], Type::Null)
-                    || self.style == JsonStyle::Plain && self.avro.is_optional(branches);
-                if is_bare {
-                    return self.value(branch, depth);
-                }
-                self.put("{");
-                self.put_json(self.avro.types[branch].name());
-                self.put(":");
-                self.value(branch, depth)?;
-                self.put("}");
-            }
-            _ if depth == DEPTH => return Err(Mismatch::too_deep()),
-            Type::Array(items) => self.blocks(*items, false, depth + 1)?,
-            Type::Map(values) => self.blocks(*values, true, depth + 1)?,
-            Type::Record(_, fields) => {
-                self.put("{");
-                for (at, field) in fields.iter().enumerate() {
-                    self.put(if at == 0 { "" } else { "," });
-                    self.put_json(&field.name);
-                    self.put(":");
-                    self.value(field.of, depth + 1).map_err(|it| it.within(&field.name))?;
-                }
-                self.put("}");
-            }
-        }
-        Ok(())
-    }
-
-    fn blocks(&mut self, of: Id, is_map: bool, depth: usize) -> Result<(), Mismatch> {
-        self.put(if is_map { "{" } else { "[" });
-        let mut at = 0_usize;
-        while let Some(count) = Some(self.long()?).filter(|it| *it != 0) {
-            // A negative count is followed by the size of the block.
-            let size = if count < 0 { Some(self.length()?) } else { None };
-            let before = self.rest.len();
-            for _ in 0..count.unsigned_abs() {
-                self.put(if at == 0 { "" } else { "," });
-                if is_map {
-                    let key = self.string()?;
-                    self.put(":");
-                    self.value(of, depth).map_err(|it| it.within(key))?;
-                } else {
-                    self.value(of, depth).map_err(|it| it.within(at))?;
-                }
-                at += 1;
-            }
-            if size.is_some_and(|it| it != before - self.rest.len()) {
-                return Err(Mismatch::new("a block does not have the size that it states"));
-            }
-        }
-        self.put(if is_map { "}" } else { "]" });
-        Ok(())
-    }
-}
-
-impl Decimal {
-    /// Whether JSON has it as digits. 38 digits fit into 128 bits.
-    pub(super) fn is_shown(self, style: JsonStyle) -> bool {
-        style == JsonStyle::Plain && self.precision <= 38
-    }
 }
