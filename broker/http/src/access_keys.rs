@@ -14,13 +14,13 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct AccessKeys {
     keys: Vec<AccessKey>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct AccessKey {
     id: String,
     user: String,
@@ -29,7 +29,7 @@ struct AccessKey {
 }
 
 /// List the access keys, without their secrets
-#[cfg_attr(test, utoipa::path(get, path = "/v1/access-keys", responses((status = 200, body = AccessKeys), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/access-keys", responses((status = 200, body = AccessKeys), (status = "default", body = crate::Failure))))]
 async fn list_access_keys(user: User) -> Reply<AccessKeys> {
     let listed = keys::list(&user).await?.into_iter();
     let keys = listed.map(|it| AccessKey {
@@ -41,7 +41,7 @@ async fn list_access_keys(user: User) -> Reply<AccessKeys> {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewAccessKey {
     /// 16 to 256 bytes, which should be random.
@@ -49,7 +49,7 @@ struct NewAccessKey {
 }
 
 /// Store an access key for a user
-#[cfg_attr(test, utoipa::path(put, path = "/v1/users/{name}/access-keys/{id}", request_body = NewAccessKey, responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/users/{name}/access-keys/{id}", request_body = NewAccessKey, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn create_access_key(
     user: User,
     Path((name, id)): Path<(String, String)>,
@@ -61,7 +61,7 @@ async fn create_access_key(
 }
 
 /// Delete an access key, if the user has it
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/users/{name}/access-keys/{id}", responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/users/{name}/access-keys/{id}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_access_key(
     user: User,
     Path((name, id)): Path<(String, String)>,

@@ -29,16 +29,16 @@ routes! {
 }
 
 #[derive(Deserialize, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Acls {
     acls: Vec<Acl>,
 }
 
 #[derive(Deserialize, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema, utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema, utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, into_params(parameter_in = Query))]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 struct Acl {
     /// `User:NAME`, or `User:*` for everyone.
     principal: String,
@@ -112,7 +112,7 @@ impl Acl {
 }
 
 /// List the ACLs
-#[cfg_attr(test, utoipa::path(get, path = "/v1/acls", responses((status = 200, body = Acls), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/acls", responses((status = 200, body = Acls), (status = "default", body = crate::Failure))))]
 async fn list_acls(user: User) -> Reply<Acls> {
     let any = AclFilter::ANY;
     let filter = AclFilter {
@@ -137,7 +137,7 @@ async fn list_acls(user: User) -> Reply<Acls> {
 }
 
 /// Create ACLs; if one is invalid, none is created
-#[cfg_attr(test, utoipa::path(post, path = "/v1/acls", request_body = Acls, responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/acls", request_body = Acls, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn create_acls(user: User, Sent(Acls { acls }): Sent<Acls>) -> Result<StatusCode, HttpError> {
     let acls = acls.into_iter().enumerate().map(|(at, acl)| {
         // An ACL for a host name would never match.
@@ -154,7 +154,7 @@ async fn create_acls(user: User, Sent(Acls { acls }): Sent<Acls>) -> Result<Stat
 }
 
 /// Delete one ACL
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/acls", params(Acl), responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/acls", params(Acl), responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_acl(user: User, Query(acl): Query<Acl>) -> Result<StatusCode, HttpError> {
     let acl = acl.parse()?;
     let existed = routed::delete_acl(&user, &acl).await?;
@@ -165,7 +165,7 @@ async fn delete_acl(user: User, Query(acl): Query<Acl>) -> Result<StatusCode, Ht
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct Access {
     /// `User:NAME`, or `Group:NAME` for the ACLs of that group alone.
@@ -176,12 +176,12 @@ struct Access {
     resource_type: String,
     name: Option<String>,
     /// The client's IP address. Without it, only ACLs for all hosts apply.
-    #[cfg_attr(test, param(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", param(value_type = Option<String>))]
     host: Option<IpAddr>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Decision {
     allowed: bool,
     /// The ACL or the setting that decides.
@@ -189,7 +189,7 @@ struct Decision {
 }
 
 /// Check whether a user may perform an operation, and by which rule
-#[cfg_attr(test, utoipa::path(get, path = "/v1/acls/check", params(Access), responses((status = 200, body = Decision), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/acls/check", params(Access), responses((status = 200, body = Decision), (status = "default", body = crate::Failure))))]
 async fn check_access(user: User, Query(access): Query<Access>) -> Reply<Decision> {
     check_principal(&access.principal)?;
     let (kind, name) = resource(&access.resource_type, access.name)?;
@@ -202,7 +202,7 @@ async fn check_access(user: User, Query(access): Query<Access>) -> Reply<Decisio
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct SecurityChange {
     #[serde(default)]
@@ -217,14 +217,14 @@ struct SecurityChange {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Lockouts {
     /// A sentence for each way in which access would be lost.
     warnings: Vec<String>,
 }
 
 /// Show whether a change to ACLs, users or quotas would lock the caller or others out
-#[cfg_attr(test, utoipa::path(post, path = "/v1/lockouts/preview", request_body = SecurityChange, responses((status = 200, body = Lockouts), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/lockouts/preview", request_body = SecurityChange, responses((status = 200, body = Lockouts), (status = "default", body = crate::Failure))))]
 async fn preview_lockouts(user: User, Sent(change): Sent<SecurityChange>) -> Reply<Lockouts> {
     let mut changes = Vec::new();
     for acl in change.create_acls {

@@ -31,7 +31,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct Selection {
     /// Only the topics whose names begin with this.
@@ -39,7 +39,7 @@ struct Selection {
 }
 
 /// Describe topics, their latest schemas and their consumer groups as AsyncAPI 3.1
-#[cfg_attr(test, utoipa::path(get, path = "/v1/asyncapi.json", params(Selection), responses((status = 200, body = Object), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/asyncapi.json", params(Selection), responses((status = 200, body = Object), (status = "default", body = crate::Failure))))]
 async fn asyncapi(
     user: User,
     Query(selection): Query<Selection>,

@@ -33,7 +33,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ClusterParams {
     /// How many partitions to list in `placement` (default 0, at most 1000).
@@ -44,7 +44,7 @@ struct ClusterParams {
 
 /// Counts include only the topics and groups that the caller may describe.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ClusterStats {
     /// The responding broker's clock, in milliseconds since the Unix epoch.
     time: i64,
@@ -77,7 +77,7 @@ struct ClusterStats {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Problem {
     /// The label of the check in `alluvium_cluster_check_failures`.
     check: &'static str,
@@ -85,7 +85,7 @@ struct Problem {
 }
 
 #[derive(Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Conditions {
     total: usize,
     offline: usize,
@@ -117,14 +117,14 @@ impl Conditions {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct AffectedTopic {
     name: String,
     partitions: Conditions,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct BrokerStats {
     id: i32,
     address: Option<String>,
@@ -150,7 +150,7 @@ struct BrokerStats {
 }
 
 /// Show the brokers with their disks, traffic and replicas, the reassignments, and what is wrong
-#[cfg_attr(test, utoipa::path(get, path = "/v1/stats/cluster", params(ClusterParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/stats/cluster", params(ClusterParams),
     responses((status = 200, body = ClusterStats), (status = "default", body = crate::Failure))))]
 async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<ClusterStats> {
     let stop_risks = match query.stop {
@@ -235,14 +235,14 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct BrokerChange {
     state: BrokerState,
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum BrokerState {
     /// Ends maintenance, or cancels a decommission.
@@ -254,7 +254,7 @@ enum BrokerState {
 }
 
 /// Put a broker into maintenance, decommission it, or return it to service
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/brokers/{id}", request_body = BrokerChange,
+#[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/brokers/{id}", request_body = BrokerChange,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_broker(
     user: User,

@@ -17,7 +17,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ClientParams {
     /// `kafka`, `http`, `grpc`, `sqs`, `amqp` or `mqtt`.
@@ -29,7 +29,7 @@ struct ClientParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Clients {
     clients: Vec<Client>,
     /// The nodes whose connections are missing, because they did not respond.
@@ -39,7 +39,7 @@ struct Clients {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(crate) struct Client {
     /// Unique in the cluster.
     id: String,
@@ -64,7 +64,7 @@ pub(crate) struct Client {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ClientSource {
     /// `queue`, `group`, `topic` or `filter`.
     kind: String,
@@ -91,7 +91,7 @@ impl From<clients::Client> for Client {
 }
 
 /// List the client connections of all protocols on all nodes
-#[cfg_attr(test, utoipa::path(get, path = "/v1/clients", params(ClientParams), responses((status = 200, body = Clients), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/clients", params(ClientParams), responses((status = 200, body = Clients), (status = "default", body = crate::Failure))))]
 async fn list_clients(user: User, Query(query): Query<ClientParams>) -> Reply<Clients> {
     // A form sends its empty fields too.
     let given = |value: Option<String>| value.filter(|it| !it.is_empty());
@@ -106,7 +106,7 @@ async fn list_clients(user: User, Query(query): Query<ClientParams>) -> Reply<Cl
 }
 
 /// Close a client connection
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/clients/{id}", responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/clients/{id}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn close_client(user: User, Path(id): Path<String>) -> Result<StatusCode, HttpError> {
     clients::close(&user, &id).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -22,7 +22,7 @@ routes! {
 
 /// An AMQP object's `arguments` are null if one has a type that JSON lacks.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Declarations {
     /// Each has `topic`, `kind`, `dead_letter_topic` and `dead_letter_exchange`. `topic_settings` are those that differ from a
     /// new queue's, or null if the topic is not the queue's own. `amqp` and `sqs` are the bodies that declare it, if it has
@@ -37,7 +37,7 @@ struct Declarations {
 }
 
 /// List all queues, exchanges and bindings as they were declared
-#[cfg_attr(test, utoipa::path(get, path = "/v1/declarations", responses((status = 200, body = Declarations), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/declarations", responses((status = 200, body = Declarations), (status = "default", body = crate::Failure))))]
 async fn list_declarations(user: User) -> Reply<Declarations> {
     let (declared, groups) = queues::declared::list(&user).await?;
     let topology = amqp::declared::list(&user)?;
@@ -83,7 +83,7 @@ async fn list_declarations(user: User) -> Reply<Declarations> {
 /// Export the definitions of some queues for a mirror
 ///
 /// The mirror of another cluster sends this. Both bodies are internal to Alluvium: use `GET /v1/declarations` instead.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/declarations/export", request_body = Object,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/declarations/export", request_body = Object,
     responses((status = 200, body = Object), (status = "default", body = crate::Failure))))]
 async fn export_declarations(user: User, request: Bytes) -> Reply<DefinitionsResponse> {
     Ok(Json(definitions::export_definitions(&user, body::parse(&request)?).await?))

@@ -24,7 +24,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct DeletedParams {
     /// Names, separated by commas. The default is all topics.
@@ -32,13 +32,13 @@ struct DeletedParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct DeletedTopics {
     deleted: Vec<DeletedTopic>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct DeletedTopic {
     /// For an undelete or a purge.
     id: String,
@@ -62,7 +62,7 @@ struct DeletedTopic {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct RemovedRecords {
     partition: i32,
     start: i64,
@@ -105,7 +105,7 @@ fn parse_id(id: &str) -> Result<Uuid, ServiceError> {
 }
 
 /// List the deleted topics and records that can be undeleted
-#[cfg_attr(test, utoipa::path(get, path = "/v1/deleted-topics", params(DeletedParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/deleted-topics", params(DeletedParams),
     responses((status = 200, body = DeletedTopics), (status = "default", body = crate::Failure))))]
 async fn list_deleted_topics(user: User, Query(query): Query<DeletedParams>) -> Reply<DeletedTopics> {
     let names: Vec<_> = query.topics.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
@@ -114,7 +114,7 @@ async fn list_deleted_topics(user: User, Query(query): Query<DeletedParams>) -> 
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Undelete {
     /// The name of the new topic. The default is the old name.
@@ -125,7 +125,7 @@ struct Undelete {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Undeletion {
     /// It differs from the request's if records are copied.
     id: String,
@@ -135,7 +135,7 @@ struct Undeletion {
 }
 
 /// Bring a deleted topic back, or a topic's removed records as another topic
-#[cfg_attr(test, utoipa::path(post, path = "/v1/deleted-topics/{id}/undelete", request_body = Undelete,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/deleted-topics/{id}/undelete", request_body = Undelete,
     responses((status = 200, body = Undeletion), (status = "default", body = crate::Failure))))]
 async fn undelete_topic(
     user: User,
@@ -148,7 +148,7 @@ async fn undelete_topic(
 }
 
 /// Erase a deleted topic, or a topic's removed records, from the bucket now
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/deleted-topics/{id}",
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/deleted-topics/{id}",
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn purge_deleted_topic(user: User, Path(id): Path<String>) -> Result<StatusCode, HttpError> {
     undelete::purge(&user, parse_id(&id)?).await?;
@@ -156,7 +156,7 @@ async fn purge_deleted_topic(user: User, Path(id): Path<String>) -> Result<Statu
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct UndeletePolicy {
     /// For how long a deletion can be undone. Null if all are final, because the cluster writes no bucket.
     delay_ms: Option<i64>,
@@ -167,7 +167,7 @@ struct UndeletePolicy {
 }
 
 /// Show which deletions can be undone, and for how long
-#[cfg_attr(test, utoipa::path(get, path = "/v1/undelete-policy",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/undelete-policy",
     responses((status = 200, body = UndeletePolicy), (status = "default", body = crate::Failure))))]
 async fn describe_undelete_policy(user: User) -> Reply<UndeletePolicy> {
     let undelete::UndoPolicy { delay_ms, excluded_topics, is_paused } = undelete::policy(&user);

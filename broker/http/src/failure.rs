@@ -17,7 +17,7 @@ pub(super) struct Detail(pub(super) u32);
 
 /// An error response.
 #[derive(Clone, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Failure {
     /// The name of the Kafka error code.
     error: &'static str,
@@ -33,7 +33,7 @@ impl From<ServiceError> for Failure {
 
 /// Error details, present only if part of the request failed.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Cause {
     /// The name of the Kafka error code.
     #[serde(skip_serializing_if = "Option::is_none")]

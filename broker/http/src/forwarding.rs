@@ -12,7 +12,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct RouteParams {
     /// Only the dead-letter route and the bindings of this queue.
@@ -20,7 +20,7 @@ struct RouteParams {
     /// Only the routes of this user.
     user: Option<String>,
     /// Only `dead-letters`, `binding` or `alternate-exchange`.
-    #[cfg_attr(test, param(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", param(value_type = Option<String>))]
     kind: Option<RouteKind>,
     /// If true, only the routes that are suspended.
     suspended: Option<bool>,
@@ -34,16 +34,16 @@ impl From<RouteParams> for RouteFilter {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Routes {
     routes: Vec<Route>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(crate) struct Route {
     /// `dead-letters`, `binding` or `alternate-exchange`.
-    #[cfg_attr(test, schema(value_type = String))]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     kind: RouteKind,
     /// The queue whose dead letters it forwards, or that it binds.
     queue: Option<String>,
@@ -77,7 +77,7 @@ impl From<forwarding::Route> for Route {
 }
 
 /// List the dead-letter routes, bindings and alternate exchanges that depend on a user's permissions
-#[cfg_attr(test, utoipa::path(get, path = "/v1/routes", params(RouteParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/routes", params(RouteParams),
     responses((status = 200, body = Routes), (status = "default", body = crate::Failure))))]
 async fn list_routes(user: User, Query(query): Query<RouteParams>) -> Reply<Routes> {
     let routes = forwarding::list(&user, query.into()).await?;
@@ -85,7 +85,7 @@ async fn list_routes(user: User, Query(query): Query<RouteParams>) -> Reply<Rout
 }
 
 /// Become the user of a queue's or a user's routes, which are returned as they were
-#[cfg_attr(test, utoipa::path(post, path = "/v1/routes/take-over", params(RouteParams),
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/routes/take-over", params(RouteParams),
     responses((status = 200, body = Routes), (status = "default", body = crate::Failure))))]
 async fn take_over_routes(user: User, Query(query): Query<RouteParams>) -> Reply<Routes> {
     let routes = forwarding::take_over(&user, query.into()).await?;

@@ -16,7 +16,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct When {
     /// A time, such as `2026-11-21T09:00Z`, `-40m` or milliseconds since 1970.
@@ -26,7 +26,7 @@ struct When {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct EarlierOffsets {
     /// When the offsets were recorded, or the time of the seek.
     time_ms: i64,
@@ -37,7 +37,7 @@ struct EarlierOffsets {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct EarlierOffset {
     topic: String,
     partition: i32,
@@ -46,7 +46,7 @@ struct EarlierOffset {
 }
 
 /// Show the offsets that a group had committed at a time, or before its last seek
-#[cfg_attr(test, utoipa::path(get, path = "/v1/groups/{group}/history", params(When),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}/history", params(When),
     responses((status = 200, body = EarlierOffsets), (status = "default", body = crate::Failure))))]
 async fn read_group_history(
     user: User,

@@ -28,13 +28,13 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Groups {
     groups: Vec<ListedGroup>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ListedGroup {
     name: String,
     /// `classic`, `consumer`, or `share` for a queue.
@@ -44,7 +44,7 @@ struct ListedGroup {
 
 /// A queue's record counts, by state.
 #[derive(Clone, Copy, Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct QueueCounts {
     ready: i64,
     in_flight: i64,
@@ -80,7 +80,7 @@ impl QueueCounts {
 }
 
 /// List groups and queues
-#[cfg_attr(test, utoipa::path(get, path = "/v1/groups",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups",
     responses((status = 200, body = Groups), (status = "default", body = crate::Failure))))]
 async fn list_groups(user: User) -> Reply<Groups> {
     let groups = routed::list(&user).await?.into_iter();
@@ -89,7 +89,7 @@ async fn list_groups(user: User) -> Reply<Groups> {
 }
 
 #[derive(Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Group {
     /// `classic`, `consumer`, or `share` for a queue.
     kind: &'static str,
@@ -106,7 +106,7 @@ pub(super) struct Group {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Member {
     id: String,
     client: String,
@@ -116,7 +116,7 @@ pub(super) struct Member {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Standing {
     pub(super) topic: String,
     pub(super) partition: i32,
@@ -156,7 +156,7 @@ pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standi
 }
 
 /// Show the members and lag of a group or queue
-#[cfg_attr(test, utoipa::path(get, path = "/v1/groups/{group}",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}",
     responses((status = 200, body = Group), (status = "default", body = crate::Failure))))]
 pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
     let GroupSummary { kind, state, members } = routed::describe(&user, &group).await?;
@@ -216,7 +216,7 @@ pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Rep
 }
 
 /// Delete a group that has no members, with its offsets
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/groups/{group}",
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/groups/{group}",
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_group(user: User, Path(group): Path<String>) -> Result<StatusCode, HttpError> {
     routed::delete(&user, &group).await?;

@@ -19,7 +19,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct HistoryParams {
     /// How far back to go: `5m` (the default), and at most `1h`.
@@ -35,7 +35,7 @@ struct HistoryParams {
 /// Series of equal length. Value `n` is the average over the `step_ms` from `start_ms + n * step_ms`, and is null if
 /// nothing was measured.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct History {
     start_ms: i64,
     step_ms: i64,
@@ -50,7 +50,7 @@ struct History {
 
 /// Rates per second.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TrafficSeries {
     records_in: Vec<Option<f32>>,
     records_out: Vec<Option<f32>>,
@@ -59,7 +59,7 @@ struct TrafficSeries {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TopicSeries {
     name: String,
     #[serde(flatten)]
@@ -67,7 +67,7 @@ struct TopicSeries {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct GroupSeries {
     name: String,
     /// In records. For a queue, its backlog.
@@ -101,7 +101,7 @@ impl TrafficSeries {
 /// Show the cluster's traffic, produce latency and lag over the last hour
 ///
 /// Each interval has figures for the 32 busiest topics and groups.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/history", params(HistoryParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/history", params(HistoryParams),
     responses((status = 200, body = History), (status = "default", body = crate::Failure))))]
 async fn history(user: User, Query(query): Query<HistoryParams>) -> Reply<History> {
     let window = query.window.as_deref().unwrap_or("5m");
@@ -134,7 +134,7 @@ async fn history(user: User, Query(query): Query<HistoryParams>) -> Reply<Histor
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct EventParams {
     /// Only the rebalances of this group.
@@ -146,14 +146,14 @@ struct EventParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Events {
     /// Newest first.
     events: Vec<Event>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Event {
     /// Milliseconds since the Unix epoch.
     time: i64,
@@ -172,8 +172,8 @@ struct Event {
 
 /// A change that can delete or skip records, reduce redundancy or lock somebody out.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = AuditedChange))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = AuditedChange))]
 pub(crate) struct Change {
     /// Such as `topic_deleted`.
     action: String,
@@ -190,7 +190,7 @@ pub(crate) struct Change {
 
 /// A value is null where the default applies.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ChangedSetting {
     name: String,
     old: Option<String>,
@@ -263,7 +263,7 @@ impl From<monitoring::Event> for Event {
 }
 
 /// List the recent events of all brokers
-#[cfg_attr(test, utoipa::path(get, path = "/v1/events", params(EventParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/events", params(EventParams),
     responses((status = 200, body = Events), (status = "default", body = crate::Failure))))]
 async fn events(user: User, Query(query): Query<EventParams>) -> Reply<Events> {
     let mut events: Vec<Event> = monitoring::events(&user).into_iter().map(Event::from).collect();

@@ -47,7 +47,7 @@ routes! {
 
 /// A job. Times are milliseconds since the Unix epoch. Fields that have no value are left out.
 #[derive(Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Job {
     id: String,
     /// `pending`, `running`, `completed`, `failed` or `cancelled`. Left out if the caller may not read the queue.
@@ -76,7 +76,7 @@ struct Job {
     result: Option<Value>,
     /// The name-value pairs of the job's record, which include its delay, priority and time to live. Not in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(test, schema(value_type = Option<Value>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     headers: Option<Vec<[Part; 2]>>,
     /// The last 200 changes of state since the submission, oldest first. Not in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,7 +84,7 @@ struct Job {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct JobChange {
     time: i64,
     state: &'static str,
@@ -126,7 +126,7 @@ impl Job {
 
 /// The final states also count jobs that were replaced or deleted since, until retention has emptied a partition.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct JobTotals {
     pending: u64,
     running: u64,
@@ -142,13 +142,13 @@ impl From<JobCounts> for JobTotals {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct JobQueues {
     queues: Vec<JobQueue>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct JobQueue {
     name: String,
     /// Null while a partition has no leader.
@@ -156,7 +156,7 @@ struct JobQueue {
 }
 
 /// List the job queues with their counts
-#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = JobQueues), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = JobQueues), (status = "default", body = crate::Failure))))]
 async fn list_job_queues(user: User) -> Reply<JobQueues> {
     let queues = jobs::queues(&user).await.into_iter();
     Ok(Json(JobQueues {
@@ -167,7 +167,7 @@ async fn list_job_queues(user: User) -> Reply<JobQueues> {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct SubmitParams {
     /// A unique ID of up to 255 bytes. If a job with this ID exists, it is returned instead. The default is random.
@@ -185,7 +185,7 @@ struct SubmitParams {
 }
 
 /// Submit a job, whose payload is the body; creates the queue if needed
-#[cfg_attr(test, utoipa::path(post, path = "/v1/jobs/{queue}",
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/jobs/{queue}",
     params(SubmitParams, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not submit another job")),
     request_body(content(("application/octet-stream"))),
     responses((status = 200, body = Job), (status = 201, body = Job), (status = "default", body = crate::Failure))))]
@@ -245,11 +245,11 @@ async fn submit_job(
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ListParams {
     /// Only jobs in this state.
-    #[cfg_attr(test, param(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", param(value_type = Option<String>))]
     state: Option<State>,
     /// The `next` of an earlier response.
     cursor: Option<String>,
@@ -258,7 +258,7 @@ struct ListParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Jobs {
     counts: JobTotals,
     /// Most recently changed first.
@@ -268,7 +268,7 @@ struct Jobs {
 }
 
 /// Count the jobs of a queue by state, and list them
-#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs/{queue}", params(ListParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs/{queue}", params(ListParams),
     responses((status = 200, body = Jobs), (status = "default", body = crate::Failure))))]
 async fn list_jobs(user: User, Path(queue): Path<String>, Query(query): Query<ListParams>) -> Reply<Jobs> {
     let cursor = query.cursor.as_deref().filter(|it| !it.is_empty()).map(jobs::parse_cursor);
@@ -282,7 +282,7 @@ async fn list_jobs(user: User, Path(queue): Path<String>, Query(query): Query<Li
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ShowParams {
     /// How long to wait for the job to end: seconds, or a duration such as `500ms`. At most one minute.
@@ -290,7 +290,7 @@ struct ShowParams {
 }
 
 /// Show a job with its attempts and result
-#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs/{queue}/{id}", params(ShowParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs/{queue}/{id}", params(ShowParams),
     responses((status = 200, body = Job), (status = "default", body = crate::Failure))))]
 async fn show_job(
     user: User,
@@ -303,7 +303,7 @@ async fn show_job(
 }
 
 /// Cancel a job; its worker finds out when it renews its lock
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/jobs/{queue}/{id}",
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/jobs/{queue}/{id}",
     responses((status = 200, body = Job), (status = "default", body = crate::Failure))))]
 async fn cancel_job(user: User, Path((queue, id)): Path<(String, String)>) -> Reply<Job> {
     let job = jobs::cancel(&user, &*jobs::find(&user, &queue).await?, &id).await?;
@@ -311,7 +311,7 @@ async fn cancel_job(user: User, Path((queue, id)): Path<(String, String)>) -> Re
 }
 
 /// Submit a job that has ended again
-#[cfg_attr(test, utoipa::path(post, path = "/v1/jobs/{queue}/{id}/retry",
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/jobs/{queue}/{id}/retry",
     params(("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not run the job once more")),
     responses((status = 200, body = Job), (status = "default", body = crate::Failure))))]
 async fn retry_job(user: User, Path((queue, id)): Path<(String, String)>, headers: HeaderMap) -> Reply<Job> {

@@ -86,6 +86,8 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 
+#[cfg(feature = "openapi")]
+pub use self::openapi::generator::generate as generate_openapi;
 use self::{
     admin::connection::{self, Stream, Timed, WRITE_TIMEOUT},
     failure::Failure,

@@ -19,7 +19,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct MirrorGoal {
     /// Check that these groups have no members at the source, and the same offsets here.
@@ -34,7 +34,7 @@ struct MirrorGoal {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorReadiness {
     /// Empty if the goal is reached. Those that need an operator come first.
     obstacles: Vec<MirrorObstacle>,
@@ -43,7 +43,7 @@ struct MirrorReadiness {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorObstacle {
     /// `source`, `excluded_topic`, `missing_topic`, `uncopied_group`, `moved_group`, `behind_start`, `failed`,
     /// `active_group`, `open_transaction`, `writes`, `lag` or `offsets`.
@@ -55,7 +55,7 @@ struct MirrorObstacle {
 }
 
 /// List what a cutover would wait for, without changing anything
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/readiness", request_body = MirrorGoal,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/readiness", request_body = MirrorGoal,
     responses((status = 200, body = MirrorReadiness), (status = "default", body = crate::Failure))))]
 async fn check_mirror_readiness(
     user: User,
@@ -83,7 +83,7 @@ async fn check_mirror_readiness(
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct MirrorRecopy {
     group: String,
@@ -93,13 +93,13 @@ struct MirrorRecopy {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorOffsetChanges {
     changes: Vec<MirrorOffsetChange>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorOffsetChange {
     topic: String,
     partition: i32,
@@ -109,7 +109,7 @@ struct MirrorOffsetChange {
 }
 
 /// Replace the offsets that a group has committed here with the source's
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/recopy", request_body = MirrorRecopy,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/recopy", request_body = MirrorRecopy,
     responses((status = 200, body = MirrorOffsetChanges), (status = "default", body = crate::Failure))))]
 async fn recopy_mirror_group(
     user: User,
@@ -127,14 +127,14 @@ async fn recopy_mirror_group(
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorLateWrites {
     /// For each stopped topic, how many offsets the source has beyond the copy. Null if a partition cannot be checked.
     topics: BTreeMap<String, Option<i64>>,
 }
 
 /// Ask the source for writes to topics that are stopped here
-#[cfg_attr(test, utoipa::path(get, path = "/v1/mirrors/{name}/late-writes",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/mirrors/{name}/late-writes",
     responses((status = 200, body = MirrorLateWrites), (status = "default", body = crate::Failure))))]
 async fn count_late_writes(user: User, Path(name): Path<String>) -> Reply<MirrorLateWrites> {
     Ok(Json(MirrorLateWrites { topics: cutover::late_writes(&user, &name).await? }))

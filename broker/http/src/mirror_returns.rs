@@ -27,13 +27,13 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorReturn {
     topics: Vec<MirrorReturnTopic>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorReturnTopic {
     name: String,
     /// The topic's ID in this cluster, as a UUID.
@@ -54,7 +54,7 @@ struct MirrorReturnTopic {
 
 /// The idempotent producer that appends the records at the source.
 #[derive(Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct MirrorReturnProducer {
     /// The producer ID that the source has assigned.
@@ -79,14 +79,14 @@ impl From<ReturnTopic> for MirrorReturnTopic {
 }
 
 /// List the topics that a return to the mirror's source concerns
-#[cfg_attr(test, utoipa::path(get, path = "/v1/mirrors/{name}/return", responses((status = 200, body = MirrorReturn), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/mirrors/{name}/return", responses((status = 200, body = MirrorReturn), (status = "default", body = crate::Failure))))]
 async fn describe_return(user: User, Path(name): Path<String>) -> Reply<MirrorReturn> {
     let topics = returns::describe(&user, &name).await?;
     Ok(Json(MirrorReturn { topics: topics.into_iter().map(MirrorReturnTopic::from).collect() }))
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct MirrorReturnBlock {
     /// The topics' IDs in this cluster.
@@ -96,7 +96,7 @@ struct MirrorReturnBlock {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct MirrorReturnSelection {
     /// The topics' IDs in this cluster.
@@ -111,7 +111,7 @@ fn parse_ids(ids: &[String]) -> Result<Vec<Uuid>, ServiceError> {
 }
 
 /// Reject writes to topics, and keep their records, for a return to the mirror's source
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/return/block", request_body = MirrorReturnBlock,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/return/block", request_body = MirrorReturnBlock,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn block_return(
     user: User,
@@ -124,7 +124,7 @@ async fn block_return(
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorReturnEnds {
     /// The end offsets of each topic's partitions. They are complete and final if `waiting_for` is null.
     ends: BTreeMap<String, Vec<i64>>,
@@ -133,7 +133,7 @@ struct MirrorReturnEnds {
 }
 
 /// Abort the open transactions of blocked topics, and get their final end offsets from the leaders
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/return/ends", request_body = MirrorReturnSelection,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/return/ends", request_body = MirrorReturnSelection,
     responses((status = 200, body = MirrorReturnEnds), (status = "default", body = crate::Failure))))]
 async fn confirm_return(
     user: User,
@@ -145,7 +145,7 @@ async fn confirm_return(
 }
 
 /// Mark blocked topics as returned, after their records and group offsets have been copied
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/return/finish", request_body = MirrorReturnSelection,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/return/finish", request_body = MirrorReturnSelection,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn finish_return(
     user: User,
@@ -157,7 +157,7 @@ async fn finish_return(
 }
 
 /// Make returning or returned topics writable again
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/return/cancel", request_body = MirrorReturnSelection,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/return/cancel", request_body = MirrorReturnSelection,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn cancel_return(
     user: User,
@@ -169,7 +169,7 @@ async fn cancel_return(
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct CopiedOffsetsParams {
     /// The consumer group.
@@ -179,14 +179,14 @@ struct CopiedOffsetsParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorCopiedOffsets {
     /// The partitions in which no consumer has committed here since.
     partitions: Vec<i32>,
 }
 
 /// List the partitions in which a group's offset is still the one that a mirror has copied
-#[cfg_attr(test, utoipa::path(get, path = "/v1/mirrors/{name}/return/copied-offsets", params(CopiedOffsetsParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/mirrors/{name}/return/copied-offsets", params(CopiedOffsetsParams),
     responses((status = 200, body = MirrorCopiedOffsets), (status = "default", body = crate::Failure))))]
 async fn list_copied_offsets(
     user: User,

@@ -34,13 +34,13 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Mirrors {
     mirrors: Vec<Mirror>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Mirror {
     name: String,
     /// Secrets are replaced by `[hidden]`.
@@ -72,7 +72,7 @@ struct Mirror {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorUncopiedGroup {
     group: String,
     topics: Vec<String>,
@@ -87,7 +87,7 @@ impl From<mirrors::UncopiedGroup> for MirrorUncopiedGroup {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorTopic {
     name: String,
     /// `mirroring`, `promoting`, `stopping`, `stopped`, `returning` or `returned`.
@@ -112,7 +112,7 @@ struct MirrorTopic {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorProblem {
     partition: i32,
     /// `retrying`, `failed` (until the cause is removed) or `diverged` (final).
@@ -165,23 +165,23 @@ impl From<mirrors::TopicStatus> for MirrorTopic {
 }
 
 /// List the mirrors with their status
-#[cfg_attr(test, utoipa::path(get, path = "/v1/mirrors", responses((status = 200, body = Mirrors), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/mirrors", responses((status = 200, body = Mirrors), (status = "default", body = crate::Failure))))]
 async fn list_mirrors(user: User) -> Reply<Mirrors> {
     Ok(Json(Mirrors { mirrors: mirrors::list(&user).await?.into_iter().map(Mirror::from).collect() }))
 }
 
 /// Show a mirror's status
-#[cfg_attr(test, utoipa::path(get, path = "/v1/mirrors/{name}", responses((status = 200, body = Mirror), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/mirrors/{name}", responses((status = 200, body = Mirror), (status = "default", body = crate::Failure))))]
 async fn describe_mirror(user: User, Path(name): Path<String>) -> Reply<Mirror> {
     Ok(Json(mirrors::status(&user, &name).await?.into()))
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MirrorSettings {
     /// Values by setting name. Null stands for the default.
-    #[cfg_attr(test, schema(value_type = BTreeMap<String, serde_json::Value>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, serde_json::Value>))]
     settings: Values,
 }
 
@@ -195,7 +195,7 @@ pub(crate) fn parse_settings(body: &[u8]) -> Result<BTreeMap<String, Option<Stri
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct CreationParams {
     /// Only connect to the source and return the plan.
@@ -203,7 +203,7 @@ struct CreationParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorPlan {
     source_cluster_id: String,
     topics: Vec<MirrorPlanTopic>,
@@ -213,7 +213,7 @@ struct MirrorPlan {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorPlanTopic {
     name: String,
     partitions: usize,
@@ -222,7 +222,7 @@ struct MirrorPlanTopic {
 }
 
 /// Create a mirror, and show what it copies
-#[cfg_attr(test, utoipa::path(put, path = "/v1/mirrors/{name}", params(CreationParams), request_body = MirrorSettings,
+#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/mirrors/{name}", params(CreationParams), request_body = MirrorSettings,
     responses((status = 200, body = MirrorPlan), (status = "default", body = crate::Failure))))]
 async fn create_mirror(
     user: User,
@@ -246,7 +246,7 @@ async fn create_mirror(
 }
 
 /// Change a mirror's settings
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/mirrors/{name}", request_body = MirrorSettings,
+#[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/mirrors/{name}", request_body = MirrorSettings,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_mirror(user: User, Path(name): Path<String>, body: Bytes) -> Result<StatusCode, HttpError> {
     mirrors::alter(&user, &name, parse_settings(&body)?).await?;
@@ -254,28 +254,28 @@ async fn change_mirror(user: User, Path(name): Path<String>, body: Bytes) -> Res
 }
 
 /// Delete a mirror whose topics are all stopped
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/mirrors/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/mirrors/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_mirror(user: User, Path(name): Path<String>) -> Result<StatusCode, HttpError> {
     mirrors::delete(&user, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Pause a mirror
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/pause", responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/pause", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn pause_mirror(user: User, Path(name): Path<String>) -> Result<StatusCode, HttpError> {
     mirrors::set_paused(&user, &name, true).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Resume a paused mirror
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/resume", responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/resume", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn resume_mirror(user: User, Path(name): Path<String>) -> Result<StatusCode, HttpError> {
     mirrors::set_paused(&user, &name, false).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct MirrorPromotion {
     /// Empty for the whole mirror, which then copies no new topics either.
@@ -286,7 +286,7 @@ struct MirrorPromotion {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct MirrorFailover {
     /// Empty for the whole mirror, which then copies no new topics either.
@@ -295,14 +295,14 @@ struct MirrorFailover {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorSwitch {
     /// The topics that are not `stopped` yet. The mirror's status shows their progress.
     topics: Vec<String>,
 }
 
 /// Start to make mirrored topics writable, once nothing is missing
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/promote", request_body = MirrorPromotion,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/promote", request_body = MirrorPromotion,
     responses((status = 202, body = MirrorSwitch), (status = "default", body = crate::Failure))))]
 async fn promote_mirror(
     user: User,
@@ -315,7 +315,7 @@ async fn promote_mirror(
 }
 
 /// Start to make mirrored topics writable, without what has not been copied
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/failover", request_body = MirrorFailover,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/failover", request_body = MirrorFailover,
     responses((status = 202, body = MirrorSwitch), (status = "default", body = crate::Failure))))]
 async fn fail_over_mirror(
     user: User,
@@ -327,7 +327,7 @@ async fn fail_over_mirror(
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ComparisonParams {
     /// The `next` of the previous response.
@@ -337,7 +337,7 @@ struct ComparisonParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorComparison {
     /// The records that are equal in both clusters.
     equal: u64,
@@ -354,7 +354,7 @@ struct MirrorComparison {
 }
 
 /// Compare a partition's records with the source, for a few seconds
-#[cfg_attr(test, utoipa::path(get, path = "/v1/mirrors/{name}/topics/{topic}/partitions/{partition}/comparison", params(ComparisonParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/mirrors/{name}/topics/{topic}/partitions/{partition}/comparison", params(ComparisonParams),
     responses((status = 200, body = MirrorComparison), (status = "default", body = crate::Failure))))]
 async fn compare_mirror(
     user: User,

@@ -35,7 +35,7 @@ routes! {
 
 /// Durations are seconds, or text such as `"1h30m"`. A field that is left out keeps its value or default.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewQueue {
     /// Whether the records are jobs, which have a status and a result. Only for a new queue.
@@ -51,13 +51,13 @@ struct NewQueue {
     /// Maximum delivery attempts per record; 0 for no limit.
     attempts: Option<u16>,
     /// The delay before the first retry, which doubles with each attempt.
-    #[cfg_attr(test, schema(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     backoff: Option<Box<RawValue>>,
     /// How long a record stays locked for its consumer.
-    #[cfg_attr(test, schema(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     lock: Option<Box<RawValue>>,
     /// How long a record may wait before it expires; 0 for ever.
-    #[cfg_attr(test, schema(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     ttl: Option<Box<RawValue>>,
     /// The number of unfinished records per partition at which appends get status 429; -1 for no limit.
     max_records: Option<i64>,
@@ -66,7 +66,7 @@ struct NewQueue {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct NamedQueue {
     name: String,
     jobs: bool,
@@ -76,7 +76,7 @@ struct NamedQueue {
 }
 
 /// Create a queue with its topic and dead-letter topic, or change its settings
-#[cfg_attr(test, utoipa::path(put, path = "/v1/queues/{group}", request_body = Option<NewQueue>,
+#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/queues/{group}", request_body = Option<NewQueue>,
     responses((status = 200, body = NamedQueue), (status = 201, body = NamedQueue), (status = "default", body = crate::Failure))))]
 async fn create_queue(
     user: User,
@@ -172,19 +172,19 @@ async fn declare_amqp(user: &User, vhost: String, name: &str) -> Result<Declared
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct DeletedQueue {
     deleted_topics: Vec<String>,
 }
 
 /// Delete a queue of any kind, with its records, settings, bindings and dead-letter topic
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/queues/{group}", responses((status = 200, body = DeletedQueue), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/queues/{group}", responses((status = 200, body = DeletedQueue), (status = "default", body = crate::Failure))))]
 async fn delete_queue(user: User, Path(group): Path<String>) -> Reply<DeletedQueue> {
     Ok(Json(DeletedQueue { deleted_topics: queues::delete(&user, &group).await? }))
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct PurgeParams {
     /// The default is the topic that is named like the queue.
@@ -195,14 +195,14 @@ struct PurgeParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Purged {
     purged: u64,
     next: Option<String>,
 }
 
 /// Drop the records that wait in a queue, or cancel its pending jobs
-#[cfg_attr(test, utoipa::path(post, path = "/v1/queues/{group}/purge", params(PurgeParams),
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/queues/{group}/purge", params(PurgeParams),
     responses((status = 200, body = Purged), (status = "default", body = crate::Failure))))]
 async fn purge(user: User, Path(group): Path<String>, Query(query): Query<PurgeParams>) -> Reply<Purged> {
     let topic = query.topic.as_ref().unwrap_or(&group);

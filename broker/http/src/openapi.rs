@@ -1,5 +1,5 @@
-//! The OpenAPI document. A test generates `openapi.json` from the doc comments on the handlers and their types, so that
-//! only tests compile the generator.
+//! The OpenAPI document. `cargo test-openapi` generates `openapi.json` from the doc comments on the handlers and their
+//! types. No other build compiles the generator.
 
 use axum::{http::header, response::IntoResponse};
 
@@ -13,14 +13,14 @@ macro_rules! routes {
             axum::Router::new()$(.route($path, axum::routing::$method(crate::erased::erased($handler))))+
         }
 
-        #[cfg(test)]
-        pub(crate) fn operations() -> Vec<crate::openapi::tests::Operation> {
+        #[cfg(feature = "openapi")]
+        pub(crate) fn operations() -> Vec<crate::openapi::generator::Operation> {
             vec![$({
                 #[derive(utoipa::OpenApi)]
                 #[openapi(paths($handler))]
                 struct Document;
                 let document = <Document as utoipa::OpenApi>::openapi();
-                crate::openapi::tests::Operation { method: stringify!($method), path: $path, document }
+                crate::openapi::generator::Operation { method: stringify!($method), path: $path, document }
             }),+]
         }
     };
@@ -29,8 +29,8 @@ macro_rules! routes {
             axum::Router::new()$(.merge($module::api()))+
         }
 
-        #[cfg(test)]
-        pub(crate) fn operations() -> Vec<crate::openapi::tests::Operation> {
+        #[cfg(feature = "openapi")]
+        pub(crate) fn operations() -> Vec<crate::openapi::generator::Operation> {
             [$($module::operations()),+].into_iter().flatten().collect()
         }
     };
@@ -41,8 +41,8 @@ pub(crate) async fn document() -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], DOCUMENT)
 }
 
-#[cfg(test)]
-pub(crate) mod tests {
+#[cfg(feature = "openapi")]
+pub(crate) mod generator {
     use axum::http::StatusCode;
     use utoipa::openapi::{
         Info, OpenApi, Paths, RefOr,
@@ -56,10 +56,11 @@ pub(crate) mod tests {
         pub(crate) document: OpenApi,
     }
 
-    fn generate() -> OpenApi {
+    /// The document that the doc comments describe.
+    pub fn generate() -> OpenApi {
         let mut all = OpenApi::new(Info::new("Alluvium", env!("CARGO_PKG_VERSION")), Paths::new());
         for Operation { method, path, document } in crate::operations() {
-            let described = serde_json::to_value(&document.paths).unwrap();
+            let described = serde_json::json!(document.paths);
             assert!(described[path][method].is_object(), "{method} {path} is described as {described}");
             all.merge(document);
         }
@@ -86,18 +87,5 @@ pub(crate) mod tests {
             }
         }
         all
-    }
-
-    #[test]
-    fn the_openapi_document_is_current() {
-        let generated = generate().to_pretty_json().unwrap() + "\n";
-        if std::env::var_os("ALLUVIUM_BLESS").is_some() {
-            std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json"), generated).unwrap();
-        } else {
-            assert!(
-                generated == super::DOCUMENT,
-                "run: ALLUVIUM_BLESS=1 cargo test-units the_openapi_document"
-            );
-        }
     }
 }

@@ -38,7 +38,7 @@ fn percent(share: f64) -> u32 {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ClusterSurvival {
     /// Empty for a single broker.
     survival: Vec<SurvivalCheck>,
@@ -47,7 +47,7 @@ struct ClusterSurvival {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct SurvivalCheck {
     /// `broker`, `rack` or `restart`.
     kind: &'static str,
@@ -59,7 +59,7 @@ struct SurvivalCheck {
 }
 
 /// Show whether writes go on without each broker and rack, and through a restart
-#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster/survival",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/cluster/survival",
     responses((status = 200, body = ClusterSurvival), (status = "default", body = crate::Failure))))]
 async fn cluster_survival(user: User) -> Reply<ClusterSurvival> {
     let rows = cluster::survival(&user.broker, &user.context).await?;
@@ -77,7 +77,7 @@ async fn cluster_survival(user: User) -> Reply<ClusterSurvival> {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ClusterCapacity {
     resources: Vec<ResourceUse>,
     /// Sentences: the limit that growth meets first, and when a disk is full.
@@ -87,14 +87,14 @@ struct ClusterCapacity {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ResourceUse {
     broker: i32,
     /// `cpu` in cores, `memory` and `disk` in bytes, or `replicas`.
     resource: &'static str,
     /// The fullest part of the resource, such as a memory pool. May be empty.
     part: String,
-    #[cfg_attr(test, schema(value_type = f64))]
+    #[cfg_attr(feature = "openapi", schema(value_type = f64))]
     used: serde_json::Number,
     limit: u64,
     percent: u32,
@@ -104,7 +104,7 @@ struct ResourceUse {
     /// For a disk, once it is known.
     growth_bytes_per_day: Option<i64>,
     /// For a disk that grows.
-    #[cfg_attr(test, schema(value_type = Option<f64>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     days_left: Option<serde_json::Number>,
 }
 
@@ -126,7 +126,7 @@ impl From<Usage> for ResourceUse {
 }
 
 /// Show how close each broker is to its limits, now and with a broker or a rack lost
-#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster/capacity",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/cluster/capacity",
     responses((status = 200, body = ClusterCapacity), (status = "default", body = crate::Failure))))]
 async fn cluster_capacity(user: User) -> Reply<ClusterCapacity> {
     let capacity::Capacity { rows, outlook, silent_nodes } = capacity::capacity(&user).await?;
@@ -138,7 +138,7 @@ async fn cluster_capacity(user: User) -> Reply<ClusterCapacity> {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct TopParams {
     /// Only `user`, `client`, `topic` or `partition`.
@@ -150,7 +150,7 @@ struct TopParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ClusterTop {
     /// By kind, and the busiest first.
     rows: Vec<TopEntry>,
@@ -163,7 +163,7 @@ struct ClusterTop {
 
 /// Rates are per second.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TopEntry {
     /// `user`, `client`, `topic` or `partition`.
     kind: &'static str,
@@ -174,9 +174,9 @@ struct TopEntry {
     write_bytes: u64,
     read_bytes: u64,
     /// For a topic or partition. Transaction markers count.
-    #[cfg_attr(test, schema(value_type = Option<f64>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     write_records: Option<serde_json::Number>,
-    #[cfg_attr(test, schema(value_type = Option<f64>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     read_records: Option<serde_json::Number>,
     /// For a user or client: the time that quotas made it wait, summed over its connections.
     throttled_percent: Option<u32>,
@@ -187,7 +187,7 @@ struct TopEntry {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct FrequentKey {
     /// The first 64 bytes, with escapes if they are not UTF-8.
     key: String,
@@ -217,7 +217,7 @@ impl From<TopRow> for TopEntry {
 
 /// Bytes per second.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct RackTraffic {
     /// `replication`, `forwarded`, `produce` or `fetch`.
     traffic: &'static str,
@@ -235,7 +235,7 @@ impl From<ZoneRow> for RackTraffic {
 }
 
 /// Measure the busiest users, clients, topics and partitions, and the traffic between racks
-#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster/top", params(TopParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/cluster/top", params(TopParams),
     responses((status = 200, body = ClusterTop), (status = "default", body = crate::Failure))))]
 async fn cluster_top(user: User, Query(query): Query<TopParams>) -> Reply<ClusterTop> {
     let query =
@@ -250,7 +250,7 @@ async fn cluster_top(user: User, Query(query): Query<TopParams>) -> Reply<Cluste
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct RestartRequest {
     /// Without it, the broker is only checked. With the `run` of that response, it restarts once; repeat the request
@@ -262,7 +262,7 @@ struct RestartRequest {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct RestartProgress {
     /// `ready`, `waiting`, `restarting` or `restarted`.
     state: &'static str,
@@ -278,7 +278,7 @@ struct RestartProgress {
 }
 
 /// Check a broker's configuration with its installed binary, and restart it with that binary
-#[cfg_attr(test, utoipa::path(post, path = "/v1/brokers/{id}/restart", request_body = RestartRequest,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/brokers/{id}/restart", request_body = RestartRequest,
     responses((status = 200, body = RestartProgress), (status = "default", body = crate::Failure))))]
 async fn restart_broker(
     user: User,

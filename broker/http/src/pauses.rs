@@ -22,7 +22,7 @@ const MAX_ENTRIES: usize = 10_000;
 
 /// One pause of a group or queue.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct PauseEntry {
     /// Null for all topics.
     topic: Option<String>,
@@ -44,7 +44,7 @@ impl PauseEntry {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct PauseState {
     /// The pauses that are in effect.
     pauses: Vec<PauseEntry>,
@@ -62,7 +62,7 @@ struct PauseState {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct AwaitedMember {
     id: String,
     client: String,
@@ -76,7 +76,7 @@ impl From<Holder> for AwaitedMember {
 }
 
 /// Show the pauses of a group or queue, and whether its members have followed them
-#[cfg_attr(test, utoipa::path(get, path = "/v1/groups/{group}/pause",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}/pause",
     responses((status = 200, body = PauseState), (status = "default", body = crate::Failure))))]
 async fn describe_pause(user: User, Path(group): Path<String>) -> Reply<PauseState> {
     let PauseStatus { pauses, release } = pauses::status(&user, &group).await?;
@@ -93,7 +93,7 @@ async fn describe_pause(user: User, Path(group): Path<String>) -> Reply<PauseSta
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct PauseRequest {
     /// Each is `TOPIC` or `TOPIC:PARTITION`. Without any, everything is paused.
@@ -105,12 +105,12 @@ struct PauseRequest {
     until_ms: Option<i64>,
     /// Where a running group continues in partitions that have records but no committed offset: `start` skips nothing, and
     /// `end` skips what it has not read yet. It is required only if there are such partitions.
-    #[cfg_attr(test, schema(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     uncommitted: Option<Uncommitted>,
 }
 
 /// Keep the consumers of a group or queue from reading, without stopping them
-#[cfg_attr(test, utoipa::path(post, path = "/v1/groups/{group}/pause", request_body = PauseRequest,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/groups/{group}/pause", request_body = PauseRequest,
     responses((status = 200, body = PauseState), (status = "default", body = crate::Failure))))]
 async fn pause_group(
     user: User,
@@ -134,7 +134,7 @@ async fn pause_group(
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct ResumeRequest {
     /// Each is `TOPIC` or `TOPIC:PARTITION`. Without these and `entries`, everything is resumed.
@@ -145,7 +145,7 @@ struct ResumeRequest {
 }
 
 /// Let the consumers of a paused group or queue read again
-#[cfg_attr(test, utoipa::path(post, path = "/v1/groups/{group}/resume", request_body = ResumeRequest,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/groups/{group}/resume", request_body = ResumeRequest,
     responses((status = 200, body = PauseState), (status = "default", body = crate::Failure))))]
 async fn resume_group(
     user: User,

@@ -18,7 +18,7 @@ routes! {
 const MAX_CHANGES: usize = 10_000;
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct PlannedChanges {
     /// At most 10,000. Each is judged on its own.
@@ -27,7 +27,7 @@ struct PlannedChanges {
 
 /// Offsets are keyed by partition. In `settings`, a value is a string, or null to restore the default.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum PlannedChange {
     DeleteTopic {
@@ -35,28 +35,28 @@ enum PlannedChange {
     },
     Trim {
         topic: String,
-        #[cfg_attr(test, schema(value_type = BTreeMap<String, i64>))]
+        #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, i64>))]
         before: BTreeMap<i32, i64>,
     },
     TopicSettings {
         topic: String,
-        #[cfg_attr(test, schema(value_type = Object))]
+        #[cfg_attr(feature = "openapi", schema(value_type = Object))]
         settings: Edits,
     },
     BrokerSettings {
         node: Option<i32>,
-        #[cfg_attr(test, schema(value_type = Object))]
+        #[cfg_attr(feature = "openapi", schema(value_type = Object))]
         settings: Edits,
     },
     GroupSettings {
         group: String,
-        #[cfg_attr(test, schema(value_type = Object))]
+        #[cfg_attr(feature = "openapi", schema(value_type = Object))]
         settings: Edits,
     },
     Seek {
         group: String,
         topic: String,
-        #[cfg_attr(test, schema(value_type = BTreeMap<String, i64>))]
+        #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, i64>))]
         offsets: BTreeMap<i32, i64>,
     },
     Purge {
@@ -99,7 +99,7 @@ impl From<PlannedChange> for preview::Change {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct LossPreview {
     /// Empty if nothing would be lost.
     losses: Vec<RecordLoss>,
@@ -108,7 +108,7 @@ struct LossPreview {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct RecordLoss {
     /// `deleted`, `skipped`, `dead_lettered`, `offsets_deleted`, `at_risk` for a possible later loss, or `unknown`.
     effect: &'static str,
@@ -153,7 +153,7 @@ impl From<preview::Loss> for RecordLoss {
 }
 
 /// Show which records a deletion, seek or change of settings would lose, without changing anything
-#[cfg_attr(test, utoipa::path(post, path = "/v1/preview", request_body = PlannedChanges,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/preview", request_body = PlannedChanges,
     responses((status = 200, body = LossPreview), (status = "default", body = crate::Failure))))]
 async fn preview_changes(user: User, Sent(planned): Sent<PlannedChanges>) -> Reply<LossPreview> {
     if planned.changes.len() > MAX_CHANGES {

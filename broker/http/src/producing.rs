@@ -40,13 +40,13 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewRecords {
     /// Each record has a `value` and optionally `key`, `headers`, `timestamp` and `partition`. A key or value is a
     /// string, `{"base64": ".."}` or null; any other JSON value is stored as JSON text.
     #[serde(deserialize_with = "bounded")]
-    #[cfg_attr(test, schema(value_type = Vec<Object>, example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}])))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>, example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}])))]
     records: Vec<Box<RawValue>>,
 }
 
@@ -68,7 +68,7 @@ const MAX_HEADERS: usize = 1_000_000;
 const MIN_HEADER_BYTES: usize = 5;
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct Defaults {
     /// Default key for records that have none.
@@ -105,7 +105,7 @@ impl Defaults {
 
 /// The result of a produce request, with one entry in `offsets` per record, in request order.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Produced {
     offsets: Vec<Placed>,
     /// The first error, if any record has no offset.
@@ -117,16 +117,16 @@ pub(super) struct Produced {
     /// The positions of the records that were not stored, because an earlier record has their ID. Their offsets are
     /// those of the earlier records.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schema(required = false))]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
     duplicates: Vec<usize>,
     /// Warnings about likely mistakes in the request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schema(required = false))]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
     warnings: Vec<String>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Placed {
     partition: i32,
     /// Null if the write was not acknowledged.
@@ -159,7 +159,7 @@ impl Produced {
 }
 
 /// Append records; responds once a majority of replicas have them on disk
-#[cfg_attr(test, utoipa::path(post, path = "/v1/topics/{topic}/records",
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/topics/{topic}/records",
     params(Defaults, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not store its records again"),
         ("If-Match" = Option<String>, Header, description = "Append only if this is the ETag of the records' key"),
         ("If-None-Match" = Option<String>, Header, description = "With *, append only if the records' key has no record")),

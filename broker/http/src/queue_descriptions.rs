@@ -30,13 +30,13 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Queues {
     queues: Vec<ListedQueue>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ListedQueue {
     name: String,
     /// What has created it: `named`, `jobs`, `amqp`, `sqs`, or `share` for a plain share group.
@@ -48,7 +48,7 @@ struct ListedQueue {
 
 /// The name by which AMQP clients know a queue.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct AmqpName {
     name: String,
     vhost: String,
@@ -62,7 +62,7 @@ impl AmqpName {
 }
 
 /// List queues
-#[cfg_attr(test, utoipa::path(get, path = "/v1/queues", responses((status = 200, body = Queues), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/queues", responses((status = 200, body = Queues), (status = "default", body = crate::Failure))))]
 async fn list_queues(user: User) -> Reply<Queues> {
     let mut listed = Vec::new();
     for (name, group) in routed::list(&user).await? {
@@ -80,7 +80,7 @@ async fn list_queues(user: User) -> Reply<Queues> {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Queue {
     name: String,
     kind: &'static str,
@@ -108,7 +108,7 @@ struct Queue {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct QueueSetting {
     name: &'static str,
     value: String,
@@ -119,7 +119,7 @@ struct QueueSetting {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct DeadLetterTarget {
     topic: Option<String>,
     exchange: Option<String>,
@@ -129,14 +129,14 @@ struct DeadLetterTarget {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Declaration {
     protocol: &'static str,
     attributes: Vec<DeclaredAttribute>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct DeclaredAttribute {
     name: String,
     value: String,
@@ -145,7 +145,7 @@ struct DeclaredAttribute {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct QueueBinding {
     exchange: String,
     routing_key: String,
@@ -153,7 +153,7 @@ struct QueueBinding {
 }
 
 /// Show a queue's policy, declarations, bindings and consumers
-#[cfg_attr(test, utoipa::path(get, path = "/v1/queues/{group}", responses((status = 200, body = Queue), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/queues/{group}", responses((status = 200, body = Queue), (status = "default", body = crate::Failure))))]
 async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
     let queue = queues::describe(&user, &group).await?;
     let state = match routed::describe(&user, &group).await {

@@ -31,7 +31,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ReceiveParams {
     /// The default is the topic that is named like the queue.
@@ -48,13 +48,13 @@ struct ReceiveParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Received {
     records: Vec<Delivery>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Delivery {
     #[serde(flatten)]
     record: Record,
@@ -70,7 +70,7 @@ struct Delivery {
 }
 
 /// Receive records and lock them
-#[cfg_attr(test, utoipa::path(post, path = "/v1/queues/{group}/receive", params(ReceiveParams),
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/queues/{group}/receive", params(ReceiveParams),
     responses((status = 200, body = Received), (status = "default", body = crate::Failure))))]
 async fn receive(
     user: User,
@@ -108,7 +108,7 @@ async fn receive(
 /// `ack` marks records as processed, `release` returns them for redelivery, `reject` marks them as unprocessable, and
 /// `renew` extends their locks.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 enum Verb {
     Ack,
@@ -118,7 +118,7 @@ enum Verb {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Receipts {
     #[serde(deserialize_with = "bounded")]
@@ -127,20 +127,20 @@ struct Receipts {
     #[serde(alias = "error")]
     reason: Option<String>,
     /// For `release`: the delay before redelivery, in seconds or as a duration such as `"1h30m"`.
-    #[cfg_attr(test, schema(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     delay: Option<Box<RawValue>>,
     /// For `renew`: the new duration of the lock, from 1 s to 12 h.
-    #[cfg_attr(test, schema(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     lock: Option<Box<RawValue>>,
     /// For `ack` in a job queue: the result of one job, at most 256 KiB, written like a record's value.
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     result: Option<Box<RawValue>>,
     /// Instead of `result`: one result per receipt.
     #[serde(default, deserialize_with = "bounded")]
-    #[cfg_attr(test, schema(value_type = Vec<Object>, required = false))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>, required = false))]
     results: Vec<Box<RawValue>>,
     /// In a job queue: how far the jobs have got, at most 1 KiB.
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     progress: Option<Box<RawValue>>,
 }
 
@@ -201,13 +201,13 @@ impl Receipts {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Settled {
     /// The receipts that failed. All others succeeded.
     failed: Vec<String>,
     /// The failed receipts whose jobs were cancelled.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schema(required = false))]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
     cancelled: Vec<String>,
     /// The error for the first failed receipt.
     #[serde(flatten)]
@@ -215,7 +215,7 @@ struct Settled {
 }
 
 /// Acknowledge, release, reject or renew records; responds once the result is on disk
-#[cfg_attr(test, utoipa::path(post, path = "/v1/queues/{group}/{verb}", params(("group" = String, Path), ("verb" = inline(Verb), Path)), request_body = Receipts,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/queues/{group}/{verb}", params(("group" = String, Path), ("verb" = inline(Verb), Path)), request_body = Receipts,
     responses((status = 200, body = Settled), (status = "default", body = crate::Failure))))]
 async fn settle(
     user: User,

@@ -65,19 +65,19 @@ routes! {
 
 /// A record. Keys, values and headers are strings if they are valid UTF-8, and `{"base64": ".."}` otherwise.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Record {
     topic: String,
     partition: i32,
     offset: i64,
     /// Milliseconds since the Unix epoch.
     timestamp: i64,
-    #[cfg_attr(test, schema(value_type = serde_json::Value))]
+    #[cfg_attr(feature = "openapi", schema(value_type = serde_json::Value))]
     key: Part,
-    #[cfg_attr(test, schema(value_type = serde_json::Value))]
+    #[cfg_attr(feature = "openapi", schema(value_type = serde_json::Value))]
     value: Part,
     /// A list of name-value pairs.
-    #[cfg_attr(test, schema(value_type = serde_json::Value))]
+    #[cfg_attr(feature = "openapi", schema(value_type = serde_json::Value))]
     headers: Vec<[Part; 2]>,
     /// With `decode`: the ID of the schema with which the key or value was turned into JSON text.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -119,7 +119,7 @@ impl From<(ConsumedRecord, Notes)> for Record {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ReadParams {
     /// Where to start: `start`, `end`, `10`, `-5` (the last five records of each partition), `@2026-02-14T08:00Z`,
@@ -184,7 +184,7 @@ impl ReadParams {
 
 /// A move of the cursor over offsets that it has not read.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Gap {
     partition: i32,
     from: i64,
@@ -201,7 +201,7 @@ impl From<&read::Gap> for Gap {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Records {
     /// Records from the same partition are in offset order.
     pub(super) records: Vec<Record>,
@@ -209,7 +209,7 @@ pub(super) struct Records {
     pub(super) next: String,
     /// The gaps before these records. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schema(required = false))]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
     pub(super) gaps: Vec<Gap>,
     /// With `key`: whether the key has no later records. Only then does the `ETag` header allow an append.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -217,7 +217,7 @@ pub(super) struct Records {
 }
 
 /// Read records, and wait for them if there are none
-#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/records", params(ReadParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics/{topic}/records", params(ReadParams),
     responses((status = 200, body = Records), (status = "default", body = crate::Failure))))]
 async fn read(
     user: User,
@@ -293,7 +293,7 @@ fn events(mut positions: Positions, cursor: &mut Cursor, records: Vec<ConsumedRe
 ///
 /// Each event carries one record, and its ID is the cursor after that record. A browser that reconnects to any node
 /// resumes from there. A `gap` event reports offsets that were passed, and a `failure` event ends the stream.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/tail", params(ReadParams, ("Last-Event-ID" = Option<String>, Header)),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics/{topic}/tail", params(ReadParams, ("Last-Event-ID" = Option<String>, Header)),
     responses((status = 200, body = Record, content_type = "text/event-stream"), (status = "default", body = crate::Failure))))]
 async fn tail(
     user: User,
@@ -327,7 +327,7 @@ async fn tail(
 ///
 /// The server sends `{"next": ..}`, then `{"record": .., "next": ..}` for each record. The client may send
 /// `{"records": [..]}`, and gets the same response as for a POST of those records.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/socket", params(ReadParams), responses((status = 101), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics/{topic}/socket", params(ReadParams), responses((status = 101), (status = "default", body = crate::Failure))))]
 async fn socket(
     user: User,
     Path(topic): Path<String>,

@@ -17,7 +17,7 @@ routes! {
 
 /// Selects the dead-letter records to redrive. Without a body, all are selected.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Selected {
     /// Only these records, each given as `PARTITION:OFFSET` in the dead-letter topic.
@@ -29,7 +29,7 @@ struct Selected {
 }
 
 #[derive(Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Redriven {
     sent: usize,
     /// Dead-letter records skipped because they do not contain the original record.
@@ -40,7 +40,7 @@ struct Redriven {
 }
 
 /// Redrive the dead-letter records that have not been redriven yet
-#[cfg_attr(test, utoipa::path(post, path = "/v1/queues/{group}/redrive", request_body = Option<Selected>,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/queues/{group}/redrive", request_body = Option<Selected>,
     responses((status = 200, body = Redriven), (status = "default", body = crate::Failure))))]
 async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Selected>) -> Reply<Redriven> {
     if selected.letters.as_ref().is_some_and(Vec::is_empty) {
@@ -54,14 +54,14 @@ async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Sel
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct RedriveProgress {
     partitions: Vec<RedrivenOffsets>,
 }
 
 /// The offsets in a partition of the dead-letter topic that a redrive has handled.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct RedrivenOffsets {
     partition: i32,
     /// All offsets below this one.
@@ -71,7 +71,7 @@ struct RedrivenOffsets {
 }
 
 /// Show which dead-letter records have been redriven
-#[cfg_attr(test, utoipa::path(get, path = "/v1/queues/{group}/redrive",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/queues/{group}/redrive",
     responses((status = 200, body = RedriveProgress), (status = "default", body = crate::Failure))))]
 async fn redrive_progress(user: User, Path(group): Path<String>) -> Reply<RedriveProgress> {
     let partitions =

@@ -20,7 +20,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ReversalParams {
     /// Only compare the clusters and return the plan.
@@ -28,7 +28,7 @@ struct ReversalParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorReversal {
     source_cluster_id: String,
     topics: Vec<MirrorReversalTopic>,
@@ -37,7 +37,7 @@ struct MirrorReversal {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorReversalTopic {
     name: String,
     /// `adopt`, `copy` if only the source has the topic, or `continue` if its adoption has begun before.
@@ -49,7 +49,7 @@ struct MirrorReversalTopic {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct MirrorReversalPartition {
     /// The log start offset here.
     start: i64,
@@ -85,7 +85,7 @@ impl From<ReversedTopic> for MirrorReversalTopic {
 }
 
 /// Create a mirror of the cluster that took over from this one, and block writes to the topics that it will adopt
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/reverse", params(ReversalParams),
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/reverse", params(ReversalParams),
     request_body = crate::mirrors::MirrorSettings,
     responses((status = 200, body = MirrorReversal), (status = "default", body = crate::Failure))))]
 async fn reverse_mirror(
@@ -104,7 +104,7 @@ async fn reverse_mirror(
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct MirrorAdoption {
     /// By topic, the `end` of each partition, up to which you have saved its records. A topic that ends elsewhere stays
@@ -113,7 +113,7 @@ struct MirrorAdoption {
 }
 
 /// Start to truncate the blocked topics of a reversed mirror, and to copy what is new
-#[cfg_attr(test, utoipa::path(post, path = "/v1/mirrors/{name}/adopt", request_body = MirrorAdoption,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/mirrors/{name}/adopt", request_body = MirrorAdoption,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn adopt_topics(
     user: User,

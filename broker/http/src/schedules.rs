@@ -20,7 +20,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewSchedule {
     /// `[SECOND] MINUTE HOUR DAY MONTH WEEKDAY`, or a name such as `@daily`.
@@ -28,13 +28,13 @@ struct NewSchedule {
     /// An IANA name, such as `Europe/Berlin`. The default is `UTC`.
     time_zone: Option<String>,
     /// The payload of each job, at most 4 KiB, written like a record's value.
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     payload: Option<Box<RawValue>>,
     priority: Option<u8>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Schedule {
     name: String,
     cron: String,
@@ -67,13 +67,13 @@ impl From<Described> for Schedule {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Schedules {
     schedules: Vec<Schedule>,
 }
 
 /// List the schedules of a job queue
-#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs/{queue}/schedules",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs/{queue}/schedules",
     responses((status = 200, body = Schedules), (status = "default", body = crate::Failure))))]
 async fn list_schedules(user: User, Path(queue): Path<String>) -> Reply<Schedules> {
     Ok(Json(Schedules {
@@ -82,7 +82,7 @@ async fn list_schedules(user: User, Path(queue): Path<String>) -> Reply<Schedule
 }
 
 /// Create or replace a schedule, which submits the job `NAME@TIME` at each tick
-#[cfg_attr(test, utoipa::path(put, path = "/v1/jobs/{queue}/schedules/{name}", request_body = NewSchedule,
+#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/jobs/{queue}/schedules/{name}", request_body = NewSchedule,
     responses((status = 200, body = Schedule), (status = "default", body = crate::Failure))))]
 async fn set_schedule(
     user: User,
@@ -101,14 +101,14 @@ async fn set_schedule(
 }
 
 /// Show a schedule
-#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs/{queue}/schedules/{name}",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs/{queue}/schedules/{name}",
     responses((status = 200, body = Schedule), (status = "default", body = crate::Failure))))]
 async fn show_schedule(user: User, Path((queue, name)): Path<(String, String)>) -> Reply<Schedule> {
     Ok(Json(schedules::get(&user, &queue, &name).await?.into()))
 }
 
 /// Delete a schedule; the jobs that it has submitted stay
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/jobs/{queue}/schedules/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/jobs/{queue}/schedules/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_schedule(
     user: User,
     Path((queue, name)): Path<(String, String)>,

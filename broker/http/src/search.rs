@@ -29,7 +29,7 @@ routes! {
 
 /// All conditions that are given must hold. Text is compared in any case, unless `match_case` is set.
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 struct SearchRequest {
     /// Search from old to new. The default is from new to old.
@@ -50,7 +50,7 @@ struct SearchRequest {
     /// Up to 8 further conditions like `header`.
     headers: Vec<String>,
     /// A comparison on the JSON value, with `=`, `!=`, `<`, `<=`, `>` or `>=`. Join several with `and` and `or`.
-    #[cfg_attr(test, schema(example = "customer.id = 7"))]
+    #[cfg_attr(feature = "openapi", schema(example = "customer.id = 7"))]
     field: Option<String>,
     /// Up to 8 further conditions like `field`.
     fields: Vec<String>,
@@ -90,7 +90,7 @@ impl SearchRequest {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct SearchPage {
     /// In the order of the search: by timestamp across partitions, and by offset within each.
     records: Vec<FoundRecord>,
@@ -108,7 +108,7 @@ struct SearchPage {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct FoundRecord {
     #[serde(flatten)]
     record: Record,
@@ -123,7 +123,7 @@ struct FoundRecord {
 /// Page through a topic's records, or search them
 ///
 /// A response takes about a second at most, so it may hold fewer records than `limit` although more match.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/topics/{topic}/search", request_body = Option<SearchRequest>,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/topics/{topic}/search", request_body = Option<SearchRequest>,
     responses((status = 200, body = SearchPage), (status = "default", body = crate::Failure))))]
 async fn search_records(
     user: User,

@@ -40,7 +40,7 @@ const LONGEST_MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// Where to go: `topic` with `to` or `by`, or else `offsets`.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Seek {
     topic: Option<String>,
@@ -62,12 +62,12 @@ struct Seek {
     max_wait_ms: Option<u64>,
     /// Where a running group continues in partitions that have records but no committed offset: `start` skips nothing, and
     /// `end` skips what it has not read yet. It is required only if there are such partitions.
-    #[cfg_attr(test, schema(value_type = Option<String>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     uncommitted: Option<Uncommitted>,
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct SeekOffset {
     topic: String,
@@ -160,7 +160,7 @@ async fn current_offsets(user: &User, group: &str, topic: &str) -> Result<Positi
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct SeekPreview {
     /// Pass this as `to`, to seek to exactly these offsets.
     to: String,
@@ -171,7 +171,7 @@ struct SeekPreview {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Jump {
     partition: i32,
     /// The current offset, or the log start offset if that is higher; null if the group has no offset.
@@ -180,7 +180,7 @@ struct Jump {
 }
 
 /// Show what a seek in one topic would replay or skip, without changing anything
-#[cfg_attr(test, utoipa::path(post, path = "/v1/groups/{group}/seek/preview", request_body = Seek,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/groups/{group}/seek/preview", request_body = Seek,
     responses((status = 200, body = SeekPreview), (status = "default", body = crate::Failure))))]
 async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<SeekPreview> {
     let Json(now) = describe_group(user.clone(), Path(group.clone())).await?;
@@ -210,7 +210,7 @@ async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Se
 }
 
 /// Reset the offsets of a group, or of a queue that has no members
-#[cfg_attr(test, utoipa::path(post, path = "/v1/groups/{group}/seek", request_body = Seek,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/groups/{group}/seek", request_body = Seek,
     responses((status = 200, body = Group), (status = "default", body = crate::Failure))))]
 async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<Group> {
     let GroupSummary { kind, members, .. } = routed::describe(&user, &group).await?;

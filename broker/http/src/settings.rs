@@ -28,13 +28,13 @@ routes! {
 const ALL_BROKERS: &str = "";
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Settings {
     pub(super) settings: Vec<Setting>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Setting {
     pub(super) name: String,
     pub(super) value: String,
@@ -78,8 +78,8 @@ impl Setting {
 
 /// New values by setting name. A null value resets the setting to its default.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(value_type = BTreeMap<String, serde_json::Value>))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, serde_json::Value>))]
 struct Changes(Values);
 
 /// Values are kept as raw JSON so that arrays and objects can be rejected unparsed; parsing them would use many times
@@ -116,14 +116,14 @@ async fn change(user: &User, kind: ResourceKind, name: &str, Changes(changes): C
 }
 
 /// Show a topic's settings
-#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/settings",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics/{topic}/settings",
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn topic_settings(user: User, Path(topic): Path<String>) -> Reply<Settings> {
     show(&user, TOPIC, &topic).await
 }
 
 /// Change a topic's settings atomically
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/topics/{topic}/settings", request_body = Changes,
+#[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/topics/{topic}/settings", request_body = Changes,
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn change_topic_settings(
     user: User,
@@ -134,14 +134,14 @@ async fn change_topic_settings(
 }
 
 /// Show a group's settings
-#[cfg_attr(test, utoipa::path(get, path = "/v1/groups/{group}/settings",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}/settings",
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn group_settings(user: User, Path(group): Path<String>) -> Reply<Settings> {
     show(&user, GROUP, &group).await
 }
 
 /// Change a group's settings atomically
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/groups/{group}/settings", request_body = Changes,
+#[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/groups/{group}/settings", request_body = Changes,
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn change_group_settings(
     user: User,
@@ -152,14 +152,14 @@ async fn change_group_settings(
 }
 
 /// Show a broker's settings
-#[cfg_attr(test, utoipa::path(get, path = "/v1/brokers/{id}/settings",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/brokers/{id}/settings",
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn broker_settings(user: User, Path(id): Path<i32>) -> Reply<Settings> {
     Ok(listed(BROKER, &configs::describe_broker(&user, id).await?))
 }
 
 /// Change a broker's own settings atomically, even while it is down
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/brokers/{id}/settings", request_body = Changes,
+#[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/brokers/{id}/settings", request_body = Changes,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_broker_settings(
     user: User,
@@ -171,14 +171,14 @@ async fn change_broker_settings(
 }
 
 /// Show the settings that were set at run time for all brokers
-#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster/settings",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/cluster/settings",
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn cluster_settings(user: User) -> Reply<Settings> {
     show(&user, BROKER, ALL_BROKERS).await
 }
 
 /// Change settings of all brokers atomically
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/cluster/settings", request_body = Changes,
+#[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/cluster/settings", request_body = Changes,
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn change_cluster_settings(user: User, Sent(changes): Sent<Changes>) -> Reply<Settings> {
     change(&user, BROKER, ALL_BROKERS, changes).await

@@ -18,7 +18,7 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Login {
     issuer: String,
     /// Of a public client, which has no secret.
@@ -33,7 +33,7 @@ struct Login {
 }
 
 /// Show the identity provider at which people sign in. This needs no credentials
-#[cfg_attr(test, utoipa::path(get, path = "/v1/login", security(()), responses((status = 200, body = Login), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/login", security(()), responses((status = 200, body = Login), (status = "default", body = crate::Failure))))]
 async fn describe_login(request: Request) -> Reply<Login> {
     let authenticator = request.extensions().get::<Arc<Authenticator>>().cloned();
     let sasl = authenticator.and_then(|authenticator| authenticator.current_sasl());

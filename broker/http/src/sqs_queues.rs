@@ -21,18 +21,18 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewSqsQueue {
     /// As in CreateQueue. One that is left out gets its default.
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     attributes: Option<Box<RawValue>>,
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     tags: Option<Box<RawValue>>,
 }
 
 /// Create an SQS queue, or replace its attributes and tags
-#[cfg_attr(test, utoipa::path(put, path = "/v1/sqs/queues/{name}", request_body = NewSqsQueue,
+#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/sqs/queues/{name}", request_body = NewSqsQueue,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn declare_sqs_queue(
     user: User,

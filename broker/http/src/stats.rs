@@ -27,7 +27,7 @@ routes! {
 
 /// Rates per second, over the last sampling interval.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Rates {
     records_in: f32,
     records_out: f32,
@@ -63,7 +63,7 @@ fn page<T>(
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum TopicOrder {
     #[default]
@@ -79,21 +79,21 @@ enum TopicOrder {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct TopicParams {
     /// Only names that contain this text, in any case.
     filter: Option<String>,
     /// Whether to include internal topics.
     internal: Option<bool>,
-    #[cfg_attr(test, param(inline))]
+    #[cfg_attr(feature = "openapi", param(inline))]
     sort: Option<TopicOrder>,
     descending: Option<bool>,
     limit: Option<usize>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TopicList {
     /// The number of topics before `limit` applies.
     total: usize,
@@ -101,7 +101,7 @@ struct TopicList {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TopicStats {
     name: String,
     internal: bool,
@@ -154,7 +154,7 @@ impl TopicStats {
 }
 
 /// List topics with their sizes and rates
-#[cfg_attr(test, utoipa::path(get, path = "/v1/stats/topics", params(TopicParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/stats/topics", params(TopicParams),
     responses((status = 200, body = TopicList), (status = "default", body = crate::Failure))))]
 async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply<TopicList> {
     let (mut all, is_selected) = (monitoring::topics(&user).await?, name_filter(query.filter.as_deref()));
@@ -183,14 +183,14 @@ async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TopicDetails {
     topic: TopicStats,
     partitions: Vec<PartitionStats>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct PartitionStats {
     topic: String,
     partition: usize,
@@ -207,7 +207,7 @@ pub(super) struct PartitionStats {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ReplicaStats {
     broker: i32,
     in_sync: bool,
@@ -242,7 +242,7 @@ impl PartitionStats {
 }
 
 /// Show a topic's size and rates, with the replicas and size of each partition
-#[cfg_attr(test, utoipa::path(get, path = "/v1/stats/topics/{topic}",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/stats/topics/{topic}",
     responses((status = 200, body = TopicDetails), (status = "default", body = crate::Failure))))]
 async fn topic_stats(user: User, Path(topic): Path<String>) -> Reply<TopicDetails> {
     let status = monitoring::topic(&user, &topic).await?;
@@ -251,7 +251,7 @@ async fn topic_stats(user: User, Path(topic): Path<String>) -> Reply<TopicDetail
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum GroupOrder {
     #[default]
@@ -263,7 +263,7 @@ enum GroupOrder {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct GroupParams {
     /// Only names that contain this text, in any case.
@@ -274,14 +274,14 @@ struct GroupParams {
     topic: Option<String>,
     /// Only groups that have a pause if true, and only the others if false.
     paused: Option<bool>,
-    #[cfg_attr(test, param(inline))]
+    #[cfg_attr(feature = "openapi", param(inline))]
     sort: Option<GroupOrder>,
     descending: Option<bool>,
     limit: Option<usize>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct GroupList {
     /// The number of groups before `limit` applies.
     total: usize,
@@ -291,7 +291,7 @@ struct GroupList {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct GroupStats {
     name: String,
     /// `classic`, `consumer`, or `share` for a queue.
@@ -308,7 +308,7 @@ struct GroupStats {
     /// The pauses that are in effect.
     pauses: Vec<PauseEntry>,
     /// The `name` and `vhost` of an AMQP queue. Filtering and sorting by name use this name too.
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     amqp: Option<AmqpName>,
 }
 
@@ -334,7 +334,7 @@ fn pauses_of(user: &User, group: &str, topic: Option<&str>) -> Vec<PauseEntry> {
 }
 
 /// List groups and queues with their lag
-#[cfg_attr(test, utoipa::path(get, path = "/v1/stats/groups", params(GroupParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/stats/groups", params(GroupParams),
     responses((status = 200, body = GroupList), (status = "default", body = crate::Failure))))]
 async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply<GroupList> {
     let (all, is_selected) = (monitoring::groups(&user).await?, name_filter(query.filter.as_deref()));

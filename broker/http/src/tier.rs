@@ -23,7 +23,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct StatusParams {
     /// Names, separated by commas. The default is all topics.
@@ -31,7 +31,7 @@ struct StatusParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TierStatus {
     /// Null if the cluster has no bucket.
     url: Option<String>,
@@ -55,14 +55,14 @@ struct TierStatus {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TierProblem {
     node: i32,
     problem: String,
 }
 
 #[derive(Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TierPartition {
     topic: String,
     partition: i32,
@@ -110,7 +110,7 @@ impl From<tier::PartitionStatus> for TierPartition {
 }
 
 /// Show what is in the bucket, and what keeps records from getting there
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tier", params(StatusParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/tier", params(StatusParams),
     responses((status = 200, body = TierStatus), (status = "default", body = crate::Failure))))]
 async fn describe_tier(user: User, Query(query): Query<StatusParams>) -> Reply<TierStatus> {
     let names: Vec<_> = query.topics.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
@@ -132,7 +132,7 @@ async fn describe_tier(user: User, Query(query): Query<StatusParams>) -> Reply<T
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct TierTask {
     /// Empty for all topics.
@@ -147,7 +147,7 @@ struct TierTask {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TierProgress {
     id: String,
     /// While this is false, repeat the request with the `id`, on any node. After a minute without one, the task is cancelled.
@@ -158,7 +158,7 @@ struct TierProgress {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TierResult {
     /// Null for the cluster's metadata.
     topic: Option<String>,
@@ -172,7 +172,7 @@ struct TierResult {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
 enum TierOutcome {
     Flushed {
@@ -245,28 +245,28 @@ impl TierProgress {
 }
 
 /// Upload the committed records, the group offsets and the metadata
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/flush", request_body = TierTask,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tier/flush", request_body = TierTask,
     responses((status = 200, body = TierProgress), (status = "default", body = crate::Failure))))]
 async fn flush_tier(user: User, Sent(request): Sent<TierTask>) -> Reply<TierProgress> {
     run(user, Task::Flush, request).await
 }
 
 /// Check the objects in the bucket
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/verify", request_body = TierTask,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tier/verify", request_body = TierTask,
     responses((status = 200, body = TierProgress), (status = "default", body = crate::Failure))))]
 async fn verify_tier(user: User, Sent(mut request): Sent<TierTask>) -> Reply<TierProgress> {
     run(user, Task::Verify { reads_records: request.records.take() == Some(true) }, request).await
 }
 
 /// Discard the objects that conflict with this cluster, so that uploads continue
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/reset", request_body = TierTask,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tier/reset", request_body = TierTask,
     responses((status = 200, body = TierProgress), (status = "default", body = crate::Failure))))]
 async fn reset_tier(user: User, Sent(mut request): Sent<TierTask>) -> Reply<TierProgress> {
     run(user, Task::Reset { is_preview: request.dry_run.take() == Some(true) }, request).await
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct TierDetach {
     /// Only check that the cluster is superseded.
@@ -275,7 +275,7 @@ struct TierDetach {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TierDetachment {
     /// The ID that the restored cluster keeps.
     former_cluster_id: String,
@@ -284,7 +284,7 @@ struct TierDetachment {
 }
 
 /// Let a cluster that a restored one has superseded accept writes again, as a clone with a new ID
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/detach", request_body = TierDetach,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tier/detach", request_body = TierDetach,
     responses((status = 200, body = TierDetachment), (status = "default", body = crate::Failure))))]
 async fn detach_tier(user: User, Sent(request): Sent<TierDetach>) -> Reply<TierDetachment> {
     let tier::Detachment { former_cluster_id, cluster_id } = tier::detach(&user, request.dry_run).await?;
@@ -292,21 +292,21 @@ async fn detach_tier(user: User, Sent(request): Sent<TierDetach>) -> Reply<TierD
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TierPause {
     /// The bucket that no longer changes.
     url: String,
 }
 
 /// Stop all writes to the bucket, so that it can be copied
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/pause",
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tier/pause",
     responses((status = 200, body = TierPause), (status = "default", body = crate::Failure))))]
 async fn pause_tier(user: User) -> Reply<TierPause> {
     Ok(Json(TierPause { url: tier::pause(&user).await? }))
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct TierResume {
     /// The UUID of the task to continue. Without it, or with a new one, a task starts.
@@ -317,7 +317,7 @@ struct TierResume {
 }
 
 /// Verify the bucket that the nodes have now, and continue the uploads in it if no result has an error or a problem
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/resume", request_body = TierResume,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tier/resume", request_body = TierResume,
     responses((status = 200, body = TierProgress), (status = "default", body = crate::Failure))))]
 async fn resume_tier(user: User, Sent(request): Sent<TierResume>) -> Reply<TierProgress> {
     let id = task_id(request.id)?;
@@ -326,7 +326,7 @@ async fn resume_tier(user: User, Sent(request): Sent<TierResume>) -> Reply<TierP
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct TierRemove {
     /// Only check that no records are released.
@@ -335,7 +335,7 @@ struct TierRemove {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TierRemoval {
     url: String,
     /// The cluster's directory in the bucket. It is not deleted.
@@ -345,7 +345,7 @@ struct TierRemoval {
 }
 
 /// Stop using the bucket, if no records are only there
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/remove", request_body = TierRemove,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tier/remove", request_body = TierRemove,
     responses((status = 200, body = TierRemoval), (status = "default", body = crate::Failure))))]
 async fn remove_tier(user: User, Sent(request): Sent<TierRemove>) -> Reply<TierRemoval> {
     let tier::Removal { url, archive, nodes_with_url } = tier::remove(&user, request.dry_run).await?;

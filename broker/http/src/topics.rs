@@ -35,13 +35,13 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Topics {
     topics: Vec<ListedTopic>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ListedTopic {
     name: String,
     partitions: usize,
@@ -51,7 +51,7 @@ struct ListedTopic {
 }
 
 /// List topics
-#[cfg_attr(test, utoipa::path(get, path = "/v1/topics",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics",
     responses((status = 200, body = Topics), (status = "default", body = crate::Failure))))]
 async fn list_topics(user: User) -> Reply<Topics> {
     let topics = topics::list(&user).await?.topics.into_iter().map(|topic| ListedTopic {
@@ -65,19 +65,19 @@ async fn list_topics(user: User) -> Reply<Topics> {
 
 /// A topic to create. Omitted fields use the broker's defaults.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewTopic {
     name: String,
     partitions: Option<i32>,
     replicas: Option<i16>,
     #[serde(default)]
-    #[cfg_attr(test, schema(value_type = Object))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     settings: Values,
 }
 
 /// Create a topic
-#[cfg_attr(test, utoipa::path(post, path = "/v1/topics", request_body = NewTopic,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/topics", request_body = NewTopic,
     responses((status = 201, body = Topic), (status = "default", body = crate::Failure))))]
 async fn create_topic(user: User, Sent(new): Sent<NewTopic>) -> Result<(StatusCode, Json<Topic>), HttpError> {
     let topic = TopicSpec {
@@ -94,14 +94,14 @@ async fn create_topic(user: User, Sent(new): Sent<NewTopic>) -> Result<(StatusCo
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Topic {
     name: String,
     partitions: Vec<Partition>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Partition {
     pub(super) partition: i32,
     /// The leader's node ID, or -1 if there is no leader.
@@ -131,14 +131,14 @@ pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Par
 }
 
 /// Describe a topic's partitions
-#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics/{topic}",
     responses((status = 200, body = Topic), (status = "default", body = crate::Failure))))]
 async fn describe_topic(user: User, Path(topic): Path<String>) -> Reply<Topic> {
     Ok(Json(Topic { partitions: partitions_of(&user, &topic).await?, name: topic }))
 }
 
 /// Delete a topic with its records
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/topics/{topic}",
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/topics/{topic}",
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_topic(user: User, Path(topic): Path<String>) -> Result<StatusCode, HttpError> {
     topics::delete(&user, &topic).await?;
@@ -146,7 +146,7 @@ async fn delete_topic(user: User, Path(topic): Path<String>) -> Result<StatusCod
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct PartitionCount {
     /// The number of partitions that the topic has afterwards.
@@ -154,7 +154,7 @@ struct PartitionCount {
 }
 
 /// Add partitions to a topic; keys may then map to other partitions
-#[cfg_attr(test, utoipa::path(post, path = "/v1/topics/{topic}/partitions", request_body = PartitionCount,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/topics/{topic}/partitions", request_body = PartitionCount,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn add_partitions(
     user: User,
@@ -166,7 +166,7 @@ async fn add_partitions(
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Trim {
     /// The records before this position are deleted. It has the format of `offset` for reading records.
@@ -181,7 +181,7 @@ struct Trim {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Trimmed {
     /// The number of offsets deleted.
     records: i64,
@@ -206,7 +206,7 @@ pub(super) async fn previewed(
 }
 
 /// Delete the oldest records of a topic
-#[cfg_attr(test, utoipa::path(post, path = "/v1/topics/{topic}/trim", request_body = Trim,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/topics/{topic}/trim", request_body = Trim,
     responses((status = 200, body = Trimmed), (status = "default", body = crate::Failure))))]
 async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim>) -> Reply<Trimmed> {
     let topic = previewed(&user, &topic, trim.topic_id.as_deref()).await?;
@@ -230,7 +230,7 @@ async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Cluster {
     id: String,
     /// Whether the cluster passes all checks of `alluvium cluster health`.
@@ -245,7 +245,7 @@ struct Cluster {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Node {
     id: i32,
     address: Option<String>,
@@ -260,7 +260,7 @@ struct Node {
 }
 
 /// Show nodes and cluster health, listing only topics that the caller may describe
-#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/cluster",
     responses((status = 200, body = Cluster), (status = "default", body = crate::Failure))))]
 async fn describe_cluster(user: User) -> Reply<Cluster> {
     let status = topics::cluster_status(&user).await?;

@@ -17,7 +17,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct TransactionParams {
     /// Only transactional IDs that contain this text, in any case.
@@ -27,7 +27,7 @@ struct TransactionParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TransactionList {
     /// The number of transactional IDs before `limit` applies.
     total: usize,
@@ -39,7 +39,7 @@ struct TransactionList {
 
 /// A transactional ID, and its last transaction.
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ListedTransaction {
     id: String,
     /// `Empty`, `Ongoing`, `PrepareCommit`, `PrepareAbort`, `CompleteCommit` or `CompleteAbort`.
@@ -54,7 +54,7 @@ struct ListedTransaction {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct TransactionPartition {
     topic: String,
     partition: i32,
@@ -81,7 +81,7 @@ impl From<&Summary> for ListedTransaction {
 }
 
 /// List transactional IDs, each with the state of its last transaction
-#[cfg_attr(test, utoipa::path(get, path = "/v1/transactions", params(TransactionParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/transactions", params(TransactionParams),
     responses((status = 200, body = TransactionList), (status = "default", body = crate::Failure))))]
 async fn list_transactions(user: User, Query(query): Query<TransactionParams>) -> Reply<TransactionList> {
     let mut all = routed::list(&user, query.filter.as_deref().unwrap_or_default()).await;
@@ -101,7 +101,7 @@ async fn list_transactions(user: User, Query(query): Query<TransactionParams>) -
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct TransactionAbort {
     /// From the list. A transaction that started at another time is left alone.
@@ -109,14 +109,14 @@ struct TransactionAbort {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct AbortOutcome {
     /// False if the transaction had ended.
     aborted: bool,
 }
 
 /// Abort an ongoing transaction, and fence its producer
-#[cfg_attr(test, utoipa::path(post, path = "/v1/transactions/{id}/abort", request_body = TransactionAbort,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/transactions/{id}/abort", request_body = TransactionAbort,
     responses((status = 200, body = AbortOutcome), (status = "default", body = crate::Failure))))]
 async fn abort_transaction(
     user: User,

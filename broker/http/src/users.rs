@@ -34,7 +34,7 @@ pub(super) fn check_text(what: &str, text: &str) -> Result<(), ServiceError> {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Session {
     /// Null if the client has not authenticated.
     user: Option<String>,
@@ -49,7 +49,7 @@ struct Session {
 }
 
 /// Show who the caller is
-#[cfg_attr(test, utoipa::path(get, path = "/v1/session", responses((status = 200, body = Session), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/session", responses((status = 200, body = Session), (status = "default", body = crate::Failure))))]
 async fn describe_session(user: User) -> Reply<Session> {
     let (principal, config) = (&user.context.principal, &user.broker.config());
     let name = (!principal.is_anonymous()).then(|| principal.name().to_owned());
@@ -63,20 +63,20 @@ async fn describe_session(user: User) -> Reply<Session> {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Users {
     users: Vec<ListedUser>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ListedUser {
     name: String,
     mechanisms: Vec<&'static str>,
 }
 
 /// List the users that have a stored password
-#[cfg_attr(test, utoipa::path(get, path = "/v1/users", responses((status = 200, body = Users), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/users", responses((status = 200, body = Users), (status = "default", body = crate::Failure))))]
 async fn list_users(user: User) -> Reply<Users> {
     let users = security::describe_credentials(&user.broker, &user.context, [])?.into_iter();
     let users = users.map(|(name, credentials)| ListedUser {
@@ -93,7 +93,7 @@ fn exists(user: &User, name: &str) -> Result<bool, ServiceError> {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewUser {
     name: String,
@@ -101,7 +101,7 @@ struct NewUser {
 }
 
 /// Create a user with a password
-#[cfg_attr(test, utoipa::path(post, path = "/v1/users", request_body = NewUser, responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/users", request_body = NewUser, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn create_user(user: User, Sent(new): Sent<NewUser>) -> Result<StatusCode, HttpError> {
     if exists(&user, &new.name)? {
         return Err(ServiceError::new(
@@ -116,14 +116,14 @@ async fn create_user(user: User, Sent(new): Sent<NewUser>) -> Result<StatusCode,
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewPassword {
     password: String,
 }
 
 /// Change a user's password
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/users/{name}", request_body = NewPassword, responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/users/{name}", request_body = NewPassword, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_password(
     user: User,
     Path(name): Path<String>,
@@ -140,7 +140,7 @@ async fn change_password(
 }
 
 /// Delete a user's password and allow ACLs; its deny ACLs and quotas stay
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/users/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/users/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_user(user: User, Path(name): Path<String>) -> Result<StatusCode, HttpError> {
     check_text("the user name", &name)?;
     routed::delete_user(&user, &name).await?;
@@ -148,20 +148,20 @@ async fn delete_user(user: User, Path(name): Path<String>) -> Result<StatusCode,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct QuotaList {
     quotas: Vec<Quotas>,
 }
 
 #[derive(Deserialize, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct Quotas {
     /// Names by entity type: `user`, `client-id` or `ip`. A null name is the default for its type.
-    #[cfg_attr(test, schema(example = json!({"user": "ann"})))]
+    #[cfg_attr(feature = "openapi", schema(example = json!({"user": "ann"})))]
     entity: BTreeMap<String, Option<String>>,
     /// Values by quota name. In a change, null removes the quota.
-    #[cfg_attr(test, schema(example = json!({"producer_byte_rate": 1_000_000})))]
+    #[cfg_attr(feature = "openapi", schema(example = json!({"producer_byte_rate": 1_000_000})))]
     values: BTreeMap<String, Option<f64>>,
 }
 
@@ -186,7 +186,7 @@ impl Quotas {
 }
 
 /// List the quotas
-#[cfg_attr(test, utoipa::path(get, path = "/v1/quotas", responses((status = 200, body = QuotaList), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/quotas", responses((status = 200, body = QuotaList), (status = "default", body = crate::Failure))))]
 async fn list_quotas(user: User) -> Reply<QuotaList> {
     let quotas =
         security::describe_quotas(&user.broker, &user.context, &[], false)??.into_iter().map(|it| Quotas {
@@ -205,7 +205,7 @@ async fn list_quotas(user: User) -> Reply<QuotaList> {
 }
 
 /// Set or remove quotas of a user, a client ID or an address
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/quotas", request_body = Quotas, responses((status = 204), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/quotas", request_body = Quotas, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_quotas(user: User, Sent(quotas): Sent<Quotas>) -> Result<StatusCode, HttpError> {
     routed::alter_quotas(&user, quotas.parse()?).await?;
     Ok(StatusCode::NO_CONTENT)

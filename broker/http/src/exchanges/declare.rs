@@ -26,7 +26,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewAmqpExchange {
     /// The default is `/`.
@@ -37,12 +37,12 @@ struct NewAmqpExchange {
     durable: Option<bool>,
     auto_delete: Option<bool>,
     internal: Option<bool>,
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     arguments: Option<Box<RawValue>>,
 }
 
 /// Declare an AMQP exchange
-#[cfg_attr(test, utoipa::path(post, path = "/v1/amqp/exchanges", request_body = NewAmqpExchange,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/amqp/exchanges", request_body = NewAmqpExchange,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn declare_exchange(user: User, Sent(new): Sent<NewAmqpExchange>) -> Result<StatusCode, HttpError> {
     check_length("name", &new.name, 1)?;
@@ -60,7 +60,7 @@ async fn declare_exchange(user: User, Sent(new): Sent<NewAmqpExchange>) -> Resul
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewAmqpQueue {
     /// The default is `/`.
@@ -69,19 +69,19 @@ struct NewAmqpQueue {
     /// The default is true.
     durable: Option<bool>,
     auto_delete: Option<bool>,
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     arguments: Option<Box<RawValue>>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct DeclaredAmqpQueue {
     /// The queue's topic and share group, which is its name in the other routes.
     topic: String,
 }
 
 /// Declare an AMQP queue, with its virtual host and arguments
-#[cfg_attr(test, utoipa::path(post, path = "/v1/amqp/queues", request_body = NewAmqpQueue,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/amqp/queues", request_body = NewAmqpQueue,
     responses((status = 200, body = DeclaredAmqpQueue), (status = "default", body = crate::Failure))))]
 async fn declare_queue(user: User, Sent(new): Sent<NewAmqpQueue>) -> Reply<DeclaredAmqpQueue> {
     // An empty name would ask for a server-named queue, which needs no ACL.
@@ -99,7 +99,7 @@ async fn declare_queue(user: User, Sent(new): Sent<NewAmqpQueue>) -> Reply<Decla
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewAmqpBinding {
     /// The default is `/`.
@@ -109,19 +109,19 @@ struct NewAmqpBinding {
     /// `queue`, which is the default, or `exchange`.
     destination_type: Option<String>,
     routing_key: Option<String>,
-    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     arguments: Option<Box<RawValue>>,
 }
 
 /// Bind an AMQP queue or exchange to an exchange
-#[cfg_attr(test, utoipa::path(post, path = "/v1/amqp/bindings", request_body = NewAmqpBinding,
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/amqp/bindings", request_body = NewAmqpBinding,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn declare_binding(user: User, Sent(new): Sent<NewAmqpBinding>) -> Result<StatusCode, HttpError> {
     set_binding(user, new, true).await
 }
 
 /// Delete an AMQP binding
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/amqp/bindings", request_body = NewAmqpBinding,
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/amqp/bindings", request_body = NewAmqpBinding,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_binding(user: User, Sent(binding): Sent<NewAmqpBinding>) -> Result<StatusCode, HttpError> {
     set_binding(user, binding, false).await
@@ -145,7 +145,7 @@ async fn set_binding(user: User, new: NewAmqpBinding, exists: bool) -> Result<St
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct AmqpExchangeName {
     /// The default is `/`.
@@ -154,7 +154,7 @@ struct AmqpExchangeName {
 }
 
 /// Delete an AMQP exchange with its bindings
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/amqp/exchanges", request_body = AmqpExchangeName,
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/amqp/exchanges", request_body = AmqpExchangeName,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_exchange(user: User, Sent(it): Sent<AmqpExchangeName>) -> Result<StatusCode, HttpError> {
     check_length("name", &it.name, 1)?;

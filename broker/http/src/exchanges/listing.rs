@@ -14,13 +14,13 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Exchanges {
     exchanges: Vec<Exchange>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Exchange {
     vhost: String,
     /// Empty for the default exchange.
@@ -36,7 +36,7 @@ struct Exchange {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Binding {
     routing_key: String,
     destination: String,
@@ -79,7 +79,7 @@ impl From<ListedBinding> for Binding {
 }
 
 /// List AMQP's exchanges with their bindings; built-in ones only while they are in use
-#[cfg_attr(test, utoipa::path(get, path = "/v1/exchanges", responses((status = 200, body = Exchanges), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/exchanges", responses((status = 200, body = Exchanges), (status = "default", body = crate::Failure))))]
 async fn list_exchanges(user: User) -> Reply<Exchanges> {
     let shown = |ListedExchange { name, exchange, rate, bindings }| Exchange {
         vhost: name.vhost,

@@ -11,7 +11,7 @@ routes! {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct AmqpQueueParams {
     /// Only the queues that have this name, in AMQP or as their topic.
@@ -19,7 +19,7 @@ struct AmqpQueueParams {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct AmqpQueues {
     queues: Vec<AmqpQueue>,
     /// Whether `name` is both the name of a queue in `/v1/queues`, and the AMQP name of another one.
@@ -27,7 +27,7 @@ struct AmqpQueues {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct AmqpQueue {
     name: String,
     vhost: String,
@@ -36,7 +36,7 @@ struct AmqpQueue {
 }
 
 /// List the AMQP queues of all virtual hosts, with the names of their topics
-#[cfg_attr(test, utoipa::path(get, path = "/v1/amqp/queues", params(AmqpQueueParams),
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/amqp/queues", params(AmqpQueueParams),
     responses((status = 200, body = AmqpQueues), (status = "default", body = crate::Failure))))]
 async fn list_amqp_queues(user: User, Query(query): Query<AmqpQueueParams>) -> Reply<AmqpQueues> {
     let found = names::find_queues(&user, query.name.as_deref()).await?;

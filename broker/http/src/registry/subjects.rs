@@ -180,13 +180,13 @@ routes! {
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Subjects {
     subjects: Vec<Subject>,
 }
 
 #[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Subject {
     subject: String,
     /// `AVRO`, `PROTOBUF` or `JSON`.
@@ -200,7 +200,7 @@ struct Subject {
 }
 
 /// List the schema registry's subjects with their latest versions
-#[cfg_attr(test, utoipa::path(get, path = "/v1/subjects", responses((status = 200, body = Subjects), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/subjects", responses((status = 200, body = Subjects), (status = "default", body = crate::Failure))))]
 async fn list_subjects(user: User) -> crate::Reply<Subjects> {
     let (registry, mut subjects) = (Registry::current(&user).await?, Vec::new());
     for mut versions in registry.subjects() {
@@ -219,7 +219,7 @@ async fn list_subjects(user: User) -> crate::Reply<Subjects> {
 }
 
 /// Take over the schemas topic of another registry or of a backup, and skip 1,000 schema IDs
-#[cfg_attr(test, utoipa::path(post, path = "/v1/schemas/adopt", responses((status = 200, body = Subjects), (status = "default", body = crate::Failure))))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/schemas/adopt", responses((status = 200, body = Subjects), (status = "default", body = crate::Failure))))]
 async fn adopt_schemas(user: User) -> crate::Reply<Subjects> {
     change(&user, Change::Adopt).await?;
     list_subjects(user).await

@@ -1,0 +1,14 @@
+//! The bodies of the HTTP API that the CLI sends or reads. The broker uses the same types, so the compiler finds a field
+//! that only one side has renamed. Types that only the broker needs are in `alluvium_http`.
+//!
+//! The CLI may be older or newer than the broker:
+//!
+//! - A field that the last release lacks has `#[serde(default)]`.
+//! - A type that the CLI prints whole has a flattened [`UnknownFields`].
+//! - An enum in a response has a last variant for the names that this version does not know.
+//!
+//! The doc comments are the descriptions in `openapi.json`.
+
+/// The fields of a newer broker's response that this version does not know. The CLI passes them on to its JSON output.
+/// The broker leaves them empty.
+pub type UnknownFields = serde_json::Map<String, serde_json::Value>;
