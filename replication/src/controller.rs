@@ -23,12 +23,6 @@ mod tests;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use log_store::{
-    Threshold,
-    config::{
-        CACHING_SETTINGS, JOB_SETTINGS, MIRROR_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS, SCHEMA_SETTINGS,
-    },
-};
 use uuid::Uuid;
 
 use crate::{
@@ -40,7 +34,7 @@ use crate::{
     membership::Membership,
     metadata::{
         Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, QUEUE_ENDED,
-        STANDARD_REPLICATION_FACTOR, TopicInfo, features,
+        STANDARD_REPLICATION_FACTOR, TopicInfo,
     },
     replicas::Confirmation::Confirmed,
     tasks,
@@ -50,8 +44,6 @@ pub(crate) type SettingsPlan = Box<dyn FnOnce(&MetadataImage) -> Vec<MetadataRec
 
 /// How long topic creation waits for leaders to be elected.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// From this number of partitions on, a topic's record is worth replacing with deltas.
-const LARGE_TOPIC: Threshold<usize> = Threshold::new("large topic", 1..=1000);
 /// The six bits that URL-safe base64 writes as a dash.
 const BASE64_DASH: u8 = 62;
 
@@ -132,7 +124,7 @@ impl Controller {
             return results;
         }
 
-        if let Err(error) = self.commit_new_topics(change_lock, &planned, &accepted).await {
+        if let Err(error) = self.commit_new_topics(change_lock, &accepted).await {
             for result in &mut results {
                 if result.is_ok() {
                     *result = Err(MetadataError::Replication(error.clone()));
@@ -146,14 +138,9 @@ impl Controller {
     async fn commit_new_topics(
         &self,
         change_lock: &ChangeGuard<'_>,
-        planned: &MetadataImage,
         topics: &[Arc<TopicInfo>],
     ) -> Result<(), ReplicationError> {
-        let mut records = Vec::new();
-        if planned.features != self.context.metadata().features {
-            records.push(MetadataRecord::Features((*planned.features).clone()));
-        }
-        records.extend(topics.iter().map(|topic| MetadataRecord::Topic((**topic).clone())));
+        let records: Vec<_> = topics.iter().map(|topic| MetadataRecord::Topic((**topic).clone())).collect();
         let image = self.context.store.commit(change_lock, &records).await?;
 
         if let Err(error) = self.reconcile(&image).await {
@@ -189,10 +176,6 @@ impl Controller {
             && let Some(other) = planned.topics.keys().find(|name| name.eq_ignore_ascii_case(&new.name))
         {
             return Err(MetadataError::NameCollision(new.name, other.to_string()));
-        }
-
-        if let Some(record) = self.required_feature_record(planned, &new.configs)? {
-            planned.apply(record);
         }
 
         // A replication factor below the standard one counts as deliberate if the cluster has enough nodes for the
@@ -286,12 +269,8 @@ impl Controller {
             let Some(changes) = describe_changes(&topic.configs, &configs) else { return Ok(topic) };
 
             let altered = TopicInfo { configs, ..(*topic).clone() };
-            let mut records = Vec::new();
-            records.extend(
-                controller.required_feature_record(&controller.context.metadata(), &altered.configs)?,
-            );
-            records.push(MetadataRecord::Topic(altered.clone()));
-            controller.commit_and_reconcile(&change_lock, &records).await.map_err(MetadataError::from)?;
+            let record = MetadataRecord::Topic(altered.clone());
+            controller.commit_and_reconcile(&change_lock, &[record]).await.map_err(MetadataError::from)?;
 
             tracing::info!(topic = %topic.name, changes, "topic altered");
             Ok(Arc::new(altered))
@@ -342,10 +321,10 @@ impl Controller {
         .await
     }
 
-    /// Like `Self::alter_broker`, for a group's configs. The first use enables the `GROUPS` feature.
+    /// Like `Self::alter_broker`, for a group's configs.
     ///
     /// # Errors
-    /// `change` failed, or the feature could not be enabled.
+    /// The error from `change`, in which case nothing is changed.
     pub(crate) async fn alter_group<E: From<MetadataError> + Send + 'static>(
         self: &Arc<Self>,
         group: String,
@@ -358,42 +337,13 @@ impl Controller {
             let configs = change(&before)?;
             let Some(changes) = describe_changes(&before, &configs) else { return Ok(()) };
 
-            let mut records = Vec::new();
-            records
-                .extend(controller.first_use_of(&controller.context.metadata(), group_features(&configs))?);
-            records.push(MetadataRecord::GroupConfigs { group: group.clone(), configs });
-            controller.commit_and_reconcile(&change_lock, &records).await.map_err(MetadataError::from)?;
+            let record = MetadataRecord::GroupConfigs { group: group.clone(), configs };
+            controller.commit_and_reconcile(&change_lock, &[record]).await.map_err(MetadataError::from)?;
 
             tracing::info!(group, changes, "group settings altered");
             Ok(())
         })
         .await
-    }
-
-    /// The feature record, if any, that must be written before a topic record with these configs. Queue and job
-    /// configs require a feature level. An older version that found such a config would ignore all of the topic's
-    /// configs, including retention.
-    fn required_feature_record(
-        &self,
-        image: &MetadataImage,
-        configs: &Configs,
-    ) -> Result<Option<MetadataRecord>, MetadataError> {
-        let features_of_settings = [
-            (QUEUE_SETTINGS, features::QUEUES),
-            (JOB_SETTINGS, features::JOBS),
-            (SCHEMA_SETTINGS, features::SCHEMAS),
-            (RETENTION_SETTINGS, features::RETENTION),
-            (MIRROR_SETTINGS, features::MIRRORS),
-            (CACHING_SETTINGS, features::WRITE_CACHING),
-        ];
-
-        let mut needed = Vec::new();
-        for (settings, feature) in features_of_settings {
-            if settings.iter().any(|setting| configs.contains_key(setting.name)) {
-                needed.push(feature);
-            }
-        }
-        self.first_use_of(image, needed)
     }
 
     /// Grows a topic to `total` partitions. `added` lists the replicas (node IDs) of each new partition, and
@@ -455,24 +405,6 @@ impl Controller {
         Ok(())
     }
 
-    /// The record that enables topic deltas, if `records` reassign a large topic and all nodes support deltas. Smaller
-    /// topics do not raise the level, because that prevents a downgrade.
-    fn record_enabling_deltas(&self, records: &[MetadataRecord]) -> Option<MetadataRecord> {
-        let is_large_move = |record: &MetadataRecord| match record {
-            MetadataRecord::Topic(topic) => {
-                topic.partitions.len() >= LARGE_TOPIC.get() && !topic.is_settled()
-            }
-            _ => false,
-        };
-        let sets_levels = records.iter().any(|record| matches!(record, MetadataRecord::Features(_)));
-        if sets_levels || !records.iter().any(is_large_move) {
-            return None;
-        }
-
-        // If the level cannot be raised, the whole topic is written.
-        self.first_use(features::ASSIGNMENTS).unwrap_or(None)
-    }
-
     /// Runs a change to completion, even if the caller is cancelled.
     pub(crate) async fn run_to_completion<T: Send + 'static, E: From<MetadataError> + Send + 'static>(
         &self,
@@ -503,9 +435,6 @@ impl Controller {
         change_lock: &ChangeGuard<'_>,
         records: &[MetadataRecord],
     ) -> Result<(), ReplicationError> {
-        let with_feature = self.record_enabling_deltas(records).map(|feature| [&[feature], records].concat());
-        let records = with_feature.as_deref().unwrap_or(records);
-
         let image = self.context.store.commit(change_lock, records).await?;
         self.reconcile(&image).await
     }
@@ -563,21 +492,6 @@ fn end_of_queue(image: &MetadataImage, topic: &TopicInfo) -> Option<MetadataReco
     let mut configs = image.group_configs.get(&*topic.name)?.clone();
     configs.insert(QUEUE_ENDED.to_owned(), "true".to_owned());
     Some(MetadataRecord::GroupConfigs { group: topic.name.to_string(), configs })
-}
-
-/// The features that a group with these configs needs.
-fn group_features(configs: &Configs) -> Vec<&'static str> {
-    let mut needed = vec![features::GROUPS];
-    if features::JOB_GROUP_SETTINGS.iter().any(|name| configs.contains_key(*name)) {
-        needed.push(features::JOBS);
-    }
-    if configs.contains_key(features::OVERRIDES_DECLARATION) {
-        needed.push(features::POLICIES);
-    }
-    if configs.contains_key(features::PAUSED) {
-        needed.push(features::PAUSES);
-    }
-    needed
 }
 
 fn log_creation(topic: &TopicInfo) {

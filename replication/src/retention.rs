@@ -17,7 +17,6 @@ use crate::{
     context::NodeContext,
     lock,
     membership::Membership,
-    metadata::features::RETENTION,
     partition::{Expired, reclaim::Awaited},
     replicas::log_config,
     tasks,
@@ -169,18 +168,13 @@ pub(crate) async fn reclaim_space(context: Weak<NodeContext>) {
         };
         steps_left.extend(queued.into_iter().map(|replica| (replica, RECLAIM_STEPS)));
 
-        let is_enabled =
-            context.upgrade().is_some_and(|context| context.metadata().features.level(RETENTION) > 0);
         let mut needs_checkpoint = false;
         for (replica, left) in std::mem::take(&mut steps_left) {
             let Some(partition) = context.upgrade().and_then(|context| context.replicas.by_replica(replica))
             else {
                 continue;
             };
-            // The feature's level is raised just after the first trim that needs it. Until then, the replica stays in the
-            // queue as if it awaited a purge.
-            let awaited = if is_enabled { partition.reclaim().await } else { Some(Awaited::Purge) };
-            let Some(awaited) = awaited else { continue };
+            let Some(awaited) = partition.reclaim().await else { continue };
 
             // Checkpoints are expensive, and do not help while the end of the segment is uncommitted.
             let may_ask = RECLAIM_STEPS - left < CHECKPOINT_STEPS || left.is_multiple_of(CHECKPOINT_STEPS);

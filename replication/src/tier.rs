@@ -199,11 +199,6 @@ impl Tier {
         status
     }
 
-    /// Whether a partition has so many objects that `tier.version` should be raised to 2.
-    pub fn needs_pages(&self) -> bool {
-        lock(&self.uploaders).values().any(|handle| handle.needs_pages())
-    }
-
     /// The memory that downloads use.
     pub fn cache_bytes(&self) -> usize {
         let store = self.resources.context.replicas.store.as_ref();

@@ -1,4 +1,7 @@
-//! Raises the level of a feature when a client first uses it.
+//! Raises the level of a feature when it is first used.
+//!
+//! Most features need no such call, because the controller raises the levels of the baseline by itself. It is for newer
+//! levels, for `mqtt.version`, and for the levels on which a node of 0.3.0 acts while the controller still runs 0.3.0.
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use replication::metadata::{
     features::{Cause, FeatureChange},
 };
 
-use crate::{broker::Broker, context::Context, error::ServiceError, rpc::kafka::send_to_controller};
+use crate::{broker::Broker, error::ServiceError, rpc::kafka::send_to_controller};
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(10);
 const UPDATE_FEATURES_VERSION: i16 = 2;
@@ -25,35 +28,13 @@ pub(crate) async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -
     }
 
     request_level(broker, name, level).boxed().await.map_err(|ServiceError { error, reason, .. }| {
-        // A controller running an older release also returns INVALID_UPDATE_VERSION when it merely could not reach a
-        // node. That case is retriable, and can only be recognized by the message text.
-        let is_final = error == ErrorCode::InvalidUpdateVersion
-            && !reason.ends_with(replication::metadata::features::SILENT);
+        let is_final = error == ErrorCode::InvalidUpdateVersion;
         let code = if is_final { ErrorCode::UnsupportedVersion } else { ErrorCode::CoordinatorNotAvailable };
 
         let mut error = ServiceError::new(code, reason);
         name_older_controller(broker, &mut error);
         error
     })
-}
-
-/// Like [`raise`], and names the client in the audit log if the level rises.
-pub(crate) async fn raise_for(
-    broker: &Broker,
-    context: &Context,
-    (name, level): (&'static str, i16),
-) -> Result<(), ServiceError> {
-    if broker.node.metadata().features.level(name) < level {
-        raise(broker, (name, level)).boxed().await?;
-        audit_first_use(context, name, level);
-    }
-    Ok(())
-}
-
-/// Records the client whose request raised a level.
-pub(crate) fn audit_first_use(context: &Context, feature: &str, level: i16) {
-    let principal = context.principal.as_str();
-    tracing::info!(target: "audit", principal, peer = %context.peer, feature, to = level, "first use of a feature");
 }
 
 /// An older controller says only that a new feature or setting does not exist. This adds the node to upgrade.

@@ -34,7 +34,6 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
-use replication::metadata::features::JOBS;
 
 use self::{file::KeyFile, index::IndexedPartition, lifecycle::lifecycle_of, memory::Memory};
 use crate::{broker::Broker, error::ServiceError, lock, memory::pools::Pool, partitions::Topic, tasks};
@@ -103,9 +102,6 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(REFRESH_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
-        if !broker.node.metadata().features.levels.contains_key(JOBS) {
-            continue;
-        }
         let loaded = lock(&broker.state::<Keys>().loaded).clone();
         broker.metrics.key_index_bytes.set(broker.state::<Keys>().memory.used() as i64);
         let mut replicas = Vec::new();

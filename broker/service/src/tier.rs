@@ -11,7 +11,6 @@ pub(crate) mod checkpoints;
 mod detach;
 mod dispatch;
 mod location;
-mod long_histories;
 mod runs;
 mod shutdown;
 pub(crate) mod status;

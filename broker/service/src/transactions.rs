@@ -42,7 +42,7 @@ use crate::{
     broker::Broker,
     context::Context,
     coordinators::{Coordinators, Host, Rejection, StateMachine, kinds::CoordinatorKind},
-    feature_levels, lock, tasks, topics,
+    lock, tasks, topics,
 };
 use replication::NodeFault;
 
@@ -104,8 +104,6 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to check for transactions that still need markers: those that timed out or were inherited from a previous
 /// coordinator.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Kafka's feature flag for transactions, at the level that Kafka 4 uses.
-const FEATURE: (&str, i16) = ("transaction.version", 2);
 
 /// This node's transaction coordinators.
 #[derive(Debug)]
@@ -322,36 +320,23 @@ impl Transactions {
         }
     }
 
-    /// Raises the `transaction.version` feature level and creates `__transaction_state`. Older brokers without
-    /// transaction support would expose aborted records to consumers. The raised level keeps those brokers out of the
-    /// cluster.
+    /// Creates `__transaction_state`, if it is missing.
     ///
     /// # Errors
-    /// COORDINATOR_NOT_AVAILABLE, with the reason that transactions cannot be enabled yet, or UNSUPPORTED_VERSION if the
-    /// feature levels are held.
-    pub(crate) async fn begin(&self, broker: &Broker, context: &Context) -> Result<(), (ErrorCode, String)> {
+    /// COORDINATOR_NOT_AVAILABLE, with the reason that the topic cannot be created yet.
+    pub(crate) async fn begin(&self, broker: &Broker) -> Result<(), (ErrorCode, String)> {
         if broker.partitions.topic(TRANSACTION_STATE).is_some() {
             return Ok(());
         }
 
-        let begun = match feature_levels::raise_for(broker, context, FEATURE).await {
-            Ok(()) => topics::create_with_defaults(broker, TRANSACTION_STATE)
-                .await
-                .map_err(|error| error.to_string()),
-            // Unlike an upgrade, a hold does not end by itself, so the client should not wait.
-            Err(failure) if broker.node.metadata().holds_feature_levels() => {
-                return Err((failure.error, failure.reason));
-            }
-            Err(failure) => Err(failure.reason),
-        };
-
-        match begun {
+        match topics::create_with_defaults(broker, TRANSACTION_STATE).await {
             Ok(_) => {
                 self.load(broker);
                 self.creation_failed.store(false, Ordering::Relaxed);
                 Ok(())
             }
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 // Log only once, because clients retry several times per second.
                 if !self.creation_failed.swap(true, Ordering::Relaxed) {
                     tracing::warn!("transactions are not available yet: {reason}");

@@ -8,7 +8,7 @@ use std::{
 use alluvium_service::{
     broker::Broker,
     clock::{CORRECTION_INTERVAL, Clock},
-    operations::{queues, tier},
+    operations::queues,
 };
 use replication::{Node, supervise};
 use tokio::time::Instant;
@@ -71,7 +71,6 @@ async fn retention_loop(broker: Arc<Broker>, node: Arc<Node>) {
         let producers = i64::try_from(broker.config().producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
         queues::prepare_retention(&broker).await;
         node.retention(now_ms(), producers).await;
-        tier::allow_long_histories(&broker).await;
     }
 }
 

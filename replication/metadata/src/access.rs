@@ -1,7 +1,6 @@
 //! Users, ACLs and quotas as stored in the cluster metadata. The broker enforces them.
 //!
-//! Each `AccessChange` is one metadata record. A cluster's first change enables the `FEATURE` flag. That change is
-//! therefore rejected until every node runs a version that can read these records.
+//! Each `AccessChange` is one metadata record.
 
 pub mod acl;
 
@@ -12,8 +11,6 @@ use imbl::OrdMap;
 use self::acl::{Acl, Acls};
 use super::image::set_or_remove;
 
-/// The feature flag that is enabled when a cluster first stores users, ACLs or quotas.
-pub const FEATURE: &str = "security.version";
 /// Maximum number of changes in one atomic operation, as in Kafka.
 pub const MAX_CHANGES: usize = 10_000;
 /// Maximum total size of one operation's records, which are written as one batch.

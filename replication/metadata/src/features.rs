@@ -2,11 +2,16 @@
 //!
 //! ```text
 //!  handshake    each node reports the highest level that it supports for each feature
-//!  on request   the controller raises a level if every node supports it
+//!  baseline     the levels of 0.3.0, which every node supports: the controller raises them with its first commit
+//!  on request   the controller raises a newer level if every node supports it
 //!  on first use the same, unless `feature.levels.hold` is set
 //!  afterwards   a version that does not support the level is rejected, and cannot read the metadata
 //! ```
-//! Until a level is raised, nodes can be downgraded.
+//! Until a level above the baseline is raised, nodes can be downgraded to 0.3.0.
+//!
+//! Each start of a node is a commit, so only a cluster whose controller runs 0.3.0 can lack the baseline. This version
+//! uses the features regardless. A node of 0.3.0 reads their formats at any level, and as the controller it raises a
+//! level together with the first metadata that needs it.
 
 use std::collections::BTreeMap;
 
@@ -30,177 +35,82 @@ pub struct Feature {
     pub meaning: &'static str,
 }
 
-/// Enables KIP-848 consumer groups and group configs.
-pub const GROUPS: &str = "group.version";
-/// Enables share groups.
-pub const QUEUES: &str = "share.version";
-
-/// Enables metadata records that list only the changed partitions of a topic.
-pub const ASSIGNMENTS: &str = "assignment.version";
-
-/// Enables the key index, jobs, the catalog, and the queue settings that came with them.
+/// Mirrors recognize an Alluvium by this feature.
 pub const JOBS: &str = "jobs.version";
-/// The group settings that need [`JOBS`]. An older version would ignore them.
-pub const JOB_GROUP_SETTINGS: [&str; 3] = ["share.order", "share.record.ttl.ms", "share.max.records"];
-
-/// Enables the definitions that hold AMQP's exchanges, queues, bindings and consumers.
 pub const AMQP: &str = "amqp.version";
-
-/// Enables the topic settings of the schema registry.
-pub const SCHEMAS: &str = "schema.version";
-
-/// Enables the catalog entries of SQS queues, and access keys.
 pub const SQS: &str = "sqs.version";
-
-/// Enables the topics and calls of MQTT.
 pub const MQTT: &str = "mqtt.version";
-
-/// Enables group settings that override an AMQP or SQS declaration.
-pub const POLICIES: &str = "queue.policy.version";
-/// A group has this setting if its settings override a declaration. An older version would apply the declaration.
-pub const OVERRIDES_DECLARATION: &str = "internal.overrides.declaration";
-
-/// Enables the authors of AMQP's and SQS's definitions, whose permissions a route needs when it forwards a message.
-pub const ROUTES: &str = "route.version";
-
-/// Enables the topic settings for deletion protection and the disk target. An older version would ignore them.
-pub const RETENTION: &str = "retention.version";
-
-/// Enables mirrors: their metadata, their topic settings, and the Raft entry that resets a partition's producers.
 pub const MIRRORS: &str = "mirror.version";
-
-/// Enables tiered storage: the archive in the metadata, and released records in Raft entries and snapshots.
 pub const TIER: &str = "tier.version";
-
-/// Enables the topic setting `write.caching`, and the WAL record that marks a replica with unsynced batches.
 pub const WRITE_CACHING: &str = "write.caching.version";
-
-/// Makes the directory groups in tokens apply. An older version would ignore a group's deny ACL.
+/// A node of 0.3.0 ignores the directory groups in tokens without this level.
 pub const ACL_GROUPS: &str = "acl.groups.version";
-
-/// The features whose first use raises their level even while levels are held. Without it, access would not be checked.
-pub const NEVER_HELD: [&str; 2] = [ACL_GROUPS, ROUTES];
-
-/// Enables the group setting [`PAUSED`], and the record of a group's withheld partitions.
-pub const PAUSES: &str = "pause.version";
-/// The group setting that lists a group's pauses. An older version would ignore it.
-pub const PAUSED: &str = "paused";
 
 /// Enables the dynamic values of the broker settings that 0.3.0 reads only at its start.
 pub const CONFIG: &str = "config.version";
 
-/// The text with which the message of `InvalidChange::FeatureUnconfirmed` ends. If the controller runs an older
-/// version, other nodes can recognize that error only by this text.
-pub const SILENT: &str = "which does not answer";
+/// The features whose level says that they are in use, so that it stays 0 until they are. With a level, `MQTT` reserves
+/// the names of its topics on all nodes, and `TIER` tells clients that the cluster has a bucket.
+const SHOW_USE: [&str; 2] = [MQTT, TIER];
+
+/// A group has this setting if its settings override an AMQP or SQS declaration.
+pub const OVERRIDES_DECLARATION: &str = "internal.overrides.declaration";
+/// The group setting that lists a group's pauses.
+pub const PAUSED: &str = "paused";
 
 /// All supported features.
 pub const FEATURES: &[Feature] = &[
-    Feature {
-        name: "alluvium.version",
-        baseline: 1,
-        newest: 1,
-        meaning: "1: the cluster tracks feature levels and rejects versions that do not support them",
-    },
-    Feature {
-        name: "transaction.version",
-        baseline: 2,
-        newest: 2,
-        meaning: "2: transactions, with a new producer epoch for each; set on first use",
-    },
-    Feature {
-        name: super::access::FEATURE,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: users, ACLs and quotas; set on first use",
-    },
-    Feature {
-        name: GROUPS,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: groups with group.protocol=consumer, and group settings; set on first use",
-    },
-    Feature { name: QUEUES, baseline: 1, newest: 1, meaning: "1: share groups; set on first use" },
-    Feature {
-        name: ASSIGNMENTS,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: only the changed partitions of a topic are written to the metadata log; set by the first \
-                  reassignment in a topic with 1,000 partitions or more",
-    },
-    Feature {
-        name: JOBS,
-        baseline: 2,
-        newest: 2,
-        meaning: "1: the key index, jobs, schedules, named queues and long locks; 2: more cron dialects; each set on first use",
-    },
-    Feature {
-        name: AMQP,
-        baseline: 2,
-        newest: 2,
-        meaning: "1: AMQP exchanges, queues and bindings; 2: the queue arguments x-max-length-bytes and \
-                  x-consumer-timeout; each set on first use",
-    },
-    Feature {
-        name: SCHEMAS,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: the schema registry and schema validation; set on first use",
-    },
-    Feature { name: SQS, baseline: 1, newest: 1, meaning: "1: SQS queues and access keys; set on first use" },
-    Feature {
-        name: MQTT,
-        baseline: 2,
-        newest: 2,
-        meaning: "1: MQTT messages and sessions; 2: persistent sessions with more than 1,000 subscriptions; each set on first use",
-    },
-    Feature {
-        name: POLICIES,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: queue settings that override an AMQP or SQS declaration; set on first use",
-    },
-    Feature {
-        name: ROUTES,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: AMQP and SQS routes that remember their users; set on first use with an authorizer",
-    },
-    Feature {
-        name: RETENTION,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: protected topics, the disk target, and freeing space within a segment; set on first use",
-    },
-    Feature {
-        name: MIRRORS,
-        baseline: 2,
-        newest: 2,
-        meaning: "1: mirrors of other clusters; 2: their copies of queues and ACLs, start positions, OAUTHBEARER, and the ways back; each set on first use",
-    },
-    Feature {
-        name: TIER,
-        baseline: 2,
-        newest: 2,
-        meaning: "1: tiered storage, set once the controller has a bucket; 2: undeleted topics, long histories and moving or removing the bucket, set on first use",
-    },
-    Feature {
-        name: WRITE_CACHING,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: topics with write caching; set on first use",
-    },
-    Feature {
-        name: PAUSES,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: paused groups and queues, and live seeks; set on first use",
-    },
-    Feature {
-        name: ACL_GROUPS,
-        baseline: 1,
-        newest: 1,
-        meaning: "1: ACLs for the groups in tokens; set once a node has the claim's name, or the setting secure",
-    },
+    of_baseline(
+        "alluvium.version",
+        1,
+        "1: the cluster tracks feature levels and rejects versions that do not support them",
+    ),
+    of_baseline("transaction.version", 2, "2: transactions, with a new producer epoch for each"),
+    of_baseline("security.version", 1, "1: users, ACLs and quotas"),
+    of_baseline("group.version", 1, "1: groups with group.protocol=consumer, and group settings"),
+    of_baseline("share.version", 1, "1: share groups"),
+    of_baseline(
+        "assignment.version",
+        1,
+        "1: only the changed partitions of a topic are written to the metadata log",
+    ),
+    of_baseline(
+        JOBS,
+        2,
+        "1: the key index, jobs, schedules, named queues and long locks; 2: more cron dialects",
+    ),
+    of_baseline(
+        AMQP,
+        2,
+        "1: AMQP exchanges, queues and bindings; 2: the queue arguments x-max-length-bytes and x-consumer-timeout",
+    ),
+    of_baseline("schema.version", 1, "1: the schema registry and schema validation"),
+    of_baseline(SQS, 1, "1: SQS queues and access keys"),
+    of_baseline(
+        MQTT,
+        2,
+        "1: MQTT messages and sessions; 2: persistent sessions with more than 1,000 subscriptions; set on first use",
+    ),
+    of_baseline("queue.policy.version", 1, "1: queue settings that override an AMQP or SQS declaration"),
+    of_baseline("route.version", 1, "1: AMQP and SQS routes that remember their users"),
+    of_baseline(
+        "retention.version",
+        1,
+        "1: protected topics, the disk target, and freeing space within a segment",
+    ),
+    of_baseline(
+        MIRRORS,
+        2,
+        "1: mirrors of other clusters; 2: their copies of queues and ACLs, start positions, OAUTHBEARER, and the ways back",
+    ),
+    of_baseline(
+        TIER,
+        2,
+        "1: tiered storage; 2: undeleted topics, long histories and moving or removing the bucket; set once the controller has a bucket",
+    ),
+    of_baseline(WRITE_CACHING, 1, "1: topics with write caching"),
+    of_baseline("pause.version", 1, "1: paused groups and queues, and live seeks"),
+    of_baseline(ACL_GROUPS, 1, "1: ACLs for the groups in tokens"),
     Feature {
         name: CONFIG,
         baseline: 0,
@@ -208,6 +118,11 @@ pub const FEATURES: &[Feature] = &[
         meaning: "1: run-time values of the broker settings that 0.3.0 reads only at its start; set on first use",
     },
 ];
+
+/// A feature that has no level above the baseline.
+const fn of_baseline(name: &'static str, level: i16, meaning: &'static str) -> Feature {
+    Feature { name, baseline: level, newest: level, meaning }
+}
 
 /// A cluster's finalized feature levels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -232,7 +147,7 @@ pub struct FeatureChange {
 pub enum Cause {
     /// An operator's UpdateFeatures request.
     Request,
-    /// A client needs the feature. A hold prevents this.
+    /// A client needs the feature. A hold prevents this for a level above the baseline.
     FirstUse,
 }
 
@@ -271,6 +186,20 @@ impl FeatureLevels {
         self.levels.get(name).copied().unwrap_or(0)
     }
 
+    /// The levels after they are raised to the baseline, or `None` if none is below it.
+    pub fn raised_to_baseline(&self) -> Option<Levels> {
+        let mut raised = None;
+        for feature in FEATURES {
+            let level = self.level(feature.name);
+            let is_unused = level == 0 && SHOW_USE.contains(&feature.name);
+            if level < feature.baseline && !is_unused {
+                let levels = raised.get_or_insert_with(|| self.levels.clone());
+                levels.insert(feature.name.to_owned(), feature.baseline);
+            }
+        }
+        raised
+    }
+
     /// The name and finalized level of the first feature that a node cannot support. `known` holds the highest level
     /// that the node supports for each feature.
     pub fn unknown_to(&self, known: &Levels) -> Option<(&str, i16)> {
@@ -303,7 +232,9 @@ impl FeatureLevels {
             if change.lowers {
                 return Err(change.invalid(&format!("it has level {current}, which is lower")));
             }
-            change.require_support(nodes)?;
+            if !change.is_within_baseline() {
+                change.require_support(nodes)?;
+            }
         }
 
         let mut levels = self.levels.clone();
@@ -315,11 +246,17 @@ impl FeatureLevels {
 }
 
 impl FeatureChange {
+    /// Whether every node supports the level, even one that is down.
+    pub fn is_within_baseline(&self) -> bool {
+        FEATURES.iter().any(|feature| feature.name == self.name && self.level <= feature.baseline)
+    }
+
     /// Fails unless every node is known to support the new level.
     fn require_support(&self, nodes: &BTreeMap<i32, Option<Levels>>) -> Result<(), InvalidChange> {
         for (node, supported) in nodes {
             let Some(supported) = supported else {
-                let reason = format!("cannot determine the levels supported by node {node}, {SILENT}");
+                let reason =
+                    format!("cannot determine the levels supported by node {node}, which does not answer");
                 return Err(InvalidChange::FeatureUnconfirmed(self.error_message(&reason)));
             };
 
@@ -349,7 +286,7 @@ mod tests {
     #[test]
     fn level_is_raised_only_if_all_nodes_support_it() {
         let none = FeatureLevels::default();
-        let name = FEATURES[0].name;
+        let name = CONFIG;
         let change = |level, lowers| FeatureChange { name: name.to_owned(), level, lowers };
         let nodes = |other| BTreeMap::from([(1, Some(known())), (2, other)]);
         let all = nodes(Some(known()));
@@ -379,5 +316,34 @@ mod tests {
         assert_eq!(raised.unknown_to(&known()), None);
         assert_eq!(raised.unknown_to(&Levels::new()), Some((name, 1)));
         assert_eq!(none.unknown_to(&Levels::new()), None);
+    }
+
+    #[test]
+    fn the_baseline_leaves_out_newer_levels_and_unused_features() {
+        let raised = |levels| FeatureLevels { epoch: 0, levels }.raised_to_baseline();
+        let mut expected = known();
+        expected.retain(|name, _| ![CONFIG, MQTT, TIER].contains(&name.as_str()));
+        assert_eq!(raised(Levels::new()), Some(expected.clone()));
+        assert_eq!(raised(expected.clone()), None);
+
+        expected.insert(TIER.to_owned(), 2);
+        assert_eq!(raised(Levels::from([(TIER.to_owned(), 1), (JOBS.to_owned(), 1)])), Some(expected));
+    }
+
+    #[test]
+    fn a_level_of_the_baseline_rises_while_a_node_is_down() {
+        let change = FeatureChange { name: MQTT.to_owned(), level: 1, lowers: false };
+        let changed = FeatureLevels::default().changed(&change, &BTreeMap::from([(1, None)]));
+        assert_eq!(changed.ok(), Some(Levels::from([(MQTT.to_owned(), 1)])));
+    }
+
+    #[test]
+    fn a_peer_needs_each_level_of_the_baseline_and_no_newer_one() {
+        let mut levels = known();
+        levels.remove(CONFIG);
+        assert!(supports_baseline(&levels));
+
+        levels.insert(TIER.to_owned(), 1);
+        assert!(!supports_baseline(&levels));
     }
 }

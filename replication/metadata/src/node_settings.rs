@@ -89,7 +89,7 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         HOLD,
         SettingKind::Boolean,
         "false",
-        "Whether feature levels rise only at an operator's request, and not on first use, so that a downgrade stays possible",
+        "Whether new feature levels rise only at an operator's request, and not on first use, so that a downgrade stays possible",
     ),
     TopicSetting::new(
         PREFERRED_RACK,

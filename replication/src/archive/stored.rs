@@ -48,8 +48,6 @@ pub(crate) struct Pages {
 pub(crate) struct Writing {
     pub(crate) writer: Writer,
     pub(crate) now_ms: i64,
-    /// Whether all nodes can read pages.
-    pub(crate) may_use_pages: bool,
 }
 
 impl Stored {
@@ -111,30 +109,19 @@ impl Archive {
         manifest: Manifest,
         writing: Writing,
     ) -> Result<(Stored, Vec<Name>), ReplicationError> {
-        let Writing { writer, now_ms, may_use_pages } = writing;
+        let Writing { writer, now_ms } = writing;
         let mut changes = Changes::default();
-        let layout = if may_use_pages {
-            let new_name = || self.new_name(writer);
-            let old = &before.manifest;
-            Layout {
-                listed: Entries::paged(
-                    &before.pages.listed,
-                    &old.rows,
-                    &manifest.rows,
-                    &new_name,
-                    &mut changes,
-                ),
-                removed: Entries::paged(
-                    &before.pages.removed,
-                    &old.removed.rows,
-                    &manifest.removed.rows,
-                    &new_name,
-                    &mut changes,
-                ),
-            }
-        } else {
-            changes.dissolved = before.page_names();
-            manifest.inline_layout()
+        let new_name = || self.new_name(writer);
+        let old = &before.manifest;
+        let layout = Layout {
+            listed: Entries::paged(&before.pages.listed, &old.rows, &manifest.rows, &new_name, &mut changes),
+            removed: Entries::paged(
+                &before.pages.removed,
+                &old.removed.rows,
+                &manifest.removed.rows,
+                &new_name,
+                &mut changes,
+            ),
         };
 
         coverage::mark_if("a manifest gets a page", || !changes.created.is_empty());

@@ -236,7 +236,7 @@ impl Registration {
 
         let own = self.context.node_id();
         if broker.id == own && self.context.metadata.is_alone() && image.brokers.keys().all(|id| *id == own) {
-            // Omit the peer info on a single node, so that older versions can still read the metadata.
+            // Omit the peer info on a single node, as a standalone node does.
             broker.peer = None;
         } else if broker.id != own
             && let Some(this) = image.brokers.get(&own).filter(|this| this.peer.is_none())

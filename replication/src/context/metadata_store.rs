@@ -17,7 +17,8 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     Partition, ReplicationError, lock,
     metadata::{
-        Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, READ_CHUNK_BYTES, delta, features,
+        Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, READ_CHUNK_BYTES, delta,
+        features::{FeatureLevels, OLDEST_PEER},
         producer_ids::{Entropy, ProducerIdAllocator},
     },
 };
@@ -167,7 +168,8 @@ impl MetadataStore {
         self.commit_micros.store(average, Ordering::Relaxed);
     }
 
-    /// Commits records; returns the image that includes them.
+    /// Commits records; returns the image that includes them. If the cluster lacks a feature level of the baseline, the
+    /// same batch raises it, so that no node sees a record without the level that it needs.
     pub(crate) async fn commit(
         &self,
         change_lock: &ChangeGuard<'_>,
@@ -176,22 +178,19 @@ impl MetadataStore {
         let was_uncertain = self.is_uncertain.swap(true, Ordering::Relaxed);
         let before = self.advance()?;
 
-        // The first record may itself enable deltas.
-        let finalized = match records.first() {
-            Some(MetadataRecord::Features(raised)) => raised,
-            _ => &before.features,
-        };
+        let baseline = baseline_record(&before, records);
+        let with_baseline = baseline.map(|record| [&[record], records].concat());
+        let records = with_baseline.as_deref().unwrap_or(records);
+
         // A delta is valid only for the state that it was computed from, which a failed change may still alter.
-        let may_shorten = !was_uncertain && finalized.levels.contains_key(features::ASSIGNMENTS);
-        let shortened = may_shorten.then(|| delta::shorten(&before, records));
+        let shortened = if was_uncertain { None } else { Some(delta::shorten(&before, records)) };
 
         let epoch = **change_lock;
         let image = self.append(epoch, shortened.as_deref().unwrap_or(records)).await?;
-        for (feature, level) in &image.features.levels {
-            let previous = before.features.level(feature);
-            if *level > previous {
-                tracing::info!(target: "audit", feature, from = previous, to = level, "feature level raised");
-            }
+        if with_baseline.is_none() {
+            audit_raised_levels(&before.features, &image.features);
+        } else if !before.cluster_id.is_empty() {
+            tracing::info!(target: "audit", "feature levels raised to those of version {OLDEST_PEER}");
         }
 
         self.is_uncertain.store(false, Ordering::Relaxed);
@@ -262,6 +261,24 @@ impl MetadataStore {
     /// Moving average of the metadata commit latency while this node was controller.
     pub(crate) fn commit_latency(&self) -> Duration {
         Duration::from_micros(self.commit_micros.load(Ordering::Relaxed))
+    }
+}
+
+/// The record that raises the feature levels to the baseline. `None` if they are there, or if `records` set them.
+fn baseline_record(image: &MetadataImage, records: &[MetadataRecord]) -> Option<MetadataRecord> {
+    let levels = image.features.raised_to_baseline()?;
+    if records.iter().any(|record| matches!(record, MetadataRecord::Features(_))) {
+        return None;
+    }
+    Some(MetadataRecord::Features(FeatureLevels { epoch: image.next_offset, levels }))
+}
+
+fn audit_raised_levels(before: &FeatureLevels, after: &FeatureLevels) {
+    for (feature, level) in &after.levels {
+        let previous = before.level(feature);
+        if *level > previous {
+            tracing::info!(target: "audit", feature, from = previous, to = level, "feature level raised");
+        }
     }
 }
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use super::Controller;
 use crate::metadata::{
     MetadataError, MetadataRecord,
-    access::{Access, AccessChange, FEATURE, MAX_BYTES, MAX_CHANGES},
+    access::{Access, AccessChange, MAX_BYTES, MAX_CHANGES},
 };
 
 impl Controller {
     /// Calls `plan` on the latest state, commits its changes atomically, and returns its result.
     ///
     /// # Errors
-    /// This node is not the controller, there are too many changes, or a node's version is too old.
+    /// This node is not the controller, or there are too many changes.
     pub(crate) async fn change_access<T: Send + 'static>(
         self: &Arc<Self>,
         plan: impl FnOnce(&Access) -> (Vec<AccessChange>, T) + Send + 'static,
@@ -26,16 +26,13 @@ impl Controller {
                 return Ok(result);
             }
 
-            let mut records: Vec<_> = changes.into_iter().map(MetadataRecord::Access).collect();
+            let records: Vec<_> = changes.into_iter().map(MetadataRecord::Access).collect();
             if records.len() > MAX_CHANGES || encoded_bytes(&records) > MAX_BYTES {
                 return Err(MetadataError::Limit(format!(
                     "a request may make at most {MAX_CHANGES} changes of {MAX_BYTES} bytes in total: split it"
                 )));
             }
 
-            if let Some(feature) = controller.first_use(FEATURE)? {
-                records.insert(0, feature);
-            }
             controller.commit_and_reconcile(&change_lock, &records).await?;
             Ok(result)
         })

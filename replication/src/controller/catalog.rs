@@ -6,7 +6,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::Controller;
-use crate::metadata::{MetadataError, MetadataRecord, features};
+use crate::metadata::{MetadataError, MetadataRecord};
 
 impl Controller {
     /// Stores a catalog entry, or deletes it if `value` is `None`. Does nothing, and returns false, unless `is_expected` holds
@@ -40,10 +40,8 @@ impl Controller {
                 image.catalog.check_limits(topic, &name, value)?;
             }
 
-            let mut records = Vec::new();
-            records.extend(controller.first_use(features::JOBS)?);
-            records.push(MetadataRecord::CatalogEntry { topic, name, value });
-            controller.commit_and_reconcile(&change_lock, &records).await?;
+            let record = MetadataRecord::CatalogEntry { topic, name, value };
+            controller.commit_and_reconcile(&change_lock, &[record]).await?;
             Ok(true)
         })
         .await

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use super::Controller;
-use crate::metadata::{MetadataError, MetadataImage, MetadataRecord, definitions::Edits, features};
+use crate::metadata::{MetadataError, MetadataImage, MetadataRecord, definitions::Edits};
 
 impl Controller {
     /// Commits the edits that `plan` derives from the current image, and returns its other result. Edits of more than
     /// 256 KiB take several commits, so each prefix of them must be valid.
     ///
     /// # Errors
-    /// This node is not the controller, or the feature cannot be enabled.
+    /// This node is not the controller.
     pub(crate) async fn change_definitions<T: Send + 'static>(
         self: &Arc<Self>,
         plan: impl FnOnce(&MetadataImage) -> (Edits, T) + Send + 'static,
@@ -23,10 +23,8 @@ impl Controller {
                 return Ok(result);
             }
 
-            let mut records = Vec::new();
-            records.extend(controller.first_use(features::AMQP)?);
-            records.extend(edits.into_iter().map(|(key, value)| MetadataRecord::Definition { key, value }));
-
+            let records: Vec<_> =
+                edits.into_iter().map(|(key, value)| MetadataRecord::Definition { key, value }).collect();
             for chunk in MetadataRecord::chunks(&records) {
                 controller.commit_and_reconcile(&change_lock, chunk).await?;
             }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::Controller;
 use crate::metadata::{
     MetadataError, MetadataImage, MetadataRecord,
-    features::{Cause, FeatureChange, FeatureLevels, Levels, NEVER_HELD, known},
+    features::{Cause, FeatureChange, FeatureLevels, Levels, known},
 };
 
 impl Controller {
@@ -32,40 +32,15 @@ impl Controller {
         .await
     }
 
-    /// The record that enables a feature at level 1, or `None` if it is already enabled.
+    /// The record that marks a feature of the baseline as used, or `None` if it has a level.
     pub(crate) fn first_use(&self, name: &str) -> Result<Option<MetadataRecord>, MetadataError> {
-        self.first_use_of(&self.context.metadata(), [name])
-    }
-
-    /// The record that raises a feature to `level`, or `None` if it has that.
-    pub(crate) fn first_use_at(
-        &self,
-        name: &str,
-        level: i16,
-    ) -> Result<Option<MetadataRecord>, MetadataError> {
         let image = self.context.metadata();
-        if image.features.level(name) >= level {
+        if image.features.level(name) > 0 {
             return Ok(None);
         }
-        let raise = FeatureChange { name: name.to_owned(), level, lowers: false };
+
+        let raise = FeatureChange { name: name.to_owned(), level: 1, lowers: false };
         Ok(self.plan_features(&image, &[raise], Cause::FirstUse)?.map(MetadataRecord::Features))
-    }
-
-    /// Like [`Self::first_use`], for several features and a planned image.
-    pub(crate) fn first_use_of<'a>(
-        &self,
-        image: &MetadataImage,
-        names: impl IntoIterator<Item = &'a str>,
-    ) -> Result<Option<MetadataRecord>, MetadataError> {
-        let missing = names.into_iter().filter(|name| !image.features.levels.contains_key(*name));
-        let raises: Vec<_> =
-            missing.map(|name| FeatureChange { name: name.to_owned(), level: 1, lowers: false }).collect();
-        if raises.is_empty() {
-            return Ok(None);
-        }
-
-        let levels = self.plan_features(image, &raises, Cause::FirstUse)?;
-        Ok(levels.map(MetadataRecord::Features))
     }
 
     /// Computes the feature levels that result from `changes`. Returns `None` if no level changes.
@@ -78,15 +53,23 @@ impl Controller {
         let nodes = self.known_levels(image);
         let mut after = (*image.features).clone();
         for change in changes {
+            // The sender's image may lack a level that the baseline has raised further than it asks for.
+            if cause == Cause::FirstUse && change.level <= after.level(&change.name) {
+                continue;
+            }
+
             let FeatureChange { name, level, .. } = change;
-            let is_held = image.holds_feature_levels() && !NEVER_HELD.contains(&name.as_str());
-            if cause == Cause::FirstUse && is_held && *level > after.level(name) {
+            let is_held = image.holds_feature_levels() && !change.is_within_baseline();
+            if cause == Cause::FirstUse && is_held {
                 return Err(MetadataError::Feature(format!(
                     "this needs level {level} of feature '{name}', and the levels are held (feature.levels.hold): an \
                      operator can raise it with 'alluvium cluster features {name}={level}'"
                 )));
             }
             after.levels = after.changed(change, &nodes)?;
+        }
+        if let Some(levels) = after.raised_to_baseline() {
+            after.levels = levels;
         }
 
         // Use the metadata offset as the feature epoch, because that offset only increases.

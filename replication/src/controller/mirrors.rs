@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Controller;
 use crate::metadata::{
-    MetadataError, MetadataImage, MetadataRecord, TopicInfo, features,
+    MetadataError, MetadataImage, MetadataRecord, TopicInfo,
     mirrors::{MirrorEdits, MirrorPlan},
 };
 
@@ -13,7 +13,7 @@ impl Controller {
     /// fields of `MirrorEdits`.
     ///
     /// # Errors
-    /// This node is not the controller, the feature cannot be enabled, or `plan` fails.
+    /// This node is not the controller, or `plan` fails.
     pub(crate) async fn change_mirrors(self: &Arc<Self>, plan: MirrorPlan) -> Result<(), MetadataError> {
         let controller = Arc::clone(self);
         self.run_to_completion(async move {
@@ -21,10 +21,7 @@ impl Controller {
             let image = controller.context.metadata();
             let edits = plan(&image)?;
 
-            let mut records = Vec::new();
-            records.extend(controller.first_use(features::MIRRORS)?);
-            records.extend(records_for(edits, &image));
-
+            let records = records_for(edits, &image);
             for chunk in MetadataRecord::chunks(&records) {
                 controller.commit_and_reconcile(&change_lock, chunk).await?;
             }

@@ -9,13 +9,8 @@ use super::Controller;
 use crate::{
     ReplicationError,
     archive::deleted::Description,
-    metadata::{
-        MetadataError, MetadataRecord, NewTopic, QUEUE_ENDED, TopicInfo, UndeleteStage, Undeleted, features,
-    },
+    metadata::{MetadataError, MetadataRecord, NewTopic, QUEUE_ENDED, TopicInfo, UndeleteStage, Undeleted},
 };
-
-/// The level of `tier.version` that has undeleted topics.
-const UNDELETE_LEVEL: i16 = 2;
 
 pub(crate) struct PlannedUndelete {
     topic: TopicInfo,
@@ -24,7 +19,7 @@ pub(crate) struct PlannedUndelete {
 
 impl Controller {
     /// # Errors
-    /// The name is taken, or a node runs an older release.
+    /// The name is taken.
     pub(crate) fn plan_undelete(
         &self,
         deleted: &Description,
@@ -32,9 +27,6 @@ impl Controller {
     ) -> Result<PlannedUndelete, MetadataError> {
         let image = self.context.metadata();
         let mut planned = (*image).clone();
-        if let Some(record) = self.first_use_at(features::TIER, UNDELETE_LEVEL)? {
-            planned.apply(record);
-        }
 
         let old = &deleted.topic;
         let mut topic = TopicInfo::clone(&*self.plan_topic(&mut planned, new)?);
@@ -50,11 +42,7 @@ impl Controller {
             factor.filter(|factor| topic.partitions.iter().any(|nodes| nodes.len() < *factor));
         topic.moves.fixed = old.moves.fixed;
 
-        let mut records = Vec::new();
-        if planned.features != image.features {
-            records.push(MetadataRecord::Features((*planned.features).clone()));
-        }
-        records.push(MetadataRecord::Topic(topic.clone()));
+        let mut records = vec![MetadataRecord::Topic(topic.clone())];
 
         // These act with the permissions of their authors, who have not agreed to another topic.
         let attached = if topic.name == old.name { &deleted.attached[..] } else { &[] };

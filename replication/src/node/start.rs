@@ -293,8 +293,13 @@ impl Node {
         if image.brokers.get(&self.context.node_id()) != Some(&self.context.options.broker) {
             records.push(MetadataRecord::Broker(self.context.options.broker.clone()));
         }
+        // Any commit raises the feature levels to the baseline, even an empty one.
         if !records.is_empty() {
             self.context.store.commit(&change_lock, &records).await?;
+        } else if image.features.raised_to_baseline().is_some()
+            && let Err(error) = self.context.store.commit(&change_lock, &[]).await
+        {
+            tracing::warn!(%error, "failed to raise the feature levels; the next change of the metadata raises them");
         }
 
         // The node may have stopped after adding a topic to the metadata but before creating the topic's Raft groups.

@@ -4,7 +4,6 @@
 //!  close the segment -> purge the Raft log up to the log start -> checkpoint -> `Log::hollow`
 //! ```
 //! The log is valid after each step. After a restart, the next retention check resumes the work.
-//! It needs a feature level, because the compaction of older versions miscounts entries around such a purge point.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -116,8 +115,8 @@ impl Partition {
         self.read_log(find).await.flatten()
     }
 
-    /// Whether the log starts within a large segment. Freeing that space needs `features::RETENTION`.
-    pub fn starts_within_segment(&self) -> bool {
+    /// Whether the log starts within a large segment.
+    pub(crate) fn starts_within_segment(&self) -> bool {
         !self.is_internal() && self.open_log().is_some_and(|log| log.starts_within_segment())
     }
 

@@ -320,14 +320,6 @@ impl Keeper {
         let context = &self.resources.context;
         let Some(store) = context.replicas.store.clone() else { return Ok(()) };
 
-        // `RETENTION` too: a follower's segments may end elsewhere than its leader's, so it frees parts of segments.
-        let feature_records = || {
-            let image = context.metadata();
-            let raised = self.controller.first_use_of(&image, [features::TIER, features::RETENTION]);
-            raised.map_err(|error| ReplicationError::Bucket(error.to_string()))
-        };
-        // Write no marker if the cluster cannot use these features yet.
-        feature_records()?;
         warn_of_other_archive(&store).await?;
 
         let url = store.options.url.clone();
@@ -345,8 +337,11 @@ impl Keeper {
                 is_paused: false,
                 marker_token: 0,
             };
-            let records: Vec<_> =
-                feature_records()?.into_iter().chain([MetadataRecord::Archive(info)]).collect();
+            let level = self
+                .controller
+                .first_use(features::TIER)
+                .map_err(|error| ReplicationError::Bucket(error.to_string()))?;
+            let records: Vec<_> = level.into_iter().chain([MetadataRecord::Archive(info)]).collect();
             self.controller.commit_and_reconcile(&change_lock, &records).await?;
             tracing::info!(archive = %archive.id, "tiered storage is enabled");
         }

@@ -17,11 +17,9 @@ use crate::{
         CLUSTER,
         store::{Marker, Store},
     },
-    metadata::{ArchiveInfo, MetadataError, MetadataRecord, features},
+    metadata::{ArchiveInfo, MetadataError, MetadataRecord},
 };
 
-/// The level of `tier.version` that has pauses and removals.
-const LEVEL: i16 = 2;
 /// A bucket that many clusters share is not searched further for an archive to warn of.
 const MAX_SEARCHED_ARCHIVES: usize = 16;
 
@@ -115,9 +113,7 @@ impl Tier {
             None => MetadataRecord::ArchiveRemoved,
         };
 
-        let raised = self.controller.first_use_at(features::TIER, LEVEL)?;
-        let records: Vec<_> = raised.into_iter().chain([record]).collect();
-        self.controller.commit_and_reconcile(&change_lock, &records).await?;
+        self.controller.commit_and_reconcile(&change_lock, &[record]).await?;
         Ok(())
     }
 }

@@ -30,22 +30,18 @@ use log_store::LeaderEpoch;
 use tokio::{sync::MutexGuard, time::Instant};
 
 pub use self::removed::Removed;
-use self::session::{PAGES_LEVEL, Session};
+use self::session::Session;
 pub(super) use self::{schedule::Circumstances, wanted::Progress};
 use super::{
     PartitionStatus, Pending, TierState,
     resources::{Problem, Resources},
 };
-use crate::{
-    Offsets, Partition, ReplicationError, archive::manifest::LOST_START, lock, metadata::features::TIER,
-};
+use crate::{Offsets, Partition, ReplicationError, archive::manifest::LOST_START, lock};
 
 /// How often a command that waits for the session checks that this node still leads.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause before work is repeated that a trim has overtaken.
 const OVERTAKEN_PAUSE: Duration = Duration::from_millis(100);
-/// A manifest with this many objects has about 280 kB.
-const LONG_MANIFEST: usize = 4096;
 
 /// The uploader of one partition in one leader epoch.
 pub(super) struct Handle {
@@ -228,15 +224,6 @@ impl Handle {
         let uploaded_end = session.stored.manifest.end;
         *slot = Some(session);
         Ok(uploaded_end)
-    }
-
-    /// Whether the manifest is so long that it needs a feature level which the cluster lacks.
-    pub(super) fn needs_pages(&self) -> bool {
-        let Some(manifest) = self.partition.remote.manifest(self.epoch) else { return false };
-        let image = self.resources.context.metadata();
-        manifest.rows.len() + manifest.removed.rows.len() >= LONG_MANIFEST
-            && image.owns_archive()
-            && image.features.level(TIER) < PAGES_LEVEL
     }
 
     /// Why a compacted topic is not compacted, if it has released records.

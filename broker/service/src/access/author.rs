@@ -10,18 +10,13 @@ use alluvium_security::{
     authorizer::{Decision, Requester},
     groups::GROUP,
 };
-use replication::metadata::{
-    access::acl::{Operation, ResourceType},
-    features::ROUTES,
-};
+use replication::metadata::access::acl::{Operation, ResourceType};
 use serde::{Deserialize, Serialize};
 
 use super::AccessCheck;
 use crate::{
     broker::Broker,
     context::{Context, account::Account},
-    error::ServiceError,
-    feature_levels,
 };
 
 /// A client's account and address. It is stored with `postcard`, and so cannot change.
@@ -95,17 +90,6 @@ impl Author {
     pub(crate) fn of(broker: &Broker, context: &Context) -> Option<Self> {
         let is_checked = AccessCheck::new(broker, context).is_checked();
         is_checked.then(|| Self::new(context.principal.name(), Login::of(context)))
-    }
-
-    /// Call this before an AMQP or SQS definition is stored.
-    pub(crate) async fn storable(
-        broker: &Broker,
-        author: Option<Self>,
-    ) -> Result<Option<Self>, ServiceError> {
-        if author.is_some() {
-            feature_levels::raise(broker, (ROUTES, 1)).await?;
-        }
-        Ok(author)
     }
 
     /// The form in a group's settings: `HOST ACCOUNT IS-EXEMPT NAME`.

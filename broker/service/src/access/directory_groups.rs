@@ -52,12 +52,12 @@ pub(super) fn warn_if_missing(broker: &Broker, context: &Context) {
     }
 }
 
+/// Asks a controller of 0.3.0 for the level. Any other controller raises it by itself.
 async fn raise_level(broker: Weak<Broker>) {
     let mut pause = FIRST_RETRY;
     let mut last_reason = String::new();
     while let Some(broker) = broker.upgrade() {
-        // Version 0.2.0 lacks this level, and would ignore `secure` after a rollback.
-        if !broker.config().reads_token_groups() && !broker.config().is_secure() {
+        if !broker.config().reads_token_groups() {
             drop(broker);
             tokio::time::sleep(MAX_RETRY).await;
             continue;

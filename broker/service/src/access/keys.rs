@@ -5,10 +5,7 @@ use std::sync::Arc;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{Principal, StoredUser, sasl::Mechanism};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
-use replication::metadata::{
-    access::{AccessChange, AccessKey, Secret, acl::Operation},
-    features::SQS,
-};
+use replication::metadata::access::{AccessChange, AccessKey, Secret, acl::Operation};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +19,6 @@ use crate::{
     broker::Broker,
     caller::Caller,
     error::ServiceError,
-    feature_levels,
     rpc::{
         self, Call, CallId,
         routing::{REQUEST_TIMEOUT, RouteTarget},
@@ -66,9 +62,6 @@ pub async fn set(
 
     let change = if secret.is_some() { "create an access key" } else { "delete an access key" };
     audit::change_requested(&caller.context, change, format_args!("{id} of {user}"));
-    if secret.is_some() {
-        feature_levels::raise_for(&caller.broker, &caller.context, (SQS, 1)).await?;
-    }
 
     // The controller also reports success for a key that does not exist.
     let mut deletion = None;

@@ -120,11 +120,6 @@ impl QueueOptions {
     pub(crate) fn works_alone(&self) -> bool {
         self.dead_letter_exchange.is_some() || self.ttl_ms.is_some() || self.max_length.is_some()
     }
-
-    /// Whether a node that has only level 1 of `amqp.version` cannot parse these arguments.
-    pub(crate) fn needs_level_2(&self) -> bool {
-        self.max_length.is_some_and(|it| it.bytes < u64::MAX) || self.consumer_timeout.is_some()
-    }
 }
 
 impl Exchange {

@@ -11,7 +11,7 @@ use super::{
     changes::Plan,
     error::{AmqpError, ReplyCode::*},
 };
-use crate::{broker::Broker, error::ServiceError, feature_levels, group_commit::GroupCommit};
+use crate::{broker::Broker, error::ServiceError, group_commit::GroupCommit};
 
 pub(super) const MAX_DEFINITIONS: usize = 100_000;
 pub(super) const MAX_DEFINITION_BYTES: usize = 4 << 10;
@@ -63,7 +63,7 @@ async fn commit_all(broker: Arc<Broker>, requests: Vec<Request>) {
             .collect();
         (all.edits, results)
     });
-    let results = committed.await.map_err(feature_levels::error_for_broker);
+    let results = committed.await.map_err(ServiceError::from);
     broker.state::<Amqp>().controller.changed.notify_one();
     for (at, response) in responses.into_iter().enumerate() {
         let _ = response.send(results.as_ref().map(|it| it[at].clone()).map_err(Clone::clone));

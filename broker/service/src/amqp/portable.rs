@@ -100,11 +100,6 @@ impl PortableQueue {
         }
     }
 
-    /// The level of `amqp.version` that its arguments need.
-    pub(crate) fn level(&self) -> i16 {
-        if QueueOptions::parse(&self.arguments).is_ok_and(|options| options.needs_level_2()) { 2 } else { 1 }
-    }
-
     /// The value of its definition in this cluster, where `topic` has its messages.
     pub(crate) fn value(&self, topic: &TopicInfo, users: &mut LocalUsers<'_>) -> Result<Bytes, String> {
         QueueOptions::parse(&self.arguments).map_err(|(argument, reason)| format!("{argument}: {reason}"))?;

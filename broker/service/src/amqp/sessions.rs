@@ -11,7 +11,6 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use futures_util::future::join_all;
-use replication::metadata::features::AMQP;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout, timeout_at},
@@ -30,7 +29,7 @@ use crate::{
     broker::Broker,
     clock::entropy,
     error::ServiceError,
-    feature_levels, lock,
+    lock,
     rpc::{
         Call,
         routing::{RetryBackoff, RouteTarget},
@@ -135,7 +134,7 @@ pub(super) async fn change_as(
     if !has_effect(broker, &change).await? {
         return Ok(());
     }
-    match Author::storable(broker, author).await? {
+    match author {
         Some(author) => request(broker, AuthoredChange { change, author }).await,
         None => request(broker, change).await,
     }
@@ -151,7 +150,6 @@ pub(super) async fn request(
     broker: &Arc<Broker>,
     call: impl Call<Response = Committed>,
 ) -> Result<(), AmqpError> {
-    feature_levels::raise(broker, (AMQP, 1)).await?;
     let (changed, offset) = call.send_with_retries(broker, RouteTarget::Controller).await?;
     let (image, deadline) = (broker.node.metadata(), Instant::now() + LEASE);
     let others = image.brokers.keys().filter(|node| **node != broker.node_id).map(async |node| {

@@ -3,9 +3,9 @@
 use alluvium_config::bucket::URL;
 use alluvium_protocol::ErrorCode;
 use log_store::config::{LogConfig, REMOTE_STORAGE};
-use replication::metadata::{Configs, MetadataImage, features::TIER};
+use replication::metadata::{Configs, MetadataImage};
 
-use crate::{broker::Broker, error::ServiceError, feature_levels};
+use crate::{broker::Broker, error::ServiceError};
 
 /// Whether the cluster has a bucket. This node may still lack the URL, while it is added to one node at a time.
 pub(crate) fn has_bucket(broker: &Broker) -> bool {
@@ -15,12 +15,6 @@ pub(crate) fn has_bucket(broker: &Broker) -> bool {
 /// Whether a topic setting, which need not be normalized, switches tiered storage on.
 pub(crate) fn enables(name: &str, value: Option<&str>) -> bool {
     name == REMOTE_STORAGE && value.is_some_and(|it| it.trim().eq_ignore_ascii_case("true"))
-}
-
-/// Must succeed before `remote.storage.enable=true` is stored, or an older node would ignore all of the topic's settings.
-pub(crate) async fn raise_feature(broker: &Broker) -> Result<(), ServiceError> {
-    require_bucket(broker)?;
-    feature_levels::raise(broker, (TIER, 1)).await
 }
 
 /// Checks the `next` settings of a topic. `current` is `None` for a new one.

@@ -14,10 +14,9 @@ use futures_util::future::BoxFuture;
 use replication::metadata::{
     MetadataImage, MetadataRecord,
     access::{
-        self, AccessChange,
+        AccessChange,
         acl::{Acl, Operation, Permission, ResourceType},
     },
-    features::MIRRORS,
     mirrors::MirrorEdits,
 };
 use serde::{Deserialize, Serialize};
@@ -38,18 +37,13 @@ use crate::{
     broker::Broker,
     caller::Caller,
     error::ServiceError,
-    feature_levels,
 };
 
 pub(super) const SETTING: &str = "acls.enable";
 const KIND: &str = "acl";
 
 /// Call this before a mirror's `acls.enable` is stored with this value.
-pub(super) async fn authorize(
-    caller: &Caller,
-    value: Option<&String>,
-    is_dry_run: bool,
-) -> Result<(), ServiceError> {
+pub(super) fn authorize(caller: &Caller, value: Option<&String>) -> Result<(), ServiceError> {
     let Caller { broker, context } = caller;
     let Some(value) = value else { return Ok(()) };
 
@@ -64,11 +58,7 @@ pub(super) async fn authorize(
     }
 
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
-    if is_dry_run {
-        return Ok(());
-    }
-    // An older version rejects a mirror with the setting.
-    feature_levels::raise_for(broker, context, (MIRRORS, 2)).await
+    Ok(())
 }
 
 /// Says that a mirror has added an ACL. The numbers are Kafka's.
@@ -147,7 +137,6 @@ pub(super) async fn follow(broker: &Broker, name: &str, source: BTreeSet<Acl>) -
         if steps(&broker.node.metadata(), &mirror, &source).is_empty() {
             return Ok(());
         }
-        feature_levels::raise(broker, (access::FEATURE, 1)).await?;
 
         let (sender, mut planned) = oneshot::channel();
         let source = Arc::clone(&source);

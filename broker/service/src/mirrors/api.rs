@@ -72,7 +72,7 @@ pub async fn create(
     AccessCheck::new(broker, context).require(Alter, CLUSTER)?;
     check_name(name)?;
     let parsed = Arc::new(Settings::parse(&settings)?);
-    super::acls::authorize(caller, settings.get(super::acls::SETTING), is_dry_run).await?;
+    super::acls::authorize(caller, settings.get(super::acls::SETTING))?;
     caller.confirm_metadata().await?;
     if view::current(broker).mirrors.get(name).is_some_and(|it| it.stored.settings != settings) {
         return Err(super::changes::already_exists(name));
@@ -92,9 +92,8 @@ pub async fn create(
         starts = Some(StoreStarts { mirror: name.to_owned(), topics: found.topics });
     }
     if !is_dry_run {
-        feature_levels::raise_for(broker, context, (MIRRORS, 1)).await?;
         if settings.keys().any(|setting| needs_level_2(setting)) {
-            feature_levels::raise_for(broker, context, (MIRRORS, 2)).await?;
+            feature_levels::raise(broker, (MIRRORS, 2)).await?;
         }
         if let Some(starts) = starts {
             starts.send_with_retries(broker, RouteTarget::Controller).await?;
@@ -129,9 +128,6 @@ pub async fn status(caller: &Caller, name: &str) -> Result<MirrorStatus, Service
 async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorStatus>, ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     access.require(Describe, CLUSTER)?;
-    if !is_enabled(caller).await? {
-        return Ok(Vec::new());
-    }
     let mut mirrors =
         DescribeMirrors { name }.send_with_retries(&caller.broker, RouteTarget::Controller).await?;
     for mirror in &mut mirrors {
@@ -171,18 +167,14 @@ async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorSta
 pub async fn alter(
     caller: &Caller,
     name: &str,
-    mut settings: BTreeMap<String, Option<String>>,
+    settings: BTreeMap<String, Option<String>>,
 ) -> Result<(), ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).require(Alter, CLUSTER)?;
-    super::acls::authorize(caller, settings.get(super::acls::SETTING).and_then(Option::as_ref), false)
-        .await?;
+    super::acls::authorize(caller, settings.get(super::acls::SETTING).and_then(Option::as_ref))?;
     caller.confirm_metadata().await?;
     if settings.iter().any(|(setting, value)| value.is_some() && needs_level_2(setting)) {
         view::current(&caller.broker).mirror(name)?;
-        feature_levels::raise_for(&caller.broker, &caller.context, (MIRRORS, 2)).await?;
-    } else if caller.broker.node.metadata().features.level(MIRRORS) < 2 {
-        // A controller of an older version rejects even the removal of a setting that it does not know.
-        settings.retain(|setting, _| !needs_level_2(setting));
+        feature_levels::raise(&caller.broker, (MIRRORS, 2)).await?;
     }
     change(caller, name, "alter a mirror", Change::Alter(settings)).await.map(drop)
 }
@@ -285,19 +277,7 @@ async fn change(
     change: Change,
 ) -> Result<Vec<String>, ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).require(Alter, CLUSTER)?;
-    if !is_enabled(caller).await? {
-        return Err(view::unknown(name));
-    }
     audit::change_requested(&caller.context, what, name);
     let call = ChangeMirror { name: name.to_owned(), change };
     call.send_with_retries(&caller.broker, RouteTarget::Controller).await
-}
-
-/// Whether the cluster has ever had a mirror. Until then, the controller may not know the calls.
-async fn is_enabled(caller: &Caller) -> Result<bool, ServiceError> {
-    let has_level = || caller.broker.node.metadata().features.level(MIRRORS) > 0;
-    if !has_level() {
-        caller.confirm_metadata().await?;
-    }
-    Ok(has_level())
 }

@@ -8,7 +8,6 @@ use consumer_groups::{
     request::{OffsetCommit, PartitionCommit},
 };
 use log_store::config::MirrorState;
-use replication::metadata::features::QUEUES;
 use serde::{Deserialize, Serialize};
 
 use super::calls::CopyOffsets;
@@ -16,7 +15,6 @@ use crate::{
     broker::Broker,
     caller::Caller,
     error::ServiceError,
-    feature_levels,
     groups::{Groups, coordinator_of},
     queues::calls::notify_leaders,
     rpc::Call,
@@ -131,7 +129,6 @@ pub(super) async fn commit(
     if has_other_consumers && replaces {
         return Err(GroupError::NonEmptyGroup.into());
     }
-    feature_levels::raise(broker, (QUEUES, 1)).await?;
     groups.admit_commit(broker, &context, commit)?;
     let advanced = groups.execute(broker, &group, |coordinator, now_ms, outcome| {
         let has_moved = if replaces {

@@ -6,7 +6,7 @@
 //! | a group in `retention.wait.for.groups` whose offsets are copied | at once |
 //! | another group there, which would keep all records | once the copy no longer follows the source's log start |
 //! | `deletion.protection`, with which it would not follow that | when the topic stops |
-//! | `jobs.enable` | once all nodes let a mirrored job queue rest, or else when the topic stops |
+//! | `jobs.enable` | at once |
 //! | `schema.registry.owner` | when the topic stops |
 //!
 //! Groups that an operator lists here stay.
@@ -14,11 +14,7 @@
 use std::collections::HashMap;
 
 use log_store::config::{DELETION_PROTECTION, DISK_TARGET, SCHEMA_OWNER};
-use replication::metadata::{
-    Configs, MetadataImage, TopicInfo,
-    features::{JOBS, MIRRORS, RETENTION, SCHEMAS},
-    mirrors::MirrorEdits,
-};
+use replication::metadata::{Configs, MetadataImage, TopicInfo, mirrors::MirrorEdits};
 use uuid::Uuid;
 
 use super::{
@@ -31,7 +27,6 @@ use crate::{
     broker::Broker,
     configs::queue_topic::{self, AWAITED_GROUPS},
     error::ServiceError,
-    feature_levels,
 };
 
 const JOBS_ENABLE: &str = "jobs.enable";
@@ -66,8 +61,8 @@ impl Safeguards {
     }
 
     /// Adds what a topic needs while it is mirrored.
-    fn apply_while_mirrored(&self, image: &MetadataImage, mirror: &Mirror, configs: &mut Configs) {
-        if self.has_jobs && image.features.level(MIRRORS) >= 2 {
+    fn apply_while_mirrored(&self, mirror: &Mirror, configs: &mut Configs) {
+        if self.has_jobs {
             configs.insert(JOBS_ENABLE.to_owned(), true.to_string());
         }
 
@@ -99,22 +94,8 @@ impl Safeguards {
 }
 
 /// Completes the settings of a new copy.
-pub(super) async fn add_to_new(
-    broker: &Broker,
-    mirror: &Mirror,
-    source: &SourceTopic,
-    configs: &mut Configs,
-) {
-    let safeguards = Safeguards::of(source);
-    if safeguards.has_jobs {
-        // Otherwise the topic gets its jobs later.
-        let _ = feature_levels::raise(broker, (MIRRORS, 2)).await;
-    }
-
-    // While feature levels are held, the topic could not be created with the groups.
-    if !safeguards.awaited_groups.is_empty() && feature_levels::raise(broker, (JOBS, 1)).await.is_ok() {
-        safeguards.apply_while_mirrored(&broker.node.metadata(), mirror, configs);
-    }
+pub(super) fn add_to_new(mirror: &Mirror, source: &SourceTopic, configs: &mut Configs) {
+    Safeguards::of(source).apply_while_mirrored(mirror, configs);
 }
 
 /// Stores the safeguards of the source's topics where they have changed, and applies them.
@@ -135,16 +116,12 @@ pub(super) async fn learn(broker: &Broker, name: &str, sources: &[SourceTopic]) 
         return Ok(());
     }
 
-    if changed.values().any(|safeguards| !safeguards.awaited_groups.is_empty()) {
-        raise_level(broker, JOBS).await;
-    }
-
     let name = name.to_owned();
-    let plan = move |image: &MetadataImage, view: &View, edits: &mut MirrorEdits| {
+    let plan = move |_: &MetadataImage, view: &View, edits: &mut MirrorEdits| {
         let mirror = view.mirror(&name)?;
         for topic in mirror.topics.values() {
             if let Some(safeguards) = changed.get(&topic.id()) {
-                replace(image, mirror, topic, safeguards, edits);
+                replace(mirror, topic, safeguards, edits);
             }
         }
         Ok(())
@@ -152,13 +129,7 @@ pub(super) async fn learn(broker: &Broker, name: &str, sources: &[SourceTopic]) 
     changes::commit(broker, Box::new(plan)).await
 }
 
-fn replace(
-    image: &MetadataImage,
-    mirror: &Mirror,
-    topic: &MirroredTopic,
-    next: &Safeguards,
-    edits: &mut MirrorEdits,
-) {
+fn replace(mirror: &Mirror, topic: &MirroredTopic, next: &Safeguards, edits: &mut MirrorEdits) {
     let mut configs = topic.info.configs.clone();
     if let Some(earlier) = &topic.stored.safeguards
         && !is_on(&configs, DELETION_PROTECTION)
@@ -167,7 +138,7 @@ fn replace(
         groups.retain(|group| next.awaited_groups.contains(group) || !earlier.awaited_groups.contains(group));
         set_groups(&mut configs, &groups);
     }
-    next.apply_while_mirrored(image, mirror, &mut configs);
+    next.apply_while_mirrored(mirror, &mut configs);
 
     changes::store_topic(topic, edits, |stored| stored.safeguards = Some(next.clone()));
     edits.topics.push((topic.id(), configs));
@@ -184,7 +155,7 @@ pub(super) fn restore_missing(image: &MetadataImage, mirror: &Mirror, edits: &mu
         }
 
         let mut configs = topic.info.configs.clone();
-        safeguards.apply_while_mirrored(image, mirror, &mut configs);
+        safeguards.apply_while_mirrored(mirror, &mut configs);
         if configs != topic.info.configs {
             edits.topics.push((topic.id(), configs));
         }
@@ -207,29 +178,6 @@ pub(super) fn restore_missing(image: &MetadataImage, mirror: &Mirror, edits: &mu
 /// Completes the settings with which a topic becomes an ordinary one.
 pub(super) fn add_at_stop(image: &MetadataImage, topic: &MirroredTopic, configs: &mut Configs) {
     Safeguards::known(image, topic).apply_all(configs);
-}
-
-/// Raises the feature levels of the safeguards in `edits`.
-pub(super) async fn raise_levels(broker: &Broker, edits: &MirrorEdits) {
-    for (setting, feature) in
-        [(AWAITED_GROUPS, JOBS), (DELETION_PROTECTION, RETENTION), (SCHEMA_OWNER, SCHEMAS)]
-    {
-        if edits.topics.iter().any(|(_, configs)| configs.contains_key(setting)) {
-            raise_level(broker, feature).await;
-        }
-    }
-}
-
-/// A failover must not depend on this. Every version with mirrors knows these settings, and without its level
-/// `retention.wait.for.groups` keeps all records.
-async fn raise_level(broker: &Broker, feature: &'static str) {
-    if let Err(error) = feature_levels::raise(broker, (feature, 1)).await {
-        tracing::warn!(
-            feature,
-            "a mirrored topic needs a feature level that cannot be raised: {}",
-            error.reason
-        );
-    }
 }
 
 fn is_on(configs: &Configs, name: &str) -> bool {

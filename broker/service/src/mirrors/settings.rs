@@ -262,7 +262,8 @@ impl Values<'_> {
     }
 }
 
-/// Whether a version without level 2 of `mirror.version` would stop the mirror for this setting, or show its secret.
+/// Whether a node of 0.3.0 ignores the removal of this setting while `mirror.version` is below 2. The level can be that
+/// low only while the controller runs 0.3.0.
 pub(super) fn needs_level_2(name: &str) -> bool {
     name.starts_with("sasl.oauthbearer.") || name == START_POSITION
 }

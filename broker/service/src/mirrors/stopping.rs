@@ -128,7 +128,6 @@ async fn advance(broker: &Broker, view: &View, stopped: &Stopped) -> Result<(), 
     if edits.topics.is_empty() && edits.removed.is_empty() {
         return Ok(());
     }
-    safeguards::raise_levels(broker, &edits).await;
     let plan = move |image: &MetadataImage, view: &View, edits: &mut MirrorEdits| {
         step.plan(image, view, edits);
         Ok(())

@@ -259,7 +259,7 @@ async fn learn_safeguards(broker: &Broker, name: &str, sources: &[SourceTopic]) 
 
 async fn create(broker: &Broker, mirror: &Mirror, source: &SourceTopic) -> Result<(), String> {
     let mut configs = prepare(broker, source)?.configs;
-    safeguards::add_to_new(broker, mirror, source, &mut configs).await;
+    safeguards::add_to_new(mirror, source, &mut configs);
     configs.insert(MIRROR_NAME.to_owned(), mirror.name.clone());
     configs.insert(MIRROR_SINCE.to_owned(), broker.clock.now_ms().to_string());
     configs.insert(MIRROR_SOURCE_ID.to_owned(), source.id.to_string());

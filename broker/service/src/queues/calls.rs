@@ -9,7 +9,6 @@ use consumer_groups::{
 };
 use futures_util::future::join_all;
 use log_store::LeaderEpoch;
-use replication::metadata::features::QUEUES;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -328,10 +327,7 @@ impl Call for Confirm {
 /// seconds, when it next revalidates its queues' leases with the coordinator.
 pub(crate) async fn notify_leaders(broker: &Arc<Broker>, group: &str) {
     let image = broker.node.metadata();
-    let nodes = image
-        .brokers
-        .keys()
-        .filter(|node| image.features.levels.contains_key(QUEUES) && broker.node.is_alive(**node));
+    let nodes = image.brokers.keys().filter(|node| broker.node.is_alive(**node));
     let calls: Vec<_> = nodes
         .map(|node| Confirm { group: group.to_owned() }.send(broker, RouteTarget::Node(*node)))
         .collect();

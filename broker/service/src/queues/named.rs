@@ -10,10 +10,7 @@ use std::{
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::{assigned::PartitionId, share::queue::Queue};
-use replication::{
-    Partition,
-    metadata::features::{AMQP, JOBS, QUEUES},
-};
+use replication::Partition;
 
 use super::{Absent, Consumer, Queues, hosted::HostedQueue, owner::owners, progress::Begin};
 use crate::{
@@ -25,7 +22,6 @@ use crate::{
         queue_policy::{Origin, QueuePolicy},
     },
     error::ServiceError,
-    feature_levels,
     groups::coordinator_of,
     lock,
     partitions::Topic,
@@ -71,7 +67,6 @@ pub(crate) async fn change<T>(
 
 /// Creates the share group of a named queue, so that no consumer group can take its ID.
 pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result<(), ServiceError> {
-    feature_levels::raise(broker, (QUEUES, 1)).await?;
     let group = topic.name();
     let indexes: Vec<_> = (0..topic.partition_count() as i32).collect();
     // A partition that is missing from `starts` begins at its first record too.
@@ -104,10 +99,6 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let image = broker.node.metadata();
-        if ![JOBS, AMQP].iter().any(|feature| image.features.levels.contains_key(*feature)) {
-            continue;
-        }
-
         let has_work = |topic: &Topic| {
             // A mirror moves the start offsets of a queue only while that is not loaded.
             if topic.config.mirror.is_some() {

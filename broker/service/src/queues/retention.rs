@@ -11,14 +11,13 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
-use replication::metadata::features::RETENTION;
 use uuid::Uuid;
 
 use super::{
     awaited::{Awaited, first_unfinished},
     named::led,
 };
-use crate::{broker::Broker, feature_levels, partitions::Topic};
+use crate::{broker::Broker, partitions::Topic};
 
 /// The number of topics whose groups are asked for their progress at once.
 pub(crate) const CONCURRENT_TOPICS: usize = 32;
@@ -70,16 +69,6 @@ impl EarlyRetention {
         }
         keep_unfinished(broker, |topic| topics.contains(&topic.id())).await;
         broker.node.retention_of(&topics, now_ms, true).await;
-        if broker.node.metadata().features.level(RETENTION) == 0
-            && broker
-                .node
-                .partitions()
-                .iter()
-                .any(|(topic, _, it)| self.lowered.contains_key(&topic.id) && it.starts_within_segment())
-        {
-            // Without the level, the space is freed with the whole segment.
-            let _ = feature_levels::raise(broker, (RETENTION, 1)).await;
-        }
     }
 }
 

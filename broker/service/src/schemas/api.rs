@@ -16,10 +16,7 @@ use alluvium_schemas::{
     },
     wire::SchemaKey,
 };
-use replication::metadata::{
-    access::acl::{Operation, ResourceType},
-    features::SCHEMAS,
-};
+use replication::metadata::access::acl::{Operation, ResourceType};
 
 use super::{Schemas, threads::Work};
 pub use crate::schemas::decoding::decode;
@@ -30,7 +27,6 @@ use crate::{
     },
     caller::Caller,
     error::ServiceError,
-    feature_levels::audit_first_use,
     schemas,
     topics::ownership,
 };
@@ -107,12 +103,7 @@ pub fn cluster_id(caller: &Caller) -> String {
 pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaError> {
     authorize_change(caller, &change)?;
     let image = schemas::current(&caller.broker).await?;
-    let level = || caller.broker.node.metadata().features.level(SCHEMAS);
-    let before = level();
     let outcome = schemas::change(caller, Arc::clone(&image), change.clone()).await;
-    if level() > before {
-        audit_first_use(&caller.context, SCHEMAS, level());
-    }
     match (outcome?, change) {
         // Serializers register on every start, so a known spelling of a version succeeds even if nothing can be stored.
         (Err(error), Change::Register { subject, schema })

@@ -6,7 +6,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_schemas::registry::{Change, Code, Decision, Image, Outcome, Record, RegistryError};
 use futures_util::future::{BoxFuture, join_all};
 use log_store::{batch::BatchBuilder, config::SCHEMA_OWNER};
-use replication::{Acks, Completion, ReplicationError, metadata::access::Quota, metadata::features::SCHEMAS};
+use replication::{Acks, Completion, ReplicationError, metadata::access::Quota};
 use tokio::{sync::oneshot, time::timeout};
 use uuid::Uuid;
 
@@ -23,7 +23,6 @@ use crate::{
     caller::Caller,
     configs::{api as configs, topic_settings},
     error::ServiceError,
-    feature_levels,
     memory::pools::Pool,
     partitions::Topic,
     rpc::{
@@ -132,7 +131,6 @@ async fn owned_topic(
         broker.node.confirmed_metadata().await?;
         match broker.partitions.topic(name) {
             None => {
-                feature_levels::raise(broker, (SCHEMAS, 1)).await?;
                 topics::create_for_broker(broker, name, 1, topic_settings::internal_factor(broker), &CONFIGS)
                     .await?;
             }
@@ -140,7 +138,6 @@ async fn owned_topic(
                 if (adopts || follower::is_unused(broker, &topic)) && topic.partition_count() == 1 =>
             {
                 topic.require_unmirrored()?;
-                feature_levels::raise(broker, (SCHEMAS, 1)).await?;
                 topics::replicas::replicate(broker, &topic.info).await?;
                 let values = CONFIGS.map(|(name, value)| (name.into(), Some(value.into())));
                 configs::alter(&Caller::of(broker), configs::TOPIC, name, values.into()).await?;

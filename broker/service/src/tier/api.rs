@@ -15,7 +15,6 @@ use super::{bucket_url, checkpoints, detach::Detach, dispatch, is_in_bucket, is_
 pub use super::{
     dispatch::{Item, Progress},
     location::{Removal, pause, remove, resume},
-    long_histories::allow_long_histories,
     shutdown::FinalFlush,
     status::{PartitionStatus, Status, Storage},
     work::{Outcome, Task},

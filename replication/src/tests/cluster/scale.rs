@@ -11,10 +11,7 @@ use super::{Cluster, CrashKind, Member, Mutation, contents, on_virtual_time, sce
 use crate::{
     Isolation, Partition, ReplicationError, Waiting,
     cluster::placement::{Move, Pinning},
-    metadata::{
-        Configs, MetadataError, NewTopic, TopicInfo,
-        features::{ASSIGNMENTS, Cause, FeatureChange},
-    },
+    metadata::{Configs, MetadataError, MetadataRecord, NewTopic, TopicInfo},
     node::start::Opened,
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
     tests::{Clock, batch, options_on, sequenced},
@@ -340,7 +337,7 @@ fn a_failure_costs_traffic_only_for_the_leaders_that_changed() {
     });
 }
 
-/// With `assignment.version`, a reassignment writes metadata for the partition that moves, not for its whole topic.
+/// A reassignment writes metadata for the partition that moves, not for its whole topic.
 #[test]
 fn a_reassignment_writes_only_what_changed() {
     on_virtual_time(async {
@@ -357,11 +354,13 @@ fn a_reassignment_writes_only_what_changed() {
             cluster.settle().await;
             node.context.metadata.size() - before
         };
-        let whole = written(&cluster, 0).await;
-        let raise = FeatureChange { name: ASSIGNMENTS.to_owned(), level: 1, lowers: false };
-        cluster.elected().await.change_features(vec![raise], Cause::Request, false).await.unwrap();
+        let record =
+            MetadataRecord::Topic(TopicInfo::clone(&cluster.elected().await.metadata().topics_by_id[&topic]));
+        // A reassignment changes its topic twice: when it starts, and when it ends.
+        let whole = 2 * record.encode().len() as u64;
+        written(&cluster, 0).await;
         let delta = written(&cluster, 1).await;
-        assert!(delta * 8 < whole, "{delta} bytes, and {whole} for whole records");
+        assert!(delta * 4 < whole, "{delta} bytes, and {whole} for whole records");
         let expected = Arc::clone(&cluster.elected().await.metadata().topics_by_id[&topic]);
         assert_eq!(expected.partitions[..3], [[2], [2], [1]]);
         for at in 0..3 {

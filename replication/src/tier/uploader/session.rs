@@ -20,15 +20,11 @@ use crate::{
         stored::Writing,
     },
     lock,
-    metadata::features::TIER,
 };
 
 /// A session is renewed after this long. That finds a manifest that has vanished, and objects that have arrived late.
 const MAX_AGE: Threshold<Duration> =
     Threshold::new("upload session", Duration::from_secs(2)..=Duration::from_secs(86_400));
-
-/// The level of `tier.version` from which manifests have pages.
-pub(super) const PAGES_LEVEL: i16 = 2;
 
 /// A manifest that fits the log, and since whose loading no request has failed.
 pub(super) struct Session {
@@ -294,8 +290,7 @@ impl Handle {
     }
 
     pub(super) fn writing(&self, writer: Writer) -> Writing {
-        let may_use_pages = self.resources.context.metadata().features.level(TIER) >= PAGES_LEVEL;
-        Writing { writer, now_ms: self.partition.now_ms(), may_use_pages }
+        Writing { writer, now_ms: self.partition.now_ms() }
     }
 
     /// The write of `commit`, for a complete manifest.

@@ -1,7 +1,6 @@
 //! Declares, binds, purges and deletes exchanges and queues.
 
 use alluvium_formats::amqp::table::Table;
-use replication::metadata::features::AMQP;
 use uuid::Uuid;
 
 use super::{
@@ -27,7 +26,6 @@ use crate::{
         topology::{Declaration, Key, Queue, QueueUsers},
     },
     caller::Caller,
-    feature_levels,
     queues::{api as queues, pauses},
     rpc::{Call, routing::RouteTarget},
 };
@@ -68,7 +66,6 @@ impl Session {
     async fn add(&self, change: Change, author: Option<Author>) -> Result<(), AmqpError> {
         if sessions::has_effect(&self.caller.broker, &change).await? {
             self.admit_mutation().await?;
-            feature_levels::raise_for(&self.caller.broker, &self.caller.context, (AMQP, 1)).await?;
             // A permission may have been revoked during that wait.
             match &change {
                 Change::DeclareExchange(name, _) => require_exchange(&self.caller, Operation::Create, name)?,
@@ -184,14 +181,8 @@ impl Session {
         let (may_create, may_adopt) = access::may_create_and_adopt(&self.caller, &name, affects_others);
         let _slot = if is_server_named { self.holdings.admit_queue(&self.caller, &name)? } else { None };
         let may_create = may_create || is_server_named;
-        if options.needs_level_2() && (may_create || may_adopt) {
-            feature_levels::raise_for(broker, &self.caller.context, (AMQP, 2)).await?;
-        }
-        if may_create || may_adopt {
-            feature_levels::raise_for(broker, &self.caller.context, (AMQP, 1)).await?;
-        }
         let new = NewQueue { name: name.clone(), declaration, may_create, may_adopt };
-        match self.users_of(&new, &options).await? {
+        match self.users_of(&new, &options) {
             Some(users) => sessions::request(broker, AuthoredQueue { queue: new, users }).await?,
             None => sessions::request(broker, new).await?,
         }
@@ -203,26 +194,20 @@ impl Session {
     }
 
     /// `None` if the queue has no user to remember.
-    async fn users_of(
-        &self,
-        new: &NewQueue,
-        options: &QueueOptions,
-    ) -> Result<Option<QueueUsers>, AmqpError> {
+    fn users_of(&self, new: &NewQueue, options: &QueueOptions) -> Option<QueueUsers> {
         let is_server_named = new.declaration.creator.is_some();
         let needs = authors::dead_letter_needs(&new.name, options);
         if !is_server_named && needs.is_none() || !new.may_create && !new.may_adopt {
-            return Ok(None);
+            return None;
         }
-        let author = self.new_author(needs.as_deref().unwrap_or_default());
-        let author = Author::storable(&self.caller.broker, author).await?;
-        let Some(author) = author else { return Ok(None) };
+        let author = self.new_author(needs.as_deref().unwrap_or_default())?;
 
         let creator = is_server_named.then(|| author.clone());
         let mut authors = Vec::new();
         if needs.is_some() {
             authors.push(Author { is_exempt: author.is_exempt || is_server_named, ..author });
         }
-        Ok(Some(QueueUsers { creator, authors }))
+        Some(QueueUsers { creator, authors })
     }
 
     /// Does at once what the cleanup would do soon. A client that reconnects declares its exclusive queues again.

@@ -10,11 +10,11 @@ use replication::metadata::{
         Operation::{self, *},
         ResourceType::{Group, Topic},
     },
-    features::{PAUSED, POLICIES},
+    features::PAUSED,
 };
 
 use super::{
-    BROKER_LOGGER, ConfigChange, ConfigResource, GROUP, ResourceKind, TOPIC, audit,
+    BROKER_LOGGER, ConfigChange, ConfigResource, ResourceKind, audit,
     changes::{DELETE, SET, apply, check_keys},
     loggers,
     overrides::Find,
@@ -29,7 +29,6 @@ use crate::{
         dead_letter_route::{DESTINATION, Editor},
         group_settings::{COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS},
         queue_policy::{self, PolicySource, QueuePolicy},
-        tiering,
     },
     context::Context,
     error::ServiceError,
@@ -85,8 +84,7 @@ pub async fn alter_configs(
     let authorize = |(resource, changes): &Alteration| {
         authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value))
     };
-    let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
-    let (mut resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
+    let (mut resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
     let of_loggers: Vec<_> =
         resources.extract_if(.., |(resource, _)| resource.kind == BROKER_LOGGER).collect();
     let logger_results = alter_loggers(broker, context, &of_loggers, validate_only);
@@ -149,39 +147,12 @@ pub async fn replace_configs(
         authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value).chain(omitted))
     };
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
-    let (resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
     let request = || remote::replace(&resources, validate_only);
     let local = alter_locally(broker, context, &resources, validate_only, safeguards);
     let mut results = on_controller(broker, context, request, remote::replaced, local).await;
     name_older_controller(broker, &mut results);
     results.extend(denied);
     results
-}
-
-/// Moves the changes to `failed` that override a queue's declaration while a node cannot apply that. An older controller would
-/// store them without effect.
-async fn enable_overrides(
-    broker: &Broker,
-    mut resources: Vec<Alteration>,
-    mut failed: Results<ConfigResource>,
-    validate_only: bool,
-) -> (Vec<Alteration>, Results<ConfigResource>) {
-    let image = broker.node.metadata();
-    let overrides = |(resource, changes): &Alteration| {
-        resource.kind == GROUP && {
-            let policy = QueuePolicy::of(broker, &image, &resource.name);
-            changes.iter().any(|it| it.kind != DELETE && policy.declared(&it.name).is_some())
-        }
-    };
-    if !validate_only
-        && resources.iter().any(overrides)
-        && let Err(error) = feature_levels::raise(broker, (POLICIES, 1)).await
-    {
-        failed.extend(
-            resources.extract_if(.., |it| overrides(it)).map(|(resource, _)| (resource, Err(error.clone()))),
-        );
-    }
-    (resources, failed)
 }
 
 fn name_older_controller(broker: &Broker, results: &mut Results<ConfigResource>) {
@@ -223,12 +194,6 @@ async fn alter_locally(
                 return Err(duplicate_resource());
             }
             check_keys(changes)?;
-            if resource.kind == TOPIC
-                && !validate_only
-                && changes.iter().map(new_value).any(|(name, value)| tiering::enables(name, value))
-            {
-                tiering::raise_feature(broker).await?;
-            }
             let editor = (!context.is_broker_request).then(|| Editor {
                 author: Author::of(broker, context),
                 sets_destination: changes

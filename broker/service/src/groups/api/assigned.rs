@@ -7,13 +7,12 @@ use consumer_groups::assigned::{
     Assignor, Kind, MemberHeartbeat, MemberHeartbeatResponse, PartitionId, STATIC_LEAVE_EPOCH,
 };
 use regex::Regex;
-use replication::metadata::features::{GROUPS, QUEUES};
 use uuid::Uuid;
 
 use super::client_host;
 use crate::{
     access::AccessCheck, broker::Broker, caller::Caller, context::Context, coordinators::memory,
-    error::ServiceError, feature_levels, groups::Groups, partitions::Topic, tasks::blocking::Workers,
+    error::ServiceError, groups::Groups, partitions::Topic, tasks::blocking::Workers,
 };
 
 /// The member epoch of a heartbeat that joins a group.
@@ -95,9 +94,6 @@ async fn apply(
         Some(pattern) => Some(matching_on_worker(broker, context, pattern).await?),
         None => None,
     };
-
-    let feature = if kind == Kind::Share { QUEUES } else { GROUPS };
-    feature_levels::raise_for(broker, context, (feature, 1)).await?;
 
     let heartbeat = MemberHeartbeat {
         kind,

@@ -2,7 +2,6 @@
 
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
-use replication::metadata::features::JOBS;
 
 use super::{authorize_read, find, find_or_create};
 pub use crate::jobs::schedules::{Schedule, Ticks};
@@ -12,7 +11,6 @@ use crate::{
     caller::Caller,
     context::Context,
     error::ServiceError,
-    feature_levels,
     jobs::{
         calls::SetSchedule,
         schedules::{Stored, TimeSlice, warning},
@@ -64,10 +62,7 @@ pub async fn set(
 ) -> Result<Described, ServiceError> {
     authorize_append(caller, queue)?;
     let now_ms = caller.broker.clock.now_ms();
-    let ticks = check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
-    if ticks.level > 1 {
-        feature_levels::raise_for(&caller.broker, &caller.context, (JOBS, ticks.level)).await?;
-    }
+    check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
     let topic = find_or_create(caller, queue).await?;
     mutations::admit(caller).await;
     // A permission may have been revoked during that wait.
@@ -84,7 +79,7 @@ pub async fn set(
     Ok(described(caller, name, stored))
 }
 
-fn check(name: &str, schedule: &Schedule, now_ms: i64) -> Result<Ticks, String> {
+fn check(name: &str, schedule: &Schedule, now_ms: i64) -> Result<(), String> {
     let is_legal = |it: char| it.is_alphanumeric() || "._-".contains(it);
     if !(1..=MAX_NAME_BYTES).contains(&name.len())
         || !name.chars().all(is_legal)
@@ -103,7 +98,7 @@ fn check(name: &str, schedule: &Schedule, now_ms: i64) -> Result<Ticks, String> 
     let ticks = Ticks::parse(&schedule.cron, &schedule.time_zone)?;
     ticks
         .after(now_ms)
-        .map(|_| ticks)
+        .map(drop)
         .ok_or_else(|| format!("the cron pattern '{}' matches no future time", schedule.cron))
 }
 

@@ -1,7 +1,7 @@
 //! Parses the dialects of cron.
 //!
-//! Invariant: a pattern that `croner` accepts by default has `croner`'s meaning, which is all that a node with level 1 of
-//! `jobs.version` knows. Only the other patterns are read as Quartz, Spring, AWS or Kubernetes would read them.
+//! Invariant: a pattern that `croner` accepts by default has `croner`'s meaning, which stored schedules rely on. Only the
+//! other patterns are read as Quartz, Spring, AWS or Kubernetes would read them.
 
 use alluvium_formats::time::parse_duration;
 use croner::{Cron, CronError, parser::CronParser};
@@ -22,14 +22,13 @@ pub(super) enum Pattern {
 }
 
 impl Pattern {
-    /// Also returns the level of `jobs.version` that can read the pattern.
-    pub(super) fn parse(text: &str) -> Result<(Self, i16), String> {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
         if text.len() > MAX_PATTERN_BYTES || !text.is_ascii() {
             return Err(format!("it must be at most {MAX_PATTERN_BYTES} ASCII characters"));
         }
         match text.parse::<Cron>() {
-            Ok(cron) => Ok((Self::Calendar(Calendar::new(cron, None).into()), 1)),
-            Err(_) => Ok((dialect(&text.trim().to_ascii_uppercase())?, 2)),
+            Ok(cron) => Ok(Self::Calendar(Calendar::new(cron, None).into())),
+            Err(_) => dialect(&text.trim().to_ascii_uppercase()),
         }
     }
 }

@@ -34,7 +34,7 @@ fn the_second_pass_of_a_repeated_hour_has_no_other_latest_tick() {
 }
 
 #[test]
-fn each_dialect_ticks_like_its_plain_form_and_needs_level_2() {
+fn each_dialect_ticks_like_its_plain_form() {
     for (dialect, plain) in [
         ("0/15 * * * *", "0,15,30,45 * * * *"),
         ("5/20 * * * *", "5,25,45 * * * *"),
@@ -60,7 +60,6 @@ fn each_dialect_ticks_like_its_plain_form_and_needs_level_2() {
         ("@every 1h", "@hourly"),
     ] {
         assert_eq!(ticks(dialect, "2027-03-26", 40), ticks(plain, "2027-03-26", 40), "{dialect}");
-        assert_eq!([dialect, plain].map(|it| Ticks::parse(it, "UTC").unwrap().level), [2, 1], "{dialect}");
     }
     assert_eq!(ticks("0 15 10 L-2 * ?", "2028-01-01", 3), ["01-29T09:15", "02-27T09:15", "03-29T08:15"]);
     assert_eq!(ticks("@every 1h30m", "2027-01-01", 2), ["01-01T01:30", "01-01T03:00"]);

@@ -7,22 +7,20 @@ use super::pattern::Pattern;
 pub struct Ticks {
     pattern: Pattern,
     pub(super) zone: TimeZone,
-    /// The level of `jobs.version` that the pattern needs. A node without it would ignore the schedule.
-    pub(crate) level: i16,
 }
 
 impl Ticks {
     /// # Errors
     /// The pattern or the time zone is invalid.
     pub fn parse(cron: &str, time_zone: &str) -> Result<Self, String> {
-        let (pattern, level) = Pattern::parse(cron).map_err(|reason| {
+        let pattern = Pattern::parse(cron).map_err(|reason| {
             format!(
                 "the cron pattern '{cron:.200}' is invalid: {}; expected [SECOND] MINUTE HOUR DAY MONTH WEEKDAY, such as \
                  '30 2 * * MON-FRI', or @hourly, @daily, @weekly or @monthly",
                 reason.trim_end_matches('.')
             )
         })?;
-        Ok(Self { pattern, zone: time_zone::find(time_zone)?, level })
+        Ok(Self { pattern, zone: time_zone::find(time_zone)? })
     }
 
     /// The first tick after a time.

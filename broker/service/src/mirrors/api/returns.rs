@@ -9,7 +9,7 @@ use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use log_store::config::MIRROR_STATE;
-use replication::metadata::{MetadataImage, TopicInfo, access::acl::Operation::Alter, features::MIRRORS};
+use replication::metadata::{MetadataImage, TopicInfo, access::acl::Operation::Alter};
 use uuid::Uuid;
 
 pub use crate::mirrors::returns::{ReturnProducer, ReturnStep};
@@ -21,7 +21,6 @@ use crate::{
     broker::Broker,
     caller::Caller,
     error::ServiceError,
-    feature_levels,
     groups::coordinator_of,
     mirrors::{
         returns::{self, ChangeReturn, ConfirmBlock, FindCopiedOffsets, Return, rejected},
@@ -141,7 +140,6 @@ pub async fn change(
         ReturnStep::Cancel => ("mirror_return_canceled", "canceled the return"),
     };
     audit::change_requested(context, "change the return to a mirror's source", name);
-    feature_levels::raise_for(broker, context, (MIRRORS, 2)).await?;
 
     let call = ChangeReturn { mirror: name.to_owned(), topics: wanted.into_iter().collect(), step };
     call.send_with_retries(broker, RouteTarget::Controller).await?;

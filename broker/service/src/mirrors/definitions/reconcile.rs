@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use alluvium_protocol::ErrorCode;
-use replication::metadata::{MetadataImage, features::MIRRORS, mirrors::MirrorEdits};
+use replication::metadata::{MetadataImage, mirrors::MirrorEdits};
 
 use super::{
     Definitions, DefinitionsRequest,
@@ -17,7 +16,7 @@ use crate::{
     },
     broker::Broker,
     error::ServiceError,
-    feature_levels, lock,
+    lock,
     mirrors::Mirrors,
     mirrors::{
         changes,
@@ -40,35 +39,8 @@ pub(in crate::mirrors) async fn follow(
         paused.collect();
 
     let wanted = Arc::new(Wanted::new(broker, &mirror, request, source));
-    let Survey { mut steps, mut problems } = survey(broker, &mirror, &wanted);
+    let Survey { steps, mut problems } = survey(broker, &mirror, &wanted);
     problems.extend(wanted.problems.iter().cloned());
-    if steps.is_empty() {
-        return Ok(problems);
-    }
-
-    // An older version would let schedules and declarations act on a mirrored topic.
-    let is_group = |item: &Item| matches!(item, Item::Group(_));
-    if !steps.iter().flatten().all(is_group) {
-        match feature_levels::raise(broker, (MIRRORS, 2)).await {
-            Err(error) if error.error == ErrorCode::UnsupportedVersion => {
-                problems.push(format!(
-                    "schedules and the definitions of AMQP and SQS are not copied: {}",
-                    error.reason
-                ));
-                for items in &mut steps {
-                    items.retain(is_group);
-                }
-                steps.retain(|items| !items.is_empty());
-                if steps.is_empty() {
-                    return Ok(problems);
-                }
-            }
-            raised => raised?,
-        }
-    }
-    for level in &wanted.levels {
-        feature_levels::raise(broker, *level).await?;
-    }
 
     for items in steps {
         let (own, name, wanted) = (Arc::clone(broker), name.to_owned(), Arc::clone(&wanted));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use replication::metadata::{
     Configs, MetadataImage, TopicInfo,
-    features::{AMQP, GROUPS, JOBS, OVERRIDES_DECLARATION, PAUSED, POLICIES, QUEUES, ROUTES, SQS},
+    features::{OVERRIDES_DECLARATION, PAUSED},
 };
 
 use super::{
@@ -46,8 +46,6 @@ pub(super) struct Wanted {
     invalid: BTreeSet<Item>,
     /// The topics of which the source's are copies, as after a failover in the other direction.
     pub(super) originals: BTreeSet<String>,
-    /// The feature levels that the values need.
-    pub(super) levels: BTreeSet<(&'static str, i16)>,
     pub(super) problems: Vec<String>,
 }
 
@@ -153,7 +151,6 @@ impl Translator<'_> {
     fn add_topic(&mut self, topic: &TopicInfo, definitions: &TopicDefinitions) {
         let name = topic.name.to_string();
         if let Some(queue) = &definitions.amqp {
-            self.wanted.levels.extend([(AMQP, queue.level()), (QUEUES, 1), (ROUTES, 1)]);
             let item = Item::AmqpQueue { topic: name.clone(), name: queue.name.clone() };
             self.wanted.add(item, queue.value(topic, &mut self.users));
             for binding in &queue.bindings {
@@ -181,7 +178,6 @@ impl Translator<'_> {
             ));
         }
 
-        self.wanted.levels.extend([(SQS, 1), (JOBS, 1), (QUEUES, 1), (ROUTES, 1)]);
         let author = queue.author.as_ref().map(|author| self.users.author(author));
         let value = Definition { author, ..queue.definition.clone() }.encode();
         self.wanted
@@ -192,8 +188,7 @@ impl Translator<'_> {
         &mut self,
         JobSchedule { schedule, creator, created_ms }: &JobSchedule,
     ) -> Result<Bytes, String> {
-        let ticks = Ticks::parse(&schedule.cron, &schedule.time_zone)?;
-        self.wanted.levels.insert((JOBS, ticks.level));
+        Ticks::parse(&schedule.cron, &schedule.time_zone)?;
 
         let creator =
             client_id_for(&self.users.client(creator)).map_err(|_| "its user's name is too long")?;
@@ -235,7 +230,6 @@ impl Translator<'_> {
         portable::add_connected(&mut names, &source.exchanges, &source.bindings);
 
         for exchange in source.exchanges.iter().filter(|exchange| names.contains(&exchange.name)) {
-            self.wanted.levels.extend([(AMQP, 1), (ROUTES, 1)]);
             self.wanted.add(Item::Exchange(exchange.name.clone()), exchange.value(&mut self.users));
         }
         for bound in source.bindings.iter().filter(|bound| names.contains(&bound.binding.source)) {
@@ -244,7 +238,6 @@ impl Translator<'_> {
     }
 
     fn add_binding(&mut self, topic: Option<String>, bound: &PortableBinding) {
-        self.wanted.levels.extend([(AMQP, 1), (ROUTES, 1)]);
         let item = Item::Binding { topic, binding: bound.binding.clone() };
         self.wanted.add(item, Ok(bound.value(&mut self.users)));
     }
@@ -274,7 +267,6 @@ impl Translator<'_> {
         let Some(definition) = source.groups.get(group) else { return };
         let value = self.group_settings(group, definition).map(|settings| group_value(&settings));
         if let Some(value) = value.transpose() {
-            self.wanted.levels.extend([(GROUPS, 1), (QUEUES, 1), (JOBS, 1)]);
             self.wanted.add(Item::Group(group.to_owned()), value);
         }
     }
@@ -313,7 +305,6 @@ impl Translator<'_> {
             settings.insert(LACKS_DEAD_LETTERS.to_owned(), true.to_string());
         }
         if definition.overrides_declaration {
-            self.wanted.levels.insert((POLICIES, 1));
             settings.insert(OVERRIDES_DECLARATION.to_owned(), true.to_string());
         }
         if let Some(topic) = topic

@@ -39,13 +39,11 @@ use crate::{
     mirrors::{
         Mirrors, acls,
         api::{self, GroupKind, Settings, SourceTopic, source::unusable},
+        settings::needs_level_2,
         topics, view,
     },
     rpc::{Call, routing::RouteTarget},
 };
-
-/// The level of `mirror.version` whose nodes can finish an adoption.
-const LEVEL: i16 = 2;
 
 /// What the source says about the topics that both clusters have.
 #[derive(Default)]
@@ -164,7 +162,7 @@ pub async fn reverse(
     access.require(Alter, CLUSTER)?;
     api::check_name(name)?;
     let parsed = Arc::new(Settings::parse(&settings)?);
-    acls::authorize(caller, settings.get(acls::SETTING), is_dry_run).await?;
+    acls::authorize(caller, settings.get(acls::SETTING))?;
     caller.confirm_metadata().await?;
 
     audit::change_requested(context, "connect to a mirror's source", parsed.bootstrap_servers.join(","));
@@ -204,7 +202,9 @@ pub async fn reverse(
             return Err(rejected(format!("topic '{name}' cannot be mirrored: {problem}")));
         }
 
-        feature_levels::raise_for(broker, context, (MIRRORS, LEVEL)).await?;
+        if settings.keys().any(|setting| needs_level_2(setting)) {
+            feature_levels::raise(broker, (MIRRORS, 2)).await?;
+        }
         audit::change_requested(context, "reverse a mirror", name);
         let step = Step::Block {
             settings,

@@ -102,7 +102,7 @@ pub async fn open<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Ser
 
 async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, ServiceError> {
     let (broker, retries) = (&caller.broker, RetryBackoff::new());
-    while let Err(error) = feature_levels::raise_for(broker, &caller.context, (MQTT, 1)).await {
+    while let Err(error) = feature_levels::raise(broker, (MQTT, 1)).await {
         retries.back_off(error).await?;
     }
     let key = Bytes::from(format!("{}\0{}", caller.context.principal.name(), connect.client_id));

@@ -8,7 +8,6 @@ use std::{
 };
 
 use alluvium_formats::{mqtt::Message, records::json::ConsumedRecord};
-use replication::metadata::features::QUEUES;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -21,7 +20,6 @@ use crate::{
     caller::Caller,
     configs::group_settings::GroupSettings,
     error::ServiceError,
-    feature_levels,
     groups::{Groups, coordinator_of},
     memory::{Share, Transfer, pools::Pool},
     mqtt::{
@@ -120,7 +118,6 @@ pub(super) async fn begin(
     group: &str,
     (topic, end): (Uuid, i64),
 ) -> Result<(), ServiceError> {
-    feature_levels::raise_for(&caller.broker, &caller.context, (QUEUES, 1)).await?;
     caller.broker.state::<Groups>().admit_queue(&caller.broker, &caller.context, group, 1)?;
     let begin = Begin { group: group.to_owned(), topic, starts: BTreeMap::from([(0, end)]) };
     begin.send_with_retries(&caller.broker, coordinator_of(group)).await

@@ -84,7 +84,7 @@ pub async fn acknowledge(
     if receipts.is_empty() {
         return Ok(());
     }
-    if let Err(error) = validate(caller, group, &receipts, &settlement).await {
+    if let Err(error) = validate(caller, group, &receipts, &settlement) {
         return Err(AckFailure { failed: (0..receipts.len()).collect(), cancelled: Vec::new(), error });
     }
     settlement.reason = settlement.reason.map(|it| it[..it.floor_char_boundary(REASON_BYTES)].to_owned());
@@ -127,7 +127,7 @@ pub async fn acknowledge(
 }
 
 /// Checks a request before any of it is applied. Results count against the worker's `producer_byte_rate`.
-async fn validate(
+fn validate(
     caller: &Caller,
     group: &str,
     receipts: &[Receipt],
@@ -135,7 +135,7 @@ async fn validate(
 ) -> Result<(), ServiceError> {
     let mut bytes = 0;
     for Receipt { partition, report, .. } in receipts.iter().filter(|it| it.report != Report::default()) {
-        authorize(caller, group, partition.topic_id).await?;
+        authorize(caller, group, partition.topic_id)?;
         if !runs_jobs(caller, group, *partition) {
             return Err(ServiceError::invalid(format!(
                 "'{group:.200}' is not a job queue, so it takes no result or progress"
@@ -159,9 +159,9 @@ async fn validate(
     }
     let lock_ms = if settlement.ack_type == Some(AckType::Renew) { settlement.delay_ms } else { None };
     if lock_ms.is_some() {
-        authorize(caller, group, receipts[0].partition.topic_id).await?;
+        authorize(caller, group, receipts[0].partition.topic_id)?;
     }
-    check_lock(caller, lock_ms).await
+    check_lock(lock_ms)
 }
 
 fn runs_jobs(caller: &Caller, group: &str, partition: PartitionId) -> bool {
@@ -199,7 +199,7 @@ pub(super) async fn settle_at_leader(
     reports: Vec<(i64, Report)>,
     settlement: &Settlement,
 ) -> Result<Vec<(i64, Rejection)>, ServiceError> {
-    authorize(caller, &consumer.group, partition.topic_id).await?;
+    authorize(caller, &consumer.group, partition.topic_id)?;
     let topic = caller.broker.partitions.topic_by_id(partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
     let index = topic.check_partition(partition.index)?;
     let leader = RouteTarget::Leader(&topic.info, index);

@@ -7,7 +7,6 @@ use consumer_groups::assigned::PartitionId;
 use replication::metadata::{
     Configs,
     access::acl::{Operation, ResourceType},
-    features::JOBS,
 };
 use tokio::time::Instant;
 
@@ -26,7 +25,6 @@ use crate::{
         queue_topic::{self, AWAITED_GROUPS},
     },
     error::ServiceError,
-    feature_levels,
     partitions::Topic,
     queues::{calls::Purge, named, storage},
     read::api::leader_offsets,
@@ -231,7 +229,6 @@ pub async fn purge(
     let topic = authorize_purge(caller, group, topic).await?;
     confirm_unprotected(caller, topic.id()).await?;
     ranges.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
-    feature_levels::raise_for(&caller.broker, &caller.context, (JOBS, 1)).await?;
 
     let mut total = 0;
     let mut result = Ok(());
@@ -265,7 +262,7 @@ pub async fn purge(
 
 async fn authorize_purge(caller: &Caller, group: &str, topic: &str) -> Result<Arc<Topic>, ServiceError> {
     let topic = topics::find(caller, topic, false).await?;
-    authorize(caller, group, topic.id()).await?;
+    authorize(caller, group, topic.id())?;
     if topic.config.has_jobs && *group == **topic.name() {
         AccessCheck::new(&caller.broker, &caller.context).writes(group)?;
     }

@@ -90,7 +90,7 @@ pub async fn acquire(
     may_continue: impl Fn() -> bool,
 ) -> Result<Received, ServiceError> {
     let found = topics::find(caller, topic, false).await?;
-    authorize(caller, &group, found.id()).await?;
+    authorize(caller, &group, found.id())?;
     Box::pin(safeguards::add_missing(caller, &group, topic)).await?;
 
     let is_long_poll = !options.max_wait.is_zero();
@@ -134,9 +134,9 @@ pub(crate) async fn receive(
         // A leader may still be giving back the records of a failed round.
         consumer.member = Uuid::new_v4().simple().to_string();
         let topic = topics::find(caller, topic, false).await?;
-        authorize(caller, &consumer.group, topic.info.id).await?;
+        authorize(caller, &consumer.group, topic.info.id)?;
         caller.context.connection.polls(SourceKind::Queue, &consumer.group);
-        check_lock(caller, options.lock_ms).await?;
+        check_lock(options.lock_ms)?;
         let (mut waits, mut failed) = (Vec::new(), None);
         let leaders = by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await;
         // Start at a random leader, so that none is starved.

@@ -186,7 +186,7 @@ impl Redrive {
     /// held until the end, and then returned without an attempt.
     async fn drain_queue(&mut self) -> Result<(), ServiceError> {
         let name = self.topic.name().to_string();
-        authorize(&self.caller, &name, self.topic.id()).await?;
+        authorize(&self.caller, &name, self.topic.id())?;
         require_not_paused(&self.caller.broker, &name, &name)?;
 
         let locks = LockHolder::start(Caller::of(&self.caller.broker), name, HOLD);

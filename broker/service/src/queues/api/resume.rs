@@ -103,7 +103,7 @@ async fn count_notes(
     receipts: &[Receipt],
     is_note: bool,
 ) -> Result<(LeaderEpoch, Vec<u32>), ServiceError> {
-    authorize(caller, queue, id).await?;
+    authorize(caller, queue, id)?;
     let topic = caller.broker.partitions.topic_by_id(id).ok_or(ErrorCode::UnknownTopicId)?;
     let locks = receipts.iter().map(|it| (it.member.to_string(), it.offset)).collect();
     let call = CountNotes { group: queue.to_owned(), partition, locks, is_note };

@@ -10,7 +10,6 @@ use alluvium_security::Principal;
 use replication::metadata::{
     Configs,
     access::acl::{Operation, ResourceType},
-    features::GROUPS,
 };
 use serde::{Deserialize, Serialize};
 
@@ -39,9 +38,7 @@ pub(crate) async fn add_missing(caller: &Caller, group: &str, topic: &str) -> Re
     let broker = &caller.broker;
     let image = broker.node.metadata();
     let policy = QueuePolicy::on_topic(broker, &image, group, topic);
-    // A worker must not fail in the middle of an upgrade. Its first receive after the hold adds the settings.
-    let is_held = image.holds_feature_levels() && image.features.level(GROUPS) == 0;
-    if is_held || !policy.declarations.is_empty() || policy.group.kind == QueueKind::Named {
+    if !policy.declarations.is_empty() || policy.group.kind == QueueKind::Named {
         return Ok(());
     }
 

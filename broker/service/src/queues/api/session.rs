@@ -12,7 +12,7 @@ use consumer_groups::{
     share::queue::{FetchLimit, locks::LockTerms},
 };
 use futures_util::future::join_all;
-use replication::metadata::{access::Quota, features::QUEUES};
+use replication::metadata::access::Quota;
 use uuid::Uuid;
 
 use crate::{
@@ -25,7 +25,6 @@ use crate::{
     configs::{group_settings::Reset, queue_policy::QueuePolicy},
     context::Context,
     error::{CurrentLeader, ServiceError},
-    feature_levels,
     groups::api::check_share_member_id,
     queues::{
         AckRanges, AcquiredBatches, Consumer, Queues, ShareConsumer,
@@ -98,7 +97,6 @@ pub async fn share_fetch(
         .require_group_read(&request.member.group)
         .map_err(ServiceError::code_only)?;
     validate(&request)?;
-    feature_levels::raise_for(broker, context, (QUEUES, 1)).await?;
     let SessionRequest { member, epoch, partitions, forgotten, fetch, .. } = request;
     let limits = fetch.unwrap_or_default();
     let session = broker.state::<Queues>().sessions.advance(broker, context, &member, epoch, |session| {

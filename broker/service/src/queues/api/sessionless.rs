@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use consumer_groups::share::queue::locks::MAX_LOCK_MS;
-use replication::metadata::features::{JOBS, QUEUES};
 use tokio::time::{Duration, Instant, timeout};
 use uuid::Uuid;
 
@@ -11,7 +10,6 @@ use crate::{
     access::AccessCheck,
     caller::Caller,
     error::ServiceError,
-    feature_levels,
     groups::coordinator_of,
     lock,
     queues::{Queues, progress::Consumes},
@@ -23,21 +21,17 @@ use crate::{
 /// HTTP workers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Checks the ACLs, then enables the cluster's `QUEUES` feature. If the request is later forwarded to another node as a
-/// `Call`, that node does not check the ACLs again.
-pub(crate) async fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Result<(), ServiceError> {
+/// Checks the ACLs. If the request is later forwarded to another node as a `Call`, that node does not check them again.
+pub(crate) fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Result<(), ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     access.require_group_read(group).and_then(|()| access.shares(topic))?;
-    feature_levels::raise_for(&caller.broker, &caller.context, (QUEUES, 1)).await
+    Ok(())
 }
 
-/// Checks a lock duration that a consumer asks for. A node of an older version would ignore it.
-pub(super) async fn check_lock(caller: &Caller, lock_ms: Option<i64>) -> Result<(), ServiceError> {
+/// Checks a lock duration that a consumer asks for.
+pub(super) fn check_lock(lock_ms: Option<i64>) -> Result<(), ServiceError> {
     match lock_ms {
-        None => Ok(()),
-        Some(1000..=MAX_LOCK_MS) => {
-            feature_levels::raise_for(&caller.broker, &caller.context, (JOBS, 1)).await
-        }
+        None | Some(1000..=MAX_LOCK_MS) => Ok(()),
         Some(ms) => Err(ServiceError::invalid(format!("a lock lasts from 1 s to 12 h, not {ms} ms"))),
     }
 }

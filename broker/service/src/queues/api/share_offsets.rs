@@ -10,12 +10,9 @@ use consumer_groups::{
     assigned::Kind,
     assigned::{PartitionId, SizedTopic},
 };
-use replication::metadata::{
-    access::acl::{
-        Operation::{Delete, Describe, Read},
-        ResourceType::{Group, Topic},
-    },
-    features::QUEUES,
+use replication::metadata::access::acl::{
+    Operation::{Delete, Describe, Read},
+    ResourceType::{Group, Topic},
 };
 use uuid::Uuid;
 
@@ -30,7 +27,6 @@ use crate::{
     configs::{group_settings::QueueKind, protection::confirm_unprotected, queue_policy::QueuePolicy},
     context::Context,
     error::ServiceError,
-    feature_levels,
     groups::{
         self, Groups,
         api::ByTopic,
@@ -216,7 +212,6 @@ async fn reset(
     if groups::has_other_consumers(broker, &group) {
         return Err(ServiceError::new(ErrorCode::NonEmptyGroup, "the queue has consumers: stop them first"));
     }
-    feature_levels::raise_for(broker, context, (QUEUES, 1)).await?;
     let skipped = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
         let progress = groups.ledger().progress_by_partition(&group);
         let forward = starts.iter().filter(|(topic, starts)| {

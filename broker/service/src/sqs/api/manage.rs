@@ -7,7 +7,6 @@ use replication::metadata::{
     Configs,
     access::{Quota, acl::ResourceType},
     catalog::MAX_ENTRY_BYTES,
-    features::SQS,
 };
 use uuid::Uuid;
 
@@ -26,7 +25,6 @@ use crate::{
         queue_topic,
     },
     error::ServiceError,
-    feature_levels,
     groups::coordinator_of,
     partitions::Topic,
     queues::{named, pauses, progress::DeleteGroup, storage},
@@ -64,23 +62,22 @@ async fn define(
 
 /// The broker moves dead letters on behalf of the user who set the redrive policy. Setting the same policy takes it over,
 /// unless it has no author, or the caller lacks its permissions.
-async fn set_author(
+fn set_author(
     Caller { broker, context }: &Caller,
     name: &str,
     before: Option<&Attributes>,
     next: &mut Definition,
-) -> Result<(), ServiceError> {
+) {
     let is_same = before.is_some_and(|it| it.redrive == next.attributes.redrive);
     let is_allowed = policy::dead_letter_route(name, next)
         .zip(Author::of(broker, context))
         .is_some_and(|(route, author)| author.denial(broker, &route.needs).is_none());
     if !is_same || is_allowed && next.author.is_some() {
         next.author = match next.attributes.redrive {
-            Some(_) => Author::storable(broker, Author::of(broker, context)).await?,
+            Some(_) => Author::of(broker, context),
             None => None,
         };
     }
-    Ok(())
 }
 
 /// Validates a definition, and authorizes a new redrive policy.
@@ -138,7 +135,7 @@ pub async fn create(
         is_adopted: false,
         author: None,
     };
-    Box::pin(set_author(caller, name, None, &mut definition)).await?;
+    set_author(caller, name, None, &mut definition);
     check(caller, name, None, &definition)?;
     let attributes = &definition.attributes;
     if reserved::settings(broker, name).is_some() && AccessCheck::new(broker, context).creates(name).is_ok() {
@@ -156,7 +153,6 @@ pub async fn create(
         Some(topic) => check_adoption(caller, &topic, attributes)?,
         None => AccessCheck::new(broker, context).creates(name)?,
     }
-    feature_levels::raise_for(broker, context, (SQS, 1)).await?;
     storage::forget_predecessor(broker, name).await?;
     let is_new = broker.partitions.topic(name).is_none() && create_topic(caller, name, attributes).await?;
     let topic = topics::find(caller, name, false).await?;
@@ -253,7 +249,7 @@ pub async fn alter<E: From<ServiceError>>(
             next.modified_ms = caller.broker.clock.now_ms();
         }
         if given.contains(&"RedrivePolicy") || next.attributes.redrive != definition.attributes.redrive {
-            Box::pin(set_author(caller, name, Some(&definition.attributes), &mut next)).await?;
+            set_author(caller, name, Some(&definition.attributes), &mut next);
         }
         check(caller, name, Some(&definition.attributes), &next)?;
         let has_redrive = definition.attributes.redrive.is_some() || next.attributes.redrive.is_some();

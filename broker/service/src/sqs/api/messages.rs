@@ -42,7 +42,7 @@ async fn settle<C: Call<Response = Vec<i64>>>(
     receipts: &[(Receipt, u32)],
     call: impl Fn(String, PartitionId, Vec<i64>, u32) -> C,
 ) -> Result<Results, ServiceError> {
-    authorize(caller, queue.name(), queue.id()).await?;
+    authorize(caller, queue.name(), queue.id())?;
     let mut groups = BTreeMap::<_, Vec<usize>>::new();
     for (at, (Receipt { member, partition, .. }, value)) in receipts.iter().enumerate() {
         if partition.topic_id == queue.id() && queue.topic.check_partition(partition.index).is_ok() {

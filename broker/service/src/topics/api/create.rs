@@ -163,11 +163,6 @@ async fn create_locally(
             Some(2..) => Err(ServiceError::invalid("duplicate topic in the request")),
             Some(_) => check(broker, context, topic),
         };
-        let is_tiered = topic.configs.iter().any(|(name, value)| tiering::enables(name, value.as_deref()));
-        let checked = match checked {
-            Ok(new) if is_tiered && !validate_only => tiering::raise_feature(broker).await.map(|()| new),
-            other => other,
-        };
         match checked {
             Ok(new) => accepted.push(new),
             Err(error) => results.push((topic.name.clone(), Err(error))),

@@ -1,6 +1,6 @@
 //! Advances the log start offsets of partitions.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::{
     ErrorCode, Str,
@@ -9,7 +9,6 @@ use alluvium_protocol::{
 use futures_util::future::join_all;
 use log_store::config::CleanupPolicy;
 use replication::metadata::access::acl::{Operation::Delete, ResourceType};
-use replication::metadata::features::RETENTION;
 use tokio::time::Instant;
 
 use crate::{
@@ -26,7 +25,6 @@ use crate::{
     },
     context::Context,
     error::{HasErrorCode, ServiceError},
-    feature_levels,
     items::{deadline_after, with_api},
     partitions::Topic,
     rpc::routing::{RetryBackoff, RouteTarget},
@@ -34,7 +32,6 @@ use crate::{
 };
 
 const HIGH_WATERMARK: i64 = -1;
-const RAISE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// For each partition of a topic: its index, and its new log start offset or an error.
 pub type LogStartOffsets = Vec<(i32, Result<i64, ErrorCode>)>;
@@ -70,18 +67,6 @@ pub async fn delete_records(
         (name, join_all(partitions).await)
     });
     let mut results = join_all(deletions).await;
-    let needs_level = results.iter().any(|(name, partitions)| {
-        let Some(topic) = broker.partitions.topic(name) else { return false };
-        let is_within =
-            |index| broker.partitions.replica(&topic, index).is_ok_and(|it| it.starts_within_segment());
-        partitions.iter().any(|(index, result)| result.is_ok() && is_within(*index))
-    });
-    if needs_level {
-        // Without the level, the space is freed with the whole segment.
-        let _ =
-            tokio::time::timeout(RAISE_TIMEOUT, feature_levels::raise_for(broker, context, (RETENTION, 1)))
-                .await;
-    }
     results.extend(denied);
     results
 }

@@ -105,7 +105,6 @@ impl History {
         while self.cluster.elected().await.tier().flush_metadata().await.is_err() {
             sleep_ms(100).await;
         }
-        self.allow_pages().await;
         let committing = self.start_committing().await;
         let cluster = &self.cluster;
         let consume = |client| {

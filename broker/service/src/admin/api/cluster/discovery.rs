@@ -45,7 +45,7 @@ pub async fn find_coordinators(
         let (topic, created) = match kind {
             CoordinatorType::Group => (CONSUMER_OFFSETS, create_offsets_topic(broker).await),
             CoordinatorType::Transaction => {
-                (TRANSACTION_STATE, broker.state::<Transactions>().begin(broker, context).await)
+                (TRANSACTION_STATE, broker.state::<Transactions>().begin(broker).await)
             }
         };
         let created = created.map_err(|(code, message)| ServiceError::new(code, message));

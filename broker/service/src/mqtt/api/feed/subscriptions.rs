@@ -4,13 +4,12 @@ use std::{collections::HashSet, sync::Arc};
 
 use alluvium_formats::mqtt::{self, SHARED};
 use alluvium_protocol::ErrorCode;
-use replication::metadata::{access::acl::Operation, features::MQTT};
+use replication::metadata::access::acl::Operation;
 
 use super::Feed;
 use crate::{
     access::AccessCheck,
     error::ServiceError,
-    feature_levels,
     mqtt::{
         Mqtt,
         api::{Options, check_subject, shared},
@@ -21,7 +20,7 @@ use crate::{
     },
 };
 
-/// A session's own record holds this many subscriptions. More need pages, which older nodes cannot read.
+/// A session's own record holds this many subscriptions. More need pages.
 const MAX_INLINE: usize = 1000;
 const MAX_SHARED_SUBSCRIPTIONS: usize = 32;
 
@@ -41,14 +40,10 @@ impl Feed {
         let end = logs::end(&self.caller.broker, self.topic).await?;
         let mut results = Vec::new();
         self.read_limit = self.read_limit.min(end);
-        let mut may_page = self.caller.broker.config().mqtt.max_subscriptions > MAX_INLINE;
+        let may_page = self.caller.broker.config().mqtt.max_subscriptions > MAX_INLINE;
         for (name, options, handling) in wanted {
             if may_page && self.needs_pages() && self.subscriptions.get(&name).is_none() {
-                match feature_levels::raise_for(&self.caller.broker, &self.caller.context, (MQTT, 2)).await {
-                    Ok(()) => self.is_paged = true,
-                    Err(error) if error.error.is_retriable() => return Err(error),
-                    Err(_) => may_page = false,
-                }
+                self.is_paged = true;
             }
             match self.add(name, options, handling, end).await {
                 Err(error)

@@ -3,22 +3,9 @@
 use uuid::Uuid;
 
 use super::{History, sleep_ms};
-use crate::{
-    ReplicationError, lock,
-    metadata::features::{Cause, FeatureChange, TIER},
-};
+use crate::{ReplicationError, lock};
 
 impl History {
-    /// Two thirds of the seeds have manifests with pages from the start.
-    pub(super) async fn allow_pages(&mut self) {
-        let raise = || vec![FeatureChange { name: TIER.to_owned(), level: 2, lowers: false }];
-        while !self.cluster.seed.is_multiple_of(3)
-            && self.cluster.elected().await.change_features(raise(), Cause::Request, false).await.is_err()
-        {
-            sleep_ms(100).await;
-        }
-    }
-
     /// A copy has all that is kept, and a purge leaves none of it.
     pub(super) async fn copy_and_purge_removed(&mut self) {
         let mut attempts = 0;
