@@ -9,6 +9,12 @@
 //!
 //! The doc comments are the descriptions in `openapi.json`.
 
+pub mod deleted_topics;
+pub mod history;
+pub mod operations;
+pub mod preview;
+pub mod topics;
+
 /// The fields of a newer broker's response that this version does not know. The CLI passes them on to its JSON output.
 /// The broker leaves them empty.
 pub type UnknownFields = serde_json::Map<String, serde_json::Value>;
