@@ -9,10 +9,21 @@
 //!
 //! The doc comments are the descriptions in `openapi.json`.
 
+pub mod declarations;
 pub mod deleted_topics;
+pub mod exchanges;
 pub mod history;
+pub mod jobs;
+pub mod lists;
+pub mod named_queues;
 pub mod operations;
+pub mod pauses;
 pub mod preview;
+pub mod queue_descriptions;
+pub mod queues;
+pub mod redrive;
+pub mod schedules;
+pub mod sqs_queues;
 pub mod topics;
 
 /// The fields of a newer broker's response that this version does not know. The CLI passes them on to its JSON output.
