@@ -9,9 +9,11 @@
 //!
 //! The doc comments are the descriptions in `openapi.json`.
 
+pub mod clients;
 pub mod declarations;
 pub mod deleted_topics;
 pub mod exchanges;
+pub mod groups;
 pub mod history;
 pub mod jobs;
 pub mod lists;
@@ -25,6 +27,7 @@ pub mod redrive;
 pub mod schedules;
 pub mod sqs_queues;
 pub mod topics;
+pub mod users;
 
 /// The fields of a newer broker's response that this version does not know. The CLI passes them on to its JSON output.
 /// The broker leaves them empty.
