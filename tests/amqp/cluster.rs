@@ -22,7 +22,7 @@ use super::{
 };
 use crate::sqs;
 use crate::support::{
-    broker::{OLDEST_RELEASE, earlier, program},
+    broker::{LAST_RELEASE, earlier},
     cluster::{Cluster, StopMode},
     http::ok,
     nodes::{Nodes, random},
@@ -174,7 +174,7 @@ fn nodes_of_two_versions_serve_the_same_queues() {
         run_ok(&nodes.cluster.brokers(), "cluster health --wait", "");
     };
     for at in [0, 1] {
-        change_version(&mut nodes, at, earlier(OLDEST_RELEASE));
+        change_version(&mut nodes, at, earlier(LAST_RELEASE));
     }
     let mut clients = [0, 1, 2].map(|at| connect(&urls, at));
     // Each node leads some of the queues.
@@ -192,15 +192,8 @@ fn nodes_of_two_versions_serve_the_same_queues() {
         assert_closed(clients[2].call((50, 40), &[Short(0), Text(&queue), Bits(2)]), 406, "not empty");
     }
 
-    nodes.cluster.program = program();
-    nodes.downgrade_feature(0, "amqp.version", 1);
-    run_ok(&nodes.cluster.brokers(), "cluster health --wait", "");
-    let newer = || connect(&urls, 2).declare("bytes", DURABLE, [("x-max-length-bytes", 9.into())]);
-    assert_closed(newer(), 406, "amqp.version");
-    for at in [0, 1] {
-        change_version(&mut nodes, at, program());
-    }
-    eventually("the level is raised", || newer().is_ok());
+    let declared = connect(&urls, 2).declare("bytes", DURABLE, [("x-max-length-bytes", 9.into())]);
+    assert!(declared.is_ok());
 }
 
 /// Publishes `PUBLISHER-NUMBER` in windows of ten until the connection fails. Each number is used once.

@@ -330,32 +330,13 @@ fn undo_and_history_survive_failovers() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
-fn a_hold_delays_the_history_but_not_an_undo() {
-    let broker = Broker::ephemeral_with(&[OFTEN, SMALL, HTTP]);
-    let at = &*broker.bootstrap;
-    succeed(at, "cluster config set feature.levels.hold=true");
-    topic_at(at, "orders", 40);
-    commit(at, "billing", "orders", &[3, 4]);
-    succeed(at, "group seek billing --to 1");
-    // Five intervals.
-    sleep(Duration::from_millis(500));
-
-    assert_fails(at, "group seek billing --to-committed @-0s", 3, "feature.levels.hold");
-    succeed(at, "group seek billing --undo --yes");
-    succeed(at, "cluster config set feature.levels.hold=false");
-    recorded(&broker.http, "billing", &[3, 4]);
-}
-
-#[test]
 #[ignore = ".ci/run system"]
-fn history_waits_for_an_upgrade_and_allows_a_downgrade() {
+fn nodes_of_two_versions_share_the_history() {
     let mut cluster = Cluster::start(&mut node_settings);
     let at = &*cluster.brokers();
-    let mut old_settings = || vec![SMALL.to_owned(), HTTP.to_owned()];
     cluster.end(0, StopMode::Stopped);
     cluster.program = earlier(LAST_RELEASE);
-    cluster.start_all(&mut old_settings);
+    cluster.start_all(&mut node_settings);
     succeed(at, "cluster health --wait");
 
     topic_at(at, "orders", 40);
@@ -368,10 +349,9 @@ fn history_waits_for_an_upgrade_and_allows_a_downgrade() {
             json!({"topic": "orders", "to": "2"}),
         );
     }
-    // Ten intervals.
-    sleep(Duration::from_secs(1));
-    let (status, reply) = send_json(&http_of(&cluster, 1), "GET /v1/groups/a/history?at=-0s", Value::Null);
-    assert!(status == 404 && reply.to_string().contains("once all nodes are upgraded"), "{reply}");
+    for group in groups {
+        recorded(&http_of(&cluster, 1), group, &[2, 2]);
+    }
 
     cluster.end(0, StopMode::Stopped);
     cluster.program = program();
@@ -384,7 +364,7 @@ fn history_waits_for_an_upgrade_and_allows_a_downgrade() {
     cluster.program = earlier(LAST_RELEASE);
     for node in 0..3 {
         cluster.end(node, StopMode::Stopped);
-        cluster.start_all(&mut old_settings);
+        cluster.start_all(&mut node_settings);
         succeed(at, "cluster health --wait");
     }
     for group in groups {

@@ -5,7 +5,7 @@ use super::{
     rows, run_with, topic_at,
 };
 use crate::support::{
-    broker::{Broker, LAST_RELEASE, earlier, http_get},
+    broker::{Broker, REJECTED_RELEASE, earlier, http_get},
     ports::free_addresses,
     wait::eventually,
     wire::Wire,
@@ -89,7 +89,7 @@ fn the_first_partition_count_survives_a_restart_but_not_its_topic() {
 fn offsets_of_an_older_version_count_from_their_next_commit() {
     let folder = tempfile::tempdir().unwrap();
     let at = &*free_addresses(1).remove(0);
-    let mut old = Broker::restart_as(&earlier(LAST_RELEASE), folder.path(), at, &[SMALL]);
+    let mut old = Broker::restart_as(&earlier(REJECTED_RELEASE), folder.path(), at, &[SMALL]);
     topic_at(at, "orders", 10);
     commit(at, "billing", "orders", &[4]);
     old.kill();

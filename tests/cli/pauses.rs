@@ -5,8 +5,6 @@ use serde_json::{Value, json};
 
 use super::{Broker, CliOutput, Running, rows, run_with};
 use crate::support::{
-    broker::{LAST_RELEASE, earlier, program},
-    cluster::{Cluster, StopMode},
     http::{ok, send_json},
     wait::eventually,
 };
@@ -281,28 +279,4 @@ fn a_seek_that_gives_up_moves_nothing_and_leaves_no_pause() {
     assert_eq!(seek.end().code, 130);
     assert_eq!(shop.pauses(), json!([]));
     assert_eq!(shop.ok("group export billing").stdout, "orders 0 2\norders 1 2\n");
-}
-
-#[test]
-#[ignore = ".ci/run system"]
-fn a_pause_waits_until_all_nodes_are_upgraded() {
-    let mut cluster = Cluster::start_as(earlier(LAST_RELEASE));
-    let upgrade = |cluster: &mut Cluster, node| {
-        cluster.program = program();
-        cluster.end(node, StopMode::Stopped);
-        cluster.start_all(&mut Vec::new);
-        assert_eq!(run_with(&cluster.brokers(), "cluster health --wait", "").code, 0);
-    };
-    for line in ["topic create orders", "group seek billing --topics orders --to start"] {
-        assert_eq!(run_with(&cluster.brokers(), line, "").code, 0);
-    }
-
-    for node in 0..3 {
-        let refused = run_with(&cluster.brokers(), "group pause billing", "");
-        assert!(refused.code != 0 && refused.stderr.contains("pgrade"), "{refused:?}");
-        assert_eq!(run_with(&cluster.brokers(), "group seek billing --to end", "").code, 0);
-        upgrade(&mut cluster, node);
-    }
-    let paused = run_with(&cluster.brokers(), "group pause billing", "");
-    assert_eq!(paused.code, 0, "{paused:?}");
 }

@@ -53,9 +53,6 @@ fn kafka_transactions() {
 fn kafkas_formatter_reads_the_states_of_transactions() {
     let target = Target::start();
     let name = fresh("formatted");
-    // The first use would raise the level too, but possibly after the producer has read it from ApiVersions.
-    let upgrade = ["--bootstrap-server", &target.bootstrap, "upgrade", "--feature", "transaction.version=2"];
-    run_checked(&mut tool("FeatureCommand", &upgrade), "");
     let mut produce = tool(
         "ProducerPerformance",
         &[

@@ -1045,7 +1045,8 @@ fn rejects_features(wire: &mut Wire, version: i16) {
     assert_eq!(update("metadata.version", 7, false), 95);
     assert_eq!(update("alluvium.version", 100, false), 95);
     // The broker is shared, so send only updates that change nothing.
-    assert_eq!(update("alluvium.version", 0, false), 0);
+    assert_eq!(update("alluvium.version", 0, false), 95);
+    assert_eq!(update("alluvium.version", 1, false), 0);
     if version >= 1 {
         assert_eq!(update("alluvium.version", 1, true), 0);
     }

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 
 use super::{Disk, clients, history::History, print_outages, random::Random, rounds, router, verify};
 use crate::support::{
-    broker::{LAST_RELEASE, OLDEST_RELEASE, client_command, earlier, program},
+    broker::{LAST_RELEASE, client_command, earlier, program},
     cluster::{Cluster, StopMode},
     machine::heavy_test,
     peer,
@@ -37,7 +37,7 @@ enum Scenario {
     /// Nodes shut down gracefully.
     Stops,
     /// Nodes shut down gracefully and restart with a different version: this one or the given commit.
-    Upgrades(&'static str),
+    Upgrades,
     /// The leader of a partition is killed.
     Leaders,
 }
@@ -162,7 +162,7 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
     let mut cluster = match scenario {
         Scenario::Silence => Cluster::behind_gates(&mut more),
         Scenario::Crashes | Scenario::Stops | Scenario::Leaders => Cluster::start(&mut more),
-        Scenario::Upgrades(commit) => Cluster::start_as(earlier(commit)),
+        Scenario::Upgrades => Cluster::start_as(earlier(LAST_RELEASE)),
     };
     let brokers = cluster.brokers();
     // Throttle long runs, so that they do not fill the disk.
@@ -171,7 +171,7 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
     // Run fewer iterations of slow scenarios such as graceful shutdown.
     let rounds = match scenario {
         Scenario::Stops | Scenario::Leaders => rounds().div_ceil(6),
-        Scenario::Upgrades(_) => rounds().next_multiple_of(6),
+        Scenario::Upgrades => rounds().next_multiple_of(6),
         Scenario::Crashes | Scenario::Silence => rounds(),
     };
     let mut fault_times = Vec::new();
@@ -194,10 +194,10 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
                 cluster.start_all(&mut Vec::new);
                 thread::sleep(Duration::from_secs(1));
             }
-            Scenario::Upgrades(commit) => {
+            Scenario::Upgrades => {
                 cluster.end((round % 3) as usize, StopMode::Stopped);
                 let is_newer = round % 6 < 3;
-                cluster.program = if is_newer { program() } else { earlier(commit) };
+                cluster.program = if is_newer { program() } else { earlier(LAST_RELEASE) };
                 cluster.start_all(&mut Vec::new);
                 thread::sleep(Duration::from_secs(1));
             }
@@ -273,13 +273,7 @@ fn rolling_restart_transfers_leadership() {
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_work_together() {
-    cluster_run(Disk::Real, Scenario::Upgrades(LAST_RELEASE));
-}
-
-#[test]
-#[ignore = ".ci/run system"]
-fn nodes_of_two_versions_work_together_since_72b73904() {
-    cluster_run(Disk::Real, Scenario::Upgrades(OLDEST_RELEASE));
+    cluster_run(Disk::Real, Scenario::Upgrades);
 }
 
 /// A feature level can be raised once all nodes support it. A node that runs an older release can rejoin until the
@@ -287,13 +281,13 @@ fn nodes_of_two_versions_work_together_since_72b73904() {
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_until_a_level_is_raised() {
-    // That release has no write.caching.version.
+    // That release has no config.version.
     let earlier = earlier(LAST_RELEASE);
     let mut cluster = Cluster::start_as(earlier.clone());
     let brokers = cluster.brokers();
     let raise = || {
         let mut command = client_command();
-        command.args(["cluster", "features", "write.caching.version=1", "--brokers", &brokers]);
+        command.args(["cluster", "features", "config.version=1", "--brokers", &brokers]);
         command.output().expect("the command")
     };
     cluster.program = program();

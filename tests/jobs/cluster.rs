@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{Worker, append, get, keys::CREATE, run_ok, when};
 use crate::support::{
-    broker::{OLDEST_RELEASE, earlier, program},
+    broker::program,
     cluster::StopMode,
     http::{ok, send_within},
     nodes::{Nodes, random},
@@ -214,23 +214,4 @@ fn a_rolling_restart_starts_no_running_job_again() {
     });
     assert_eq!(runs(), 12);
     assert!(waiting.0.wait().expect("the command").success());
-}
-
-#[test]
-#[ignore = ".ci/run system"]
-fn a_pattern_that_an_older_node_would_ignore_waits_for_the_upgrade() {
-    let (mut nodes, bases) = Nodes::start("http");
-    let mut change_version = |program| {
-        nodes.cluster.program = program;
-        nodes.restart(0, StopMode::Stopped, Duration::ZERO);
-    };
-    let set =
-        |cron| insist(&bases[1..], 0, "PUT /v1/jobs/q/schedules/s", &[], &json!({"cron": cron}).to_string());
-    // That release has only level 1 of jobs.version.
-    change_version(earlier(OLDEST_RELEASE));
-    assert_eq!(set("*/15 * * * *").0, 200);
-    let (_, refusal) = set("0/15 * * * *");
-    assert!(refusal.to_string().contains("upgrade it first"), "{refusal}");
-    change_version(program());
-    eventually("the pattern is accepted", || set("0/15 * * * *").0 == 200);
 }

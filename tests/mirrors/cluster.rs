@@ -19,7 +19,7 @@ use super::{
 use crate::{
     faults::full_disk::SmallDisk,
     support::{
-        broker::{OLDEST_RELEASE, earlier, program},
+        broker::{LAST_RELEASE, earlier, program},
         cluster::{Cluster, StopMode},
         http::ok,
         nodes::{leader_of, random},
@@ -220,7 +220,7 @@ fn a_leader_with_stale_metadata_neither_copies_nor_aborts_after_a_failover() {
 
 #[test]
 #[ignore = ".ci/run system"]
-fn nodes_of_two_versions_mirror_only_after_the_upgrade() {
+fn nodes_of_two_versions_share_a_mirror() {
     let source = Scripted::start();
     source.script().topic("t").write("a");
     let (mut nodes, target) = Site::three_nodes();
@@ -229,13 +229,12 @@ fn nodes_of_two_versions_mirror_only_after_the_upgrade() {
         nodes.restart(2, StopMode::Stopped, Duration::ZERO);
         target.ok("cluster health --wait");
     };
-    let create = || target.run(&format!("mirror create m --from {}", source.bootstrap()));
-    // That release has no mirror.version.
-    change_version(earlier(OLDEST_RELEASE));
-    let rejected = create();
-    assert!(!rejected.success && rejected.stderr.contains("upgrade"), "{}", rejected.stderr);
+    change_version(earlier(LAST_RELEASE));
+    target.ok(&format!("mirror create m --from {}", source.bootstrap()));
+    target.wait_for_copy(&source, "t", 1);
+
     change_version(program());
-    eventually("the mirror is created", || create().success);
+    source.script().topic("t").write("b");
     target.wait_for_copy(&source, "t", 1);
 }
 

@@ -242,10 +242,9 @@ fn a_source_that_exports_nothing_gives_its_settings_and_the_status_names_the_res
 
 #[test]
 #[ignore = ".ci/run long"]
-fn definitions_wait_for_an_older_node_and_outlast_each_controller() {
+fn definitions_outlast_each_controller() {
     let mut source = Node::start(&[]);
     let (mut nodes, target) = Site::three_nodes();
-    nodes.downgrade_feature(2, "mirror.version", 1);
     target.ok("cluster health --wait");
     source.ok("queue create tasks --attempts 2");
     source.ok("job submit reports first --id waiting");
@@ -253,7 +252,6 @@ fn definitions_wait_for_an_older_node_and_outlast_each_controller() {
     target.mirror(&source);
     target.wait_for_copy(&source, "reports", 1);
     eventually("the settings are copied", || target.ok("group config tasks").contains("tasks.dead"));
-    assert!(!target.schedules("reports").contains("nightly"));
 
     for node in 0..3 {
         let exchange = json!({"name": format!("events-{node}"), "type": "topic"});

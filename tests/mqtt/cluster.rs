@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{SETTINGS, client::*, subscriptions::subscribe_all};
 use crate::support::{
-    broker::{OLDEST_RELEASE, earlier, program},
+    broker::{LAST_RELEASE, earlier, program},
     cluster::{Cluster, StopMode},
     http::{each, ok},
     nodes::{Nodes, leader_of, random},
@@ -211,26 +211,14 @@ fn a_paused_node_acts_on_nothing_that_a_client_sent_before_it_moved_and_a_slow_m
 
 #[test]
 #[ignore = ".ci/run system"]
-fn nodes_of_two_versions_use_mqtt_only_after_the_upgrade() {
+fn nodes_of_two_versions_share_a_session_with_pages() {
     let (mut nodes, urls) = Nodes::start("mqtt");
-    nodes.downgrade_feature(0, "mqtt.version", 0);
-    assert!(Client::try_with(&urls[1], &Connect::default()).is_err());
-    nodes.cluster.nodes[1].as_ref().unwrap().wait_for_log("upgrade it first");
-    nodes.restart(0, StopMode::Stopped, Duration::ZERO);
-    wait_for(|| Client::try_with(&urls[1], &Connect::default()).ok());
-}
-
-#[test]
-#[ignore = ".ci/run system"]
-fn a_persistent_session_exceeds_a_thousand_subscriptions_only_after_the_upgrade() {
-    let (mut nodes, urls) = Nodes::start("mqtt");
-    // The oldest release has only level 1 of mqtt.version.
-    for (version, expected) in [(earlier(OLDEST_RELEASE), 1000), (program(), 1500)] {
+    for version in [earlier(LAST_RELEASE), program()] {
         nodes.cluster.program = version;
         nodes.restart(0, StopMode::Stopped, Duration::ZERO);
         let connect = Connect { id: "home", expiry: 3600, ..Connect::default() };
-        let mut home = wait_for(|| Client::try_with(&urls[1], &connect).ok());
-        eventually("the limit applies", || subscribe_all(&mut home, 0..1500) == expected);
+        let mut home = wait_for(|| Client::try_with(&urls[0], &connect).ok());
+        eventually("all are granted", || subscribe_all(&mut home, 0..1500) == 1500);
     }
 }
 

@@ -1,77 +1,177 @@
-//! Holding the feature levels during an upgrade, and telling which node runs which version.
+//! Feature levels, and the versions that can share a cluster.
 
-use serde_json::{Value, json};
+use std::{path::Path, process::Command};
+
+use serde_json::Value;
 
 use super::run;
 use crate::support::{
-    broker::{Broker, OLDEST_RELEASE, earlier, program},
+    broker::{Broker, LAST_RELEASE, REJECTED_RELEASE, earlier, program, without_test_variables},
     cluster::{Cluster, StopMode},
-    http::{each, ok, send_json},
+    http::ok,
     wait::eventually,
 };
 
-const LONG_LOCK: &str = "POST /v1/queues/workers/receive?topic=tasks&lock=20s";
+const HOLD: &str = "--set=feature.levels.hold=true";
+/// The features that show their use by their level, and the one that 0.3.0 lacks.
+const NOT_RAISED_AT_START: [&str; 3] = ["mqtt.version", "tier.version", "config.version"];
+/// A change that needs `config.version`.
+const SET_AT_RUN_TIME: &str = "cluster config set num.partitions=4";
+const ADVICE: &str = "upgrade it to 0.3.0 first";
+
+/// The features whose level is below the highest one that the node supports.
+fn low_features(node: &str) -> Vec<String> {
+    let mut low = Vec::new();
+    for row in run(node, "cluster features -O json", "").succeeds().rows() {
+        if row["level"] != row["newest"] {
+            low.push(row["feature"].as_str().expect("a name").to_owned());
+        }
+    }
+    low
+}
+
+#[track_caller]
+fn assert_is_held(node: &str) {
+    let rejected = run(node, SET_AT_RUN_TIME, "");
+    assert!(
+        rejected.code != 0 && rejected.stderr.contains("alluvium cluster features config.version=1"),
+        "{rejected:?}"
+    );
+}
+
+/// The arguments of `alluvium server` for a node whose start is not expected to succeed.
+fn server_arguments(cluster: &Cluster, at: usize) -> Vec<String> {
+    let data = cluster.folder.path().join((at + 1).to_string());
+    let mut arguments = cluster.arguments(at);
+    arguments.push(format!("--data-dir={}", data.display()));
+    arguments
+}
+
+fn restart_as(cluster: &mut Cluster, at: usize, program: &Path) {
+    cluster.program = program.to_owned();
+    cluster.end(at, StopMode::Stopped);
+    cluster.start_all(&mut Vec::new);
+    run(&cluster.brokers(), "cluster health --wait", "").succeeds();
+}
 
 #[test]
-fn held_levels_rise_only_at_an_operators_request() {
-    let broker =
-        Broker::ephemeral_with(&["--set=feature.levels.hold=true", "--set=offsets.topic.num.partitions=1"]);
-    let run = |line: &str| run(&broker.bootstrap, line, "");
-    let level = |name: &str| broker.metric(&format!("alluvium_feature_level{{feature=\"{name}.version\"}}"));
-    run("topic create tasks").succeeds();
-    run("cluster features share.version=1").succeeds();
+fn a_hold_applies_only_to_levels_that_0_3_0_lacks() {
+    let broker = Broker::ephemeral_with(&[HOLD]);
+    let at = &*broker.bootstrap;
+    assert_eq!(low_features(at), NOT_RAISED_AT_START);
+    run(at, "topic create keyed --config key.index.enable=true", "").succeeds();
+    assert_is_held(at);
+    assert_eq!(broker.metric("alluvium_feature_levels_held"), 1);
+
+    run(at, "cluster features config.version=1", "").succeeds();
     broker.wait_for_log("asks to change a feature level");
+    broker.wait_for_log("audit: feature level raised feature=\"config.version\" from=0 to=1");
+    run(at, SET_AT_RUN_TIME, "").succeeds();
+}
 
-    let rejection = send_json(&broker.http, LONG_LOCK, Value::Null).1.to_string();
-    assert!(rejection.contains("alluvium cluster features jobs.version=1"), "{rejection}");
-    run("topic create keyed --config key.index.enable=true").fails(1, "feature.levels.hold");
-    run("produce tasks x --tx=billing").fails(1, "transaction.version=2");
-    assert_eq!([level("share"), level("jobs"), broker.metric("alluvium_feature_levels_held")], [1, 0, 1]);
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_new_cluster_has_its_levels_before_its_first_request() {
+    let mut cluster = Cluster::start(&mut || vec![HOLD.to_owned()]);
+    for node in &cluster.bootstrap {
+        assert_eq!(low_features(node), NOT_RAISED_AT_START, "{node}");
+    }
 
-    run("cluster config set feature.levels.hold=false").succeeds();
-    ok(&broker.http, LONG_LOCK, Value::Null);
-    assert_eq!([level("jobs"), broker.metric("alluvium_feature_levels_held")], [1, 0]);
-    broker.wait_for_log("audit: feature level raised feature=\"jobs.version\" from=0 to=1");
-    broker.wait_for_log("audit: first use of a feature principal=\"User:ANONYMOUS\"");
+    // Neither the hold nor a node that is down delays a feature of 0.3.0.
+    cluster.end(2, StopMode::Stopped);
+    let at = &*cluster.bootstrap[0];
+    eventually("the level is raised", || run(at, "cluster features mqtt.version=2", "").code == 0);
+    eventually("this node has it", || low_features(at) == NOT_RAISED_AT_START[1..]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_peer_older_than_0_3_0_is_rejected_with_advice() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    cluster.end(0, StopMode::Stopped);
+
+    // The cluster lacks this level, so only the peer's age speaks against it.
+    let mut arguments = server_arguments(&cluster, 0);
+    arguments.push("--support-level=tier.version=1".to_owned());
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let Err(failure) = Broker::try_start(&arguments) else { panic!("the older node has joined") };
+    assert!(failure.code == Some(1) && failure.log.contains(ADVICE), "{}", failure.log);
+    for node in cluster.nodes.iter().flatten() {
+        node.wait_for_log(ADVICE);
+    }
+
+    cluster.start_all(&mut Vec::new);
+}
+
+/// The older nodes accept the new one, so it is the side that connects which has to reject them.
+#[test]
+#[ignore = ".ci/run system"]
+fn a_node_that_skips_0_3_0_does_not_join_and_says_why() {
+    let mut cluster = Cluster::start_as(earlier(REJECTED_RELEASE));
+    cluster.end(0, StopMode::Stopped);
+
+    // The node waits for a controller until it is stopped.
+    let waited = without_test_variables(&mut Command::new("timeout"))
+        .args(["--kill-after=30", "15"])
+        .arg(program())
+        .args(["server", "--port", "0", "--admin-listen", "127.0.0.1:0"])
+        .args(server_arguments(&cluster, 0))
+        .output()
+        .expect("starting alluvium");
+    let log = String::from_utf8_lossy(&waited.stderr);
+    assert!(log.contains(ADVICE) && !log.contains("joined the cluster"), "{log}");
+
+    restart_as(&mut cluster, 0, &earlier(LAST_RELEASE));
 }
 
 #[test]
 #[ignore = ".ci/run system"]
-fn an_upgrade_with_held_levels_can_be_taken_back() {
-    // That release is version 0.1.0, and has no retention.version.
-    let older = earlier(OLDEST_RELEASE);
-    let mut cluster = Cluster::start_as(older.clone());
-    let upgrade = |cluster: &mut Cluster, at| {
-        cluster.program = program();
-        cluster.end(at, StopMode::Stopped);
-        cluster.start_all(&mut || vec!["--set=feature.levels.hold=true".to_owned()]);
-        run(&cluster.brokers(), "cluster health --wait", "").succeeds();
-    };
-    let protect = "topic create ledger --config deletion.protection=true";
+fn a_cluster_of_0_3_0_is_upgraded_and_goes_back() {
+    let last_release = earlier(LAST_RELEASE);
+    let mut cluster = Cluster::start_as(last_release.clone());
+    let brokers = &*cluster.brokers();
+    let succeed = |line: &str| run(brokers, line, "").succeeds();
+    succeed("cluster config set feature.levels.hold=true");
 
-    upgrade(&mut cluster, 2);
-    let versions =
-        json!(["0.1.0", "0.1.0", concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM_COMMIT"), ")")]);
-    for node in &cluster.bootstrap {
-        eventually("any node tells the versions", || {
-            each(&run(node, "cluster info -O json", "").rows().into(), "version") == versions
-        });
+    // The first new node starts while the levels are held and another node is down.
+    cluster.end(0, StopMode::Killed);
+    cluster.end(2, StopMode::Killed);
+    cluster.program = program();
+    cluster.start_nodes(&[2], &mut Vec::new);
+    restart_as(&mut cluster, 0, &last_release);
+
+    // Nodes of both versions use features for the first time.
+    succeed("cluster config set feature.levels.hold=false");
+    for (at, node) in cluster.bootstrap.iter().enumerate().rev() {
+        for line in [
+            format!("topic create cached-{at} -p 1 -c write.caching=true"),
+            format!("produce cached-{at} kept --tx=billing-{at}"),
+            format!("queue create tasks-{at}"),
+            format!("job submit reports-{at} first"),
+            format!("group seek billing-{at} --topics cached-{at} --to start"),
+            format!("group pause billing-{at}"),
+        ] {
+            run(node, &line, "").succeeds();
+        }
     }
     let upgraded = cluster.nodes[2].as_ref().expect("a node");
-    eventually("the console has them", || {
-        each(&ok(&upgraded.http, "GET /v1/stats/cluster", Value::Null)["brokers"], "version") == versions
-    });
-    run(&upgraded.bootstrap, "cluster features retention.version=1", "").fails(1, "upgrade");
-    run(&upgraded.bootstrap, protect, "").fails(1, "upgrade node");
+    ok(&upgraded.http, "POST /v1/queues/workers/receive?topic=cached-0&lock=20s", Value::Null);
 
+    succeed("cluster config set feature.levels.hold=true");
     for at in [0, 1] {
-        upgrade(&mut cluster, at);
+        restart_as(&mut cluster, at, &program());
     }
     for node in &cluster.bootstrap {
-        run(node, protect, "").fails(1, "feature.levels.hold");
+        eventually("the levels are raised", || low_features(node) == NOT_RAISED_AT_START);
+        assert_is_held(node);
     }
-    cluster.program = older;
-    cluster.end(0, StopMode::Stopped);
-    cluster.start_all(&mut Vec::new);
-    run(&cluster.brokers(), "cluster health --wait", "").succeeds();
+
+    for at in 0..3 {
+        restart_as(&mut cluster, at, &last_release);
+    }
+    for at in 0..3 {
+        assert!(succeed(&format!("consume cached-{at} -o start -e")).stdout.contains("kept"));
+        succeed(&format!("queue describe tasks-{at}"));
+        succeed(&format!("group resume billing-{at}"));
+    }
 }

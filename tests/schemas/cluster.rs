@@ -174,20 +174,3 @@ fn an_id_means_one_schema_through_kills_pauses_and_partitions() {
         );
     }
 }
-
-#[test]
-#[ignore = ".ci/run system"]
-fn nodes_of_two_versions_use_the_registry_only_after_the_upgrade() {
-    let (mut nodes, bases) = Nodes::start("http");
-    let at = nodes.cluster.brokers();
-    nodes.downgrade_feature(0, "schema.version", 0);
-    run_ok(&at, "cluster health --wait", "");
-    let rejected = try_register(&bases[1], "s", ORDER).1;
-    assert!(rejected["message"].as_str().unwrap().contains("upgrade it first"), "{rejected}");
-    assert!(!super::run(&at, &format!("topic create t {VALIDATED}"), "").success);
-    assert_eq!(get(&bases[2], "subjects"), json!([]));
-
-    nodes.restart(0, StopMode::Stopped, Duration::ZERO);
-    run_ok(&at, "cluster health --wait", "");
-    eventually("the level is raised", || try_register(&bases[1], "s", ORDER).0 == 200);
-}

@@ -205,9 +205,9 @@ fn recover_leaves_a_running_secured_cluster_alone() {
 
 #[test]
 #[ignore = ".ci/run long"]
-fn a_hold_that_prevents_the_administrator_is_logged() {
+fn a_hold_does_not_prevent_the_administrator() {
     let broker = Broker::ephemeral_with(&["--secure", "--set=feature.levels.hold=true"]);
-    broker.wait_for_log("the password of the user admin cannot be stored yet");
+    broker.wait_for_log(SHOWN);
 }
 
 #[test]

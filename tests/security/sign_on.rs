@@ -16,7 +16,7 @@ use crate::{
     mqtt::client::{self as mqtt, Connect, QOS_1},
     support::{
         broker::{Broker, client_command},
-        cluster::{Cluster, StopMode},
+        cluster::Cluster,
         http::{each, send},
         tokens::Issuer,
         toolchain::{self, Printed},
@@ -300,21 +300,4 @@ fn routes_schedules_and_wills_keep_the_groups_of_their_author() {
     drop(device);
     node.wait_for_log("dropped the will");
     node.wait_for_log("api=\"Schedule\" operation=\"write\"");
-}
-
-#[test]
-#[ignore = ".ci/run long"]
-fn groups_apply_before_every_node_knows_them() {
-    let directory = Directory::new();
-    let older = [directory.arguments(), vec!["--support-level=acl.groups.version=0".to_owned()]].concat();
-    let mut first = Some(older);
-    let mut cluster = Cluster::start(&mut || first.take().unwrap_or_else(|| directory.arguments()));
-    let node = cluster.nodes[1].as_ref().expect("a node");
-    node.wait_for_log("older nodes ignore the groups in tokens");
-    eventually("a member is a super user", || directory.admin().run(node, "topic create t -r 1").success);
-
-    cluster.end(0, StopMode::Stopped);
-    cluster.start_all(&mut || directory.arguments());
-    let node = cluster.nodes[1].as_ref().expect("a node");
-    directory.wait_for_groups(node);
 }

@@ -1,4 +1,4 @@
-//! SQS through failures and upgrades.
+//! SQS through failures.
 
 use std::{
     collections::BTreeMap,
@@ -12,10 +12,9 @@ use std::{
 
 use serde_json::json;
 
-use super::{Queue, SETTINGS, assert_fails, bodies, redrive_to};
+use super::{Queue, SETTINGS, bodies, redrive_to};
 use crate::support::{
     broker::Broker,
-    cluster::StopMode,
     nodes::{Nodes, random},
     seed::seed,
     wait::{eventually, wait_for},
@@ -103,16 +102,4 @@ fn a_fifo_queue_keeps_the_order_of_its_groups_through_faults() {
     for (group, count) in sent {
         assert!(count > 5 && progress.lock().unwrap()[group].0 == count, "{group} {count}: {progress:?}");
     }
-}
-
-#[test]
-#[ignore = ".ci/run system"]
-fn nodes_of_two_versions_use_sqs_only_after_the_upgrade() {
-    let (mut nodes, bases) = Nodes::start("http");
-    nodes.downgrade_feature(0, "sqs.version", 0);
-    let create = || Queue::at(&bases[1], "q").call("CreateQueue", json!({"QueueName": "q"}));
-    assert_fails(create(), "upgrade it first");
-
-    nodes.restart(0, StopMode::Stopped, Duration::ZERO);
-    wait_for(|| create().ok());
 }

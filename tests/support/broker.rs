@@ -41,14 +41,13 @@ pub(crate) fn client_command() -> Command {
     command
 }
 
-/// The Git commit of the last release.
-pub(crate) const LAST_RELEASE: &str = "742ef0a3";
-/// The Git commit of the oldest release that can share a cluster with this version.
-pub(crate) const OLDEST_RELEASE: &str = "72b73904";
+/// The Git commit of the last release, 0.3.0, which is the only one that can share a cluster with this version.
+pub(crate) const LAST_RELEASE: &str = "afc1421d";
+/// The Git commit of 0.2.0. This version rejects it as a peer, and still opens its data.
+pub(crate) const REJECTED_RELEASE: &str = "742ef0a3";
 
 /// Builds an older broker with the script `tests/upgrade/earlier` and returns the binary's path. Each commit costs
-/// minutes, so tests use only the two releases, which `.ci/run` builds ahead. For a feature level that both have, see
-/// `Nodes::downgrade_feature`.
+/// minutes, so tests use only the two releases, which `.ci/run` builds ahead.
 pub(crate) fn earlier(commit: &str) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/upgrade/earlier");
     let built = Command::new(script).arg(commit).output().expect("tests/upgrade/earlier");

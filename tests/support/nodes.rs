@@ -50,15 +50,6 @@ impl Nodes {
         self.cluster.start_nodes(&missing, &mut || each.next().expect("an address"));
     }
 
-    /// Restarts a node so that it supports `feature` only up to `level`, until its next restart.
-    pub(crate) fn downgrade_feature(&mut self, at: usize, feature: &str, level: i16) {
-        let mut arguments = settings(self.protocol, &self.addresses[at]);
-        arguments.push(format!("--support-level={feature}={level}"));
-
-        self.cluster.end(at, StopMode::Stopped);
-        self.cluster.start_all(&mut || arguments.clone());
-    }
-
     /// Kills, freezes or isolates a node for a while.
     pub(crate) fn inject(&mut self, choice: u64) {
         let (at, pause) = ((choice % 3) as usize, Duration::from_millis(1000 + choice / 12 % 2500));

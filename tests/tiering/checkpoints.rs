@@ -214,7 +214,7 @@ fn a_schema_is_in_the_bucket_when_its_registration_returns() {
 
 #[test]
 #[ignore = ".ci/run system"]
-fn checkpoints_begin_when_all_nodes_are_upgraded() {
+fn checkpoints_continue_through_an_upgrade() {
     let mut tiered = Tiered::before_upgrade(earlier(LAST_RELEASE));
     tiered.ok("cluster health --wait");
     tiered.restart();
@@ -233,7 +233,7 @@ fn checkpoints_begin_when_all_nodes_are_upgraded() {
 
         let directory = format!("clone-{at}");
         let (has_succeeded, notes) = restore_notes(&tiered, &directory, "");
-        assert!(has_succeeded && notes.contains("has no checkpoint") == (at < 2), "node {at}: {notes}");
+        assert!(has_succeeded && !notes.contains("has no checkpoint"), "node {at}: {notes}");
         let clone = start_restored(&tiered, tiered.folder.path().join(directory));
         assert_eq!(clone.committed("job", "in").0, offset);
     }

@@ -1,4 +1,4 @@
-//! Replicas that are killed, added or replaced, followers, and nodes of the previous version.
+//! Replicas that are killed, added or replaced, and followers.
 
 use std::{
     fs,
@@ -13,13 +13,12 @@ use serde_json::json;
 
 use super::{
     clients::{assert_drains, read_over_http, search, wait_for_health},
-    harness::{self, EARLIEST, EARLIEST_LOCAL, FIRST_TIMESTAMP, LATEST, MAX_TIMESTAMP, RELEASING, Tiered},
+    harness::{EARLIEST, EARLIEST_LOCAL, FIRST_TIMESTAMP, LATEST, MAX_TIMESTAMP, RELEASING, Tiered},
 };
 use crate::{
     conformance::requests::{describe, fetch_from},
     mirrors::site::Site,
     support::{
-        broker::{OLDEST_RELEASE, earlier, program},
         cluster::StopMode,
         nodes::random,
         peer,
@@ -171,25 +170,4 @@ fn only_the_leader_serves_released_records_to_another_rack() {
         [fetch(0, 200), fetch(1, 200)] == [(0, 2, false), (0, -1, true)]
     });
     assert_eq!([fetch(0, 199), fetch(1, 199)], [(0, -1, true), (6, -1, false)]);
-}
-
-#[test]
-#[ignore = ".ci/run system"]
-fn nodes_of_two_versions_upload_only_after_the_upgrade() {
-    // That release has no tier.version.
-    let mut tiered = Tiered::before_upgrade(earlier(OLDEST_RELEASE));
-    tiered.ok("cluster health --wait");
-    tiered.ok(&format!("topic create t -p 1 {RELEASING}"));
-    tiered.cluster.program = program();
-    for at in 0..3 {
-        let end = 10 * at as i64 + 10;
-        tiered.append("t", end - 10..end, 1);
-        tiered.assert_log("t", 0..end);
-        assert!(harness::entries(&tiered.bucket).iter().all(|it| !it.is_dir()), "node {} is old", at + 1);
-        tiered.stop(at, StopMode::Stopped);
-        tiered.start_all();
-        tiered.ok("cluster health --wait");
-    }
-    tiered.wait_until_released("t", 30);
-    tiered.assert_log("t", 0..30);
 }

@@ -76,7 +76,7 @@ impl Tiered {
         tiered
     }
 
-    /// Three nodes of a version without tiered storage. They get the bucket when they start again.
+    /// Three nodes of an older version. They get the bucket when they start again.
     pub(super) fn before_upgrade(program: PathBuf) -> Self {
         Self::start(|_| Cluster::start_as(program), &[])
     }

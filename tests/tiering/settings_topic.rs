@@ -53,7 +53,7 @@ fn a_tiered_topic_follows_kafkas_rules() {
 }
 
 #[test]
-fn enabling_a_topic_needs_a_bucket_and_the_feature_level() {
+fn enabling_a_topic_needs_a_bucket() {
     let enabling =
         ["topic create u -c remote.storage.enable=true", "topic config set t remote.storage.enable=TRUE"];
     let mut site = Tiered::one_node(&["remote.log.storage.url="]);
@@ -65,13 +65,10 @@ fn enabling_a_topic_needs_a_bucket_and_the_feature_level() {
         assert_rejected(&site, &format!("{command} --dry-run"), "set remote.log.storage.url");
     }
 
+    // A hold does not delay tiered storage.
     site.ok("cluster config set feature.levels.hold=true");
     site.arguments = arguments(&site.bucket, &[]);
     site.restart();
-    for command in enabling.iter() {
-        assert_rejected(&site, command, "tier.version");
-    }
-    site.ok("cluster config unset feature.levels.hold");
     for command in enabling.iter() {
         site.ok(command);
     }

@@ -257,10 +257,14 @@ fn assert_opens_intact(format: &str, name: &str) {
     }
 }
 
-/// The fixture has a finalized feature level, which must be preserved.
+/// The fixture has a finalized feature level.
 #[test]
 fn format_4_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-4", "stopped");
+}
+
+#[test]
+fn an_upgraded_directory_gets_the_levels_of_0_3_0() {
     let (temporary, _) = unpack("format-4", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=wal.file.bytes=1048576"]);
     let mut connection = Connection::open(&broker.bootstrap).expect("connecting");
@@ -268,7 +272,19 @@ fn format_4_of_a_stopped_node_opens_intact() {
         .with_client_software_name(text("test"))
         .with_client_software_version(text("1"));
     let levels = connection.call(&request, 4).expect("a response").finalized_features;
-    assert_eq!((&*levels[0].name, levels[0].max_version_level), ("alluvium.version", 1));
+
+    for (feature, expected) in [
+        ("alluvium.version", Some(1)),
+        ("acl.groups.version", Some(1)),
+        ("jobs.version", Some(2)),
+        ("transaction.version", Some(2)),
+        ("mqtt.version", None),
+        ("tier.version", None),
+        ("config.version", None),
+    ] {
+        let finalized = levels.iter().find(|finalized| &*finalized.name == feature);
+        assert_eq!(finalized.map(|finalized| finalized.max_version_level), expected, "{feature}");
+    }
 }
 
 /// The fixture has committed and aborted transactions, and transactionally committed offsets.

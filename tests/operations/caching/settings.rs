@@ -7,19 +7,17 @@ use crate::{
     mqtt,
     operations::run,
     support::{
-        broker::{Broker, LAST_RELEASE, earlier, program},
-        cluster::{Cluster, StopMode},
+        broker::Broker,
         http::{ok, send_json},
         wait::eventually,
     },
 };
 
-const LEVEL: &str = r#"alluvium_feature_level{feature="write.caching.version"}"#;
 const WARNING: &str = "acknowledges records before they are synced";
 
 #[test]
 #[ignore = ".ci/run long"]
-fn each_way_of_setting_write_caching_needs_its_feature_level() {
+fn write_caching_can_be_set_in_each_way_but_not_for_the_cluster() {
     let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("definitions.toml");
     let definitions = "[[topic]]\nname = \"t\"\npartitions = 1\nsettings = { \"write.caching\" = true }\n";
@@ -38,12 +36,9 @@ fn each_way_of_setting_write_caching_needs_its_feature_level() {
         &|broker| by_http(broker, "PATCH /v1/topics/t/settings", json!({"write.caching": "true"})),
     ];
     for (number, set) in ways.into_iter().enumerate() {
-        let broker = Broker::ephemeral_with(&["--set=feature.levels.hold=true"]);
+        let broker = Broker::ephemeral();
         assert!(by_cli(&broker, "topic create t -p 1 -c flush.ms=5 -c flush.messages=5"));
-        assert!(!set(&broker) && broker.metric(LEVEL) == 0, "way {number}");
-
-        assert!(by_cli(&broker, "cluster config set feature.levels.hold=false"));
-        assert!(set(&broker) && broker.metric(LEVEL) == 1, "way {number}");
+        assert!(set(&broker), "way {number}");
         assert!(!by_cli(&broker, "cluster config set write.caching=true"));
     }
 }
@@ -133,30 +128,4 @@ fn creating_a_caching_topic_says_what_a_power_cut_can_take() {
         stderr("topic create slow -c write.caching=true -c flush.ms=5s --dry-run").contains("last 5,000 ms")
     );
     assert_eq!(stderr("topic create synced -p 1 -c write.caching=true -c flush.messages=1"), "");
-}
-
-#[test]
-#[ignore = ".ci/run system"]
-fn nodes_of_two_versions_cache_writes_only_after_the_upgrade() {
-    // That release has no write.caching.version.
-    let mut cluster = Cluster::start_as(earlier(LAST_RELEASE));
-    run(&cluster.brokers(), "topic create t -p 1 -c flush.ms=3600000 -c flush.messages=1000", "").succeeds();
-
-    let set = "topic config set t write.caching=true";
-    cluster.program = program();
-    for at in 0..3 {
-        for node in &cluster.bootstrap {
-            let rejected = run(node, set, "");
-            // The second is an older node's own response.
-            let reasons = ["upgrade", "unknown topic setting"];
-            let says_why = reasons.iter().any(|reason| rejected.stderr.contains(reason));
-            assert!(rejected.code != 0 && says_why, "{at} upgraded: {rejected:?}");
-        }
-        cluster.end(at, StopMode::Stopped);
-        cluster.start_all(&mut Vec::new);
-        run(&cluster.brokers(), "cluster health --wait", "").succeeds();
-    }
-
-    assert!(!run(&cluster.brokers(), "topic describe t", "").succeeds().stdout.contains("WRITE-CACHING"));
-    eventually("the setting is accepted", || run(&cluster.brokers(), set, "").code == 0);
 }
