@@ -1,6 +1,6 @@
 //! The rule for the trend of a lag, on simulated consumers. The CLI and the console must agree on it.
 
-#[path = "../../broker/cli/src/group/trend/direction.rs"]
+#[path = "../../broker/cli/src/commands/group/trend/direction.rs"]
 mod direction;
 
 use std::process::Command;

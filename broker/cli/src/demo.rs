@@ -56,17 +56,16 @@ use alluvium_client::{
 };
 use alluvium_protocol::ErrorCode;
 use alluvium_service::launch::Addresses;
-use brokers::Brokers;
 use clap::Args;
 use futures_util::future::try_join_all;
 use serde_json::json;
+use tokio::{sync::Notify, task::JoinSet};
+
+use crate::{Context, connection::settings::Settings, interrupted, terminal::error::CommandError};
+use brokers::Brokers;
 use storage::Storage;
 use tally::Tally;
-use tokio::{sync::Notify, task::JoinSet};
 use traffic::{analytics, dashboard, produce, replay};
-
-use super::{Context, interrupted, settings::Settings};
-use crate::error::CommandError;
 
 const TOPIC: &str = "orders";
 const PARTITIONS: i32 = 6;
@@ -77,7 +76,7 @@ const MIN_TIMEOUT_MS: u64 = 60_000;
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Args)]
-pub(super) struct DemoArgs {
+pub(crate) struct DemoArgs {
     /// Records per second in the topic orders
     #[arg(long, default_value_t = 200, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
@@ -147,7 +146,7 @@ struct Counters {
     failure: Mutex<Option<Failure>>,
 }
 
-pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, CommandError> {
+pub(crate) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, CommandError> {
     if arguments.chaos && arguments.nodes < 3 {
         let message = "--chaos needs three brokers or more, so that a majority survives when one is killed";
         return Err(Failure::usage("--chaos", message).into());

@@ -27,10 +27,12 @@ use serde_json::{Value, json};
 
 use crate::{
     Context,
-    confirmation::confirm,
-    error::CommandError,
-    notice::note,
-    output::{Column, OutputMode, Report, count_of},
+    terminal::{
+        confirmation::confirm,
+        error::CommandError,
+        notice::note,
+        output::{Column, OutputMode, Report, count_of},
+    },
 };
 
 /// Options of `alluvium doctor`.
@@ -40,7 +42,7 @@ use crate::{
      its next start, and replaced or unusable files are kept in DIR/damaged. On a cluster node, only partitions \
      without other replicas are repaired."
 )]
-pub(super) struct DoctorArgs {
+pub(crate) struct DoctorArgs {
     #[command(flatten)]
     directory: DirectoryArgs,
     /// Repair the directory, accepting the loss of unrecoverable records
@@ -53,7 +55,7 @@ pub(super) struct DoctorArgs {
 
 // Flags that locate a stopped broker's data directory.
 #[derive(Args)]
-pub(super) struct DirectoryArgs {
+pub(crate) struct DirectoryArgs {
     /// The data directory of a stopped broker [default: the server's setting log.dir, ./alluvium-data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
@@ -70,7 +72,7 @@ const COLUMNS: [Column; 5] = [
     Column::right("LOST", "lost_records"),
 ];
 
-pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exit, CommandError> {
+pub(crate) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exit, CommandError> {
     if arguments.repair && !arguments.yes && !io::stdin().is_terminal() {
         return Err(Failure::usage(
             "--repair",
@@ -157,7 +159,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
 
 /// Recursively chowns a directory's contents to the directory's owner, who runs the broker. The repair may have run as
 /// another user, often root.
-pub(super) fn restore_ownership(folder: &Path) -> io::Result<()> {
+pub(crate) fn restore_ownership(folder: &Path) -> io::Result<()> {
     let owner = fs::metadata(folder)?;
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -176,12 +178,12 @@ pub(super) fn restore_ownership(folder: &Path) -> io::Result<()> {
 }
 
 /// Loads the configuration the same way as `alluvium server`.
-pub(super) fn load(arguments: &DirectoryArgs) -> Result<Config, Failure> {
+pub(crate) fn load(arguments: &DirectoryArgs) -> Result<Config, Failure> {
     load_with(arguments, &[], &[])
 }
 
 /// Like `load`, with further flags as (flag, setting, value), and with the arguments of `--set`.
-pub(super) fn load_with(
+pub(crate) fn load_with(
     arguments: &DirectoryArgs,
     flags: &[(&'static str, &'static str, &Option<String>)],
     pairs: &[String],

@@ -23,14 +23,16 @@ use log_store::{
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr;
 
-use super::{
+use crate::{
     Context,
-    output::{Column, RowStream},
+    terminal::{
+        error::CommandError,
+        output::{Column, RowStream},
+    },
 };
-use crate::error::CommandError;
 
 #[derive(Subcommand)]
-pub(super) enum DumpCommand {
+pub(crate) enum DumpCommand {
     /// Print the batches of .log files, and check them
     Segment(SegmentArgs),
     /// Print the entries of .index files
@@ -42,7 +44,7 @@ pub(super) enum DumpCommand {
 }
 
 #[derive(Args)]
-pub(super) struct SegmentArgs {
+pub(crate) struct SegmentArgs {
     #[command(flatten)]
     files: FileArgs,
     /// Print the records instead of the batches
@@ -51,14 +53,14 @@ pub(super) struct SegmentArgs {
 }
 
 #[derive(Args)]
-pub(super) struct FileArgs {
+pub(crate) struct FileArgs {
     /// The files, such as alluvium-data/orders-0/00000000000000000000.log
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
 }
 
 impl DumpCommand {
-    pub(super) fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Segment(_) => "dump segment",
             Self::Index(_) => "dump index",
@@ -103,7 +105,7 @@ const PRODUCERS: [Column; 8] = [
     Column::right("TXN-START-OFFSET", "transaction_first_offset").in_csv("open-since").wide(),
 ];
 
-pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, CommandError> {
+pub(crate) fn run(context: &Context, command: DumpCommand) -> Result<Exit, CommandError> {
     let name = command.name();
     let (columns, files) = match &command {
         DumpCommand::Segment(arguments) if arguments.records => (&RECORDS[..], &arguments.files.files),

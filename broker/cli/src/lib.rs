@@ -9,59 +9,16 @@
 //!
 //! Reading order: `error`, `output`, `settings`, the `alluvium_client` crate, then any command.
 
-mod acl;
-mod api;
-mod asyncapi;
-mod bench;
-mod bundle;
-mod certificates;
-mod client;
-mod cluster;
-mod complete;
-mod confirmation;
-mod consume;
+mod commands;
+mod connection;
 mod demo;
-mod diagnosis;
 mod doctor;
 mod dump;
-mod encoding;
-mod error;
-mod exchange;
-mod generate;
-mod group;
-mod hazards;
-mod http;
-mod job;
-mod login;
-mod mirror;
-mod notice;
-mod output;
-mod pauses;
-mod preview;
-mod produce;
-mod profile;
-mod properties;
-mod queue;
-mod quota;
-mod record_filter;
-mod record_format;
-mod record_output;
+mod records;
 mod recover;
 mod restore;
-mod schema;
-mod search;
-mod seek;
 mod server;
-mod settings;
-mod stored_names;
-mod suggestions;
-mod table;
-mod tier;
-mod topic;
-mod transactions;
-mod units;
-mod user;
-mod work;
+mod terminal;
 
 use std::{ffi::OsString, future::Future, process::ExitCode};
 
@@ -71,12 +28,26 @@ use alluvium_service::clock::Clock;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use self::{
-    cluster::fuzz as fuzz_definitions, properties::fuzz as fuzz_properties, server::Server, table::fuzz,
+    commands::cluster::fuzz as fuzz_definitions, connection::properties::fuzz as fuzz_properties,
+    records::table::fuzz, server::Server,
 };
 use self::{
-    error::CommandError,
-    output::{OutputMode, Terminal, process_env},
-    settings::{GlobalArgs, ProfileUse, Settings},
+    commands::{
+        acl, api, asyncapi, bench, bundle, client, cluster, complete, consume, exchange, generate, group,
+        job, login, mirror, produce, profile, queue, quota, schema, search, seek, stored_names, tier, topic,
+        transactions, user, work,
+    },
+    connection::{
+        diagnosis,
+        settings::{GlobalArgs, ProfileUse, Settings},
+    },
+    terminal::{
+        confirmation,
+        error::CommandError,
+        notice,
+        output::{OutputMode, Terminal, process_env},
+        suggestions,
+    },
 };
 
 /// A Kafka-compatible commit log: broker, client and tools in one program.
@@ -441,7 +412,7 @@ async fn interrupted() {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::*;
 
     #[test]
     fn command_line_is_sound() {
@@ -534,8 +505,8 @@ mod tests {
             if let Some(long) = arg.get_long() {
                 let known = alluvium_config::CLIENT_SETTINGS.iter().find(|setting| setting.name == long);
                 let source = match long {
-                    "profile" => Some(settings::PROFILE_VARIABLE),
-                    "command-config" => Some(settings::COMMAND_CONFIG_VARIABLE),
+                    "profile" => Some(connection::settings::PROFILE_VARIABLE),
+                    "command-config" => Some(connection::settings::COMMAND_CONFIG_VARIABLE),
                     _ => None,
                 };
                 let own = arg.get_env().and_then(|name| name.to_str()).or(source);

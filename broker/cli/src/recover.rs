@@ -28,11 +28,13 @@ use serde_json::json;
 
 use crate::{
     Context,
-    confirmation::Consent,
     doctor::{DirectoryArgs, load_with, restore_ownership},
-    error::CommandError,
-    notice::{note, warn},
-    output::{Column, Report, count_of},
+    terminal::{
+        confirmation::Consent,
+        error::CommandError,
+        notice::{note, warn},
+        output::{Column, Report, count_of},
+    },
 };
 
 #[derive(Args)]
@@ -41,7 +43,7 @@ use crate::{
      usual. The lost nodes must stay off. With several survivors, stop all of them and run the same command with \
      --survivors on each."
 )]
-pub(super) struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     #[command(flatten)]
     directory: DirectoryArgs,
     /// IDs of all surviving nodes; the first one's metadata is used [default: only this node]
@@ -71,7 +73,7 @@ fn parse_cluster_id(id: &str) -> Result<String, &'static str> {
     check_cluster_id(id).map(|()| id.to_owned())
 }
 
-pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
+pub(crate) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
     let config =
         load_with(&arguments.directory, &[("--certs", "certs.dir", &arguments.certs)], &arguments.set)?;
     let data = config.data_dir.display().to_string();
@@ -148,7 +150,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
 }
 
 /// Options for opening a node only for recovery, with no listeners or peer connections.
-pub(super) fn offline_options(
+pub(crate) fn offline_options(
     config: &Config,
     node_id: i32,
     disk: Arc<dyn Disk>,
@@ -166,7 +168,7 @@ pub(super) fn offline_options(
     })
 }
 
-pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
+pub(crate) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
     let Some(settings) = &config.security.peer_tls else { return Ok(None) };
     let expiry = IntGauge::new("expiry", "unused").map_err(|error| error.to_string())?;
     let tls = Tls::start(settings, config.peer_audience(), expiry, &tokio::runtime::Handle::current())?;

@@ -15,12 +15,14 @@ use serde_json::json;
 
 use crate::{
     Context,
-    confirmation::Consent,
     doctor::{DirectoryArgs, load_with, restore_ownership},
-    error::CommandError,
-    notice::{note, warn},
-    output::{Column, Progress, Report, count_of},
     recover::offline_options,
+    terminal::{
+        confirmation::Consent,
+        error::CommandError,
+        notice::{note, warn},
+        output::{Column, Progress, Report, count_of},
+    },
 };
 
 const MAX_NAMES: usize = 10;
@@ -31,7 +33,7 @@ const MAX_NAMES: usize = 10;
      node, which others can join. Without --take-over it is a clone: it has a new cluster ID and never writes to the bucket, \
      so it can run beside the original."
 )]
-pub(super) struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     #[command(flatten)]
     directory: DirectoryArgs,
     /// The bucket, as s3://NAME/PREFIX, gs://NAME/PREFIX, az://NAME/PREFIX or file:///DIR [default: the server's setting remote.log.storage.url]
@@ -64,7 +66,7 @@ pub(super) struct RestoreArgs {
     consent: Consent,
 }
 
-pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Exit, CommandError> {
+pub(crate) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Exit, CommandError> {
     let flags = [("--from", URL, &arguments.from), ("--node-id", "node.id", &arguments.node_id)];
     let config = load_with(&arguments.directory, &flags, &arguments.set)?;
     let url = &config.values[URL].0;

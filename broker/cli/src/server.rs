@@ -21,9 +21,12 @@ use serde_json::json;
 use tokio::sync::oneshot;
 
 use crate::{
-    error::CommandError,
-    output::{Column, OutputMode, Report, Terminal},
-    units, variable,
+    terminal::{
+        error::CommandError,
+        output::{Column, OutputMode, Report, Terminal},
+        units,
+    },
+    variable,
 };
 
 /// The functions that run a broker. The binary supplies them, so that this crate does not depend on the front ends.
@@ -43,7 +46,7 @@ type OnReady = Box<dyn FnOnce(&Addresses)>;
 /// Flags of `alluvium server`. Settings without a flag can be given with `--set` or in the configuration file.
 #[derive(clap::Args)]
 #[command(after_help = "Without arguments it serves 127.0.0.1:9092 and keeps its data in ./alluvium-data.")]
-pub(super) struct ServerArgs {
+pub(crate) struct ServerArgs {
     /// Configuration file [default: ./alluvium.toml, ~/.config/alluvium/alluvium.toml and /etc/alluvium/alluvium.toml,
     /// if they exist, in that order of precedence]
     #[arg(short, long, value_name = "FILE")]
@@ -132,7 +135,7 @@ enum ReadyFormat {
 
 /// Flags that map to a setting, as (flag, setting). The environment variables for these flags must follow the
 /// configuration loader's precedence rules, so the loader reads them instead of clap.
-pub(super) const SETTING_FLAGS: [(&str, &str); 11] = [
+pub(crate) const SETTING_FLAGS: [(&str, &str); 11] = [
     ("data-dir", "log.dir"),
     ("node-id", "node.id"),
     ("listen", "listeners"),
@@ -146,7 +149,7 @@ pub(super) const SETTING_FLAGS: [(&str, &str); 11] = [
     ("certs", "certs.dir"),
 ];
 
-pub(super) fn run(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Exit {
+pub(crate) fn run(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Exit {
     match start(server, arguments, terminal) {
         Ok(exit) => exit,
         Err(error) => terminal.end("server", &error),
@@ -154,7 +157,7 @@ pub(super) fn run(server: Server, arguments: ServerArgs, terminal: &Terminal) ->
 }
 
 /// Splits the arguments of `--set`, and converts their units.
-pub(super) fn parse_settings(pairs: &[String]) -> Result<Vec<(String, String)>, Failure> {
+pub(crate) fn parse_settings(pairs: &[String]) -> Result<Vec<(String, String)>, Failure> {
     let parse = |pair: &String| {
         let (name, value) = pair.split_once('=').ok_or_else(|| {
             Failure::usage("--set", format!("--set {pair}: not KEY=VALUE"))
@@ -254,7 +257,7 @@ fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<E
 }
 
 /// Loads the configuration from the flags and `sources`.
-pub(super) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
+pub(crate) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
     for (one, other, both) in [
         ("--ephemeral", "--data-dir", arguments.ephemeral && arguments.data_dir.is_some()),
         ("--port", "--listen", arguments.port.is_some() && !arguments.listen.is_empty()),
@@ -273,7 +276,7 @@ pub(super) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Confi
         }
     }
     sources.file.clone_from(&arguments.config);
-    sources.known_variables = variables(&super::command_line());
+    sources.known_variables = variables(&crate::command_line());
     sources.set.extend(parse_settings(&arguments.set)?);
     for (name, value) in parse_settings(&arguments.fallback)? {
         sources.add_fallback(&name, value).map_err(|error| reject(&error))?;
@@ -309,7 +312,7 @@ pub(super) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Confi
 }
 
 /// The environment variable names of all long options, including those of subcommands.
-pub(super) fn variables(command: &clap::Command) -> Vec<String> {
+pub(crate) fn variables(command: &clap::Command) -> Vec<String> {
     let own = command.get_arguments().filter_map(|argument| argument.get_long().map(variable));
     own.chain(command.get_subcommands().flat_map(variables)).collect()
 }

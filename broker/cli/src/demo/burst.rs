@@ -19,14 +19,17 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_service::clock::Clock;
-use events::{EVENTS, Events};
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
-pub(super) use topic::delete;
-use topic::{GROUPS, Topic};
 
 use super::{card::row, storage::Storage};
-use crate::{error::CommandError, output::Progress, settings::Settings};
+use crate::{
+    connection::settings::Settings,
+    terminal::{error::CommandError, output::Progress},
+};
+use events::{EVENTS, Events};
+pub(super) use topic::delete;
+use topic::{GROUPS, Topic};
 
 /// Three replicas take about 330 MB. The rest is for the write-ahead logs, and the space that a broker keeps free.
 const REQUIRED_BYTES: u64 = 1 << 30;

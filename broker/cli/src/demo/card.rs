@@ -12,7 +12,7 @@ use super::{
     reports,
     storage::Storage,
 };
-use crate::{Context, output::process_env, profile};
+use crate::{Context, commands::profile, terminal::output::process_env};
 
 const COLUMNS: usize = 80;
 

@@ -10,7 +10,7 @@ use alluvium_client::{Client, failure::Exit, lock};
 use tokio::time::Instant;
 
 use super::{Counters, DemoArgs, TOPIC};
-use crate::error::CommandError;
+use crate::terminal::error::CommandError;
 
 /// Updates the status line with rates and lag once per second.
 pub(super) async fn show(

@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{Counters, PARTITIONS, TOPIC};
-use crate::settings::Settings;
+use crate::connection::settings::Settings;
 
 /// With a batch for each order, a debug build would keep most of a core busy.
 const LINGER: Duration = Duration::from_millis(100);

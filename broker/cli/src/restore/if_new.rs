@@ -7,7 +7,7 @@ use log_store::{
 };
 use replication::restore::seeds::{Member, find_member};
 
-use crate::{notice::note, recover::peer_tls};
+use crate::{recover::peer_tls, terminal::notice::note};
 
 /// Why this node needs no restore; `None` if it does. Does not contact the bucket.
 pub(super) async fn reason_to_skip(config: &Config) -> Result<Option<String>, String> {

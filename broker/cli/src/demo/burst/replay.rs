@@ -15,7 +15,7 @@ use super::{
     mismatch,
     topic::{INSTANCE_ID, Topic},
 };
-use crate::settings::Settings;
+use crate::connection::settings::Settings;
 
 /// Joins `group`, reads the topic to its end, and commits. Returns the number of records that were read.
 pub(super) async fn replay(

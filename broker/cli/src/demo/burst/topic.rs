@@ -26,8 +26,8 @@ use alluvium_service::clock::entropy;
 use tokio::time::Instant;
 
 use crate::{
+    connection::settings::Settings,
     demo::{PARTITIONS, storage::Storage},
-    settings::Settings,
 };
 
 pub(super) const GROUPS: usize = 2;

@@ -1,0 +1,34 @@
+//! The commands that talk to a cluster: one file or folder for each.
+
+pub(crate) mod acl;
+pub(crate) mod api;
+pub(crate) mod asyncapi;
+pub(crate) mod bench;
+pub(crate) mod bundle;
+pub(crate) mod certificates;
+pub(crate) mod client;
+pub(crate) mod cluster;
+pub(crate) mod complete;
+pub(crate) mod consume;
+pub(crate) mod exchange;
+pub(crate) mod generate;
+pub(crate) mod group;
+pub(crate) mod hazards;
+pub(crate) mod job;
+pub(crate) mod login;
+pub(crate) mod mirror;
+pub(crate) mod pauses;
+pub(crate) mod preview;
+pub(crate) mod produce;
+pub(crate) mod profile;
+pub(crate) mod queue;
+pub(crate) mod quota;
+pub(crate) mod schema;
+pub(crate) mod search;
+pub(crate) mod seek;
+pub(crate) mod stored_names;
+pub(crate) mod tier;
+pub(crate) mod topic;
+pub(crate) mod transactions;
+pub(crate) mod user;
+pub(crate) mod work;

@@ -1,0 +1,179 @@
+//! `alluvium api versions`: lists the Kafka APIs that a broker supports.
+
+use std::time::Duration;
+
+use alluvium_client::{
+    Client,
+    connection::{Connection, ConnectionError},
+    failure::{Exit, Failure},
+};
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use crate::{
+    Context,
+    connection::settings::parse_brokers,
+    terminal::{
+        error::CommandError,
+        output::{Column, Report},
+    },
+};
+
+/// Kafka API names indexed by API key, as of Kafka 4.4.
+const NAMES: [&str; 95] = [
+    "Produce",
+    "Fetch",
+    "ListOffsets",
+    "Metadata",
+    "LeaderAndIsr",
+    "StopReplica",
+    "UpdateMetadata",
+    "ControlledShutdown",
+    "OffsetCommit",
+    "OffsetFetch",
+    "FindCoordinator",
+    "JoinGroup",
+    "Heartbeat",
+    "LeaveGroup",
+    "SyncGroup",
+    "DescribeGroups",
+    "ListGroups",
+    "SaslHandshake",
+    "ApiVersions",
+    "CreateTopics",
+    "DeleteTopics",
+    "DeleteRecords",
+    "InitProducerId",
+    "OffsetForLeaderEpoch",
+    "AddPartitionsToTxn",
+    "AddOffsetsToTxn",
+    "EndTxn",
+    "WriteTxnMarkers",
+    "TxnOffsetCommit",
+    "DescribeAcls",
+    "CreateAcls",
+    "DeleteAcls",
+    "DescribeConfigs",
+    "AlterConfigs",
+    "AlterReplicaLogDirs",
+    "DescribeLogDirs",
+    "SaslAuthenticate",
+    "CreatePartitions",
+    "CreateDelegationToken",
+    "RenewDelegationToken",
+    "ExpireDelegationToken",
+    "DescribeDelegationToken",
+    "DeleteGroups",
+    "ElectLeaders",
+    "IncrementalAlterConfigs",
+    "AlterPartitionReassignments",
+    "ListPartitionReassignments",
+    "OffsetDelete",
+    "DescribeClientQuotas",
+    "AlterClientQuotas",
+    "DescribeUserScramCredentials",
+    "AlterUserScramCredentials",
+    "Vote",
+    "BeginQuorumEpoch",
+    "EndQuorumEpoch",
+    "DescribeQuorum",
+    "AlterPartition",
+    "UpdateFeatures",
+    "Envelope",
+    "FetchSnapshot",
+    "DescribeCluster",
+    "DescribeProducers",
+    "BrokerRegistration",
+    "BrokerHeartbeat",
+    "UnregisterBroker",
+    "DescribeTransactions",
+    "ListTransactions",
+    "AllocateProducerIds",
+    "ConsumerGroupHeartbeat",
+    "ConsumerGroupDescribe",
+    "ControllerRegistration",
+    "GetTelemetrySubscriptions",
+    "PushTelemetry",
+    "AssignReplicasToDirs",
+    "ListConfigResources",
+    "DescribeTopicPartitions",
+    "ShareGroupHeartbeat",
+    "ShareGroupDescribe",
+    "ShareFetch",
+    "ShareAcknowledge",
+    "AddRaftVoter",
+    "RemoveRaftVoter",
+    "UpdateRaftVoter",
+    "InitializeShareGroupState",
+    "ReadShareGroupState",
+    "WriteShareGroupState",
+    "DeleteShareGroupState",
+    "ReadShareGroupStateSummary",
+    "StreamsGroupHeartbeat",
+    "StreamsGroupDescribe",
+    "DescribeShareGroupOffsets",
+    "AlterShareGroupOffsets",
+    "DeleteShareGroupOffsets",
+    "StreamsGroupTopologyDescriptionUpdate",
+    "UnregisterController",
+];
+
+#[derive(Subcommand)]
+pub(crate) enum ApiCommand {
+    /// List the APIs and versions that a broker supports
+    Versions(VersionsArgs),
+}
+
+impl ApiCommand {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Versions(_) => "api versions",
+        }
+    }
+}
+
+#[derive(Args)]
+pub(crate) struct VersionsArgs {
+    /// Broker to query; the port defaults to 9092 [default: the first reachable one in --brokers]
+    #[arg(value_name = "HOST[:PORT]")]
+    broker: Option<String>,
+}
+
+pub(crate) async fn run(context: &Context, command: ApiCommand) -> Result<Exit, CommandError> {
+    let ApiCommand::Versions(arguments) = command;
+    let mut apis = match &arguments.broker {
+        Some(broker) => {
+            let address = match parse_brokers(broker).as_deref() {
+                Ok([address]) => address.clone(),
+                _ => return Err(Failure::usage(broker, format!("'{broker}' is not HOST:PORT")).into()),
+            };
+            let timeout = Duration::from_millis(context.settings.timeout_ms);
+            Connection::open(&address, &(&context.settings).into(), timeout)
+                .await
+                .map_err(ConnectionError::into_failure)?
+                .api_versions()
+                .to_vec()
+        }
+        None => Client::connect(&context.settings).await?.any_broker().await?.api_versions().to_vec(),
+    };
+    apis.sort_by_key(|api| api.api_key);
+    let mut report = Report::new(
+        "api versions",
+        &[
+            Column::right("KEY", "key"),
+            Column::left("API", "api"),
+            Column::right("MIN", "min"),
+            Column::right("MAX", "max"),
+        ],
+    );
+    for api in apis {
+        let name = usize::try_from(api.api_key).ok().and_then(|key| NAMES.get(key));
+        report.row(json!({
+            "key": api.api_key,
+            "api": name,
+            "min": api.min_version,
+            "max": api.max_version,
+        }));
+    }
+    report.print(&context.terminal)
+}

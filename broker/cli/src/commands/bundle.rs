@@ -1,0 +1,242 @@
+//! `alluvium bundle`: collects diagnostics for a bug report into one archive.
+//!
+//! Runs the CLI commands that describe a cluster and queries the brokers' admin HTTP endpoints. The cluster is likely
+//! to be unhealthy, so parts that cannot be collected are listed as missing and the rest is still written.
+
+use std::{
+    ffi::OsStr,
+    fs::File,
+    io,
+    os::unix::ffi::OsStrExt,
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_security::tls;
+use clap::Args;
+use replication::Stream;
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
+
+use crate::{
+    Context,
+    connection::settings::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, SECURITY_KEYS, Settings},
+    terminal::{
+        error::CommandError,
+        output::{Column, Report},
+    },
+};
+
+/// The commands to run, as (file name in the archive, command line).
+const COMMANDS: [(&str, &str); 11] = [
+    ("cluster-info.json", "cluster info"),
+    ("cluster-health.json", "cluster health"),
+    ("cluster-quorum.json", "cluster quorum"),
+    ("cluster-moves.json", "cluster moves"),
+    ("cluster-features.json", "cluster features"),
+    ("topics.json", "topic list"),
+    ("partitions.json", "topic describe *"),
+    ("groups.json", "group list"),
+    ("lag.json", "group lag"),
+    ("api-versions.json", "api versions"),
+    ("version.txt", "--version"),
+];
+
+/// Paths fetched from each broker's admin HTTP endpoint.
+const PATHS: [&str; 4] = ["healthz", "readyz", "metrics", "events"];
+
+const HTTPS: &str = "https://";
+
+/// Number of systemd journal lines to include.
+const LOG_LINES: &str = "20000";
+
+/// Marks the line in which a new server shows its first password.
+const PASSWORD_LINE: &str = "generated the password of the user";
+
+const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+
+#[derive(Args)]
+#[command(
+    after_help = "The archive contains the names of topics, groups, clients and hosts, but no records or secret settings. Review it \
+     before you share it: tar -tf FILE"
+)]
+pub(crate) struct BundleArgs {
+    /// Output file [default: alluvium-bundle-ID.tar.zst, where ID is the cluster ID]
+    #[arg(short, long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Comma-separated admin HTTP addresses of brokers: HOST:PORT or https://HOST:PORT
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:9644")]
+    admin: Vec<String>,
+    /// The systemd unit whose journal is included
+    #[arg(long, value_name = "UNIT", default_value = "alluvium")]
+    unit: String,
+}
+
+/// One file of the bundle, or the reason it could not be collected.
+struct Part {
+    name: String,
+    content: Result<Vec<u8>, String>,
+}
+
+pub(crate) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit, CommandError> {
+    let mut parts = Vec::new();
+    let mut cluster = "unknown".to_owned();
+    match Client::connect(&context.settings).await {
+        Ok(client) => {
+            let metadata = client.metadata(Some(&[])).await?;
+            if let Some(id) = metadata.cluster_id.as_deref() {
+                id.clone_into(&mut cluster);
+            }
+            for broker in metadata.brokers {
+                let name = format!("settings-of-broker-{}.txt", broker.node_id);
+                let content =
+                    client.settings_of_broker(broker.node_id).await.map_err(|failure| failure.message);
+                parts.push(Part { name, content: content.map(String::into_bytes) });
+            }
+        }
+        Err(failure) => {
+            parts.push(Part { name: "settings-of-brokers".to_owned(), content: Err(failure.message) })
+        }
+    }
+    for (name, line) in COMMANDS {
+        // A part that needs the token reports that it is missing.
+        let token = context.settings.current_token().await.unwrap_or_default();
+        parts.push(Part { name: name.to_owned(), content: output_of(line, &context.settings, token) });
+    }
+    for address in &arguments.admin {
+        for path in PATHS {
+            let name = format!("{}-{path}.txt", address.trim_start_matches(HTTPS).replace(':', "-"));
+            parts.push(Part {
+                name,
+                content: get(address, path, &context.settings)
+                    .await
+                    .map_err(|error| format!("{address}: {error}")),
+            });
+        }
+    }
+    let journal = Command::new("journalctl")
+        .args([
+            "--no-pager",
+            "--quiet",
+            "--output",
+            "short-iso",
+            "--lines",
+            LOG_LINES,
+            "--unit",
+            &arguments.unit,
+        ])
+        .stdin(Stdio::null())
+        .output();
+    let journal = journal.map_err(|error| format!("journalctl: {error}"));
+    let log = journal.and_then(|journal| {
+        if journal.stdout.is_empty() {
+            Err(format!("the journal has no entries for unit {}", arguments.unit))
+        } else {
+            Ok(without_passwords(&journal.stdout))
+        }
+    });
+    parts.push(Part { name: "log.txt".to_owned(), content: log });
+
+    let folder = format!("alluvium-bundle-{cluster}");
+    let file = arguments.file.unwrap_or_else(|| format!("{folder}.tar.zst").into());
+    let failed = |error: io::Error| {
+        let message = format!("cannot write {}: {error}", file.display());
+        Failure::local(Exit::Failed, "FILE", file.display().to_string(), message)
+    };
+    // Never overwrite an existing bundle.
+    let target = File::create_new(&file).map_err(failed)?;
+    write(target, &folder, &parts, context.clock.now_ms() / 1000).map_err(failed)?;
+
+    let columns =
+        [Column::left("PART", "part"), Column::right("BYTES", "bytes"), Column::left("MISSING", "missing")];
+    let mut report = Report::new("bundle", &columns);
+    for Part { name, content } in &parts {
+        let missing = content.as_ref().err();
+        report
+            .row(json!({ "part": name, "bytes": content.as_ref().map_or(0, Vec::len), "missing": missing }));
+    }
+    report.total(json!({ "file": file.display().to_string() }));
+    report.print(&context.terminal)
+}
+
+fn without_passwords(journal: &[u8]) -> Vec<u8> {
+    let lines = journal.split_inclusive(|byte| *byte == b'\n');
+    lines.filter(|line| !String::from_utf8_lossy(line).contains(PASSWORD_LINE)).flatten().copied().collect()
+}
+
+/// Runs an `alluvium` subcommand and returns its standard output.
+fn output_of(line: &str, settings: &Settings, token: Option<String>) -> Result<Vec<u8>, String> {
+    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+    let mut command = Command::new(program);
+    command.args(line.split(' '));
+    if !line.starts_with('-') {
+        command.args(["--output", "json", "--brokers", &settings.brokers.join(",")]);
+
+        // The child gets the effective settings, and must add none from a profile or a file.
+        command.args(["--profile", NO_PROFILE]).env_remove(COMMAND_CONFIG_VARIABLE);
+        command.env(alluvium_config::TIMEOUT.variable, settings.timeout_ms.to_string());
+        command.envs(SECURITY_KEYS.map(|key| (key.variable, "")));
+        command.envs(
+            settings.security_variables.iter().map(|(name, value)| (name, OsStr::from_bytes(&value.0))),
+        );
+        command.envs(token.map(|token| (alluvium_config::TOKEN.variable, token)));
+    }
+    let ran = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
+    if ran.stdout.is_empty() {
+        let stderr = String::from_utf8_lossy(&ran.stderr);
+        let reason = stderr
+            .lines()
+            .find(|line| !line.starts_with("warning: "))
+            .unwrap_or("the command printed nothing");
+        return Err(reason.to_owned());
+    }
+    Ok(ran.stdout)
+}
+
+/// Sends a GET to a broker's admin endpoint and returns the raw response, including headers.
+async fn get(url: &str, path: &str, settings: &Settings) -> io::Result<Vec<u8>> {
+    let address = url.trim_start_matches(HTTPS);
+    let requested = async {
+        let mut stream: Box<dyn Stream> = Box::new(TcpStream::connect(address).await?);
+        if address != url {
+            let config = settings.tls.clone().unwrap_or_default().load().map_err(io::Error::other)?;
+            stream = Box::new(tls::call(config, stream, address).await.map_err(io::Error::other)?);
+        }
+        stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
+        stream.flush().await?;
+        let mut response = Vec::new();
+        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
+        Ok(response)
+    };
+    tokio::time::timeout(Duration::from_secs(20), requested).await?
+}
+
+fn write(target: File, folder: &str, parts: &[Part], seconds: i64) -> io::Result<()> {
+    let mut archive = tar::Builder::new(zstd::Encoder::new(target, 3)?);
+    let mut add = |name: &str, content: &[u8]| {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(seconds.max(0) as u64);
+        archive.append_data(&mut header, format!("{folder}/{name}"), content)
+    };
+    let mut missing = String::new();
+    for Part { name, content } in parts {
+        match content {
+            Ok(content) => add(name, content)?,
+            Err(reason) => missing += &format!("{name}: {reason}\n"),
+        }
+    }
+    if !missing.is_empty() {
+        add("missing.txt", missing.as_bytes())?;
+    }
+    archive.into_inner()?.finish()?.sync_all()
+}

@@ -1,0 +1,114 @@
+//! `alluvium client`: lists and closes client connections.
+
+use alluvium_client::failure::Exit;
+use alluvium_formats::time::Rfc3339;
+use alluvium_service::operations::clients::PROTOCOLS;
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::{
+    Context,
+    connection::http::{Api, Request, UrlArgs, encoded},
+    terminal::{
+        error::CommandError,
+        output::{Column, OutputMode, Report},
+    },
+};
+
+/// List and close the client connections of all protocols
+#[derive(Subcommand)]
+pub(crate) enum ClientCommand {
+    /// List the connections of all nodes, with their rates and what they consume
+    List {
+        /// Only connections of this protocol
+        #[arg(long, value_parser = PROTOCOLS)]
+        protocol: Option<String>,
+        /// Only connections of this user
+        #[arg(long, value_name = "USER")]
+        for_user: Option<String>,
+        /// Only consumers of this queue, group, topic or MQTT topic filter
+        #[arg(long, value_name = "NAME")]
+        consumes: Option<String>,
+        #[command(flatten)]
+        urls: UrlArgs,
+    },
+    /// Close connections; their clients may connect again
+    Close {
+        /// IDs from `client list`
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<String>,
+        #[command(flatten)]
+        urls: UrlArgs,
+    },
+}
+
+impl ClientCommand {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::List { .. } => "client list",
+            Self::Close { .. } => "client close",
+        }
+    }
+}
+
+const COLUMNS: [Column; 11] = [
+    Column::left("ID", "id"),
+    Column::right("NODE", "node").wide(),
+    Column::left("PROTOCOL", "protocol"),
+    Column::left("USER", "user"),
+    Column::left("ADDRESS", "address"),
+    Column::left("CLIENT-ID", "client_id").in_csv("client_id"),
+    Column::left("SOFTWARE", "software"),
+    Column::left("CONNECTED", "connected").wide(),
+    Column::right("BYTES-IN/S", "bytes_in_rate").in_csv("bytes_in_rate"),
+    Column::right("BYTES-OUT/S", "bytes_out_rate").in_csv("bytes_out_rate"),
+    Column::left("CONSUMES", "consumes"),
+];
+
+pub(crate) async fn run(context: &Context, command: ClientCommand) -> Result<Exit, CommandError> {
+    let (ClientCommand::List { urls, .. } | ClientCommand::Close { urls, .. }) = &command;
+    let api = Api::connect(context, urls).await?;
+    let name = command.name();
+    match command {
+        ClientCommand::List { protocol, for_user, consumes, .. } => {
+            let request = Request::new(Method::GET, "clients".to_owned());
+            let request =
+                request.with("protocol", protocol).with("user", for_user).with("consumes", consumes);
+            print_listing(context, name, api.call("clients", request).await?)
+        }
+        ClientCommand::Close { ids, .. } => {
+            let mut report = Report::new(name, &[Column::left("ID", "id"), Column::left("RESULT", "result")]);
+            for id in ids {
+                match api.call(&id, Request::new(Method::DELETE, format!("clients/{}", encoded(&id)))).await {
+                    Ok(_) => report.row(json!({"id": id, "result": "closed"})),
+                    Err(failure) => report.fail(failure),
+                }
+            }
+            report.print(&context.terminal)
+        }
+    }
+}
+
+fn print_listing(context: &Context, name: &'static str, mut listing: Value) -> Result<Exit, CommandError> {
+    let terminal = &context.terminal;
+    let mut report = Report::new(name, &COLUMNS);
+    for mut client in listing["clients"].as_array_mut().map(std::mem::take).unwrap_or_default() {
+        if !matches!(terminal.mode, OutputMode::Json | OutputMode::Jsonl) {
+            client["connected"] =
+                Rfc3339(client["connected_ms"].as_i64().unwrap_or_default()).to_string().into();
+            for source in client["consumes"].as_array_mut().into_iter().flatten() {
+                let text = ["kind", "name"].map(|field| source[field].as_str().unwrap_or_default()).join(":");
+                *source = text.into();
+            }
+        }
+        report.row(client);
+    }
+    for node in listing["silent_nodes"].as_array().into_iter().flatten() {
+        terminal.warn(&format!("the connections of node {node} are missing: it did not respond"));
+    }
+    if listing["truncated"].as_bool() == Some(true) {
+        terminal.warn("the list is truncated: narrow it with --protocol, --for-user or --consumes");
+    }
+    report.print(terminal)
+}

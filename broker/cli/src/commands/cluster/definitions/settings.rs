@@ -1,0 +1,118 @@
+//! Which settings are definitions, and their normal form.
+
+use alluvium_service::operations::queues::declared;
+use log_store::config::{SCHEMA_OWNER, TopicSetting};
+use replication::metadata::access::{Quota, Rate};
+
+pub(super) use crate::commands::hazards::{
+    AWAITED_GROUPS, DELIVERY_LIMIT, PROTECTION, REDRIVE, SQS_RETENTION, TIME_TO_LIVE,
+};
+use crate::{
+    commands::{acl::parse_enum_name, hazards},
+    terminal::units::plain_value,
+};
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::commands::cluster) enum Family {
+    Cluster,
+    Topic,
+    Group,
+    Quota,
+    Sqs,
+    Tags,
+}
+
+/// Whether a setting belongs to an operation in progress, or to the broker itself.
+pub(super) fn is_state(name: &str) -> bool {
+    name.contains(".replication.throttled.")
+        || name.starts_with("internal.")
+        || ["node.state", "replica.moves.paused", "feature.levels.hold", "paused", SCHEMA_OWNER]
+            .contains(&name)
+}
+
+impl Family {
+    /// Kafka's config resource type.
+    pub(super) fn resource_type(self) -> i8 {
+        match self {
+            Self::Cluster => 4,
+            Self::Group => 32,
+            _ => 2,
+        }
+    }
+
+    pub(super) fn find(self, name: &str) -> Result<&'static TopicSetting, String> {
+        match self {
+            _ if is_state(name) => Err(format!("'{name}' is operational state, not a definition")),
+            Self::Cluster => {
+                let setting = alluvium_config::find_dynamic(name);
+                setting.ok_or_else(|| format!("Alluvium has no dynamic broker setting '{name}'"))
+            }
+            Self::Group => declared::find_setting(name).map_err(|it| it.reason),
+            _ => TopicSetting::find(name).map_err(|it| it.to_string()),
+        }
+    }
+
+    /// The name and the value as a broker reports them. SQS's attributes can only be normalized together.
+    pub(super) fn normalize(self, name: &str, value: &str) -> Result<(String, String), String> {
+        let value = match self {
+            Self::Sqs | Self::Tags => value.to_owned(),
+            Self::Quota => {
+                let quota = parse_enum_name(name, Quota::VALUES, Quota::name)?;
+                let rate = plain_value(quota.name(), value)?.trim().parse().ok();
+                let rate = rate.filter(|rate| Rate::new(*rate).is_some());
+                let rate = rate.ok_or_else(|| format!("'{name}' must be a number above 0"))?;
+                return Ok((quota.name().to_owned(), rate.to_string()));
+            }
+            _ => self.find(name)?.normalize(&plain_value(name, value)?).map_err(|it| it.to_string())?,
+        };
+        Ok((name.to_owned(), value))
+    }
+
+    /// The name under which `hazards` knows a setting: for a broker's default, that of the topic setting.
+    fn hazard_name(self, name: &str) -> Option<&str> {
+        (self != Self::Tags).then(|| self.find(name).map_or(name, |setting| setting.name))
+    }
+
+    /// Whether the setting changes only if the file gives it a value.
+    pub(super) fn guards_records(self, name: &str) -> bool {
+        self.hazard_name(name).is_some_and(hazards::guards_records)
+    }
+
+    /// `before` is the value in effect, if that is known.
+    pub(in crate::commands::cluster) fn can_delete_records(
+        self,
+        name: &str,
+        before: Option<&str>,
+        after: &str,
+    ) -> bool {
+        self.hazard_name(name).is_some_and(|name| hazards::can_delete_records(name, before, after))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alluvium_service::operations::queues::DEAD_LETTERS;
+    use log_store::config::REMOTE_STORAGE;
+
+    use super::{Family::*, *};
+
+    #[test]
+    fn only_the_direction_that_deletes_records_is_flagged() {
+        for (family, name, safe, risky) in [
+            (Topic, "retention.ms", "-1", "0"),
+            (Topic, "cleanup.policy", "compact", "compact,delete"),
+            (Topic, AWAITED_GROUPS, "a, b", "b"),
+            (Topic, PROTECTION, "true", "false"),
+            (Topic, REMOTE_STORAGE, "true", "false"),
+            (Topic, "disk.target.enable", "false", "true"),
+            (Cluster, "log.retention.bytes", "100", "99"),
+            (Cluster, "log.disk.target.percent", "0", "90"),
+            (Group, TIME_TO_LIVE, "0", "5000"),
+            (Group, DEAD_LETTERS, "dead", ""),
+        ] {
+            assert!(family.find(name).is_ok(), "{name}");
+            assert!(family.can_delete_records(name, Some(safe), risky), "{name}");
+            assert!(!family.can_delete_records(name, Some(risky), safe), "{name}");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! `alluvium cluster restart`. The brokers decide when each may stop, and when it is back.
+
+use std::time::Duration;
+
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::ErrorCode;
+use clap::Args;
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    Context,
+    commands::preview::{self, Change},
+    connection::http::{Api, Request, UrlArgs},
+    terminal::{
+        confirmation::Consent,
+        error::CommandError,
+        notice::note,
+        output::{Column, Report},
+    },
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the command says what it waits for.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Args)]
+pub(crate) struct RestartArgs {
+    /// Node IDs of the brokers, in the order of their restart [default: all, the controller last]
+    #[arg(value_name = "BROKER")]
+    nodes: Vec<i32>,
+    /// Restart a broker even if that interrupts writes
+    #[arg(long)]
+    force: bool,
+    /// Give up if one broker takes longer than this
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = super::status::duration)]
+    max_wait: Duration,
+    #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+#[derive(Deserialize)]
+struct Progress {
+    state: String,
+    reason: Option<String>,
+    run: Option<String>,
+    version: Option<String>,
+    installed: Option<String>,
+    outdated: Vec<String>,
+}
+
+pub(super) async fn run(context: &Context, arguments: &RestartArgs) -> Result<Exit, CommandError> {
+    let nodes = if arguments.nodes.is_empty() { all_nodes(context).await? } else { arguments.nodes.clone() };
+    let restarter = Restarter { api: Api::connect(context, &arguments.urls).await?, arguments };
+    let columns = [
+        Column::right("BROKER", "broker"),
+        Column::left("BEFORE", "before"),
+        Column::left("AFTER", "after"),
+        Column::left("RESULT", "result"),
+    ];
+    let mut report = Report::new("cluster restart", &columns);
+
+    // A problem of the last broker must not leave the cluster half upgraded.
+    let mut checked = Vec::new();
+    for &node in &nodes {
+        match restarter.step(node, None).await {
+            Ok(progress) => checked.push((node, progress)),
+            Err(failure) => report.fail(failure.hint("no broker was restarted")),
+        }
+    }
+    if report.has_failures() {
+        return report.print(&context.terminal);
+    }
+
+    let changes = [Change::Restart { nodes: nodes.clone() }];
+    if !preview::accept(context, &arguments.consent, &changes, Vec::new(), "Restart the brokers?").await? {
+        for (node, before) in checked {
+            let result =
+                before.reason.map_or("would restart".to_owned(), |reason| format!("would wait: {reason}"));
+            report.row(json!({"broker": node, "before": before.version, "after": before.installed, "result": result}));
+        }
+        return report.print(&context.terminal);
+    }
+
+    restarter.restart_each(checked, "restarted", &mut report).await;
+    if !report.has_failures() {
+        // A value that is read at the start changes with the last broker, when the others have the old one.
+        let mut outdated = Vec::new();
+        for &node in &nodes {
+            let progress = restarter.step(node, None).await?;
+            if !progress.outdated.is_empty() {
+                note(format!("broker {node} needs a second restart for {}", progress.outdated.join(", ")));
+                outdated.push((node, progress));
+            }
+        }
+        restarter.restart_each(outdated, "restarted again", &mut report).await;
+    }
+    report.print(&context.terminal)
+}
+
+/// The controller comes last, so that its role moves only once.
+async fn all_nodes(context: &Context) -> Result<Vec<i32>, Failure> {
+    let cluster = Client::connect(&context.settings).await?.cluster_health().await?.unwrap_or_default();
+    let mut nodes: Vec<i32> = cluster.brokers.iter().map(|broker| broker.broker_id).collect();
+    nodes.sort_by_key(|node| (*node == cluster.controller_id, *node));
+    Ok(nodes)
+}
+
+struct Restarter<'a> {
+    api: Api,
+    arguments: &'a RestartArgs,
+}
+
+impl Restarter<'_> {
+    async fn step(&self, node: i32, run: Option<&str>) -> Result<Progress, Failure> {
+        let body = json!({"run": run, "force": self.arguments.force});
+        let mut request =
+            Request::new(Method::POST, format!("brokers/{node}/restart")).body(body.to_string());
+        request.timeout = REQUEST_TIMEOUT;
+        self.api.call_for(&format!("broker {node}"), request).await.map_err(|failure| {
+            if failure.error_code() == Some(ErrorCode::PolicyViolation) {
+                Failure::local(Exit::Unhealthy, "RESTART_STOPPED", failure.item, failure.message)
+            } else {
+                failure
+            }
+        })
+    }
+
+    /// Stops at the first failure.
+    async fn restart_each(&self, brokers: Vec<(i32, Progress)>, result: &str, report: &mut Report) {
+        for (position, (node, before)) in brokers.iter().enumerate() {
+            match self.restart(*node, before.run.as_deref()).await {
+                Ok(after) => {
+                    report.row(
+                        json!({"broker": node, "before": before.version, "after": after, "result": result}),
+                    );
+                }
+                Err(failure) => {
+                    let rest: Vec<String> =
+                        brokers[position..].iter().map(|(node, _)| node.to_string()).collect();
+                    report.fail(
+                        failure.hint(format!("to continue: alluvium cluster restart {}", rest.join(" "))),
+                    );
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Returns the broker's new version.
+    async fn restart(&self, node: i32, run: Option<&str>) -> Result<Option<String>, Failure> {
+        note(format!("restarting broker {node}"));
+        let begun = Instant::now();
+        let mut noticed = begun;
+        loop {
+            let obstacle = match self.step(node, run).await {
+                Ok(progress) if progress.state == "restarted" => return Ok(progress.version),
+                Ok(progress) => progress.reason.unwrap_or(progress.state),
+                // This may be the only broker that the command can reach.
+                Err(failure) if failure.exit() == Exit::Unreachable => failure.message,
+                Err(failure) => return Err(failure),
+            };
+
+            if begun.elapsed() >= self.arguments.max_wait {
+                let message = format!("gave up waiting for broker {node}: {obstacle}");
+                return Err(Failure::local(
+                    Exit::Unhealthy,
+                    "RESTART_TIMED_OUT",
+                    format!("broker {node}"),
+                    message,
+                ));
+            }
+            if noticed.elapsed() >= NOTICE_INTERVAL {
+                noticed = Instant::now();
+                note(format!("still waiting for broker {node}: {obstacle}"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! What the HTTP API knows about groups beyond Kafka's APIs: their pauses and their recent history.
+//!
+//! The group commands also work without it, against Kafka and for users who are denied.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use hyper::Method;
+use serde_json::Value;
+
+use super::pause_status::PauseStatus;
+use crate::{
+    Context,
+    connection::http::{Api, Request, encoded, failure, items, number},
+    terminal::{notice::warn, output::OutputMode},
+};
+
+const CONCURRENT_REQUESTS: usize = 16;
+/// The most topics of a group that the broker reports on.
+const MAX_TOPICS: usize = 32;
+
+pub(super) struct Insight {
+    api: Option<Api>,
+    timeout: Duration,
+}
+
+impl Insight {
+    pub(super) async fn connect(context: &Context) -> Self {
+        // Scripts depend on the columns of these modes, so they have no room for more.
+        let is_wanted = !matches!(context.terminal.mode, OutputMode::Csv | OutputMode::Name);
+        let api = if is_wanted { Api::over_kafka(context).await.ok().flatten() } else { None };
+
+        Self { api, timeout: Duration::from_millis(context.settings.timeout_ms) }
+    }
+
+    /// `None` for Kafka, if the group does not exist, or if the user lacks the permission. The error is a reason.
+    async fn get(&self, request: Request) -> Result<Option<Value>, String> {
+        let Some(api) = &self.api else { return Ok(None) };
+        let Ok(response) = tokio::time::timeout(self.timeout, api.send(&request)).await else {
+            return Err("no response in time".to_owned());
+        };
+
+        match response.map_err(|failure| failure.message)? {
+            (200, body) => Ok(Some(body)),
+            (401 | 403 | 404, _) => Ok(None),
+            (status, body) => Err(failure("", status, &body).message),
+        }
+    }
+
+    /// The status of those of the groups that are paused.
+    pub(super) async fn pauses(&self, groups: &[String]) -> BTreeMap<String, PauseStatus> {
+        let requests = stream::iter(groups).map(|group| async move {
+            let request = Request::new(Method::GET, format!("groups/{}/pause", encoded(group)));
+            (group, self.get(request).await)
+        });
+        let mut responses = requests.buffer_unordered(CONCURRENT_REQUESTS);
+
+        let mut paused = BTreeMap::new();
+        while let Some((group, response)) = responses.next().await {
+            match response {
+                Ok(body) => {
+                    if let Some(status) = body.as_ref().and_then(PauseStatus::parse) {
+                        paused.insert(group.clone(), status);
+                    }
+                }
+                // During an outage, each further group would wait for the timeout again.
+                Err(reason) => {
+                    warn(format!("pauses may be missing from the output: group '{group}': {reason}"));
+                    break;
+                }
+            }
+        }
+        paused
+    }
+
+    /// The last minute of the group's lag, and of the traffic of its topics.
+    pub(super) async fn history(&self, group: &str) -> Option<Value> {
+        let request = Request::new(Method::GET, "history".to_owned())
+            .with("group", Some(group))
+            .with("window", Some("1m"))
+            .with("limit", Some(MAX_TOPICS));
+        self.get(request).await.ok()?
+    }
+
+    /// How often the group has rebalanced since that time.
+    pub(super) async fn rebalances(&self, group: &str, since_ms: i64) -> usize {
+        let request = Request::new(Method::GET, "events".to_owned()).with("group", Some(group));
+        let Ok(Some(body)) = self.get(request).await else { return 0 };
+
+        let is_recent = |event: &&Value| event["kind"] == "rebalance" && number(&event["time"]) >= since_ms;
+        items(&body["events"]).iter().filter(is_recent).count()
+    }
+}

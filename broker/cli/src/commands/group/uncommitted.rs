@@ -1,0 +1,67 @@
+//! What a pause or a live seek does in the partitions that a running group has not committed.
+
+use std::collections::BTreeMap;
+
+use alluvium_client::{Client, TopicPartition, failure::Failure};
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+
+use crate::terminal::{notice::warn, output::count_of};
+
+const MAX_NAMED: usize = 5;
+
+#[derive(Clone, Copy, PartialEq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Place {
+    Start,
+    End,
+}
+
+// The flag of the commands that pause a consumer group.
+#[derive(Args)]
+pub(crate) struct UncommittedArgs {
+    /// Where running consumers continue in partitions that have records but no committed offset: start skips nothing, and
+    /// end skips what they have not read yet
+    #[arg(long = "uncommitted", value_name = "PLACE")]
+    pub(crate) place: Option<Place>,
+}
+
+/// The partitions that a member owns and has not committed, with their numbers of records. None is empty.
+pub(crate) struct Uncommitted(BTreeMap<TopicPartition, usize>);
+
+impl Uncommitted {
+    pub(crate) async fn find(client: &Client, group: &str) -> Result<Self, Failure> {
+        let details = super::known(client, group).await?;
+        let mut partitions: Vec<_> = details.partitions().into_iter().collect();
+        partitions.retain(|partition| !details.committed.contains_key(partition));
+
+        let mut records = BTreeMap::new();
+        for (partition, (start, end)) in client.watermarks(&partitions).await? {
+            if start < end {
+                records.insert(partition, (end - start) as usize);
+            }
+        }
+        Ok(Self(records))
+    }
+
+    pub(crate) fn contains(&self, partition: &TopicPartition) -> bool {
+        self.0.contains_key(partition)
+    }
+
+    /// Says what the choice skips or repeats, or that one is needed.
+    pub(crate) fn warn(&self, group: &str, place: Option<Place>) {
+        if self.0.is_empty() {
+            return;
+        }
+
+        let named: Vec<String> = self.0.keys().take(MAX_NAMED).map(TopicPartition::to_string).collect();
+        let more = if self.0.len() > MAX_NAMED { ", .." } else { "" };
+        let records = count_of(self.0.values().sum(), "record");
+        let effect = match place {
+            Some(Place::End) => format!("it skips what it has not read of their {records}"),
+            Some(Place::Start) => format!("it reads their {records} from the start"),
+            None => "until it has, a live seek needs --uncommitted".to_owned(),
+        };
+        warn(format!("group '{group}' has not committed in {}{more}: {effect}", named.join(", ")));
+    }
+}

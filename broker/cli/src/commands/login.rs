@@ -1,0 +1,236 @@
+//! `alluvium login`, `logout` and `whoami`. A login belongs to a profile, and its tokens go only to that profile's addresses.
+//!
+//! `provider` speaks to the identity provider, and `store` keeps and renews the tokens.
+
+mod provider;
+pub(crate) mod store;
+
+use std::time::Duration;
+
+use alluvium_client::{
+    Options,
+    connection::{Connection, ConnectionError},
+    failure::{Exit, Failure},
+    sasl,
+};
+use alluvium_config::config_files;
+use alluvium_formats::printable;
+use alluvium_protocol::ErrorCode;
+use alluvium_security::sasl::{
+    oauth::{SignOn, discovery},
+    tokens::expiry_of,
+};
+use clap::Args;
+use hyper::Method;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use self::{
+    provider::{Provider, Refusal},
+    store::Login,
+};
+use crate::{
+    Context,
+    commands::profile,
+    connection::{
+        diagnosis,
+        http::{Api, Request, UrlArgs},
+        settings::{GlobalArgs, ProfileUse, Settings},
+    },
+    terminal::{
+        error::CommandError,
+        notice::{note, warn},
+        output::{Column, Report, process_env},
+    },
+};
+
+const DEFAULT_SCOPES: &str = "openid profile offline_access";
+/// What `slow_down` adds to the interval of polls (RFC 8628, 3.5).
+const SLOWDOWN: Duration = Duration::from_secs(5);
+
+/// Sign in at the cluster's identity provider, and keep the tokens in a profile
+#[derive(Args)]
+#[command(
+    after_help = "Without a profile for the address, or if that has a user of its own, this creates and selects one.\n\n\
+    Example: alluvium login -B HOST:9092 -X ca=certs/ca.pem"
+)]
+pub(crate) struct LoginArgs {
+    /// The identity provider [default: the one that the brokers name]
+    #[arg(long, value_name = "URL")]
+    issuer: Option<String>,
+    /// The provider's public client for the device flow [default: the one that the brokers name]
+    #[arg(long, value_name = "CLIENT")]
+    oidc_client_id: Option<String>,
+}
+
+/// Show the user and the directory groups that the brokers see, and when the token expires
+#[derive(Args)]
+pub(crate) struct WhoamiArgs {
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+pub(crate) async fn login(
+    context: &Context,
+    flags: &GlobalArgs,
+    arguments: LoginArgs,
+) -> Result<Exit, CommandError> {
+    let files = config_files(&process_env);
+    let anonymous = Settings::gather_anonymous(flags, &process_env, &files)?;
+    let target = profile::for_login::choose(flags, &anonymous)?;
+    let sign_on = match find_sign_on(&anonymous, arguments).await {
+        Ok(sign_on) => sign_on,
+        Err(failure) => return Err(diagnosis::explain(&anonymous, failure).await.into()),
+    };
+    if !sign_on.issuer.starts_with("https:") {
+        warn(format!(
+            "{} does not use TLS, so your tokens cross the network unencrypted",
+            printable::line(&sign_on.issuer)
+        ));
+    }
+
+    let login = sign_in(sign_on, provider::trusted_by(&anonymous)?, &target.brokers()).await?;
+    let name = target.store()?;
+    store::put(&process_env, &name, login)?;
+
+    let flags = GlobalArgs { profile: Some(name), timeout: flags.timeout.clone(), ..GlobalArgs::default() };
+    let settings =
+        Settings::gather(&flags, &|name| process_env(name).filter(|_| !name.starts_with("ALLUVIUM_")), &[])?;
+    let signed_in = Context {
+        settings,
+        terminal: context.terminal,
+        clock: context.clock.clone(),
+        server: context.server,
+    };
+    describe(&signed_in, "login", &UrlArgs::default()).await
+}
+
+/// The options, completed by what a broker says.
+async fn find_sign_on(settings: &Settings, arguments: LoginArgs) -> Result<SignOn, Failure> {
+    let connection = connect(settings).await?;
+    let named = match sasl::inquire(&connection).await.map_err(ConnectionError::into_failure) {
+        Err(failure) if failure.error_code() == Some(ErrorCode::UnsupportedSaslMechanism) => {
+            let message = format!("{} does not accept tokens", connection.address());
+            return Err(failure
+                .with_message(message)
+                .hint("add OAUTHBEARER to the brokers' sasl.enabled.mechanisms, or use a password"));
+        }
+        named => named?,
+    };
+
+    let issuer = arguments.issuer.or_else(|| named.as_ref().map(|named| named.issuer.clone()));
+    let client_id = arguments.oidc_client_id.or_else(|| named.as_ref().map(|named| named.client_id.clone()));
+    let (Some(issuer), Some(client_id)) = (issuer, client_id) else {
+        let failure = Failure::usage("login", format!("{} names no identity provider", connection.address()));
+        return Err(failure.hint("set oidc.client.id on the brokers, or pass --issuer and --oidc-client-id"));
+    };
+    if discovery::origin_of(&issuer).is_none() {
+        return Err(Failure::usage("--issuer", "the issuer is not an HTTP or HTTPS URL"));
+    }
+    Ok(SignOn { issuer, client_id, scopes: named.map_or(DEFAULT_SCOPES.to_owned(), |named| named.scopes) })
+}
+
+/// To the first bootstrap broker that responds.
+async fn connect(settings: &Settings) -> Result<Connection, Failure> {
+    let timeout = Duration::from_millis(settings.timeout_ms);
+    let mut failure = Failure::usage("--brokers", "no broker was specified");
+    for address in &settings.brokers {
+        match Connection::open(address, &Options::from(settings), timeout).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => failure = error.into_failure(),
+        }
+    }
+    Err(failure)
+}
+
+/// The device flow (RFC 8628).
+async fn sign_in(sign_on: SignOn, trusted: String, brokers: &str) -> Result<Login, Failure> {
+    let provider = blocking(move || Provider::discover(sign_on, trusted)).await?;
+    let asking = provider.clone();
+    let device = blocking(move || asking.authorize_device()).await?;
+    note(format!(
+        "open {} and confirm the code {}",
+        printable::line(&device.url),
+        printable::line(&device.user_code)
+    ));
+
+    let deadline = Instant::now() + device.lifetime;
+    let mut interval = device.interval;
+    let mut has_warned = false;
+    while Instant::now() < deadline {
+        sleep(interval).await;
+        let (polling, code) = (provider.clone(), device.code.clone());
+        match blocking(move || polling.redeem(&code)).await {
+            Ok(issued) => return Ok(Login::new(brokers, provider.client, issued)),
+            Err(Refusal::Pending) => {}
+            Err(Refusal::TooFast) => interval += SLOWDOWN,
+            Err(Refusal::Unavailable(_)) if has_warned => {}
+            Err(Refusal::Unavailable(reason)) => {
+                warn(format!("{reason}; still waiting"));
+                has_warned = true;
+            }
+            Err(refusal @ Refusal::Denied(_)) => return Err(refusal.into()),
+        }
+    }
+    Err(Refusal::Denied("the code has expired".to_owned()).into())
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.expect("a request to the provider does not panic")
+}
+
+pub(crate) async fn logout(context: &Context, flags: &GlobalArgs) -> Result<Exit, CommandError> {
+    let settings = Settings::gather_anonymous(flags, &process_env, &config_files(&process_env))?;
+    let ProfileUse::InUse(name) = &settings.profile else {
+        return Err(Failure::usage("--profile", "no profile is in use").hint("--profile NAME").into());
+    };
+
+    let removed = store::remove(&process_env, name)?;
+    let result = if removed.is_some() { "signed out" } else { "was not signed in" };
+    if let Some(login) = removed {
+        let trusted = provider::trusted_by(&settings).unwrap_or_default();
+        if let Err(reason) = blocking(move || login.revoke(&trusted)).await {
+            warn(format!("the tokens are deleted here, but the provider has not revoked them: {reason}"));
+        }
+    }
+
+    let mut report =
+        Report::new("logout", &[Column::left("PROFILE", "profile"), Column::left("RESULT", "result")]);
+    report.row(json!({"profile": name, "result": result}));
+    report.print(&context.terminal)
+}
+
+pub(crate) async fn whoami(context: &Context, arguments: WhoamiArgs) -> Result<Exit, CommandError> {
+    describe(context, "whoami", &arguments.urls).await
+}
+
+async fn describe(context: &Context, title: &'static str, urls: &UrlArgs) -> Result<Exit, CommandError> {
+    let api = Api::connect(context, urls).await?;
+    let session = api.call("session", Request::new(Method::GET, "session".to_owned())).await?;
+    if session["has_permissions"] == false {
+        warn("no ACL allows this user or its groups anything: ask an administrator for access");
+    }
+
+    let token = context.settings.current_token().await?;
+    let expires =
+        token.and_then(|token| jiff::Timestamp::from_second(expiry_of(&token)?.try_into().ok()?).ok());
+    let profile = match &context.settings.profile {
+        ProfileUse::InUse(name) => name.as_str().into(),
+        ProfileUse::None | ProfileUse::Skipped(_) => Value::Null,
+    };
+
+    let columns = [
+        Column::left("USER", "user"),
+        Column::left("GROUPS", "groups"),
+        Column::left("TOKEN-EXPIRES", "token_expires").in_csv("token_expires"),
+        Column::left("PROFILE", "profile"),
+    ];
+    let mut report = Report::new(title, &columns);
+    report.row(json!({
+        "user": session["user"].as_str().unwrap_or("ANONYMOUS"),
+        "groups": session["groups"].as_array().cloned().unwrap_or_default(),
+        "token_expires": expires.map(|time| time.to_string()),
+        "profile": profile,
+    }));
+    report.print(&context.terminal)
+}

@@ -1,0 +1,111 @@
+//! Asks the broker what a change would lose, and shows that before the change is made.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use alluvium_client::{TopicPartition, failure::Failure};
+use hyper::Method;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::{
+    Context,
+    connection::http::{Api, Request, items, text},
+    terminal::{confirmation::Consent, notice::warn},
+};
+
+/// A preview of many topics, or of one whose leader is down, takes longer than other requests.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// This keeps a request below the broker's limits.
+const CHANGES_PER_REQUEST: usize = 1000;
+
+/// New values by name. `None` restores the default.
+pub(crate) type Edits = BTreeMap<String, Option<String>>;
+
+/// A change as `POST /v1/preview` takes it.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Change {
+    DeleteTopic { topic: String },
+    Trim { topic: String, before: BTreeMap<i32, i64> },
+    TopicSettings { topic: String, settings: Edits },
+    BrokerSettings { node: Option<i32>, settings: Edits },
+    GroupSettings { group: String, settings: Edits },
+    Seek { group: String, topic: String, offsets: BTreeMap<i32, i64> },
+    Purge { group: String, topic: String },
+    DeleteOffsets { group: String, topics: Option<Vec<String>> },
+    DeleteQueue { queue: String },
+    Decommission { node: i32 },
+    Restart { nodes: Vec<i32> },
+}
+
+impl Change {
+    pub(crate) fn trims(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<Self> {
+        by_topic(offsets).into_iter().map(|(topic, before)| Self::Trim { topic, before }).collect()
+    }
+
+    pub(crate) fn seeks(group: &str, offsets: &BTreeMap<TopicPartition, i64>) -> Vec<Self> {
+        let seek = |(topic, offsets)| Self::Seek { group: group.to_owned(), topic, offsets };
+        by_topic(offsets).into_iter().map(seek).collect()
+    }
+}
+
+fn by_topic(offsets: &BTreeMap<TopicPartition, i64>) -> BTreeMap<String, BTreeMap<i32, i64>> {
+    let mut topics: BTreeMap<String, BTreeMap<i32, i64>> = BTreeMap::new();
+    for (partition, offset) in offsets {
+        topics.entry(partition.topic.to_string()).or_default().insert(partition.partition, *offset);
+    }
+    topics
+}
+
+pub(crate) fn edits_of(changes: &[(&str, Option<&str>)]) -> Edits {
+    changes.iter().map(|(name, value)| ((*name).to_owned(), value.map(str::to_owned))).collect()
+}
+
+/// Prints the losses, for a command that always asks for confirmation.
+pub(crate) async fn show(context: &Context, changes: &[Change]) {
+    for line in losses(context, changes).await.unwrap_or_default() {
+        warn(line);
+    }
+}
+
+/// Prints the losses, asks a person at a terminal if there are any, and returns whether to go ahead. `suspected` stands
+/// in for the preview of a broker that has none, such as Kafka.
+pub(crate) async fn accept(
+    context: &Context,
+    consent: &Consent,
+    changes: &[Change],
+    suspected: Vec<String>,
+    question: &str,
+) -> Result<bool, Failure> {
+    let lines = losses(context, changes).await.unwrap_or(suspected);
+    consent.accepts_loss(&lines, question).await
+}
+
+/// What `accept` shows for a risky setting if the broker has no preview.
+pub(crate) fn uncounted(subject: &str, setting: &str) -> String {
+    format!("{subject}: this change of {setting} can delete records, and this broker does not say how many.")
+}
+
+/// A line for each loss, or `None` if the broker has no preview. A failed preview does not fail the command, but
+/// counts as a loss.
+pub(crate) async fn losses(context: &Context, changes: &[Change]) -> Option<Vec<String>> {
+    if changes.is_empty() {
+        return Some(Vec::new());
+    }
+    let fetched = fetch(context, changes).await;
+    fetched.unwrap_or_else(|failure| Some(vec![format!("the loss is unknown: {}.", failure.message)]))
+}
+
+async fn fetch(context: &Context, changes: &[Change]) -> Result<Option<Vec<String>>, Failure> {
+    let Some(api) = Api::over_kafka(context).await? else { return Ok(None) };
+
+    let mut lines = Vec::new();
+    for chunk in changes.chunks(CHANGES_PER_REQUEST) {
+        let mut request =
+            Request::new(Method::POST, "preview".to_owned()).body(json!({"changes": chunk}).to_string());
+        request.timeout = TIMEOUT;
+        let preview = api.call("preview", request).await?;
+        lines.extend(items(&preview["lines"]).iter().map(|line| text(line).to_owned()));
+    }
+    Ok(Some(lines))
+}

@@ -1,0 +1,234 @@
+//! Sends the records of a file or of standard input, until the input ends, an error stops it, or the user interrupts.
+
+use std::{collections::VecDeque, time::Duration};
+
+use alluvium_client::{
+    failure::{Exit, Failure},
+    producer::{Delivery, Producer},
+};
+use alluvium_formats::records::json::{NO_VALUE, ProducedRecord};
+use bytes::Bytes;
+use tokio::{sync::mpsc, time::Instant};
+
+use super::{
+    ProduceArgs,
+    input::{Input, Parsed, input_format_warning},
+    pace,
+    stats::DeliveryStats,
+};
+use crate::{
+    Context, interrupted,
+    records::record_format::UNSPLIT_LINES,
+    terminal::{
+        error::CommandError,
+        notice::{note, warn},
+        output::{Column, Progress, Report},
+    },
+};
+
+const SPLITS_KEY: &str = "the record names another partition than Kafka's default partitioner chooses for its key, so later \
+    records with this key may go elsewhere; --ignore-partitions partitions by key";
+
+/// Produces records from a file or standard input, and prints one summary row.
+pub(super) async fn produce_stream(
+    context: &Context,
+    arguments: &ProduceArgs,
+    producer: Producer,
+    mut deliveries: mpsc::UnboundedReceiver<Delivery>,
+    input: Input,
+) -> Result<Exit, CommandError> {
+    let began = Instant::now();
+    let mut report = Report::new(
+        "produce",
+        &[
+            Column::left("TOPIC", "topic"),
+            Column::right("RECORDS", "records"),
+            Column::right("BYTES", "bytes"),
+            Column::right("PARTITIONS", "partitions"),
+            Column::right("SECONDS", "seconds"),
+            Column::right("RECORDS/S", "records_per_second"),
+        ],
+    );
+    let progress = arguments
+        .file
+        .is_some()
+        .then(|| Progress::start("{spinner} {human_pos} records, {per_sec}, {elapsed}"));
+    let mut stream = Stream {
+        arguments,
+        input: &input,
+        began,
+        unsent: VecDeque::new(),
+        stats: DeliveryStats::default(),
+        remarks: Vec::new(),
+        last_sent: 0,
+    };
+    // Setting this to `None` stops sending; the loop still waits for in-flight records.
+    let mut producer = Some(producer);
+    let mut interrupt = std::pin::pin!(interrupted());
+    let mut interrupted_at = None;
+    // Start of the current period without acknowledgements; `None` once the stall warning has been printed.
+    let mut silent_since = Some(began);
+
+    while producer.is_some() || stream.has_in_flight() {
+        if let Some(progress) = &progress {
+            progress.at(stream.stats.completed());
+        }
+        if !stream.has_in_flight() {
+            silent_since = None;
+        }
+
+        tokio::select! {
+            biased;
+            () = &mut interrupt, if interrupted_at.is_none() => {
+                interrupted_at = Some(Instant::now());
+                producer = None;
+            }
+            () = due(interrupted_at, DRAIN_TIMEOUT) => break,
+            Some(first) = deliveries.recv() => {
+                let mut is_any_written = false;
+                let others = std::iter::from_fn(|| deliveries.try_recv().ok());
+                for delivery in std::iter::once(first).chain(others) {
+                    is_any_written |= delivery.result.is_ok();
+                    if !stream.stats.complete(delivery, &input) {
+                        // Stop sending, so that the user can resume from the failed line.
+                        producer = None;
+                    }
+                }
+                if is_any_written {
+                    silent_since = Some(Instant::now());
+                }
+            }
+            () = due(silent_since, STALL_WARNING_DELAY) => {
+                silent_since = None;
+                warn(format!("no record has been acknowledged for {} s, retrying", STALL_WARNING_DELAY.as_secs()));
+            }
+            has_more = stream.refill(), if producer.is_some() => {
+                if !has_more {
+                    producer = None;
+                }
+                let Some(sending) = &mut producer else { continue };
+
+                let was_idle = !stream.has_in_flight();
+                tokio::select! {
+                    sent = stream.send(sending) => if let Err(failure) = sent {
+                        report.fail(failure);
+                        producer = None;
+                    },
+                    () = &mut interrupt => {
+                        interrupted_at = Some(Instant::now());
+                        producer = None;
+                    }
+                }
+                if was_idle {
+                    silent_since = Some(Instant::now());
+                }
+            }
+        }
+    }
+    drop(progress);
+
+    if interrupted_at.is_some() && arguments.file.is_some() && !stream.has_in_flight() {
+        let last_sent = stream.last_sent;
+        note(format!(
+            "stopped after {}; resume with --from-line {}",
+            input.position(last_sent),
+            last_sent + 1
+        ));
+    }
+    stream.stats.report(&arguments.topic, input.unit, began.elapsed(), &mut report);
+    let printed = report.print(&context.terminal)?;
+    Ok(if interrupted_at.is_some() { Exit::Interrupted } else { printed })
+}
+
+struct Stream<'a> {
+    arguments: &'a ProduceArgs,
+    input: &'a Input,
+    began: Instant,
+    unsent: VecDeque<Parsed>,
+    stats: DeliveryStats,
+    /// Those that have been printed.
+    remarks: Vec<&'static str>,
+    /// The line of the last record that was sent.
+    last_sent: u64,
+}
+
+impl Stream<'_> {
+    fn has_in_flight(&self) -> bool {
+        self.stats.completed() < self.stats.sent
+    }
+
+    /// Waits for unsent records. Returns false at the end of the input.
+    async fn refill(&mut self) -> bool {
+        if self.unsent.is_empty() {
+            self.unsent = self.input.next_chunk().await;
+        }
+        !self.unsent.is_empty()
+    }
+
+    /// Sends some records. It returns soon enough for the caller to notice a failed delivery.
+    async fn send(&mut self, producer: &mut Producer) -> Result<(), Failure> {
+        let count = if self.arguments.rate.is_some() { 1 } else { RECORDS_PER_TURN };
+        for _ in 0..count {
+            let Some(parsed) = self.unsent.pop_front() else { break };
+            let (number, record) = parsed.map_err(|invalid| {
+                let hint = invalid.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+                let failure = Failure::usage(&self.input.name, invalid.reason + &hint);
+                self.input.stopped_at(invalid.number, invalid.last, failure)
+            })?;
+            self.print_remarks(number, &record, producer);
+
+            let bytes =
+                record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len);
+            pace(self.began, self.stats.sent, self.arguments.rate).await;
+            producer.send(record, self.stats.sent).await.map_err(|failure| self.not_sent(number, failure))?;
+            self.stats.note_sent(number, bytes);
+            self.last_sent = number;
+        }
+        Ok(())
+    }
+
+    fn print_remarks(&mut self, number: u64, record: &ProducedRecord, producer: &Producer) {
+        let Self { arguments, input, remarks, .. } = self;
+        if let Some(remark) = record.remark.filter(|remark| !remarks.contains(remark)) {
+            let notify = if [NO_VALUE, UNSPLIT_LINES].contains(&remark) { warn } else { note };
+            notify(format!("{}: {remark}", input.position(number)));
+            remarks.push(remark);
+        }
+
+        let is_first_plain_line =
+            number == 1 && arguments.format.is_none() && !arguments.jsonl && !arguments.table.is_table();
+        if is_first_plain_line
+            && let Some(warning) =
+                input_format_warning(&input.name, record.value.as_deref().unwrap_or_default())
+        {
+            warn(format!("{}: {warning}", input.name));
+        }
+
+        if arguments.partition.is_none() && !remarks.contains(&SPLITS_KEY) && producer.splits_key(record) {
+            warn(format!("{}: {SPLITS_KEY}", input.position(number)));
+            remarks.push(SPLITS_KEY);
+        }
+    }
+
+    fn not_sent(&self, number: u64, failure: Failure) -> Failure {
+        let failure = self.input.stopped_at(number, false, failure);
+        if self.arguments.partition.is_some() {
+            return failure;
+        }
+        failure.hint(format!("to partition by key, resume with --ignore-partitions --from-line {number}"))
+    }
+}
+
+const RECORDS_PER_TURN: usize = 1024;
+/// How long to wait for in-flight records after an interrupt.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to go without an acknowledgement before printing a warning.
+const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
+
+/// Sleeps until `since + after`, or forever if `since` is `None`.
+async fn due(since: Option<Instant>, after: Duration) {
+    match since {
+        Some(since) => tokio::time::sleep_until(since + after).await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,111 @@
+//! Chooses the profile that a login belongs to.
+
+use alluvium_client::failure::Failure;
+use alluvium_config::{BROKERS, CA, CERTIFICATE, MECHANISM, SECURITY, TOKEN, USER};
+
+use super::{
+    MAX_NAME_BYTES, put,
+    store::{Store, Values},
+    warn_of_variables,
+};
+use crate::{
+    connection::settings::{GlobalArgs, NO_PROFILE, ProfileUse, Settings, are_among},
+    terminal::{notice::note, output::process_env},
+};
+
+/// A profile as it will be once the login has succeeded.
+pub(crate) struct LoginProfile {
+    name: String,
+    values: Values,
+    /// Otherwise it is the one that commands already use, or that `--profile` names.
+    is_selected: bool,
+}
+
+fn has_own_credentials(values: &Values) -> bool {
+    values.contains_key(USER.name) || values.contains_key(TOKEN.name)
+}
+
+/// The profile in use, unless that has credentials. Otherwise one that is named after the host. `settings` say how to connect.
+pub(crate) fn choose(flags: &GlobalArgs, settings: &Settings) -> Result<LoginProfile, Failure> {
+    let store = Store::read(&process_env)?;
+    let in_use = match &settings.profile {
+        ProfileUse::InUse(name) => Some((name, store.get(name)?)),
+        ProfileUse::None | ProfileUse::Skipped(_) => None,
+    };
+
+    let mut profile = match in_use {
+        Some((name, values)) if !has_own_credentials(values) => {
+            LoginProfile { name: name.clone(), values: values.clone(), is_selected: false }
+        }
+        Some((name, _)) if flags.profile.is_some() => {
+            let failure = Failure::usage("--profile", format!("profile '{name}' has credentials of its own"));
+            return Err(failure.hint("leave out --profile, and the login gets a new profile"));
+        }
+        _ => LoginProfile {
+            name: name_for(&store, &settings.brokers),
+            values: Values::new(),
+            is_selected: true,
+        },
+    };
+
+    if profile.is_selected {
+        put(&mut profile.values, &BROKERS, &settings.brokers.join(","))?;
+    } else if !are_among(&settings.brokers.join(","), &profile.brokers()) {
+        let failure = Failure::usage("--brokers", format!("profile '{}' has other addresses", profile.name));
+        return Err(failure.hint("leave out -B or --profile"));
+    }
+    for key in [&CA, &CERTIFICATE] {
+        if let Some((_, value)) =
+            settings.security_variables.iter().find(|(variable, _)| *variable == key.variable)
+        {
+            put(&mut profile.values, key, &String::from_utf8_lossy(&value.0))?;
+        }
+    }
+    put(&mut profile.values, &SECURITY, if settings.tls.is_some() { "SASL_SSL" } else { "SASL_PLAINTEXT" })?;
+    put(&mut profile.values, &MECHANISM, "OAUTHBEARER")?;
+    Ok(profile)
+}
+
+/// A free name, or that of an earlier login to the same addresses.
+fn name_for(store: &Store, brokers: &[String]) -> String {
+    let host = brokers[0].rsplit_once(':').map_or(&*brokers[0], |(host, _)| host);
+    let is_allowed = |character: &char| character.is_ascii_alphanumeric() || ".-_".contains(*character);
+    let stem: String = host.chars().filter(is_allowed).take(MAX_NAME_BYTES - 8).collect();
+
+    let is_reusable = |values: &Values| {
+        !has_own_credentials(values) && values.get(BROKERS.name) == Some(&brokers.join(","))
+    };
+    let mut name = stem.clone();
+    let mut number = 1;
+    while name.is_empty()
+        || name == NO_PROFILE
+        || store.profiles.get(&name).is_some_and(|values| !is_reusable(values))
+    {
+        number += 1;
+        name = format!("{stem}-{number}");
+    }
+    name
+}
+
+impl LoginProfile {
+    pub(crate) fn brokers(&self) -> String {
+        self.values.get(BROKERS.name).map_or(BROKERS.default, String::as_str).to_owned()
+    }
+
+    /// Returns its name.
+    pub(crate) fn store(self) -> Result<String, Failure> {
+        Store::update(&process_env, |store| {
+            store.profiles.entry(self.name.clone()).or_default().extend(self.values);
+            if self.is_selected {
+                store.selected = Some(self.name.clone());
+            }
+            Ok(())
+        })?;
+
+        if self.is_selected {
+            note(format!("profile '{}' has the login, and is selected: commands now use it", self.name));
+            warn_of_variables();
+        }
+        Ok(self.name)
+    }
+}

@@ -1,0 +1,221 @@
+//! `alluvium queue`: manages queues of every kind.
+
+mod details;
+mod import;
+mod list;
+mod named;
+mod names;
+mod pause;
+mod redrive;
+mod routes;
+mod seek;
+
+use std::collections::BTreeMap;
+
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::kafka_failure,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::{ErrorCode, messages::describe_share_group_offsets::ResponsePartition};
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use self::names::VhostArgs;
+use crate::{
+    Context,
+    commands::group::config,
+    connection::http::UrlArgs,
+    terminal::{
+        error::CommandError,
+        output::{Column, OutputMode, Report},
+    },
+};
+
+type Offsets = BTreeMap<TopicPartition, ResponsePartition>;
+
+const COUNTS: [Column; 5] = [
+    Column::right("READY", "ready"),
+    Column::right("IN-FLIGHT", "in_flight"),
+    Column::right("DELAYED", "delayed"),
+    Column::right("DEAD-LETTERED", "dead_lettered"),
+    Column::right("OLDEST-MS", "oldest_age_ms"),
+];
+
+/// Create, inspect, configure, pause, purge and delete queues, and redrive dead-letter records
+#[derive(Subcommand)]
+#[command(after_help = "`consume --share-group` receives records.")]
+pub(crate) enum QueueCommand {
+    /// Create a queue with its topic and dead-letter topic, or change its settings
+    Create(named::CreateArgs),
+    /// Drop the records that wait in a queue, or cancel its pending jobs
+    Purge(named::PurgeArgs),
+    /// Show or change the policy of a queue; a change overrides its AMQP or SQS declaration
+    Config {
+        #[command(flatten)]
+        settings: config::ConfigArgs,
+        #[command(flatten)]
+        vhost: VhostArgs,
+    },
+    /// Delete a queue with its records, settings, bindings and dead-letter topic
+    Delete(named::DeleteArgs),
+    /// Import the exchanges, queues, bindings and policies in RabbitMQ's definitions.json
+    Import(import::ImportArgs),
+    /// List the dead-letter routes, bindings and alternate exchanges that depend on a user's permissions
+    Routes(routes::RoutesArgs),
+    /// Make the routes of a queue or a user depend on your permissions, which resumes suspended ones
+    TakeOver(routes::TakeOverArgs),
+    /// List queues with their record counts by state
+    List(list::ListArgs),
+    /// Show a queue's record counts, policy, bindings and consumers
+    Describe {
+        /// The queue
+        group: String,
+        #[command(flatten)]
+        vhost: VhostArgs,
+        #[command(flatten)]
+        urls: UrlArgs,
+    },
+    /// Stop handing out a queue's records, without stopping its consumers or publishers
+    Pause(pause::PauseArgs),
+    /// Hand out the records of a paused queue again
+    Resume(pause::Target),
+    /// Reset the start offsets of a queue that has no members; creates the queue if needed
+    #[command(visible_aliases = ["reset", "reset-offsets"])]
+    Seek(seek::SeekArgs),
+    /// Send dead-letter records back to their source partitions, skipping those already redriven
+    Redrive(redrive::RedriveArgs),
+}
+
+impl QueueCommand {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Create(_) => "queue create",
+            Self::Purge(_) => "queue purge",
+            Self::Config { .. } => "queue config",
+            Self::Delete(_) => "queue delete",
+            Self::Import(_) => "queue import",
+            Self::Routes(_) => "queue routes",
+            Self::TakeOver(_) => "queue take-over",
+            Self::List(_) => "queue list",
+            Self::Describe { .. } => "queue describe",
+            Self::Pause(_) => "queue pause",
+            Self::Resume(_) => "queue resume",
+            Self::Seek(_) => "queue seek",
+            Self::Redrive(_) => "queue redrive",
+        }
+    }
+}
+
+pub(crate) async fn run(context: &Context, command: QueueCommand) -> Result<Exit, CommandError> {
+    let title = command.name();
+    match command {
+        QueueCommand::Create(arguments) => named::create(context, arguments).await,
+        QueueCommand::Purge(arguments) => named::purge(context, arguments).await,
+        QueueCommand::Config { settings, vhost } => configure(context, settings, vhost).await,
+        QueueCommand::Delete(arguments) => named::delete(context, arguments).await,
+        QueueCommand::Import(arguments) => import::run(context, arguments).await,
+        QueueCommand::Routes(arguments) => routes::list(context, arguments).await,
+        QueueCommand::TakeOver(arguments) => routes::take_over(context, arguments).await,
+        QueueCommand::List(arguments) => list::run(context, arguments).await,
+        QueueCommand::Redrive(arguments) => redrive::run(context, arguments).await,
+        QueueCommand::Pause(arguments) => pause::pause(context, arguments).await,
+        QueueCommand::Resume(target) => pause::resume(context, target).await,
+        QueueCommand::Describe { group, vhost, urls } => {
+            let queue = names::find(context, None, &group, vhost.vhost.as_deref()).await?;
+            let client = Client::connect(&context.settings).await?;
+            let offsets = offsets_of(&client, &queue.stored).await?;
+            let details = details::fetch(context, &urls, &queue.stored).await;
+            print_offsets(context, title, offsets, details)
+        }
+        QueueCommand::Seek(arguments) => {
+            let queue =
+                names::find(context, None, &arguments.group, arguments.vhost.vhost.as_deref()).await?;
+            let client = Client::connect(&context.settings).await?;
+            let offsets = if seek::run(context, &client, &queue, &arguments).await? {
+                offsets_of(&client, &queue.stored).await?
+            } else {
+                client.share_group_offsets(&queue.stored, true).await?
+            };
+            print_offsets(context, title, offsets, None)
+        }
+    }
+}
+
+/// Fails if there is no such queue.
+async fn offsets_of(client: &Client, group: &str) -> Result<Offsets, Failure> {
+    let offsets = client.share_group_offsets(group, true).await?;
+    if offsets.is_empty() { Err(not_found(group)) } else { Ok(offsets) }
+}
+
+fn print_offsets(
+    context: &Context,
+    title: &'static str,
+    offsets: Offsets,
+    details: Option<Value>,
+) -> Result<Exit, CommandError> {
+    let mut columns = vec![
+        Column::left("TOPIC", "topic"),
+        Column::right("PARTITION", "partition"),
+        Column::right("START", "start"),
+        Column::right("BACKLOG", "unfinished").in_csv("unfinished"),
+    ];
+    // Omit the `COUNTS` columns from CSV, because scripts depend on its column count.
+    if context.terminal.mode != OutputMode::Csv {
+        columns.extend(COUNTS);
+    }
+    columns.push(pause::PAUSED);
+    let mut report = Report::new(title, &columns);
+    for (TopicPartition { topic, partition }, it) in offsets {
+        let mut row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
+        if let Some(queue) = &details {
+            let pauses = pause::covering(queue, &topic, Some(partition));
+            row["paused"] = (!pauses.is_empty()).into();
+            if context.terminal.is_table() {
+                row["pause"] = pause::cell(&pauses, &topic, Some(partition));
+            }
+            row["queue"] = queue.clone();
+        }
+        report.row(with_counts(row, &[&it]));
+    }
+    let exit = report.print(&context.terminal)?;
+    if let Some(queue) = &details {
+        details::print(context, queue)?;
+    }
+    Ok(exit)
+}
+
+fn not_found(group: &str) -> Failure {
+    kafka_failure(ErrorCode::GroupIdNotFound.number(), group, &format!("share group '{group}'"), None)
+}
+
+/// Unlike `group config`, this stores nothing for a misspelled name.
+async fn configure(
+    context: &Context,
+    mut arguments: config::ConfigArgs,
+    vhost: VhostArgs,
+) -> Result<Exit, CommandError> {
+    arguments.group = names::find(context, None, &arguments.group, vhost.vhost.as_deref()).await?.stored;
+
+    let offsets =
+        Client::connect(&context.settings).await?.share_group_offsets(&arguments.group, false).await;
+    // A user may be allowed to change the settings, but not to see the offsets.
+    if offsets.is_ok_and(|it| it.is_empty()) {
+        return Err(not_found(&arguments.group).into());
+    }
+    config::run(context, "queue config", arguments).await
+}
+
+/// Adds record counts, summed over `partitions`, to a row. A sum is null if any partition's leader did not respond.
+fn with_counts(mut row: Value, partitions: &[&ResponsePartition]) -> Value {
+    let sum = |of: fn(&ResponsePartition) -> i64| {
+        partitions.iter().map(|it| Some(of(it)).filter(|it| *it >= 0)).sum::<Option<i64>>()
+    };
+    row["unfinished"] = sum(|it| it.lag).into();
+    row["ready"] = sum(|it| it.ready).into();
+    row["in_flight"] = sum(|it| it.in_flight).into();
+    row["delayed"] = sum(|it| it.delayed).into();
+    row["dead_lettered"] = sum(|it| it.dead_lettered).into();
+    row["oldest_age_ms"] = partitions.iter().map(|it| it.oldest_age_ms).max().filter(|ms| *ms >= 0).into();
+    row
+}

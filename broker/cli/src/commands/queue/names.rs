@@ -1,0 +1,184 @@
+//! Finds the queue that an argument names.
+//!
+//! A queue is stored as a topic and a group. If its AMQP name is no legal topic name, or is in another virtual host than
+//! `/`, then its *stored name* differs from it. Commands accept both. Tables show the AMQP name, and the formats for scripts
+//! keep the stored one, which needs no `--vhost`.
+
+use std::{collections::HashMap, time::Duration};
+
+use alluvium_client::failure::{Exit, Failure};
+use clap::Args;
+use hyper::Method;
+use serde_json::Value;
+
+use crate::{
+    Context,
+    connection::http::{Api, Request, UrlArgs, failure, items, text},
+    terminal::notice::note,
+};
+
+/// A command that has a Kafka API continues without the HTTP API after this long.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Args)]
+pub(crate) struct VhostArgs {
+    /// The virtual host of an AMQP queue [default: /]
+    #[arg(long, value_name = "VHOST")]
+    pub(super) vhost: Option<String>,
+}
+
+pub(super) struct QueueName {
+    /// As the user wrote it.
+    pub(super) given: String,
+    pub(super) stored: String,
+    /// A virtual host that has a queue of this name, if no queue was found under it.
+    pub(super) other_vhost: Option<String>,
+}
+
+impl QueueName {
+    pub(super) fn new(given: &str, stored: &str) -> Self {
+        Self { given: given.to_owned(), stored: stored.to_owned(), other_vhost: None }
+    }
+
+    /// Puts the user's name into a message that quotes the stored one.
+    pub(super) fn reword(&self, message: &str) -> String {
+        message.replace(&format!("'{}'", self.stored), &format!("'{}'", self.given))
+    }
+
+    /// For a report's row.
+    pub(super) fn shown(&self, context: &Context) -> &str {
+        if context.terminal.is_table() { &self.given } else { &self.stored }
+    }
+
+    /// For a question, which must leave no doubt about the queue.
+    pub(super) fn in_full(&self) -> String {
+        if self.given == self.stored {
+            self.given.clone()
+        } else {
+            format!("{} ({})", self.given, self.stored)
+        }
+    }
+
+    /// The topic that an argument names. The queue's own is the default, and also has the queue's AMQP name.
+    pub(super) fn topic(&self, argument: Option<&str>) -> String {
+        match argument {
+            Some(topic) if topic != self.given => topic.to_owned(),
+            _ => self.stored.clone(),
+        }
+    }
+}
+
+/// Reads from the HTTP API, which Kafka lacks. Only the outer error means that no broker can be reached.
+pub(super) async fn ask(
+    context: &Context,
+    urls: Option<&UrlArgs>,
+    request: Request,
+) -> Result<Result<Value, Failure>, Failure> {
+    let api = match urls {
+        Some(urls) if urls.is_given() => Some(Api::connect(context, urls).await?),
+        _ => Api::over_kafka(context).await?,
+    };
+    let Some(api) = api else { return Ok(Err(unsupported())) };
+
+    let Ok(response) = tokio::time::timeout(TIMEOUT, api.send(&request)).await else {
+        return Ok(Err(Failure::local(
+            Exit::Unreachable,
+            "UNREACHABLE",
+            "queues",
+            "the HTTP API does not respond",
+        )));
+    };
+    Ok(match response {
+        Ok((200, body)) => Ok(body),
+        Ok((status, body)) => Err(failure("queues", status, &body)),
+        Err(failure) => Err(failure),
+    })
+}
+
+fn unsupported() -> Failure {
+    Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", "--vhost", "the broker cannot look up AMQP names")
+        .hint("use the name of the queue's topic without --vhost")
+}
+
+/// Like `look_up`, and points out a queue in another virtual host that the user may have meant.
+pub(super) async fn find(
+    context: &Context,
+    urls: Option<&UrlArgs>,
+    given: &str,
+    vhost: Option<&str>,
+) -> Result<QueueName, Failure> {
+    let queue = look_up(context, urls, given, vhost).await?;
+    if let Some(vhost) = &queue.other_vhost {
+        note(vhost_hint(given, vhost));
+    }
+    Ok(queue)
+}
+
+/// Without a virtual host, a stored name comes first, and a name that no AMQP queue has is taken as a stored one.
+pub(super) async fn look_up(
+    context: &Context,
+    urls: Option<&UrlArgs>,
+    given: &str,
+    vhost: Option<&str>,
+) -> Result<QueueName, Failure> {
+    let named = |stored: &str| QueueName::new(given, stored);
+
+    let request = Request::new(Method::GET, "amqp/queues".to_owned()).with("name", Some(given));
+    let found = match ask(context, urls, request).await? {
+        Ok(found) => found,
+        Err(_) if vhost.is_none() => return Ok(named(given)),
+        Err(failure) => return Err(failure),
+    };
+    let queues = items(&found["queues"]);
+    let in_vhost = |field: &str| {
+        queues.iter().find(|queue| queue["vhost"] == vhost.unwrap_or("/") && queue[field] == given)
+    };
+    let stored = in_vhost("name").or_else(|| in_vhost("topic")).map(|queue| text(&queue["topic"]));
+    let other_vhost = queues.iter().find(|queue| queue["name"] == given).map(|queue| text(&queue["vhost"]));
+
+    if let Some(vhost) = vhost {
+        let Some(stored) = stored else {
+            let message = format!("the virtual host '{vhost}' has no queue '{given}'");
+            let hint = other_vhost
+                .map_or_else(|| "alluvium queue list".to_owned(), |other| vhost_hint(given, other));
+            return Err(Failure::local(Exit::NotFound, "GROUP_ID_NOT_FOUND", given, message).hint(hint));
+        };
+        return Ok(named(stored));
+    }
+
+    if found["ambiguous"] == true {
+        if stored.is_some_and(|stored| stored != given) {
+            note(format!(
+                "this is the share group '{given}'; for the AMQP queue of that name, add --vhost /"
+            ));
+        }
+        return Ok(named(given));
+    }
+    Ok(match stored {
+        Some(stored) => named(stored),
+        None => QueueName { other_vhost: other_vhost.map(str::to_owned), ..named(given) },
+    })
+}
+
+pub(super) fn vhost_hint(name: &str, vhost: &str) -> String {
+    format!("for the AMQP queue '{name}', use --vhost {vhost}")
+}
+
+pub(super) struct AmqpName {
+    pub(super) name: String,
+    pub(super) vhost: String,
+}
+
+/// The AMQP names of all queues, by stored name. Empty if the broker does not tell them.
+pub(super) async fn amqp_names(api: &Api) -> HashMap<String, AmqpName> {
+    let listed =
+        api.call("queues", Request::new(Method::GET, "amqp/queues".to_owned())).await.unwrap_or_default();
+
+    let mut names = HashMap::new();
+    for queue in items(&listed["queues"]) {
+        let name =
+            AmqpName { name: text(&queue["name"]).to_owned(), vhost: text(&queue["vhost"]).to_owned() };
+        names.insert(text(&queue["topic"]).to_owned(), name);
+    }
+    names
+}

@@ -1,0 +1,129 @@
+//! `alluvium queue redrive`: sends dead-letter records back to their source partitions.
+
+use std::time::Duration;
+
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_service::operations::queues::{
+    DEAD_LETTER_EXCHANGE, DEAD_LETTERS,
+    redrive::{Selection, Totals},
+};
+use clap::Args;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::{
+    names::{self, QueueName, VhostArgs},
+    offsets_of,
+};
+use crate::{
+    Context,
+    commands::group::settings_of,
+    connection::http::{Api, Request, UrlArgs, encoded},
+    terminal::{
+        error::CommandError,
+        notice::warn,
+        output::{Column, Report},
+    },
+};
+
+#[derive(Args)]
+pub(crate) struct RedriveArgs {
+    /// The queue
+    group: String,
+    /// Only the records at these positions in the dead-letter topic
+    #[arg(long, value_name = "PARTITION:OFFSET,..", value_delimiter = ',')]
+    letters: Vec<String>,
+    /// Only records with this text in their key, value or headers
+    #[arg(long, value_name = "TEXT")]
+    filter: Option<String>,
+    /// The queue that holds them, if a dead-letter exchange routes to several
+    #[arg(long = "from-queue", value_name = "QUEUE")]
+    from: Option<String>,
+    #[command(flatten)]
+    vhost: VhostArgs,
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+pub(super) async fn run(context: &Context, arguments: RedriveArgs) -> Result<Exit, CommandError> {
+    let vhost = arguments.vhost.vhost.as_deref();
+    let queue = names::find(context, None, &arguments.group, vhost).await?;
+    let holder = match &arguments.from {
+        Some(holder) => Some(names::find(context, None, holder, vhost).await?),
+        None => None,
+    };
+
+    let mut result = send_back(context, &arguments, &queue.stored, holder.as_ref()).await;
+    if let Err(CommandError::Failure(failure)) = &mut result {
+        for name in holder.iter().chain([&queue]) {
+            failure.message = name.reword(&failure.message);
+        }
+    }
+    result
+}
+
+async fn send_back(
+    context: &Context,
+    arguments: &RedriveArgs,
+    group: &str,
+    holder: Option<&QueueName>,
+) -> Result<Exit, CommandError> {
+    let RedriveArgs { letters, filter, urls, .. } = arguments;
+    let client = Client::connect(&context.settings).await?;
+    // A queue that does not exist has no settings to complain about.
+    offsets_of(&client, group).await?;
+    Selection::parse(letters, filter.clone()).map_err(|reason| Failure::usage(group, reason))?;
+
+    let settings = settings_of(&client, group).await?;
+    let setting = |name: &str| {
+        let found = settings.iter().find(|setting| *setting.name == *name)?;
+        found.value.as_deref().filter(|value| !value.is_empty())
+    };
+    let has_exchange = holder.is_some() || setting(DEAD_LETTER_EXCHANGE).is_some();
+    let source =
+        if has_exchange { holder.map(|holder| holder.shown(context)) } else { setting(DEAD_LETTERS) };
+    if !has_exchange && source.is_none() {
+        let failure = Failure::usage(group, format!("group '{group}' has no dead-letter topic"));
+        return Err(failure.hint(format!("alluvium group config {group} {DEAD_LETTERS}=TOPIC")).into());
+    }
+
+    let from = holder.map(|holder| &holder.stored);
+    let body = json!({"letters": (!letters.is_empty()).then_some(letters), "filter": filter, "from": from});
+    print(context, source, in_broker(context, urls, group, &body).await?)
+}
+
+async fn in_broker(context: &Context, urls: &UrlArgs, group: &str, body: &Value) -> Result<Totals, Failure> {
+    let mut request =
+        Request::new(Method::POST, format!("queues/{}/redrive", encoded(group))).body(body.to_string());
+    request.timeout = Duration::from_secs(3600);
+    let totals = Api::connect(context, urls).await?.call(group, request).await?;
+    let [sent, omitted, rejected] =
+        ["sent", "omitted", "refused"].map(|it| totals[it].as_u64().unwrap_or_default() as usize);
+    Ok(Totals { sent, omitted, rejected })
+}
+
+fn print(
+    context: &Context,
+    topic: Option<&str>,
+    Totals { sent, omitted, rejected }: Totals,
+) -> Result<Exit, CommandError> {
+    let mut report = Report::new(
+        "queue redrive",
+        &[
+            Column::left("DEAD-LETTER-TOPIC", "topic").in_csv("from"),
+            Column::right("SENT", "sent"),
+            Column::right("NO-PAYLOAD", "omitted").in_csv("without-record"),
+            Column::right("REJECTED", "refused").in_csv("refused"),
+        ],
+    );
+    report.row(json!({"topic": topic, "sent": sent, "omitted": omitted, "refused": rejected}));
+    if rejected > 0 {
+        warn(
+            "their topic has rejected some records: it is compacted or has other limits, or a job with this ID exists",
+        );
+    }
+    report.print(&context.terminal).map(|exit| if rejected > 0 { Exit::Failed } else { exit })
+}

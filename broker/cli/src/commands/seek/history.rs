@@ -1,0 +1,132 @@
+//! `group seek --to-committed` and `--undo`: the offsets that a group had earlier.
+
+use std::collections::BTreeMap;
+
+use alluvium_client::{
+    TopicPartition,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::{
+    offset_spec::{Bound, SeekTarget},
+    time::{Rfc3339, UTC_ASSUMED},
+};
+use hyper::Method;
+use serde_json::Value;
+
+use super::selection::Selection;
+use crate::{
+    Context,
+    connection::http::{Api, Request, encoded},
+    terminal::{
+        notice::{note, warn},
+        output::count_of,
+    },
+};
+
+/// The number of partitions that a warning names.
+const MAX_NAMED: usize = 5;
+
+#[derive(Clone, Copy)]
+pub(super) enum Moment {
+    /// Milliseconds since the epoch.
+    At(i64),
+    BeforeSeek,
+}
+
+impl Moment {
+    /// Parses the value of `--to-committed`.
+    pub(super) fn parse(text: &str, now_ms: i64) -> Result<Self, Failure> {
+        let time = format!("@{}", text.strip_prefix('@').unwrap_or(text));
+        let Ok((SeekTarget::Bound(Bound::Time(time_ms)), utc_assumed)) = SeekTarget::parse(&time, now_ms)
+        else {
+            return Err(Failure::usage(
+                "--to-committed",
+                format!("--to-committed {text}: this is not a time"),
+            )
+            .hint("@-40m or @2026-11-21T09:00Z"));
+        };
+
+        if utc_assumed {
+            note(format!("--to-committed {text}: {UTC_ASSUMED}"));
+        }
+        Ok(Self::At(time_ms))
+    }
+}
+
+/// Returns the selected offsets of that moment, and tells the user when they were recorded and what they leave out.
+pub(super) async fn offsets(
+    context: &Context,
+    group: &str,
+    moment: Moment,
+    selection: &Selection,
+) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
+    let Some(api) = Api::over_kafka(context).await? else {
+        let message = "the broker keeps no history of offsets";
+        return Err(Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", group, message)
+            .hint("--to @TIME seeks by the records' timestamps"));
+    };
+
+    let request = Request::new(Method::GET, format!("groups/{}/history", encoded(group)));
+    let request = match moment {
+        Moment::At(time_ms) => request.with("at", Some(Rfc3339(time_ms))),
+        Moment::BeforeSeek => request.with("before", Some("seek")),
+    };
+    let earlier = api.call(group, request).await?;
+
+    let time = Rfc3339(earlier["time_ms"].as_i64().unwrap_or_default());
+    match moment {
+        Moment::At(_) => note(format!("using the offsets that were recorded at {time}")),
+        Moment::BeforeSeek => note(format!(
+            "using the offsets from before the seek at {time}; a reset by a tool that joins the group counts as no seek"
+        )),
+    }
+
+    let mut unknown = by_partition(&earlier["without_offset"]);
+    unknown.retain(|partition, _| selection.contains(partition));
+    if !unknown.is_empty() {
+        let named: Vec<String> = unknown.keys().take(MAX_NAMED).map(TopicPartition::to_string).collect();
+        let more = if unknown.len() > MAX_NAMED { ", .." } else { "" };
+        warn(format!(
+            "not moving {} in which the group had no offset then: {}{more}",
+            count_of(unknown.len(), "partition"),
+            named.join(", ")
+        ));
+        if let Moment::At(_) = moment
+            && let Some(TopicPartition { topic, partition }) = unknown.keys().next()
+        {
+            note(format!(
+                "to replay what was written there since: alluvium group seek {group} --topics {topic}:{partition} --to @{time} --back-only --live"
+            ));
+        }
+    }
+
+    let mut offsets = by_partition(&earlier["offsets"]);
+    offsets.retain(|partition, _| selection.contains(partition));
+    if offsets.is_empty() {
+        let message = match moment {
+            Moment::At(_) => {
+                format!("nothing was moved: group '{group}' had no offset in these partitions then")
+            }
+            Moment::BeforeSeek => {
+                format!(
+                    "nothing was moved: that seek replaced no offset of group '{group}' in these partitions"
+                )
+            }
+        };
+        return Err(Failure::local(Exit::NotFound, "NOTHING_COMMITTED", group, message));
+    }
+    Ok(offsets)
+}
+
+fn by_partition(list: &Value) -> BTreeMap<TopicPartition, i64> {
+    let mut offsets = BTreeMap::new();
+    for item in list.as_array().into_iter().flatten() {
+        if let Some(topic) = item["topic"].as_str()
+            && let Some(partition) = item["partition"].as_i64()
+        {
+            let partition = TopicPartition { topic: topic.into(), partition: partition as i32 };
+            offsets.insert(partition, item["offset"].as_i64().unwrap_or(-1));
+        }
+    }
+    offsets
+}

@@ -1,0 +1,151 @@
+//! `alluvium topic add-partitions`: increases the partition count of topics.
+
+use std::{collections::BTreeSet, str::FromStr, sync::Arc, time::Duration};
+
+use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
+use clap::Args;
+use futures_util::{StreamExt, stream};
+use serde_json::json;
+
+use super::named::resolve_topics;
+use crate::{
+    Context,
+    commands::group::settings_of,
+    terminal::{
+        error::CommandError,
+        notice::note,
+        output::{Column, Report, count_of},
+    },
+};
+
+const FROM_START: &str = "offsets.new.partitions.from.start";
+/// The search for groups is only for a hint, so it must not hold up the command.
+const GROUP_SEARCH_TIME: Duration = Duration::from_secs(3);
+const CONCURRENT_GROUPS: usize = 16;
+const MAX_NAMED_GROUPS: usize = 5;
+
+/// Partitions cannot be removed, and changing their number changes the key-to-partition mapping in most clients.
+#[derive(Args)]
+pub(crate) struct AddPartitionsArgs {
+    /// Topics, or patterns such as 'orders.*'
+    #[arg(required = true, value_name = "TOPIC")]
+    topics: Vec<String>,
+    /// New total number of partitions, or +N to add N
+    #[arg(short, long, value_name = "N")]
+    partitions: Count,
+    /// Validate the request without adding partitions
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Count {
+    Total(i32),
+    More(i32),
+}
+
+impl FromStr for Count {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = text.strip_prefix('+').unwrap_or(text).parse().ok().filter(|number| *number > 0);
+        let number = number.ok_or("expected a positive partition count or +N")?;
+        Ok(if text.starts_with('+') { Self::More(number) } else { Self::Total(number) })
+    }
+}
+
+pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let mut report = Report::new(
+        "topic add-partitions",
+        &[
+            Column::left("NAME", "name"),
+            Column::right("CURRENT", "now").in_csv("now"),
+            Column::right("NEW", "then").in_csv("then"),
+            Column::left("RESULT", "result"),
+        ],
+    );
+    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
+    for failure in missing {
+        report.fail(failure);
+    }
+    let (mut now, mut wanted) = (Vec::new(), Vec::new());
+    for topic in client.metadata(Some(&topics)).await?.topics {
+        let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
+        if topic.error_code != 0 {
+            let what = format!("no partitions were added to topic '{name}'");
+            report.fail(kafka_failure(topic.error_code, &name, &what, None));
+            continue;
+        }
+        let partitions = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
+        now.push(partitions);
+        wanted.push(match arguments.partitions {
+            Count::Total(total) => (name, total),
+            Count::More(more) => (name, partitions.saturating_add(more)),
+        });
+    }
+    let responses = if wanted.is_empty() {
+        Vec::new()
+    } else {
+        client.add_partitions(&wanted, arguments.dry_run).await?
+    };
+    let mut grown = BTreeSet::new();
+    for ((name, then), now) in wanted.into_iter().zip(now) {
+        let response = responses.iter().find(|response| *response.name == *name);
+        if let Some(response) = response.filter(|response| response.error_code != 0) {
+            let what = format!("no partitions were added to topic '{name}'");
+            report.fail(kafka_failure(response.error_code, &name, &what, response.error_message.as_deref()));
+            continue;
+        }
+        report.row(json!({
+            "name": &*name,
+            "now": now,
+            "then": then,
+            "result": if arguments.dry_run { "would be added" } else { "added" },
+        }));
+        grown.insert(name);
+    }
+
+    let exit = report.print(&context.terminal)?;
+    if !grown.is_empty() {
+        note_groups_that_may_skip(&client, &grown).await;
+    }
+    Ok(exit)
+}
+
+async fn note_groups_that_may_skip(client: &Client, topics: &BTreeSet<Arc<str>>) {
+    let mut found = BTreeSet::new();
+    let search = async {
+        let Ok((groups, _)) = client.groups().await else { return };
+        let mut checks = stream::iter(groups.into_keys())
+            .map(|group| async move { may_skip(client, &group, topics).await.then_some(group) })
+            .buffer_unordered(CONCURRENT_GROUPS);
+        while let Some(group) = checks.next().await {
+            found.extend(group);
+        }
+    };
+    let _ = tokio::time::timeout(GROUP_SEARCH_TIME, search).await;
+    if found.is_empty() {
+        return;
+    }
+
+    let named: Vec<&str> = found.iter().take(MAX_NAMED_GROUPS).map(String::as_str).collect();
+    let more = if found.len() > MAX_NAMED_GROUPS { ", .." } else { "" };
+    note(format!(
+        "with auto.offset.reset=latest, {} ({}{more}) can skip the first records of a new partition; to prevent that, run \
+         'alluvium group config GROUP {FROM_START}=true' before its consumers find the partition",
+        count_of(found.len(), "group"),
+        named.join(", ")
+    ));
+}
+
+/// False if the group's settings cannot be read, or the broker does not have the setting.
+async fn may_skip(client: &Client, group: &str, topics: &BTreeSet<Arc<str>>) -> bool {
+    let committed = client.committed(group).await.unwrap_or_default();
+    if !committed.keys().any(|partition| topics.contains(&partition.topic)) {
+        return false;
+    }
+
+    let settings = settings_of(client, group).await.unwrap_or_default();
+    settings.iter().any(|setting| &*setting.name == FROM_START && setting.value.as_deref() == Some("false"))
+}

@@ -1,0 +1,106 @@
+//! Applies the filter to a batch, as it is stored or, with `--decode`, as JSON.
+
+use alluvium_client::{
+    TopicPartition,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::records::{self, json::ConsumedRecord};
+use log_store::{RecordBatch, batch::record::Record};
+
+use super::Job;
+use crate::{commands::schema::codecs::Decoding, records::record_output::schema_of, terminal::notice::note};
+
+pub(super) struct Filter<'a> {
+    job: &'a Job<'a>,
+    /// Connected when it is first needed.
+    decoding: Option<Decoding>,
+}
+
+impl<'a> Filter<'a> {
+    pub(super) fn new(job: &'a Job<'a>) -> Self {
+        Self { job, decoding: None }
+    }
+
+    /// The records that are in range and match, as they are stored.
+    pub(super) async fn apply(
+        &mut self,
+        partition: &TopicPartition,
+        batch: &RecordBatch,
+        is_in_range: &(dyn Fn(&Record<'_>) -> bool + Sync),
+    ) -> Result<Vec<ConsumedRecord>, Failure> {
+        let job = self.job;
+        let own = |record: Record<'_>| ConsumedRecord::new(&partition.topic, partition.partition, record);
+        let decodes = job.arguments.decode && !job.matcher.is_empty();
+
+        let mut kept = Vec::new();
+        let mut first_left_out = None;
+        visit(partition, batch, &mut |record| {
+            if !is_in_range(&record) {
+                return;
+            }
+            if decodes || job.matcher.matches(&record) {
+                kept.push(own(record));
+            } else if first_left_out.is_none() {
+                first_left_out = Some(own(record));
+            }
+        })?;
+
+        if let Some(record) = &first_left_out {
+            suggest_decoding(job, record);
+        }
+        if !decodes {
+            return Ok(kept);
+        }
+
+        let decoding = match &mut self.decoding {
+            Some(decoding) => decoding,
+            none => none.insert(Decoding::connect(job.context, &job.arguments.urls).await?),
+        };
+        decoding.prepare(&kept).await?;
+
+        // The matcher takes the headers in their stored form, so the batch is read again.
+        let mut candidates = kept.into_iter().peekable();
+        let mut matching = Vec::new();
+        visit(partition, batch, &mut |record| {
+            let Some(stored) = candidates.next_if(|stored| stored.offset == record.offset) else { return };
+            let (decoded, _) = decoding.decode(&stored);
+            let as_json = Record { key: decoded.key.as_deref(), value: decoded.value.as_deref(), ..record };
+            if job.matcher.matches(&as_json) {
+                matching.push(stored);
+            }
+        })?;
+        Ok(matching)
+    }
+}
+
+fn visit(
+    partition: &TopicPartition,
+    batch: &RecordBatch,
+    visitor: &mut dyn FnMut(Record<'_>),
+) -> Result<(), Failure> {
+    records::for_each(batch, visitor).map_err(|reason| {
+        let message = format!("records of {partition} at offset {}: {reason}", batch.base_offset());
+        Failure::local(Exit::Failed, "DAMAGED_RECORDS", partition.to_string(), message)
+    })
+}
+
+/// A condition on encoded records selects nothing, which must not pass for their absence.
+fn suggest_decoding(job: &Job<'_>, left_out: &ConsumedRecord) {
+    let filter = &job.arguments.filter;
+    let mut examined = left_out.clone();
+    if filter.text.is_none() && filter.key.is_none() {
+        examined.key = None;
+    }
+    if filter.text.is_none() && filter.field.is_empty() {
+        examined.value = None;
+    }
+
+    if let Some(schema) = schema_of(&examined) {
+        job.decoding_hint.call_once(|| {
+            let topic = &left_out.topic;
+            note(format!(
+                "records of '{topic}' seem to be encoded with {schema}; --decode filters them as JSON"
+            ));
+        });
+    }
+}

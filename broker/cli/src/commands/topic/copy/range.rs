@@ -1,0 +1,174 @@
+//! Decides which offsets a run copies: a new range, the rest of an interrupted one, or what follows a finished one.
+
+use std::collections::BTreeMap;
+
+use alluvium_client::{TopicPartition, failure::Failure};
+use alluvium_formats::{
+    offset_spec::{Bound, OffsetSpec},
+    time::{Rfc3339, UTC_ASSUMED},
+};
+use alluvium_protocol::ErrorCode;
+
+use super::{
+    Job,
+    checkpoint::{Checkpoint, Plan, Range},
+    partitioner,
+    topics::Topics,
+};
+use crate::{
+    commands::topic::check_reached,
+    terminal::notice::{note, warn},
+};
+
+pub(super) fn parse(offset: Option<&str>, now_ms: i64) -> Result<OffsetSpec, Failure> {
+    let text = offset.unwrap_or("start");
+    let (spec, utc_assumed) = OffsetSpec::parse(text, now_ms).map_err(|reason| {
+        Failure::usage("--offset", format!("--offset {text}: {reason}"))
+            .hint("10, 10:20, -5, @-2h, @2026-02-14:1h or @-48h:-24h")
+    })?;
+
+    if utc_assumed {
+        note(format!("--offset {text}: {UTC_ASSUMED}"));
+    }
+    Ok(spec)
+}
+
+pub(super) async fn plan(job: &Job<'_>, stored: Option<Checkpoint>) -> Result<Checkpoint, Failure> {
+    let Some(stored) = stored else { return begin(job).await };
+    if job.arguments.partitioner.is_some() && job.arguments.partitioner != stored.plan.partitioner {
+        let way = match stored.plan.partitioner {
+            Some(partitioner) => format!("partitions with {partitioner}"),
+            None => "keeps the partition numbers".to_owned(),
+        };
+        let message = format!("this copy has begun and {way}, so --partitioner would split its keys");
+        let hint = "leave out --partitioner to continue, or delete and create the target to start again";
+        return Err(Failure::usage("--partitioner", message).hint(hint));
+    }
+
+    if stored.is_done() { extend(job, &stored).await } else { Ok(stored) }
+}
+
+/// The log start and end offsets of the partitions to copy.
+async fn watermarks(job: &Job<'_>) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
+    let source = &job.topics.source;
+    let chosen = &job.arguments.partitions;
+    if let Some(missing) = chosen.iter().find(|index| **index >= source.partition_count) {
+        let last = source.partition_count - 1;
+        let message = format!("topic '{}' has partitions 0 to {last}, not {missing}", source.name);
+        return Err(Failure::kafka(ErrorCode::UnknownTopicOrPartition.number(), &*source.name, message));
+    }
+
+    let indexes = (0..source.partition_count).filter(|index| chosen.is_empty() || chosen.contains(index));
+    let partitions: Vec<_> = indexes.map(|index| source.partition(index)).collect();
+    job.topics.client.watermarks(&partitions).await
+}
+
+/// Timestamps may be out of order, so a range that ends at a time is read to the end of the log.
+fn end_bound(job: &Job<'_>) -> Bound {
+    match job.spec.to {
+        None | Some(Bound::Time(_)) => Bound::End,
+        Some(bound) => bound,
+    }
+}
+
+async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
+    let Topics { client, source, target, .. } = &job.topics;
+    let watermarks = watermarks(job).await?;
+    check_reached("--offset", job.spec.from, &watermarks)?;
+    let starts = client.resolve(job.spec.from, &watermarks).await?;
+    let ends = client.resolve(end_bound(job), &watermarks).await?;
+
+    let mut ranges = BTreeMap::new();
+    for (partition, &(log_start, log_end)) in &watermarks {
+        let range = Range::new(starts[partition].max(log_start), ends[partition].min(log_end));
+        ranges.insert(partition.partition, range);
+    }
+
+    let started_ms = job.context.clock.now_ms();
+    let (mut from_ms, to_ms) = job.spec.times();
+    if let Bound::Time(time) = job.spec.from
+        && time > started_ms
+    {
+        // No offset stands for this start yet.
+        from_ms = Some(time);
+    }
+
+    let mut plan = Plan {
+        started_ms,
+        source_partitions: source.partition_count,
+        target_partitions: target.partition_count,
+        partitioner: job.arguments.partitioner,
+        from_ms,
+        to_ms,
+    };
+    if source.partition_count != target.partition_count {
+        plan.partitioner = Some(partitioner::choose(job).await?);
+    }
+    Ok(Checkpoint { plan, ranges, intents: BTreeMap::new() })
+}
+
+/// What the range has gained since a finished copy. It begins where that ended, so that no gap is left.
+async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Failure> {
+    let Topics { client, source, target, .. } = &job.topics;
+    let watermarks = watermarks(job).await?;
+    let ends = client.resolve(end_bound(job), &watermarks).await?;
+
+    // All records of an added partition are newer than the copy.
+    let added_start = if let Bound::Offset(offset) = job.spec.from { offset } else { 0 };
+    let mut ranges = BTreeMap::new();
+    for (partition, &(_, log_end)) in &watermarks {
+        let start = finished.ranges.get(&partition.partition).map_or(added_start, |copied| copied.end);
+        ranges.insert(partition.partition, Range::new(start, ends[partition].min(log_end)));
+    }
+
+    // An added partition keeps its number only if the target has grown alike.
+    let mut plan = Plan { source_partitions: source.partition_count, ..finished.plan };
+    if plan.partitioner.is_none() && ranges.len() > finished.ranges.len() {
+        if source.partition_count == target.partition_count {
+            plan.target_partitions = target.partition_count;
+        } else {
+            plan.partitioner = Some(partitioner::choose(job).await?);
+        }
+    }
+    Ok(Checkpoint { plan, ranges, intents: BTreeMap::new() })
+}
+
+/// Tells the user what the command line does not show.
+pub(super) fn explain(job: &Job<'_>, stored: Option<&Checkpoint>, planned: &Checkpoint) {
+    let Some(stored) = stored else { return explain_new(job, planned) };
+
+    let began = Rfc3339(stored.plan.started_ms);
+    if stored.is_done() {
+        note(format!(
+            "this copy was made at {began}, so only what its range has gained since is copied; to copy its records \
+             again, alluvium group delete {}",
+            job.name
+        ));
+    } else {
+        note(format!("continuing the copy that began at {began}, with the range that it had then"));
+    }
+
+    let Topics { source, target, .. } = &job.topics;
+    if planned.plan.source_partitions != source.partition_count && job.arguments.partitions.is_empty() {
+        note(format!("'{}' has gained partitions; to copy them, repeat the command afterwards", source.name));
+    }
+    if planned.plan.target_partitions != target.partition_count {
+        warn(format!(
+            "'{}' has gained partitions; the copy does not use them, so that each key stays in one partition",
+            target.name
+        ));
+    }
+}
+
+fn explain_new(job: &Job<'_>, planned: &Checkpoint) {
+    let source = &job.topics.source;
+    if let Bound::Offset(offset) = job.spec.from
+        && let Some((partition, range)) = planned.ranges.iter().find(|(_, range)| range.start > offset)
+    {
+        let start = range.start;
+        note(format!(
+            "{}-{partition} begins at offset {start}: earlier records have been deleted",
+            source.name
+        ));
+    }
+}

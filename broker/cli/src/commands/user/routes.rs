@@ -1,0 +1,82 @@
+//! The routes that a deletion of users would suspend.
+
+use std::time::Duration;
+
+use alluvium_client::failure::Failure;
+use hyper::Method;
+use serde_json::Value;
+
+use crate::{
+    Context,
+    connection::http::{Api, Request, UrlArgs, items, text},
+    terminal::{notice, output::count_of},
+};
+
+/// The deletion does not wait longer for an HTTP port that cannot be reached from here.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_LISTED: usize = 20;
+
+/// Warns of the routes that work on behalf of `users`, or says that they cannot be listed.
+pub(super) async fn preview(context: &Context, urls: &UrlArgs, users: &[String]) {
+    if users.is_empty() {
+        return;
+    }
+
+    let reason = match tokio::time::timeout(LIST_TIMEOUT, routes_of(context, urls, users)).await {
+        Ok(Ok(routes)) => return warn_of(&routes),
+        Ok(Err(failure)) => failure.message,
+        Err(_) => "the HTTP API does not respond".to_owned(),
+    };
+    notice::note(format!("cannot list the routes that the deletion would suspend: {reason}"));
+}
+
+async fn routes_of(context: &Context, urls: &UrlArgs, users: &[String]) -> Result<Vec<Value>, Failure> {
+    let api = Api::connect(context, urls).await?;
+    let is_deleted = |owner: &Value| users.iter().any(|user| user == text(owner));
+
+    let mut routes = Vec::new();
+    for user in users {
+        let request = Request::new(Method::GET, "routes".to_owned()).with("user", Some(user));
+        let listing = api.call("routes", request).await?;
+
+        for route in items(&listing["routes"]) {
+            // A route of several users is in the listing of each.
+            let owners = items(&route["users"]);
+            let is_first_listing =
+                owners.iter().find(|owner| is_deleted(owner)).is_some_and(|owner| owner == user);
+            if is_first_listing {
+                routes.push(route.clone());
+            }
+        }
+    }
+    Ok(routes)
+}
+
+fn warn_of(routes: &[Value]) {
+    if routes.is_empty() {
+        return;
+    }
+
+    notice::warn(format!(
+        "a route stops forwarding messages when its last user is deleted; this concerns {}:",
+        count_of(routes.len(), "route")
+    ));
+    for route in routes.iter().take(MAX_LISTED) {
+        notice::warn(describe(route));
+    }
+    if routes.len() > MAX_LISTED {
+        notice::warn("'alluvium queue routes --of-user USER' lists the others");
+    }
+    notice::note("'alluvium queue take-over --of-user USER' keeps the routes working");
+}
+
+fn describe(route: &Value) -> String {
+    let users: Vec<&str> = items(&route["users"]).iter().map(text).collect();
+    format!(
+        "{} route from '{}' to '{}', of {}",
+        text(&route["kind"]),
+        text(&route["source"]),
+        text(&route["destination"]),
+        users.join(", ")
+    )
+}

@@ -1,0 +1,6 @@
+//! Where the cluster is and how to authenticate, and the client of its HTTP API.
+
+pub(crate) mod diagnosis;
+pub(crate) mod http;
+pub(crate) mod properties;
+pub(crate) mod settings;
