@@ -9,7 +9,7 @@ pub const MIRROR_STATE: &str = "internal.mirror.state";
 pub const RETURN_MIRROR: &str = "internal.mirror.return.name";
 pub const RETURN_STATE: &str = "internal.mirror.return.state";
 
-/// These need the feature `mirror.version`, and those of a return its level 2.
+/// The topic settings of mirrors and of their returns.
 pub const MIRROR_SETTINGS: &[TopicSetting] = &[
     TopicSetting::new(MIRROR_NAME, SettingKind::Text, "", "The mirror that writes the topic."),
     TopicSetting::new(MIRROR_SINCE, SettingKind::Text, "", "When the copy began."),

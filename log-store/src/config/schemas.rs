@@ -13,7 +13,7 @@ const STRATEGIES: [&str; 6] = [
     "TopicRecordNameStrategy",
 ];
 
-/// These need the feature `schema.version`.
+/// The topic settings of the schema registry and of schema validation.
 pub const SCHEMA_SETTINGS: &[TopicSetting] = &[
     TopicSetting::new(
         "confluent.key.schema.validation",

@@ -161,7 +161,7 @@ pub enum AccessChange {
     AclRemoved(Acl),
     /// Sets or removes a quota.
     Quota(Entity, Quota, Option<Rate>),
-    /// Sets or removes an access key. Needs the feature `sqs.version`.
+    /// Sets or removes an access key.
     Key(Arc<str>, Option<AccessKey>),
 }
 

@@ -10,9 +10,9 @@ pub type MirrorEntries = imbl::OrdMap<String, Bytes>;
 #[derive(Debug, Default)]
 pub struct MirrorEdits {
     pub stored: Vec<(String, Bytes)>,
-    /// All overrides of each topic. Only the feature level of mirrors is raised for them, so every version with that must know them.
+    /// All overrides of each topic.
     pub topics: Vec<(Uuid, Configs)>,
-    /// The definitions and ACLs that are copied. The caller raises their feature levels.
+    /// The definitions and ACLs that are copied.
     pub records: Vec<MetadataRecord>,
     pub removed: Vec<String>,
 }

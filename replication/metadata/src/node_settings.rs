@@ -184,7 +184,7 @@ impl MetadataImage {
         self.node_setting(None, PAUSE) == Some("true")
     }
 
-    /// Whether the first use of a feature is rejected instead of raising its level.
+    /// Whether the first use of a feature is rejected instead of raising a level above the baseline.
     pub fn holds_feature_levels(&self) -> bool {
         self.node_setting(None, HOLD) == Some("true")
     }

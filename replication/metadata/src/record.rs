@@ -50,10 +50,10 @@
 //! possible:
 //! - Topic version 0 requires consecutive replica IDs, partition by partition. Version 1 is needed when partitions were
 //!   added after other topics were created, version 2 when replicas were added or the replication factor is fixed, and
-//!   version 3 during a reassignment. Version 4 is for undeleted topics, and needs level 2 of `tier.version`.
+//!   version 3 during a reassignment. Version 4 is for undeleted topics.
 //! - Broker version 1 is written only for cluster members.
 //! - Older releases take the stated settings for the configs of a broker that does not exist, and keep them.
-//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 21 also does.
+//! - Kind 9 keeps out the releases that cannot read kinds 10 to 21.
 
 mod access;
 mod fields;

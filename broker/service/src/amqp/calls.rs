@@ -74,7 +74,7 @@ impl Call for NewQueue {
     }
 }
 
-/// Adds a binding, or an exchange with an alternate exchange. This and the next two calls need `route.version` 1.
+/// Adds a binding, or an exchange with an alternate exchange.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct AuthoredChange {
     pub(super) change: Change,

@@ -16,7 +16,7 @@ pub(crate) enum Account {
     External,
     /// The ID of a stored user, which tells it from a later one of the same name.
     Stored(u64),
-    /// The groups of its token. Storing this needs `acl.groups.version`.
+    /// The groups of its token.
     Member(DirectoryGroups),
 }
 

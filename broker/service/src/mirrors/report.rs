@@ -12,7 +12,7 @@ pub enum TopicState {
     Stopping,
     /// The topic is an ordinary one now.
     Stopped,
-    /// It rejects writes, and `mirror return` has not finished. These two need level 2 of the feature.
+    /// It rejects writes, and `mirror return` has not finished.
     Returning,
     Returned,
 }

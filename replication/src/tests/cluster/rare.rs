@@ -105,11 +105,7 @@ impl History {
         let topics = TOPICS.into_iter().zip(["delete", "compact,delete"]).map(|(name, policy)| NewTopic {
             name: name.to_owned(),
             partitions: vec![vec![1, 2, 3]],
-            configs: Configs::from([
-                ("cleanup.policy".to_owned(), policy.to_owned()),
-                // Raises the feature level with which segments are hollowed.
-                ("deletion.protection".to_owned(), "false".to_owned()),
-            ]),
+            configs: Configs::from([("cleanup.policy".to_owned(), policy.to_owned())]),
             is_pinned: true,
             is_automatic: false,
         });

@@ -178,7 +178,7 @@ async fn describe(caller: &Caller, id: &str) -> Result<Summary, ServiceError> {
     let coordinator = RouteTarget::Coordinator {
         topic: TRANSACTION_STATE,
         key: id,
-        // A lookup must not enable transactions, which raises a feature level.
+        // A lookup must not create the topic.
         create_topic: |_| Box::pin(async { Err(ServiceError::from(ErrorCode::TransactionalIdNotFound)) }),
     };
     let attempt = |node| async move { only(describe_on(caller, node, vec![truncated(id)]).await?)? };
