@@ -39,7 +39,7 @@ use replication::Progress;
 use serde_json::{Value, json};
 use tokio::{runtime, time::Instant};
 
-use crate::history::Change;
+use crate::history::audited_change;
 
 /// How often each of the broker's Tokio runtimes records a timestamp to show that it is responsive.
 const TICK: Duration = Duration::from_secs(1);
@@ -261,7 +261,7 @@ async fn events(State(admin): State<Admin>) -> impl IntoResponse {
         });
         rows.extend(rebalances);
         for change in operator.changes() {
-            let mut row = json!(Change::from(&change));
+            let mut row = json!(audited_change(&change));
             row["event"] = change.message().into();
             rows.push((change.at_ms, row));
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use alluvium_api::topics::{Cluster, ListedTopic, Node, Topics};
 use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::{
     caller::{Caller, END, START},
@@ -32,22 +33,6 @@ routes! {
     post "/v1/topics/{topic}/partitions" => add_partitions,
     post "/v1/topics/{topic}/trim" => trim_topic,
     get "/v1/cluster" => describe_cluster,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Topics {
-    topics: Vec<ListedTopic>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct ListedTopic {
-    name: String,
-    partitions: usize,
-    replicas: usize,
-    /// Whether this is an internal topic, such as `__consumer_offsets`.
-    internal: bool,
 }
 
 /// List topics
@@ -229,36 +214,6 @@ async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim
     Ok(Json(trimmed))
 }
 
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Cluster {
-    id: String,
-    /// Whether the cluster passes all checks of `alluvium cluster health`.
-    healthy: bool,
-    /// Descriptions of the failing checks.
-    problems: Vec<String>,
-    nodes: Vec<Node>,
-    /// Partitions without a leader.
-    leaderless: Vec<String>,
-    /// Partitions with a replica that is not in sync.
-    under_replicated: Vec<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Node {
-    id: i32,
-    address: Option<String>,
-    rack: Option<String>,
-    alive: bool,
-    /// `up`, `down`, `maintenance` or `decommissioning`. `down` can be combined with either of the last two.
-    state: &'static str,
-    /// Whether this node is the active controller.
-    controller: bool,
-    leaders: usize,
-    replicas: usize,
-}
-
 /// Show nodes and cluster health, listing only topics that the caller may describe
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/cluster",
     responses((status = 200, body = Cluster), (status = "default", body = crate::Failure))))]
@@ -269,7 +224,7 @@ async fn describe_cluster(user: User) -> Reply<Cluster> {
         address: node.address.map(|(host, port)| format!("{host}:{port}")),
         rack: node.rack,
         alive: node.is_alive,
-        state: node.state,
+        state: node.state.to_owned(),
         controller: status.controller == Some(node.id),
         leaders: node.leaders,
         replicas: node.replicas,
