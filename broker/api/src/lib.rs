@@ -17,6 +17,7 @@ pub mod groups;
 pub mod history;
 pub mod jobs;
 pub mod lists;
+pub mod mirrors;
 pub mod named_queues;
 pub mod operations;
 pub mod pauses;
@@ -24,8 +25,10 @@ pub mod preview;
 pub mod queue_descriptions;
 pub mod queues;
 pub mod redrive;
+pub mod registry;
 pub mod schedules;
 pub mod sqs_queues;
+pub mod tier;
 pub mod topics;
 pub mod users;
 
