@@ -1,8 +1,8 @@
 //! Endpoints for the access keys with which users sign SQS requests.
 
+use alluvium_api::users::{AccessKey, AccessKeys, NewAccessKey};
 use alluvium_service::access::keys;
 use axum::{Json, http::StatusCode};
-use serde::{Deserialize, Serialize};
 
 use super::{Reply, User, body::Sent, users::check_text};
 use crate::{failure::HttpError, openapi::routes, parameters::Path};
@@ -13,39 +13,16 @@ routes! {
     delete "/v1/users/{name}/access-keys/{id}" => delete_access_key,
 }
 
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct AccessKeys {
-    keys: Vec<AccessKey>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct AccessKey {
-    id: String,
-    user: String,
-    /// Milliseconds since 1970.
-    created_at: i64,
-}
-
 /// List the access keys, without their secrets
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/access-keys", responses((status = 200, body = AccessKeys), (status = "default", body = crate::Failure))))]
 async fn list_access_keys(user: User) -> Reply<AccessKeys> {
     let listed = keys::list(&user).await?.into_iter();
-    let keys = listed.map(|it| AccessKey {
-        id: it.id.to_string(),
-        user: it.user.to_string(),
-        created_at: it.created_ms,
+    let keys = listed.map(|key| AccessKey {
+        id: key.id.to_string(),
+        user: key.user.to_string(),
+        created_at: key.created_ms,
     });
     Ok(Json(AccessKeys { keys: keys.collect() }))
-}
-
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct NewAccessKey {
-    /// 16 to 256 bytes, which should be random.
-    secret: String,
 }
 
 /// Store an access key for a user

@@ -2,9 +2,13 @@
 
 use std::net::IpAddr;
 
+use alluvium_api::users::Quotas;
 use alluvium_protocol::ErrorCode;
-use alluvium_security::{authorizer::CLUSTER, lockout::Change};
-use alluvium_security::{authorizer::Requester, groups::DirectoryGroups};
+use alluvium_security::{
+    authorizer::{CLUSTER, Requester},
+    groups::DirectoryGroups,
+    lockout::Change,
+};
 use alluvium_service::{
     error::ServiceError,
     operations::security::{self, AclFilter, routed},
@@ -16,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Reply, User,
     body::Sent,
-    users::{Quotas, check_text},
+    users::{check_text, parse_quotas},
 };
 use crate::{failure::HttpError, openapi::routes, parameters::Query};
 
@@ -56,57 +60,34 @@ struct Acl {
     host: Option<String>,
 }
 
-fn named<T: Copy>(
-    what: &str,
-    text: &str,
-    values: &[T],
-    name: fn(T) -> &'static str,
-) -> Result<T, ServiceError> {
-    values.iter().copied().find(|it| name(*it) == text).ok_or_else(|| {
-        let known = values.iter().copied().map(name).collect::<Vec<_>>().join(", ");
-        ServiceError::invalid(format!("the {what} '{text:.100}' is not one of {known}"))
-    })
-}
-
-fn resource(kind: &str, name: Option<String>) -> Result<(ResourceType, String), ServiceError> {
-    let kind = named("resource type", kind, ResourceType::VALUES, ResourceType::name)?;
-    let name =
-        name.or_else(|| (kind == ResourceType::Cluster).then(|| CLUSTER.to_owned())).unwrap_or_default();
-    check_text("the resource name", &name).map(|()| (kind, name))
-}
-
-fn check_principal(principal: &str) -> Result<(), ServiceError> {
-    check_text("the principal", principal)?;
-    match principal.split_once(':') {
-        Some((_, name)) if !name.is_empty() => Ok(()),
-        _ => Err(ServiceError::invalid("a principal is a type and a name, such as User:ann")),
-    }
-}
-
 impl Acl {
+    /// Parses an ACL that is to be created. Its host must be an IP address, because a host name would never match.
+    fn parse_new(self) -> Result<acl::Acl, ServiceError> {
+        if let Some(host) = self.host.as_deref()
+            && host != EVERY
+            && host.parse::<IpAddr>().is_err()
+        {
+            return Err(ServiceError::invalid(format!("the host '{host:.100}' is not an IP address or *")));
+        }
+        self.parse()
+    }
+
     fn parse(self) -> Result<acl::Acl, ServiceError> {
-        let (resource_type, name) = resource(&self.resource_type, self.name)?;
+        let (resource_type, name) = parse_resource(&self.resource_type, self.name)?;
         let host = self.host.as_deref().unwrap_or(EVERY);
         check_text("the host", host)?;
         check_principal(&self.principal)?;
+
+        let pattern = self.pattern.as_deref().unwrap_or("literal");
+        let permission = self.permission.as_deref().unwrap_or("allow");
         Ok(acl::Acl {
             resource_type,
             name: name.into(),
-            pattern: named(
-                "pattern",
-                self.pattern.as_deref().unwrap_or("literal"),
-                Pattern::VALUES,
-                Pattern::name,
-            )?,
+            pattern: parse_name("pattern", pattern, Pattern::VALUES, Pattern::name)?,
             principal: self.principal.into(),
             host: host.into(),
-            operation: named("operation", &self.operation, Operation::VALUES, Operation::name)?,
-            permission: named(
-                "permission",
-                self.permission.as_deref().unwrap_or("allow"),
-                Permission::VALUES,
-                Permission::name,
-            )?,
+            operation: parse_name("operation", &self.operation, Operation::VALUES, Operation::name)?,
+            permission: parse_name("permission", permission, Permission::VALUES, Permission::name)?,
         })
     }
 }
@@ -124,14 +105,16 @@ async fn list_acls(user: User) -> Reply<Acls> {
         operation: any,
         permission_type: any,
     };
-    let acls = security::describe_acls(&user.broker, &user.context, &filter)??.into_iter().map(|it| Acl {
-        principal: it.principal.to_string(),
-        operation: it.operation.name().to_owned(),
-        resource_type: it.resource_type.name().to_owned(),
-        name: Some(it.name.to_string()),
-        pattern: Some(it.pattern.name().to_owned()),
-        permission: Some(it.permission.name().to_owned()),
-        host: Some(it.host.to_string()),
+
+    let stored = security::describe_acls(&user.broker, &user.context, &filter)??;
+    let acls = stored.into_iter().map(|acl| Acl {
+        principal: acl.principal.to_string(),
+        operation: acl.operation.name().to_owned(),
+        resource_type: acl.resource_type.name().to_owned(),
+        name: Some(acl.name.to_string()),
+        pattern: Some(acl.pattern.name().to_owned()),
+        permission: Some(acl.permission.name().to_owned()),
+        host: Some(acl.host.to_string()),
     });
     Ok(Json(Acls { acls: acls.collect() }))
 }
@@ -139,17 +122,12 @@ async fn list_acls(user: User) -> Reply<Acls> {
 /// Create ACLs; if one is invalid, none is created
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/acls", request_body = Acls, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn create_acls(user: User, Sent(Acls { acls }): Sent<Acls>) -> Result<StatusCode, HttpError> {
-    let acls = acls.into_iter().enumerate().map(|(at, acl)| {
-        // An ACL for a host name would never match.
-        match acl.host.as_deref().filter(|it| *it != EVERY && it.parse::<IpAddr>().is_err()) {
-            Some(host) => {
-                Err(ServiceError::invalid(format!("the host '{host:.100}' is not an IP address or *")))
-            }
-            None => acl.parse(),
-        }
-        .map_err(|it| it.of(format_args!("acls[{at}]")))
-    });
-    routed::create_acls(&user, &acls.collect::<Result<Vec<_>, _>>()?).await?;
+    let mut parsed = Vec::new();
+    for (index, acl) in acls.into_iter().enumerate() {
+        parsed.push(acl.parse_new().map_err(|error| error.of(format_args!("acls[{index}]")))?);
+    }
+
+    routed::create_acls(&user, &parsed).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -192,11 +170,13 @@ struct Decision {
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/acls/check", params(Access), responses((status = 200, body = Decision), (status = "default", body = crate::Failure))))]
 async fn check_access(user: User, Query(access): Query<Access>) -> Reply<Decision> {
     check_principal(&access.principal)?;
-    let (kind, name) = resource(&access.resource_type, access.name)?;
-    let operation = named("operation", &access.operation, Operation::VALUES, Operation::name)?;
-    let groups =
-        DirectoryGroups::new(access.member_of.iter().flat_map(|names| names.split(',')).map(str::trim));
+    let (kind, name) = parse_resource(&access.resource_type, access.name)?;
+    let operation = parse_name("operation", &access.operation, Operation::VALUES, Operation::name)?;
+
+    let group_names = access.member_of.iter().flat_map(|names| names.split(',')).map(str::trim);
+    let groups = DirectoryGroups::new(group_names);
     let requester = Requester { principal: &access.principal, groups: &groups, host: access.host };
+
     let (allowed, rule) = routed::check(&user, requester, operation, (kind, &name))?;
     Ok(Json(Decision { allowed, rule }))
 }
@@ -241,7 +221,43 @@ async fn preview_lockouts(user: User, Sent(change): Sent<SecurityChange>) -> Rep
         warnings.extend(routed::preview_lockouts(&user, &changes)?);
     }
     if let Some(quotas) = change.quotas {
-        warnings.extend(routed::preview_quotas(&user, &quotas.parse()?)?);
+        warnings.extend(routed::preview_quotas(&user, &parse_quotas(quotas)?)?);
     }
     Ok(Json(Lockouts { warnings }))
+}
+
+/// Finds the one of `values` that has the name `text`. The error lists all names.
+fn parse_name<T: Copy>(
+    what: &str,
+    text: &str,
+    values: &[T],
+    name_of: fn(T) -> &'static str,
+) -> Result<T, ServiceError> {
+    if let Some(value) = values.iter().copied().find(|value| name_of(*value) == text) {
+        return Ok(value);
+    }
+
+    let known: Vec<&str> = values.iter().copied().map(name_of).collect();
+    Err(ServiceError::invalid(format!("the {what} '{text:.100}' is not one of {}", known.join(", "))))
+}
+
+/// Parses a resource's type and name. Only the cluster needs no name.
+fn parse_resource(kind: &str, name: Option<String>) -> Result<(ResourceType, String), ServiceError> {
+    let kind = parse_name("resource type", kind, ResourceType::VALUES, ResourceType::name)?;
+    let name = match name {
+        Some(name) => name,
+        None if kind == ResourceType::Cluster => CLUSTER.to_owned(),
+        None => String::new(),
+    };
+
+    check_text("the resource name", &name)?;
+    Ok((kind, name))
+}
+
+fn check_principal(principal: &str) -> Result<(), ServiceError> {
+    check_text("the principal", principal)?;
+    match principal.split_once(':') {
+        Some((_, name)) if !name.is_empty() => Ok(()),
+        _ => Err(ServiceError::invalid("a principal is a type and a name, such as User:ann")),
+    }
 }

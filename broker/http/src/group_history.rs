@@ -1,9 +1,10 @@
 //! The endpoint for a group's earlier offsets.
 
+use alluvium_api::groups::{EarlierOffset, EarlierOffsets};
 use alluvium_formats::offset_spec::{Bound, SeekTarget};
 use alluvium_service::{error::ServiceError, operations::groups::history};
 use axum::Json;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::{
     Reply, User,
@@ -23,26 +24,6 @@ struct When {
     at: Option<String>,
     /// `seek`, for the offsets that the last seek moved, as they were before it.
     before: Option<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct EarlierOffsets {
-    /// When the offsets were recorded, or the time of the seek.
-    time_ms: i64,
-    /// A partition that was added later has offset 0. Retention may have deleted the records at an offset.
-    offsets: Vec<EarlierOffset>,
-    /// The partitions in which the group has an offset now, and had none then.
-    without_offset: Vec<EarlierOffset>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct EarlierOffset {
-    topic: String,
-    partition: i32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    offset: Option<i64>,
 }
 
 /// Show the offsets that a group had committed at a time, or before its last seek
@@ -71,8 +52,10 @@ async fn read_group_history(
     Ok(Json(reply))
 }
 
+/// Parses a time in the format of a seek's target, where the `@` is optional.
 fn parse_time(text: &str, now_ms: i64) -> Result<i64, ServiceError> {
-    match SeekTarget::parse(&format!("@{}", text.strip_prefix('@').unwrap_or(text)), now_ms) {
+    let target = format!("@{}", text.strip_prefix('@').unwrap_or(text));
+    match SeekTarget::parse(&target, now_ms) {
         Ok((SeekTarget::Bound(Bound::Time(time_ms)), _)) => Ok(time_ms),
         _ => Err(ServiceError::invalid(format!(
             "at={text:.100} is not a time such as 2026-11-21T09:00Z, -40m or milliseconds since 1970"

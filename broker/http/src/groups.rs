@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_api::{UnknownFields, groups::QueueCounts};
 use alluvium_protocol::Str;
 use alluvium_service::{
     caller::Caller,
@@ -42,50 +43,15 @@ struct ListedGroup {
     state: String,
 }
 
-/// A queue's record counts, by state.
-#[derive(Clone, Copy, Default, Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub(super) struct QueueCounts {
-    ready: i64,
-    in_flight: i64,
-    delayed: i64,
-    /// Total number of records sent to the dead-letter topic.
-    dead_lettered: i64,
-    /// Age of the oldest record in the backlog.
-    oldest_age_ms: Option<i64>,
-}
-
-impl From<Counted> for QueueCounts {
-    fn from(Counted { counts, oldest_age_ms }: Counted) -> Self {
-        let [ready, in_flight, delayed, dead_lettered] =
-            [counts.ready, counts.in_flight, counts.delayed, counts.dead_lettered].map(u64::cast_signed);
-        Self { ready, in_flight, delayed, dead_lettered, oldest_age_ms: oldest_age_ms.filter(|ms| *ms >= 0) }
-    }
-}
-
-impl QueueCounts {
-    pub(super) fn sum(partitions: &[Standing]) -> Option<Self> {
-        partitions.iter().try_fold(Self::default(), |sum, it| Some(sum.plus(it.counts?)))
-    }
-
-    fn plus(self, other: Self) -> Self {
-        Self {
-            ready: self.ready + other.ready,
-            in_flight: self.in_flight + other.in_flight,
-            delayed: self.delayed + other.delayed,
-            dead_lettered: self.dead_lettered + other.dead_lettered,
-            oldest_age_ms: self.oldest_age_ms.max(other.oldest_age_ms),
-        }
-    }
-}
-
 /// List groups and queues
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups",
     responses((status = 200, body = Groups), (status = "default", body = crate::Failure))))]
 async fn list_groups(user: User) -> Reply<Groups> {
-    let groups = routed::list(&user).await?.into_iter();
-    let groups = groups.map(|(name, it)| ListedGroup { name, kind: it.kind, state: it.state });
-    Ok(Json(Groups { groups: groups.collect() }))
+    let mut groups = Vec::new();
+    for (name, listed) in routed::list(&user).await? {
+        groups.push(ListedGroup { name, kind: listed.kind, state: listed.state });
+    }
+    Ok(Json(Groups { groups }))
 }
 
 #[derive(Default, Serialize)]
@@ -130,6 +96,58 @@ pub(super) struct Standing {
     counts: Option<QueueCounts>,
 }
 
+/// Show the members and lag of a group or queue
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}",
+    responses((status = 200, body = Group), (status = "default", body = crate::Failure))))]
+pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
+    let GroupSummary { kind, state, members } = routed::describe(&user, &group).await?;
+    let members = members.into_iter().map(|member| {
+        let assignment =
+            member.assignment.into_iter().map(|(topic, partitions)| (topic.to_string(), partitions));
+        Member {
+            id: member.id,
+            client: member.client_id,
+            host: member.host,
+            assignment: assignment.collect(),
+        }
+    });
+
+    let pauses = pauses::active(&user, &group);
+    let mut described = Group {
+        kind: kind.map_or("classic", Kind::name),
+        state,
+        members: members.collect(),
+        pauses: PauseEntry::list(&pauses),
+        ..Group::default()
+    };
+
+    if kind == Some(Kind::Share) {
+        add_queue_details(&user, &group, &mut described).await?;
+        return Ok(Json(described));
+    }
+
+    for progress in routed::lag(&user, &group).await? {
+        described.partitions.push(Standing {
+            paused: pauses.names(&progress.topic, progress.partition),
+            topic: progress.topic,
+            partition: progress.partition,
+            offset: progress.committed,
+            lag: progress.lag,
+            counts: None,
+        });
+    }
+    Ok(Json(described))
+}
+
+/// Delete a group that has no members, with its offsets
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/groups/{group}",
+    responses((status = 204), (status = "default", body = crate::Failure))))]
+async fn delete_group(user: User, Path(group): Path<String>) -> Result<StatusCode, HttpError> {
+    routed::delete(&user, &group).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// The commits of these positions, with empty metadata.
 pub(super) fn without_metadata(positions: &Positions) -> Commits {
     positions.iter().map(|(index, offset)| (*index, (*offset, Str::default()))).collect()
 }
@@ -148,77 +166,61 @@ pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standi
                 offset: share.start_offset,
                 paused: pauses.names(&topic.name, share.partition),
                 lag: share.lag,
-                counts: share.counted.map(QueueCounts::from),
+                counts: share.counted.map(queue_counts),
             });
         }
     }
     Ok(partitions)
 }
 
-/// Show the members and lag of a group or queue
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}",
-    responses((status = 200, body = Group), (status = "default", body = crate::Failure))))]
-pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
-    let GroupSummary { kind, state, members } = routed::describe(&user, &group).await?;
-    let members = members
-        .into_iter()
-        .map(|it| Member {
-            id: it.id,
-            client: it.client_id,
-            host: it.host,
-            assignment: it
-                .assignment
-                .into_iter()
-                .map(|(topic, partitions)| (topic.to_string(), partitions))
-                .collect(),
-        })
-        .collect();
-    let pauses = pauses::active(&user, &group);
-    let mut described = Group {
-        kind: kind.map_or("classic", Kind::name),
-        state,
-        members,
-        pauses: PauseEntry::list(&pauses),
-        ..Group::default()
-    };
-    if kind == Some(Kind::Share) {
-        let partitions = queues_of(&user, &group).await?;
-        if described.state != "Empty" && queues::kind_of(&user, &group) != "share" {
-            let consumers =
-                queues::consumers(&user, &group).await?.into_iter().filter(|it| it.protocol == "amqp");
-            let assignment = BTreeMap::from([(
-                group.clone(),
-                partitions.iter().filter(|it| it.topic == group).map(|it| it.partition).collect(),
-            )]);
-            described.members.extend(consumers.map(|it| Member {
-                id: it.id,
-                client: it.client_id,
-                host: it.address,
-                assignment: assignment.clone(),
-            }));
-        }
-        return Ok(Json(Group {
-            counts: QueueCounts::sum(&partitions),
-            partitions,
-            dead_letters: dead_letter_topic(&user, &group),
-            ..described
-        }));
+/// Adds up the counts of all partitions. Returns `None` if those of any partition are unknown.
+pub(super) fn total_counts(partitions: &[Standing]) -> Option<QueueCounts> {
+    let mut total = QueueCounts::default();
+    for standing in partitions {
+        let counts = standing.counts.as_ref()?;
+        total.ready += counts.ready;
+        total.in_flight += counts.in_flight;
+        total.delayed += counts.delayed;
+        total.dead_lettered += counts.dead_lettered;
+        total.oldest_age_ms = total.oldest_age_ms.max(counts.oldest_age_ms);
     }
-    let partitions = routed::lag(&user, &group).await?.into_iter().map(|it| Standing {
-        paused: pauses.names(&it.topic, it.partition),
-        topic: it.topic,
-        partition: it.partition,
-        offset: it.committed,
-        lag: it.lag,
-        counts: None,
-    });
-    Ok(Json(Group { partitions: partitions.collect(), ..described }))
+    Some(total)
 }
 
-/// Delete a group that has no members, with its offsets
-#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/groups/{group}",
-    responses((status = 204), (status = "default", body = crate::Failure))))]
-async fn delete_group(user: User, Path(group): Path<String>) -> Result<StatusCode, HttpError> {
-    routed::delete(&user, &group).await?;
-    Ok(StatusCode::NO_CONTENT)
+fn queue_counts(Counted { counts, oldest_age_ms }: Counted) -> QueueCounts {
+    QueueCounts {
+        ready: counts.ready.cast_signed(),
+        in_flight: counts.in_flight.cast_signed(),
+        delayed: counts.delayed.cast_signed(),
+        dead_lettered: counts.dead_lettered.cast_signed(),
+        oldest_age_ms: oldest_age_ms.filter(|age_ms| *age_ms >= 0),
+        unknown: UnknownFields::new(),
+    }
+}
+
+/// Adds a share group's partitions, record counts, dead-letter topic and AMQP consumers to its description.
+async fn add_queue_details(user: &User, group: &str, described: &mut Group) -> Result<(), ServiceError> {
+    described.partitions = queues_of(user, group).await?;
+
+    if described.state != "Empty" && queues::kind_of(user, group) != "share" {
+        // An AMQP consumer reads all partitions of the queue's own topic.
+        let own_partitions = described.partitions.iter().filter(|standing| standing.topic == group);
+        let indexes = own_partitions.map(|standing| standing.partition).collect();
+        let assignment = BTreeMap::from([(group.to_owned(), indexes)]);
+
+        for consumer in queues::consumers(user, group).await? {
+            if consumer.protocol == "amqp" {
+                described.members.push(Member {
+                    id: consumer.id,
+                    client: consumer.client_id,
+                    host: consumer.address,
+                    assignment: assignment.clone(),
+                });
+            }
+        }
+    }
+
+    described.counts = total_counts(&described.partitions);
+    described.dead_letters = dead_letter_topic(user, group);
+    Ok(())
 }

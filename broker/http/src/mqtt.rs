@@ -21,12 +21,16 @@ use crate::{
 const SUBPROTOCOL: &str = "mqtt";
 /// A packet of the largest size, and a few small ones.
 const MAX_MESSAGE_BYTES: usize = (1 << 20) + (64 << 10);
+/// The capacity of the pipe to the MQTT front end, in each direction.
 const PIPE_BYTES: usize = 16 << 10;
+const MIN_READ_BYTES: usize = 256;
 
+/// Whether the client offers the WebSocket subprotocol of MQTT.
 pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
-    text(headers, header::SEC_WEBSOCKET_PROTOCOL).split(',').any(|it| it.trim() == SUBPROTOCOL)
+    text(headers, header::SEC_WEBSOCKET_PROTOCOL).split(',').any(|offered| offered.trim() == SUBPROTOCOL)
 }
 
+/// Accepts the WebSocket, and has `serve` handle its bytes like those of a TCP connection.
 pub(super) async fn upgrade(
     mut head: Parts,
     mut user: User,
@@ -37,21 +41,30 @@ pub(super) async fn upgrade(
         Ok(upgrade) => upgrade.with_protocol(SUBPROTOCOL),
         Err(rejection) => return rejection.into_response(),
     };
-    (user.caller.context.client_id, user.caller.context.api) = ("mqtt".into(), "MQTT");
+
+    user.caller.context.client_id = "mqtt".into();
+    user.caller.context.api = "MQTT";
+
     upgrade.accept(Arc::clone(&user.connection.buffered), MAX_MESSAGE_BYTES, async move |socket| {
-        let (own, theirs) = tokio::io::duplex(PIPE_BYTES);
-        tokio::join!(serve(Box::new(theirs), user.caller.clone(), authenticator), pump(socket, own, &user));
+        let (socket_end, server_end) = tokio::io::duplex(PIPE_BYTES);
+        let server = serve(Box::new(server_end), user.caller.clone(), authenticator);
+        tokio::join!(server, pump(socket, socket_end, &user));
     })
 }
 
 /// Copies bytes in both directions, until the MQTT connection has ended.
 async fn pump(socket: WebSocket, pipe: DuplexStream, user: &User) {
-    let ((mut sink, mut messages), (mut reader, mut writer)) = (socket.split(), tokio::io::split(pipe));
+    let (mut sink, mut messages) = socket.split();
+    let (mut reader, mut writer) = tokio::io::split(pipe);
+
     let inbound = async {
         loop {
             match messages.next().await {
-                Some(Ok(Message::Binary(bytes))) if writer.write_all(&bytes).await.is_ok() => {
-                    user.connection.buffered.consumed()
+                Some(Ok(Message::Binary(bytes))) => {
+                    if writer.write_all(&bytes).await.is_err() {
+                        break;
+                    }
+                    user.connection.buffered.consumed();
                 }
                 Some(Ok(Message::Ping(bytes) | Message::Pong(bytes))) => {
                     user.connection.buffered.consumed_control_frame(bytes.len())
@@ -59,19 +72,24 @@ async fn pump(socket: WebSocket, pipe: DuplexStream, user: &User) {
                 _ => break,
             }
         }
+
+        // The front end sees the end of its input, and the outbound half ends when it has closed the pipe.
         let _ = writer.shutdown().await;
         std::future::pending().await
     };
+
     let outbound = async {
-        let mut bytes = Vec::with_capacity(256);
+        let mut bytes = Vec::with_capacity(MIN_READ_BYTES);
         while let Ok(count @ 1..) = reader.read_buf(&mut bytes).await {
-            let next = Vec::with_capacity((2 * count).clamp(256, PIPE_BYTES));
-            if sink.send(Message::Binary(std::mem::replace(&mut bytes, next).into())).await.is_err() {
+            let next = Vec::with_capacity((2 * count).clamp(MIN_READ_BYTES, PIPE_BYTES));
+            let message = Message::Binary(std::mem::replace(&mut bytes, next).into());
+            if sink.send(message).await.is_err() {
                 return;
             }
         }
         let _ = sink.send(Message::Close(None)).await;
     };
+
     tokio::select! {
         () = inbound => {}
         () = outbound => {}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_api::{clients::Client, groups::QueueCounts};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
@@ -16,9 +17,9 @@ use serde::Serialize;
 
 use crate::{
     Reply, User,
-    clients::Client,
+    clients::describe_client,
     forwarding::Route,
-    groups::{QueueCounts, queues_of},
+    groups::{queues_of, total_counts},
     openapi::routes,
     parameters::Path,
     pauses::PauseEntry,
@@ -169,7 +170,7 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
         }
     };
     let partitions = queues_of(&user, &group).await?;
-    let counts = QueueCounts::sum(&partitions);
+    let counts = total_counts(&partitions);
 
     let mut topics: Vec<&str> = partitions.iter().map(|partition| partition.topic.as_str()).collect();
     topics.dedup();
@@ -208,7 +209,7 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
         dead_letters: DeadLetterTarget { topic, exchange, routing_key, queues },
         declarations: queue.declarations.into_iter().map(declaration).collect(),
         bindings: queue.bindings.into_iter().map(binding).collect(),
-        consumers: consumers.into_iter().map(Client::from).collect(),
+        consumers: consumers.into_iter().map(describe_client).collect(),
         routes: queue.routes.into_iter().map(Route::from).collect(),
         dropped: queue.dropped,
         warnings: queue.warnings,

@@ -80,24 +80,16 @@ impl Seek {
     async fn resolve(&self, user: &User, group: &str) -> Result<Offsets, ServiceError> {
         let Some(name) = &self.topic else { return self.listed_offsets(user).await };
         let topic = previewed(user, name, self.topic_id.as_deref()).await?;
+        if !self.offsets.is_empty() {
+            return Err(no_single_target());
+        }
 
         let mut positions = match (&self.to, self.by) {
-            _ if !self.offsets.is_empty() => return Err(no_single_target()),
             (Some(to), None) => locate(user, &topic, self.partition, to).await?,
             (None, Some(distance)) => {
                 let current = current_offsets(user, group, name).await?;
-                let mut positions = locate(user, &topic, self.partition, "start").await?;
-                for (index, offset) in &mut positions {
-                    if self.uncommitted == Some(Uncommitted::End) && !current.contains_key(index) {
-                        return Err(ServiceError::invalid(format!(
-                            "group '{group}' has no committed offset in {name}-{index} to count from"
-                        )));
-                    }
-                    let start = *offset;
-                    let from = current.get(index).map_or(start, |committed| start.max(*committed));
-                    *offset = from.saturating_add(distance).max(start);
-                }
-                positions
+                let starts = locate(user, &topic, self.partition, "start").await?;
+                self.shifted(group, name, starts, &current, distance)?
             }
             _ => return Err(no_single_target()),
         };
@@ -107,6 +99,31 @@ impl Seek {
             *offset = ends[index].min(*offset);
         }
         Ok(Offsets::from([(name.clone(), positions)]))
+    }
+
+    /// Counts `distance` from the `current` offset of each partition in `starts`, or from its log start offset if that is
+    /// higher or the group has no offset. No result is below the log start offset.
+    fn shifted(
+        &self,
+        group: &str,
+        topic: &str,
+        starts: Positions,
+        current: &Positions,
+        distance: i64,
+    ) -> Result<Positions, ServiceError> {
+        let mut positions = starts;
+        for (index, offset) in &mut positions {
+            if self.uncommitted == Some(Uncommitted::End) && !current.contains_key(index) {
+                let reason =
+                    format!("group '{group}' has no committed offset in {topic}-{index} to count from");
+                return Err(ServiceError::invalid(reason));
+            }
+
+            let start = *offset;
+            let from = current.get(index).map_or(start, |committed| start.max(*committed));
+            *offset = from.saturating_add(distance).max(start);
+        }
+        Ok(positions)
     }
 
     /// Moves each listed offset into its partition's range.
@@ -119,6 +136,7 @@ impl Seek {
         for listed in &self.offsets {
             offsets.entry(listed.topic.clone()).or_default().insert(listed.partition, listed.offset);
         }
+
         for (name, positions) in &mut offsets {
             let topic = find(user, name, false).await?;
             let starts = locate(user, &topic, None, "start").await?;
@@ -137,26 +155,6 @@ impl Seek {
     fn max_wait(&self) -> Duration {
         self.max_wait_ms.map_or(DEFAULT_MAX_WAIT, Duration::from_millis).min(LONGEST_MAX_WAIT)
     }
-}
-
-fn no_single_target() -> ServiceError {
-    ServiceError::invalid("the body needs either 'topic' with one of 'to' and 'by', or 'offsets'")
-}
-
-fn only_topic(mut offsets: Offsets, what: &str) -> Result<(String, Positions), ServiceError> {
-    match offsets.pop_first() {
-        Some(only) if offsets.is_empty() => Ok(only),
-        _ => Err(ServiceError::invalid(format!("{what} covers one topic at a time"))),
-    }
-}
-
-/// The offsets that a group or queue has in a topic.
-async fn current_offsets(user: &User, group: &str, topic: &str) -> Result<Positions, ServiceError> {
-    let described = describe_group(user.clone(), Path(group.to_owned())).await;
-    let Json(described) = described.map_err(|failure| failure.0)?;
-    let known =
-        described.partitions.iter().filter(|standing| standing.topic == topic && standing.offset >= 0);
-    Ok(known.map(|standing| (standing.partition, standing.offset)).collect())
 }
 
 #[derive(Serialize)]
@@ -183,14 +181,13 @@ struct Jump {
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/groups/{group}/seek/preview", request_body = Seek,
     responses((status = 200, body = SeekPreview), (status = "default", body = crate::Failure))))]
 async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<SeekPreview> {
-    let Json(now) = describe_group(user.clone(), Path(group.clone())).await?;
+    let Json(described) = describe_group(user.clone(), Path(group.clone())).await?;
     let offsets = seek.resolve(&user, &group).await?;
     let (name, positions) = only_topic(offsets, "a preview")?;
 
     let topic = find(&user, &name, false).await?;
     let starts = locate(&user, &topic, seek.partition, "start").await?;
-    let known = now.partitions.iter().filter(|standing| standing.topic == name && standing.offset >= 0);
-    let current: Positions = known.map(|standing| (standing.partition, standing.offset)).collect();
+    let current = offsets_in(&described, &name);
 
     let mut partitions = Vec::new();
     for (&partition, &to) in &positions {
@@ -201,10 +198,11 @@ async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Se
             to,
         });
     }
+
     Ok(Json(SeekPreview {
         to: format_cursor(&positions),
         topic_id: topic.id().to_string(),
-        members: now.members.len(),
+        members: described.members.len(),
         partitions,
     }))
 }
@@ -242,10 +240,12 @@ async fn seek_queue(
         let reason = format!("group '{group}' has members: stop them first");
         return Err(ServiceError::new(ErrorCode::NonEmptyGroup, reason));
     }
+
     let (topic, positions) = only_topic(offsets, "the seek of a queue")?;
     queues::routed::alter_share_offsets(user, group, &topic, &positions).await
 }
 
+/// Pauses the partitions, seeks, and ends that pause whether or not the seek succeeded.
 async fn seek_live(user: User, group: String, seek: Seek, planned: Offsets) -> Result<(), ServiceError> {
     let added = seek::pause(&user, &group, &planned, seek.max_wait(), seek.uncommitted).await?;
     let result = seek_paused(&user, &group, &seek, &planned).await;
@@ -261,6 +261,7 @@ async fn seek_live(user: User, group: String, seek: Seek, planned: Offsets) -> R
     result
 }
 
+/// Waits until the members have given up the paused partitions, and then seeks.
 async fn seek_paused(user: &User, group: &str, seek: &Seek, planned: &Offsets) -> Result<(), ServiceError> {
     let deadline = Instant::now() + seek.max_wait();
     seek::wait_for_release(user, group, planned, deadline).await?;
@@ -268,4 +269,28 @@ async fn seek_paused(user: &User, group: &str, seek: &Seek, planned: &Offsets) -
     // The members have read on, and made their last commits.
     let offsets = seek.resolve(user, group).await?;
     seek::commit(user, group, &offsets, deadline).await
+}
+
+fn no_single_target() -> ServiceError {
+    ServiceError::invalid("the body needs either 'topic' with one of 'to' and 'by', or 'offsets'")
+}
+
+/// Fails unless the offsets are all in one topic. `what` names the operation that needs this.
+fn only_topic(mut offsets: Offsets, what: &str) -> Result<(String, Positions), ServiceError> {
+    match offsets.pop_first() {
+        Some(only) if offsets.is_empty() => Ok(only),
+        _ => Err(ServiceError::invalid(format!("{what} covers one topic at a time"))),
+    }
+}
+
+/// The offsets that a group or queue has in a topic.
+async fn current_offsets(user: &User, group: &str, topic: &str) -> Result<Positions, ServiceError> {
+    let described = describe_group(user.clone(), Path(group.to_owned())).await;
+    let Json(described) = described.map_err(|failure| failure.0)?;
+    Ok(offsets_in(&described, topic))
+}
+
+fn offsets_in(group: &Group, topic: &str) -> Positions {
+    let known = group.partitions.iter().filter(|standing| standing.topic == topic && standing.offset >= 0);
+    known.map(|standing| (standing.partition, standing.offset)).collect()
 }

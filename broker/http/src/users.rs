@@ -1,7 +1,6 @@
 //! Endpoints for users and their quotas.
 
-use std::collections::BTreeMap;
-
+use alluvium_api::users::{NewUser, Quotas, Session};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
@@ -26,33 +25,13 @@ routes! {
     patch "/v1/quotas" => change_quotas,
 }
 
-pub(super) fn check_text(what: &str, text: &str) -> Result<(), ServiceError> {
-    if !(1..=MAX_TEXT_BYTES).contains(&text.len()) {
-        return Err(ServiceError::invalid(format!("{what} must have 1 to {MAX_TEXT_BYTES} bytes")));
-    }
-    Ok(())
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Session {
-    /// Null if the client has not authenticated.
-    user: Option<String>,
-    /// The directory groups of its token that ACLs apply to.
-    groups: Vec<String>,
-    /// Whether any ACL or setting allows it something.
-    has_permissions: bool,
-    /// The node ID of the broker that responds.
-    broker: i32,
-    /// Whether ACLs are enforced.
-    acls: bool,
-}
-
 /// Show who the caller is
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/session", responses((status = 200, body = Session), (status = "default", body = crate::Failure))))]
 async fn describe_session(user: User) -> Reply<Session> {
-    let (principal, config) = (&user.context.principal, &user.broker.config());
+    let principal = &user.context.principal;
+    let config = user.broker.config();
     let name = (!principal.is_anonymous()).then(|| principal.name().to_owned());
+
     Ok(Json(Session {
         user: name,
         groups: routed::own_groups(&user).names().map(str::to_owned).collect(),
@@ -86,30 +65,14 @@ async fn list_users(user: User) -> Reply<Users> {
     Ok(Json(Users { users: users.collect() }))
 }
 
-fn exists(user: &User, name: &str) -> Result<bool, ServiceError> {
-    check_text("the user name", name)?;
-    let described = security::describe_credentials(&user.broker, &user.context, [name.into()])?;
-    Ok(described.iter().any(|(_, credentials)| credentials.is_ok()))
-}
-
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct NewUser {
-    name: String,
-    password: String,
-}
-
 /// Create a user with a password
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/users", request_body = NewUser, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn create_user(user: User, Sent(new): Sent<NewUser>) -> Result<StatusCode, HttpError> {
-    if exists(&user, &new.name)? {
-        return Err(ServiceError::new(
-            ErrorCode::DuplicateResource,
-            format!("the user '{}' already exists", new.name),
-        )
-        .into());
+    if has_password(&user, &new.name)? {
+        let reason = format!("the user '{}' already exists", new.name);
+        return Err(ServiceError::new(ErrorCode::DuplicateResource, reason).into());
     }
+
     check_text("the password", &new.password)?;
     routed::set_password(&user, &new.name, &new.password).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -129,11 +92,11 @@ async fn change_password(
     Path(name): Path<String>,
     Sent(new): Sent<NewPassword>,
 ) -> Result<StatusCode, HttpError> {
-    if !exists(&user, &name)? {
-        return Err(
-            ServiceError::new(ErrorCode::ResourceNotFound, format!("there is no user '{name}'")).into()
-        );
+    if !has_password(&user, &name)? {
+        let reason = format!("there is no user '{name}'");
+        return Err(ServiceError::new(ErrorCode::ResourceNotFound, reason).into());
     }
+
     check_text("the password", &new.password)?;
     routed::set_password(&user, &name, &new.password).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -153,60 +116,54 @@ struct QuotaList {
     quotas: Vec<Quotas>,
 }
 
-#[derive(Deserialize, Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub(super) struct Quotas {
-    /// Names by entity type: `user`, `client-id` or `ip`. A null name is the default for its type.
-    #[cfg_attr(feature = "openapi", schema(example = json!({"user": "ann"})))]
-    entity: BTreeMap<String, Option<String>>,
-    /// Values by quota name. In a change, null removes the quota.
-    #[cfg_attr(feature = "openapi", schema(example = json!({"producer_byte_rate": 1_000_000})))]
-    values: BTreeMap<String, Option<f64>>,
-}
-
-impl Quotas {
-    pub(super) fn parse(self) -> Result<QuotaAlteration, ServiceError> {
-        let Self { entity, values } = self;
-        for name in entity.keys().chain(entity.values().flatten()).chain(values.keys()) {
-            check_text("a name", name)?;
-        }
-
-        let entity = entity.into_iter().map(|(kind, name)| EntityComponent {
-            entity_type: kind.into(),
-            entity_name: name.map(Into::into),
-        });
-        let changes = values.into_iter().map(|(key, value)| QuotaChange {
-            key: key.into(),
-            value: value.unwrap_or(0.0),
-            remove: value.is_none(),
-        });
-        Ok(QuotaAlteration { entity: entity.collect(), changes: changes.collect() })
-    }
-}
-
 /// List the quotas
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/quotas", responses((status = 200, body = QuotaList), (status = "default", body = crate::Failure))))]
 async fn list_quotas(user: User) -> Reply<QuotaList> {
-    let quotas =
-        security::describe_quotas(&user.broker, &user.context, &[], false)??.into_iter().map(|it| Quotas {
-            entity: it
-                .entity
-                .iter()
-                .map(|it| (it.entity_type.to_string(), it.entity_name.as_deref().map(str::to_owned)))
-                .collect(),
-            values: it
-                .values
-                .iter()
-                .map(|(quota, rate)| (quota.name().to_owned(), Some(rate.value())))
-                .collect(),
+    let mut quotas = Vec::new();
+    for described in security::describe_quotas(&user.broker, &user.context, &[], false)?? {
+        let entity = described.entity.iter().map(|component| {
+            (component.entity_type.to_string(), component.entity_name.as_deref().map(str::to_owned))
         });
-    Ok(Json(QuotaList { quotas: quotas.collect() }))
+        let values =
+            described.values.iter().map(|(quota, rate)| (quota.name().to_owned(), Some(rate.value())));
+        quotas.push(Quotas { entity: entity.collect(), values: values.collect() });
+    }
+    Ok(Json(QuotaList { quotas }))
 }
 
 /// Set or remove quotas of a user, a client ID or an address
 #[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/quotas", request_body = Quotas, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_quotas(user: User, Sent(quotas): Sent<Quotas>) -> Result<StatusCode, HttpError> {
-    routed::alter_quotas(&user, quotas.parse()?).await?;
+    routed::alter_quotas(&user, parse_quotas(quotas)?).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Rejects a text that is empty or too long. `what` names it in the error.
+pub(super) fn check_text(what: &str, text: &str) -> Result<(), ServiceError> {
+    if !(1..=MAX_TEXT_BYTES).contains(&text.len()) {
+        return Err(ServiceError::invalid(format!("{what} must have 1 to {MAX_TEXT_BYTES} bytes")));
+    }
+    Ok(())
+}
+
+pub(super) fn parse_quotas(Quotas { entity, values }: Quotas) -> Result<QuotaAlteration, ServiceError> {
+    for name in entity.keys().chain(entity.values().flatten()).chain(values.keys()) {
+        check_text("a name", name)?;
+    }
+
+    let entity = entity
+        .into_iter()
+        .map(|(kind, name)| EntityComponent { entity_type: kind.into(), entity_name: name.map(Into::into) });
+    let changes = values.into_iter().map(|(key, value)| QuotaChange {
+        key: key.into(),
+        value: value.unwrap_or(0.0),
+        remove: value.is_none(),
+    });
+    Ok(QuotaAlteration { entity: entity.collect(), changes: changes.collect() })
+}
+
+fn has_password(user: &User, name: &str) -> Result<bool, ServiceError> {
+    check_text("the user name", name)?;
+    let described = security::describe_credentials(&user.broker, &user.context, [name.into()])?;
+    Ok(described.iter().any(|(_, credentials)| credentials.is_ok()))
 }
