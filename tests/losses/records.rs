@@ -267,7 +267,7 @@ fn check_all(bench: &Bench) {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run cluster"]
 fn each_preview_equals_the_loss() {
     check_all(&Bench::start(Cluster::alone));
 }

@@ -45,8 +45,18 @@ fn under_load(source: &Site, partitions: i32, faults: impl FnOnce() + Send) {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run cluster"]
 fn no_record_shifts_while_nodes_are_killed_frozen_and_isolated() {
+    copy_through_faults(1);
+}
+
+#[test]
+#[ignore = ".ci/run long, not drawn"]
+fn no_record_shifts_through_repeated_faults() {
+    copy_through_faults(2);
+}
+
+fn copy_through_faults(rounds: u32) {
     let seed = seed();
     let source = Node::start(&[]);
     let (mut nodes, target) = Site::three_nodes();
@@ -56,8 +66,8 @@ fn no_record_shifts_while_nodes_are_killed_frozen_and_isolated() {
     target.wait_for_copy(&source, "t", 6);
     under_load(&source, 6, || {
         nodes.restart(leader_of(&target.urls[0], "t"), StopMode::Killed, Duration::from_secs(2));
-        for round in 0..6 {
-            nodes.inject(random((seed, round)));
+        for round in 0..rounds {
+            nodes.inject_each_fault(random((seed, round)));
         }
     });
     source.commit("g", "t", 4);

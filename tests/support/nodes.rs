@@ -66,6 +66,15 @@ impl Nodes {
         thread::sleep(Duration::from_millis(1500));
     }
 
+    /// Kills, freezes and isolates a node in turn. `seed` chooses the nodes and the durations.
+    pub(crate) fn inject_each_fault(&mut self, seed: u64) {
+        for kind in 1..=3_u64 {
+            // `inject` takes the node from the remainder by 3, the kind from the next factor of 4, and then the duration.
+            let drawn = random((seed, kind));
+            self.inject(drawn % 3 + 3 * kind + 12 * (drawn / 3 % 2500));
+        }
+    }
+
     /// Cuts a node off from the others, but not from its clients.
     pub(crate) fn isolate(&self, at: usize, meanwhile: impl FnOnce()) {
         let pid = self.cluster.nodes[at].as_ref().expect("a node").pid();

@@ -43,13 +43,24 @@ fn produce_until(site: &Site, is_over: &AtomicBool) -> i64 {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run cluster"]
 fn kills_during_uploads_and_releases_lose_nothing() {
+    let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(4, |rounds| rounds.parse().expect("a number"));
+    kill_during_uploads(rounds);
+}
+
+#[test]
+#[ignore = ".ci/run long, not drawn"]
+fn many_kills_of_uploading_nodes_lose_nothing() {
+    kill_during_uploads(8);
+}
+
+/// Four rounds have each kind of fault.
+fn kill_during_uploads(rounds: u32) {
     let mut tiered = Tiered::three_nodes(&[]);
     tiered.ok(&format!("topic create t -p 1 {RELEASING} -c segment.bytes=1048576"));
     let site = Site::clone(&tiered);
     let is_over = AtomicBool::new(false);
-    let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(8, |it| it.parse().expect("a number"));
     let seed = seed();
     let end = thread::scope(|scope| {
         let producer = scope.spawn(|| produce_until(&site, &is_over));

@@ -122,12 +122,23 @@ impl Load {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run cluster"]
 fn killed_processes_lose_no_cached_record() {
+    kill_under_load(1);
+}
+
+#[test]
+#[ignore = ".ci/run long, not drawn"]
+fn processes_that_are_killed_repeatedly_lose_no_cached_record() {
+    kill_under_load(2);
+}
+
+/// Each round kills the leader, and then all nodes.
+fn kill_under_load(rounds: usize) {
     for count in [1, 3] {
         let mut nodes = Nodes::start_at(Site { cuts_power: false, ..Site::new() }, count);
         let mut load = Load::start(&nodes);
-        for _ in 0..2 {
+        for _ in 0..rounds {
             load.run(&nodes);
             nodes.kill_and_restart(&[nodes.leader("cached").id]);
             load.run(&nodes);

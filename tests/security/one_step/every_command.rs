@@ -131,7 +131,7 @@ fn every_family_of_commands_is_tried() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run cluster"]
 fn three_nodes_are_secured_in_one_step_and_every_command_works() {
     // The first command, for all nodes together, and the second, on each.
     let (folder, certs) = certificates();
