@@ -67,9 +67,14 @@ fn a_former_coordinator_times_out_a_transaction_without_a_request() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn an_operator_cannot_abort_a_live_transaction() {
-    let site = Site::with_a_ledger();
+fn neither_an_operator_nor_a_wrong_clock_ends_a_live_transaction() {
+    let mut site = Site::with_a_ledger();
     site.move_coordinators([1, 2, 3]);
+    assert_an_operator_cannot_abort_a_live_transaction(&site);
+    assert_a_clock_that_is_ahead_expires_nothing_early(&mut site);
+}
+
+fn assert_an_operator_cannot_abort_a_live_transaction(site: &Site) {
     let mut producer = Transactional::begin(&mut site.wire(1), "live");
     site.write(&mut producer, "committed");
     assert_eq!(
@@ -81,11 +86,7 @@ fn an_operator_cannot_abort_a_live_transaction() {
     assert_eq!(site.committed("ledger"), ["first", "committed"]);
 }
 
-#[test]
-#[ignore = ".ci/run cluster"]
-fn a_node_whose_clock_is_ahead_expires_nothing_early() {
-    let mut site = Site::with_a_ledger();
-    site.move_coordinators([1, 2, 3]);
+fn assert_a_clock_that_is_ahead_expires_nothing_early(site: &mut Site) {
     let [idle, mut open] = ["idle", "open"].map(|id| Transactional::begin(&mut site.wire(1), id));
     site.write(&mut open, "committed");
 

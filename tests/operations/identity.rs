@@ -13,9 +13,14 @@ use crate::support::{
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_member_that_responds_keeps_its_id() {
-    let production = Site::of(3);
-    production.fill();
+fn members_keep_their_ids_and_can_change_their_addresses() {
+    let mut site = Site::of(3);
+    site.fill();
+    assert_running_members_keep_their_ids(&site);
+    assert_nodes_can_change_their_addresses(&mut site);
+}
+
+fn assert_running_members_keep_their_ids(production: &Site) {
     let mut other = Site { seeds: production.seeds.clone(), ..Site::new() };
     for id in 1..=3 {
         assert!(other.rejection(id, &[]).contains(&format!("node {id} is running at")));
@@ -41,11 +46,8 @@ fn a_member_that_responds_keeps_its_id() {
     }
 }
 
-#[test]
-#[ignore = ".ci/run cluster"]
-fn nodes_change_their_addresses() {
-    let mut site = Site::of(3);
-    site.fill();
+/// Expects one earlier call of `Site::assert_filled`.
+fn assert_nodes_can_change_their_addresses(site: &mut Site) {
     // Change node addresses in three rounds. First one node moves and keeps its old seed list. Then a majority of the
     // nodes move. Finally all nodes move and get a new seed list.
     for (round, ids) in [&[3][..], &[2, 3], &[1, 2, 3]].into_iter().enumerate() {
@@ -58,12 +60,12 @@ fn nodes_change_their_addresses() {
         }
         site.start(ids);
         site.wait_until_healthy();
-        site.assert_filled(round);
+        site.assert_filled(1 + round);
     }
     site.end(&[1, 2, 3], StopMode::Stopped);
     site.seeds = Site::new().seeds;
     site.start(&[1, 2, 3]);
-    site.assert_filled(3);
+    site.assert_filled(4);
 }
 
 #[test]

@@ -141,11 +141,16 @@ fn top_names_the_client_the_partition_its_hot_key_and_the_throttling() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn top_counts_the_writes_of_a_partition_whose_leader_moves_meanwhile() {
-    let site = Site::of(3);
+fn traffic_is_counted_by_rack_and_while_a_leader_moves() {
+    let site = Site { racks: "aab", cuts_power: false, ..Site::new() }.started(3);
     site.create_on("orders", &[1, 2, 3]);
     eventually("node 1 leads", || site.run("topic describe orders -O json").rows()[0]["leader"] == 1);
 
+    assert_bytes_count_within_and_between_racks(&site);
+    assert_top_counts_writes_while_their_leader_moves(&site);
+}
+
+fn assert_top_counts_writes_while_their_leader_moves(site: &Site) {
     // The leader moves about three seconds later.
     site.run("cluster maintenance on 1").succeeds();
     let brokers = site.brokers();
@@ -156,12 +161,7 @@ fn top_counts_the_writes_of_a_partition_whose_leader_moves_meanwhile() {
     assert!(row.is_some_and(|row| row["write_bytes"].as_u64() > Some(0)), "{rows:?}");
 }
 
-#[test]
-#[ignore = ".ci/run cluster"]
-fn bytes_count_within_and_between_racks() {
-    let site = Site { racks: "aab", cuts_power: false, ..Site::new() }.started(3);
-    site.create_on("orders", &[1, 2, 3]);
-    eventually("node 1 leads", || site.run("topic describe orders -O json").rows()[0]["leader"] == 1);
+fn assert_bytes_count_within_and_between_racks(site: &Site) {
     let leader = &site.nodes[&1];
     let mut client = peer::Connection::open(&leader.bootstrap).expect("a connection");
     let batch = peer::batch(&["x".repeat(100_000)]);

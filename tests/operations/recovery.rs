@@ -423,30 +423,6 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     assert!(site.nodes[&2].log().contains("user 'ANONYMOUS' ended the hanging transaction of producer"));
 }
 
-/// The share group has acknowledged ten records, but the surviving replica has only five. New records reuse the lost
-/// offsets and must be delivered.
-#[test]
-#[ignore = ".ci/run cluster"]
-fn a_queue_skips_no_job_after_its_partition_lost_records() {
-    let mut site = Site::of(5);
-    site.create_on("jobs", &[4, 5, 1]);
-    let work = |site: &Site, jobs: std::ops::Range<usize>| {
-        run(&site.brokers(), "produce jobs", &numbers(jobs.clone())).succeeds();
-        let line = format!("consume jobs --share-group=workers -n {} -f%v\\n", jobs.len());
-        assert_eq!(site.run(&line).stdout, numbers(jobs));
-    };
-    site.run("group config workers share.auto.offset.reset=earliest").succeeds();
-    work(&site, 0..5);
-    site.run("cluster reassign __consumer_offsets 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
-    site.wait_until_replicated();
-    site.end(&[1], StopMode::Killed);
-    work(&site, 5..10);
-    site.lose(&[4, 5]);
-    site.start(&[1]);
-    eventually("the partition is recovered", || site.run("cluster recover jobs --yes").code == 0);
-    work(&site, 10..20);
-}
-
 #[test]
 #[ignore = ".ci/run cluster"]
 fn each_of_three_disks_dies_in_turn() {
@@ -531,19 +507,6 @@ fn backups_under_load_keep_transactions_atomic() {
     }
 }
 
-#[test]
-#[ignore = ".ci/run cluster"]
-fn a_cloned_node_becomes_a_separate_cluster() {
-    let (production, mut drill) = (Site::of(3), Site::new());
-    production.run("topic create orders -p 1 -r 3").succeeds();
-    production.back_up_to(&drill);
-    drill.run(&format!("recover --data-dir {} --new-cluster --yes", drill.data(2).display())).succeeds();
-    drill.start(&[2]);
-    drill.run("produce orders drill").succeeds();
-    assert_ne!(drill.cluster_id(), production.cluster_id());
-    production.wait_until_healthy();
-}
-
 /// Node 3 is recovered as a new cluster at its old address. Nodes 1 and 2 keep connecting to that address. The new
 /// cluster's metadata fences both nodes, but they must keep running.
 #[test]
@@ -590,10 +553,20 @@ fn a_lost_node_that_the_survivor_never_knew_is_rejected() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn one_nodes_backup_rejoins_on_a_new_host() {
-    let (mut site, backup) = (Site::of(3), Site::new());
+fn one_nodes_backup_becomes_a_separate_cluster_or_rejoins_on_a_new_host() {
+    let (mut site, mut backup) = (Site::of(3), Site::new());
     site.run("topic create orders -p 1 -r 3").succeeds();
     site.back_up_to(&backup);
+
+    // Node 2's copy becomes a cluster of its own.
+    backup.run(&format!("recover --data-dir {} --new-cluster --yes", backup.data(2).display())).succeeds();
+    backup.start(&[2]);
+    backup.run("produce orders drill").succeeds();
+    assert_ne!(backup.cluster_id(), site.cluster_id());
+    site.wait_until_healthy();
+    backup.end(&[2], StopMode::Killed);
+
+    // Node 3's copy rejoins, although it is stale.
     site.fill();
     site.lose(&[3]);
     copy(&backup.data(3), &site.data(3));
@@ -652,23 +625,36 @@ fn a_start_sets_segments_aside_that_are_newer_than_its_backup() {
     }
 }
 
+/// A consumer group and a share group have each finished ten records, but the surviving replicas have only five. New
+/// records reuse the lost offsets and must be delivered.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn groups_and_cursors_go_back_after_their_partition_lost_records() {
+fn groups_queues_and_cursors_go_back_after_their_partition_lost_records() {
     let mut site = Site::of(5);
     site.create_on("t", &[4, 5, 1]);
+    site.create_on("jobs", &[4, 5, 1]);
+    site.run("group config workers share.auto.offset.reset=earliest").succeeds();
     let consume = |site: &Site, records: std::ops::Range<usize>| {
-        run(&site.brokers(), "produce t", &numbers(records.clone())).succeeds();
-        assert_eq!(site.run("consume t -g billing -e -f%v\\n").stdout, numbers(records));
+        let values = numbers(records.clone());
+        run(&site.brokers(), "produce t", &values).succeeds();
+        assert_eq!(site.run("consume t -g billing -e -f%v\\n").stdout, values);
+
+        run(&site.brokers(), "produce jobs", &values).succeeds();
+        let work = format!("consume jobs --share-group=workers -n {} -f%v\\n", records.len());
+        assert_eq!(site.run(&work).stdout, values);
     };
+
     consume(&site, 0..5);
     site.run("cluster reassign __consumer_offsets 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
     site.wait_until_replicated();
     site.end(&[1], StopMode::Killed);
     consume(&site, 5..10);
+
     site.lose(&[4, 5]);
     site.start(&[1]);
-    eventually("the partition is recovered", || site.run("cluster recover t --yes").code == 0);
+    for line in ["cluster recover t --yes", "cluster recover jobs --yes"] {
+        eventually(line, || site.run(line).code == 0);
+    }
     consume(&site, 10..20);
 
     let read = |cursor: &str| {

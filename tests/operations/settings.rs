@@ -10,8 +10,14 @@ use crate::support::{broker::Broker, wait::eventually};
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_value_changes_when_all_nodes_state_it_and_returns_when_all_have_dropped_it() {
+fn settings_change_on_all_nodes_through_their_files_and_at_run_time() {
     let mut fleet = Fleet::of(3);
+    assert_a_value_changes_when_all_nodes_state_or_drop_it(&mut fleet);
+    fleet.admin("cluster health --wait").succeeds();
+    assert_access_changes_at_run_time_and_has_a_preview(&fleet);
+}
+
+fn assert_a_value_changes_when_all_nodes_state_or_drop_it(fleet: &mut Fleet) {
     let restart_with = |fleet: &mut Fleet, id: usize, value: Option<&str>| {
         let line = value.map(|value| ("num.partitions", value));
         fleet.configure(id, &[SHARED, line.as_slice()].concat());
@@ -26,30 +32,27 @@ fn a_value_changes_when_all_nodes_state_it_and_returns_when_all_have_dropped_it(
         });
     };
 
-    restart_with(&mut fleet, 1, Some("7"));
-    restart_with(&mut fleet, 2, Some("7"));
-    expect(&fleet, "1 default [1 states 7,2 states 7]");
+    restart_with(fleet, 1, Some("7"));
+    restart_with(fleet, 2, Some("7"));
+    expect(fleet, "1 default [1 states 7,2 states 7]");
     assert!(fleet.admin("cluster health").succeeds().stderr.contains("broker 2 states num.partitions=7"));
     assert!(fleet.metrics(2).contains("alluvium_setting_differs{setting=\"num.partitions\"} 1"));
     eventually("it is logged", || fleet.log(2).contains("broker 2 states num.partitions=7"));
 
-    restart_with(&mut fleet, 3, Some("7"));
-    expect(&fleet, "7 static null");
+    restart_with(fleet, 3, Some("7"));
+    expect(fleet, "7 static null");
     fleet.admin("cluster config set num.partitions=9").succeeds();
-    expect(&fleet, "9 cluster null");
+    expect(fleet, "9 cluster null");
     fleet.admin("cluster config unset num.partitions").succeeds();
 
-    restart_with(&mut fleet, 1, None);
-    restart_with(&mut fleet, 2, None);
-    expect(&fleet, "7 static null");
-    restart_with(&mut fleet, 3, None);
-    expect(&fleet, "1 default null");
+    restart_with(fleet, 1, None);
+    restart_with(fleet, 2, None);
+    expect(fleet, "7 static null");
+    restart_with(fleet, 3, None);
+    expect(fleet, "1 default null");
 }
 
-#[test]
-#[ignore = ".ci/run cluster"]
-fn access_changes_at_run_time_on_all_nodes_and_has_a_preview() {
-    let fleet = Fleet::of(3);
+fn assert_access_changes_at_run_time_and_has_a_preview(fleet: &Fleet) {
     fleet.run_as("admin", "user create eve", "secret").succeeds();
     fleet.admin("topic create orders -p 6").succeeds();
     let read = || fleet.run_as("eve", "consume orders -o start -e", "").code;
