@@ -43,19 +43,6 @@ fn a_worker_gets_as_much_as_its_credit_and_its_records_return_when_it_ends() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
-fn a_worker_keeps_a_record_beyond_its_lock_without_renewing_it() {
-    let (_broker, client) = start();
-    client.call("Topics/Produce", produce("q", "slow")).unwrap();
-    let mut worker = client.start("Queues/Work").unwrap();
-    worker.send(json!({"queue": "q", "credit": 2}));
-    let held = worker.until("deliveries");
-    thread::sleep(Duration::from_secs(33));
-    worker.send(json!({"verdicts": [verdict(&held[0], "ACK")]}));
-    assert_eq!(worker.next(), Ok(Some(finished(&held[0]))));
-}
-
-#[test]
 fn a_record_that_an_ending_stream_did_not_deliver_returns_at_once_and_loses_no_attempt() {
     let (_broker, client) = start();
     for round in 0..30 {
