@@ -296,8 +296,20 @@ fn an_offline_partition_does_not_hold_up_the_others() {
     assert_eq!(run(&broker, "produce halved -p 1 more", "").code, 0);
     // The online partition is readable with `-e` (which reports an error for the offline one), without `-e`, and in a
     // group.
-    for line in ["consume halved -e -f %v\\n", "consume halved -g half -e -f %v\\n"] {
-        let ran = run(&broker, &format!("{line} --timeout 4s"), "");
+    let lines = [
+        "consume halved -e -f %v\\n",
+        "consume halved -g half -e -f %v\\n",
+        "topic offsets halved -O json",
+        "group lag halves -O json",
+    ];
+    let bootstrap = broker.bootstrap.as_str();
+    // Each command waits out its timeout, so they run at once.
+    let [alone, in_group, offsets, lag] = std::thread::scope(|scope| {
+        let commands =
+            lines.map(|line| scope.spawn(move || run_with(bootstrap, &format!("{line} --timeout 4s"), "")));
+        commands.map(|command| command.join().expect("a command"))
+    });
+    for (line, ran) in [(lines[0], alone), (lines[1], in_group)] {
         assert_eq!((ran.code, ran.stdout.as_str()), (1, "b\nmore\n"), "{line}: {ran:?}");
         assert!(ran.stderr.contains("halved-0"), "{line}: {ran:?}");
     }
@@ -306,12 +318,10 @@ fn an_offline_partition_does_not_hold_up_the_others() {
     running.interrupt();
     let ran = running.end();
     assert!(ran.code == 130 && ran.stderr.contains("halved-0"), "{ran:?}");
-    let offsets = run(&broker, "topic offsets halved -O json --timeout 4s", "");
     assert_eq!(offsets.code, 1, "{offsets:?}");
     let document = document(&offsets);
     assert_eq!((&document["data"][0]["partition"], &document["data"][0]["records"]), (&1.into(), &2.into()));
     assert_eq!(document["errors"][0]["item"], "halved-0", "{document}");
-    let lag = run(&broker, "group lag halves -O json --timeout 4s", "");
     assert_eq!(lag.code, 1, "{lag:?}");
     let lag = self::document(&lag);
     assert_eq!((&lag["data"][0]["lag"], &lag["data"][1]["lag"]), (&serde_json::Value::Null, &1.into()));

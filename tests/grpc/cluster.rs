@@ -120,7 +120,7 @@ fn work_beside_an_offline_partition() -> Duration {
     let settled = Instant::now();
     assert_eq!(worker.until("failures")[0]["receipt"], lost["receipt"]);
     let report_delay = settled.elapsed();
-    // A lock lasts for 30 s.
+    // A lock lasts for 30 s, and the worker keeps its record longer without renewing the lock itself.
     thread::sleep(Duration::from_secs(33).saturating_sub(killed.elapsed()));
     for delivery in &held {
         worker.send(json!({"verdicts": [verdict(delivery, "ACK")]}));
@@ -134,20 +134,28 @@ fn work_beside_an_offline_partition() -> Duration {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn an_old_stream_stays_fenced_after_a_failover() {
-    for are_jobs in [false, true] {
-        let (mut nodes, urls) = Nodes::start("http");
-        match Client::open(&urls[0]) {
-            client if are_jobs => {
-                for id in ["a", "b"] {
-                    submit(&client, id);
-                }
-            }
-            client => _ = client.call("Topics/Produce", produce("q", "a b")).unwrap(),
+    // Both cases mostly wait, so they run at once.
+    thread::scope(|scope| {
+        for are_jobs in [false, true] {
+            scope.spawn(move || assert_fence_survives_a_failover(are_jobs));
         }
-        let leader = leader_of(&urls[0], "q");
-        let [old, new] = [1, 2].map(|at| Client::open(&urls[(leader + at) % 3]));
-        assert_old_stream_is_fenced(&old, &new, || nodes.cluster.end(leader, StopMode::Killed));
+    });
+}
+
+fn assert_fence_survives_a_failover(are_jobs: bool) {
+    let (mut nodes, urls) = Nodes::start("http");
+    match Client::open(&urls[0]) {
+        client if are_jobs => {
+            for id in ["a", "b"] {
+                submit(&client, id);
+            }
+        }
+        client => _ = client.call("Topics/Produce", produce("q", "a b")).unwrap(),
     }
+
+    let leader = leader_of(&urls[0], "q");
+    let [old, new] = [1, 2].map(|at| Client::open(&urls[(leader + at) % 3]));
+    assert_old_stream_is_fenced(&old, &new, || nodes.cluster.end(leader, StopMode::Killed));
 }
 
 #[test]
