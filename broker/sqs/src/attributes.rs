@@ -1,4 +1,4 @@
-//! The attributes that SQS's clients can ask for.
+//! The attributes of a queue that clients can ask for. The service parses and checks those that clients can set.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,13 @@ use alluvium_service::operations::sqs::{
 
 use crate::request::Request;
 
+/// The attributes that count the messages that are ready, in flight and delayed, in that order.
 pub(crate) const COUNTS: [&str; 3] = [
     "ApproximateNumberOfMessages",
     "ApproximateNumberOfMessagesNotVisible",
     "ApproximateNumberOfMessagesDelayed",
 ];
-/// A client may ask for these, although a queue need not have them.
+/// The attributes that a client may ask for even if the queue does not have them.
 pub(crate) const OPTIONAL: [&str; 9] = [
     "ContentBasedDeduplication",
     "DeduplicationScope",
@@ -30,20 +31,22 @@ pub(crate) const OPTIONAL: [&str; 9] = [
     "RedrivePolicy",
 ];
 
-/// All attributes but the counts.
+/// Describes `queue` as if it had `attributes`. Returns all attributes by name, except for the `COUNTS`.
 pub(crate) fn describe(
     request: &Request,
     queue: &Queue,
     attributes: &Attributes,
 ) -> BTreeMap<&'static str, String> {
     let definition = &queue.definition;
-    let mut all = BTreeMap::from([
+    let mut described = BTreeMap::from([
         ("QueueArn", request.arn(queue.name())),
         ("CreatedTimestamp", (definition.created_ms / 1000).to_string()),
         ("LastModifiedTimestamp", (definition.modified_ms / 1000).to_string()),
+        // A queue that has a retention period replaces this below.
         ("MessageRetentionPeriod", MAX_RETENTION.to_string()),
         ("SqsManagedSseEnabled", false.to_string()),
     ]);
-    all.extend(attributes::describe(attributes, &|name| request.arn(name)));
-    all
+
+    described.extend(attributes::describe(attributes, &|name| request.arn(name)));
+    described
 }

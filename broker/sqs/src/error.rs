@@ -1,9 +1,18 @@
-//! SQS's errors. SDKs take the exception's class from `__type`, and its older code from the header `x-amzn-query-error`.
+//! SQS's errors, and how the broker's errors map to them.
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{error::ServiceError, operations::sqs::attributes::Rejected};
 use http::StatusCode;
 
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Error {
+    pub(crate) kind: Kind,
+    pub(crate) message: String,
+}
+
+/// The type of an error. The name of each variant is sent to clients, and is a label of `alluvium_sqs_requests_total`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     AccessDenied,
@@ -33,20 +42,12 @@ pub(crate) enum Kind {
     UnsupportedOperation,
 }
 
-#[derive(Clone, Debug)]
-pub(crate) struct Error {
-    pub(crate) kind: Kind,
-    pub(crate) message: String,
-}
-
-pub(crate) type Result<T> = std::result::Result<T, Error>;
-
 impl Kind {
     pub(crate) fn because(self, message: impl Into<String>) -> Error {
         Error { kind: self, message: message.into() }
     }
 
-    /// The code of the Query protocol, which programs compare.
+    /// The error's code in the older Query protocol, which programs still compare.
     pub(crate) fn code(self) -> String {
         use Kind::*;
         match self {
@@ -78,6 +79,7 @@ impl Kind {
         }
     }
 
+    /// Whether the request itself is wrong, so that a retry would not help.
     pub(crate) fn is_senders_fault(self) -> bool {
         self.status().is_client_error() && self != Self::RequestThrottled
     }
@@ -87,20 +89,20 @@ pub(crate) fn missing(parameter: &str) -> Error {
     Kind::MissingParameter.because(format!("The request must contain the parameter {parameter}."))
 }
 
-pub(crate) fn invalid(parameter: &str, value: impl ToString, reason: impl AsRef<str>) -> Error {
-    let (value, reason) = (value.to_string(), reason.as_ref());
-    Kind::InvalidParameterValue
-        .because(format!("Value {value:.200} for parameter {parameter} is invalid. Reason: {reason}."))
+pub(crate) fn invalid(parameter: &str, value: impl ToString, reason: &str) -> Error {
+    let value = value.to_string();
+    let message = format!("Value {value:.200} for parameter {parameter} is invalid. Reason: {reason}.");
+    Kind::InvalidParameterValue.because(message)
 }
 
-/// Checks a number that a request may leave out.
-pub(crate) fn within(parameter: &str, value: Option<i64>, min: u32, max: u32) -> Result<Option<u32>> {
-    let checked = |value| u32::try_from(value).ok().filter(|it| (min..=max).contains(it));
-    value
-        .map(|it| {
-            checked(it).ok_or_else(|| invalid(parameter, it, format!("Must be between {min} and {max}")))
-        })
-        .transpose()
+/// Checks that an optional parameter is between `min` and `max`, inclusive.
+pub(crate) fn check_range(parameter: &str, value: Option<i64>, min: u32, max: u32) -> Result<Option<u32>> {
+    let Some(value) = value else { return Ok(None) };
+
+    match u32::try_from(value) {
+        Ok(number) if (min..=max).contains(&number) => Ok(Some(number)),
+        _ => Err(invalid(parameter, value, &format!("Must be between {min} and {max}"))),
+    }
 }
 
 impl From<Rejected> for Error {
@@ -116,21 +118,20 @@ impl From<Rejected> for Error {
 
 impl From<ServiceError> for Error {
     fn from(ServiceError { error, reason, .. }: ServiceError) -> Self {
-        use ErrorCode as E;
         let kind = match error {
-            E::UnknownTopicOrPartition | E::UnknownTopicId => {
+            ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId => {
                 return Kind::QueueDoesNotExist.because("The specified queue does not exist.");
             }
-            E::TopicAuthorizationFailed
-            | E::GroupAuthorizationFailed
-            | E::ClusterAuthorizationFailed
-            | E::PolicyViolation
-            | E::TopicDeletionDisabled => Kind::AccessDenied,
-            E::SaslAuthenticationFailed => Kind::InvalidClientTokenId,
-            E::ThrottlingQuotaExceeded => Kind::RequestThrottled,
-            E::DuplicateResource | E::TopicAlreadyExists => Kind::QueueNameExists,
-            E::UnsupportedVersion => Kind::UnsupportedOperation,
-            E::UnknownServerError => Kind::InternalFailure,
+            ErrorCode::TopicAuthorizationFailed
+            | ErrorCode::GroupAuthorizationFailed
+            | ErrorCode::ClusterAuthorizationFailed
+            | ErrorCode::PolicyViolation
+            | ErrorCode::TopicDeletionDisabled => Kind::AccessDenied,
+            ErrorCode::SaslAuthenticationFailed => Kind::InvalidClientTokenId,
+            ErrorCode::ThrottlingQuotaExceeded => Kind::RequestThrottled,
+            ErrorCode::DuplicateResource | ErrorCode::TopicAlreadyExists => Kind::QueueNameExists,
+            ErrorCode::UnsupportedVersion => Kind::UnsupportedOperation,
+            ErrorCode::UnknownServerError => Kind::InternalFailure,
             _ if error.is_retriable() => Kind::ServiceUnavailable,
             _ => Kind::InvalidParameterValue,
         };
