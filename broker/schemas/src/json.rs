@@ -1,6 +1,5 @@
 //! JSON Schema, drafts 4 to 2020-12, as a graph of numbered subschemas. `format` is an annotation, and asserts nothing.
 
-mod dialect;
 mod documents;
 mod fields;
 mod inclusion;

@@ -1,14 +1,15 @@
 //! The regular expressions of a schema, with limits on their number, their size and their backtracking.
 
 mod calls;
-mod form;
+mod dialect;
+mod plan;
 mod stack;
 
 use std::{collections::HashMap, sync::Arc};
 
 use fancy_regex::Regex;
 
-use self::form::{Form, KEPT_STACK_BYTES};
+use self::plan::{Form, KEPT_STACK_BYTES};
 use crate::{
     limits::Steps,
     work::{Turn, checkpoint, ensure_turn, inner_turn},

@@ -2,8 +2,11 @@
 
 use fancy_regex::{Expr, Regex, RegexBuilder};
 
-use super::{calls, stack};
-use crate::json::dialect::{Translated, translate};
+use super::{
+    calls,
+    dialect::{Translated, translate},
+    stack,
+};
 
 const BACKTRACKS: usize = 20_000;
 /// Only subroutine calls, which are expanded, reach this many.
