@@ -150,7 +150,7 @@ fn assert_fence_survives_a_failover(are_jobs: bool) {
                 submit(&client, id);
             }
         }
-        client => _ = client.call("Topics/Produce", produce("q", "a b")).unwrap(),
+        client => _ = client.call("Topics/Produce", produce("q", "a b")).expect("stored records"),
     }
 
     let leader = leader_of(&urls[0], "q");
