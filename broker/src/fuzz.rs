@@ -75,7 +75,7 @@ pub const TARGETS: [Target; 17] = [
     },
     Target {
         name: "tables",
-        parse: alluvium_cli::fuzz,
+        parse: alluvium_cli::fuzz::tables,
         seeds: &[
             b"sep=;\r\nat;n;n\r\n2/1/24 9:30:00.5 pm +01;\"a\"\"\";\xfc\r\n15-Jan-2024\r\n1/31/2024",
             b"d,n\n20240115,\"1,200\"\n1.2.2024,-1.5e3\0{\"type\":\"map\",\"values\":[\"long\",\"float\",{\"type\":\"int\",\"logicalType\":\"date\"}]}",
@@ -91,7 +91,7 @@ pub const TARGETS: [Target; 17] = [
     Target { name: "scram", parse: scram::fuzz, seeds: &[b"n,a=u=2C,n=u=2C,r=a\nc=bixhPXU9MkMs,r=ab,p=AAAA"] },
     Target {
         name: "definitions",
-        parse: alluvium_cli::fuzz_definitions,
+        parse: alluvium_cli::fuzz::definitions,
         seeds: &[
             b"[[topic]]\nname='t'\npartitions=2\n[topic.settings]\nretention.ms=-1\n[[queue]]\nname='q'\n[file]\ncomplete=['topic']",
             b"[[acl]]\nprincipal='User:a'\nresource_type='topic'\nname='t'\noperations=['read']",
@@ -99,7 +99,7 @@ pub const TARGETS: [Target; 17] = [
     },
     Target {
         name: "properties",
-        parse: alluvium_cli::fuzz_properties,
+        parse: alluvium_cli::fuzz::properties,
         seeds: &[b"sasl.password=a\\b\r\nsasl.jaas.config=a.PlainLoginModule required \\\n username=\"\\u00fc\" password='p';"],
     },
     Target {

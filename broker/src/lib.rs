@@ -20,5 +20,5 @@ const COMMIT: &str = env!("BUILT_FROM_COMMIT");
 /// Runs the command line.
 pub fn main() -> std::process::ExitCode {
     config::version::set_commit(COMMIT);
-    alluvium_cli::main(server::FOR_COMMANDS)
+    alluvium_local::main(server::FOR_COMMANDS)
 }

@@ -94,7 +94,7 @@ pub fn run(options: ServerOptions) -> anyhow::Result<()> {
 }
 
 /// The functions with which the command line runs a server.
-pub(crate) const FOR_COMMANDS: alluvium_cli::Server = alluvium_cli::Server {
+pub(crate) const FOR_COMMANDS: alluvium_local::Server = alluvium_local::Server {
     run: |sockets, options, switch| {
         if let Some(file) = switch {
             fault_switch::FILE.get_or_init(|| file);

@@ -1,8 +1,9 @@
-//! What the user sees and types: reports, notices, questions and units.
+//! What the user sees and types: reports, notices, questions, units and signals.
 
-pub(crate) mod confirmation;
-pub(crate) mod error;
-pub(crate) mod notice;
-pub(crate) mod output;
-pub(crate) mod suggestions;
-pub(crate) mod units;
+pub mod confirmation;
+pub mod error;
+pub mod notice;
+pub mod output;
+pub mod signals;
+pub mod suggestions;
+pub mod units;

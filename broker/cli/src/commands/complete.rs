@@ -15,7 +15,7 @@ use crate::{
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Adds completion to every GROUP argument, and to every TOPIC argument that names an existing topic.
-pub(crate) fn with_candidates(command: clap::Command) -> clap::Command {
+pub fn with_candidates(command: clap::Command) -> clap::Command {
     let creates = command.get_name() == "create";
     let offer = |groups| ArgValueCandidates::new(move || candidates(groups));
     command

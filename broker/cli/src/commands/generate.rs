@@ -12,8 +12,8 @@ use clap_mangen::Man;
 use serde_json::json;
 
 use crate::{
-    Context, command_line,
     commands::certificates::{self, CertsArgs},
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, OutputMode, Report},
@@ -65,7 +65,7 @@ pub(crate) fn run(context: &Context, command: GenerateCommand) -> Result<Exit, C
         }
         GenerateCommand::Man(ManArgs { folder: None }) => {
             let mut page = Vec::new();
-            Man::new(documented()).render(&mut page)?;
+            Man::new(documented(context)).render(&mut page)?;
             print_text(context, "generate man", "page", &String::from_utf8_lossy(&page))
         }
         GenerateCommand::Man(ManArgs { folder: Some(folder) }) => man_pages(context, &folder),
@@ -106,8 +106,8 @@ fn print_text(
 
 /// The clap command tree for man pages, without the `help` subcommand. `build` is called so that subcommands have their
 /// full names.
-fn documented() -> clap::Command {
-    let mut root = command_line().disable_help_subcommand(true);
+fn documented(context: &Context) -> clap::Command {
+    let mut root = (context.program.command_line)().disable_help_subcommand(true);
     root.build();
     root
 }
@@ -115,12 +115,12 @@ fn documented() -> clap::Command {
 /// Writes one man page per command, e.g. `alluvium-topic-list.1` for `alluvium topic list`.
 fn man_pages(context: &Context, folder: &Path) -> Result<Exit, CommandError> {
     let mut pages = Vec::new();
-    std::fs::create_dir_all(folder).and_then(|()| write_pages(&documented(), folder, &mut pages)).map_err(
-        |error| {
+    std::fs::create_dir_all(folder)
+        .and_then(|()| write_pages(&documented(context), folder, &mut pages))
+        .map_err(|error| {
             let name = folder.display().to_string();
             Failure::local(Exit::Failed, "SYSTEM", &name, format!("{name}: {error}"))
-        },
-    )?;
+        })?;
     let mut report =
         Report::new("generate man", &[Column::left("FILE", "file"), Column::left("COMMAND", "command")]);
     for (command, file) in pages {

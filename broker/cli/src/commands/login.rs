@@ -100,7 +100,7 @@ pub(crate) async fn login(
         settings,
         terminal: context.terminal,
         clock: context.clock.clone(),
-        server: context.server,
+        program: context.program,
     };
     describe(&signed_in, "login", &UrlArgs::default()).await
 }

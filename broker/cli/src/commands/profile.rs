@@ -112,7 +112,7 @@ pub(crate) async fn run(
 }
 
 /// Whether a command without flags would use a profile.
-pub(crate) fn is_selected() -> bool {
+pub fn is_selected() -> bool {
     Store::read(&process_env).is_ok_and(|store| name_in_use(&store, &GlobalArgs::default()).is_ok())
 }
 

@@ -12,10 +12,7 @@ const MARK: char = '\0';
 const HASH_DIGITS: usize = 16;
 
 /// Parses the arguments with each stored name as a value. `None` if there is no such name among them.
-pub(crate) fn parse(
-    parser: fn() -> Command,
-    arguments: &[OsString],
-) -> Option<Result<ArgMatches, clap::Error>> {
+pub fn parse(parser: fn() -> Command, arguments: &[OsString]) -> Option<Result<ArgMatches, clap::Error>> {
     let name = arguments.iter().find_map(stored_name)?;
     let mark = |argument: &OsString| match stored_name(argument) {
         Some(name) => format!("{MARK}{name}").into(),

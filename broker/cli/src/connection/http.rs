@@ -35,7 +35,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{Context, connection::settings::Settings, terminal::notice::warn};
+use crate::{
+    connection::{context::Context, settings::Settings},
+    terminal::notice::warn,
+};
 
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// A broker that does not respond within this time, beyond the wait that a request asks for, counts as failed.

@@ -33,9 +33,10 @@ use log_store::config::closest;
 use replication::metadata::access::{Scram, Secret};
 
 use self::sources::Sources;
+pub use self::sources::{COMMAND_CONFIG_VARIABLE, PROFILE_VARIABLE, ProfileUse};
 pub(crate) use self::{
     layer::{Layer, SECURITY_KEYS, is_secret},
-    sources::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, PROFILE_VARIABLE, ProfileUse, are_among},
+    sources::{NO_PROFILE, are_among},
 };
 use crate::terminal::{
     notice::warn,
@@ -45,60 +46,60 @@ use crate::terminal::{
 /// Global flags, as given.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct GlobalArgs {
+pub struct GlobalArgs {
     /// How to print results [default: table]
     #[arg(short = 'O', long, global = true, value_enum, value_name = "MODE")]
-    pub(crate) output: Option<OutputMode>,
+    pub output: Option<OutputMode>,
     /// Bootstrap brokers, as comma-separated HOST:PORT [default: 127.0.0.1:9092]
     #[arg(short = 'B', long, alias = "bootstrap-server", global = true, value_name = "HOST:PORT,..")]
-    pub(crate) brokers: Option<String>,
+    pub brokers: Option<String>,
     /// The profile to connect with, or none [default: the one that `profile use` selected]
     #[arg(long, global = true, value_name = "NAME")]
-    pub(crate) profile: Option<String>,
+    pub profile: Option<String>,
     /// A Java or librdkafka client.properties with the address, TLS and SASL settings
     #[arg(long, global = true, value_name = "FILE")]
-    pub(crate) command_config: Option<PathBuf>,
+    pub command_config: Option<PathBuf>,
     /// Request timeout, such as 500ms or 10s [default: 4s]
     #[arg(long, global = true, value_name = "DURATION")]
-    pub(crate) timeout: Option<String>,
+    pub timeout: Option<String>,
     /// Client ID sent to brokers [default: alluvium-cli]
     #[arg(long, global = true, value_name = "ID")]
-    pub(crate) client_id: Option<String>,
+    pub client_id: Option<String>,
     /// When to use colour [default: auto]
     #[arg(long, global = true, value_enum, value_name = "WHEN")]
-    pub(crate) color: Option<ColorChoice>,
+    pub color: Option<ColorChoice>,
     /// With -O csv: put ' before cells that a spreadsheet would run as formulas
     #[arg(long, global = true, env = "ALLUVIUM_ESCAPE_FORMULAS", hide_env = true, value_parser = clap::builder::BoolishValueParser::new())]
-    pub(crate) escape_formulas: bool,
+    pub escape_formulas: bool,
     /// A client setting: brokers, output, color, timeout, client-id, security, ca, certificate, user, password,
     /// token, mechanism (or Kafka's name for it)
     #[arg(short = 'X', global = true, value_name = "KEY=VALUE")]
-    pub(crate) setting: Vec<String>,
+    pub setting: Vec<String>,
 }
 
 /// The effective client settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Settings {
+pub struct Settings {
     /// Bootstrap broker addresses.
-    pub(crate) brokers: Vec<String>,
-    pub(crate) output: OutputMode,
-    pub(crate) color: ColorChoice,
+    pub brokers: Vec<String>,
+    pub output: OutputMode,
+    pub color: ColorChoice,
     /// Request timeout.
-    pub(crate) timeout_ms: u64,
+    pub timeout_ms: u64,
     /// Whether the timeout was set by the `--timeout` flag.
-    pub(crate) has_timeout_flag: bool,
-    pub(crate) client_id: String,
+    pub has_timeout_flag: bool,
+    pub client_id: String,
     /// `None` for plaintext connections.
-    pub(crate) tls: Option<ClientTls>,
+    pub tls: Option<ClientTls>,
     /// SASL credentials.
-    pub(crate) credentials: Option<Credentials>,
+    pub credentials: Option<Credentials>,
     /// The TLS and SASL settings that are set, as environment variables for child `alluvium` processes.
-    pub(crate) security_variables: Vec<(&'static str, Secret)>,
+    pub security_variables: Vec<(&'static str, Secret)>,
     /// The variables that make `alluvium` in a user's script choose the same profile or properties. They hold no secret.
-    pub(crate) source_variables: Vec<(&'static str, String)>,
-    pub(crate) profile: ProfileUse,
+    pub source_variables: Vec<(&'static str, String)>,
+    pub profile: ProfileUse,
     /// What the user should know about the sources. Shell completion does not print them.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl Default for Settings {
@@ -124,7 +125,7 @@ impl Settings {
     /// Gathers the settings from flags, environment, properties, profiles and files.
     ///
     /// Fails on an unknown key or malformed value; the error names its source.
-    pub(crate) fn gather(
+    pub fn gather(
         flags: &GlobalArgs,
         env: &dyn Fn(&str) -> Option<String>,
         files: &[PathBuf],
@@ -180,7 +181,7 @@ impl Settings {
     }
 
     /// The settings of a command that connects to no cluster, which a broken profile must not stop.
-    pub(crate) fn gather_local(
+    pub fn gather_local(
         flags: &GlobalArgs,
         env: &dyn Fn(&str) -> Option<String>,
         files: &[PathBuf],

@@ -213,8 +213,8 @@ fn schema_of(format: Format, text: &str) -> Result<Arc<Schema>, String> {
     Schema::parse(Arc::new(source), &|_| None).map(Arc::new)
 }
 
-/// Reads `TABLE \0 SCHEMA` as CSV, as JSON objects and as a file of offsets.
-pub fn fuzz(input: &[u8]) {
+/// Reads `TABLE \0 SCHEMA` as CSV and as JSON objects.
+pub(crate) fn fuzz(input: &[u8]) {
     let mut parts = input.splitn(2, |it| *it == 0);
     let table = parts.next().unwrap_or_default();
     let text = || TextInput::new(String::new(), Box::new(Cursor::new(table.to_vec())));
@@ -233,5 +233,4 @@ pub fn fuzz(input: &[u8]) {
             serde_json::from_slice::<serde::de::IgnoredAny>(&value).expect("a value must be JSON");
         }
     }
-    drop(crate::commands::seek::file::parse_offsets(&mut text()));
 }

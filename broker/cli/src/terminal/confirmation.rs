@@ -14,13 +14,13 @@ use crate::terminal::{notice, output::count_of};
 static PROFILE: OnceLock<String> = OnceLock::new();
 
 /// Makes every prompt name the profile, because the command line may not show which cluster it changes.
-pub(crate) fn name_profile(name: &str) {
+pub fn name_profile(name: &str) {
     PROFILE.get_or_init(|| name.to_owned());
 }
 
 // Flags shared by destructive commands.
 #[derive(Args)]
-pub(crate) struct Consent {
+pub struct Consent {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -31,12 +31,12 @@ pub(crate) struct Consent {
 
 impl Consent {
     /// Returns whether to go ahead with the deletion. Prompts unless `--yes` or `--dry-run` is set.
-    pub(crate) async fn confirm_deletion(&self, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
+    pub async fn confirm_deletion(&self, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
         self.allows("Delete", targets, noun).await
     }
 
     /// Like `confirm_deletion`, with a custom verb in the prompt.
-    pub(crate) async fn allows(&self, verb: &str, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
+    pub async fn allows(&self, verb: &str, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
         let should_apply = !self.dry_run && !targets.is_empty();
         if should_apply && !self.yes {
             let question = format!("{verb} {}?", count_of(targets.len(), noun));
@@ -47,7 +47,7 @@ impl Consent {
 
     /// Prints `loss`, and returns whether to go ahead. Prompts only if something would be lost and standard input is a
     /// terminal, so a script continues without `--yes`.
-    pub(crate) async fn accepts_loss(&self, loss: &[String], question: &str) -> Result<bool, Failure> {
+    pub async fn accepts_loss(&self, loss: &[String], question: &str) -> Result<bool, Failure> {
         for line in loss {
             notice::warn(line);
         }
@@ -59,12 +59,12 @@ impl Consent {
         Ok(!self.dry_run)
     }
 
-    pub(crate) fn is_dry_run(&self) -> bool {
+    pub fn is_dry_run(&self) -> bool {
         self.dry_run
     }
 
     /// The value of the RESULT column for each deleted item.
-    pub(crate) fn result(&self) -> &'static str {
+    pub fn result(&self) -> &'static str {
         if self.dry_run { "would be deleted" } else { "deleted" }
     }
 }
@@ -72,7 +72,7 @@ impl Consent {
 /// Lists the affected items on stderr and prompts for confirmation. Ctrl-C still works during the prompt.
 ///
 /// Fails if the user declines or standard input is not a terminal.
-pub(crate) async fn confirm(affected: Vec<String>, question: String, what: &str) -> Result<(), Failure> {
+pub async fn confirm(affected: Vec<String>, question: String, what: &str) -> Result<(), Failure> {
     let question = match PROFILE.get() {
         Some(profile) => format!("Profile '{profile}': {question}"),
         None => question,

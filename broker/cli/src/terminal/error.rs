@@ -6,7 +6,7 @@ use alluvium_client::failure::Failure;
 
 /// An error that stops a command before it can print its report.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CommandError {
+pub enum CommandError {
     /// A failure that aborts the whole command.
     #[error(transparent)]
     Failure(#[from] Failure),

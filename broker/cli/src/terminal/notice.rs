@@ -7,12 +7,12 @@ use std::{
 };
 
 /// Prints an informational message, such as progress or how an argument was interpreted.
-pub(crate) fn note(message: impl Display) {
+pub fn note(message: impl Display) {
     print("note", message);
 }
 
 /// Prints a warning about a problem that does not stop the command.
-pub(crate) fn warn(message: impl Display) {
+pub fn warn(message: impl Display) {
     print("warning", message);
 }
 
@@ -22,7 +22,7 @@ fn print(kind: &str, message: impl Display) {
 }
 
 /// Awaits `future`, and prints a "waiting for" note if it takes longer than `WAIT_NOTICE_DELAY`.
-pub(crate) async fn waiting_for<T>(what: impl Display, future: impl Future<Output = T>) -> T {
+pub async fn waiting_for<T>(what: impl Display, future: impl Future<Output = T>) -> T {
     let mut future = std::pin::pin!(future);
     tokio::select! {
         result = &mut future => return result,

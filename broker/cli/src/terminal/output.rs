@@ -27,7 +27,7 @@ use crate::terminal::error::CommandError;
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum OutputMode {
+pub enum OutputMode {
     /// Aligned columns.
     #[default]
     Table,
@@ -45,7 +45,7 @@ pub(crate) enum OutputMode {
 
 /// When to use colour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum ColorChoice {
+pub enum ColorChoice {
     /// On a terminal, unless `NO_COLOR` is set; `CLICOLOR_FORCE` overrides both.
     #[default]
     Auto,
@@ -57,7 +57,7 @@ pub(crate) enum ColorChoice {
 
 impl ColorChoice {
     /// Whether to colour a stream. `terminal` is true if the stream is a terminal.
-    pub(crate) fn enabled(self, terminal: bool, env: &dyn Fn(&str) -> Option<String>) -> bool {
+    pub fn enabled(self, terminal: bool, env: &dyn Fn(&str) -> Option<String>) -> bool {
         let set = |name: &str| env(name).is_some_and(|value| !value.is_empty() && value != "0");
         match self {
             Self::Always => true,
@@ -69,7 +69,7 @@ impl ColorChoice {
 
 /// An output column: its header, the row field it shows, and its layout.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Column {
+pub struct Column {
     header: &'static str,
     /// Separate from `header` because scripts depend on CSV headers staying stable.
     csv_header: &'static str,
@@ -83,7 +83,7 @@ pub(crate) struct Column {
 
 impl Column {
     /// A left-aligned column.
-    pub(crate) const fn left(header: &'static str, field: &'static str) -> Self {
+    pub const fn left(header: &'static str, field: &'static str) -> Self {
         Self {
             header,
             csv_header: header,
@@ -97,7 +97,7 @@ impl Column {
     }
 
     /// A right-aligned column, for numbers.
-    pub(crate) const fn right(header: &'static str, field: &'static str) -> Self {
+    pub const fn right(header: &'static str, field: &'static str) -> Self {
         Self {
             header,
             csv_header: header,
@@ -111,32 +111,32 @@ impl Column {
     }
 
     /// Shows the column only in `wide` and `csv` output.
-    pub(crate) const fn wide(mut self) -> Self {
+    pub const fn wide(mut self) -> Self {
         self.wide = true;
         self
     }
 
     /// Shows the column only in a report's tables, and only if a row has a value for it. JSON omits a null, and
     /// CSV the whole column, because scripts depend on the number of columns.
-    pub(crate) const fn optional(mut self) -> Self {
+    pub const fn optional(mut self) -> Self {
         self.is_optional = true;
         self
     }
 
     /// Overrides the header in `csv` output.
-    pub(crate) const fn in_csv(mut self, header: &'static str) -> Self {
+    pub const fn in_csv(mut self, header: &'static str) -> Self {
         self.csv_header = header;
         self
     }
 
     /// Sets (value, label) pairs. Tables show the label; machine-readable modes keep the value.
-    pub(crate) const fn labels(mut self, labels: &'static [(&'static str, &'static str)]) -> Self {
+    pub const fn labels(mut self, labels: &'static [(&'static str, &'static str)]) -> Self {
         self.labels = labels;
         self
     }
 
     /// Sets the column's minimum width in streamed tables.
-    pub(crate) const fn at_least(mut self, width: usize) -> Self {
+    pub const fn at_least(mut self, width: usize) -> Self {
         self.width = width;
         self
     }
@@ -159,7 +159,7 @@ struct Envelope<'a> {
 
 /// The result of a command.
 #[derive(Debug)]
-pub(crate) struct Report {
+pub struct Report {
     command: &'static str,
     columns: Vec<Column>,
     rows: Vec<Value>,
@@ -170,7 +170,7 @@ pub(crate) struct Report {
 
 impl Report {
     /// An empty report of `command` (as the user types it, without the program's name).
-    pub(crate) fn new(command: &'static str, columns: &[Column]) -> Self {
+    pub fn new(command: &'static str, columns: &[Column]) -> Self {
         Self {
             command,
             columns: columns.to_vec(),
@@ -182,7 +182,7 @@ impl Report {
     }
 
     /// Adds a row: a JSON object that has at least the fields of the columns.
-    pub(crate) fn row(&mut self, mut row: Value) {
+    pub fn row(&mut self, mut row: Value) {
         debug_assert!(row.is_object(), "a row is an object");
         for column in self.columns.iter().filter(|column| column.is_optional) {
             if row[column.field].is_null()
@@ -196,26 +196,26 @@ impl Report {
 
     /// Sets the totals, keyed by column field. Tables print them as a last row and `json` as `total`; the other modes
     /// omit them.
-    pub(crate) fn total(&mut self, total: Value) {
+    pub fn total(&mut self, total: Value) {
         self.total = Some(total);
     }
 
     /// Adds a second table. `json` has its rows under the name of its command, and the modes for rows omit it.
-    pub(crate) fn section(&mut self, section: Self) {
+    pub fn section(&mut self, section: Self) {
         self.sections.push(section);
     }
 
     /// Adds a failed item.
-    pub(crate) fn fail(&mut self, failure: Failure) {
+    pub fn fail(&mut self, failure: Failure) {
         self.failures.push(failure);
     }
 
-    pub(crate) fn has_failures(&self) -> bool {
+    pub fn has_failures(&self) -> bool {
         !self.failures.is_empty()
     }
 
     /// Prints everything and returns the exit code.
-    pub(crate) fn print(&self, terminal: &Terminal) -> Result<Exit, CommandError> {
+    pub fn print(&self, terminal: &Terminal) -> Result<Exit, CommandError> {
         let mut out = io::BufWriter::new(io::stdout().lock());
         self.write(terminal, &mut out)?;
         out.flush()?;
@@ -383,7 +383,7 @@ fn write_csv(out: &mut dyn Write, cells: impl Iterator<Item = String>) -> io::Re
 
 /// Prints rows incrementally. `json` output is a valid document even if the command fails, provided that `finish` is
 /// called.
-pub(crate) struct RowStream<'a> {
+pub struct RowStream<'a> {
     columns: Vec<Column>,
     terminal: &'a Terminal,
     out: Box<dyn Write + 'a>,
@@ -394,7 +394,7 @@ pub(crate) struct RowStream<'a> {
 
 impl<'a> RowStream<'a> {
     /// Starts a stream on stdout.
-    pub(crate) fn start(
+    pub fn start(
         command: &'static str,
         columns: &[Column],
         terminal: &'a Terminal,
@@ -431,7 +431,7 @@ impl<'a> RowStream<'a> {
         Ok(Self { columns, terminal, out, table: StreamedTable::default(), rows: 0, failures: Vec::new() })
     }
 
-    pub(crate) fn row(&mut self, row: &Value) -> Result<(), CommandError> {
+    pub fn row(&mut self, row: &Value) -> Result<(), CommandError> {
         match self.terminal.mode {
             OutputMode::Json => {
                 self.out.write_all(if self.rows == 0 { b"\n" } else { b",\n" })?;
@@ -463,7 +463,7 @@ impl<'a> RowStream<'a> {
     }
 
     /// Appends a report's rows and failures to the stream and flushes. Returns the exit status for those failures.
-    pub(crate) fn report(&mut self, report: Report) -> Result<Exit, CommandError> {
+    pub fn report(&mut self, report: Report) -> Result<Exit, CommandError> {
         for row in &report.rows {
             self.row(row)?;
         }
@@ -477,26 +477,26 @@ impl<'a> RowStream<'a> {
 
     /// Records a failure. In `json` mode, the failure is printed at the end of the JSON document. In other modes, it is
     /// printed to stderr immediately.
-    pub(crate) fn fail(&mut self, failure: Failure) {
+    pub fn fail(&mut self, failure: Failure) {
         if self.terminal.mode != OutputMode::Json {
             self.terminal.print_failure(&failure);
         }
         self.failures.push(failure);
     }
 
-    pub(crate) fn flush(&mut self) -> Result<(), CommandError> {
+    pub fn flush(&mut self) -> Result<(), CommandError> {
         if self.is_table() {
             self.table.write(&self.columns, self.terminal, &mut self.out)?;
         }
         Ok(self.out.flush()?)
     }
 
-    pub(crate) fn is_table(&self) -> bool {
+    pub fn is_table(&self) -> bool {
         self.terminal.is_table()
     }
 
     /// Ends the stream and returns the exit code.
-    pub(crate) fn finish(mut self) -> Result<Exit, CommandError> {
+    pub fn finish(mut self) -> Result<Exit, CommandError> {
         if self.terminal.mode == OutputMode::Json {
             self.out.write_all(if self.rows == 0 { b"],\"errors\":" } else { b"\n],\"errors\":" })?;
             self.terminal.write_json(&mut self.out, &self.failures)?;
@@ -516,20 +516,20 @@ impl Drop for RowStream<'_> {
 
 /// Output settings for stdout and stderr.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Terminal {
-    pub(crate) mode: OutputMode,
+pub struct Terminal {
+    pub mode: OutputMode,
     /// Whether stdout gets colour.
-    pub(crate) color: bool,
+    pub color: bool,
     /// Whether stderr gets colour.
-    pub(crate) error_color: bool,
-    pub(crate) stdout_is_terminal: bool,
+    pub error_color: bool,
+    pub stdout_is_terminal: bool,
     /// Whether to escape CSV cells that a spreadsheet would evaluate as formulas (`--escape-formulas`).
-    pub(crate) escapes_formulas: bool,
+    pub escapes_formulas: bool,
 }
 
 impl Terminal {
     /// Decides separately for stdout and stderr whether to use colour.
-    pub(crate) fn new(mode: OutputMode, color: ColorChoice, env: &dyn Fn(&str) -> Option<String>) -> Self {
+    pub fn new(mode: OutputMode, color: ColorChoice, env: &dyn Fn(&str) -> Option<String>) -> Self {
         Self {
             mode,
             color: color.enabled(io::stdout().is_terminal(), env),
@@ -540,7 +540,7 @@ impl Terminal {
     }
 
     /// Whether the output is for people, not for programs.
-    pub(crate) fn is_table(&self) -> bool {
+    pub fn is_table(&self) -> bool {
         matches!(self.mode, OutputMode::Table | OutputMode::Wide)
     }
 
@@ -566,7 +566,7 @@ impl Terminal {
     }
 
     /// Prints a failure and its hint to stderr.
-    pub(crate) fn print_failure(&self, failure: &Failure) {
+    pub fn print_failure(&self, failure: &Failure) {
         let message = failure.to_string();
         let message = printable::message(&message);
         let mut text = if self.error_color {
@@ -584,13 +584,13 @@ impl Terminal {
     }
 
     /// Prints a warning to stderr.
-    pub(crate) fn warn(&self, text: &str) {
+    pub fn warn(&self, text: &str) {
         // Ignore write errors: stderr may be closed.
         let _ = writeln!(io::stderr(), "warning: {}", printable::message(text));
     }
 
     /// Prints a command's fatal error in the current output mode, and returns the exit status.
-    pub(crate) fn end(&self, command: &'static str, error: &CommandError) -> Exit {
+    pub fn end(&self, command: &'static str, error: &CommandError) -> Exit {
         match error {
             CommandError::Failure(failure) => {
                 if self.mode == OutputMode::Json {
@@ -613,7 +613,7 @@ impl Terminal {
 }
 
 /// A count with its noun: `3 topics`, `1 topic`.
-pub(crate) fn count_of(count: usize, noun: &str) -> String {
+pub fn count_of(count: usize, noun: &str) -> String {
     match count {
         1 => format!("1 {noun}"),
         _ => format!("{count} {noun}s"),
@@ -621,14 +621,14 @@ pub(crate) fn count_of(count: usize, noun: &str) -> String {
 }
 
 /// A progress indicator on stderr. It appears after one second, only on a terminal, and is cleared on drop.
-pub(crate) struct Progress {
+pub struct Progress {
     bar: ProgressBar,
     shows: Option<JoinHandle<()>>,
 }
 
 impl Progress {
     /// `template` uses the syntax of the `indicatif` crate.
-    pub(crate) fn start(template: &str) -> Self {
+    pub fn start(template: &str) -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden());
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
@@ -644,17 +644,17 @@ impl Progress {
         Self { bar, shows }
     }
 
-    pub(crate) fn at(&self, position: u64) {
+    pub fn at(&self, position: u64) {
         self.bar.set_position(position);
     }
 
     /// Sets the position at which the work is complete.
-    pub(crate) fn ends_at(&self, length: u64) {
+    pub fn ends_at(&self, length: u64) {
         self.bar.set_length(length);
     }
 
     /// Hides the indicator while `print` writes to the terminal.
-    pub(crate) fn hidden<T>(&self, print: impl FnOnce() -> T) -> T {
+    pub fn hidden<T>(&self, print: impl FnOnce() -> T) -> T {
         self.bar.suspend(print)
     }
 }
@@ -669,7 +669,7 @@ impl Drop for Progress {
 }
 
 /// Reads an environment variable. Other code takes this function as a parameter, so that tests can replace it.
-pub(crate) fn process_env(name: &str) -> Option<String> {
+pub fn process_env(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn plain_pair(pair: &str) -> Result<String, String> {
 
 /// Converts a value with a unit, or `unlimited`, to the number that the setting `name` takes. Any other value, and any
 /// value of a setting that is neither a duration nor a size, is returned as it is.
-pub(crate) fn plain_value(name: &str, value: &str) -> Result<String, String> {
+pub fn plain_value(name: &str, value: &str) -> Result<String, String> {
     let text = value.trim();
     let is_unlimited = text.eq_ignore_ascii_case("unlimited") || text.eq_ignore_ascii_case("forever");
     if is_unlimited && let Some(number) = no_limit(name) {

@@ -8,17 +8,16 @@ use alluvium_client::{
     connection::Connection,
     failure::{Exit, Failure},
 };
-use alluvium_config::{Config, Listener, Sources};
+use alluvium_config::{Config, Listener};
 use alluvium_security::tls::{self, ClientCertificates, ClientTls, Pem, TlsSettings};
-use clap::{Args, FromArgMatches};
+use clap::Args;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
 use tokio::net::TcpStream;
 use ureq::tls::TlsConfig;
 
 use crate::{
-    Arguments, Command, Context, command_line,
-    server::{self, ServerArgs},
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},
@@ -60,7 +59,7 @@ async fn ask_brokers(context: &Context) -> Result<String, Failure> {
 
 /// Returns the address that answered.
 async fn ask_configured_port(context: &Context, pid: u32) -> Result<String, String> {
-    let config = configuration(pid)?;
+    let config = configuration(context, pid)?;
     let timeout = Duration::from_millis(context.settings.timeout_ms);
 
     let admin_tls = config.security.admin_tls.as_ref();
@@ -132,25 +131,12 @@ fn local_host(host: &str) -> String {
 }
 
 /// The configuration that the flags of process `pid` give here. If it is no broker, there are no flags.
-fn configuration(pid: u32) -> Result<Config, String> {
+fn configuration(context: &Context, pid: u32) -> Result<Config, String> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let line = line.strip_suffix(b"\0").unwrap_or(&line);
     let words: Vec<&OsStr> = line.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
 
     // An init process, as of `docker run --init`, has the broker's command at the end of its own.
     let program = words.iter().position(|word| Path::new(word).ends_with("alluvium")).unwrap_or(0);
-    let arguments = server_arguments(&words[program..])
-        .or_else(|| server_arguments(&["alluvium", "server"].map(OsStr::new)))
-        .ok_or("a variable of `alluvium server` is malformed")?;
-
-    let sources = Sources::from_environment().map_err(|error| error.to_string())?;
-    server::load(&arguments, sources).map_err(|failure| failure.message)
-}
-
-fn server_arguments(words: &[&OsStr]) -> Option<ServerArgs> {
-    let matches = command_line().try_get_matches_from(words).ok()?;
-    match Arguments::from_arg_matches(&matches).ok()?.command {
-        Command::Server(arguments) => Some(arguments),
-        _ => None,
-    }
+    (context.program.server_config)(&words[program..])
 }

@@ -14,13 +14,13 @@ use alluvium_config::{BROKERS, CA, CERTIFICATE, MECHANISM, PASSWORD, SECURITY, T
 use super::{GlobalArgs, Layer, SECURITY_KEYS, parse_brokers, pems};
 use crate::commands::{login, profile::store::Store};
 
-pub(crate) const PROFILE_VARIABLE: &str = "ALLUVIUM_PROFILE";
-pub(crate) const COMMAND_CONFIG_VARIABLE: &str = "ALLUVIUM_COMMAND_CONFIG";
+pub const PROFILE_VARIABLE: &str = "ALLUVIUM_PROFILE";
+pub const COMMAND_CONFIG_VARIABLE: &str = "ALLUVIUM_COMMAND_CONFIG";
 /// The name that stands for no profile.
 pub(crate) const NO_PROFILE: &str = "none";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ProfileUse {
+pub enum ProfileUse {
     None,
     InUse(String),
     /// The profile is selected, but the command goes to an address that is not one of its own.

@@ -2,17 +2,18 @@ use std::{cell::RefCell, rc::Rc};
 
 use alluvium_formats::time::Rfc3339;
 use alluvium_schemas::{Decoder, wire::SchemaKey};
-use clap::Parser;
+use clap::{Arg, ArgAction, Parser};
 use proptest::{collection::vec, prelude::*, sample::select};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::commands::produce::ProduceArgs;
 
+/// The options for tables, and those of `produce` that they name as conflicts.
 #[derive(Parser)]
+#[command(args = ["format", "jsonl", "values", "tombstone"].map(|name| Arg::new(name).long(name).action(ArgAction::SetTrue)))]
 struct Line {
     #[command(flatten)]
-    produce: ProduceArgs,
+    table: TableArgs,
 }
 
 #[derive(Debug, Default)]
@@ -25,9 +26,8 @@ struct Loaded {
 }
 
 fn load(flags: &str, schema: Option<(Format, &str)>, input: impl AsRef<[u8]>) -> Loaded {
-    let line = Line::try_parse_from(["produce", "t"].into_iter().chain(flags.split_whitespace())).unwrap();
-    let mut options =
-        Options { arguments: line.produce.table, null: Some("NA".into()), ..Options::default() };
+    let line = Line::try_parse_from(["produce"].into_iter().chain(flags.split_whitespace())).unwrap();
+    let mut options = Options { arguments: line.table, null: Some("NA".into()), ..Options::default() };
     let mut decoder = Decoder::new(JsonStyle::Plain);
     if let Some((format, text)) = schema {
         let schema = schema_of(format, text).unwrap();

@@ -4,6 +4,15 @@ mod if_new;
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use alluvium_cli::{
+    connection::context::Context,
+    terminal::{
+        confirmation::Consent,
+        error::CommandError,
+        notice::{note, warn},
+        output::{Column, Progress, Report, count_of},
+    },
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{Config, bucket::URL, topic_names::is_internal};
 use alluvium_formats::time::Rfc3339;
@@ -14,15 +23,8 @@ use replication::restore::{Restore, Restored, RestoredPartition, restore};
 use serde_json::json;
 
 use crate::{
-    Context,
     doctor::{DirectoryArgs, load_with, restore_ownership},
     recover::offline_options,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Progress, Report, count_of},
-    },
 };
 
 const MAX_NAMES: usize = 10;

@@ -3,6 +3,15 @@
 
 use std::sync::Arc;
 
+use alluvium_cli::{
+    connection::context::Context,
+    terminal::{
+        confirmation::Consent,
+        error::CommandError,
+        notice::{note, warn},
+        output::{Column, Report, count_of},
+    },
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{Config, check_cluster_id};
 use alluvium_security::tls::Tls;
@@ -26,16 +35,7 @@ use replication::{
 };
 use serde_json::json;
 
-use crate::{
-    Context,
-    doctor::{DirectoryArgs, load_with, restore_ownership},
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
-};
+use crate::doctor::{DirectoryArgs, load_with, restore_ownership};
 
 #[derive(Args)]
 #[command(

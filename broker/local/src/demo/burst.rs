@@ -14,6 +14,10 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli::{
+    connection::settings::Settings,
+    terminal::{error::CommandError, output::Progress},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -23,10 +27,6 @@ use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use super::{card::row, storage::Storage};
-use crate::{
-    connection::settings::Settings,
-    terminal::{error::CommandError, output::Progress},
-};
 use events::{EVENTS, Events};
 pub(super) use topic::delete;
 use topic::{GROUPS, Topic};

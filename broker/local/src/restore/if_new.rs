@@ -1,5 +1,6 @@
 //! `restore --if-new-cluster`: restores only where the nodes would otherwise bootstrap an empty cluster.
 
+use alluvium_cli::terminal::notice::note;
 use alluvium_config::Config;
 use log_store::{
     data_directory::{RESTORING, identity},
@@ -7,7 +8,7 @@ use log_store::{
 };
 use replication::restore::seeds::{Member, find_member};
 
-use crate::{recover::peer_tls, terminal::notice::note};
+use crate::recover::peer_tls;
 
 /// Why this node needs no restore; `None` if it does. Does not contact the bucket.
 pub(super) async fn reason_to_skip(config: &Config) -> Result<Option<String>, String> {

@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli::terminal::error::CommandError;
 use alluvium_client::{Client, failure::Exit, lock};
 use tokio::time::Instant;
 
 use super::{Counters, DemoArgs, TOPIC};
-use crate::terminal::error::CommandError;
 
 /// Updates the status line with rates and lag once per second.
 pub(super) async fn show(

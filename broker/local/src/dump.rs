@@ -11,6 +11,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use alluvium_cli::{
+    connection::context::Context,
+    terminal::{
+        error::CommandError,
+        output::{Column, RowStream},
+    },
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::records::json::{bytes_to_json, headers_to_json};
 use clap::{Args, Subcommand};
@@ -22,14 +29,6 @@ use log_store::{
 };
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr;
-
-use crate::{
-    Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, RowStream},
-    },
-};
 
 #[derive(Subcommand)]
 pub(crate) enum DumpCommand {

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli::connection::settings::Settings;
 use alluvium_client::{
     Client, TopicPartition,
     connection::succeeded,
@@ -25,10 +26,7 @@ use alluvium_protocol::{
 use alluvium_service::clock::entropy;
 use tokio::time::Instant;
 
-use crate::{
-    connection::settings::Settings,
-    demo::{PARTITIONS, storage::Storage},
-};
+use crate::demo::{PARTITIONS, storage::Storage};
 
 pub(super) const GROUPS: usize = 2;
 /// The groups' members are static, so that they can be removed without their member IDs.

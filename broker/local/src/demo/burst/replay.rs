@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use alluvium_cli::connection::settings::Settings;
 use alluvium_client::{
     Client, TopicPartition,
     consumer::{FetchOptions, Fetcher},
@@ -15,7 +16,6 @@ use super::{
     mismatch,
     topic::{INSTANCE_ID, Topic},
 };
-use crate::connection::settings::Settings;
 
 /// Joins `group`, reads the topic to its end, and commits. Returns the number of records that were read.
 pub(super) async fn replay(

@@ -10,6 +10,15 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_cli::{
+    connection::context::Context,
+    terminal::{
+        confirmation::confirm,
+        error::CommandError,
+        notice::note,
+        output::{Column, OutputMode, Report, count_of},
+    },
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{Config, Sources};
 use alluvium_service::clock::entropy;
@@ -24,16 +33,6 @@ use replication::doctor::{
     members_of, metadata_replica, rebuild_topic_records, replicas_of, single_voter_snapshot,
 };
 use serde_json::{Value, json};
-
-use crate::{
-    Context,
-    terminal::{
-        confirmation::confirm,
-        error::CommandError,
-        notice::note,
-        output::{Column, OutputMode, Report, count_of},
-    },
-};
 
 /// Options of `alluvium doctor`.
 #[derive(Args)]

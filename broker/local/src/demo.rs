@@ -49,6 +49,10 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli::{
+    connection::{context::Context, settings::Settings},
+    terminal::{error::CommandError, signals::interrupted},
+};
 use alluvium_client::{
     Client, TopicPartition,
     failure::{Exit, Failure},
@@ -61,7 +65,7 @@ use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::{sync::Notify, task::JoinSet};
 
-use crate::{Context, connection::settings::Settings, interrupted, terminal::error::CommandError};
+use crate::Server;
 use brokers::Brokers;
 use storage::Storage;
 use tally::Tally;
@@ -146,12 +150,16 @@ struct Counters {
     failure: Mutex<Option<Failure>>,
 }
 
-pub(crate) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, CommandError> {
+pub(crate) async fn run(
+    context: &Context,
+    server: Server,
+    arguments: DemoArgs,
+) -> Result<Exit, CommandError> {
     if arguments.chaos && arguments.nodes < 3 {
         let message = "--chaos needs three brokers or more, so that a majority survives when one is killed";
         return Err(Failure::usage("--chaos", message).into());
     }
-    let (mut brokers, ready) = Brokers::start(context.server, &arguments)?;
+    let (mut brokers, ready) = Brokers::start(server, &arguments)?;
     let ready =
         ready.into_iter().enumerate().map(|(index, ready)| async move { ready.await.map_err(|_| index) });
     let addresses = tokio::select! {

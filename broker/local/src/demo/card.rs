@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use alluvium_cli::{commands::profile, connection::context::Context, terminal::output::process_env};
 use alluvium_service::launch::Addresses;
 
 use super::{
@@ -12,7 +13,6 @@ use super::{
     reports,
     storage::Storage,
 };
-use crate::{Context, commands::profile, terminal::output::process_env};
 
 const COLUMNS: usize = 80;
 

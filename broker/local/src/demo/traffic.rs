@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli::connection::settings::Settings;
 use alluvium_client::{
     Client, TopicPartition,
     consumer::{FetchOptions, Fetcher},
@@ -20,7 +21,6 @@ use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{Counters, PARTITIONS, TOPIC};
-use crate::connection::settings::Settings;
 
 /// With a batch for each order, a debug build would keep most of a core busy.
 const LINGER: Duration = Duration::from_millis(100);

@@ -1,17 +1,24 @@
 //! `alluvium server`: builds the broker configuration from flags and starts the broker.
 
 use std::{
+    ffi::OsStr,
     io::{self, Write as _},
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
 };
 
+use alluvium_cli::terminal::{
+    error::CommandError,
+    output::{Column, OutputMode, Report, Terminal},
+    units,
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{Config, ConfigError, Sources, environment_name};
 use alluvium_service::{
     clock::SYSTEM_OFFSET_MS,
     launch::{Addresses, ServerOptions, Sockets},
 };
+use clap::FromArgMatches;
 use log_store::disk::{
     RealDisk,
     overlay::{OverlayDisk, OverlayFaults},
@@ -20,14 +27,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use crate::{
-    terminal::{
-        error::CommandError,
-        output::{Column, OutputMode, Report, Terminal},
-        units,
-    },
-    variable,
-};
+use crate::command_line::{Arguments, Command, command_line, variable, variables};
 
 /// The functions that run a broker. The binary supplies them, so that this crate does not depend on the front ends.
 #[derive(Clone, Copy)]
@@ -257,7 +257,7 @@ fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<E
 }
 
 /// Loads the configuration from the flags and `sources`.
-pub(crate) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
+fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
     for (one, other, both) in [
         ("--ephemeral", "--data-dir", arguments.ephemeral && arguments.data_dir.is_some()),
         ("--port", "--listen", arguments.port.is_some() && !arguments.listen.is_empty()),
@@ -276,7 +276,7 @@ pub(crate) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Confi
         }
     }
     sources.file.clone_from(&arguments.config);
-    sources.known_variables = variables(&crate::command_line());
+    sources.known_variables = variables(&command_line());
     sources.set.extend(parse_settings(&arguments.set)?);
     for (name, value) in parse_settings(&arguments.fallback)? {
         sources.add_fallback(&name, value).map_err(|error| reject(&error))?;
@@ -311,10 +311,23 @@ pub(crate) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Confi
     Ok(config)
 }
 
-/// The environment variable names of all long options, including those of subcommands.
-pub(crate) fn variables(command: &clap::Command) -> Vec<String> {
-    let own = command.get_arguments().filter_map(|argument| argument.get_long().map(variable));
-    own.chain(command.get_subcommands().flat_map(variables)).collect()
+/// Loads the configuration that a broker with the command line `words` would have in this process's environment.
+/// A command line other than `alluvium server` counts as one without flags.
+pub(crate) fn config_of_command_line(words: &[&OsStr]) -> Result<Config, String> {
+    let arguments = server_arguments(words)
+        .or_else(|| server_arguments(&["alluvium", "server"].map(OsStr::new)))
+        .ok_or("a variable of `alluvium server` is malformed")?;
+
+    let sources = Sources::from_environment().map_err(|error| error.to_string())?;
+    load(&arguments, sources).map_err(|failure| failure.message)
+}
+
+fn server_arguments(words: &[&OsStr]) -> Option<ServerArgs> {
+    let matches = command_line().try_get_matches_from(words).ok()?;
+    match Arguments::from_arg_matches(&matches).ok()?.command {
+        Command::Server(arguments) => Some(arguments),
+        _ => None,
+    }
 }
 
 /// Default listeners for `--ephemeral`, unless a variable or `--set` has them. They use port 0, so that many brokers can
