@@ -1,31 +1,31 @@
 //! Endpoints for the status of the brokers, and for maintenance and decommissioning.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::operations::{
     cluster,
     configs::{self, BROKER},
-    monitoring::{self, PartitionStatus, TopicStatus},
+    monitoring::{self, BrokerStatus, PartitionStatus, TopicStatus},
     tier,
     topics::Check,
 };
 use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::{
     Reply, User,
     body::Sent,
-    stats::{PartitionStats, Rates},
-};
-use crate::{
     failure::HttpError,
     openapi::routes,
     parameters::{Path, Query},
+    stats::{PartitionStats, Rates, is_queue},
 };
 
 /// The most moves, and the most affected topics, that a response lists.
 const MAX_LISTED: usize = 100;
+/// The most partitions in `placement`.
+const MAX_PLACEMENT: usize = 1000;
 
 routes! {
     get "/v1/stats/cluster" => cluster_stats,
@@ -97,20 +97,16 @@ struct Conditions {
     moving: usize,
 }
 
-fn is_moving(partition: &PartitionStatus) -> bool {
-    partition.replicas.iter().any(|it| it.is_adding || it.is_removing)
-}
-
 impl Conditions {
     fn of<'a>(partitions: impl IntoIterator<Item = &'a PartitionStatus>) -> Self {
         let mut sum = Self::default();
-        for it in partitions {
+        for partition in partitions {
             sum.total += 1;
-            sum.offline += usize::from(it.is_offline);
-            sum.under_replicated += usize::from(it.is_under_replicated);
-            sum.under_min_isr += usize::from(!it.is_offline && it.spare_replicas < 0);
-            sum.at_min_isr += usize::from(it.is_under_replicated && it.spare_replicas == 0);
-            sum.moving += usize::from(is_moving(it));
+            sum.offline += usize::from(partition.is_offline);
+            sum.under_replicated += usize::from(partition.is_under_replicated);
+            sum.under_min_isr += usize::from(!partition.is_offline && partition.spare_replicas < 0);
+            sum.at_min_isr += usize::from(partition.is_under_replicated && partition.spare_replicas == 0);
+            sum.moving += usize::from(is_moving(partition));
         }
         sum
     }
@@ -149,6 +145,35 @@ struct BrokerStats {
     rates: Option<Rates>,
 }
 
+impl BrokerStats {
+    fn of(status: BrokerStatus, counts: ReplicaCounts) -> Self {
+        Self {
+            id: status.id,
+            address: status.address.map(|address| format!("{}:{}", address.host, address.port)),
+            url: status.http_url,
+            rack: status.rack,
+            version: status.version,
+            alive: status.is_alive,
+            reporting: status.has_reported,
+            state: status.state,
+            down_since: status.down_since_ms,
+            leaders: counts.leaders,
+            replicas: counts.replicas,
+            voter: status.is_voter,
+            disk_total_bytes: status.disk.map(|disk| disk.total_bytes),
+            disk_free_bytes: status.disk.map(|disk| disk.free_bytes),
+            rates: status.traffic.map(Rates::from),
+        }
+    }
+}
+
+/// How many replicas a broker holds, and how many of them are leaders.
+#[derive(Clone, Copy, Default)]
+struct ReplicaCounts {
+    leaders: usize,
+    replicas: usize,
+}
+
 /// Show the brokers with their disks, traffic and replicas, the reassignments, and what is wrong
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/stats/cluster", params(ClusterParams),
     responses((status = 200, body = ClusterStats), (status = "default", body = crate::Failure))))]
@@ -158,59 +183,26 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
         None => None,
     };
 
-    let (status, groups) = (monitoring::brokers(&user).await?, monitoring::groups(&user).await?.groups);
-    let all = || status.topics.iter().flat_map(|it| &it.partitions);
-    let mut held: BTreeMap<i32, (usize, usize)> = BTreeMap::new();
-    for partition in all() {
-        for replica in &partition.replicas {
-            let (leaders, replicas) = held.entry(replica.node).or_default();
-            (*leaders, *replicas) =
-                (*leaders + usize::from(partition.leader == Some(replica.node)), *replicas + 1);
-        }
-    }
-    let brokers = status.brokers.into_iter().map(|it| {
-        let (leaders, replicas) = held.get(&it.id).copied().unwrap_or_default();
-        BrokerStats {
-            id: it.id,
-            address: it.address.map(|it| format!("{}:{}", it.host, it.port)),
-            url: it.http_url,
-            rack: it.rack,
-            version: it.version,
-            alive: it.is_alive,
-            reporting: it.has_reported,
-            state: it.state,
-            down_since: it.down_since_ms,
-            leaders,
-            replicas,
-            voter: it.is_voter,
-            disk_total_bytes: it.disk.map(|it| it.total_bytes),
-            disk_free_bytes: it.disk.map(|it| it.free_bytes),
-            rates: it.traffic.map(Rates::from),
-        }
+    let status = monitoring::brokers(&user).await?;
+    let groups = monitoring::groups(&user).await?.groups;
+    let queues = groups.values().filter(|group| is_queue(group)).count();
+
+    let counts = count_replicas(&status.topics);
+    let brokers = status.brokers.into_iter().map(|broker| {
+        let counts = counts.get(&broker.id).copied().unwrap_or_default();
+        BrokerStats::of(broker, counts)
     });
-    let mut affected = Vec::new();
-    for topic_status in &status.topics {
-        let partitions = Conditions::of(&topic_status.partitions);
-        if partitions.offline + partitions.under_replicated > 0 {
-            affected.push(AffectedTopic { name: topic_status.topic.name().to_string(), partitions });
-        }
-    }
-    affected.sort_by_key(|it| (it.partitions.offline == 0, it.name.starts_with("__")));
+
+    let mut affected = affected_topics(&status.topics);
     let affected_topics = affected.len();
     affected.truncate(MAX_LISTED);
-    let (mut user_topics, internal): (Vec<&TopicStatus>, Vec<_>) =
-        status.topics.iter().map(|it| &**it).partition(|it| !is_listed_as_internal(it.topic.name()));
-    let listed = |topics: &[&TopicStatus], is_listed: fn(&PartitionStatus) -> bool, limit| {
-        let indexes =
-            topics.iter().flat_map(|topic| (0..topic.partitions.len()).map(move |index| (topic, index)));
-        let selected = indexes.filter(|(topic, index)| is_listed(&topic.partitions[*index]));
-        selected.take(limit).map(|(topic, index)| PartitionStats::of(topic, index)).collect()
-    };
-    let placement = listed(&user_topics, |_| true, query.partitions.unwrap_or(0).min(1000));
-    let (topics, user_partitions) =
-        (user_topics.len(), user_topics.iter().map(|it| it.partitions.len()).sum());
-    user_topics.extend(internal);
-    let queues = groups.values().filter(|it| it.kind == "share").count();
+
+    let (internal_topics, user_topics): (Vec<&TopicStatus>, Vec<_>) =
+        status.topics.iter().map(Arc::as_ref).partition(|status| is_listed_as_internal(status.topic.name()));
+    let placement_limit = query.partitions.unwrap_or(0).min(MAX_PLACEMENT);
+    let placement = list_partitions(user_topics.iter().copied(), |_| true, placement_limit);
+    let moves = list_partitions(user_topics.iter().copied().chain(internal_topics), is_moving, MAX_LISTED);
+
     let problem = |check: &Check| Some(Problem { check: check.label, message: check.failure()? });
     Ok(Json(ClusterStats {
         time: user.broker.clock.now_ms(),
@@ -219,15 +211,15 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
         stale: status.is_stale,
         controller: status.controller,
         brokers: brokers.collect(),
-        topics,
+        topics: user_topics.len(),
         groups: groups.len() - queues,
         queues,
-        partitions: Conditions::of(all()),
+        partitions: Conditions::of(status.topics.iter().flat_map(|topic| &topic.partitions)),
         affected,
         affected_topics,
         placement,
-        user_partitions,
-        moves: listed(&user_topics, is_moving, MAX_LISTED),
+        user_partitions: user_topics.iter().map(|topic| topic.partitions.len()).sum(),
+        moves,
         moves_paused: status.moves_are_paused,
         has_bucket: tier::has_status(&user).then_some(true),
         stop_risks,
@@ -268,4 +260,56 @@ async fn change_broker(
     };
     configs::alter(&user, BROKER, &id.to_string(), vec![("node.state".into(), state)]).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Counts the replicas of these topics by node ID.
+fn count_replicas(topics: &[Arc<TopicStatus>]) -> BTreeMap<i32, ReplicaCounts> {
+    let mut by_node: BTreeMap<i32, ReplicaCounts> = BTreeMap::new();
+    for partition in topics.iter().flat_map(|topic| &topic.partitions) {
+        for replica in &partition.replicas {
+            let counts = by_node.entry(replica.node).or_default();
+            counts.leaders += usize::from(partition.leader == Some(replica.node));
+            counts.replicas += 1;
+        }
+    }
+    by_node
+}
+
+/// The topics with offline or under-replicated partitions. Those with offline ones come first, and within each of the
+/// two kinds, internal topics come last.
+fn affected_topics(topics: &[Arc<TopicStatus>]) -> Vec<AffectedTopic> {
+    let mut affected = Vec::new();
+    for status in topics {
+        let partitions = Conditions::of(&status.partitions);
+        if partitions.offline + partitions.under_replicated > 0 {
+            affected.push(AffectedTopic { name: status.topic.name().to_string(), partitions });
+        }
+    }
+
+    affected.sort_by_key(|topic| (topic.partitions.offline == 0, topic.name.starts_with("__")));
+    affected
+}
+
+/// The first `limit` partitions of these topics that `is_listed` accepts.
+fn list_partitions<'a>(
+    topics: impl Iterator<Item = &'a TopicStatus>,
+    is_listed: fn(&PartitionStatus) -> bool,
+    limit: usize,
+) -> Vec<PartitionStats> {
+    let mut listed = Vec::new();
+    for topic in topics {
+        for (index, partition) in topic.partitions.iter().enumerate() {
+            if listed.len() == limit {
+                return listed;
+            }
+            if is_listed(partition) {
+                listed.push(PartitionStats::of(topic, index));
+            }
+        }
+    }
+    listed
+}
+
+fn is_moving(partition: &PartitionStatus) -> bool {
+    partition.replicas.iter().any(|replica| replica.is_adding || replica.is_removing)
 }

@@ -34,10 +34,6 @@ struct DeletedParams {
     topics: Option<String>,
 }
 
-fn parse_id(id: &str) -> Result<Uuid, ServiceError> {
-    id.parse().map_err(|_| ServiceError::invalid("the id is not a UUID"))
-}
-
 /// List the deleted topics and records that can be undeleted
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/deleted-topics", params(DeletedParams),
     responses((status = 200, body = DeletedTopics), (status = "default", body = crate::Failure))))]
@@ -104,4 +100,8 @@ fn deleted_topic(deleted: undelete::Deleted) -> DeletedTopic {
         removed: removed.collect(),
         unknown: UnknownFields::new(),
     }
+}
+
+fn parse_id(id: &str) -> Result<Uuid, ServiceError> {
+    id.parse().map_err(|_| ServiceError::invalid("the id is not a UUID"))
 }

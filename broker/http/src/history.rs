@@ -13,8 +13,13 @@ use alluvium_service::{
 use axum::Json;
 use serde::Deserialize;
 
-use super::{Reply, User};
-use crate::{openapi::routes, parameters::Query};
+use crate::{Reply, User, openapi::routes, parameters::Query};
+
+const DEFAULT_WINDOW: &str = "5m";
+/// How many topics, and how many groups, a history lists.
+const DEFAULT_SERIES: usize = 8;
+const MAX_SERIES: usize = 32;
+const DEFAULT_EVENTS: usize = 1000;
 
 routes! {
     get "/v1/history" => history,
@@ -35,54 +40,37 @@ struct HistoryParams {
     limit: Option<usize>,
 }
 
-/// Rounds to two decimals, which keeps a response short.
-pub(super) fn rounded(value: f32) -> f32 {
-    (value * 100.0).round() / 100.0
-}
-
-fn column<T, V>(series: &[Option<T>], of: impl Fn(&T) -> V) -> Vec<Option<V>> {
-    series.iter().map(|it| it.as_ref().map(&of)).collect()
-}
-
-fn traffic_series(series: &[Option<Traffic>]) -> TrafficSeries {
-    TrafficSeries {
-        records_in: column(series, |traffic| rounded(traffic.records_in)),
-        records_out: column(series, |traffic| rounded(traffic.records_out)),
-        bytes_in: column(series, |traffic| traffic.bytes_in.round()),
-        bytes_out: column(series, |traffic| traffic.bytes_out.round()),
-    }
-}
-
 /// Show the cluster's traffic, produce latency and lag over the last hour
 ///
 /// Each interval has figures for the 32 busiest topics and groups.
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/history", params(HistoryParams),
     responses((status = 200, body = History), (status = "default", body = crate::Failure))))]
 async fn history(user: User, Query(query): Query<HistoryParams>) -> Reply<History> {
-    let window = query.window.as_deref().unwrap_or("5m");
+    let window = query.window.as_deref().unwrap_or(DEFAULT_WINDOW);
     let window_ms = parse_duration(window).ok_or_else(|| {
         ServiceError::invalid(format!("window={window:.100} is not a duration such as 15m"))
     })?;
-    let limit = query.limit.unwrap_or(8).min(32);
-    let it =
-        monitoring::history(&user, Selection { window_ms, topic: query.topic, group: query.group, limit })
-            .await?;
-    let topics = it
+    let limit = query.limit.unwrap_or(DEFAULT_SERIES).min(MAX_SERIES);
+    let selection = Selection { window_ms, topic: query.topic, group: query.group, limit };
+    let timeline = monitoring::history(&user, selection).await?;
+
+    let topics = timeline
         .topics
         .iter()
-        .map(|(name, it)| TopicSeries { name: name.to_string(), traffic: traffic_series(it) });
-    let groups = it.groups.into_iter().map(|(name, series)| GroupSeries {
+        .map(|(name, series)| TopicSeries { name: name.to_string(), traffic: traffic_series(series) });
+    let groups = timeline.groups.into_iter().map(|(name, series)| GroupSeries {
         name,
-        lag: column(&series, |it| it.lag.round() as i64),
-        behind_ms: column(&series, |it| it.behind_ms as i64),
-        consumed: column(&series, |it| rounded(it.consumed)),
+        lag: column(&series, |sample| sample.lag.round() as i64),
+        behind_ms: column(&series, |sample| sample.behind_ms as i64),
+        consumed: column(&series, |sample| rounded(sample.consumed)),
     });
+
     Ok(Json(History {
-        start_ms: it.start_ms,
-        step_ms: it.step_ms,
-        total: traffic_series(&it.total),
-        produce_p50_ms: column(&it.produce_latency, |it| rounded(it.0)),
-        produce_p99_ms: column(&it.produce_latency, |it| rounded(it.1)),
+        start_ms: timeline.start_ms,
+        step_ms: timeline.step_ms,
+        total: traffic_series(&timeline.total),
+        produce_p50_ms: column(&timeline.produce_latency, |(p50, _)| rounded(*p50)),
+        produce_p99_ms: column(&timeline.produce_latency, |(_, p99)| rounded(*p99)),
         topics: topics.collect(),
         groups: groups.collect(),
     }))
@@ -115,7 +103,7 @@ async fn events(user: User, Query(query): Query<EventParams>) -> Reply<Events> {
     }
 
     events.sort_by_key(|event| Reverse(event.time));
-    events.truncate(query.limit.unwrap_or(1000));
+    events.truncate(query.limit.unwrap_or(DEFAULT_EVENTS));
     Ok(Json(Events { events }))
 }
 
@@ -130,6 +118,25 @@ pub(crate) fn audited_change(change: &monitoring::Change) -> Change {
         settings: settings
             .map(|SettingChange { name, old, new }| ChangedSetting { name, old, new })
             .collect(),
+    }
+}
+
+/// Rounds to two decimals, which keeps a response short.
+pub(super) fn rounded(value: f32) -> f32 {
+    (value * 100.0).round() / 100.0
+}
+
+/// One figure of each sample. It is `None` where nothing was measured.
+fn column<T, V>(series: &[Option<T>], figure: impl Fn(&T) -> V) -> Vec<Option<V>> {
+    series.iter().map(|sample| sample.as_ref().map(&figure)).collect()
+}
+
+fn traffic_series(series: &[Option<Traffic>]) -> TrafficSeries {
+    TrafficSeries {
+        records_in: column(series, |traffic| rounded(traffic.records_in)),
+        records_out: column(series, |traffic| rounded(traffic.records_out)),
+        bytes_in: column(series, |traffic| traffic.bytes_in.round()),
+        bytes_out: column(series, |traffic| traffic.bytes_out.round()),
     }
 }
 

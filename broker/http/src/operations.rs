@@ -1,4 +1,4 @@
-//! Endpoints for what an operator asks: whether the cluster survives, how full it is and who uses it, and for restarts.
+//! Endpoints for operators: which failures the cluster survives, how full it is, who uses it, and restarting a broker.
 
 use alluvium_api::{
     UnknownFields,
@@ -18,30 +18,21 @@ use alluvium_service::operations::{
 use axum::Json;
 use serde::{Deserialize, Serialize};
 
-use super::{Reply, User, body::Sent};
 use crate::{
+    Reply, User,
+    body::Sent,
     openapi::routes,
     parameters::{Path, Query},
 };
+
+const DEFAULT_TOP_SECONDS: u64 = 3;
+const DEFAULT_TOP_ROWS: usize = 5;
 
 routes! {
     get "/v1/cluster/survival" => cluster_survival,
     get "/v1/cluster/capacity" => cluster_capacity,
     get "/v1/cluster/top" => cluster_top,
     post "/v1/brokers/{id}/restart" => restart_broker,
-}
-
-/// Two decimals for a small number, and none for a large one.
-fn rounded(value: f64) -> serde_json::Number {
-    let rounded = (100.0 * value).round() / 100.0;
-    let is_whole = rounded.abs() >= 100.0 || rounded.fract() == 0.0;
-    serde_json::Number::from_f64(rounded)
-        .filter(|_| !is_whole)
-        .unwrap_or_else(|| (value.round() as i64).into())
-}
-
-fn percent(share: f64) -> u32 {
-    (100.0 * share).round() as u32
 }
 
 #[derive(Serialize)]
@@ -71,6 +62,7 @@ struct SurvivalCheck {
 async fn cluster_survival(user: User) -> Reply<ClusterSurvival> {
     let rows = cluster::survival(&user.broker, &user.context).await?;
     let warnings = cluster::health_warnings(&user.broker, &user.context, &rows).await;
+
     let check = |row: cluster::Survival| SurvivalCheck {
         kind: row.trouble.name(),
         name: row.name,
@@ -111,9 +103,13 @@ struct TopParams {
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/cluster/top", params(TopParams),
     responses((status = 200, body = ClusterTop), (status = "default", body = crate::Failure))))]
 async fn cluster_top(user: User, Query(query): Query<TopParams>) -> Reply<ClusterTop> {
-    let query =
-        TopQuery { by: query.by, seconds: query.seconds.unwrap_or(3), limit: query.limit.unwrap_or(5) };
+    let query = TopQuery {
+        by: query.by,
+        seconds: query.seconds.unwrap_or(DEFAULT_TOP_SECONDS),
+        limit: query.limit.unwrap_or(DEFAULT_TOP_ROWS),
+    };
     let top = top::top(&user, query).await?;
+
     Ok(Json(ClusterTop {
         rows: top.rows.into_iter().map(top_entry).collect(),
         racks: top.zones.into_iter().map(rack_traffic).collect(),
@@ -132,6 +128,7 @@ async fn restart_broker(
 ) -> Reply<RestartProgress> {
     let restart::RestartProgress { state, reason, run, version, installed, outdated } =
         restart::restart(&user, id, request.run.as_deref(), request.force).await?;
+
     let state = match state {
         restart::RestartState::Ready => RestartState::Ready,
         restart::RestartState::Waiting => RestartState::Waiting,
@@ -182,4 +179,18 @@ fn rack_traffic(row: ZoneRow) -> RackTraffic {
         unknown,
         unknown_fields: UnknownFields::new(),
     }
+}
+
+/// Rounds a small number to two decimals, and a large one to a whole number.
+fn rounded(value: f64) -> serde_json::Number {
+    let two_decimals = (100.0 * value).round() / 100.0;
+    let is_whole = two_decimals.abs() >= 100.0 || two_decimals.fract() == 0.0;
+    if !is_whole && let Some(number) = serde_json::Number::from_f64(two_decimals) {
+        return number;
+    }
+    (value.round() as i64).into()
+}
+
+fn percent(share: f64) -> u32 {
+    (100.0 * share).round() as u32
 }

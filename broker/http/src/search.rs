@@ -11,17 +11,19 @@ use alluvium_service::{
 use axum::Json;
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::{
     Reply, User,
     body::Sent,
+    openapi::routes,
+    parameters::Path,
     reading::{Record, reads_committed},
 };
-use crate::{openapi::routes, parameters::Path};
 
 /// The longest text to search for.
 const MAX_CONDITION_BYTES: usize = 4096;
 /// The most items in `headers`, and in `fields`.
 const MAX_LISTED_CONDITIONS: usize = 8;
+const DEFAULT_LIMIT: usize = 50;
 
 routes! {
     post "/v1/topics/{topic}/search" => search_records,
@@ -61,32 +63,6 @@ struct SearchRequest {
     decode: bool,
     /// `read_committed` (the default), or `read_uncommitted` to include the records of open and aborted transactions.
     isolation: Option<String>,
-}
-
-impl SearchRequest {
-    fn matcher(&self) -> Result<Matcher, String> {
-        let conditions = [&self.text, &self.key, &self.header, &self.field, &self.text_or_field];
-        let mut conditions = conditions.into_iter().flatten().chain(&self.headers).chain(&self.fields);
-        if conditions.any(|condition| condition.len() > MAX_CONDITION_BYTES) {
-            return Err(format!("a condition may have at most {MAX_CONDITION_BYTES} bytes"));
-        }
-        if self.headers.len().max(self.fields.len()) > MAX_LISTED_CONDITIONS {
-            return Err(format!(
-                "a search may list at most {MAX_LISTED_CONDITIONS} conditions on headers, and as many on fields"
-            ));
-        }
-
-        let matcher = Matcher::new(self.match_case);
-        let matcher = self.text.iter().fold(matcher, |matcher, it| matcher.with_text(it));
-        let matcher = self.key.iter().fold(matcher, |matcher, it| matcher.with_key(it));
-        let matcher = self
-            .header
-            .iter()
-            .chain(&self.headers)
-            .fold(matcher, |matcher, header| matcher.with_header(header));
-        let matcher = self.text_or_field.iter().fold(matcher, |matcher, it| matcher.with_text_or_field(it));
-        self.field.iter().chain(&self.fields).try_fold(matcher, |matcher, field| matcher.with_field(field))
-    }
 }
 
 #[derive(Serialize)]
@@ -132,25 +108,22 @@ async fn search_records(
 ) -> Reply<SearchPage> {
     let topic = find(&user, &topic, false).await?;
     let search = Search {
-        matcher: request.matcher().map_err(ServiceError::invalid)?.into(),
+        matcher: matcher_of(&request).map_err(ServiceError::invalid)?.into(),
         decodes: request.decode,
         reads_committed: reads_committed(request.isolation.as_deref())?,
         is_backward: !request.forward,
         from: request.from,
         until: request.until,
         partition: request.partition,
-        limit: request.limit.unwrap_or(50),
+        limit: request.limit.unwrap_or(DEFAULT_LIMIT),
     };
     let page = search::search(&user, &topic, &search).await?;
-    let records = page.records.into_iter().map(|it| FoundRecord {
-        record: (it.record, it.notes).into(),
-        bytes: it.bytes,
-        truncated: it.is_truncated,
-        transaction: it.transaction.map(|it| match it {
-            Outcome::Committed => "committed",
-            Outcome::Aborted => "aborted",
-            Outcome::Open => "open",
-        }),
+
+    let records = page.records.into_iter().map(|found| FoundRecord {
+        record: (found.record, found.notes).into(),
+        bytes: found.bytes,
+        truncated: found.is_truncated,
+        transaction: found.transaction.map(outcome_name),
     });
     Ok(Json(SearchPage {
         records: records.collect(),
@@ -161,4 +134,46 @@ async fn search_records(
         remaining: page.remaining,
         unavailable: page.unavailable,
     }))
+}
+
+/// Checks the size and number of the request's conditions, and compiles them.
+fn matcher_of(request: &SearchRequest) -> Result<Matcher, String> {
+    let SearchRequest { text, key, header, headers, field, fields, text_or_field, .. } = request;
+
+    let single = [text, key, header, field, text_or_field];
+    let mut conditions = single.into_iter().flatten().chain(headers).chain(fields);
+    if conditions.any(|condition| condition.len() > MAX_CONDITION_BYTES) {
+        return Err(format!("a condition may have at most {MAX_CONDITION_BYTES} bytes"));
+    }
+    if headers.len().max(fields.len()) > MAX_LISTED_CONDITIONS {
+        return Err(format!(
+            "a search may list at most {MAX_LISTED_CONDITIONS} conditions on headers, and as many on fields"
+        ));
+    }
+
+    let mut matcher = Matcher::new(request.match_case);
+    if let Some(text) = text {
+        matcher = matcher.with_text(text);
+    }
+    if let Some(key) = key {
+        matcher = matcher.with_key(key);
+    }
+    for condition in header.iter().chain(headers) {
+        matcher = matcher.with_header(condition);
+    }
+    if let Some(condition) = text_or_field {
+        matcher = matcher.with_text_or_field(condition);
+    }
+    for condition in field.iter().chain(fields) {
+        matcher = matcher.with_field(condition)?;
+    }
+    Ok(matcher)
+}
+
+fn outcome_name(outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::Committed => "committed",
+        Outcome::Aborted => "aborted",
+        Outcome::Open => "open",
+    }
 }

@@ -10,8 +10,7 @@ use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{Reply, User, body::Sent};
-use crate::{failure::HttpError, openapi::routes, parameters::Path};
+use crate::{Reply, User, body::Sent, failure::HttpError, openapi::routes, parameters::Path};
 
 routes! {
     get "/v1/topics/{topic}/settings" => topic_settings,
@@ -54,7 +53,11 @@ pub(super) struct Setting {
 
 impl Setting {
     fn of(kind: ResourceKind, entry: &ConfigEntry) -> Self {
-        let is_dynamic = matches!(entry.source, Source::Broker | Source::AllBrokers);
+        let is_set = match entry.source {
+            Source::Topic | Source::Group => true,
+            Source::Broker | Source::AllBrokers => kind == BROKER,
+            Source::BrokerLogger | Source::StaticBroker | Source::Default => false,
+        };
         let source = match entry.source {
             Source::Topic => "topic",
             Source::Group => "group",
@@ -63,10 +66,11 @@ impl Setting {
             Source::StaticBroker => "static",
             Source::Default => "default",
         };
+
         Self {
             name: entry.name.to_string(),
             value: entry.value.as_deref().unwrap_or_default().to_owned(),
-            set: matches!(entry.source, Source::Topic | Source::Group) || kind == BROKER && is_dynamic,
+            set: is_set,
             meaning: entry.documentation.as_deref().unwrap_or_default().to_owned(),
             source,
             read_only: entry.read_only,
@@ -85,35 +89,6 @@ struct Changes(Values);
 /// Values are kept as raw JSON so that arrays and objects can be rejected unparsed; parsing them would use many times
 /// their size in memory.
 pub(super) type Values = BTreeMap<String, Box<RawValue>>;
-
-pub(super) fn values_of(values: Values) -> Result<ConfigValues, ServiceError> {
-    let pair = |(name, json): (String, Box<RawValue>)| {
-        let value = match json.get() {
-            "null" => None,
-            text if text.starts_with(['[', '{']) => {
-                return Err(ServiceError::invalid(format!(
-                    "the value of '{name:.200}' is not a string, number or boolean; a list is written \"a,b\""
-                )));
-            }
-            text => Some(serde_json::from_str(text).unwrap_or_else(|_| text.to_owned()).into()),
-        };
-        Ok((name.into(), value))
-    };
-    values.into_iter().map(pair).collect()
-}
-
-fn listed(kind: ResourceKind, entries: &[ConfigEntry]) -> Json<Settings> {
-    Json(Settings { settings: entries.iter().map(|entry| Setting::of(kind, entry)).collect() })
-}
-
-pub(super) async fn show(user: &User, kind: ResourceKind, name: &str) -> Reply<Settings> {
-    Ok(listed(kind, &configs::describe(user, kind, name).await?))
-}
-
-async fn change(user: &User, kind: ResourceKind, name: &str, Changes(changes): Changes) -> Reply<Settings> {
-    configs::alter(user, kind, name, values_of(changes)?).await?;
-    show(user, kind, name).await
-}
 
 /// Show a topic's settings
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics/{topic}/settings",
@@ -155,7 +130,7 @@ async fn change_group_settings(
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/brokers/{id}/settings",
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn broker_settings(user: User, Path(id): Path<i32>) -> Reply<Settings> {
-    Ok(listed(BROKER, &configs::describe_broker(&user, id).await?))
+    Ok(settings_response(BROKER, &configs::describe_broker(&user, id).await?))
 }
 
 /// Change a broker's own settings atomically, even while it is down
@@ -164,9 +139,9 @@ async fn broker_settings(user: User, Path(id): Path<i32>) -> Reply<Settings> {
 async fn change_broker_settings(
     user: User,
     Path(id): Path<i32>,
-    Sent(changes): Sent<Changes>,
+    Sent(Changes(changes)): Sent<Changes>,
 ) -> Result<StatusCode, HttpError> {
-    configs::alter(&user, BROKER, &id.to_string(), values_of(changes.0)?).await?;
+    configs::alter(&user, BROKER, &id.to_string(), values_of(changes)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -182,4 +157,41 @@ async fn cluster_settings(user: User) -> Reply<Settings> {
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn change_cluster_settings(user: User, Sent(changes): Sent<Changes>) -> Reply<Settings> {
     change(&user, BROKER, ALL_BROKERS, changes).await
+}
+
+/// Turns JSON values into the text of settings. Null stands for the default.
+pub(super) fn values_of(values: Values) -> Result<ConfigValues, ServiceError> {
+    let mut settings = ConfigValues::new();
+    for (name, json) in values {
+        let json = json.get();
+        if json.starts_with(['[', '{']) {
+            return Err(ServiceError::invalid(format!(
+                "the value of '{name:.200}' is not a string, number or boolean; a list is written \"a,b\""
+            )));
+        }
+
+        let value = if json == "null" {
+            None
+        } else {
+            // A number or a boolean is taken as it is written.
+            let text: String = serde_json::from_str(json).unwrap_or_else(|_| json.to_owned());
+            Some(text.into())
+        };
+        settings.push((name.into(), value));
+    }
+    Ok(settings)
+}
+
+pub(super) async fn show(user: &User, kind: ResourceKind, name: &str) -> Reply<Settings> {
+    let entries = configs::describe(user, kind, name).await?;
+    Ok(settings_response(kind, &entries))
+}
+
+async fn change(user: &User, kind: ResourceKind, name: &str, Changes(changes): Changes) -> Reply<Settings> {
+    configs::alter(user, kind, name, values_of(changes)?).await?;
+    show(user, kind, name).await
+}
+
+fn settings_response(kind: ResourceKind, entries: &[ConfigEntry]) -> Json<Settings> {
+    Json(Settings { settings: entries.iter().map(|entry| Setting::of(kind, entry)).collect() })
 }

@@ -6,18 +6,22 @@ use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::operations::{
     amqp::names::name_of,
     groups::pauses::{self, Pauses},
-    monitoring::{self, PartitionStatus, TopicStatus, Traffic},
+    monitoring::{self, GroupStatus, PartitionStatus, TopicStatus, Traffic},
     queues::redrive::redrive_group,
 };
 use axum::Json;
 use serde::{Deserialize, Serialize};
 
-use super::{Reply, User, history::rounded};
 use crate::{
+    Reply, User,
+    history::rounded,
     openapi::routes,
     parameters::{Path, Query},
     pauses::PauseEntry,
 };
+
+/// As `retention_ms`: records do not expire by age.
+const NO_RETENTION_LIMIT: i64 = -1;
 
 routes! {
     get "/v1/stats/topics" => list_topic_stats,
@@ -36,30 +40,14 @@ pub(super) struct Rates {
 }
 
 impl From<Traffic> for Rates {
-    fn from(it: Traffic) -> Self {
-        let [records_in, records_out, bytes_in, bytes_out] =
-            [it.records_in, it.records_out, it.bytes_in, it.bytes_out].map(rounded);
-        Self { records_in, records_out, bytes_in, bytes_out }
+    fn from(traffic: Traffic) -> Self {
+        Self {
+            records_in: rounded(traffic.records_in),
+            records_out: rounded(traffic.records_out),
+            bytes_in: rounded(traffic.bytes_in),
+            bytes_out: rounded(traffic.bytes_out),
+        }
     }
-}
-
-/// Returns a test for whether a name contains `filter`, ignoring case.
-fn name_filter(filter: Option<&str>) -> impl Fn(&str) -> bool {
-    let filter = filter.unwrap_or_default().to_lowercase();
-    move |name| filter.is_empty() || name.to_lowercase().contains(&filter)
-}
-
-/// Sorts `rows`, keeps the first `limit`, and returns how many there were.
-fn page<T>(
-    rows: &mut Vec<T>,
-    descending: Option<bool>,
-    limit: Option<usize>,
-    order: impl Fn(&T, &T) -> Ordering,
-) -> usize {
-    rows.sort_by(|a, b| if descending == Some(true) { order(b, a) } else { order(a, b) });
-    let total = rows.len();
-    rows.truncate(limit.unwrap_or(total));
-    total
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -76,6 +64,28 @@ enum TopicOrder {
     Partitions,
     Replicas,
     Retention,
+}
+
+impl TopicOrder {
+    fn compare(self, left: &TopicStats, right: &TopicStats) -> Ordering {
+        match self {
+            Self::Name => left.name.cmp(&right.name),
+            Self::RecordsIn => {
+                left.rates.records_in.total_cmp(&right.rates.records_in).then(left.bytes.cmp(&right.bytes))
+            }
+            Self::RecordsOut => left.rates.records_out.total_cmp(&right.rates.records_out),
+            Self::Bytes => left.bytes.cmp(&right.bytes),
+            Self::RemoteBytes => left.remote_bytes.cmp(&right.remote_bytes),
+            Self::Records => left.records.cmp(&right.records),
+            Self::Partitions => left.partitions.cmp(&right.partitions),
+            Self::Replicas => left.replicas.cmp(&right.replicas),
+            Self::Retention => {
+                // As an unsigned number, `NO_RETENTION_LIMIT` is the longest retention.
+                let retention = |topic: &TopicStats| topic.retention_ms.map(i64::cast_unsigned);
+                retention(left).cmp(&retention(right))
+            }
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -131,24 +141,30 @@ struct TopicStats {
 impl TopicStats {
     fn of(user: &User, TopicStatus { topic, traffic, partitions }: &TopicStatus) -> Self {
         let retention = monitoring::retention(user, topic);
+        let retention = retention.as_ref();
+        let replicas = partitions
+            .first()
+            .map_or(0, |first| first.replicas.iter().filter(|replica| !replica.is_adding).count());
+        let records_of = |partition: &PartitionStatus| {
+            partition.offsets.as_ref().map(|offsets| offsets.end - offsets.start)
+        };
+
         Self {
             name: topic.name().to_string(),
             internal: is_listed_as_internal(topic.name()),
             partitions: partitions.len(),
-            replicas: partitions
-                .first()
-                .map_or(0, |it| it.replicas.iter().filter(|it| !it.is_adding).count()),
+            replicas,
             bytes: partitions.iter().map(PartitionStatus::bytes).sum(),
             remote_bytes: partitions.iter().map(|partition| partition.remote_bytes).sum(),
-            records: partitions.iter().map(|it| it.offsets.as_ref().map(|it| it.end - it.start)).sum(),
+            records: partitions.iter().map(records_of).sum(),
             rates: (*traffic).into(),
-            retention_ms: retention.as_ref().map(|it| it.ms.unwrap_or(-1)),
-            keeps_unfinished: retention.as_ref().map(|it| it.keeps_unfinished),
-            write_caching: retention.as_ref().map(|retention| retention.caches_writes),
+            retention_ms: retention.map(|retention| retention.ms.unwrap_or(NO_RETENTION_LIMIT)),
+            compacted: retention.map(|retention| retention.is_compacted),
+            keeps_unfinished: retention.map(|retention| retention.keeps_unfinished),
+            offline: partitions.iter().filter(|partition| partition.is_offline).count(),
+            under_replicated: partitions.iter().filter(|partition| partition.is_under_replicated).count(),
+            write_caching: retention.map(|retention| retention.caches_writes),
             mirror_state: topic.mirror_state(),
-            compacted: retention.map(|it| it.is_compacted),
-            offline: partitions.iter().filter(|it| it.is_offline).count(),
-            under_replicated: partitions.iter().filter(|it| it.is_under_replicated).count(),
         }
     }
 }
@@ -157,28 +173,20 @@ impl TopicStats {
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/stats/topics", params(TopicParams),
     responses((status = 200, body = TopicList), (status = "default", body = crate::Failure))))]
 async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply<TopicList> {
-    let (mut all, is_selected) = (monitoring::topics(&user).await?, name_filter(query.filter.as_deref()));
-    all.retain(|it| {
-        is_selected(it.topic.name())
-            && (query.internal == Some(true) || !is_listed_as_internal(it.topic.name()))
-    });
-    let mut topics: Vec<_> = all.iter().map(|topic| TopicStats::of(&user, topic)).collect();
+    let is_selected = name_filter(query.filter.as_deref());
+    let lists_internal = query.internal == Some(true);
+
+    let mut topics = Vec::new();
+    for status in monitoring::topics(&user).await? {
+        let name = status.topic.name();
+        if is_selected(name) && (lists_internal || !is_listed_as_internal(name)) {
+            topics.push(TopicStats::of(&user, &status));
+        }
+    }
+
+    let order = query.sort.unwrap_or_default();
     let total =
-        page(&mut topics, query.descending, query.limit, |a, b| match query.sort.unwrap_or_default() {
-            TopicOrder::Name => a.name.cmp(&b.name),
-            TopicOrder::RecordsIn => {
-                a.rates.records_in.total_cmp(&b.rates.records_in).then(a.bytes.cmp(&b.bytes))
-            }
-            TopicOrder::RecordsOut => a.rates.records_out.total_cmp(&b.rates.records_out),
-            TopicOrder::Bytes => a.bytes.cmp(&b.bytes),
-            TopicOrder::RemoteBytes => a.remote_bytes.cmp(&b.remote_bytes),
-            TopicOrder::Records => a.records.cmp(&b.records),
-            TopicOrder::Partitions => a.partitions.cmp(&b.partitions),
-            TopicOrder::Replicas => a.replicas.cmp(&b.replicas),
-            TopicOrder::Retention => {
-                a.retention_ms.map(i64::cast_unsigned).cmp(&b.retention_ms.map(i64::cast_unsigned))
-            }
-        });
+        sort_and_limit(&mut topics, query.descending, query.limit, |left, right| order.compare(left, right));
     Ok(Json(TopicList { total, topics }))
 }
 
@@ -219,24 +227,25 @@ struct ReplicaStats {
 
 impl PartitionStats {
     pub(super) fn of(topic: &TopicStatus, partition: usize) -> Self {
-        let it = &topic.partitions[partition];
-        let replicas = it.replicas.iter().map(|it| ReplicaStats {
-            broker: it.node,
-            in_sync: it.is_in_sync,
-            adding: it.is_adding,
-            removing: it.is_removing,
-            bytes: it.bytes,
+        let status = &topic.partitions[partition];
+        let replicas = status.replicas.iter().map(|replica| ReplicaStats {
+            broker: replica.node,
+            in_sync: replica.is_in_sync,
+            adding: replica.is_adding,
+            removing: replica.is_removing,
+            bytes: replica.bytes,
         });
+
         Self {
             topic: topic.topic.name().to_string(),
             partition,
-            leader: it.leader,
+            leader: status.leader,
             replicas: replicas.collect(),
-            start: it.offsets.as_ref().map(|it| it.start),
-            end: it.offsets.as_ref().map(|it| it.end),
-            bytes: it.bytes(),
-            remote_bytes: it.remote_bytes,
-            offline: it.is_offline,
+            start: status.offsets.as_ref().map(|offsets| offsets.start),
+            end: status.offsets.as_ref().map(|offsets| offsets.end),
+            bytes: status.bytes(),
+            remote_bytes: status.remote_bytes,
+            offline: status.is_offline,
         }
     }
 }
@@ -260,6 +269,18 @@ enum GroupOrder {
     Members,
     Lag,
     Behind,
+}
+
+impl GroupOrder {
+    fn compare(self, left: &GroupStats, right: &GroupStats) -> Ordering {
+        match self {
+            Self::Name => left.shown_name().cmp(right.shown_name()),
+            Self::State => left.state.cmp(&right.state),
+            Self::Members => left.members.cmp(&right.members),
+            Self::Lag => left.partial.cmp(&right.partial).then(left.lag.cmp(&right.lag)),
+            Self::Behind => left.partial.cmp(&right.partial).then(left.behind_ms.cmp(&right.behind_ms)),
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -324,6 +345,66 @@ impl GroupStats {
     }
 }
 
+/// List groups and queues with their lag
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/stats/groups", params(GroupParams),
+    responses((status = 200, body = GroupList), (status = "default", body = crate::Failure))))]
+async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply<GroupList> {
+    let all = monitoring::groups(&user).await?;
+    let is_selected = name_filter(query.filter.as_deref());
+    let queues = all.groups.iter().filter(|(_, status)| is_queue(status));
+    let redrive_groups: HashSet<_> = queues.map(|(name, _)| redrive_group(name)).collect();
+
+    let mut groups = Vec::new();
+    for (name, mut status) in all.groups {
+        if query.queues.is_some_and(|only_queues| only_queues != is_queue(&status)) {
+            continue;
+        }
+        if let Some(topic) = &query.topic {
+            status.lags.retain(|lag| *lag.topic == **topic);
+            if status.lags.is_empty() {
+                continue;
+            }
+        }
+
+        let amqp = name_of(&user, &name).map(|amqp| AmqpName { name: amqp.name, vhost: amqp.vhost });
+        let matches_filter = is_selected(&name) || amqp.as_ref().is_some_and(|amqp| is_selected(&amqp.name));
+        if !matches_filter {
+            continue;
+        }
+
+        let pauses = pauses_of(&user, &name, query.topic.as_deref());
+        let is_paused = !pauses.is_empty();
+        if query.paused.is_some_and(|only_paused| only_paused != is_paused) {
+            continue;
+        }
+
+        // Nothing is expected to consume dead letters, so the progress of their redrives is not lag.
+        let is_redrive = !is_queue(&status) && status.members == 0 && redrive_groups.contains(&name);
+        let lags = if is_redrive { &[] } else { &status.lags[..] };
+        groups.push(GroupStats {
+            name,
+            kind: status.kind,
+            state: status.state,
+            members: status.members,
+            topics: status.lags.iter().map(|lag| lag.topic.to_string()).collect(),
+            lag: lags.iter().map(|lag| lag.lag).reduce(i64::saturating_add),
+            behind_ms: lags.iter().map(|lag| lag.behind_ms).max(),
+            partial: lags.iter().any(|lag| lag.is_partial),
+            pauses,
+            amqp,
+        });
+    }
+
+    let order = query.sort.unwrap_or_default();
+    let total =
+        sort_and_limit(&mut groups, query.descending, query.limit, |left, right| order.compare(left, right));
+    Ok(Json(GroupList { total, complete: all.is_complete, groups }))
+}
+
+pub(super) fn is_queue(group: &GroupStatus) -> bool {
+    group.kind == "share"
+}
+
 /// A group's pauses; with `topic`, those that affect it.
 fn pauses_of(user: &User, group: &str, topic: Option<&str>) -> Vec<PauseEntry> {
     let mut entries = pauses::active(user, group).entries().to_vec();
@@ -333,50 +414,23 @@ fn pauses_of(user: &User, group: &str, topic: Option<&str>) -> Vec<PauseEntry> {
     PauseEntry::list(&Pauses::new(entries))
 }
 
-/// List groups and queues with their lag
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/stats/groups", params(GroupParams),
-    responses((status = 200, body = GroupList), (status = "default", body = crate::Failure))))]
-async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply<GroupList> {
-    let (all, is_selected) = (monitoring::groups(&user).await?, name_filter(query.filter.as_deref()));
-    // Nothing is expected to consume dead letters, so the progress of their redrives is not lag.
-    let queues = all.groups.iter().filter(|(_, it)| it.kind == "share");
-    let redrives: HashSet<_> = queues.map(|(name, _)| redrive_group(name)).collect();
-    let groups = all.groups.into_iter().filter_map(|(name, mut it)| {
-        it.lags.retain(|it| query.topic.as_ref().is_none_or(|only| *it.topic == **only));
-        let amqp = name_of(&user, &name).map(|amqp| AmqpName { name: amqp.name, vhost: amqp.vhost });
-        let is_listed = (is_selected(&name) || amqp.as_ref().is_some_and(|amqp| is_selected(&amqp.name)))
-            && query.queues.is_none_or(|queues| queues == (it.kind == "share"))
-            && (query.topic.is_none() || !it.lags.is_empty());
-        let lags = if it.kind != "share" && it.members == 0 && redrives.contains(&name) {
-            &[]
-        } else {
-            &it.lags[..]
-        };
-        is_listed.then(|| GroupStats {
-            pauses: pauses_of(&user, &name, query.topic.as_deref()),
-            amqp,
-            name,
-            kind: it.kind,
-            state: it.state,
-            members: it.members,
-            topics: it.lags.iter().map(|it| it.topic.to_string()).collect(),
-            lag: lags.iter().map(|it| it.lag).reduce(i64::saturating_add),
-            behind_ms: lags.iter().map(|it| it.behind_ms).max(),
-            partial: lags.iter().any(|it| it.is_partial),
-        })
-    });
-    let mut groups: Vec<_> = groups.collect();
-    if let Some(paused) = query.paused {
-        groups.retain(|group| group.pauses.is_empty() != paused);
-    }
+/// Returns a test for whether a name contains `filter`, ignoring case.
+fn name_filter(filter: Option<&str>) -> impl Fn(&str) -> bool {
+    let filter = filter.unwrap_or_default().to_lowercase();
+    move |name| filter.is_empty() || name.to_lowercase().contains(&filter)
+}
 
-    let total =
-        page(&mut groups, query.descending, query.limit, |a, b| match query.sort.unwrap_or_default() {
-            GroupOrder::Name => a.shown_name().cmp(b.shown_name()),
-            GroupOrder::State => a.state.cmp(&b.state),
-            GroupOrder::Members => a.members.cmp(&b.members),
-            GroupOrder::Lag => (a.partial, a.lag).cmp(&(b.partial, b.lag)),
-            GroupOrder::Behind => (a.partial, a.behind_ms).cmp(&(b.partial, b.behind_ms)),
-        });
-    Ok(Json(GroupList { total, complete: all.is_complete, groups }))
+/// Sorts `rows`, keeps the first `limit`, and returns how many there were.
+fn sort_and_limit<T>(
+    rows: &mut Vec<T>,
+    descending: Option<bool>,
+    limit: Option<usize>,
+    compare: impl Fn(&T, &T) -> Ordering,
+) -> usize {
+    let is_descending = descending == Some(true);
+    rows.sort_by(|left, right| if is_descending { compare(right, left) } else { compare(left, right) });
+
+    let total = rows.len();
+    rows.truncate(limit.unwrap_or(total));
+    total
 }

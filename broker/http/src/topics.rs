@@ -1,4 +1,4 @@
-//! Endpoints for topics and cluster health.
+//! Endpoints that list, create, describe, grow, trim and delete topics, and the one for the cluster's health.
 
 use std::sync::Arc;
 
@@ -24,6 +24,10 @@ use crate::{
     parameters::Path,
     settings::{Values, values_of},
 };
+
+/// As a number of partitions or replicas: the broker's default.
+const BROKER_DEFAULT: i16 = -1;
+const NO_LEADER: i32 = -1;
 
 routes! {
     get "/v1/topics" => list_topics,
@@ -67,12 +71,13 @@ struct NewTopic {
 async fn create_topic(user: User, Sent(new): Sent<NewTopic>) -> Result<(StatusCode, Json<Topic>), HttpError> {
     let topic = TopicSpec {
         name: new.name.as_str().into(),
-        num_partitions: new.partitions.unwrap_or(-1),
-        replication_factor: new.replicas.unwrap_or(-1),
+        num_partitions: new.partitions.unwrap_or(BROKER_DEFAULT.into()),
+        replication_factor: new.replicas.unwrap_or(BROKER_DEFAULT),
         assignments: Vec::new(),
         configs: values_of(new.settings)?,
     };
     topics::create(&user, topic).await?;
+
     // Ignore errors: a user with CREATE permission may lack DESCRIBE.
     let partitions = partitions_of(&user, &new.name).await.unwrap_or_default();
     Ok((StatusCode::CREATED, Json(Topic { name: new.name, partitions })))
@@ -97,22 +102,6 @@ pub(super) struct Partition {
     pub(super) start: Option<i64>,
     /// The offset after the last record.
     pub(super) end: Option<i64>,
-}
-
-pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, ServiceError> {
-    let topic = find(caller, name, false).await?;
-    let all = topics::describe(caller, name).await?.partitions;
-    let offsets = |end| read::offsets(caller, &topic, (0..all.len() as i32).collect(), end);
-    let (starts, ends) = (offsets(START).await, offsets(END).await);
-    let partitions = all.into_iter().map(|it| Partition {
-        partition: it.index,
-        leader: it.leader.unwrap_or(-1),
-        replicas: it.replicas,
-        in_sync: it.in_sync,
-        start: starts.get(&it.index).copied(),
-        end: ends.get(&it.index).copied(),
-    });
-    Ok(partitions.collect())
 }
 
 /// Describe a topic's partitions
@@ -175,42 +164,29 @@ struct Trimmed {
     topic_id: String,
 }
 
-/// Finds a topic, which must be the one that a preview was made for, if there was one.
-pub(super) async fn previewed(
-    user: &User,
-    name: &str,
-    id: Option<&str>,
-) -> Result<Arc<topics::Topic>, ServiceError> {
-    let topic = find(user, name, false).await?;
-    if id.is_some_and(|it| it != topic.id().to_string()) {
-        return Err(ServiceError::invalid(format!(
-            "topic '{name}' has been replaced since the preview: preview again"
-        )));
-    }
-    Ok(topic)
-}
-
 /// Delete the oldest records of a topic
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/topics/{topic}/trim", request_body = Trim,
     responses((status = 200, body = Trimmed), (status = "default", body = crate::Failure))))]
 async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim>) -> Reply<Trimmed> {
     let topic = previewed(&user, &topic, trim.topic_id.as_deref()).await?;
     let wanted = locate(&user, &topic, trim.partition, &trim.before).await?;
-    let (starts, ends) = (
-        locate(&user, &topic, trim.partition, "start").await?,
-        locate(&user, &topic, trim.partition, "end").await?,
-    );
-    let mut offsets = Positions::from_iter(
-        wanted.iter().map(|(index, it)| (*index, ends[index].min(*it).max(starts[index]))),
-    );
+    let starts = locate(&user, &topic, trim.partition, "start").await?;
+    let ends = locate(&user, &topic, trim.partition, "end").await?;
+
+    let mut new_starts: Positions =
+        wanted.iter().map(|(index, offset)| (*index, ends[index].min(*offset).max(starts[index]))).collect();
     let trimmed = Trimmed {
-        records: offsets.iter().map(|(index, it)| it - starts[index]).sum(),
-        before: format_cursor(&offsets),
+        records: new_starts.iter().map(|(index, new_start)| new_start - starts[index]).sum(),
+        before: format_cursor(&new_starts),
         topic_id: topic.id().to_string(),
     };
+
     // A preview trims no partition, but is rejected for the same reasons.
-    offsets.retain(|index, offset| !trim.preview && *offset > starts[index]);
-    topics::trim(&user, &topic, &offsets).await?;
+    if trim.preview {
+        new_starts.clear();
+    }
+    new_starts.retain(|index, new_start| *new_start > starts[index]);
+    topics::trim(&user, &topic, &new_starts).await?;
     Ok(Json(trimmed))
 }
 
@@ -219,6 +195,7 @@ async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim
     responses((status = 200, body = Cluster), (status = "default", body = crate::Failure))))]
 async fn describe_cluster(user: User) -> Reply<Cluster> {
     let status = topics::cluster_status(&user).await?;
+
     let nodes = status.nodes.into_iter().map(|node| Node {
         id: node.id,
         address: node.address.map(|(host, port)| format!("{host}:{port}")),
@@ -230,6 +207,7 @@ async fn describe_cluster(user: User) -> Reply<Cluster> {
         replicas: node.replicas,
     });
     let name = |(topic, index): &PartitionName| format!("{topic}-{index}");
+
     Ok(Json(Cluster {
         id: status.id,
         healthy: status.is_healthy,
@@ -238,4 +216,38 @@ async fn describe_cluster(user: User) -> Reply<Cluster> {
         leaderless: status.offline.iter().map(name).collect(),
         under_replicated: status.under_replicated.iter().map(name).collect(),
     }))
+}
+
+/// Describes each partition of a topic, with its replicas and offsets.
+pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, ServiceError> {
+    let topic = find(caller, name, false).await?;
+    let described = topics::describe(caller, name).await?.partitions;
+
+    let offsets_at = |bound| read::offsets(caller, &topic, (0..described.len() as i32).collect(), bound);
+    let starts = offsets_at(START).await;
+    let ends = offsets_at(END).await;
+
+    let partitions = described.into_iter().map(|partition| Partition {
+        partition: partition.index,
+        leader: partition.leader.unwrap_or(NO_LEADER),
+        replicas: partition.replicas,
+        in_sync: partition.in_sync,
+        start: starts.get(&partition.index).copied(),
+        end: ends.get(&partition.index).copied(),
+    });
+    Ok(partitions.collect())
+}
+
+/// Finds a topic. If there was a preview, it must still be the topic with the preview's ID.
+pub(super) async fn previewed(
+    user: &User,
+    name: &str,
+    previewed_id: Option<&str>,
+) -> Result<Arc<topics::Topic>, ServiceError> {
+    let topic = find(user, name, false).await?;
+    if previewed_id.is_some_and(|id| id != topic.id().to_string()) {
+        let message = format!("topic '{name}' has been replaced since the preview: preview again");
+        return Err(ServiceError::invalid(message));
+    }
+    Ok(topic)
 }

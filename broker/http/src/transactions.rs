@@ -1,5 +1,7 @@
 //! Endpoints to list and abort transactions.
 
+use std::cmp::Ordering;
+
 use alluvium_service::operations::transactions::routed::{self, Summary};
 use axum::Json;
 use serde::{Deserialize, Serialize};
@@ -10,6 +12,8 @@ use crate::{
     openapi::routes,
     parameters::{Path, Query},
 };
+
+const DEFAULT_LIMIT: usize = 1000;
 
 routes! {
     get "/v1/transactions" => list_transactions,
@@ -68,6 +72,7 @@ impl From<&Summary> for ListedTransaction {
             topic: partition.topic.to_string(),
             partition: partition.index,
         });
+
         Self {
             id: summary.id.to_string(),
             state: summary.state.to_string(),
@@ -85,14 +90,9 @@ impl From<&Summary> for ListedTransaction {
     responses((status = 200, body = TransactionList), (status = "default", body = crate::Failure))))]
 async fn list_transactions(user: User, Query(query): Query<TransactionParams>) -> Reply<TransactionList> {
     let mut all = routed::list(&user, query.filter.as_deref().unwrap_or_default()).await;
+    all.transactions.sort_unstable_by(listing_order);
 
-    let rank = |summary: &Summary| {
-        (!summary.is_unfinished(), summary.details.as_ref().map_or(i64::MAX, |details| details.started_ms))
-    };
-    all.transactions
-        .sort_unstable_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.id.as_str().cmp(b.id.as_str())));
-
-    let listed = all.transactions.iter().take(query.limit.unwrap_or(1000));
+    let listed = all.transactions.iter().take(query.limit.unwrap_or(DEFAULT_LIMIT));
     Ok(Json(TransactionList {
         total: all.transactions.len(),
         complete: !all.is_partial,
@@ -124,4 +124,15 @@ async fn abort_transaction(
     Sent(abort): Sent<TransactionAbort>,
 ) -> Reply<AbortOutcome> {
     Ok(Json(AbortOutcome { aborted: routed::abort(&user, &id, abort.started_ms).await? }))
+}
+
+/// Unfinished transactions come first, the oldest at the top. The ID breaks ties.
+fn listing_order(left: &Summary, right: &Summary) -> Ordering {
+    let started_ms =
+        |summary: &Summary| summary.details.as_ref().map_or(i64::MAX, |details| details.started_ms);
+
+    let unfinished_first = right.is_unfinished().cmp(&left.is_unfinished());
+    unfinished_first
+        .then_with(|| started_ms(left).cmp(&started_ms(right)))
+        .then_with(|| left.id.as_str().cmp(right.id.as_str()))
 }
