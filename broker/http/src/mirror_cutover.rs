@@ -1,13 +1,19 @@
 //! Endpoints for the checks before and after a mirror's cutover.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
+use alluvium_api::{
+    UnknownFields,
+    mirrors::cutover::{
+        MirrorGoal, MirrorLateWrites, MirrorObstacle, MirrorOffsetChange, MirrorOffsetChanges,
+        MirrorReadiness, MirrorRecopy, ObstacleKind,
+    },
+};
 use alluvium_service::{
     error::ServiceError,
-    operations::mirrors::{Goal, ObstacleKind, cutover},
+    operations::mirrors::{self, Goal, cutover},
 };
 use axum::Json;
-use serde::{Deserialize, Serialize};
 
 use super::{Reply, User, body::Sent};
 use crate::{openapi::routes, parameters::Path};
@@ -16,42 +22,6 @@ routes! {
     post "/v1/mirrors/{name}/readiness" => check_mirror_readiness,
     post "/v1/mirrors/{name}/recopy" => recopy_mirror_group,
     get "/v1/mirrors/{name}/late-writes" => count_late_writes,
-}
-
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct MirrorGoal {
-    /// Check that these groups have no members at the source, and the same offsets here.
-    #[serde(default)]
-    groups: Vec<String>,
-    /// Check a promotion of these topics, or of the whole mirror if the list is empty. With neither field, check that every
-    /// topic has caught up and the group offsets are current.
-    promote: Option<Vec<String>>,
-    /// Accept a reading of the source that began this long ago. A client that polls passes the time since its first request.
-    #[serde(default)]
-    max_age_ms: u64,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorReadiness {
-    /// Empty if the goal is reached. Those that need an operator come first.
-    obstacles: Vec<MirrorObstacle>,
-    /// What a promotion would not wait for, and the operator should know.
-    warnings: Vec<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorObstacle {
-    /// `source`, `excluded_topic`, `missing_topic`, `uncopied_group`, `moved_group`, `behind_start`, `failed`,
-    /// `active_group`, `open_transaction`, `writes`, `lag` or `offsets`.
-    kind: &'static str,
-    topics: Vec<String>,
-    partition: Option<i32>,
-    group: Option<String>,
-    reason: String,
 }
 
 /// List what a cutover would wait for, without changing anything
@@ -69,43 +39,22 @@ async fn check_mirror_readiness(
         Some(_) => return Err(ServiceError::invalid("pass either 'groups' or 'promote'").into()),
     };
     let obstacles = cutover::obstacles(&user, &name, goal, Duration::from_millis(request.max_age_ms)).await?;
-    let (warnings, obstacles): (Vec<_>, Vec<_>) =
-        obstacles.into_iter().partition(|obstacle| obstacle.kind == ObstacleKind::Warning);
-    let warnings = warnings.into_iter().map(|warning| warning.reason).collect();
-    let obstacles = obstacles.into_iter().map(|obstacle| MirrorObstacle {
-        kind: obstacle.kind.name(),
-        topics: obstacle.topics,
-        partition: obstacle.partition,
-        group: obstacle.group,
-        reason: obstacle.reason,
-    });
-    Ok(Json(MirrorReadiness { obstacles: obstacles.collect(), warnings }))
-}
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct MirrorRecopy {
-    group: String,
-    /// Only list the changes.
-    #[serde(default)]
-    dry_run: bool,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorOffsetChanges {
-    changes: Vec<MirrorOffsetChange>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorOffsetChange {
-    topic: String,
-    partition: i32,
-    /// The group's offset in this cluster, before the change.
-    here: Option<i64>,
-    source: i64,
+    let mut readiness = MirrorReadiness { obstacles: Vec::new(), warnings: Vec::new() };
+    for obstacle in obstacles {
+        match to_kind(obstacle.kind) {
+            None => readiness.warnings.push(obstacle.reason),
+            Some(kind) => readiness.obstacles.push(MirrorObstacle {
+                kind,
+                topics: obstacle.topics,
+                partition: obstacle.partition,
+                group: obstacle.group,
+                reason: obstacle.reason,
+                unknown: UnknownFields::new(),
+            }),
+        }
+    }
+    Ok(Json(readiness))
 }
 
 /// Replace the offsets that a group has committed here with the source's
@@ -117,20 +66,15 @@ async fn recopy_mirror_group(
     Sent(request): Sent<MirrorRecopy>,
 ) -> Reply<MirrorOffsetChanges> {
     let changes = cutover::recopy(&user, &name, &request.group, request.dry_run).await?;
+
     let changes = changes.into_iter().map(|change| MirrorOffsetChange {
         topic: change.topic,
         partition: change.partition,
         here: change.here,
         source: change.source,
+        unknown: UnknownFields::new(),
     });
     Ok(Json(MirrorOffsetChanges { changes: changes.collect() }))
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorLateWrites {
-    /// For each stopped topic, how many offsets the source has beyond the copy. Null if a partition cannot be checked.
-    topics: BTreeMap<String, Option<i64>>,
 }
 
 /// Ask the source for writes to topics that are stopped here
@@ -138,4 +82,23 @@ struct MirrorLateWrites {
     responses((status = 200, body = MirrorLateWrites), (status = "default", body = crate::Failure))))]
 async fn count_late_writes(user: User, Path(name): Path<String>) -> Reply<MirrorLateWrites> {
     Ok(Json(MirrorLateWrites { topics: cutover::late_writes(&user, &name).await? }))
+}
+
+/// Returns `None` for a warning, which a cutover does not wait for.
+fn to_kind(kind: mirrors::ObstacleKind) -> Option<ObstacleKind> {
+    Some(match kind {
+        mirrors::ObstacleKind::Source => ObstacleKind::Source,
+        mirrors::ObstacleKind::ExcludedTopic => ObstacleKind::ExcludedTopic,
+        mirrors::ObstacleKind::MissingTopic => ObstacleKind::MissingTopic,
+        mirrors::ObstacleKind::UncopiedGroup => ObstacleKind::UncopiedGroup,
+        mirrors::ObstacleKind::MovedGroup => ObstacleKind::MovedGroup,
+        mirrors::ObstacleKind::BehindStart => ObstacleKind::BehindStart,
+        mirrors::ObstacleKind::Failed => ObstacleKind::Failed,
+        mirrors::ObstacleKind::ActiveGroup => ObstacleKind::ActiveGroup,
+        mirrors::ObstacleKind::OpenTransaction => ObstacleKind::OpenTransaction,
+        mirrors::ObstacleKind::Writes => ObstacleKind::Writes,
+        mirrors::ObstacleKind::Lag => ObstacleKind::Lag,
+        mirrors::ObstacleKind::Offsets => ObstacleKind::Offsets,
+        mirrors::ObstacleKind::Warning => return None,
+    })
 }

@@ -1,13 +1,15 @@
 //! Endpoints for the return of topics to a mirror's source. `alluvium mirror return` uses them, and copies the records.
 
-use std::collections::BTreeMap;
-
+use alluvium_api::mirrors::returns::{
+    MirrorCopiedOffsets, MirrorReturn, MirrorReturnBlock, MirrorReturnEnds, MirrorReturnProducer,
+    MirrorReturnSelection, MirrorReturnTopic,
+};
 use alluvium_service::{
     error::ServiceError,
     operations::mirrors::returns::{self, ReturnProducer, ReturnStep, ReturnTopic},
 };
 use axum::{Json, http::StatusCode};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{Reply, User, body::Sent};
@@ -26,88 +28,11 @@ routes! {
     get "/v1/mirrors/{name}/return/copied-offsets" => list_copied_offsets,
 }
 
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorReturn {
-    topics: Vec<MirrorReturnTopic>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorReturnTopic {
-    name: String,
-    /// The topic's ID in this cluster, as a UUID.
-    id: String,
-    /// The state in the mirror's status, or `local` for a topic that matches the mirror's patterns and was created here,
-    /// or `excluded` for a stopped one that matches `topics.exclude`.
-    state: &'static str,
-    partitions: usize,
-    /// The topic's ID at the source. All zeros if it is unknown.
-    source_id: String,
-    /// Where the copy of each partition ends. Partitions that were created here have no entry.
-    copy_ends: Vec<i64>,
-    /// When the topic became writable; 0 if that is unknown.
-    stopped_ms: i64,
-    /// Null until the topic is first blocked.
-    producer: Option<MirrorReturnProducer>,
-}
-
-/// The idempotent producer that appends the records at the source.
-#[derive(Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct MirrorReturnProducer {
-    /// The producer ID that the source has assigned.
-    id: i64,
-    /// Its epoch.
-    epoch: i16,
-}
-
-impl From<ReturnTopic> for MirrorReturnTopic {
-    fn from(topic: ReturnTopic) -> Self {
-        Self {
-            name: topic.name,
-            id: topic.id.to_string(),
-            state: topic.state,
-            partitions: topic.partitions,
-            source_id: topic.source_id.to_string(),
-            copy_ends: topic.copy_ends,
-            stopped_ms: topic.stopped_ms,
-            producer: topic.producer.map(|ReturnProducer { id, epoch }| MirrorReturnProducer { id, epoch }),
-        }
-    }
-}
-
 /// List the topics that a return to the mirror's source concerns
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/mirrors/{name}/return", responses((status = 200, body = MirrorReturn), (status = "default", body = crate::Failure))))]
 async fn describe_return(user: User, Path(name): Path<String>) -> Reply<MirrorReturn> {
     let topics = returns::describe(&user, &name).await?;
-    Ok(Json(MirrorReturn { topics: topics.into_iter().map(MirrorReturnTopic::from).collect() }))
-}
-
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct MirrorReturnBlock {
-    /// The topics' IDs in this cluster.
-    topic_ids: Vec<String>,
-    /// A topic that already has a producer keeps it.
-    producer: MirrorReturnProducer,
-}
-
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct MirrorReturnSelection {
-    /// The topics' IDs in this cluster.
-    topic_ids: Vec<String>,
-}
-
-fn parse_ids(ids: &[String]) -> Result<Vec<Uuid>, ServiceError> {
-    let parse = |id: &String| {
-        id.parse().map_err(|_| ServiceError::invalid(format!("topic_ids: '{id:.40}' is not a UUID")))
-    };
-    ids.iter().map(parse).collect()
+    Ok(Json(MirrorReturn { topics: topics.into_iter().map(to_topic).collect() }))
 }
 
 /// Reject writes to topics, and keep their records, for a return to the mirror's source
@@ -121,15 +46,6 @@ async fn block_return(
     let producer = ReturnProducer { id: block.producer.id, epoch: block.producer.epoch };
     returns::change(&user, &name, parse_ids(&block.topic_ids)?, ReturnStep::Block(producer)).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorReturnEnds {
-    /// The end offsets of each topic's partitions. They are complete and final if `waiting_for` is null.
-    ends: BTreeMap<String, Vec<i64>>,
-    /// Why the request must be repeated.
-    waiting_for: Option<String>,
 }
 
 /// Abort the open transactions of blocked topics, and get their final end offsets from the leaders
@@ -178,13 +94,6 @@ struct CopiedOffsetsParams {
     topic: String,
 }
 
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct MirrorCopiedOffsets {
-    /// The partitions in which no consumer has committed here since.
-    partitions: Vec<i32>,
-}
-
 /// List the partitions in which a group's offset is still the one that a mirror has copied
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/mirrors/{name}/return/copied-offsets", params(CopiedOffsetsParams),
     responses((status = 200, body = MirrorCopiedOffsets), (status = "default", body = crate::Failure))))]
@@ -195,4 +104,24 @@ async fn list_copied_offsets(
 ) -> Reply<MirrorCopiedOffsets> {
     let partitions = returns::copied_offsets(&user, &name, query.topic, query.group).await?;
     Ok(Json(MirrorCopiedOffsets { partitions }))
+}
+
+fn parse_ids(ids: &[String]) -> Result<Vec<Uuid>, ServiceError> {
+    let parse = |id: &String| {
+        id.parse().map_err(|_| ServiceError::invalid(format!("topic_ids: '{id:.40}' is not a UUID")))
+    };
+    ids.iter().map(parse).collect()
+}
+
+fn to_topic(topic: ReturnTopic) -> MirrorReturnTopic {
+    MirrorReturnTopic {
+        name: topic.name,
+        id: topic.id.to_string(),
+        state: topic.state.into(),
+        partitions: topic.partitions,
+        source_id: topic.source_id.to_string(),
+        copy_ends: topic.copy_ends,
+        stopped_ms: topic.stopped_ms,
+        producer: topic.producer.map(|ReturnProducer { id, epoch }| MirrorReturnProducer { id, epoch }),
+    }
 }
