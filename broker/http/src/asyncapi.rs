@@ -1,4 +1,6 @@
-//! Describes topics, their schemas and their consumers as an AsyncAPI 3.1 document. Its keys are sorted, so two can be compared.
+//! Describes topics, their schemas and their consumers as an AsyncAPI 3.1 document.
+//!
+//! The keys are sorted, so that two documents can be compared.
 
 use std::collections::BTreeMap;
 
@@ -20,11 +22,12 @@ use serde_json::{
 };
 
 use super::{Reply, User};
-use crate::{openapi::routes, parameters::Query};
+use crate::{failure::HttpError, openapi::routes, parameters::Query};
 
+/// The version of AsyncAPI's bindings for Kafka.
 const BINDING_VERSION: &str = "0.5.0";
-/// The size of all schemas in one document.
-const SCHEMA_BYTES: usize = 16 << 20;
+/// The limit for all schemas in one document.
+const MAX_SCHEMA_BYTES: usize = 16 << 20;
 
 routes! {
     get "/v1/asyncapi.json" => asyncapi,
@@ -44,69 +47,105 @@ async fn asyncapi(
     user: User,
     Query(selection): Query<Selection>,
 ) -> Reply<BTreeMap<&'static str, Box<RawValue>>> {
-    let (metadata, registry) = (topics::list(&user).await?, Registry::current(&user).await?);
+    let metadata = topics::list(&user).await?;
+    let registry = Registry::current(&user).await?;
+    let prefix = selection.prefix.as_deref().unwrap_or_default();
+
     let mut channels = Map::new();
     let mut components = BTreeMap::new();
     let mut memory = user.budget().charge(0);
-    for topic in metadata.topics.iter().filter(|it| !it.is_internal) {
+    for topic in &metadata.topics {
         let name = topic.name.as_deref().unwrap_or_default();
-        if !name.starts_with(selection.prefix.as_deref().unwrap_or_default())
-            || schemas::is_registry_topic(&user, name)
-        {
+        if topic.is_internal || !name.starts_with(prefix) || schemas::is_registry_topic(&user, name) {
             continue;
         }
+
         let versions = Part::BOTH.map(|part| registry.latest(&part.subject_of(name)));
         for version in versions.into_iter().flatten() {
             let schema = to_text(&component(&registry, version).await?);
             memory.charge(schema.get().len());
-            if memory.bytes() > SCHEMA_BYTES {
-                let reason = format!(
-                    "the schemas have more than {} MiB: select topics with a prefix",
-                    SCHEMA_BYTES >> 20
-                );
-                return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason).into());
+            if memory.bytes() > MAX_SCHEMA_BYTES {
+                return Err(schemas_too_large().into());
             }
             components.insert(version.subject.to_string(), schema);
         }
         channels.insert(name.to_owned(), channel(name, topic, versions));
     }
-    let mut operations = Map::new();
-    for (group, status) in monitoring::groups(&user).await?.groups {
-        for topic in status.lags.iter().map(|it| &*it.topic).filter(|it| channels.contains_key(*it)) {
-            let operation = json!({
-                "action": "receive",
-                "channel": {"$ref": format!("#/channels/{topic}")},
-                "bindings": {"kafka": {"groupId": {"type": "string", "enum": [group]}, "bindingVersion": BINDING_VERSION}},
-                "x-group-type": status.kind,
-            });
-            operations.insert(format!("{group} receives {topic}"), operation);
-        }
+
+    let operations = receive_operations(&user, &channels).await?;
+
+    let mut servers = Map::new();
+    for broker in metadata.brokers.iter() {
+        let server = json!({"host": format!("{}:{}", broker.host, broker.port), "protocol": "kafka"});
+        servers.insert(format!("node-{}", broker.node_id), server);
     }
-    let servers = metadata.brokers.iter().map(|it| {
-        (
-            format!("node-{}", it.node_id),
-            json!({"host": format!("{}:{}", it.host, it.port), "protocol": "kafka"}),
-        )
-    });
+
     Ok(Json(BTreeMap::from([
         ("asyncapi", to_text(&"3.1.0")),
         ("info", to_text(&json!({"title": "Alluvium topics", "version": "1"}))),
-        ("servers", to_text(&servers.collect::<Map<_, _>>())),
+        ("servers", to_text(&servers)),
         ("channels", to_text(&channels)),
         ("operations", to_text(&operations)),
         ("components", to_text(&BTreeMap::from([("schemas", components)]))),
     ])))
 }
 
-/// As a tree, a schema can take a hundred times its size.
+/// Serializes a part of the document at once. As a tree, a schema can take a hundred times its size.
 fn to_text(value: &impl serde::Serialize) -> Box<RawValue> {
     to_raw_value(value).expect("the keys are strings")
 }
 
+fn schemas_too_large() -> ServiceError {
+    let limit_mib = MAX_SCHEMA_BYTES >> 20;
+    let reason = format!("the schemas have more than {limit_mib} MiB: select topics with a prefix");
+    ServiceError::new(ErrorCode::MessageTooLarge, reason)
+}
+
+/// Describes an operation for each group and each of the channels that it consumes.
+async fn receive_operations(
+    user: &User,
+    channels: &Map<String, Value>,
+) -> Result<Map<String, Value>, HttpError> {
+    let mut operations = Map::new();
+    for (group, status) in monitoring::groups(user).await?.groups {
+        for lag in status.lags.iter() {
+            let topic = &*lag.topic;
+            if !channels.contains_key(topic) {
+                continue;
+            }
+
+            let binding =
+                json!({"groupId": {"type": "string", "enum": [group]}, "bindingVersion": BINDING_VERSION});
+            let operation = json!({
+                "action": "receive",
+                "channel": {"$ref": format!("#/channels/{topic}")},
+                "bindings": {"kafka": binding},
+                "x-group-type": status.kind,
+            });
+            operations.insert(format!("{group} receives {topic}"), operation);
+        }
+    }
+    Ok(operations)
+}
+
+/// Describes a topic, with the latest schemas of its keys and values.
 fn channel(name: &str, topic: &TopicMetadata, [key, value]: [Option<&Version>; 2]) -> Value {
-    let reference = |it: &Version| json!({"$ref": format!("#/components/schemas/{}", it.subject)});
+    let replicas = topic.partitions.iter().map(|partition| partition.replicas.len()).min().unwrap_or(1);
+    let binding = json!({
+        "topic": name,
+        "partitions": topic.partitions.len(),
+        "replicas": replicas,
+        "bindingVersion": BINDING_VERSION,
+    });
+    json!({"address": name, "messages": {"record": message(name, key, value)}, "bindings": {"kafka": binding}})
+}
+
+/// Describes a topic's records.
+fn message(name: &str, key: Option<&Version>, value: Option<&Version>) -> Value {
+    let reference = |version: &Version| json!({"$ref": format!("#/components/schemas/{}", version.subject)});
+
     let mut message = json!({"name": name});
-    if key.or(value).is_some() {
+    if key.is_some() || value.is_some() {
         message["bindings"]["kafka"] = json!({
             "schemaIdLocation": "payload",
             "schemaIdPayloadEncoding": "confluent",
@@ -125,18 +164,15 @@ fn channel(name: &str, topic: &TopicMetadata, [key, value]: [Option<&Version>; 2
             Format::Protobuf => "application/x-protobuf",
         });
     }
-    let replicas = topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(1);
-    json!({
-        "address": name,
-        "messages": {"record": message},
-        "bindings": {"kafka": {"topic": name, "partitions": topic.partitions.len(), "replicas": replicas, "bindingVersion": BINDING_VERSION}},
-    })
+    message
 }
 
+/// Describes a schema, with its references inlined. If that fails, a placeholder gives the reason.
 async fn component(registry: &Registry<'_>, version: &Version) -> Result<Value, ServiceError> {
-    let (parsed, place) =
-        (registry.parse(&version.entry).await?, format!("#/components/schemas/{}/schema", version.subject));
-    let inlined = schemas::run(registry.caller(), move || parsed?.inlined(&place)).await?;
+    let parsed = registry.parse(&version.entry).await?;
+    let pointer = format!("#/components/schemas/{}/schema", version.subject);
+    let inlined = schemas::run(registry.caller(), move || parsed?.inlined(&pointer)).await?;
+
     let format = match (version.entry.source.format, &inlined) {
         (Format::Avro, Ok(_)) => "application/vnd.apache.avro+json;version=1.9.0",
         (Format::Protobuf, Ok(Value::String(text))) if text.starts_with("syntax = \"proto2") => {
@@ -147,7 +183,11 @@ async fn component(registry: &Registry<'_>, version: &Version) -> Result<Value, 
     };
     let schema =
         inlined.unwrap_or_else(|reason| json!({"description": format!("The schema is left out: {reason}")}));
-    Ok(
-        json!({"schemaFormat": format, "schema": schema, "x-schema-id": version.entry.id, "x-schema-version": version.number}),
-    )
+
+    Ok(json!({
+        "schemaFormat": format,
+        "schema": schema,
+        "x-schema-id": version.entry.id,
+        "x-schema-version": version.number,
+    }))
 }

@@ -1,4 +1,4 @@
-//! The requests with which tools identify a registry.
+//! The endpoints with which tools identify a registry.
 
 use alluvium_service::operations::schemas::cluster_id;
 use axum::{
@@ -14,12 +14,15 @@ pub(super) fn routes() -> Router {
     let version = async || {
         Json(json!({"version": env!("CARGO_PKG_VERSION"), "commitId": alluvium_config::version::commit()}))
     };
+
     Router::new()
         .route("/", post(root))
         .route("/v1/metadata/id", get(erased(identity)))
         .route("/v1/metadata/version", get(version))
 }
 
+/// Responds with an empty object, except to SQS requests.
+///
 /// An SQS client at the registry's own port must not take the empty response for a success.
 async fn root(headers: HeaderMap) -> Result<Json<Value>, StatusCode> {
     let is_sqs =
