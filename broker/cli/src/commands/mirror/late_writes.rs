@@ -2,16 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_api::mirrors::{MirrorTopic, TopicState, cutover::MirrorLateWrites};
 use alluvium_client::failure::{Exit, Failure};
 use hyper::Method;
-use serde_json::{Value, json};
 
-use super::{Mirror, items, number, status::offsets, text, unhealthy};
-use crate::terminal::{
-    confirmation::Consent,
-    notice::warn,
-    output::{Column, Report},
-};
+use super::{Mirror, result_report, status::offsets, unhealthy};
+use crate::terminal::{confirmation::Consent, notice::warn, output::Report};
 
 #[derive(Default)]
 struct LateWrites {
@@ -23,42 +19,6 @@ struct LateWrites {
 
 pub(super) fn failure(topic: &str, count: i64) -> Failure {
     unhealthy("LATE_WRITES", topic, describe(topic, count))
-}
-
-fn describe(topic: &str, count: i64) -> String {
-    format!("topic '{topic}' is stopped, but the source has {} that did not arrive here", offsets(count))
-}
-
-/// Asks the source about those of `topics` that are stopped. Where it cannot tell, their last status counts.
-async fn check(mirror: &Mirror, topics: &[&Value]) -> Result<LateWrites, Failure> {
-    let mut late = LateWrites::default();
-    let stopped: Vec<_> = topics.iter().filter(|topic| topic["state"] == "stopped").collect();
-    if stopped.is_empty() {
-        return Ok(late);
-    }
-
-    let response = match mirror.ask_source(Method::GET, "/late-writes", Value::Null).await {
-        Err(failure) if failure.exit() == Exit::Denied => return Err(failure),
-        response => response,
-    };
-    for topic in stopped {
-        let name = text(&topic["name"]);
-        let count = match &response {
-            Ok(response) => match response["topics"].get(name) {
-                Some(count) => count.as_i64().ok_or("a partition has no leader that responds"),
-                None => Ok(0),
-            },
-            Err(failure) => Err(failure.message.as_str()),
-        };
-        if let Err(reason) = count {
-            late.unchecked.insert(name.to_owned(), reason.to_owned());
-        }
-        let count = count.unwrap_or(number(&topic["lag"]));
-        if count > 0 {
-            late.counts.insert(name.to_owned(), count);
-        }
-    }
-    Ok(late)
 }
 
 /// Completes the report of `verify`, which compares only the copied records.
@@ -83,15 +43,17 @@ pub(super) async fn add_failures(
     Ok(())
 }
 
+/// `alluvium mirror delete`.
 pub(super) async fn delete(mirror: &Mirror, consent: &Consent) -> Result<Report, Failure> {
     let status = mirror.status().await?;
-    let topics: Vec<_> = items(&status["topics"]).iter().collect();
-    let is_mirrored =
-        |topic: &&Value| matches!(text(&topic["state"]), "mirroring" | "promoting" | "stopping");
+    let topics: Vec<_> = status.topics.iter().collect();
+    let still_mirrored = topics.iter().find(|topic| {
+        matches!(topic.state, TopicState::Mirroring | TopicState::Promoting | TopicState::Stopping)
+    });
 
-    let should_apply = if let Some(topic) = topics.iter().copied().find(is_mirrored) {
+    let should_apply = if let Some(topic) = still_mirrored {
         if consent.is_dry_run() {
-            let name = text(&topic["name"]);
+            let name = &topic.name;
             let message = format!("topic '{name}' is still mirrored, so the mirror cannot be deleted");
             return Err(Failure::local(Exit::Failed, "POLICY_VIOLATION", name, message));
         }
@@ -100,17 +62,50 @@ pub(super) async fn delete(mirror: &Mirror, consent: &Consent) -> Result<Report,
     } else {
         confirm(&check(mirror, &topics).await?, consent).await?
     };
-    if should_apply {
-        mirror.send(Method::DELETE, "", Value::Null).await?;
-    }
 
-    let mut report =
-        Report::new("mirror delete", &[Column::left("MIRROR", "mirror"), Column::left("RESULT", "result")]);
-    report.row(json!({"mirror": mirror.name, "result": consent.result()}));
-    Ok(report)
+    if should_apply {
+        mirror.change(mirror.request(Method::DELETE, "")).await?;
+    }
+    Ok(result_report("mirror delete", mirror, consent.result()))
 }
 
-/// Late writes need consent. A source that is gone is the usual end of a migration, so it stops no script.
+/// Asks the source about those of `topics` that are stopped. Where it cannot tell, their last status counts.
+async fn check(mirror: &Mirror, topics: &[&MirrorTopic]) -> Result<LateWrites, Failure> {
+    let mut late = LateWrites::default();
+    let stopped: Vec<_> = topics.iter().filter(|topic| topic.state == TopicState::Stopped).collect();
+    if stopped.is_empty() {
+        return Ok(late);
+    }
+
+    let request = mirror.request(Method::GET, "/late-writes");
+    let response = match mirror.ask_source::<MirrorLateWrites>(request).await {
+        Err(failure) if failure.exit() == Exit::Denied => return Err(failure),
+        response => response,
+    };
+
+    for topic in stopped {
+        let counted = match &response {
+            Ok(response) => match response.topics.get(&topic.name) {
+                Some(count) => count.ok_or("a partition has no leader that responds"),
+                None => Ok(0),
+            },
+            Err(failure) => Err(failure.message.as_str()),
+        };
+        if let Err(reason) = counted {
+            late.unchecked.insert(topic.name.clone(), reason.to_owned());
+        }
+
+        let count = counted.unwrap_or(topic.lag.unwrap_or(0));
+        if count > 0 {
+            late.counts.insert(topic.name.clone(), count);
+        }
+    }
+    Ok(late)
+}
+
+/// Returns whether to delete the mirror. Late writes need consent.
+///
+/// A source that is gone is the usual end of a migration, so it stops no script.
 async fn confirm(late: &LateWrites, consent: &Consent) -> Result<bool, Failure> {
     let unchecked = late.unchecked.values().next();
     let unchecked = unchecked.map(|reason| format!("the source cannot be checked for late writes: {reason}"));
@@ -123,4 +118,8 @@ async fn confirm(late: &LateWrites, consent: &Consent) -> Result<bool, Failure> 
     }
     let topics = late.counts.keys().cloned().collect();
     consent.allows("Delete the mirror despite the late writes to", topics, "topic").await
+}
+
+fn describe(topic: &str, count: i64) -> String {
+    format!("topic '{topic}' is stopped, but the source has {} that did not arrive here", offsets(count))
 }

@@ -1,12 +1,14 @@
 //! `alluvium mirror recopy`: gives groups that have committed here back to the mirror.
 
+use alluvium_api::mirrors::cutover::{MirrorOffsetChange, MirrorOffsetChanges, MirrorRecopy};
 use alluvium_client::failure::Failure;
 use alluvium_formats::printable;
 use clap::Args;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
-use super::{Mirror, Target, items, text};
+use super::{Mirror, Target};
 use crate::{
     Context,
     terminal::{
@@ -36,8 +38,17 @@ pub(crate) struct RecopyArgs {
     consent: Consent,
 }
 
+#[derive(Serialize)]
+struct Row<'a> {
+    #[serde(flatten)]
+    change: MirrorOffsetChange,
+    group: &'a str,
+    result: &'static str,
+}
+
 pub(super) async fn run(context: &Context, arguments: RecopyArgs) -> Result<Report, Failure> {
     let mirror = Mirror::connect(context, arguments.target).await?;
+
     let mut plans = Vec::new();
     let mut preview = Vec::new();
     for group in &arguments.groups {
@@ -52,14 +63,13 @@ pub(super) async fn run(context: &Context, arguments: RecopyArgs) -> Result<Repo
     let should_apply = arguments.consent.allows("Replace", preview, "offset").await?;
 
     let mut report = Report::new("mirror recopy", &COLUMNS);
+    let result = if should_apply { "replaced" } else { "would be replaced" };
     for (group, planned) in plans {
         let changes = if should_apply { recopy(&mirror, group, false).await } else { Ok(planned) };
         match changes {
             Ok(changes) => {
-                for mut change in changes {
-                    change["group"] = group.as_str().into();
-                    change["result"] = if should_apply { "replaced" } else { "would be replaced" }.into();
-                    report.row(change);
+                for change in changes {
+                    report.row(json!(Row { change, group, result }));
                 }
             }
             Err(failure) => report.fail(failure),
@@ -68,14 +78,15 @@ pub(super) async fn run(context: &Context, arguments: RecopyArgs) -> Result<Repo
     Ok(report)
 }
 
-async fn recopy(mirror: &Mirror, group: &str, is_dry_run: bool) -> Result<Vec<Value>, Failure> {
-    let body = json!({"group": group, "dry_run": is_dry_run});
-    let response = mirror.ask_source(Method::POST, "/recopy", body).await?;
-    Ok(items(&response["changes"]).to_vec())
+async fn recopy(mirror: &Mirror, group: &str, is_dry_run: bool) -> Result<Vec<MirrorOffsetChange>, Failure> {
+    let body = MirrorRecopy { group: group.to_owned(), dry_run: is_dry_run };
+    let response: MirrorOffsetChanges =
+        mirror.ask_source(mirror.request_with(Method::POST, "/recopy", &body)).await?;
+    Ok(response.changes)
 }
 
-fn describe(group: &str, change: &Value) -> String {
-    let here = change["here"].as_i64().map_or("no offset".to_owned(), |offset| offset.to_string());
-    let partition = format!("{}-{}", text(&change["topic"]), change["partition"]);
-    format!("{}: {partition} moves from {here} to {}", printable::line(group), change["source"])
+fn describe(group: &str, change: &MirrorOffsetChange) -> String {
+    let MirrorOffsetChange { topic, partition, source, .. } = change;
+    let here = change.here.map_or("no offset".to_owned(), |offset| offset.to_string());
+    format!("{}: {topic}-{partition} moves from {here} to {source}", printable::line(group))
 }

@@ -24,6 +24,7 @@ mod transfer;
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
+use alluvium_api::mirrors::Mirror as MirrorStatus;
 use alluvium_client::{
     Client,
     connection::is_retriable,
@@ -31,14 +32,19 @@ use alluvium_client::{
 };
 use clap::Args;
 use futures_util::{StreamExt, stream};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use self::{
     groups::Move,
     state::{State, Topic},
     transfer::Transfer,
 };
-use super::{Mirror, Selection, addresses, text, unhealthy};
+use super::{
+    Mirror, Selection,
+    settings::{Values, addresses},
+    unhealthy,
+};
 use crate::{
     Context,
     connection::settings::{GlobalArgs, Layer, Settings},
@@ -88,7 +94,7 @@ struct Job<'a> {
     context: &'a Context,
     mirror: &'a Mirror,
     /// The mirror's settings.
-    settings: &'a Value,
+    settings: &'a Values,
     here: Arc<Client>,
     source: Arc<Client>,
 }
@@ -112,7 +118,7 @@ pub(super) async fn run(context: &Context, arguments: ReturnArgs) -> Result<Repo
     let (returned, pending): (Vec<_>, Vec<_>) =
         selected.into_iter().partition(|topic| topic.state == State::Returned);
     for topic in &returned {
-        report.row(row(topic, &[], &[], "already returned"));
+        report.row(json!(Row::new(topic, &[], &[], "already returned")));
     }
     if pending.is_empty() {
         note("there is nothing to return");
@@ -121,9 +127,9 @@ pub(super) async fn run(context: &Context, arguments: ReturnArgs) -> Result<Repo
 
     let is_blocked = pending.iter().any(|topic| topic.state == State::Returning);
     let status = mirror.status().await?;
-    let source = connect(context, &status, source_config, to).await?;
+    let source = connect_to_source(context, &status, source_config, to).await?;
     let here = Client::connect(&context.settings).await?;
-    let job = Job { context, mirror: &mirror, settings: &status["settings"], here, source };
+    let job = Job { context, mirror: &mirror, settings: &status.settings, here, source };
 
     let mut refusals = Vec::new();
     let topics = topics::check(&job, pending, &mut refusals).await?;
@@ -144,7 +150,7 @@ pub(super) async fn run(context: &Context, arguments: ReturnArgs) -> Result<Repo
         }
         result = "not returned";
         failures = refusals;
-    } else if ask(&topics, &transfers, &moves, &consent).await? {
+    } else if confirm(&topics, &transfers, &moves, &consent).await? {
         result = "returned";
         match execute(&job, &topics, &mut transfers).await {
             Ok(committed) => moves = committed,
@@ -160,7 +166,7 @@ pub(super) async fn run(context: &Context, arguments: ReturnArgs) -> Result<Repo
 
     for topic in &topics {
         let result = if topic.is_mirrored() { "still mirrored" } else { result };
-        report.row(row(topic, &transfers, &moves, result));
+        report.row(json!(Row::new(topic, &transfers, &moves, result)));
     }
     for failure in failures {
         report.fail(failure);
@@ -168,14 +174,16 @@ pub(super) async fn run(context: &Context, arguments: ReturnArgs) -> Result<Repo
     Ok(report)
 }
 
+/// Connects to the source, and checks its cluster ID.
+///
 /// The source must not get this cluster's credentials, so it takes no variable or profile.
-async fn connect(
+async fn connect_to_source(
     context: &Context,
-    status: &Value,
+    status: &MirrorStatus,
     file: Option<PathBuf>,
     address: Option<String>,
 ) -> Result<Arc<Client>, Failure> {
-    let protocol = status["settings"]["security.protocol"].as_str().unwrap_or("PLAINTEXT");
+    let protocol = status.settings.get("security.protocol").map_or("PLAINTEXT", String::as_str);
     if file.is_none() && address.is_none() && !protocol.eq_ignore_ascii_case("PLAINTEXT") {
         let message =
             format!("the source uses {protocol}, and the mirror's own credentials stay in the brokers");
@@ -183,7 +191,7 @@ async fn connect(
             .hint("add --source-config FILE, with the settings of a user who may write there"));
     }
 
-    let address = address.unwrap_or_else(|| text(&status["settings"]["bootstrap.servers"]).to_owned());
+    let address = address.or_else(|| status.settings.get("bootstrap.servers").cloned()).unwrap_or_default();
     let address = addresses(&address).map_err(|reason| Failure::usage("--to", reason))?;
     let flags = GlobalArgs {
         brokers: Some(address.clone()),
@@ -204,8 +212,9 @@ async fn connect(
         let message = format!("the source: {}", failure.message);
         failure.with_message(message).hint("check --source-config, or give another address with --to")
     })?;
+
     let found = source.metadata(Some(&[])).await?.cluster_id.unwrap_or_default();
-    let expected = text(&status["source_cluster_id"]);
+    let expected = status.source_cluster_id.as_str();
     if *found != *expected {
         let message = format!("{address} belongs to cluster {found}, and the mirror's source is {expected}");
         return Err(unhealthy("OTHER_CLUSTER", &address, message).hint("give the source's address with --to"));
@@ -213,7 +222,8 @@ async fn connect(
     Ok(source)
 }
 
-async fn ask(
+/// Shows the preview, and returns whether to go ahead.
+async fn confirm(
     topics: &[Topic],
     transfers: &[Transfer<'_>],
     moves: &[Move],
@@ -221,17 +231,16 @@ async fn ask(
 ) -> Result<bool, Failure> {
     let mut preview = Vec::new();
     for topic in topics {
-        let row = row(topic, transfers, moves, "");
-        let records = count_of(row["records"].as_u64().unwrap_or(0) as usize, "record");
-        preview.push(if topic.is_mirrored() {
-            format!("{}: stays mirrored, so only group offsets return", topic.name)
+        let name = &topic.name;
+        if topic.is_mirrored() {
+            preview.push(format!("{name}: stays mirrored, so only group offsets return"));
         } else {
-            format!(
-                "{}: blocks writes here, and appends {records} ({} bytes) there",
-                topic.name, row["bytes"]
-            )
-        });
+            let Row { records, bytes, .. } = Row::new(topic, transfers, moves, "");
+            let records = count_of(usize::try_from(records).unwrap_or(0), "record");
+            preview.push(format!("{name}: blocks writes here, and appends {records} ({bytes} bytes) there"));
+        }
     }
+
     for planned in moves.iter().filter(|planned| !planned.offsets.is_empty()) {
         let partitions = count_of(planned.offsets.len(), "partition");
         note(format!("group '{}' gets its offsets at the source, in {partitions}", planned.group));
@@ -239,7 +248,7 @@ async fn ask(
     consent.allows("Write to the source, and return", preview, "topic").await
 }
 
-/// Returns the offsets that it has committed.
+/// Blocks writes, copies the records, commits the offsets and marks the topics. Returns the committed offsets.
 async fn execute(
     job: &Job<'_>,
     topics: &[Topic],
@@ -282,25 +291,42 @@ async fn copy(transfers: &mut [Transfer<'_>]) -> Result<(), Vec<Failure>> {
     if failures.is_empty() { Ok(()) } else { Err(failures) }
 }
 
-fn row(topic: &Topic, transfers: &[Transfer<'_>], moves: &[Move], result: &str) -> Value {
-    let own = transfers.iter().filter(|transfer| transfer.partition.topic == topic.name);
-    let mut groups = BTreeSet::new();
-    for planned in moves {
-        if planned.offsets.keys().any(|partition| partition.topic == topic.name) {
-            groups.insert(&planned.group);
+/// What a return does for one topic.
+#[derive(Serialize)]
+struct Row<'a> {
+    topic: &'a str,
+    partitions: i32,
+    /// The records that this run appends, and their size.
+    records: i64,
+    bytes: i64,
+    /// The records that an earlier run has appended.
+    already_there: i64,
+    groups: usize,
+    group_names: BTreeSet<&'a str>,
+    result: &'static str,
+}
+
+impl<'a> Row<'a> {
+    fn new(topic: &'a Topic, transfers: &[Transfer<'_>], moves: &'a [Move], result: &'static str) -> Self {
+        let mut group_names = BTreeSet::new();
+        for planned in moves {
+            if planned.offsets.keys().any(|partition| partition.topic == topic.name) {
+                group_names.insert(planned.group.as_str());
+            }
+        }
+
+        let of_topic = || transfers.iter().filter(|transfer| transfer.partition.topic == topic.name);
+        Self {
+            topic: &topic.name,
+            partitions: topic.partitions,
+            records: of_topic().map(Transfer::new_records).sum(),
+            bytes: of_topic().map(Transfer::new_bytes).sum(),
+            already_there: of_topic().map(|transfer| transfer.found.records).sum(),
+            groups: group_names.len(),
+            group_names,
+            result,
         }
     }
-
-    json!({
-        "topic": &*topic.name,
-        "partitions": topic.partitions,
-        "records": own.clone().map(Transfer::new_records).sum::<i64>(),
-        "bytes": own.clone().map(Transfer::new_bytes).sum::<i64>(),
-        "already_there": own.map(|transfer| transfer.found.records).sum::<i64>(),
-        "groups": groups.len(),
-        "group_names": groups,
-        "result": result,
-    })
 }
 
 /// Runs `CONCURRENCY` futures at a time. The results are in no particular order.

@@ -7,6 +7,10 @@ use std::{
     time::Duration,
 };
 
+use alluvium_api::mirrors::{
+    TopicState,
+    reverse::{MirrorAdoption, MirrorReversal, MirrorReversalTopic, ReversalAction},
+};
 use alluvium_client::{
     Client, TopicPartition,
     failure::{Exit, Failure},
@@ -14,17 +18,18 @@ use alluvium_client::{
 use alluvium_protocol::ErrorCode;
 use clap::Args;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Mirror, Target, addresses, items, number, parse_pairs,
+    Mirror, Target,
+    settings::{Values, addresses, initial_settings, parse_pairs, read_source_config},
     tails::{self, Scanned, Tail},
-    text, unhealthy,
+    unhealthy,
+    waiting_notes::WaitingNotes,
 };
 use crate::{
     Context,
-    connection::properties,
     terminal::{
         confirmation::Consent,
         notice::{note, warn},
@@ -84,9 +89,9 @@ pub(crate) struct ReverseArgs {
 }
 
 impl ReverseArgs {
-    fn settings(&self) -> Result<BTreeMap<String, String>, Failure> {
-        let file = self.source_config.as_deref();
-        let mut settings = file.map(properties::read_for_mirror).transpose()?.unwrap_or_default();
+    /// The mirror's settings. `--set` overrides the other flags, which override the file.
+    fn settings(&self) -> Result<Values, Failure> {
+        let mut settings = read_source_config(self.source_config.as_deref())?;
         for (name, value) in [
             ("bootstrap.servers", &self.from),
             ("topics", &self.topics),
@@ -101,118 +106,181 @@ impl ReverseArgs {
         if self.acls {
             settings.insert("acls.enable".to_owned(), true.to_string());
         }
+
         settings.extend(parse_pairs(&self.set)?);
         Ok(settings)
     }
 }
 
+pub(super) async fn run(context: &Context, arguments: ReverseArgs) -> Result<Report, Failure> {
+    let settings = arguments.settings()?;
+    let ReverseArgs { target, save_to, consent, .. } = arguments;
+    let mirror = Mirror::connect(context, target).await?;
+    let client = Client::connect(&context.settings).await?;
+
+    let preview = Plan::request(&mirror, &client, &settings, None).await?;
+    preview.warn();
+    if consent.is_dry_run() || preview.is_refused() {
+        note("nothing was changed");
+        return Ok(preview.report(false));
+    }
+
+    // Without a file for the tails, fail before anything is blocked.
+    preview.file(save_to.as_deref())?;
+    consent.allows("Adopt", preview.preview(), "topic").await?;
+
+    let agreed_records = preview.records();
+    let blocked = async {
+        let plan = Plan::request(&mirror, &client, &settings, Some(preview)).await?;
+        let file = plan.file(save_to.as_deref())?;
+        if plan.records() > agreed_records {
+            warn("producers have written here since the preview");
+            consent.allows("Adopt", plan.preview(), "topic").await?;
+        }
+
+        if let Some(path) = file {
+            tails::save(&client, &plan.tails, path).await?;
+            note(format!("saved {} to {}", count_of(plan.records() as usize, "record"), path.display()));
+        }
+        Ok::<_, Failure>(plan)
+    };
+    let plan = blocked.await.map_err(|failure| {
+        failure.hint(format!(
+            "nothing is truncated, but the topics may reject writes: repeat the command, or undo it with 'alluvium mirror \
+             failover {}'",
+            mirror.name
+        ))
+    })?;
+
+    mirror.change(mirror.request_with(Method::POST, "/adopt", &plan.adoption())).await?;
+    wait_for_adoption(&mirror, &plan).await?;
+
+    note(format!(
+        "mirror '{}' copies what is new from cluster {}. Delete that cluster's mirror of this one",
+        mirror.name, plan.reversal.source_cluster_id
+    ));
+    Ok(plan.report(true))
+}
+
 /// The broker's plan, with the tails of the partitions that have one.
 struct Plan {
-    body: Value,
+    reversal: MirrorReversal,
     tails: Vec<Scanned>,
 }
 
 impl Plan {
-    /// `earlier` saves reading the tails that have not changed.
+    /// Without an `earlier` plan, this is a dry run. With one, the brokers block writes, and only the tails that have
+    /// changed are read again.
     async fn request(
         mirror: &Mirror,
         client: &Client,
-        settings: &BTreeMap<String, String>,
+        settings: &Values,
         earlier: Option<Self>,
     ) -> Result<Self, Failure> {
         let is_dry_run = earlier.is_none();
-        let request = mirror.request(Method::POST, "/reverse").with("dry_run", is_dry_run.then_some(true));
-        let mut request = request.body(json!({"settings": settings}).to_string());
+        let request = mirror.request_with(Method::POST, "/reverse", &initial_settings(settings));
+        let mut request = request.with("dry_run", is_dry_run.then_some(true));
         request.timeout = PLAN_TIMEOUT;
-        let body = mirror.api.call(&mirror.name, request).await.map_err(without_denial)?;
+        let reversal = mirror.send(request).await?;
 
         let mut known = BTreeMap::new();
         for scanned in earlier.into_iter().flat_map(|plan| plan.tails) {
             known.insert(scanned.tail.partition.clone(), scanned);
         }
+
         let mut tails = Vec::new();
-        for tail in tails_of(&body) {
+        for tail in tails_of(&reversal) {
             match known.remove(&tail.partition).filter(|scanned| scanned.tail == tail) {
                 Some(scanned) => tails.push(scanned),
                 None => tails.push(Scanned::read(client, tail).await?),
             }
         }
-        Ok(Self { body, tails })
+        Ok(Self { reversal, tails })
     }
 
-    fn topics(&self) -> &[Value] {
-        items(&self.body["topics"])
+    fn adopted(&self) -> impl Iterator<Item = &MirrorReversalTopic> {
+        self.reversal.topics.iter().filter(|topic| topic.action == ReversalAction::Adopt)
     }
 
-    fn adopted(&self) -> impl Iterator<Item = &Value> {
-        self.topics().iter().filter(|topic| topic["action"] == "adopt")
+    fn is_refused(&self) -> bool {
+        self.reversal.topics.iter().any(|topic| topic.problem.is_some())
     }
 
+    /// The number of records that only this cluster has.
     fn records(&self) -> u64 {
         self.tails.iter().map(Scanned::records).sum()
     }
 
     /// Sums a figure over a topic's tails.
-    fn count(&self, topic: &Value, figure: fn(&Scanned) -> u64) -> u64 {
-        let own = self.tails.iter().filter(|scanned| *scanned.tail.partition.topic == *text(&topic["name"]));
-        own.map(figure).sum()
+    fn count(&self, topic: &str, figure: fn(&Scanned) -> u64) -> u64 {
+        self.tails.iter().filter(|scanned| *scanned.tail.partition.topic == *topic).map(figure).sum()
     }
 
     /// A line for each adopted topic.
     fn preview(&self) -> Vec<String> {
-        let line = |topic: &Value| match self.count(topic, Scanned::records) {
-            0 => format!("{}: becomes read-only", text(&topic["name"])),
-            records => format!(
-                "{}: becomes read-only, and loses {} that only this cluster has",
-                text(&topic["name"]),
-                count_of(records as usize, "record")
-            ),
-        };
-        self.adopted().map(line).collect()
+        let mut lines = Vec::new();
+        for MirrorReversalTopic { name, .. } in self.adopted() {
+            lines.push(match self.count(name, Scanned::records) {
+                0 => format!("{name}: becomes read-only"),
+                records => {
+                    let records = count_of(records as usize, "record");
+                    format!("{name}: becomes read-only, and loses {records} that only this cluster has")
+                }
+            });
+        }
+        lines
+    }
+
+    /// The request that truncates the adopted topics, if they still end where this plan has saved them.
+    fn adoption(&self) -> MirrorAdoption {
+        let mut ends = BTreeMap::new();
+        for topic in self.adopted() {
+            ends.insert(topic.name.clone(), topic.partitions.iter().map(|partition| partition.end).collect());
+        }
+        MirrorAdoption { ends }
     }
 
     fn report(&self, is_applied: bool) -> Report {
         let mut report = Report::new("mirror reverse", &COLUMNS);
-        for topic in self.topics() {
-            let name = text(&topic["name"]);
-            let problem = topic["problem"].as_str();
-            let result = match (text(&topic["action"]), is_applied) {
-                _ if problem.is_some() => "refused",
-                ("copy", false) => "would be copied",
-                ("copy", true) => "copied",
-                (_, false) => "would be adopted",
-                (_, true) => "adopted",
+        for topic in &self.reversal.topics {
+            let name = &topic.name;
+            let result = match topic.action {
+                _ if topic.problem.is_some() => "refused",
+                ReversalAction::Copy if is_applied => "copied",
+                ReversalAction::Copy => "would be copied",
+                _ if is_applied => "adopted",
+                _ => "would be adopted",
             };
-            let missed: i64 =
-                items(&topic["partitions"]).iter().map(|partition| number(&partition["missed"])).sum();
+            let missed: i64 = topic.partitions.iter().map(|partition| partition.missed).sum();
             report.row(json!({
-                "topic": name, "only_here": self.count(topic, |scanned| scanned.committed),
-                "uncommitted": self.count(topic, |scanned| scanned.uncommitted), "missed": missed, "result": result,
-                "problem": problem,
+                "topic": name,
+                "only_here": self.count(name, |scanned| scanned.committed),
+                "uncommitted": self.count(name, |scanned| scanned.uncommitted),
+                "missed": missed,
+                "result": result,
+                "problem": topic.problem,
             }));
-            if let Some(problem) = problem {
-                report.fail(unhealthy(
-                    "REFUSED",
-                    name,
-                    format!("topic '{name}' cannot be mirrored: {problem}"),
-                ));
+
+            if let Some(problem) = &topic.problem {
+                let message = format!("topic '{name}' cannot be mirrored: {problem}");
+                report.fail(unhealthy("REFUSED", name, message));
             }
         }
         report
     }
 
     fn warn(&self) {
-        for warning in items(&self.body["warnings"]) {
-            warn(text(warning));
+        for warning in &self.reversal.warnings {
+            warn(warning);
         }
+
         for topic in self.adopted() {
-            let again =
-                items(&topic["partitions"]).iter().filter(|partition| partition["copied_again"] == true);
-            if let count @ 1.. = again.count() {
+            let copied_again = topic.partitions.iter().filter(|partition| partition.copied_again).count();
+            if copied_again > 0 {
                 warn(format!(
                     "topic '{}': the mirror copies {} in full, because records or tombstones may be missing otherwise",
-                    text(&topic["name"]),
-                    count_of(count, "partition")
+                    topic.name,
+                    count_of(copied_again, "partition")
                 ));
             }
         }
@@ -234,130 +302,64 @@ impl Plan {
     }
 }
 
-/// A refusal has HTTP status 403, but no permission is missing.
-fn without_denial(failure: Failure) -> Failure {
-    match failure.error_code() {
-        Some(code @ ErrorCode::PolicyViolation) => {
-            Failure::kafka(code.number(), failure.item, failure.message)
-        }
-        _ => failure,
-    }
-}
-
-fn tails_of(plan: &Value) -> Vec<Tail> {
+/// The tails of the partitions that have records beyond their fork.
+fn tails_of(reversal: &MirrorReversal) -> Vec<Tail> {
     let mut tails = Vec::new();
-    for topic in items(&plan["topics"]) {
-        for (index, partition) in (0..).zip(items(&topic["partitions"])) {
-            let tail = Tail {
-                partition: TopicPartition { topic: text(&topic["name"]).into(), partition: index },
-                from: number(&partition["unstable"]).max(number(&partition["start"])),
-                fork: number(&partition["fork"]),
-                end: number(&partition["end"]),
-            };
-            if tail.end > tail.fork {
-                tails.push(tail);
+    for topic in &reversal.topics {
+        for (index, partition) in (0..).zip(&topic.partitions) {
+            if partition.end > partition.fork {
+                tails.push(Tail {
+                    partition: TopicPartition { topic: topic.name.as_str().into(), partition: index },
+                    from: partition.unstable.max(partition.start),
+                    fork: partition.fork,
+                    end: partition.end,
+                });
             }
         }
     }
     tails
 }
 
-pub(super) async fn run(context: &Context, arguments: ReverseArgs) -> Result<Report, Failure> {
-    let settings = arguments.settings()?;
-    let ReverseArgs { target, save_to, consent, .. } = arguments;
-    let mirror = Mirror::connect(context, target).await?;
-    let client = Client::connect(&context.settings).await?;
-
-    let preview = Plan::request(&mirror, &client, &settings, None).await?;
-    preview.warn();
-    if consent.is_dry_run() || preview.topics().iter().any(|topic| !topic["problem"].is_null()) {
-        note("nothing was changed");
-        return Ok(preview.report(false));
-    }
-    preview.file(save_to.as_deref())?;
-    consent.allows("Adopt", preview.preview(), "topic").await?;
-
-    let agreed_records = preview.records();
-    let blocked = async {
-        let plan = Plan::request(&mirror, &client, &settings, Some(preview)).await?;
-        let file = plan.file(save_to.as_deref())?;
-        if plan.records() > agreed_records {
-            warn("producers have written here since the preview");
-            consent.allows("Adopt", plan.preview(), "topic").await?;
-        }
-        if let Some(path) = file {
-            tails::save(&client, &plan.tails, path).await?;
-            note(format!("saved {} to {}", count_of(plan.records() as usize, "record"), path.display()));
-        }
-        Ok::<_, Failure>(plan)
-    };
-    let plan = blocked.await.map_err(|failure| {
-        failure.hint(format!(
-            "nothing is truncated, but the topics may reject writes: repeat the command, or undo it with 'alluvium mirror \
-             failover {}'",
-            mirror.name
-        ))
-    })?;
-
-    let mut ends = BTreeMap::new();
-    for topic in plan.adopted() {
-        let own: Vec<i64> =
-            items(&topic["partitions"]).iter().map(|partition| number(&partition["end"])).collect();
-        ends.insert(text(&topic["name"]), own);
-    }
-    mirror.send(Method::POST, "/adopt", json!({"ends": ends})).await?;
-    wait_for_adoption(&mirror, &plan).await?;
-
-    note(format!(
-        "mirror '{}' copies what is new from cluster {}. Delete that cluster's mirror of this one",
-        mirror.name,
-        text(&plan.body["source_cluster_id"])
-    ));
-    Ok(plan.report(true))
-}
-
+/// Waits until the mirror copies each topic that existed here. Until then, its status lists the topic as skipped.
 async fn wait_for_adoption(mirror: &Mirror, plan: &Plan) -> Result<(), Failure> {
-    let existing = plan.topics().iter().filter(|topic| topic["action"] != "copy");
-    let names: Vec<&str> = existing.map(|topic| text(&topic["name"])).collect();
-    let mut last_state = Value::Null;
+    let existing = plan.reversal.topics.iter().filter(|topic| topic.action != ReversalAction::Copy);
+    let names: Vec<&str> = existing.map(|topic| &*topic.name).collect();
+
+    let mut last_skipped = BTreeMap::new();
     let mut deadline = Instant::now() + STALL_TIMEOUT;
-    let mut next_note = Instant::now() + NOTE_INTERVAL;
-    let mut last_note = String::new();
+    let mut notes = WaitingNotes::new(Instant::now() + NOTE_INTERVAL, NOTE_INTERVAL);
     loop {
         let is_late = Instant::now() >= deadline;
         let status = match mirror.status().await {
             // The adoption continues while a controller is elected.
-            Err(failure) if may_pass(&failure) && !is_late => {
+            Err(failure) if is_transient(&failure) && !is_late => {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
             status => status?,
         };
 
-        let mirrored = items(&status["topics"]);
-        let is_mirrored =
-            |name: &str| mirrored.iter().any(|topic| topic["name"] == name && topic["state"] != "stopped");
+        let is_mirrored = |name: &str| {
+            status.topics.iter().any(|topic| topic.name == name && topic.state != TopicState::Stopped)
+        };
         let Some(name) = names.iter().find(|name| !is_mirrored(name)) else { return Ok(()) };
 
-        let reason = status["skipped"][name].as_str().unwrap_or("the mirror no longer has it");
+        let reason = status.skipped.get(*name).map_or("the mirror no longer has it", String::as_str);
         let message = format!("topic '{name}' is not copied yet: {reason}");
         if is_late || !reason.starts_with("it is being adopted") {
-            let hint = format!("alluvium mirror status {}", mirror.name);
-            return Err(unhealthy("NOT_ADOPTED", name, message).hint(hint));
+            return Err(unhealthy("NOT_ADOPTED", name, message).hint(mirror.status_command()));
         }
-        if status["skipped"] != last_state {
-            last_state = status["skipped"].clone();
+
+        let has_progressed = status.skipped != last_skipped;
+        if has_progressed {
+            last_skipped = status.skipped;
             deadline = Instant::now() + STALL_TIMEOUT;
         }
-        if message != last_note && Instant::now() >= next_note {
-            note(&message);
-            last_note = message;
-            next_note = Instant::now() + NOTE_INTERVAL;
-        }
+        notes.offer(message);
         sleep(POLL_INTERVAL).await;
     }
 }
 
-fn may_pass(failure: &Failure) -> bool {
+fn is_transient(failure: &Failure) -> bool {
     failure.exit() == Exit::Unreachable || failure.error_code().is_some_and(ErrorCode::is_retriable)
 }

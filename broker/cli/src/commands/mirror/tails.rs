@@ -27,7 +27,8 @@ use log_store::{Marker, RecordBatch};
 use tokio::time::{Instant, sleep};
 
 const FETCH_BYTES: i32 = 1 << 20;
-/// Only a broker may write a record with such a header.
+const FETCH_WAIT_MS: i32 = 500;
+/// The prefix of the headers of a job's state record. Only a broker may write a record with such a header.
 const JOB_STATE_HEADER: &[u8] = b"alluvium-job";
 
 /// The end of one partition's log.
@@ -59,6 +60,7 @@ struct Pending {
     after_fork: u64,
 }
 
+/// What has become of a batch in a tail.
 enum Outcome {
     /// The source has the batch, with the same outcome.
     Shared,
@@ -68,6 +70,7 @@ enum Outcome {
 }
 
 impl Scanned {
+    /// Reads a tail, to count its records and to find its transaction markers.
     pub(super) async fn read(client: &Client, tail: Tail) -> Result<Self, Failure> {
         let mut scanned = Self { tail: tail.clone(), committed: 0, uncommitted: 0, markers: BTreeMap::new() };
         let mut open: HashMap<i64, Pending> = HashMap::new();
@@ -125,6 +128,7 @@ impl Scanned {
         }
     }
 
+    /// Reads the tail again, and writes a JSON line for each record that is not shared.
     async fn write(&self, client: &Client, out: &mut impl Write, path: &Path) -> Result<(), Failure> {
         let TopicPartition { topic, partition } = &self.tail.partition;
         let mut batches = Batches::of(client, &self.tail);
@@ -140,6 +144,7 @@ impl Scanned {
             let decoded = records::for_each(&batch, |record| {
                 let mut headers = record.headers;
                 let is_job_state = headers.any(|(name, _)| name.starts_with(JOB_STATE_HEADER));
+
                 let mut line = to_json(&ConsumedRecord::new(topic, *partition, record));
                 if let Some(outcome) = uncommitted {
                     line["uncommitted"] = outcome.into();
@@ -207,6 +212,7 @@ impl Drop for Partial {
     }
 }
 
+/// Whether two files have the same contents.
 fn are_equal(one: &Path, other: &Path) -> io::Result<bool> {
     let mut one = BufReader::new(File::open(one)?);
     let mut other = BufReader::new(File::open(other)?);
@@ -300,8 +306,12 @@ impl<'a> Batches<'a> {
         };
         let topic =
             FetchTopic { name: (*place.topic).into(), partitions: vec![partition], ..Default::default() };
-        let request =
-            FetchRequest { max_wait_ms: 500, min_bytes: 1, topics: vec![topic], ..Default::default() };
+        let request = FetchRequest {
+            max_wait_ms: FETCH_WAIT_MS,
+            min_bytes: 1,
+            topics: vec![topic],
+            ..Default::default()
+        };
         let connection = self.client.node(leader).await?;
         let response = connection.request(&request).await.map_err(ConnectionError::into_failure)?;
 

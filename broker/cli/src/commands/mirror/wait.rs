@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
+use alluvium_api::mirrors::cutover::{MirrorGoal, MirrorObstacle, MirrorReadiness, ObstacleKind};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Mirror, Target, items, text, unhealthy};
+use super::{Mirror, Target, unhealthy, waiting_notes::WaitingNotes};
 use crate::{
     Context,
     commands::produce::positive_duration,
@@ -22,12 +23,27 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// A note may hold a figure that changes at every poll.
 const NOTE_INTERVAL: Duration = Duration::from_secs(1);
 /// It takes 5 s to tell a quiet partition from a busy one, or an open transaction from one that is being committed.
 const OBSERVATION_TIME: Duration = Duration::from_secs(8);
 /// The kinds of obstacles that can pass within that time although nobody does anything.
-const PASSING: [&str; 5] = ["writes", "lag", "offsets", "missing_topic", "source"];
+const TRANSIENT_KINDS: [ObstacleKind; 5] = [
+    ObstacleKind::Writes,
+    ObstacleKind::Lag,
+    ObstacleKind::Offsets,
+    ObstacleKind::MissingTopic,
+    ObstacleKind::Source,
+];
+
+const WAIT_COLUMNS: [Column; 3] =
+    [Column::left("MIRROR", "mirror"), Column::left("GROUP", "group"), Column::left("RESULT", "result")];
+const OBSTACLE_COLUMNS: [Column; 5] = [
+    Column::left("WAITS-FOR", "kind").in_csv("kind"),
+    Column::left("TOPICS", "topics").wide(),
+    Column::right("PARTITION", "partition").wide(),
+    Column::left("GROUP", "group").wide(),
+    Column::left("REASON", "reason"),
+];
 
 #[derive(Args)]
 pub(crate) struct WaitArgs {
@@ -41,116 +57,131 @@ pub(crate) struct WaitArgs {
     wait: Duration,
 }
 
+/// Something that `mirror wait` still waits for.
+struct Holdup {
+    /// `None` if it holds up all groups.
+    group: Option<String>,
+    reason: String,
+}
+
+impl From<MirrorObstacle> for Holdup {
+    fn from(obstacle: MirrorObstacle) -> Self {
+        Self { group: obstacle.group, reason: obstacle.reason }
+    }
+}
+
 pub(super) async fn run(context: &Context, arguments: WaitArgs) -> Result<Report, Failure> {
     let began = Instant::now();
     let deadline = began + arguments.wait;
     let mirror = Mirror::connect(context, arguments.target).await?;
     let groups = arguments.groups;
 
-    let mut obstacles = vec![json!({"reason": "the source has not responded yet"})];
-    let mut last_note = String::new();
-    let mut next_note = began + NOTE_INTERVAL;
-    while let Ok(result) = timeout_at(deadline, check(&mirror, json!({"groups": groups}), began)).await {
-        match result {
-            Ok(readiness) => obstacles = items(&readiness["obstacles"]).to_vec(),
+    let mut holdups = vec![Holdup { group: None, reason: "the source has not responded yet".to_owned() }];
+    let mut notes = WaitingNotes::new(began + NOTE_INTERVAL, NOTE_INTERVAL);
+    while let Ok(result) = timeout_at(deadline, check_groups(&mirror, &groups, began)).await {
+        holdups = match result {
+            Ok(readiness) => readiness.obstacles.into_iter().map(Holdup::from).collect(),
             // The wait continues while a controller is elected.
             Err(failure) if failure.exit() == Exit::Unreachable => {
-                obstacles = vec![json!({"reason": failure.message})];
+                vec![Holdup { group: None, reason: failure.message }]
             }
             Err(failure) => return Err(failure),
-        }
-        let Some(summary) = summary(&obstacles) else { break };
-        if summary != last_note && Instant::now() >= next_note {
-            note(format!("waiting: {summary}"));
-            last_note = summary;
-            next_note = Instant::now() + NOTE_INTERVAL;
-        }
+        };
+
+        let Some(summary) = summary(&holdups) else { break };
+        notes.offer(format!("waiting: {summary}"));
         sleep(POLL_INTERVAL).await;
     }
-
-    let columns =
-        [Column::left("MIRROR", "mirror"), Column::left("GROUP", "group"), Column::left("RESULT", "result")];
-    let mut report = Report::new("mirror wait", &columns);
-    if groups.is_empty() {
-        let result = if obstacles.is_empty() { "caught up" } else { "timed out" };
-        report.row(json!({"mirror": mirror.name, "group": null, "result": result}));
-    }
-    for group in &groups {
-        let is_waiting =
-            obstacles.iter().any(|obstacle| obstacle["group"].as_str().is_none_or(|name| name == group));
-        let result = if is_waiting { "timed out" } else { "stopped and equal" };
-        report.row(json!({"mirror": mirror.name, "group": group, "result": result}));
-    }
-    for obstacle in &obstacles {
-        let item = obstacle["group"].as_str().unwrap_or(&mirror.name);
-        report.fail(unhealthy("NOT_READY", item, text(&obstacle["reason"]).to_owned()));
-    }
-    Ok(report)
+    Ok(wait_report(&mirror, &groups, holdups))
 }
 
+/// `mirror promote --dry-run`. It reports the obstacles once those that are transient have had time to pass.
 pub(super) async fn rehearse_promotion(
     mirror: &Mirror,
     topics: &[String],
     wait: Duration,
 ) -> Result<Report, Failure> {
     let began = Instant::now();
-    let obstacles = loop {
-        let readiness = check(mirror, json!({"promote": topics}), began).await?;
-        let obstacles = items(&readiness["obstacles"]).to_vec();
-        let may_pass = obstacles.iter().any(|obstacle| PASSING.contains(&text(&obstacle["kind"])));
+    let MirrorReadiness { obstacles, warnings } = loop {
+        let readiness = check_promotion(mirror, topics, began).await?;
+        let may_pass = readiness.obstacles.iter().any(|obstacle| TRANSIENT_KINDS.contains(&obstacle.kind));
         if !may_pass || began.elapsed() >= wait.min(OBSERVATION_TIME) {
-            print_warnings(&readiness);
-            break obstacles;
+            break readiness;
         }
         sleep(POLL_INTERVAL).await;
     };
+    for warning in warnings {
+        warn(warning);
+    }
 
-    let columns = [
-        Column::left("WAITS-FOR", "kind").in_csv("kind"),
-        Column::left("TOPICS", "topics").wide(),
-        Column::right("PARTITION", "partition").wide(),
-        Column::left("GROUP", "group").wide(),
-        Column::left("REASON", "reason"),
-    ];
-    let mut report = Report::new("mirror promote", &columns);
+    let mut report = Report::new("mirror promote", &OBSTACLE_COLUMNS);
     if obstacles.is_empty() {
         note("the promotion would succeed now; nothing was changed");
     } else {
-        let message = format!(
-            "the promotion would wait for {}; nothing was changed",
-            count_of(obstacles.len(), "obstacle")
-        );
+        let count = count_of(obstacles.len(), "obstacle");
+        let message = format!("the promotion would wait for {count}; nothing was changed");
         report.fail(unhealthy("NOT_READY", &mirror.name, message));
     }
     for obstacle in obstacles {
-        report.row(obstacle);
+        report.row(json!(obstacle));
     }
     Ok(report)
 }
 
 /// Names what a promotion does not wait for. If that cannot be found out, the promotion itself says why.
 pub(super) async fn warn_before_promotion(mirror: &Mirror, topics: &[String]) {
-    if let Ok(readiness) = check(mirror, json!({"promote": topics}), Instant::now()).await {
-        print_warnings(&readiness);
+    let Ok(readiness) = check_promotion(mirror, topics, Instant::now()).await else { return };
+    for warning in readiness.warnings {
+        warn(warning);
     }
 }
 
-fn print_warnings(readiness: &Value) {
-    for warning in items(&readiness["warnings"]) {
-        warn(text(warning));
-    }
+/// Checks the groups, or the whole copy if there are none, by a reading of the source that began after `began`.
+async fn check_groups(
+    mirror: &Mirror,
+    groups: &[String],
+    began: Instant,
+) -> Result<MirrorReadiness, Failure> {
+    let max_age_ms = began.elapsed().as_millis() as u64;
+    check(mirror, MirrorGoal { groups: groups.to_vec(), promote: None, max_age_ms }).await
 }
 
-/// The obstacles to a goal and its warnings, by a reading of the source that began after `began`.
-async fn check(mirror: &Mirror, mut goal: Value, began: Instant) -> Result<Value, Failure> {
-    goal["max_age_ms"] = (began.elapsed().as_millis() as u64).into();
-    mirror.ask_source(Method::POST, "/readiness", goal).await
+/// Checks a promotion of the topics, by a reading of the source that began after `began`.
+async fn check_promotion(
+    mirror: &Mirror,
+    topics: &[String],
+    began: Instant,
+) -> Result<MirrorReadiness, Failure> {
+    let max_age_ms = began.elapsed().as_millis() as u64;
+    check(mirror, MirrorGoal { groups: Vec::new(), promote: Some(topics.to_vec()), max_age_ms }).await
 }
 
-fn summary(obstacles: &[Value]) -> Option<String> {
-    let first = text(&obstacles.first()?["reason"]);
-    Some(match obstacles.len() - 1 {
-        0 => first.to_owned(),
+async fn check(mirror: &Mirror, goal: MirrorGoal) -> Result<MirrorReadiness, Failure> {
+    mirror.ask_source(mirror.request_with(Method::POST, "/readiness", &goal)).await
+}
+
+fn summary(holdups: &[Holdup]) -> Option<String> {
+    let first = &holdups.first()?.reason;
+    Some(match holdups.len() - 1 {
+        0 => first.clone(),
         others => format!("{first} (and {others} more)"),
     })
+}
+
+fn wait_report(mirror: &Mirror, groups: &[String], holdups: Vec<Holdup>) -> Report {
+    let mut report = Report::new("mirror wait", &WAIT_COLUMNS);
+    if groups.is_empty() {
+        let result = if holdups.is_empty() { "caught up" } else { "timed out" };
+        report.row(json!({"mirror": mirror.name, "group": null, "result": result}));
+    }
+    for group in groups {
+        let is_waiting = holdups.iter().any(|holdup| holdup.group.as_ref().is_none_or(|name| name == group));
+        let result = if is_waiting { "timed out" } else { "stopped and equal" };
+        report.row(json!({"mirror": mirror.name, "group": group, "result": result}));
+    }
+
+    for Holdup { group, reason } in holdups {
+        report.fail(unhealthy("NOT_READY", group.as_ref().unwrap_or(&mirror.name), reason));
+    }
+    report
 }

@@ -29,6 +29,8 @@ pub(super) struct Offset {
 }
 
 pub(super) type Offsets = BTreeMap<TopicPartition, Offset>;
+/// For each topic, the partitions' indexes and offsets.
+type OffsetsByTopic<'a> = BTreeMap<&'a str, Vec<(i32, &'a Offset)>>;
 
 /// A group in one of the clusters.
 #[derive(Clone, Copy)]
@@ -41,7 +43,7 @@ pub(super) struct Group<'a> {
 }
 
 impl Group<'_> {
-    /// A share group's offsets are its start offsets.
+    /// Fetches the committed offsets, or the start offsets of a share group.
     pub(super) async fn offsets(self) -> Result<Offsets, Failure> {
         let mut offsets = Offsets::new();
         if self.is_share {
@@ -90,32 +92,40 @@ impl Group<'_> {
     }
 
     pub(super) async fn commit(self, offsets: &Offsets) -> Result<(), Failure> {
-        let mut by_topic: BTreeMap<&str, Vec<(i32, &Offset)>> = BTreeMap::new();
+        let mut by_topic = OffsetsByTopic::new();
         for (partition, offset) in offsets {
             by_topic.entry(&partition.topic).or_default().push((partition.partition, offset));
         }
 
         if self.is_share {
-            let mut request =
-                AlterShareGroupOffsetsRequest { group_id: Str::from(self.id), topics: Vec::new() };
-            for (name, offsets) in by_topic {
-                let partitions = offsets.into_iter().map(|(partition_index, start)| RequestPartition {
-                    partition_index,
-                    start_offset: start.offset,
-                });
-                request
-                    .topics
-                    .push(RequestTopic { topic_name: Str::from(name), partitions: partitions.collect() });
-            }
-            let sent = self.send(&request, 0..=0, |response| {
-                let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
-                first_error(
-                    [response.error_code].into_iter().chain(partitions.map(|partition| partition.error_code)),
-                )
+            self.alter_start_offsets(by_topic).await
+        } else {
+            self.commit_offsets(by_topic).await
+        }
+    }
+
+    async fn alter_start_offsets(self, by_topic: OffsetsByTopic<'_>) -> Result<(), Failure> {
+        let mut request = AlterShareGroupOffsetsRequest { group_id: Str::from(self.id), topics: Vec::new() };
+        for (name, offsets) in by_topic {
+            let partitions = offsets.into_iter().map(|(partition_index, start)| RequestPartition {
+                partition_index,
+                start_offset: start.offset,
             });
-            return sent.await.map(drop);
+            request
+                .topics
+                .push(RequestTopic { topic_name: Str::from(name), partitions: partitions.collect() });
         }
 
+        let sent = self.send(&request, 0..=0, |response| {
+            let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+            first_error(
+                [response.error_code].into_iter().chain(partitions.map(|partition| partition.error_code)),
+            )
+        });
+        sent.await.map(drop)
+    }
+
+    async fn commit_offsets(self, by_topic: OffsetsByTopic<'_>) -> Result<(), Failure> {
         let mut request = OffsetCommitRequest { group_id: Str::from(self.id), ..Default::default() };
         for (name, offsets) in by_topic {
             // This cluster's leader epochs mean nothing there.
@@ -133,6 +143,7 @@ impl Group<'_> {
                 ..Default::default()
             });
         }
+
         let sent = self.send(&request, 2..=8, |response| {
             let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
             first_error(partitions.map(|partition| partition.error_code))
@@ -140,7 +151,7 @@ impl Group<'_> {
         sent.await.map(drop)
     }
 
-    /// Retries the errors that may pass.
+    /// Sends a request to the coordinator, and retries transient errors. `code` finds the error code in a response.
     async fn send<R: Request>(
         self,
         request: &R,

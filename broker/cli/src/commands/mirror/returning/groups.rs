@@ -49,6 +49,8 @@ struct Planner<'a> {
     at_source: BTreeMap<String, ListedGroup>,
 }
 
+/// Decides what each group gets, and adds the groups that cannot return to `refusals`.
+///
 /// `copied` has the partitions once all their records are at the source.
 pub(super) async fn plan(
     job: &Job<'_>,
@@ -58,8 +60,11 @@ pub(super) async fn plan(
 ) -> Result<Vec<Move>, Failure> {
     let mut values = BTreeMap::new();
     for name in ["bootstrap.servers", "groups.exclude"] {
-        values.extend(job.settings[name].as_str().map(|value| (name.to_owned(), value.to_owned())));
+        if let Some(value) = job.settings.get(name) {
+            values.insert(name.to_owned(), value.clone());
+        }
     }
+
     let planner = Planner {
         job,
         topics: topics.iter().map(|topic| (&*topic.name, topic)).collect(),
@@ -152,7 +157,7 @@ impl Planner<'_> {
 
     /// The translated offsets that must replace the source's.
     async fn changes(&self, group: Group<'_>, own: Offsets, theirs: &Offsets) -> Result<Offsets, Failure> {
-        let mut copied_by_topic: HashMap<Arc<str>, Vec<i64>> = HashMap::new();
+        let mut copied_by_topic: HashMap<Arc<str>, Vec<i32>> = HashMap::new();
         let mut changes = Offsets::new();
         for (partition, Offset { offset, metadata }) in own {
             let topic = self.topics[&*partition.topic];
@@ -175,7 +180,7 @@ impl Planner<'_> {
                         let copied = state::copied_offsets(self.job.mirror, group.id, &topic.name).await?;
                         copied_by_topic.insert(Arc::clone(&topic.name), copied);
                     }
-                    if copied_by_topic[&topic.name].contains(&i64::from(partition.partition)) {
+                    if copied_by_topic[&topic.name].contains(&partition.partition) {
                         continue;
                     }
                 }
@@ -186,6 +191,7 @@ impl Planner<'_> {
     }
 }
 
+/// Commits the planned offsets at the source.
 pub(super) async fn commit(job: &Job<'_>, moves: &mut [Move]) -> Result<(), Vec<Failure>> {
     let mut commits = Vec::new();
     for planned in moves.iter_mut().filter(|planned| !planned.offsets.is_empty()) {

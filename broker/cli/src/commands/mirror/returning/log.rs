@@ -31,6 +31,7 @@ pub(super) enum Read {
     One,
 }
 
+/// The result of one fetch.
 pub(super) struct Page {
     /// Each with whether consumers see its records.
     pub(super) batches: Vec<(RecordBatch, bool)>,
@@ -46,7 +47,7 @@ pub(super) async fn leader(client: &Client, partition: &TopicPartition) -> Resul
     client.node(node).await
 }
 
-/// Retries the errors that may pass.
+/// Fetches the batches from `offset` on, and retries transient errors.
 pub(super) async fn fetch(
     client: &Client,
     partition: &TopicPartition,
@@ -156,7 +157,7 @@ pub(super) struct Records<'a> {
     unread: std::ops::Range<i64>,
     batches: VecDeque<(RecordBatch, bool)>,
     decoded: VecDeque<ConsumedRecord>,
-    /// That of the last record's batch.
+    /// The codec of the last record's batch.
     pub(super) codec: Codec,
     /// Whether compaction has removed something from the batches so far.
     pub(super) has_holes: bool,

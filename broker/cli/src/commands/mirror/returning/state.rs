@@ -2,6 +2,11 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use alluvium_api::mirrors::returns::{
+    MirrorCopiedOffsets, MirrorReturn, MirrorReturnBlock, MirrorReturnEnds, MirrorReturnSelection,
+    MirrorReturnTopic,
+};
+pub(super) use alluvium_api::mirrors::returns::{MirrorReturnProducer as Producer, ReturnState as State};
 use alluvium_client::{
     BACKOFF, TopicPartition,
     connection::kafka_failure,
@@ -10,14 +15,13 @@ use alluvium_client::{
 use alluvium_protocol::messages::init_producer_id::InitProducerIdRequest;
 use hyper::Method;
 use log_store::config::LogConfig;
-use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{Job, RETRY_TIME, is_transient, transfer::Transfer};
 use crate::{
     commands::mirror::{Mirror, unhealthy},
-    connection::http::{items, number},
+    connection::http::Request,
     terminal::{
         confirmation::Consent,
         notice::note,
@@ -28,30 +32,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NOTE_AFTER: Duration = Duration::from_secs(3);
 
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum State {
-    Mirroring,
-    Promoting,
-    Stopping,
-    Stopped,
-    /// It is stopped, and matches `topics.exclude`. It returns only if it is named.
-    Excluded,
-    /// It was created in this cluster.
-    Local,
-    Returning,
-    Returned,
-}
-
-#[derive(Clone, Copy, Deserialize)]
-pub(super) struct Producer {
-    pub(super) id: i64,
-    pub(super) epoch: i16,
-}
-
-#[derive(Deserialize)]
+/// A topic that the return concerns.
 pub(super) struct Topic {
-    #[serde(deserialize_with = "shared_text")]
     pub(super) name: Arc<str>,
     pub(super) id: uuid::Uuid,
     pub(super) state: State,
@@ -63,18 +45,37 @@ pub(super) struct Topic {
     pub(super) stopped_ms: i64,
     pub(super) producer: Option<Producer>,
     /// The settings that concern a return, once `topics::check` has read them.
-    #[serde(skip)]
     pub(super) config: LogConfig,
-    #[serde(skip)]
     pub(super) source_config: LogConfig,
 }
 
-fn shared_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<str>, D::Error> {
-    String::deserialize(deserializer).map(Arc::from)
+impl TryFrom<MirrorReturnTopic> for Topic {
+    type Error = String;
+
+    fn try_from(topic: MirrorReturnTopic) -> Result<Self, String> {
+        // It is unknown whether a topic in such a state may be blocked and copied.
+        if let State::Other(name) = &topic.state {
+            return Err(format!("unknown state '{name}'"));
+        }
+
+        let parse_id = |text: &str| text.parse::<uuid::Uuid>().map_err(|error| error.to_string());
+        Ok(Self {
+            name: topic.name.into(),
+            id: parse_id(&topic.id)?,
+            state: topic.state,
+            partitions: i32::try_from(topic.partitions).map_err(|error| error.to_string())?,
+            source_id: parse_id(&topic.source_id)?,
+            copy_ends: topic.copy_ends,
+            stopped_ms: topic.stopped_ms,
+            producer: topic.producer,
+            config: LogConfig::default(),
+            source_config: LogConfig::default(),
+        })
+    }
 }
 
 impl Topic {
-    /// Such a topic has no records of its own, but groups may have consumed it here.
+    /// Whether the mirror still copies the topic. It then has no records of its own, but groups may have consumed it here.
     pub(super) fn is_mirrored(&self) -> bool {
         self.state == State::Mirroring
     }
@@ -90,23 +91,20 @@ impl Topic {
 
 /// The named topics, or all if `names` is empty.
 pub(super) async fn select(mirror: &Mirror, names: &[String]) -> Result<Vec<Topic>, Failure> {
-    let mut response = mirror.send(Method::GET, "/return", Value::Null).await?;
-    let mut topics: Vec<Topic> = serde_json::from_value(response["topics"].take()).map_err(|error| {
+    let response: MirrorReturn = mirror.send(mirror.request(Method::GET, "/return")).await?;
+    let parsed: Result<Vec<Topic>, String> = response.topics.into_iter().map(Topic::try_from).collect();
+    let mut topics = parsed.map_err(|error| {
         let message = format!("the broker's list of topics is malformed: {error}");
         Failure::local(Exit::Failed, "MALFORMED_ANSWER", &mirror.name, message)
     })?;
 
-    if let Some(name) = names.iter().find(|name| !topics.iter().any(|topic| *topic.name == ***name)) {
-        let message = format!("mirror '{}' has no topic '{name}'", mirror.name);
-        let hint = format!("alluvium mirror status {}", mirror.name);
-        return Err(Failure::local(Exit::NotFound, "NOT_FOUND", name, message).hint(hint));
+    for name in names {
+        if !topics.iter().any(|topic| *topic.name == **name) {
+            return Err(mirror.unknown_topic(name));
+        }
     }
     topics.retain(|topic| names.is_empty() || names.iter().any(|name| **name == *topic.name));
     Ok(topics)
-}
-
-fn selection(topics: &[&Topic]) -> Value {
-    json!({"topic_ids": topics.iter().map(|topic| topic.id.to_string()).collect::<Vec<_>>()})
 }
 
 /// Blocks writes to the topics, and gives each transfer its topic's producer.
@@ -115,10 +113,8 @@ pub(super) async fn block(
     topics: &[&Topic],
     transfers: &mut [Transfer<'_>],
 ) -> Result<(), Failure> {
-    let Producer { id, epoch } = new_producer(job).await?;
-    let mut body = selection(topics);
-    body["producer"] = json!({"id": id, "epoch": epoch});
-    job.mirror.send(Method::POST, "/return/block", body).await?;
+    let block = MirrorReturnBlock { topic_ids: ids_of(topics), producer: new_producer(job).await? };
+    job.mirror.change(job.mirror.request_with(Method::POST, "/return/block", &block)).await?;
 
     let stored = select(job.mirror, &[]).await?;
     let stored: HashMap<_, _> = stored.iter().map(|topic| (topic.id, topic)).collect();
@@ -158,12 +154,10 @@ pub(super) async fn read_ends(
 ) -> Result<bool, Failure> {
     let began = Instant::now();
     let mut has_noted = false;
-    let response = loop {
-        let cause = match job.mirror.send(Method::POST, "/return/ends", selection(topics)).await {
-            Ok(response) => match response["waiting_for"].as_str() {
-                Some(cause) => cause.to_owned(),
-                None => break response,
-            },
+    let ends = loop {
+        let cause = match job.mirror.send(request_for(job.mirror, "/return/ends", topics)).await {
+            Ok(MirrorReturnEnds { ends, waiting_for: None }) => break ends,
+            Ok(MirrorReturnEnds { waiting_for: Some(cause), .. }) => cause,
             Err(failure) if is_transient(&failure) => format!("this cluster: {}", failure.message),
             Err(failure) => return Err(failure),
         };
@@ -183,25 +177,29 @@ pub(super) async fn read_ends(
     let mut has_changed = false;
     for transfer in transfers {
         let TopicPartition { topic, partition } = &transfer.partition;
-        let end = number(&response["ends"][&**topic][partition.unsigned_abs() as usize]);
+        let index = partition.unsigned_abs() as usize;
+        let end = ends.get(&**topic).and_then(|ends| ends.get(index)).copied().unwrap_or(0);
+
         has_changed |= end != transfer.end;
         transfer.end = end;
     }
     Ok(has_changed)
 }
 
+/// Marks the topics as returned.
 pub(super) async fn finish(mirror: &Mirror, topics: &[&Topic]) -> Result<(), Failure> {
-    mirror.send(Method::POST, "/return/finish", selection(topics)).await.map(drop)
+    mirror.change(request_for(mirror, "/return/finish", topics)).await
 }
 
 /// The partitions in which a group's offset is the one that the mirror has copied.
-pub(super) async fn copied_offsets(mirror: &Mirror, group: &str, topic: &str) -> Result<Vec<i64>, Failure> {
+pub(super) async fn copied_offsets(mirror: &Mirror, group: &str, topic: &str) -> Result<Vec<i32>, Failure> {
     let request = mirror.request(Method::GET, "/return/copied-offsets");
     let request = request.with("group", Some(group)).with("topic", Some(topic));
-    let response = mirror.api.call(group, request).await?;
-    Ok(items(&response["partitions"]).iter().map(number).collect())
+    let response: MirrorCopiedOffsets = mirror.api.call_for(group, request).await?;
+    Ok(response.partitions)
 }
 
+/// `mirror return --cancel`: makes the blocked topics writable again.
 pub(super) async fn cancel(
     mirror: &Mirror,
     topics: Vec<Topic>,
@@ -222,7 +220,7 @@ pub(super) async fn cancel(
     }
     let should_apply = consent.accepts_loss(&risks, "Make the topics writable here?").await?;
     if should_apply {
-        mirror.send(Method::POST, "/return/cancel", selection(&blocked)).await?;
+        mirror.change(request_for(mirror, "/return/cancel", &blocked)).await?;
     }
 
     let mut report =
@@ -232,4 +230,13 @@ pub(super) async fn cancel(
         report.row(json!({"topic": &*topic.name, "result": result}));
     }
     Ok(report)
+}
+
+/// A request that applies a step of the return to these topics.
+fn request_for(mirror: &Mirror, suffix: &str, topics: &[&Topic]) -> Request {
+    mirror.request_with(Method::POST, suffix, &MirrorReturnSelection { topic_ids: ids_of(topics) })
+}
+
+fn ids_of(topics: &[&Topic]) -> Vec<String> {
+    topics.iter().map(|topic| topic.id.to_string()).collect()
 }
