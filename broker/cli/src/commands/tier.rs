@@ -6,14 +6,19 @@ mod reset;
 mod status;
 mod task;
 
+use std::time::Duration;
+
+use alluvium_api::tier::TierOutcome;
 use alluvium_client::failure::{Exit, Failure};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use hyper::Method;
+use serde::Serialize;
+use serde_json::json;
 
-use self::task::{Results, Tasks};
+use self::task::{Results, Task, Tasks};
 use crate::{
     Context,
-    connection::http::{UrlArgs, items, text},
+    connection::http::{Request, UrlArgs},
     terminal::{
         confirmation::Consent,
         error::CommandError,
@@ -117,6 +122,9 @@ impl TierCommand {
     }
 }
 
+/// A broker waits for the controller, and then for the leaders or the other nodes, each of which may be unreachable.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
 const TOPIC: Column = Column::left("TOPIC", "topic");
 const PARTITION: Column = Column::right("PARTITION", "partition");
 const OBJECTS: Column = Column::right("OBJECTS", "objects");
@@ -142,58 +150,69 @@ pub(crate) async fn run(context: &Context, command: TierCommand) -> Result<Exit,
     report.print(&context.terminal)
 }
 
-/// Names the partition of a row, or the metadata.
-fn subject(row: &Value) -> String {
-    row["topic"].as_str().map_or_else(|| "the metadata".to_owned(), |it| format!("{it}-{}", row["partition"]))
-}
-
-fn unhealthy(name: &str, subject: &str, problem: &str) -> Failure {
-    Failure::local(Exit::Unhealthy, name, subject, format!("{subject}: {problem}"))
-}
-
 async fn flush(tasks: &Tasks) -> Result<Report, Failure> {
+    let Results { rows, mut failures, skipped } = tasks.run(Task::Flush).await?;
+
     let held_back = Column::right("HELD-BACK", "held_back").in_csv("held_back");
     let mut report = Report::new("tier flush", &[TOPIC, PARTITION, UPLOADED_END, held_back]);
-    let mut results = tasks.run("flush", json!({})).await?;
-    for row in results.rows {
-        if let Some(count @ 1..) = row["held_back"].as_u64() {
+    for row in rows {
+        if let TierOutcome::Flushed { held_back: count @ 1.., .. } = row.outcome {
             let problem = format!("an open transaction holds back {}", count_of(count as usize, "offset"));
-            let failure = unhealthy("OPEN_TRANSACTION", &subject(&row), &problem);
-            results
-                .failures
-                .push(failure.hint("flush again when it has ended; see 'alluvium transaction list'"));
+            let failure = unhealthy("OPEN_TRANSACTION", &row.subject(), &problem);
+            failures.push(failure.hint("flush again when it has ended; see 'alluvium transaction list'"));
         }
-        report.row(row);
+        report.row(json!(row));
     }
-    if !results.skipped.is_empty() {
-        warn(format!("the settings of these topics disable uploads: {}", results.skipped.join(", ")));
+
+    if !skipped.is_empty() {
+        warn(format!("the settings of these topics disable uploads: {}", skipped.join(", ")));
     }
-    if results.failures.is_empty() {
+    if failures.is_empty() {
         note("the bucket has these partitions and the metadata");
     }
-    for failure in results.failures {
+    for failure in failures {
         report.fail(failure);
     }
     Ok(report)
 }
 
 async fn verify(tasks: &Tasks, reads_records: bool) -> Result<Report, Failure> {
-    let results = tasks.run("verify", json!({"records": reads_records})).await?;
+    let results = tasks.run(Task::Verify { reads_records }).await?;
     Ok(verification_report("tier verify", results))
 }
 
 fn verification_report(command: &'static str, results: Results) -> Report {
     let mut report = Report::new(command, &[TOPIC, PARTITION, OBJECTS, BYTES, RESULT]);
-    for mut row in results.rows {
-        let problems = items(&row["problems"]);
-        for problem in problems {
-            report.fail(unhealthy("BAD_OBJECT", &subject(&row), text(problem)));
+    for row in results.rows {
+        for problem in row.problems() {
+            report.fail(unhealthy("BAD_OBJECT", &row.subject(), problem));
         }
-        row["result"] = if problems.is_empty() { "ok" } else { "failed" }.into();
-        report.row(row);
+
+        let result = if row.problems().is_empty() { "ok" } else { "failed" };
+        report.row(json!(WithResult { row, result }));
     }
+
     for failure in results.failures {
         report.fail(failure);
     }
     report
+}
+
+/// All fields of `row`, and the value of the RESULT column.
+#[derive(Serialize)]
+struct WithResult<T> {
+    #[serde(flatten)]
+    row: T,
+    result: &'static str,
+}
+
+/// A request to `/v1/tier/ACTION`.
+fn post(action: &str, body: &impl Serialize) -> Request {
+    let mut request = Request::new(Method::POST, format!("tier/{action}")).body(json!(body).to_string());
+    request.timeout = REQUEST_TIMEOUT;
+    request
+}
+
+fn unhealthy(name: &str, subject: &str, problem: &str) -> Failure {
+    Failure::local(Exit::Unhealthy, name, subject, format!("{subject}: {problem}"))
 }

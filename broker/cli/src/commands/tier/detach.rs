@@ -1,15 +1,16 @@
-//! `alluvium tier detach`, with a preview.
+//! `alluvium tier detach`: after a preview, gives a superseded cluster a new ID, so that it accepts writes again.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
+use alluvium_api::tier::{TierDetach, TierDetachment, TierStatus};
 use alluvium_client::failure::Failure;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::RESULT;
+use super::{RESULT, WithResult, post};
 use crate::{
     Context,
-    connection::http::{Api, Request, UrlArgs, items, text},
+    connection::http::{Api, Request, UrlArgs},
     terminal::{
         confirmation::Consent,
         notice::{note, warn},
@@ -17,21 +18,18 @@ use crate::{
     },
 };
 
-/// A broker waits for the controller, and that for the other nodes.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
 const COLUMNS: [Column; 3] =
     [Column::left("FORMER-ID", "former_cluster_id"), Column::left("CLUSTER-ID", "cluster_id"), RESULT];
 
 pub(super) async fn run(context: &Context, urls: &UrlArgs, consent: &Consent) -> Result<Report, Failure> {
     let api = Api::connect(context, urls).await?;
     let mut row = detach(&api, true).await?;
-    let former_id = text(&row["former_cluster_id"]).to_owned();
+    let former_id = row.former_cluster_id.clone();
 
-    let result = if row["cluster_id"].is_string() {
+    let result = if row.cluster_id.is_some() {
         "already detached"
     } else {
-        let status = api.call("the bucket", Request::new(Method::GET, "tier".to_owned())).await?;
+        let status = api.call_for("the bucket", Request::new(Method::GET, "tier".to_owned())).await?;
         for line in consequences(&former_id, &status) {
             warn(line);
         }
@@ -47,20 +45,17 @@ pub(super) async fn run(context: &Context, urls: &UrlArgs, consent: &Consent) ->
         }
     };
 
-    row["result"] = result.into();
     let mut report = Report::new("tier detach", &COLUMNS);
-    report.row(row);
+    report.row(json!(WithResult { row, result }));
     Ok(report)
 }
 
-async fn detach(api: &Api, is_preview: bool) -> Result<Value, Failure> {
-    let body = json!({"dry_run": is_preview}).to_string();
-    let mut request = Request::new(Method::POST, "tier/detach".to_owned()).body(body);
-    request.timeout = REQUEST_TIMEOUT;
-    api.call("the cluster", request).await
+async fn detach(api: &Api, is_preview: bool) -> Result<TierDetachment, Failure> {
+    api.call_for("the cluster", post("detach", &TierDetach { dry_run: is_preview })).await
 }
 
-fn consequences(former_id: &str, status: &Value) -> Vec<String> {
+/// The warnings of the preview.
+fn consequences(former_id: &str, status: &TierStatus) -> Vec<String> {
     let mut lines = vec![
         format!(
             "this cluster gets a new ID, and accepts writes again. The restored cluster keeps {former_id}, and their records \
@@ -71,18 +66,18 @@ fn consequences(former_id: &str, status: &Value) -> Vec<String> {
             .to_owned(),
     ];
 
-    let mut released: BTreeMap<&str, u64> = BTreeMap::new();
-    for partition in items(&status["partitions"]) {
-        let topic = text(&partition["topic"]);
-        match (partition["log_start"].as_u64(), partition["local_start"].as_u64()) {
-            (Some(log_start), Some(local_start)) if log_start < local_start => {
-                *released.entry(topic).or_default() += local_start - log_start;
-            }
-            (Some(_), Some(_)) => {}
-            _ => lines.push(format!(
+    let mut released: BTreeMap<&str, i64> = BTreeMap::new();
+    for partition in &status.partitions {
+        let topic = &partition.topic;
+        let Some((log_start, local_start)) = partition.log_start.zip(partition.local_start) else {
+            lines.push(format!(
                 "{topic}-{} did not report, and may have released records",
-                partition["partition"]
-            )),
+                partition.partition
+            ));
+            continue;
+        };
+        if log_start < local_start {
+            *released.entry(topic).or_default() += local_start - log_start;
         }
     }
 

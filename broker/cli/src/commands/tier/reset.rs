@@ -1,16 +1,20 @@
-//! `alluvium tier reset`, with a preview.
+//! `alluvium tier reset`: after a preview, discards the objects that conflict with this cluster.
 
+use std::ops::Range;
+
+use alluvium_api::tier::TierOutcome;
 use alluvium_client::failure::{Exit, Failure};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
-use super::{BYTES, OBJECTS, PARTITION, RESULT, TOPIC, subject, task::Tasks};
-use crate::{
-    connection::http::text,
-    terminal::{
-        confirmation::Consent,
-        notice::{note, warn},
-        output::{Column, Report},
-    },
+use super::{
+    BYTES, OBJECTS, PARTITION, RESULT, TOPIC,
+    task::{Results, Row, Task, Tasks},
+};
+use crate::terminal::{
+    confirmation::Consent,
+    notice::{note, warn},
+    output::{Column, Report},
 };
 
 const COLUMNS: [Column; 8] = [
@@ -24,71 +28,112 @@ const COLUMNS: [Column; 8] = [
     Column::left("REASON", "reason"),
 ];
 
+#[derive(Serialize)]
+struct ReportedRow<'a> {
+    #[serde(flatten)]
+    row: &'a Row,
+    discarded_offsets: i64,
+    lost_offsets: i64,
+    result: &'static str,
+}
+
+/// What a reset does in one partition.
+#[derive(Default)]
+struct Effect<'a> {
+    reason: &'a str,
+    /// The offsets that leave the bucket.
+    discarded: Option<Range<i64>>,
+    /// The offsets that are deleted from the log.
+    lost: Option<Range<i64>>,
+}
+
+impl<'a> Effect<'a> {
+    fn of(row: &'a Row) -> Self {
+        let TierOutcome::Reset { reason, discarded, lost, .. } = &row.outcome else { return Self::default() };
+        let to_range = |[start, end]: [i64; 2]| start..end;
+        Self { reason, discarded: discarded.map(to_range), lost: lost.map(to_range) }
+    }
+}
+
 pub(super) async fn run(tasks: &Tasks, consent: &Consent) -> Result<Report, Failure> {
-    let reset = |is_preview: bool| tasks.run("reset", json!({"dry_run": is_preview}));
-    let mut results = reset(true).await?;
-    if results.rows.is_empty() && results.failures.is_empty() {
+    let preview = tasks.run(Task::Reset { is_preview: true }).await?;
+    if !confirm(&preview, consent).await? {
+        return Ok(report(preview, "would be reset"));
+    }
+
+    // The question may have been open for long.
+    let current = tasks.run(Task::Reset { is_preview: true }).await?;
+    let is_agreed = |row: &Row| preview.rows.iter().any(|agreed| has_same_loss(agreed, row));
+    if !current.failures.is_empty() || !current.rows.iter().all(is_agreed) {
+        let message = "the bucket has changed since the preview, and nothing was done: run the command again";
+        return Err(Failure::local(Exit::Failed, "NOT_RESET", "preview", message));
+    }
+
+    Ok(report(tasks.run(Task::Reset { is_preview: false }).await?, "reset"))
+}
+
+/// Shows the preview, and returns whether to reset.
+async fn confirm(preview: &Results, consent: &Consent) -> Result<bool, Failure> {
+    if preview.rows.is_empty() && preview.failures.is_empty() {
         note("nothing needs a reset");
     }
-    if results.rows.iter().any(|it| range(&it["discarded"]).is_some()) {
+    if preview.rows.iter().any(|row| Effect::of(row).discarded.is_some()) {
         warn(
             "the bucket has the ONLY COPY of discarded records that are beyond the log's end or differ from the log. To keep \
              them, see 'alluvium recover' and 'alluvium restore'",
         );
     }
-    // Otherwise a partition whose leader returns would be reset without a preview.
-    let is_complete = results.failures.is_empty();
-    if !is_complete && !consent.is_dry_run() {
-        note(
-            "nothing is reset, because the preview has errors: remove their cause, or name only other topics",
-        );
-    }
-    let shown = results.rows.iter().map(describe).collect();
-    let applies = is_complete && consent.allows("Reset", shown, "item").await?;
-    if applies {
-        let again = reset(true).await?;
-        let is_agreed = |row: &Value| results.rows.iter().any(|it| loss(it) == loss(row));
-        if !again.failures.is_empty() || !again.rows.iter().all(is_agreed) {
-            let message =
-                "the bucket has changed since the preview, and nothing was done: run the command again";
-            return Err(Failure::local(Exit::Failed, "NOT_RESET", "preview", message));
+
+    // A partition whose leader returns must not be reset without a preview.
+    if !preview.failures.is_empty() {
+        if !consent.is_dry_run() {
+            note(
+                "nothing is reset, because the preview has errors: remove their cause, or name only other topics",
+            );
         }
-        results = reset(false).await?;
+        return Ok(false);
     }
+
+    consent.allows("Reset", preview.rows.iter().map(describe).collect(), "item").await
+}
+
+/// Whether both rows are of the same partition, and delete its records up to the same offset.
+fn has_same_loss(one: &Row, other: &Row) -> bool {
+    let lost_end = |row| Effect::of(row).lost.map(|lost| lost.end);
+    one.topic == other.topic && one.partition == other.partition && lost_end(one) == lost_end(other)
+}
+
+fn describe(row: &Row) -> String {
+    let Effect { reason, discarded, lost } = Effect::of(row);
+
+    let mut sentences = vec![format!("{}: {reason}", row.subject())];
+    if row.topic.is_none() {
+        sentences.push("This cluster's metadata replaces that in the bucket".to_owned());
+    }
+    if let Some(Range { start, end }) = discarded {
+        let last = end - 1;
+        sentences.push(format!(
+            "Offsets {start} to {last} leave the bucket, and are gone unless the log has them"
+        ));
+    }
+    if let Some(Range { start, end }) = lost {
+        sentences.push(format!("Offsets {start} to {} are DELETED from the topic", end - 1));
+    }
+    sentences.join(". ")
+}
+
+fn report(results: Results, result: &'static str) -> Report {
+    let count = |offsets: Option<Range<i64>>| offsets.map_or(0, |range| range.end - range.start);
+
     let mut report = Report::new("tier reset", &COLUMNS);
-    for mut row in results.rows {
-        for (field, count) in [("discarded", "discarded_offsets"), ("lost", "lost_offsets")] {
-            row[count] = range(&row[field]).map_or(0, |(start, end)| end - start).into();
-        }
-        row["result"] = if applies { "reset" } else { "would be reset" }.into();
-        report.row(row);
+    for row in &results.rows {
+        let effect = Effect::of(row);
+        let discarded_offsets = count(effect.discarded);
+        let lost_offsets = count(effect.lost);
+        report.row(json!(ReportedRow { row, discarded_offsets, lost_offsets, result }));
     }
     for failure in results.failures {
         report.fail(failure);
     }
-    Ok(report)
-}
-
-fn loss(row: &Value) -> [&Value; 3] {
-    [&row["topic"], &row["partition"], &row["lost"][1]]
-}
-
-fn range(offsets: &Value) -> Option<(i64, i64)> {
-    offsets[0].as_i64().zip(offsets[1].as_i64())
-}
-
-fn describe(row: &Value) -> String {
-    let mut sentences = vec![format!("{}: {}", subject(row), text(&row["reason"]))];
-    if row["topic"].is_null() {
-        sentences.push("This cluster's metadata replaces that in the bucket".to_owned());
-    }
-    for (field, effect) in [
-        ("discarded", "leave the bucket, and are gone unless the log has them"),
-        ("lost", "are DELETED from the topic"),
-    ] {
-        sentences.extend(
-            range(&row[field]).map(|(start, end)| format!("Offsets {start} to {} {effect}", end - 1)),
-        );
-    }
-    sentences.join(". ")
+    report
 }

@@ -1,13 +1,14 @@
-//! `alluvium tier status`.
+//! `alluvium tier status`: shows what is local and what is uploaded. It is also the health check of tiered storage.
 
+use alluvium_api::tier::{TierPartition, TierProblem, TierStatus};
 use alluvium_client::failure::{Exit, Failure};
 use hyper::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{OBJECTS, PARTITION, Selection, TOPIC, UPLOADED_END, subject, unhealthy};
+use super::{OBJECTS, PARTITION, Selection, TOPIC, UPLOADED_END, unhealthy};
 use crate::{
     Context,
-    connection::http::{Api, Request, items, number, text},
+    connection::http::{Api, Request},
     terminal::{
         notice::{note, warn},
         output::{Column, Report},
@@ -30,65 +31,86 @@ const COLUMNS: [Column; 14] = [
     Column::right("PENDING-MS", "pending_ms").in_csv("pending_ms").wide(),
     Column::left("PROBLEM", "problem").wide(),
 ];
-const TOTALS: [&str; 4] = ["local_bytes", "remote_bytes", "objects", "pending_bytes"];
 
 pub(super) async fn run(context: &Context, Selection { topics, urls }: Selection) -> Result<Report, Failure> {
     let names = (!topics.is_empty()).then(|| topics.join(","));
     let request = Request::new(Method::GET, "tier".to_owned()).with("topics", names);
-    let status = Api::connect(context, &urls).await?.call("the bucket", request).await?;
-    if status["url"].is_null() {
+    let status: TierStatus = Api::connect(context, &urls).await?.call_for("the bucket", request).await?;
+
+    let Some(url) = &status.url else {
         let failure =
             Failure::local(Exit::Usage, "INVALID_CONFIG", "the bucket", "this cluster has no bucket");
         return Err(failure.hint("set remote.log.storage.url on every node"));
+    };
+    describe_archive(&status, url, context.clock.now_ms());
+    for name in &topics {
+        if status.partitions.iter().all(|partition| partition.topic != *name) {
+            note(format!("topic '{name}' is not uploaded"));
+        }
     }
-    describe_archive(&status, context.clock.now_ms());
+
     let mut report = Report::new("tier status", &COLUMNS);
-    for it in items(&status["problems"]).iter().chain(items(&status["silent_nodes"])) {
-        report.fail(unhealthy("NODE_FAILED", &format!("node {}", it["node"]), text(&it["problem"])));
+    for TierProblem { node, problem } in status.problems.iter().chain(&status.silent_nodes) {
+        report.fail(unhealthy("NODE_FAILED", &format!("node {node}"), problem));
     }
-    let partitions = items(&status["partitions"]);
-    for of_topic in partitions.chunk_by(|one, next| one["topic"] == next["topic"]) {
-        let mut failed = of_topic.iter().filter(|it| it["problem"].is_string());
-        let Some(first) = failed.next() else { continue };
-        let failure = unhealthy("PARTITION_FAILED", &subject(first), text(&first["problem"]));
-        report.fail(match failed.count() {
-            0 => failure,
-            more => failure.hint(format!("-O wide shows {more} more of this topic")),
-        });
+    for of_topic in status.partitions.chunk_by(|one, next| one.topic == next.topic) {
+        if let Some(failure) = first_failure(of_topic) {
+            report.fail(failure);
+        }
     }
-    for name in topics.iter().filter(|name| partitions.iter().all(|it| it["topic"] != **name)) {
-        note(format!("topic '{name}' is not uploaded"));
+
+    for partition in &status.partitions {
+        report.row(json!(partition));
     }
-    for partition in partitions {
-        report.row(partition.clone());
-    }
-    let sum = |field: &str| partitions.iter().map(|it| number(&it[field])).sum::<i64>();
-    report.total(TOTALS.into_iter().map(|field| (field, sum(field))).collect());
+    report.total(totals(&status.partitions));
     Ok(report)
 }
 
-fn describe_archive(status: &Value, now_ms: i64) {
-    let Some(archive) = status["archive"].as_str() else { return };
-    let state = match status["metadata_uploaded_ms"].as_i64() {
-        _ if status["read_only"] == true => "this cluster is a clone, and uploads nothing".to_owned(),
-        Some(ms) => format!("the metadata was uploaded {} s ago", (now_ms - ms).max(0) / 1000),
-        None => "the controller has not reported an upload of the metadata".to_owned(),
+/// Prints how current the metadata and the offsets in the bucket are.
+fn describe_archive(status: &TierStatus, url: &str, now_ms: i64) {
+    let Some(archive) = &status.archive else { return };
+    let seconds_since = |time_ms: i64| (now_ms - time_ms).max(0) / 1000;
+
+    let state = if status.read_only {
+        "this cluster is a clone, and uploads nothing".to_owned()
+    } else if let Some(uploaded_ms) = status.metadata_uploaded_ms {
+        format!("the metadata was uploaded {} s ago", seconds_since(uploaded_ms))
+    } else {
+        "the controller has not reported an upload of the metadata".to_owned()
     };
-    note(format!("archive {archive} in {}: {state}", text(&status["url"])));
-    if let Some(ms) = status["checkpoint_ms"].as_i64() {
-        note(format!(
-            "a restore would get the offsets of groups and queues as of {} s ago",
-            (now_ms - ms).max(0) / 1000
-        ));
+    note(format!("archive {archive} in {url}: {state}"));
+
+    if let Some(checkpoint_ms) = status.checkpoint_ms {
+        let age = seconds_since(checkpoint_ms);
+        note(format!("a restore would get the offsets of groups and queues as of {age} s ago"));
     }
-    if let Some(problem) = status["checkpoint_problem"].as_str() {
+    if let Some(problem) = &status.checkpoint_problem {
         warn(format!("the checkpoint of the offsets is not renewed: {problem}"));
     }
-    let unknown: Vec<_> = items(&status["unknown_directories"]).iter().map(text).collect();
-    if !unknown.is_empty() {
-        warn(format!(
-            "these directories belong to no known topic, and are never deleted: {}",
-            unknown.join(", ")
-        ));
+    if !status.unknown_directories.is_empty() {
+        let directories = status.unknown_directories.join(", ");
+        warn(format!("these directories belong to no known topic, and are never deleted: {directories}"));
     }
+}
+
+/// The failure of the first of a topic's partitions that has a problem. Its hint counts the others.
+fn first_failure(of_topic: &[TierPartition]) -> Option<Failure> {
+    let mut failed = of_topic.iter().filter_map(|partition| Some((partition, partition.problem.as_ref()?)));
+    let (first, problem) = failed.next()?;
+
+    let failure = unhealthy("PARTITION_FAILED", &format!("{}-{}", first.topic, first.partition), problem);
+    Some(match failed.count() {
+        0 => failure,
+        more => failure.hint(format!("-O wide shows {more} more of this topic")),
+    })
+}
+
+fn totals(partitions: &[TierPartition]) -> Value {
+    let sum = |field: fn(&TierPartition) -> Option<u64>| partitions.iter().filter_map(field).sum::<u64>();
+    json!({
+        "local_bytes": sum(|partition| partition.local_bytes),
+        "remote_bytes": sum(|partition| partition.remote_bytes),
+        "objects": sum(|partition| partition.objects),
+        "pending_bytes": sum(|partition| partition.pending_bytes),
+    })
 }

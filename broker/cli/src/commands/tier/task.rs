@@ -1,24 +1,39 @@
-//! Repeats the request of a flush, verification or reset until the task has ended.
+//! Repeats the request of a flush, verification, reset or resumption until the task has ended.
 
 use std::time::Duration;
 
+use alluvium_api::tier::{TierOutcome, TierProgress, TierResult, TierResume, TierTask};
 use alluvium_client::failure::Failure;
 use alluvium_protocol::ErrorCode;
-use hyper::Method;
-use serde_json::Value;
+use serde::Serialize;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{Selection, subject};
+use super::{Selection, post};
 use crate::{
     Context,
-    connection::http::{Api, Request, error_code, items, text},
+    connection::http::{Api, Request, error_code},
     terminal::{notice::warn, output::Progress},
 };
 
-/// A broker waits for the controller and then for the leaders, each of which may be unreachable.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF: Duration = Duration::from_millis(200);
 
+#[derive(Clone, Copy)]
+pub(super) enum Task {
+    Flush,
+    Verify {
+        reads_records: bool,
+    },
+    Reset {
+        is_preview: bool,
+    },
+    /// Always concerns all topics.
+    Resume {
+        is_forced: bool,
+    },
+}
+
+/// Runs tasks on the selected topics.
 pub(super) struct Tasks {
     api: Api,
     topics: Vec<String>,
@@ -26,74 +41,119 @@ pub(super) struct Tasks {
     timeout: Duration,
 }
 
+/// What a task has done.
 pub(super) struct Results {
-    /// Each outcome, with its topic and partition.
-    pub(super) rows: Vec<Value>,
+    pub(super) rows: Vec<Row>,
     pub(super) failures: Vec<Failure>,
+    /// The topics that are not uploaded.
     pub(super) skipped: Vec<String>,
+}
+
+/// A task's outcome in one partition, or for the cluster's metadata if `topic` and `partition` are `None`.
+#[derive(Serialize)]
+pub(super) struct Row {
+    #[serde(flatten)]
+    pub(super) outcome: TierOutcome,
+    pub(super) topic: Option<String>,
+    pub(super) partition: Option<i32>,
 }
 
 impl Tasks {
     pub(super) async fn connect(context: &Context, selection: Selection) -> Result<Self, Failure> {
         let api = Api::connect(context, &selection.urls).await?;
-        Ok(Self {
-            api,
-            topics: selection.topics,
-            timeout: Duration::from_millis(context.settings.timeout_ms),
-        })
+        let timeout = Duration::from_millis(context.settings.timeout_ms);
+        Ok(Self { api, topics: selection.topics, timeout })
     }
 
-    pub(super) async fn run(&self, task: &str, mut body: Value) -> Result<Results, Failure> {
-        if !self.topics.is_empty() {
-            body["topics"] = self.topics.clone().into();
-        }
-        body["id"] = uuid::Uuid::new_v4().to_string().into();
+    pub(super) async fn run(&self, task: Task) -> Result<Results, Failure> {
+        let id = uuid::Uuid::new_v4();
         let progress = Progress::start("{spinner} {pos} partitions left");
         let mut last_busy = Instant::now();
         let mut has_warned = false;
         loop {
-            let mut request = Request::new(Method::POST, format!("tier/{task}")).body(body.to_string());
-            request.timeout = REQUEST_TIMEOUT;
-            let response = self.api.call("the bucket", request).await?;
-            let results = items(&response["results"]);
-            if response["done"] == false {
+            let response: TierProgress = self.api.call_for("the bucket", self.request(task, id)).await?;
+            let results = &response.results;
+
+            if !response.done {
                 last_busy = Instant::now();
                 // With a store that hangs, the other partitions can take long to fail too.
-                let has_failed = |it: &&Value| it["error"].is_string() && !awaits_failover(it);
-                if !has_warned && let Some(failed) = results.iter().find(has_failed) {
-                    warn(format!("{}: {}; continuing", subject(failed), text(&failed["message"])));
+                if !has_warned && let Some(failed) = results.iter().find(|result| has_failed(result)) {
+                    let subject = subject(failed.topic.as_deref(), failed.partition);
+                    let message = failed.cause.message.as_deref().unwrap_or_default();
+                    warn(format!("{subject}: {message}; continuing"));
                     has_warned = true;
                 }
             } else if !results.iter().any(awaits_failover) || last_busy.elapsed() >= self.timeout {
-                return Ok(Results::of(&response));
+                return Ok(Results::of(response));
             }
-            progress
-                .at(results.iter().filter(|it| it["done"] == false || awaits_failover(it)).count() as u64);
+
+            let left = results.iter().filter(|result| !result.done || awaits_failover(result)).count();
+            progress.at(left as u64);
             sleep(BACKOFF).await;
+        }
+    }
+
+    /// The request that starts the task with this ID, or continues it.
+    fn request(&self, task: Task, id: uuid::Uuid) -> Request {
+        let body = TierTask { topics: self.topics.clone(), id: Some(id.to_string()), ..TierTask::default() };
+        match task {
+            Task::Flush => post("flush", &body),
+            Task::Verify { reads_records } => {
+                post("verify", &TierTask { records: Some(reads_records), ..body })
+            }
+            Task::Reset { is_preview } => post("reset", &TierTask { dry_run: Some(is_preview), ..body }),
+            Task::Resume { is_forced } => post("resume", &TierResume { id: body.id, force: is_forced }),
         }
     }
 }
 
-fn awaits_failover(result: &Value) -> bool {
-    error_code(result).is_some_and(|it| it.is_retriable() && it != ErrorCode::KafkaStorageError)
-}
-
 impl Results {
-    fn of(response: &Value) -> Self {
-        let skipped = items(&response["skipped"]).iter().map(|it| text(it).to_owned()).collect();
-        let mut results = Self { rows: Vec::new(), failures: Vec::new(), skipped };
-        for result in items(&response["results"]) {
-            if let Some(message) = result["message"].as_str() {
-                let code = error_code(result).unwrap_or(ErrorCode::UnknownServerError).number();
-                let subject = subject(result);
+    fn of(response: TierProgress) -> Self {
+        let mut results = Self { rows: Vec::new(), failures: Vec::new(), skipped: response.skipped };
+        for result in response.results {
+            if let Some(message) = &result.cause.message {
+                let code = error_of(&result).unwrap_or(ErrorCode::UnknownServerError).number();
+                let subject = subject(result.topic.as_deref(), result.partition);
                 results.failures.push(Failure::kafka(code, &subject, format!("{subject}: {message}")));
-            } else if result["outcome"].is_object() {
-                let mut row = result["outcome"].clone();
-                row["topic"] = result["topic"].clone();
-                row["partition"] = result["partition"].clone();
-                results.rows.push(row);
+            } else if let Some(outcome) = result.outcome {
+                results.rows.push(Row { outcome, topic: result.topic, partition: result.partition });
             }
         }
         results
     }
+}
+
+impl Row {
+    pub(super) fn subject(&self) -> String {
+        subject(self.topic.as_deref(), self.partition)
+    }
+
+    /// What a verification has found.
+    pub(super) fn problems(&self) -> &[String] {
+        match &self.outcome {
+            TierOutcome::Verified { problems, .. } => problems,
+            _ => &[],
+        }
+    }
+}
+
+/// Names a partition, or the metadata.
+fn subject(topic: Option<&str>, partition: Option<i32>) -> String {
+    match topic.zip(partition) {
+        Some((topic, partition)) => format!("{topic}-{partition}"),
+        None => "the metadata".to_owned(),
+    }
+}
+
+/// Whether the result has an error that a repeated request does not resolve.
+fn has_failed(result: &TierResult) -> bool {
+    result.cause.error.is_some() && !awaits_failover(result)
+}
+
+fn awaits_failover(result: &TierResult) -> bool {
+    error_of(result).is_some_and(|code| code.is_retriable() && code != ErrorCode::KafkaStorageError)
+}
+
+fn error_of(result: &TierResult) -> Option<ErrorCode> {
+    error_code(&json!(result.cause))
 }
