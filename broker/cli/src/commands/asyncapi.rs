@@ -24,6 +24,7 @@ pub(crate) struct AsyncapiArgs {
 pub(crate) async fn run(context: &Context, arguments: AsyncapiArgs) -> Result<Exit, CommandError> {
     let request = Request::new(Method::GET, "asyncapi.json".to_owned()).with("prefix", arguments.prefix);
     let document = Api::connect(context, &arguments.urls).await?.call("asyncapi", request).await?;
+
     writeln!(io::stdout().lock(), "{}", alluvium_formats::printable::json(&format!("{document:#}")))?;
     Ok(Exit::Success)
 }

@@ -3,16 +3,27 @@
 pub(crate) mod codecs;
 mod file;
 mod import;
+mod registry;
+mod settings;
+mod source_registry;
 
 use std::io::{self, IsTerminal, Write};
 
+use alluvium_api::registry::{Compatibility, SchemaReference, SchemaVersion, Subjects};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::printable;
+use alluvium_schemas::registry::{Code, SchemaValue};
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::json;
 
-use self::{file::SchemaFile, import::ImportArgs};
+use self::{
+    file::SchemaFile,
+    import::ImportArgs,
+    registry::{adopt, get, has_code, versions_path},
+    settings::{ConfigArgs, ModeArgs},
+};
 use crate::{
     Context,
     connection::http::{Api, Request, UrlArgs, encoded, failure},
@@ -20,7 +31,7 @@ use crate::{
         confirmation::Consent,
         error::CommandError,
         notice::note,
-        output::{Column, OutputMode, Report, count_of},
+        output::{Column, Report, count_of},
     },
 };
 
@@ -86,40 +97,6 @@ pub(crate) struct DeleteArgs {
     urls: UrlArgs,
 }
 
-#[derive(Args)]
-pub(crate) struct ConfigArgs {
-    /// The subject [default: the whole registry]
-    subject: Option<String>,
-    /// BACKWARD, FORWARD or FULL, each also with _TRANSITIVE; or NONE
-    #[arg(long, value_name = "LEVEL")]
-    compatibility: Option<String>,
-    /// For JSON Schema: STRICT, or LENIENT to allow new properties in open objects
-    #[arg(long, value_name = "POLICY")]
-    policy: Option<String>,
-    /// Return to the default
-    #[arg(long, conflicts_with_all = ["compatibility", "policy"])]
-    unset: bool,
-    #[command(flatten)]
-    urls: UrlArgs,
-}
-
-#[derive(Args)]
-pub(crate) struct ModeArgs {
-    /// The subject [default: the whole registry]
-    subject: Option<String>,
-    /// READWRITE, READONLY or IMPORT
-    #[arg(long, value_name = "MODE")]
-    mode: Option<String>,
-    /// Enter IMPORT mode even if schemas exist
-    #[arg(long, requires = "mode")]
-    force: bool,
-    /// Return to the default
-    #[arg(long, conflicts_with = "mode")]
-    unset: bool,
-    #[command(flatten)]
-    urls: UrlArgs,
-}
-
 impl SchemaCommand {
     pub(crate) fn name(&self) -> &'static str {
         match self {
@@ -156,122 +133,127 @@ const VERSION_COLUMNS: [Column; 4] = [
     Column::right("ID", "id"),
     Column::left("TYPE", "type"),
 ];
+const DELETED: Column = Column::left("DELETED", "deleted");
 
-fn version_row(version: &Value) -> Value {
-    json!({"subject": version["subject"], "version": version["version"], "id": version["id"], "type": version["schemaType"]})
+/// The fields of `VERSION_COLUMNS`.
+#[derive(Serialize)]
+struct VersionRow<'a> {
+    subject: Option<&'a str>,
+    version: Option<i32>,
+    id: Option<i32>,
+    r#type: Option<&'a str>,
 }
 
-fn versions_path(subject: &str) -> String {
-    format!("subjects/{}/versions", encoded(subject))
+impl<'a> VersionRow<'a> {
+    fn of(version: &'a SchemaVersion) -> Self {
+        Self {
+            subject: version.subject.as_deref(),
+            version: version.version,
+            id: version.id,
+            r#type: version.schema_type.as_deref(),
+        }
+    }
 }
 
-fn get(path: String) -> Request {
-    Request::at_root(Method::GET, path)
+/// A row in a list of versions that includes deleted ones.
+#[derive(Serialize)]
+struct ListedVersion<'a> {
+    #[serde(flatten)]
+    version: VersionRow<'a>,
+    deleted: Option<bool>,
 }
 
-fn items(list: Value) -> Vec<Value> {
-    if let Value::Array(items) = list { items } else { Vec::new() }
+/// The row of `schema get`.
+#[derive(Serialize)]
+struct VersionWithSchema<'a> {
+    #[serde(flatten)]
+    version: VersionRow<'a>,
+    schema: Option<&'a str>,
+    references: &'a [SchemaReference],
 }
 
 pub(crate) async fn run(context: &Context, command: SchemaCommand) -> Result<Exit, CommandError> {
-    let (name, api) = (command.name(), &Api::connect(context, command.urls()).await?);
+    let name = command.name();
+    let api = &Api::connect(context, command.urls()).await?;
+
     let report = match command {
-        SchemaCommand::Register(file) => {
-            let request = Request::at_root(Method::POST, versions_path(&file.subject)).body(file.body()?);
-            let mut report = Report::new(name, &VERSION_COLUMNS);
-            let registered = api.call(&file.subject, request).await.map_err(|it| file.placed(it))?;
-            report.row(version_row(&registered));
-            report
-        }
+        SchemaCommand::Register(file) => register(name, api, &file).await?,
         SchemaCommand::Check(file) => check(name, api, &file).await?,
         SchemaCommand::List(ListArgs { subject: None, .. }) => {
-            subjects(name, api.call("subjects", Request::new(Method::GET, "subjects".to_owned())).await?)
+            let request = Request::new(Method::GET, "subjects".to_owned());
+            subjects_report(name, api.call_for("subjects", request).await?)
         }
-        SchemaCommand::List(ListArgs { subject: Some(subject), .. }) => versions(name, api, &subject).await?,
+        SchemaCommand::List(ListArgs { subject: Some(subject), .. }) => {
+            list_versions(name, api, &subject).await?
+        }
         SchemaCommand::Get(arguments) => return print_schema(context, name, api, arguments).await,
         SchemaCommand::Delete(arguments) => delete(name, api, arguments).await?,
-        SchemaCommand::Config(ConfigArgs { subject, compatibility, policy, unset, .. }) => {
-            let fields = [("compatibility", compatibility), ("compatibilityPolicy", policy)];
-            let set: Map<_, _> = fields
-                .into_iter()
-                .filter_map(|(name, value)| Some((name.to_owned(), value?.into())))
-                .collect();
-            let now = setting(api, "config", subject.as_deref(), (set, false), unset).await?;
-            let mut report = Report::new(
-                name,
-                &[
-                    Column::left("SUBJECT", "subject"),
-                    Column::left("COMPATIBILITY", "compatibility"),
-                    Column::left("POLICY", "policy"),
-                ],
-            );
-            report.row(json!({"subject": subject, "compatibility": now["compatibilityLevel"], "policy": now["compatibilityPolicy"].as_str().unwrap_or("STRICT")}));
-            report
-        }
-        SchemaCommand::Mode(ModeArgs { subject, mode, force, unset, .. }) => {
-            let set = mode.into_iter().map(|mode| ("mode".to_owned(), mode.into())).collect();
-            let now = setting(api, "mode", subject.as_deref(), (set, force), unset).await?;
-            let mut report =
-                Report::new(name, &[Column::left("SUBJECT", "subject"), Column::left("MODE", "mode")]);
-            report.row(json!({"subject": subject, "mode": now["mode"]}));
-            report
-        }
+        SchemaCommand::Config(arguments) => settings::config(name, api, arguments).await?,
+        SchemaCommand::Mode(arguments) => settings::mode(name, api, arguments).await?,
         SchemaCommand::Import(arguments) => import::run(name, api, &arguments).await?,
         SchemaCommand::Adopt(_) => {
-            let adopted = api.call("schemas", Request::new(Method::POST, "schemas/adopt".to_owned())).await?;
+            let adopted = adopt(api).await?;
             note(format!(
                 "the registry owns its topic, with {}",
-                count_of(adopted["subjects"].as_array().map_or(0, Vec::len), "subject")
+                count_of(adopted.subjects.len(), "subject")
             ));
-            subjects(name, adopted)
+            subjects_report(name, adopted)
         }
     };
     report.print(&context.terminal)
 }
 
-fn subjects(name: &'static str, mut listed: Value) -> Report {
+/// An empty report with `VERSION_COLUMNS` and further ones.
+fn versions_report(name: &'static str, more: &[Column]) -> Report {
+    Report::new(name, &[&VERSION_COLUMNS[..], more].concat())
+}
+
+fn subjects_report(name: &'static str, listed: Subjects) -> Report {
     let more = [Column::right("VERSIONS", "versions"), Column::left("COMPATIBILITY", "compatibility")];
-    let mut report = Report::new(name, &[&VERSION_COLUMNS[..], &more].concat());
-    for subject in items(listed["subjects"].take()) {
-        report.row(subject);
+    let mut report = versions_report(name, &more);
+    for subject in listed.subjects {
+        report.row(json!(subject));
     }
     report
 }
 
-async fn versions(name: &'static str, api: &Api, subject: &str) -> Result<Report, Failure> {
-    let mut report =
-        Report::new(name, &[&VERSION_COLUMNS[..], &[Column::left("DELETED", "deleted")]].concat());
-    for number in items(api.call(subject, get(versions_path(subject) + "?deleted=true")).await?) {
-        let version =
-            api.call(subject, get(format!("{}/{number}?deleted=true", versions_path(subject)))).await?;
-        let mut row = version_row(&version);
-        row["deleted"] = version["deleted"].clone();
-        report.row(row);
-    }
+async fn register(name: &'static str, api: &Api, file: &SchemaFile) -> Result<Report, Failure> {
+    let request = Request::at_root(Method::POST, versions_path(&file.subject)).body(file.body()?);
+    let registered = api.call_for(&file.subject, request).await.map_err(|failure| file.name_in(failure))?;
+
+    let mut report = Report::new(name, &VERSION_COLUMNS);
+    report.row(json!(VersionRow::of(&registered)));
     Ok(report)
 }
 
 async fn check(name: &'static str, api: &Api, file: &SchemaFile) -> Result<Report, Failure> {
-    let request = Request::at_root(
-        Method::POST,
-        format!("compatibility/{}?verbose=true", versions_path(&file.subject)),
-    );
-    let mut checked =
-        api.call(&file.subject, request.body(file.body()?)).await.map_err(|it| file.placed(it))?;
+    let path = format!("compatibility/{}?verbose=true", versions_path(&file.subject));
+    let request = Request::at_root(Method::POST, path).body(file.body()?);
+    let checked: Compatibility =
+        api.call_for(&file.subject, request).await.map_err(|failure| file.name_in(failure))?;
+
     let mut report =
         Report::new(name, &[Column::left("SUBJECT", "subject"), Column::left("COMPATIBLE", "compatible")]);
-    report.row(json!({"subject": file.subject, "compatible": checked["is_compatible"]}));
-    for problem in items(checked["messages"].take()) {
-        report.fail(Failure::local(
-            Exit::Failed,
-            "INCOMPATIBLE_SCHEMA",
-            &*file.subject,
-            problem.as_str().unwrap_or_default(),
-        ));
+    report.row(json!({"subject": file.subject, "compatible": checked.is_compatible}));
+    for problem in checked.messages.unwrap_or_default() {
+        report.fail(Failure::local(Exit::Failed, "INCOMPATIBLE_SCHEMA", &*file.subject, problem));
     }
     Ok(report)
 }
 
+async fn list_versions(name: &'static str, api: &Api, subject: &str) -> Result<Report, Failure> {
+    let path = versions_path(subject);
+    let numbers: Vec<i32> = api.call_for(subject, get(format!("{path}?deleted=true"))).await?;
+
+    let mut report = versions_report(name, &[DELETED]);
+    for number in numbers {
+        let version = api.call_for(subject, get(format!("{path}/{number}?deleted=true"))).await?;
+        report.row(json!(ListedVersion { version: VersionRow::of(&version), deleted: version.deleted }));
+    }
+    Ok(report)
+}
+
+/// `schema get`. Instead of a table, it prints only the schema's text.
 async fn print_schema(
     context: &Context,
     name: &'static str,
@@ -279,91 +261,75 @@ async fn print_schema(
     arguments: GetArgs,
 ) -> Result<Exit, CommandError> {
     let subject = arguments.subject.unwrap_or_default();
-    let path = match (arguments.schema_id, arguments.number.filter(|it| it != "latest")) {
+    let path = match (arguments.schema_id, arguments.number.as_deref()) {
         (Some(id), _) => format!("schemas/ids/{id}"),
-        (None, Some(number)) => format!("{}/{}?deleted=true", versions_path(&subject), encoded(&number)),
-        (None, None) => versions_path(&subject) + "/latest",
+        (None, None | Some("latest")) => versions_path(&subject) + "/latest",
+        (None, Some(number)) => format!("{}/{}?deleted=true", versions_path(&subject), encoded(number)),
     };
-    let version = api.call(&subject, get(path)).await?;
-    if matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide) {
-        let (text, mut stdout) =
-            (version["schema"].as_str().unwrap_or_default().trim_end(), io::stdout().lock());
+    let version: SchemaVersion = api.call_for(&subject, get(path)).await?;
+
+    if context.terminal.is_table() {
+        let text = version.schema.as_deref().unwrap_or_default().trim_end();
+        let mut stdout = io::stdout().lock();
         writeln!(stdout, "{}", if stdout.is_terminal() { printable::lines(text) } else { text.into() })?;
         return Ok(Exit::Success);
     }
-    let mut report = Report::new(name, &[&VERSION_COLUMNS[..], &[Column::left("SCHEMA", "schema")]].concat());
-    let mut row = version_row(&version);
-    (row["schema"], row["references"]) =
-        (version["schema"].clone(), items(version["references"].clone()).into());
-    report.row(row);
+
+    let mut report = versions_report(name, &[Column::left("SCHEMA", "schema")]);
+    report.row(json!(VersionWithSchema {
+        version: VersionRow::of(&version),
+        schema: version.schema.as_deref(),
+        references: version.references.as_deref().unwrap_or_default(),
+    }));
     report.print(&context.terminal)
 }
 
-async fn delete(
-    name: &'static str,
-    api: &Api,
-    DeleteArgs { subject, number, permanent, consent, .. }: DeleteArgs,
-) -> Result<Report, Failure> {
+async fn delete(name: &'static str, api: &Api, arguments: DeleteArgs) -> Result<Report, Failure> {
+    let DeleteArgs { subject, number, permanent, consent, .. } = arguments;
     let (path, numbers) = match number {
         Some(number) => {
             let request = get(format!("{}/{}", versions_path(&subject), encoded(&number)))
                 .with("deleted", Some(permanent && number != "latest"));
-            let number = api.call(&subject, request).await?["version"].take();
-            (format!("{}/{number}", versions_path(&subject)), vec![number])
+            let SchemaValue { version, .. } = api.call_for(&subject, request).await?;
+            (format!("{}/{version}", versions_path(&subject)), vec![version])
         }
         None => {
             let request = get(versions_path(&subject)).with("deleted", Some(permanent));
-            (format!("subjects/{}", encoded(&subject)), items(api.call(&subject, request).await?))
+            (format!("subjects/{}", encoded(&subject)), api.call_for(&subject, request).await?)
         }
     };
-    if consent
-        .confirm_deletion(numbers.iter().map(|it| format!("{subject}, version {it}")).collect(), "version")
-        .await?
-    {
-        for is_permanent in [false, true].into_iter().filter(|it| permanent || !it) {
-            // 404 means that this step is done already, perhaps by an attempt whose response was lost.
-            match api
-                .send(&Request::at_root(Method::DELETE, path.clone()).with("permanent", Some(is_permanent)))
-                .await?
-            {
-                (200, _) => {}
-                (404, body) if ![40405, 40407].iter().any(|it| body["error_code"] == *it) => {}
-                (status, body) => return Err(failure(&subject, status, &body)),
-            }
+
+    let preview = numbers.iter().map(|number| format!("{subject}, version {number}")).collect();
+    if consent.confirm_deletion(preview, "version").await? {
+        // Only what has been soft-deleted can be deleted permanently.
+        send_deletion(api, &subject, &path, false).await?;
+        if permanent {
+            send_deletion(api, &subject, &path, true).await?;
         }
     }
-    let mut report = Report::new(
-        name,
-        &[
-            Column::left("SUBJECT", "subject"),
-            Column::right("VERSION", "version"),
-            Column::left("RESULT", "result"),
-        ],
-    );
+
+    let columns = [
+        Column::left("SUBJECT", "subject"),
+        Column::right("VERSION", "version"),
+        Column::left("RESULT", "result"),
+    ];
+    let mut report = Report::new(name, &columns);
     for version in numbers {
         report.row(json!({"subject": subject, "version": version, "result": consent.result()}));
     }
     Ok(report)
 }
 
-/// Changes `config` or `mode` if that is asked for, and returns what is then in effect.
-async fn setting(
-    api: &Api,
-    kind: &str,
-    subject: Option<&str>,
-    (set, force): (Map<String, Value>, bool),
-    unset: bool,
-) -> Result<Value, Failure> {
-    let (path, item) =
-        (subject.map_or(kind.to_owned(), |it| format!("{kind}/{}", encoded(it))), subject.unwrap_or(kind));
-    if !set.is_empty() {
-        let request = Request::at_root(Method::PUT, path.clone()).with("force", force.then_some(true));
-        api.call(item, request.body(Value::from(set).to_string())).await?;
-    } else if unset
-        && let (status @ (300..=403 | 405..), body) =
-            api.send(&Request::at_root(Method::DELETE, path.clone())).await?
-    {
-        return Err(failure(item, status, &body));
+async fn send_deletion(api: &Api, subject: &str, path: &str, is_permanent: bool) -> Result<(), Failure> {
+    let request = Request::at_root(Method::DELETE, path.to_owned()).with("permanent", Some(is_permanent));
+    let (status, body) = api.send(&request).await?;
+
+    // Any other 404 means that this step is done already, perhaps by an attempt whose response was lost.
+    let is_not_soft_deleted =
+        has_code(&body, Code::SUBJECT_NOT_SOFT_DELETED) || has_code(&body, Code::VERSION_NOT_SOFT_DELETED);
+    match status {
+        200 => Ok(()),
+        404 if !is_not_soft_deleted => Ok(()),
+        _ => Err(failure(subject, status, &body)),
     }
-    api.call(item, get(path + "?defaultToGlobal=true")).await
 }

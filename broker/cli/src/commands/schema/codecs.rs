@@ -10,13 +10,13 @@ use alluvium_formats::records::json::ConsumedRecord;
 use alluvium_schemas::{
     Decoder, Encoder, Encoders, JsonStyle, Notes, Schema, Source,
     limits::{REFERENCES, STACK_BYTES},
-    registry::SchemaValue,
+    registry::{Code, SchemaValue},
     wire::{Part, SchemaKey},
 };
 use clap::Args;
 use serde_json::Value;
 
-use super::{get, versions_path};
+use super::registry::{get, has_code, versions_path};
 use crate::{
     Context,
     connection::http::{Api, UrlArgs, failure},
@@ -44,52 +44,12 @@ pub(crate) struct EncodeArgs {
     urls: UrlArgs,
 }
 
-/// Runs work on schemas with the stack that it may need.
-pub(crate) fn with_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work);
-        thread
-            .expect("a thread can be started")
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
-}
-
-fn source_of(described: Value) -> Result<(i32, Arc<Source>), String> {
-    let it: SchemaValue = serde_json::from_value(described)
-        .map_err(|error| format!("the registry's response is malformed: {error}"))?;
-    Ok((it.id, Arc::new(Source { format: it.schema_type, text: it.schema, references: it.references })))
-}
-
-/// Fetches the references of a schema, and parses it. The inner error says why the schema cannot be used.
-async fn parse(api: &Api, described: Value) -> Result<Result<(i32, Arc<Schema>), String>, Failure> {
-    let (id, source) = match source_of(described) {
-        Ok(found) => found,
-        Err(reason) => return Ok(Err(reason)),
-    };
-    let (mut open, mut sources) = (source.references.clone(), HashMap::new());
-    while let Some(reference) = open.pop()
-        && sources.len() <= REFERENCES
-    {
-        if !sources.contains_key(&reference) {
-            let request =
-                get(format!("{}/{}?deleted=true", versions_path(&reference.subject), reference.version));
-            let found = match api.send(&request).await? {
-                (200, body) => source_of(body),
-                (status, body) => Err(failure("", status, &body).message),
-            };
-            match found {
-                Ok((_, found)) => {
-                    open.extend(sources.entry(reference).insert_entry(found).get().references.clone())
-                }
-                Err(reason) => return Ok(Err(format!("schema {id}: {reference}: {reason}"))),
-            }
-        }
-    }
-    let parsed = with_stack(|| Schema::parse_stored(source, &|it| sources.get(it).cloned()));
-    Ok(parsed
-        .map(|it| (id, Arc::new(it)))
-        .map_err(|reason| format!("schema {id} cannot be parsed: {reason}")))
+/// The flags that select the schema of the keys, or of the values.
+struct Choice<'a> {
+    flag: &'static str,
+    part: Part,
+    schema: Option<&'a str>,
+    message: Option<&'a str>,
 }
 
 impl EncodeArgs {
@@ -97,34 +57,49 @@ impl EncodeArgs {
         if self.schema.is_none() && self.key_schema.is_none() {
             return Ok(Encoders::default());
         }
-        let api = Api::connect(context, &self.urls).await?;
-        let find = async |flag: &str, part: Part, wanted: &Option<String>, message: &Option<String>| {
-            let subject = part.subject_of(topic);
-            let path = match wanted.as_deref() {
-                None => return Ok(None),
-                Some("latest") => versions_path(&subject) + "/latest",
-                Some(id) if id.parse::<i32>().is_ok() => format!("schemas/ids/{id}"),
-                Some(other) => {
-                    let hint = format!("a file is registered first: alluvium schema register {subject} FILE");
-                    return Err(Failure::usage(
-                        flag,
-                        format!("{flag} {other}: neither a schema ID nor 'latest'"),
-                    )
-                    .hint(hint));
-                }
-            };
-            let parsed = parse(&api, api.call(&subject, get(path)).await?).await?;
-            let encoder = parsed
-                .and_then(|(id, schema)| Encoder::new(id, schema, message.as_deref(), JsonStyle::Plain));
-            encoder.map(Some).map_err(|reason| Failure::usage(flag, reason))
+
+        let key = Choice {
+            flag: "--key-schema",
+            part: Part::Key,
+            schema: self.key_schema.as_deref(),
+            message: self.key_message.as_deref(),
         };
-        Ok(Encoders {
-            key: find("--key-schema", Part::Key, &self.key_schema, &self.key_message).await?,
-            value: find("--schema", Part::Value, &self.schema, &self.message).await?,
-        })
+        let value = Choice {
+            flag: "--schema",
+            part: Part::Value,
+            schema: self.schema.as_deref(),
+            message: self.message.as_deref(),
+        };
+
+        let api = Api::connect(context, &self.urls).await?;
+        Ok(Encoders { key: key.encoder(&api, topic).await?, value: value.encoder(&api, topic).await? })
     }
 }
 
+impl Choice<'_> {
+    /// Fetches the selected schema. Returns `None` if the flag is not given.
+    async fn encoder(&self, api: &Api, topic: &str) -> Result<Option<Encoder>, Failure> {
+        let flag = self.flag;
+        let subject = self.part.subject_of(topic);
+        let path = match self.schema {
+            None => return Ok(None),
+            Some("latest") => versions_path(&subject) + "/latest",
+            Some(id) if id.parse::<i32>().is_ok() => format!("schemas/ids/{id}"),
+            Some(other) => {
+                let message = format!("{flag} {other}: neither a schema ID nor 'latest'");
+                let hint = format!("a file is registered first: alluvium schema register {subject} FILE");
+                return Err(Failure::usage(flag, message).hint(hint));
+            }
+        };
+
+        let parsed = parse(api, api.call(&subject, get(path)).await?).await?;
+        let encoder =
+            parsed.and_then(|(id, schema)| Encoder::new(id, schema, self.message, JsonStyle::Plain));
+        encoder.map(Some).map_err(|reason| Failure::usage(flag, reason))
+    }
+}
+
+/// Decodes consumed records with the schemas that they name.
 pub(crate) struct Decoding {
     api: Api,
     decoder: Decoder,
@@ -140,11 +115,14 @@ impl Decoding {
         })
     }
 
-    /// Fetches the schemas of these records. Fails if the registry is unavailable, so that a group commits no record undecoded.
+    /// Fetches the schemas of these records.
+    ///
+    /// Fails if the registry is unavailable, so that a group commits no record undecoded.
     pub(crate) async fn prepare(&mut self, records: &[ConsumedRecord]) -> Result<(), Failure> {
         self.decoder.trim();
         let missing: BTreeSet<_> =
             records.iter().flat_map(|record| self.decoder.missing(record.into())).collect();
+
         for key in missing {
             let path = match key {
                 SchemaKey::Id(id) => format!("schemas/ids/{id}"),
@@ -152,7 +130,7 @@ impl Decoding {
             };
             let found = match self.api.send(&get(path)).await? {
                 (200, body) => parse(&self.api, body).await?,
-                (404, body) if body["error_code"] == 40403 => {
+                (404, body) if has_code(&body, Code::SCHEMA_NOT_FOUND) => {
                     Err(format!("{key} is not registered, or not visible to this user"))
                 }
                 (status, body) => return Err(failure(&key.to_string(), status, &body)),
@@ -162,26 +140,86 @@ impl Decoding {
         Ok(())
     }
 
+    /// Returns a copy of the record with its key and value decoded, as far as `prepare` has found their schemas.
     pub(crate) fn decode(&mut self, record: &ConsumedRecord) -> (ConsumedRecord, Notes) {
         let mut record = record.clone();
         let notes = self.decoder.replace(&mut record);
-        for (part, reason) in Part::BOTH.into_iter().zip([&notes.key_error, &notes.value_error]) {
-            if let Some(reason) = reason
-                && self.warnings < MAX_WARNINGS
-            {
-                self.warnings += 1;
-                let more = if self.warnings == MAX_WARNINGS {
-                    "; only JSON output reports further ones"
-                } else {
-                    ""
-                };
-                let ConsumedRecord { topic, partition, offset, .. } = &record;
-                warn(format!(
-                    "{topic}-{partition}, offset {offset}: the {} is not decoded: {reason}{more}",
-                    part.name()
-                ));
-            }
+
+        if let Some(reason) = &notes.key_error {
+            self.warn_of_undecoded(&record, Part::Key, reason);
+        }
+        if let Some(reason) = &notes.value_error {
+            self.warn_of_undecoded(&record, Part::Value, reason);
         }
         (record, notes)
     }
+
+    fn warn_of_undecoded(&mut self, record: &ConsumedRecord, part: Part, reason: &str) {
+        if self.warnings >= MAX_WARNINGS {
+            return;
+        }
+        self.warnings += 1;
+
+        let ConsumedRecord { topic, partition, offset, .. } = record;
+        let part = part.name();
+        let more = if self.warnings == MAX_WARNINGS { "; only JSON output reports further ones" } else { "" };
+        warn(format!("{topic}-{partition}, offset {offset}: the {part} is not decoded: {reason}{more}"));
+    }
+}
+
+/// Runs work on schemas on a thread with the stack that it may need.
+pub(crate) fn with_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work);
+        thread
+            .expect("a thread can be started")
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// A schema with its ID, or why it cannot be used.
+type Parsed = Result<(i32, Arc<Schema>), String>;
+
+/// Parses the schema in a response, after fetching its references. Fails only if the registry is unavailable.
+async fn parse(api: &Api, response: Value) -> Result<Parsed, Failure> {
+    let (id, source) = match source_of(response) {
+        Ok(found) => found,
+        Err(reason) => return Ok(Err(reason)),
+    };
+
+    let mut pending = source.references.clone();
+    let mut sources = HashMap::new();
+    while let Some(reference) = pending.pop()
+        && sources.len() <= REFERENCES
+    {
+        if sources.contains_key(&reference) {
+            continue;
+        }
+
+        let path = format!("{}/{}?deleted=true", versions_path(&reference.subject), reference.version);
+        let found = match api.send(&get(path)).await? {
+            (200, body) => source_of(body),
+            (status, body) => Err(failure("", status, &body).message),
+        };
+        let referenced = match found {
+            Ok((_, referenced)) => referenced,
+            Err(reason) => return Ok(Err(format!("schema {id}: {reference}: {reason}"))),
+        };
+        pending.extend(referenced.references.iter().cloned());
+        sources.insert(reference, referenced);
+    }
+
+    let parsed = with_stack(|| Schema::parse_stored(source, &|reference| sources.get(reference).cloned()));
+    Ok(match parsed {
+        Ok(schema) => Ok((id, Arc::new(schema))),
+        Err(reason) => Err(format!("schema {id} cannot be parsed: {reason}")),
+    })
+}
+
+/// Reads the ID and the source of the schema in a response.
+fn source_of(response: Value) -> Result<(i32, Arc<Source>), String> {
+    let SchemaValue { id, schema_type, schema, references, .. } = serde_json::from_value(response)
+        .map_err(|error| format!("the registry's response is malformed: {error}"))?;
+    Ok((id, Arc::new(Source { format: schema_type, text: schema, references })))
 }
