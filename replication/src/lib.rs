@@ -99,7 +99,6 @@ pub use error::ReplicationError;
 #[doc(hidden)]
 pub use fuzz::{archive as fuzz_archive, peer_frames as fuzz_peer_frames};
 pub use log_store::{log::Waiting, recovery::Progress};
-pub use membership::clocks::CLOCK_TOLERANCE_MS;
 pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
 pub use membership::room::WaitingMove;

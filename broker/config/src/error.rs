@@ -62,3 +62,9 @@ pub(super) fn invalid(values: &Values, name: &'static str, value: &str, reason: 
         reason,
     }
 }
+
+/// A setting of a group or a mirror is unknown, or its value is invalid. Kafka's code for this is INVALID_CONFIG.
+#[derive(Debug)]
+pub struct InvalidSetting {
+    pub reason: String,
+}

@@ -22,18 +22,22 @@ mod environment;
 mod error;
 mod fallbacks;
 mod file;
+pub mod group;
 mod http;
 mod listeners;
 mod lockouts;
 pub mod loggers;
 mod logging;
+pub mod mirror;
 mod mqtt;
 mod names;
 mod peers;
+pub mod reports;
 mod secure;
 mod security;
 mod settings;
 mod sources;
+pub mod sqs;
 mod template;
 #[cfg(test)]
 mod tests;
@@ -42,6 +46,7 @@ mod toml_file;
 pub mod topic_names;
 mod validation;
 pub mod version;
+pub mod write_caching;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -50,7 +55,7 @@ pub use cluster::{
 };
 pub use disputes::{safest_value, safest_values};
 pub use environment::{UnknownVariable, environment_name, unknown_variables};
-pub use error::ConfigError;
+pub use error::{ConfigError, InvalidSetting};
 pub use file::{client_text, properties};
 pub use listeners::Listener;
 use log_store::config::LogConfig;

@@ -47,6 +47,14 @@ pub fn json(text: &str) -> Cow<'_, str> {
     escaped(text, &['\n'], |character, out| _ = write!(out, "\\u{:04x}", u32::from(character)))
 }
 
+/// With a comma between thousands.
+pub fn digits(number: u64) -> String {
+    if number < 1000 {
+        return number.to_string();
+    }
+    format!("{},{:03}", digits(number / 1000), number % 1000)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -5,6 +5,7 @@
 //! `error_code`.
 
 pub mod apis;
+mod conversions;
 pub mod error_code;
 pub mod header;
 pub mod messages;

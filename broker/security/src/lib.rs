@@ -7,6 +7,7 @@
 //! Requests that change metadata are authorized twice. The receiving broker checks them first, but its copy of the ACLs
 //! may be stale, so the controller checks them again. Requests that brokers send on their own behalf are trusted.
 
+pub mod acl_binding;
 pub mod authorizer;
 pub mod groups;
 pub mod lockout;

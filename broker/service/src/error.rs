@@ -4,15 +4,18 @@ mod append;
 mod codes;
 mod leader;
 
+use alluvium_config::InvalidSetting;
 use alluvium_protocol::{ErrorCode, Str};
-pub use append::AppendError;
-pub use codes::HasErrorCode;
+use alluvium_security::acl_binding::InvalidAcl;
 use consumer_groups::GroupError;
-pub use leader::CurrentLeader;
 use replication::{
     ReplicationError,
     metadata::{InvalidChange, MetadataError},
 };
+
+pub use append::AppendError;
+pub use codes::HasErrorCode;
+pub use leader::CurrentLeader;
 
 /// The error for a failed request, or for one item in a request.
 #[derive(Clone, Debug)]
@@ -65,6 +68,18 @@ impl ServiceError {
     /// Prefixes the error message with `subject`.
     pub fn of(self, subject: impl std::fmt::Display) -> Self {
         Self::new(self.error, format!("{subject}: {}", self.reason))
+    }
+}
+
+impl From<InvalidAcl> for ServiceError {
+    fn from(error: InvalidAcl) -> Self {
+        Self::new(ErrorCode::InvalidRequest, error.reason)
+    }
+}
+
+impl From<InvalidSetting> for ServiceError {
+    fn from(error: InvalidSetting) -> Self {
+        Self::new(ErrorCode::InvalidConfig, error.reason)
     }
 }
 

@@ -5,15 +5,13 @@ pub(crate) mod survival;
 
 use std::{collections::HashSet, hash::Hash, sync::Arc, time::Duration};
 
+pub use alluvium_config::reports::{CONTROLLER_CHECK, MAX_LISTED};
 use replication::{
     Assessment, Layout, PartitionName, cluster::placement::NodeState, metadata::MetadataImage,
 };
 use tokio::time::{Instant, sleep};
 
 use crate::{broker::Broker, tasks::blocking::run_cancellable};
-
-/// Maximum number of failures that a check lists by name.
-pub const MAX_LISTED: usize = 5;
 
 /// How long it may take a node to hear of a new leader, a new replica or a new node.
 const CHANGE_TIME: Duration = Duration::from_millis(1500);
@@ -108,7 +106,6 @@ pub(crate) async fn assess_now(broker: &Broker) -> Assessment {
     assessment
 }
 
-pub const CONTROLLER_CHECK: &str = "active controller";
 pub(crate) const BROKERS_CHECK: &str = "brokers that answer";
 pub(crate) const IN_SYNC_CHECK: &str = "partitions with all replicas in sync";
 pub(crate) const FAULTS_CHECK: &str = "brokers without faults";

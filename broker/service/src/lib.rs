@@ -18,7 +18,6 @@ mod append;
 pub mod broker;
 pub mod caller;
 mod clients;
-pub mod clock;
 mod cluster_settings;
 mod configs;
 mod context;
@@ -57,6 +56,8 @@ mod transactions;
 mod undelete;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use alluvium_clock as clock;
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

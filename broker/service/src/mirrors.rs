@@ -34,7 +34,6 @@ mod report;
 mod returns;
 pub(crate) mod reverse;
 mod safeguards;
-mod settings;
 mod start;
 mod status;
 mod stopping;
@@ -47,6 +46,7 @@ use std::{
     sync::{Arc, Mutex, OnceLock},
 };
 
+use alluvium_config::mirror as settings;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
 use tokio::sync::Notify;

@@ -19,7 +19,6 @@ mod restart;
 mod settings;
 mod summary;
 mod topics;
-mod unsynced;
 
 use crate::{broker::Broker, rpc};
 

@@ -34,7 +34,6 @@ pub(crate) mod owner;
 pub(crate) mod pauses;
 pub(crate) mod progress;
 pub(crate) mod reading;
-pub(crate) mod redrive;
 pub(crate) mod retention;
 pub(crate) mod routes;
 pub(crate) mod sessions;
@@ -52,6 +51,8 @@ use std::{
     time::Duration,
 };
 
+pub use alluvium_config::group::CATCH_UP_TIMEOUT;
+pub(crate) use alluvium_formats::redrive;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::{
@@ -84,9 +85,6 @@ use crate::{
     rpc,
 };
 
-/// How long a fetch waits for a queue that is still loading or scanning new records, even if the consumer asked not to
-/// wait.
-pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size. A single batch may exceed it.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 

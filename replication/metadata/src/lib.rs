@@ -87,3 +87,6 @@ pub const QUEUE_ENDED: &str = "internal.queue.ended";
 
 /// Config values keyed by their Kafka names.
 pub type Configs = BTreeMap<String, String>;
+
+/// Two nodes' clocks agree if they differ by no more than this. Heartbeats measure the difference to within a second.
+pub const CLOCK_TOLERANCE_MS: i64 = 2000;

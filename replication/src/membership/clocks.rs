@@ -3,9 +3,8 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use super::{Membership, heartbeat::LIVENESS_TIMEOUT};
+use crate::metadata::CLOCK_TOLERANCE_MS;
 
-/// Two clocks agree if they differ by no more than this. Heartbeats measure the difference to within a second.
-pub const CLOCK_TOLERANCE_MS: i64 = 2000;
 /// How often `Membership::wait_for_clocks` checks for new heartbeats.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use alluvium_config::group::AMQP_ARGUMENTS;
+pub use alluvium_config::group::{has_effect, setting_of};
 use alluvium_formats::amqp::table::Table;
 use consumer_groups::share::queue::length::Length;
 use log_store::config::SettingKind;
@@ -12,9 +14,7 @@ use super::{
     topology::Queue,
 };
 use crate::configs::{
-    group_settings::{
-        self, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS, DELIVERY_LIMIT, LOOKAHEAD, TIME_TO_LIVE,
-    },
+    group_settings::{self, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELIVERY_LIMIT, LOOKAHEAD, TIME_TO_LIVE},
     queue_policy::{Declared, Protocol, UNLIMITED, Values},
 };
 
@@ -24,31 +24,6 @@ const PRIORITY_LOOKAHEAD: u64 = 100_000;
 /// A length limit is exact for the records that the queue has read.
 const LENGTH_LOOKAHEAD: std::ops::RangeInclusive<u64> = 2000..=20_000;
 
-/// Each argument that has an effect, and its setting.
-const SETTINGS: [(&str, &str); 12] = [
-    ("x-message-ttl", TIME_TO_LIVE),
-    ("x-delivery-limit", DELIVERY_LIMIT),
-    ("x-max-length", "amqp.max.length"),
-    ("x-max-length-bytes", "amqp.max.length.bytes"),
-    ("x-overflow", "amqp.overflow"),
-    ("x-dead-letter-exchange", DEAD_LETTER_EXCHANGE),
-    ("x-dead-letter-routing-key", DEAD_LETTER_KEY),
-    ("x-dead-letter-strategy", "amqp.dead.letter.strategy"),
-    ("x-expires", "amqp.expires.ms"),
-    ("x-consumer-timeout", "amqp.consumer.timeout.ms"),
-    ("x-max-priority", "amqp.max.priority"),
-    ("x-single-active-consumer", "amqp.single.active.consumer"),
-];
-
-pub(super) fn setting_of(argument: &str) -> Option<&'static str> {
-    SETTINGS.iter().find(|it| it.0 == argument).map(|it| it.1)
-}
-
-/// Whether a queue argument of this name can have an effect.
-pub fn has_effect(argument: &str) -> bool {
-    argument == "x-queue-type" || setting_of(argument).is_some()
-}
-
 fn attempts(returns: Option<i64>) -> String {
     returns.filter(|it| *it >= 0).map_or(UNLIMITED.into(), |it| it + 1).to_string()
 }
@@ -56,7 +31,7 @@ fn attempts(returns: Option<i64>) -> String {
 /// The settings that valid arguments stand for.
 pub(super) fn values(arguments: &Table) -> Values {
     let mut values = Values::new();
-    for (argument, name) in SETTINGS {
+    for (argument, name) in AMQP_ARGUMENTS {
         let Some(value) = arguments.get(argument) else { continue };
         let text = match (name, value.as_str()) {
             (TIME_TO_LIVE, _) => value.as_integer().unwrap_or(0).max(1).to_string(),
@@ -108,7 +83,7 @@ pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOpt
     let Some(settings) = settings else { return options };
     let unlimited = Length { records: u64::MAX, bytes: u64::MAX };
     let mut max = options.max_length.unwrap_or(unlimited);
-    for (argument, name) in SETTINGS {
+    for (argument, name) in AMQP_ARGUMENTS {
         let applies = settings.contains_key(OVERRIDES_DECLARATION) || arguments.get(argument).is_none();
         let Some(text) = settings.get(name) else { continue };
         if !applies || !is_parsable(name, text) {

@@ -1,5 +1,6 @@
 //! Lists and closes client connections. `Client`, `Source` and `Filter` travel between nodes, so their fields may not change.
 
+pub use alluvium_config::reports::PROTOCOLS;
 use alluvium_protocol::ErrorCode;
 use replication::metadata::access::acl::Operation;
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,6 @@ use crate::{
     rpc::{Call, routing::RouteTarget},
 };
 
-pub const PROTOCOLS: [&str; 6] = ["kafka", "http", "grpc", "sqs", "amqp", "mqtt"];
 /// For the protocols that can tell a client why.
 pub const CLOSE_REASON: &str = "an operator has closed the connection";
 

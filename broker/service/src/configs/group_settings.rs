@@ -4,6 +4,10 @@
 use std::sync::{Arc, Weak};
 
 use alluvium_config::Config;
+pub use alluvium_config::group::{
+    AMQP_SETTINGS, COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS, DELAY,
+    DELIVERY_LIMIT, GROUP_SETTINGS, ISOLATION, LOCK, LOOKAHEAD, ORDER, RESET, TIME_TO_LIVE, find,
+};
 use alluvium_formats::time::parse_duration;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
@@ -11,10 +15,7 @@ use consumer_groups::{
     pause::Pauses,
     share::queue::locks::MAX_LOCK_MS,
 };
-use log_store::{
-    LeaderEpoch,
-    config::{SettingKind, TopicSetting, closest},
-};
+use log_store::{LeaderEpoch, config::SettingKind};
 use replication::{
     Node,
     metadata::{Configs, MetadataImage, features::PAUSED},
@@ -22,25 +23,6 @@ use replication::{
 use uuid::Uuid;
 
 use crate::{broker::live_config::LiveConfig, error::ServiceError, partitions::losses};
-
-/// The setting that names a group's dead-letter topic (KIP-1191).
-pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
-/// The setting that controls whether dead-letter records include the original record's contents.
-pub(crate) const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
-/// The setting that determines a new share group's start offset.
-pub const RESET: &str = "share.auto.offset.reset";
-
-pub(crate) const LOCK: &str = "share.record.lock.duration.ms";
-pub(crate) const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
-pub(crate) const TIME_TO_LIVE: &str = "share.record.ttl.ms";
-pub(crate) const DELAY: &str = "share.delivery.delay.ms";
-pub(crate) const LOOKAHEAD: &str = "share.lookahead.records";
-pub(crate) const ORDER: &str = "share.order";
-/// The settings that take the place of `DEAD_LETTERS` in an AMQP queue.
-pub const DEAD_LETTER_EXCHANGE: &str = "amqp.dead.letter.exchange";
-pub(crate) const DEAD_LETTER_KEY: &str = "amqp.dead.letter.routing.key";
-
-pub const ISOLATION: &str = "share.isolation.level";
 
 /// The mark of a group that should have a dead-letter destination, but whose mirror or first worker could not set one.
 /// Until one is set, even an empty one, records are delivered without a limit by default.
@@ -52,173 +34,6 @@ pub(crate) const WORKED_TOPICS: &str = "internal.worked.topics";
 /// The longest value of `PAUSED`, which must fit into a string of Kafka's protocol.
 const MAX_PAUSED_BYTES: usize = 32_000;
 const UNLIMITED_DELIVERIES: &str = "32767";
-const LIMIT: SettingKind = SettingKind::Long { min: -1 };
-const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
-
-/// A group setting that takes its default, range and description from the broker's `group.*` settings.
-const fn bounded(name: &'static str) -> TopicSetting {
-    TopicSetting::new(name, NUMBER, "", "")
-}
-
-pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
-    bounded("consumer.session.timeout.ms"),
-    bounded("consumer.heartbeat.interval.ms"),
-    bounded("consumer.assignment.interval.ms"),
-    bounded("share.session.timeout.ms"),
-    bounded("share.heartbeat.interval.ms"),
-    bounded("share.assignment.interval.ms"),
-    bounded("share.record.lock.duration.ms"),
-    bounded("share.delivery.count.limit"),
-    bounded("share.partition.max.record.locks"),
-    TopicSetting::new(
-        "offsets.new.partitions.from.start",
-        SettingKind::Boolean,
-        "true",
-        "Whether the group reads partitions that are added to its topics from the start, whatever auto.offset.reset says.",
-    ),
-    TopicSetting::new(
-        RESET,
-        SettingKind::Text,
-        "latest",
-        "The start offset of a new queue: latest, earliest, or by_duration:PT1H.",
-    ),
-    TopicSetting::new(
-        ISOLATION,
-        SettingKind::OneOf(&["read_uncommitted", "read_committed"]),
-        "read_uncommitted",
-        "Whether records of open and aborted transactions are delivered. Only a share group that Kafka's clients alone use has this default.",
-    ),
-    TopicSetting::new(
-        "share.renew.acknowledge.enable",
-        SettingKind::Boolean,
-        "true",
-        "Whether consumers may renew their locks.",
-    ),
-    TopicSetting::new(
-        "share.retry.backoff.ms",
-        NUMBER,
-        "0",
-        "The delay in milliseconds before a record is first redelivered. It doubles with each further attempt.",
-    ),
-    TopicSetting::new(
-        "share.retry.backoff.max.ms",
-        NUMBER,
-        "3600000",
-        "The maximum redelivery delay in milliseconds.",
-    ),
-    TopicSetting::new(
-        "share.delivery.delay.ms",
-        SettingKind::Long { min: -1 },
-        "-1",
-        "Overrides the topic's delivery.delay.ms, unless it is -1.",
-    ),
-    TopicSetting::new(
-        "share.lookahead.records",
-        SettingKind::Int { min: 1, max: 1_000_000 },
-        "2000",
-        "The minimum number of available records per partition that are considered when ordering by priority.",
-    ),
-    TopicSetting::new(
-        "share.order",
-        SettingKind::OneOf(&["none", "key"]),
-        "none",
-        "With key, a record is delivered only after all earlier records of its key are finished.",
-    ),
-    TopicSetting::new(
-        "share.record.ttl.ms",
-        SettingKind::Long { min: 0 },
-        "0",
-        "How long after it was appended an undelivered record expires and is dead-lettered, or 0 for never.",
-    ),
-    TopicSetting::new(
-        "share.max.records",
-        SettingKind::Long { min: -1 },
-        "-1",
-        "For a named queue, the number of unfinished records per partition at which appends are rejected, or -1 for no limit.",
-    ),
-    TopicSetting::new(
-        DEAD_LETTERS,
-        SettingKind::Text,
-        "",
-        "The dead-letter topic for records that are rejected or exceed the delivery limit. If empty, such records are dropped.",
-    ),
-    TopicSetting::new(
-        COPIES_RECORDS,
-        SettingKind::Boolean,
-        "true",
-        "Whether a dead-letter record includes the key, value and headers of the original record.",
-    ),
-    TopicSetting::new(
-        PAUSED,
-        SettingKind::List,
-        "",
-        "What the group's consumers may not read: *, TOPIC or TOPIC:PARTITION, each optionally with @ and the end of the pause in milliseconds since 1970.",
-    ),
-];
-
-/// The settings that only an AMQP queue has.
-pub(crate) const AMQP_SETTINGS: &[TopicSetting] = &[
-    TopicSetting::new(
-        "amqp.max.length",
-        LIMIT,
-        "-1",
-        "The maximum number of ready messages, or -1 for no limit.",
-    ),
-    TopicSetting::new(
-        "amqp.max.length.bytes",
-        LIMIT,
-        "-1",
-        "The maximum size of the ready messages' bodies, or -1 for no limit.",
-    ),
-    TopicSetting::new(
-        "amqp.overflow",
-        SettingKind::OneOf(&["drop-head", "reject-publish"]),
-        "drop-head",
-        "Whether a full queue gives up its oldest message or rejects the new one.",
-    ),
-    TopicSetting::new(
-        DEAD_LETTER_EXCHANGE,
-        SettingKind::Text,
-        "",
-        "The exchange for failed and expired messages. The default exchange is amq.default.",
-    ),
-    TopicSetting::new(
-        DEAD_LETTER_KEY,
-        SettingKind::Text,
-        "",
-        "The routing key of dead letters. If empty, they keep their own.",
-    ),
-    TopicSetting::new(
-        "amqp.dead.letter.strategy",
-        SettingKind::OneOf(&["at-most-once", "at-least-once"]),
-        "at-most-once",
-        "Whether a dead letter that has no route or finds its queue full is dropped or waits.",
-    ),
-    TopicSetting::new(
-        "amqp.expires.ms",
-        LIMIT,
-        "-1",
-        "The queue is deleted after this long without use, or never with -1.",
-    ),
-    TopicSetting::new(
-        "amqp.consumer.timeout.ms",
-        LIMIT,
-        "-1",
-        "How long an AMQP consumer may hold a message, or -1 for no limit.",
-    ),
-    TopicSetting::new(
-        "amqp.max.priority",
-        SettingKind::Int { min: 0, max: 255 },
-        "0",
-        "The highest priority that a new message can have.",
-    ),
-    TopicSetting::new(
-        "amqp.single.active.consumer",
-        SettingKind::Boolean,
-        "false",
-        "Whether only the earliest AMQP consumer gets messages.",
-    ),
-];
 
 /// The ranges of a named queue's settings. They replace those of `group.share.min.*` and `group.share.max.*`.
 const NAMED_QUEUE_RANGES: [(&str, i32, i32); 3] = [
@@ -248,16 +63,6 @@ impl QueueKind {
             Self::Plain
         }
     }
-}
-
-/// Looks up a group setting by name.
-pub(crate) fn find(name: &str) -> Result<&'static TopicSetting, ServiceError> {
-    GROUP_SETTINGS.iter().chain(AMQP_SETTINGS).find(|setting| setting.name == name).ok_or_else(|| {
-        let near = closest(name, GROUP_SETTINGS.iter().chain(AMQP_SETTINGS).map(|setting| setting.name));
-        let near =
-            near.map(|near| format!("; {}", log_store::config::did_you_mean(name, near))).unwrap_or_default();
-        invalid(format!("groups have no setting '{name}'{near}"))
-    })
 }
 
 fn invalid(reason: String) -> ServiceError {

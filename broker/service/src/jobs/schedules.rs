@@ -28,7 +28,7 @@ use alluvium_formats::{
 use alluvium_protocol::ErrorCode;
 use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
-use replication::CLOCK_TOLERANCE_MS;
+use replication::metadata::CLOCK_TOLERANCE_MS;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use uuid::Uuid;

@@ -1,7 +1,8 @@
-//! The record headers that make an append conditional, and the rules for the records of an indexed topic.
+//! The rules for the records of an indexed topic.
 
 use std::{collections::HashSet, ops::ControlFlow};
 
+pub use alluvium_formats::conditions::{CONDITIONS, EXPECT, EXPECT_END, ID, REUSE};
 use alluvium_formats::records::{bounded, partition_of_key};
 use alluvium_protocol::ErrorCode;
 use log_store::RecordBatch;
@@ -13,15 +14,6 @@ use super::{
 };
 use crate::{broker::Broker, error::ServiceError, partitions::Topic};
 
-/// The offset that the last record with this record's key must have; -1 if there must be none.
-pub const EXPECT: &[u8] = b"alluvium-expect";
-/// The offset at which the partition must end.
-pub const EXPECT_END: &[u8] = b"alluvium-expect-end";
-/// The record is stored only once within `dedupe.window.ms`.
-pub const ID: &[u8] = b"alluvium-id";
-/// In a topic whose keys have a lifecycle, says when a key may be used again.
-pub const REUSE: &[u8] = b"alluvium-reuse";
-pub const CONDITIONS: [&[u8]; 2] = [EXPECT, EXPECT_END];
 /// The headers that only an indexed topic honours.
 pub(crate) const INDEX_HEADERS: [&[u8]; 3] = [EXPECT, EXPECT_END, ID];
 

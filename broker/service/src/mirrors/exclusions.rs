@@ -1,12 +1,11 @@
 //! The topics that a mirror leaves out by default, because they would block a promotion. Those that a source's provider writes
 //! for itself never fall quiet, and those of temporary AMQP queues disappear.
 
-use alluvium_config::topic_names;
+use alluvium_config::{mirror::PROVIDER_PREFIXES, topic_names};
 
 use super::{api::source::Survey, settings::Settings, view::Mirror};
 use crate::{amqp, broker::Broker};
 
-const PREFIXES: [&str; 2] = ["__", "_confluent"];
 /// DescribeConfigs returns this for the topic of a temporary queue, if the request names it.
 pub const TEMPORARY_SETTING: &str = "internal.mirror.temporary";
 
@@ -18,13 +17,9 @@ pub(crate) fn is_temporary(broker: &Broker, topic: &str) -> bool {
     !queue.storage.is_adopted && (!is_lasting || queue.declaration.is_auto_delete)
 }
 
-/// Whether a pattern of `topics` is meant for such topics, unlike `.*`.
-pub(super) fn is_explicit(pattern: &str) -> bool {
-    pattern.starts_with('_') || PREFIXES.iter().any(|prefix| pattern.contains(prefix))
-}
-
 pub(super) fn is_left_out(settings: &Settings, topic: &str) -> bool {
-    PREFIXES.iter().any(|prefix| topic.starts_with(prefix)) && !settings.topics.names_explicitly(topic)
+    PROVIDER_PREFIXES.iter().any(|prefix| topic.starts_with(prefix))
+        && !settings.topics.names_explicitly(topic)
 }
 
 /// Removes such topics from the survey of a new mirror, and names them in a warning.

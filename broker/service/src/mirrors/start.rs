@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use alluvium_formats::offset_spec::{Bound, OffsetSpec};
+pub use alluvium_config::mirror::StartPosition;
 use alluvium_security::Principal;
 use replication::metadata::{MetadataImage, mirrors::MirrorEdits};
 use serde::{Deserialize, Serialize};
@@ -18,28 +18,6 @@ use crate::{
     error::ServiceError,
     rpc::{Call, CallId},
 };
-
-/// The setting `start.position`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StartPosition {
-    Start,
-    End,
-    /// The first record at or after this time, in Unix milliseconds.
-    Time(i64),
-}
-
-impl StartPosition {
-    /// Parses `start`, `end` or `@TIME`. A relative time counts from `now_ms`.
-    pub fn parse(text: &str, now_ms: i64) -> Result<Self, String> {
-        let spec = OffsetSpec::parse(text, now_ms).map(|(spec, _)| spec);
-        match spec {
-            Ok(OffsetSpec { from: Bound::Start, to: None }) => Ok(Self::Start),
-            Ok(OffsetSpec { from: Bound::End, to: None }) => Ok(Self::End),
-            Ok(OffsetSpec { from: Bound::Time(time_ms @ 0..), to: None }) => Ok(Self::Time(time_ms)),
-            _ => Err(format!("'{text}' is not start, end or a time such as @2026-02-14T09:00:00Z")),
-        }
-    }
-}
 
 /// Where the copy of a topic begins.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+pub use alluvium_config::reports::KINDS;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::assigned::PartitionId;
@@ -74,8 +75,6 @@ impl Subject {
         }
     }
 }
-
-pub const KINDS: [&str; 4] = ["user", "client", "topic", "partition"];
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Activity {

@@ -10,11 +10,6 @@ use replication::{Node, Partition, ReplicationError, UNCLEAN_EPOCH_STEP};
 /// Ordinary elections stay below this distance, so an epoch that was a few elections out of date still gives the right answer.
 const MIN_JUMP: i32 = (UNCLEAN_EPOCH_STEP / 2) as i32;
 
-/// The `flush.ms` of a caching topic that neither sets nor inherits a limit.
-pub(crate) const DEFAULT_FLUSH_MS: u64 = 100;
-/// Kafka's default for `flush.ms`, which counts as unset.
-pub(crate) const UNSET_FLUSH_MS: u64 = i64::MAX.cast_unsigned();
-
 /// The latest leader epoch that this node knows.
 pub(crate) fn leader_epoch(node: &Node, PartitionId { topic_id, index }: PartitionId) -> Option<i32> {
     let image = node.metadata();

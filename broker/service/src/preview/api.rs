@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+pub use alluvium_config::write_caching::caching_note;
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::timeout;
 
@@ -20,7 +21,6 @@ pub use super::{
     loss::{Effect, Loss},
     settings::Edits,
     summary::lines,
-    unsynced::caching_note,
 };
 use crate::{
     access::AccessCheck,

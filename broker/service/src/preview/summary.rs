@@ -2,6 +2,9 @@
 
 use std::cmp::Reverse;
 
+use alluvium_config::write_caching;
+use alluvium_formats::printable::digits;
+
 use super::loss::{Effect, Loss};
 
 /// Of more losses than this, the smaller ones are summed up.
@@ -45,11 +48,7 @@ fn line(loss: &Loss) -> String {
             "{group}: has not read {amount} of {topic}, and skips them unless its consumers restart at the earliest offset"
         ),
         Effect::AtRisk(how) => format!("{topic}: {how} {amount}"),
-        Effect::Unsynced { flush_ms } => format!(
-            "{topic}: acknowledges records before they are synced. If a majority of a partition's replicas loses power, \
-             the records of about the last {} ms are lost",
-            digits(*flush_ms)
-        ),
+        Effect::Unsynced { flush_ms } => write_caching::risk(&topic, *flush_ms),
         Effect::Other(text) => text.clone(),
         Effect::Unknown(reason) => format!("the loss is unknown: {reason}"),
     };
@@ -105,14 +104,6 @@ fn remarks(loss: &Loss) -> String {
 fn count(number: u64, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", digits(number))
-}
-
-/// With a comma between thousands.
-fn digits(number: u64) -> String {
-    if number < 1000 {
-        return number.to_string();
-    }
-    format!("{},{:03}", digits(number / 1000), number % 1000)
 }
 
 /// In decimal units, as the console shows sizes.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
+use alluvium_config::write_caching::unsynced_ms;
 use futures_util::{FutureExt, StreamExt, stream};
 use log_store::config::LogConfig;
 use replication::metadata::access::acl::{Operation::DescribeConfigs, ResourceType};
@@ -10,7 +11,6 @@ use super::{
     loss::{Effect, Loss},
     measure::{Selection, all_offsets_of, at_leaders},
     settings::{Edits, Proposal, edited, is_rejected},
-    unsynced::unsynced_ms,
 };
 use crate::{
     access::{AccessCheck, CLUSTER},

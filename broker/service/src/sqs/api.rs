@@ -1,22 +1,24 @@
 //! The operations on SQS queues. `deploy/manual/reference/sqs.md` lists the permissions that each one requires.
 
-pub mod attributes;
 mod manage;
 mod messages;
 
 use std::sync::Arc;
 
+pub use alluvium_config::sqs as attributes;
 use alluvium_protocol::ErrorCode;
-pub use manage::{alter, create, delete};
-pub use messages::{change_visibility, count, delete_messages, purge};
 
-pub use super::definition::{Attributes, Definition, Fifo, MAX_MESSAGE_BYTES, Redrive};
-pub use super::handles::receipt_handle;
 use super::{definition::ENTRY, policy};
+pub use super::{
+    definition::{Attributes, Definition, Fifo, MAX_MESSAGE_BYTES, Redrive},
+    handles::receipt_handle,
+};
 use crate::{
     access::AccessCheck, caller::Caller, configs::queue_policy::QueuePolicy, error::ServiceError,
     partitions::Topic,
 };
+pub use manage::{alter, create, delete};
+pub use messages::{change_visibility, count, delete_messages, purge};
 
 pub struct Queue {
     pub topic: Arc<Topic>,

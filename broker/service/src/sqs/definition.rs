@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub use alluvium_config::sqs::{Attributes, Fifo, MAX_MESSAGE_BYTES, Redrive};
 use bytes::Bytes;
 use replication::metadata::MetadataImage;
 use serde::{Deserialize, Serialize};
@@ -45,52 +46,6 @@ impl Definition {
         encoded.expect("a definition can be encoded").into()
     }
 }
-
-/// Times are in seconds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attributes {
-    pub redrive: Option<Redrive>,
-    /// The queues that may use this one for their dead letters. `None` allows all.
-    pub allowed_sources: Option<Vec<String>>,
-    pub visibility_timeout: u32,
-    pub delay: u32,
-    pub receive_wait: u32,
-    /// After this time, a message is deleted. There is no limit unless a client sets one.
-    pub retention: Option<u32>,
-    pub max_message_bytes: u32,
-    pub fifo: Option<Fifo>,
-}
-
-impl Default for Attributes {
-    fn default() -> Self {
-        Self {
-            redrive: None,
-            allowed_sources: None,
-            visibility_timeout: 30,
-            delay: 0,
-            receive_wait: 0,
-            retention: None,
-            max_message_bytes: MAX_MESSAGE_BYTES,
-            fifo: None,
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Redrive {
-    pub queue: String,
-    pub max_receives: i16,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fifo {
-    pub deduplicates_by_content: bool,
-    pub deduplicates_per_group: bool,
-    /// `FifoThroughputLimit`, which has no effect.
-    pub is_limited_per_group: bool,
-}
-
-pub const MAX_MESSAGE_BYTES: u32 = 1 << 20;
 
 pub(crate) fn dead_letter_queue<'a>(image: &'a MetadataImage, queue: &str) -> Option<&'a str> {
     postcard::from_bytes(image.catalog.get(image.topics.get(queue)?.id, ENTRY)?).ok()?

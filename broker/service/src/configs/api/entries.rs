@@ -2,7 +2,11 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use alluvium_config::{self as config, Kind, Origin};
+pub use alluvium_config::reports::Source;
+use alluvium_config::{
+    self as config, Kind, Origin,
+    write_caching::{DEFAULT_FLUSH_MS, UNSET_FLUSH_MS},
+};
 use alluvium_protocol::Str;
 use log_store::config::{
     REMOTE_STORAGE, SettingKind, TOPIC_SETTINGS, TopicSetting, WRITE_CACHING, extra_settings,
@@ -16,7 +20,6 @@ use crate::{
         queue_policy::{self, QueuePolicy},
         tiering,
     },
-    partitions::losses::{DEFAULT_FLUSH_MS, UNSET_FLUSH_MS},
 };
 
 /// Kafka leaves these broker settings unset by default, so that their `.minutes` or `.hours` variants apply. The
@@ -25,27 +28,6 @@ const UNSET_BY_DEFAULT: [&str; 4] =
     ["log.retention.ms", "log.roll.ms", "log.roll.jitter.ms", "log.flush.interval.ms"];
 /// Settings whose default Kafka reports as an empty string rather than null.
 const EMPTY_BY_DEFAULT: [&str; 2] = ["authorizer.class.name", "sasl.oauthbearer.expected.audience"];
-
-/// The source of a config value, with Kafka's `ConfigSource` IDs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
-    Topic = 1,
-    /// Dynamic per-broker config.
-    Broker = 2,
-    /// Dynamic cluster-wide default.
-    AllBrokers = 3,
-    StaticBroker = 4,
-    Default = 5,
-    BrokerLogger = 6,
-    Group = 8,
-}
-
-impl Source {
-    pub(crate) fn from_id(id: i8) -> Self {
-        let explicit = [Self::Topic, Self::Broker, Self::AllBrokers, Self::StaticBroker, Self::Group];
-        explicit.into_iter().find(|source| *source as i8 == id).unwrap_or(Self::Default)
-    }
-}
 
 pub struct ConfigEntry {
     pub name: Str,

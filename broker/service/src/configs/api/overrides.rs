@@ -98,7 +98,7 @@ pub(super) async fn update(
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
                 let image = own.node.metadata();
                 let policy = QueuePolicy::of(&own, &image, &group);
-                let next = change(&policy.own(), group_settings::find)?;
+                let next = change(&policy.own(), |name| Ok(group_settings::find(name)?))?;
                 let mut next = policy.checked(&own, &image, next)?;
                 mark_author(&own, &image, &group, editor, &mut next);
                 Ok(if validate_only { current.clone() } else { next })

@@ -78,5 +78,5 @@ pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<Strin
 
 /// Looks up a setting of groups and queues.
 pub fn find_setting(name: &str) -> Result<&'static TopicSetting, ServiceError> {
-    group_settings::find(name)
+    Ok(group_settings::find(name)?)
 }

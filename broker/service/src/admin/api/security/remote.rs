@@ -2,16 +2,15 @@
 //! which makes the same change on this node. If this node is the controller, `local` runs and nothing is forwarded.
 
 use alluvium_protocol::{
-    ErrorCode,
+    ErrorCode, conversions,
     messages::{
         alter_client_quotas::{self, AlterClientQuotasRequest, AlterClientQuotasResponse, OpData},
         alter_user_scram_credentials::{
             AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, ScramCredentialDeletion,
             ScramCredentialUpsertion,
         },
-        create_acls::{AclCreation, CreateAclsRequest, CreateAclsResponse},
-        delete_acls::{DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse},
-        describe_acls::DescribeAclsRequest,
+        create_acls::{CreateAclsRequest, CreateAclsResponse},
+        delete_acls::{DeleteAclsRequest, DeleteAclsResponse},
         describe_client_quotas::EntityData,
     },
 };
@@ -48,7 +47,7 @@ pub(super) async fn delete_acls(
     let request = || DeleteAclsRequest { filters: filters.iter().map(Into::into).collect() };
     let read = |response: DeleteAclsResponse| {
         let results = response.filter_results.into_iter().map(|it| {
-            let deleted = it.matching_acls.iter().map(|acl| AclBinding::from(acl).parse());
+            let deleted = it.matching_acls.iter().map(|acl| Ok(AclBinding::from(acl).parse()?));
             Ok(controller_result(it.error_code, it.error_message)?.and_then(|()| deleted.collect()))
         });
         results.collect()
@@ -94,38 +93,7 @@ pub(super) async fn alter_quotas(
     on_controller(broker, context, request, read, local).await
 }
 
-/// Implements `From` in both directions between a service type and a Kafka message type. The Kafka handlers and the CLI
-/// use these conversions too. Fields listed after `;` are named differently in the two types.
-macro_rules! conversions {
-    ($($own:ident = $message:ident { $($field:ident),* $(; $($ours:ident = $theirs:ident),*)? })*) => {$(
-        impl From<&$message> for $own {
-            fn from(it: &$message) -> Self {
-                Self { $($field: it.$field.clone(),)* $($($ours: it.$theirs.clone(),)*)? }
-            }
-        }
-
-        impl From<&$own> for $message {
-            #[allow(clippy::needless_update, reason = "most messages have no other fields")]
-            fn from(it: &$own) -> Self {
-                Self { $($field: it.$field.clone(),)* $($($theirs: it.$ours.clone(),)*)? ..Self::default() }
-            }
-        }
-    )*};
-}
-
 conversions! {
-    AclBinding = AclCreation {
-        resource_type, resource_name, principal, host, operation, permission_type;
-        pattern_type = resource_pattern_type
-    }
-    AclBinding = DeleteAclsMatchingAcl {
-        resource_type, resource_name, pattern_type, principal, host, operation, permission_type
-    }
-    AclFilter = DescribeAclsRequest {
-        operation, permission_type;
-        resource_type = resource_type_filter, resource_name = resource_name_filter,
-        pattern_type = pattern_type_filter, principal = principal_filter, host = host_filter
-    }
     CredentialDeletion = ScramCredentialDeletion { name, mechanism }
     CredentialUpsertion = ScramCredentialUpsertion { name, mechanism, iterations, salt, salted_password }
     EntityComponent = EntityData { entity_type, entity_name }

@@ -1,15 +1,15 @@
 //! How much a power cut can take from a topic with `write.caching`.
 
+use alluvium_formats::printable::digits;
 use log_store::config::{LogConfig, WRITE_CACHING};
 
-use super::{
-    loss::{Effect, Loss},
-    summary::lines,
-};
-use crate::partitions::losses::{DEFAULT_FLUSH_MS, UNSET_FLUSH_MS};
+/// The `flush.ms` of a caching topic that neither sets nor inherits a limit.
+pub const DEFAULT_FLUSH_MS: u64 = 100;
+/// Kafka's default for `flush.ms`, which counts as unset.
+pub const UNSET_FLUSH_MS: u64 = i64::MAX.cast_unsigned();
 
 /// How long an acknowledged record may stay unsynced.
-pub(super) fn unsynced_ms(config: &LogConfig) -> u64 {
+pub fn unsynced_ms(config: &LogConfig) -> u64 {
     if config.write_caching { cached_ms(config.flush_ms, config.flush_messages) } else { 0 }
 }
 
@@ -29,5 +29,14 @@ pub fn caching_note<'a>(topic: &str, setting: impl Fn(&str) -> Option<&'a str>) 
     if !is_caching || flush_ms == 0 {
         return None;
     }
-    lines(&[Loss::new(Effect::Unsynced { flush_ms }, Some(topic))]).pop()
+    Some(format!("{}.", risk(&format!("topic '{topic}'"), flush_ms)))
+}
+
+/// Says what a power cut can take. `subject` names the topic.
+pub fn risk(subject: &str, flush_ms: u64) -> String {
+    format!(
+        "{subject}: acknowledges records before they are synced. If a majority of a partition's replicas loses power, \
+         the records of about the last {} ms are lost",
+        digits(flush_ms)
+    )
 }

@@ -1,4 +1,4 @@
-//! The broker's source of wall and monotonic time.
+//! The source of wall and monotonic time.
 //!
 //! ```text
 //! wall time = wall time at startup + elapsed Tokio time + correction
@@ -24,7 +24,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use replication::CLOCK_TOLERANCE_MS;
+use metadata::CLOCK_TOLERANCE_MS;
 use tokio::time::Instant;
 
 /// A handle to the clock. Clones share the same state.
@@ -217,7 +217,7 @@ impl Clock {
     }
 }
 
-pub(crate) fn system_ms() -> i64 {
+pub fn system_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_millis())
         .unwrap_or(i64::MAX)

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-use super::{Attributes, MAX_MESSAGE_BYTES, Redrive};
 
 pub const MAX_DELAY: u32 = 15 * 60;
 pub const MAX_VISIBILITY_TIMEOUT: u32 = 12 * 60 * 60;
@@ -12,6 +11,52 @@ pub const MAX_WAIT: u32 = 20;
 pub const MAX_RETENTION: u32 = 14 * 24 * 60 * 60;
 const MAX_SOURCES: usize = 10;
 const MAX_TAGS: usize = 50;
+
+/// Times are in seconds. These types are stored with `postcard`, so their fields keep their order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attributes {
+    pub redrive: Option<Redrive>,
+    /// The queues that may use this one for their dead letters. `None` allows all.
+    pub allowed_sources: Option<Vec<String>>,
+    pub visibility_timeout: u32,
+    pub delay: u32,
+    pub receive_wait: u32,
+    /// After this time, a message is deleted. There is no limit unless a client sets one.
+    pub retention: Option<u32>,
+    pub max_message_bytes: u32,
+    pub fifo: Option<Fifo>,
+}
+
+impl Default for Attributes {
+    fn default() -> Self {
+        Self {
+            redrive: None,
+            allowed_sources: None,
+            visibility_timeout: 30,
+            delay: 0,
+            receive_wait: 0,
+            retention: None,
+            max_message_bytes: MAX_MESSAGE_BYTES,
+            fifo: None,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Redrive {
+    pub queue: String,
+    pub max_receives: i16,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fifo {
+    pub deduplicates_by_content: bool,
+    pub deduplicates_per_group: bool,
+    /// `FifoThroughputLimit`, which has no effect.
+    pub is_limited_per_group: bool,
+}
+
+pub const MAX_MESSAGE_BYTES: u32 = 1 << 20;
 
 pub type Given = BTreeMap<String, String>;
 

@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use alluvium_formats::patterns;
-use alluvium_protocol::ErrorCode;
+use alluvium_formats::{
+    offset_spec::{Bound, OffsetSpec},
+    patterns,
+};
 use alluvium_security::{
     sasl::{
         Mechanism,
@@ -12,11 +14,10 @@ use alluvium_security::{
     tls::{ClientTls, Pem},
 };
 use log_store::config::closest;
+use metadata::access::Secret;
 use regex::Regex;
-use replication::metadata::access::Secret;
 
-use super::start::StartPosition;
-use crate::error::ServiceError;
+use crate::InvalidSetting;
 
 /// The `ssl.*` settings hold the contents of PEM files, because a client must not make the broker open a file.
 pub const SETTING_NAMES: [&str; 24] = [
@@ -45,6 +46,8 @@ pub const SETTING_NAMES: [&str; 24] = [
     "topics",
     "topics.exclude",
 ];
+/// The names of the topics that a source's provider writes for itself begin with one of these.
+pub const PROVIDER_PREFIXES: [&str; 2] = ["__", "_confluent"];
 const CLIENT_ID: &str = "sasl.oauthbearer.client.credentials.client.id";
 const CLIENT_SECRET: &str = "sasl.oauthbearer.client.credentials.client.secret";
 const TOKEN_URL: &str = "sasl.oauthbearer.token.endpoint.url";
@@ -76,6 +79,28 @@ pub struct Settings {
     pub max_bytes_per_second: Option<u64>,
 }
 
+/// The setting `start.position`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartPosition {
+    Start,
+    End,
+    /// The first record at or after this time, in Unix milliseconds.
+    Time(i64),
+}
+
+impl StartPosition {
+    /// Parses `start`, `end` or `@TIME`. A relative time counts from `now_ms`.
+    pub fn parse(text: &str, now_ms: i64) -> Result<Self, String> {
+        let spec = OffsetSpec::parse(text, now_ms).map(|(spec, _)| spec);
+        match spec {
+            Ok(OffsetSpec { from: Bound::Start, to: None }) => Ok(Self::Start),
+            Ok(OffsetSpec { from: Bound::End, to: None }) => Ok(Self::End),
+            Ok(OffsetSpec { from: Bound::Time(time_ms @ 0..), to: None }) => Ok(Self::Time(time_ms)),
+            _ => Err(format!("'{text}' is not start, end or a time such as @2026-02-14T09:00:00Z")),
+        }
+    }
+}
+
 /// The names that match one list of patterns, and not the other.
 #[derive(Clone, Debug)]
 pub struct Selection {
@@ -86,11 +111,11 @@ pub struct Selection {
 }
 
 impl Selection {
-    pub(super) fn excludes(&self, name: &str) -> bool {
+    pub fn excludes(&self, name: &str) -> bool {
         self.excluded.as_ref().is_some_and(|pattern| pattern.is_match(name))
     }
 
-    pub(super) fn names_explicitly(&self, name: &str) -> bool {
+    pub fn names_explicitly(&self, name: &str) -> bool {
         self.explicit.as_ref().is_some_and(|pattern| pattern.is_match(name))
     }
 
@@ -133,7 +158,7 @@ impl Values<'_> {
         Ok(Selection {
             included: compile(name, ".*", |_| true)?,
             excluded: compile(&format!("{name}.exclude"), "", |_| true)?,
-            explicit: compile(name, "", |pattern| super::exclusions::is_explicit(pattern))?,
+            explicit: compile(name, "", |pattern| is_explicit(pattern))?,
         })
     }
 
@@ -264,15 +289,15 @@ impl Values<'_> {
 
 /// Whether a node of 0.3.0 ignores the removal of this setting while `mirror.version` is below 2. The level can be that
 /// low only while the controller runs 0.3.0.
-pub(super) fn needs_level_2(name: &str) -> bool {
+pub fn needs_level_2(name: &str) -> bool {
     name.starts_with("sasl.oauthbearer.") || name == START_POSITION
 }
 
 /// Rejects the changes that are wrong even if their result is valid. `None` restores a default.
-pub(super) fn check_changes(
+pub fn check_changes(
     current: &BTreeMap<String, String>,
     changes: &BTreeMap<String, Option<String>>,
-) -> Result<(), ServiceError> {
+) -> Result<(), InvalidSetting> {
     let is_changed = |name: &str| changes.get(name).is_some_and(|value| value.as_ref() != current.get(name));
     let reason = if is_changed(START_POSITION) {
         format!("{START_POSITION}: it applies at the creation, and cannot be changed")
@@ -284,14 +309,19 @@ pub(super) fn check_changes(
     } else {
         return Ok(());
     };
-    Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
+    Err(InvalidSetting { reason })
 }
 
-pub(super) fn unknown_setting(name: &str) -> String {
+pub fn unknown_setting(name: &str) -> String {
     match closest(name, SETTING_NAMES) {
         Some(meant) => format!("a mirror has no setting '{name}'; did you mean '{meant}'?"),
         None => format!("a mirror has no setting '{name}'; it has {}", SETTING_NAMES.join(", ")),
     }
+}
+
+/// Whether a pattern of `topics` is meant for a provider's topics, unlike `.*`.
+fn is_explicit(pattern: &str) -> bool {
+    pattern.starts_with('_') || PROVIDER_PREFIXES.iter().any(|prefix| pattern.contains(prefix))
 }
 
 /// Splits at the commas that are not part of a pattern, as the one in `a{1,3}` is.
@@ -315,21 +345,21 @@ fn split_patterns(list: &str) -> impl Iterator<Item = &str> {
 
 impl Settings {
     /// # Errors
-    /// INVALID_CONFIG, with the name of the setting.
-    pub fn parse(values: &BTreeMap<String, String>) -> Result<Self, ServiceError> {
-        Values(values).parse().map_err(|reason| ServiceError::new(ErrorCode::InvalidConfig, reason))
+    /// The reason begins with the name of the setting.
+    pub fn parse(values: &BTreeMap<String, String>) -> Result<Self, InvalidSetting> {
+        Values(values).parse().map_err(|reason| InvalidSetting { reason })
     }
 }
 
 /// The settings as a status shows them.
-pub(super) fn shown(values: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub fn shown(values: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let show = |(name, value): (&String, &String)| {
         (name.clone(), if SECRETS.contains(&name.as_str()) { "[hidden]".to_owned() } else { value.clone() })
     };
     values.iter().map(show).collect()
 }
 
-pub(super) fn remove_secrets(values: &mut BTreeMap<String, String>) {
+pub fn remove_secrets(values: &mut BTreeMap<String, String>) {
     for (_, value) in values.iter_mut().filter(|(name, _)| SECRETS.contains(&name.as_str())) {
         NOT_RESTORED.clone_into(value);
     }

@@ -8,7 +8,7 @@ use std::{
     ops::Range,
 };
 
-use alluvium_formats::records::json::ConsumedRecord;
+use crate::records::json::ConsumedRecord;
 
 /// The default of `offset.metadata.max.bytes`.
 const METADATA_BYTES: usize = 4096;
@@ -73,7 +73,7 @@ impl Selection {
     }
 
     /// Fails if a selected record does not exist yet. `ends` has the end offset of each partition.
-    pub(super) fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
+    pub fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
         let is_missing =
             |position: &&Position| ends.get(&position.partition).is_none_or(|end| position.offset >= *end);
         match self.dead_letters.iter().find(is_missing) {
@@ -86,7 +86,7 @@ impl Selection {
 
     /// Returns the part of `unsent` that must be read to find the selected dead-letter records. `unsent` is the range
     /// of offsets that have not been redriven yet.
-    pub(super) fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
+    pub fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
         if self.dead_letters.is_empty() {
             return unsent;
         }
@@ -98,17 +98,14 @@ impl Selection {
         named.first().zip(named.last()).map_or(0..0, |(first, last)| *first..last + 1)
     }
 
-    pub(crate) fn has(&self, dead_letter: &ConsumedRecord) -> bool {
+    pub fn has(&self, dead_letter: &ConsumedRecord) -> bool {
         let headers = dead_letter.headers.iter().map(|(_, value)| value);
         let mut parts = headers.chain([&dead_letter.key, &dead_letter.value]).flatten();
         (self.dead_letters.is_empty()
             || self
                 .dead_letters
                 .contains(&Position { partition: dead_letter.partition, offset: dead_letter.offset }))
-            && self
-                .filter
-                .as_ref()
-                .is_none_or(|text| parts.any(|part| alluvium_formats::records::has_text(part, text)))
+            && self.filter.as_ref().is_none_or(|text| parts.any(|part| crate::records::has_text(part, text)))
     }
 }
 
@@ -134,13 +131,13 @@ impl Sent {
         Self { below, runs }
     }
 
-    pub(super) fn has(&self, offset: i64) -> bool {
+    pub fn has(&self, offset: i64) -> bool {
         offset < self.below || self.runs.iter().any(|run| run.contains(&offset))
     }
 
     /// Keeps only the `dead_letters` that match `selection` and have not been redriven yet, and marks those records as
     /// redriven. They come from the offsets `read`.
-    pub(super) fn choose(
+    pub fn choose(
         &mut self,
         selection: &Selection,
         dead_letters: &mut Vec<ConsumedRecord>,
@@ -160,7 +157,7 @@ impl Sent {
         }
     }
 
-    pub(super) fn add(&mut self, offsets: impl IntoIterator<Item = i64>) {
+    pub fn add(&mut self, offsets: impl IntoIterator<Item = i64>) {
         self.runs.extend(offsets.into_iter().map(|it| it..it + 1));
         self.runs.sort_by_key(|run| run.start);
         self.runs.dedup_by(|later, run| {
@@ -172,7 +169,7 @@ impl Sent {
     }
 
     /// Makes a redriven offset one that the next redrive tries again, and that retention keeps.
-    pub(super) fn remove(&mut self, offset: i64) {
+    pub fn remove(&mut self, offset: i64) {
         if offset < self.below {
             self.runs.insert(0, offset..self.below);
             self.below = offset;
@@ -185,7 +182,7 @@ impl Sent {
     }
 
     /// Fails if the ranges do not fit into the metadata of a commit.
-    pub(super) fn check_size(&self) -> Result<(), &'static str> {
+    pub fn check_size(&self) -> Result<(), &'static str> {
         if self.metadata().len() > METADATA_BYTES {
             return Err(
                 "too many non-contiguous dead-letter records to track: select fewer, or redrive all of them. Remove \
