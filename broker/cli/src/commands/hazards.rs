@@ -12,24 +12,52 @@ pub(crate) const SQS_RETENTION: &str = "MessageRetentionPeriod";
 
 /// Which change of a setting can delete records.
 enum Hazard {
-    /// A lower value. Values below this one mean no limit.
-    Lower(i64),
+    /// A lower limit. A value below `min_limit` means that there is none.
+    Lower {
+        min_limit: i64,
+    },
+    /// A further item in a list.
     AddedItem,
     RemovedItem,
     Becomes(&'static str),
+    /// Any other value.
     Replaced,
     /// None by itself, but the setting is a safeguard.
     Indirect,
 }
 
+/// Whether a setting of a topic or group decides which records are kept.
+pub(crate) fn guards_records(name: &str) -> bool {
+    hazard(name).is_some()
+}
+
+/// Whether changing a setting to `after` can delete records. `before` is the value in effect, if that is known.
+pub(crate) fn can_delete_records(name: &str, before: Option<&str>, after: &str) -> bool {
+    let before = before.unwrap_or_default();
+    if before == after {
+        return false;
+    }
+
+    match hazard(name) {
+        Some(Hazard::Lower { min_limit }) => limit_of(after, min_limit) < limit_of(before, min_limit),
+        Some(Hazard::AddedItem) => has_item_missing_from(after, before),
+        Some(Hazard::RemovedItem) => has_item_missing_from(before, after),
+        Some(Hazard::Becomes(value)) => after == value,
+        Some(Hazard::Replaced) => true,
+        Some(Hazard::Indirect) | None => false,
+    }
+}
+
 fn hazard(name: &str) -> Option<Hazard> {
     Some(match name {
         "retention.ms" | "retention.bytes" | "delete.retention.ms" | "min.compaction.lag.ms" => {
-            Hazard::Lower(0)
+            Hazard::Lower { min_limit: 0 }
         }
-        "amqp.max.length" | "amqp.max.length.bytes" | "amqp.expires.ms" => Hazard::Lower(0),
-        TIME_TO_LIVE | DELIVERY_LIMIT | SQS_RETENTION | "log.disk.target.percent" => Hazard::Lower(1),
-        "log.disk.target.min.age.ms" => Hazard::Lower(0),
+        "amqp.max.length" | "amqp.max.length.bytes" | "amqp.expires.ms" => Hazard::Lower { min_limit: 0 },
+        TIME_TO_LIVE | DELIVERY_LIMIT | SQS_RETENTION | "log.disk.target.percent" => {
+            Hazard::Lower { min_limit: 1 }
+        }
+        "log.disk.target.min.age.ms" => Hazard::Lower { min_limit: 0 },
         "cleanup.policy" => Hazard::AddedItem,
         AWAITED_GROUPS => Hazard::RemovedItem,
         "disk.target.enable" => Hazard::Becomes("true"),
@@ -47,30 +75,12 @@ fn hazard(name: &str) -> Option<Hazard> {
     })
 }
 
-/// Whether a setting of a topic or group decides which records are kept.
-pub(crate) fn guards_records(name: &str) -> bool {
-    hazard(name).is_some()
+/// The limit that a value sets, or `i64::MAX` for none.
+fn limit_of(value: &str, min_limit: i64) -> i64 {
+    value.parse().ok().filter(|limit| *limit >= min_limit).unwrap_or(i64::MAX)
 }
 
-/// `before` is the value in effect, if that is known.
-pub(crate) fn can_delete_records(name: &str, before: Option<&str>, after: &str) -> bool {
-    let before = before.unwrap_or_default();
-    if before == after {
-        return false;
-    }
-
-    let limit = |text: &str, min: i64| text.parse().ok().filter(|value| *value >= min).unwrap_or(i64::MAX);
-    match hazard(name) {
-        Some(Hazard::Lower(min)) => limit(after, min) < limit(before, min),
-        Some(Hazard::AddedItem) => has_item_missing_from(after, before),
-        Some(Hazard::RemovedItem) => has_item_missing_from(before, after),
-        Some(Hazard::Becomes(value)) => after == value,
-        Some(Hazard::Replaced) => true,
-        Some(Hazard::Indirect) | None => false,
-    }
-}
-
-/// Both are comma-separated lists.
+/// Whether `list` has an item that `other` lacks. Both are comma-separated.
 fn has_item_missing_from(list: &str, other: &str) -> bool {
     let is_known = |item: &str| other.split(',').any(|known| known.trim() == item);
     list.split(',').map(str::trim).any(|item| !item.is_empty() && !is_known(item))

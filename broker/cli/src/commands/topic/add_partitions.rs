@@ -2,12 +2,16 @@
 
 use std::{collections::BTreeSet, str::FromStr, sync::Arc, time::Duration};
 
-use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
+use alluvium_client::{
+    Client,
+    connection::kafka_failure,
+    failure::{Exit, Failure},
+};
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 
-use super::named::resolve_topics;
+use super::named::resolve_or_report;
 use crate::{
     Context,
     commands::group::settings_of,
@@ -23,6 +27,13 @@ const FROM_START: &str = "offsets.new.partitions.from.start";
 const GROUP_SEARCH_TIME: Duration = Duration::from_secs(3);
 const CONCURRENT_GROUPS: usize = 16;
 const MAX_NAMED_GROUPS: usize = 5;
+
+const COLUMNS: [Column; 4] = [
+    Column::left("NAME", "name"),
+    Column::right("CURRENT", "now").in_csv("now"),
+    Column::right("NEW", "then").in_csv("then"),
+    Column::left("RESULT", "result"),
+];
 
 /// Partitions cannot be removed, and changing their number changes the key-to-partition mapping in most clients.
 #[derive(Args)]
@@ -54,56 +65,57 @@ impl FromStr for Count {
     }
 }
 
+/// A topic's number of partitions, before and after.
+struct Growth {
+    topic: Arc<str>,
+    current: i32,
+    new: i32,
+}
+
 pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    let mut report = Report::new(
-        "topic add-partitions",
-        &[
-            Column::left("NAME", "name"),
-            Column::right("CURRENT", "now").in_csv("now"),
-            Column::right("NEW", "then").in_csv("then"),
-            Column::left("RESULT", "result"),
-        ],
-    );
-    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
-    for failure in missing {
-        report.fail(failure);
-    }
-    let (mut now, mut wanted) = (Vec::new(), Vec::new());
-    for topic in client.metadata(Some(&topics)).await?.topics {
-        let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
-        if topic.error_code != 0 {
-            let what = format!("no partitions were added to topic '{name}'");
-            report.fail(kafka_failure(topic.error_code, &name, &what, None));
+    let mut report = Report::new("topic add-partitions", &COLUMNS);
+    let topics = resolve_or_report(&client, &arguments.topics, &mut report).await?;
+
+    let mut planned = Vec::new();
+    for metadata in client.metadata(Some(&topics)).await?.topics {
+        let topic: Arc<str> = metadata.name.as_deref().unwrap_or_default().into();
+        if metadata.error_code != 0 {
+            report.fail(not_added(&topic, metadata.error_code, None));
             continue;
         }
-        let partitions = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
-        now.push(partitions);
-        wanted.push(match arguments.partitions {
-            Count::Total(total) => (name, total),
-            Count::More(more) => (name, partitions.saturating_add(more)),
-        });
+
+        let current = i32::try_from(metadata.partitions.len()).unwrap_or(i32::MAX);
+        let new = match arguments.partitions {
+            Count::Total(total) => total,
+            Count::More(more) => current.saturating_add(more),
+        };
+        planned.push(Growth { topic, current, new });
     }
-    let responses = if wanted.is_empty() {
-        Vec::new()
-    } else {
-        client.add_partitions(&wanted, arguments.dry_run).await?
-    };
+
+    let mut responses = Vec::new();
+    if !planned.is_empty() {
+        let counts: Vec<_> = planned.iter().map(|growth| (Arc::clone(&growth.topic), growth.new)).collect();
+        responses = client.add_partitions(&counts, arguments.dry_run).await?;
+    }
+
     let mut grown = BTreeSet::new();
-    for ((name, then), now) in wanted.into_iter().zip(now) {
-        let response = responses.iter().find(|response| *response.name == *name);
-        if let Some(response) = response.filter(|response| response.error_code != 0) {
-            let what = format!("no partitions were added to topic '{name}'");
-            report.fail(kafka_failure(response.error_code, &name, &what, response.error_message.as_deref()));
+    for Growth { topic, current, new } in planned {
+        let response = responses.iter().find(|response| *response.name == *topic);
+        if let Some(response) = response
+            && response.error_code != 0
+        {
+            report.fail(not_added(&topic, response.error_code, response.error_message.as_deref()));
             continue;
         }
+
         report.row(json!({
-            "name": &*name,
-            "now": now,
-            "then": then,
+            "name": &*topic,
+            "now": current,
+            "then": new,
             "result": if arguments.dry_run { "would be added" } else { "added" },
         }));
-        grown.insert(name);
+        grown.insert(topic);
     }
 
     let exit = report.print(&context.terminal)?;
@@ -113,6 +125,11 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
     Ok(exit)
 }
 
+fn not_added(topic: &str, code: i16, reason: Option<&str>) -> Failure {
+    kafka_failure(code, topic, &format!("no partitions were added to topic '{topic}'"), reason)
+}
+
+/// Names the groups that read `topics`, and would start a new partition at its end.
 async fn note_groups_that_may_skip(client: &Client, topics: &BTreeSet<Arc<str>>) {
     let mut found = BTreeSet::new();
     let search = async {
@@ -139,7 +156,8 @@ async fn note_groups_that_may_skip(client: &Client, topics: &BTreeSet<Arc<str>>)
     ));
 }
 
-/// False if the group's settings cannot be read, or the broker does not have the setting.
+/// Whether the group has offsets in `topics`, and does not read new partitions from their start. False if its settings
+/// cannot be read, or the broker does not have the setting.
 async fn may_skip(client: &Client, group: &str, topics: &BTreeSet<Arc<str>>) -> bool {
     let committed = client.committed(group).await.unwrap_or_default();
     if !committed.keys().any(|partition| topics.contains(&partition.topic)) {

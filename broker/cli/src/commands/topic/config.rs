@@ -1,4 +1,6 @@
-//! `alluvium topic config`: shows and changes topic configs.
+//! `alluvium topic config`: shows the settings of topics, and dispatches their changes to `change`.
+
+mod change;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -7,32 +9,36 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_protocol::messages::describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult};
-use alluvium_service::operations::configs::Source;
+use alluvium_protocol::messages::describe_configs::DescribeConfigsResourceResult;
 use clap::{Args, Subcommand};
-use log_store::config::{SettingError, TopicSetting, WRITE_CACHING, closest, extra_settings};
+use log_store::config::{SettingError, TopicSetting, WRITE_CACHING, closest, did_you_mean, extra_settings};
 use replication::metadata::features;
 use serde_json::json;
 
-use super::{
-    DescribeArgs,
-    freed::{self, SpaceWatch},
-    named::resolve_topics,
-    purge,
-    undo::Undo,
-};
+use self::change::Alteration;
+use super::named::resolve_or_report;
 use crate::{
     Context,
-    commands::{
-        hazards,
-        preview::{self, Change},
-    },
     terminal::{
         confirmation::Consent,
         error::CommandError,
         output::{Column, Report},
     },
 };
+
+// Kafka's codes for the source of a setting's value.
+const DYNAMIC_TOPIC_CONFIG: i8 = 1;
+const DYNAMIC_BROKER_CONFIG: i8 = 2;
+const DYNAMIC_DEFAULT_BROKER_CONFIG: i8 = 3;
+const STATIC_BROKER_CONFIG: i8 = 4;
+const DEFAULT_CONFIG: i8 = 5;
+
+const COLUMNS: [Column; 4] = [
+    Column::left("TOPIC", "topic"),
+    Column::left("NAME", "name"),
+    Column::left("VALUE", "value"),
+    Column::left("SOURCE", "source"),
+];
 
 #[derive(Subcommand)]
 pub(crate) enum ConfigCommand {
@@ -97,14 +103,13 @@ pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Ex
         ConfigCommand::Get(arguments) => {
             show(context, name, std::slice::from_ref(&arguments.topic), &arguments.keys).await
         }
-        ConfigCommand::Set(arguments) => {
-            let pairs = parse_changes(&arguments.settings, "retention.ms=-1")?;
-            change(context, name, &arguments.topic, &pairs, &arguments.consent, arguments.purge).await
+        ConfigCommand::Set(SetArgs { topic, settings, consent, purge }) => {
+            let changes = parse_changes(settings, "retention.ms=-1")?;
+            Alteration { context, changes: &changes, consent, purges: *purge }.run(name, topic).await
         }
-        ConfigCommand::Unset(arguments) => {
-            let keys: Vec<_> = arguments.keys.iter().map(|key| (key.as_str(), None)).collect();
-            let purges = false;
-            change(context, name, &arguments.topic, &keys, &arguments.consent, purges).await
+        ConfigCommand::Unset(UnsetArgs { topic, keys, consent }) => {
+            let changes: Vec<_> = keys.iter().map(|key| (key.as_str(), None)).collect();
+            Alteration { context, changes: &changes, consent, purges: false }.run(name, topic).await
         }
     }
 }
@@ -121,43 +126,33 @@ pub(crate) fn parse_changes<'a>(
     changes.collect()
 }
 
-/// `alluvium topic describe --configs`
-pub(super) async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, CommandError> {
-    show(context, "topic describe", &arguments.topics, &[]).await
-}
-
-async fn show(
+/// Prints the settings `keys` of the matching topics, or all settings if there are no keys.
+pub(super) async fn show(
     context: &Context,
     command: &'static str,
     topics: &[String],
     keys: &[String],
 ) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    let mut report = Report::new(
-        command,
-        &[
-            Column::left("TOPIC", "topic"),
-            Column::left("NAME", "name"),
-            Column::left("VALUE", "value"),
-            Column::left("SOURCE", "source"),
-        ],
-    );
-    let names: Vec<_> = keys.iter().map(String::as_str).collect();
-    for (topic, settings) in settings_of(&client, topics, &names, &mut report).await? {
-        for key in keys {
-            if !settings.iter().any(|setting| *setting.name == **key) {
-                report.fail(unknown(&topic, key, &settings));
+    let mut report = Report::new(command, &COLUMNS);
+    let keys: Vec<_> = keys.iter().map(String::as_str).collect();
+
+    for topic in fetch_settings(&client, topics, &keys, &mut report).await? {
+        for key in &keys {
+            if topic.find(key).is_none() {
+                report.fail(topic.unknown_setting(key));
             }
         }
-        for setting in &settings {
-            if !keys.is_empty() && !keys.iter().any(|key| **key == *setting.name) {
+
+        for setting in &topic.settings {
+            if !keys.is_empty() && !keys.contains(&&*setting.name) {
                 continue;
             }
             report.row(json!({
-                "topic": &*topic,
+                "topic": &*topic.name,
                 "name": &*setting.name,
                 "value": setting.value.as_deref(),
-                "source": source(setting.config_source),
+                "source": source_name(setting.config_source),
             }));
         }
     }
@@ -180,56 +175,6 @@ pub(super) async fn caching_topics(client: &Client, topics: &[Arc<str>]) -> BTre
     caching
 }
 
-/// Fetches the configs of the matching topics, sorted by config name. Per-topic errors are added to `report`.
-async fn settings_of(
-    client: &Client,
-    topics: &[String],
-    keys: &[&str],
-    report: &mut Report,
-) -> Result<Vec<(Arc<str>, Vec<DescribeConfigsResourceResult>)>, Failure> {
-    let (topics, missing) = resolve_topics(client, topics).await?;
-    for failure in missing {
-        report.fail(failure);
-    }
-    let mut found = Vec::new();
-    for DescribeConfigsResult { error_code, error_message, resource_name: topic, mut configs, .. } in
-        client.settings_of(&topics).await?
-    {
-        if error_code != 0 {
-            let what = format!("settings of topic '{topic}'");
-            report.fail(kafka_failure(error_code, &topic, &what, error_message.as_deref()));
-            continue;
-        }
-        // A broker lists Alluvium's own settings only where they are set.
-        for setting in extra_settings().filter(|it| keys.contains(&it.name)) {
-            if configs.iter().all(|it| *it.name != *setting.name) {
-                let (name, value) = (setting.name.into(), Some(setting.default.into()));
-                configs.push(DescribeConfigsResourceResult {
-                    name,
-                    value,
-                    config_source: Source::Default as i8,
-                    ..Default::default()
-                });
-            }
-        }
-        configs.sort_by(|left, right| left.name.cmp(&right.name));
-        found.push((Arc::from(&*topic), configs));
-    }
-    Ok(found)
-}
-
-fn unknown(topic: &str, key: &str, settings: &[DescribeConfigsResourceResult]) -> Failure {
-    let failure = Failure::usage(key, format!("topic '{topic}' has no setting '{key}'"));
-    // If `key` is a broker config, suggest its topic-level equivalent instead of the closest spelling.
-    if let Err(of_broker @ SettingError::BrokerSetting { .. }) = TopicSetting::find(key) {
-        return failure.hint(of_broker.to_string());
-    }
-    match closest(key.trim_start_matches("log."), settings.iter().map(|setting| &*setting.name)) {
-        Some(name) => failure.hint(log_store::config::did_you_mean(key, name)),
-        None => failure.hint(format!("alluvium topic config get {topic}")),
-    }
-}
-
 /// Warns of a setting that the brokers accept, but do not store.
 pub(super) fn warn_if_discarded(context: &Context, topic: &str, key: &str) {
     if TopicSetting::find(key).is_ok_and(|setting| !setting.is_stored()) {
@@ -239,178 +184,79 @@ pub(super) fn warn_if_discarded(context: &Context, topic: &str, key: &str) {
     }
 }
 
-/// The display name of a Kafka config source code.
-fn source(number: i8) -> &'static str {
-    match number {
-        DYNAMIC_TOPIC_CONFIG => "topic",
-        // DYNAMIC_BROKER_CONFIG, DYNAMIC_DEFAULT_BROKER_CONFIG, STATIC_BROKER_CONFIG
-        2..=4 => "broker",
-        5 => "default",
-        _ => "unknown",
+type Setting = DescribeConfigsResourceResult;
+
+struct TopicSettings {
+    name: Arc<str>,
+    /// Sorted by name.
+    settings: Vec<Setting>,
+}
+
+impl TopicSettings {
+    fn find(&self, key: &str) -> Option<&Setting> {
+        self.settings.iter().find(|setting| *setting.name == *key)
+    }
+
+    /// The error for a setting that the topic does not have.
+    fn unknown_setting(&self, key: &str) -> Failure {
+        let topic = &self.name;
+        let failure = Failure::usage(key, format!("topic '{topic}' has no setting '{key}'"));
+
+        // If `key` is a broker config, suggest its topic-level equivalent instead of the closest spelling.
+        if let Err(of_broker @ SettingError::BrokerSetting { .. }) = TopicSetting::find(key) {
+            return failure.hint(of_broker.to_string());
+        }
+
+        let names = self.settings.iter().map(|setting| &*setting.name);
+        match closest(key.trim_start_matches("log."), names) {
+            Some(name) => failure.hint(did_you_mean(key, name)),
+            None => failure.hint(format!("alluvium topic config get {topic}")),
+        }
     }
 }
 
-const DYNAMIC_TOPIC_CONFIG: i8 = 1;
+/// Fetches the settings of the matching topics. A topic that fails is added to `report`.
+///
+/// A broker lists Alluvium's own settings only where they are set, so those among `keys` are added with their defaults.
+async fn fetch_settings(
+    client: &Client,
+    topics: &[String],
+    keys: &[&str],
+    report: &mut Report,
+) -> Result<Vec<TopicSettings>, Failure> {
+    let topics = resolve_or_report(client, topics, report).await?;
 
-/// The value that would apply without a topic-level override. Returns `None` if the broker does not report that value.
-/// This happens when the broker default uses another unit, such as `log.retention.hours` for `retention.ms`.
-fn inherited(setting: &DescribeConfigsResourceResult) -> Option<&str> {
-    match setting.config_source {
-        DYNAMIC_TOPIC_CONFIG => {
-            setting.synonyms.iter().find(|other| other.source != DYNAMIC_TOPIC_CONFIG)?.value.as_deref()
-        }
-        _ => setting.value.as_deref(),
-    }
-}
-
-/// Whether a change may lower a retention limit. A negative value means no limit.
-fn lowers_retention(setting: &DescribeConfigsResourceResult, (key, value): (&str, Option<&str>)) -> bool {
-    let limit = |text: &str| text.trim().parse().unwrap_or(u64::MAX);
-    *setting.name == *key
-        && matches!(key, "retention.ms" | "retention.bytes")
-        && value.or_else(|| inherited(setting)).map(limit) < setting.value.as_deref().map(limit)
-}
-
-/// Shows what the changes delete from `topics`, which come with their current settings. Returns whether to go ahead.
-async fn accept_losses(
-    context: &Context,
-    consent: &Consent,
-    topics: &[(Arc<str>, Vec<DescribeConfigsResourceResult>)],
-    changes: &[(&str, Option<&str>)],
-    undo: &Undo,
-    purges: bool,
-) -> Result<bool, Failure> {
-    let mut planned = Vec::new();
-    let mut suspected = Vec::new();
-    for (topic, settings) in topics {
-        planned
-            .push(Change::TopicSettings { topic: topic.to_string(), settings: preview::edits_of(changes) });
-
-        for (key, value) in changes {
-            let Some(setting) = settings.iter().find(|setting| *setting.name == **key) else { continue };
-            let Some(after) = value.or_else(|| inherited(setting)) else { continue };
-            if hazards::can_delete_records(key, setting.value.as_deref(), after) {
-                suspected.push(preview::uncounted(&format!("topic '{topic}'"), key));
-            }
-        }
-    }
-
-    let mut lines = preview::losses(context, &planned).await.unwrap_or(suspected);
-    if purges && undo.has_bucket() && !topics.is_empty() {
-        lines.push("--purge also erases the records of earlier deletions from the bucket.".to_owned());
-    }
-
-    // The bucket keeps only what a lower retention deletes.
-    let is_retention = changes.iter().all(|(key, _)| matches!(*key, "retention.ms" | "retention.bytes"));
-    let names: Vec<_> = topics.iter().map(|(topic, _)| topic.to_string()).collect();
-    let prospect = undo.prospect("Deleted records", &names, purges || !is_retention);
-    consent.accepts_loss(&lines, &format!("Change the settings? {prospect}")).await
-}
-
-/// Applies `changes` to the matching topics. A `None` value removes the topic-level override.
-async fn change(
-    context: &Context,
-    command: &'static str,
-    topic: &String,
-    changes: &[(&str, Option<&str>)],
-    consent: &Consent,
-    purges: bool,
-) -> Result<Exit, CommandError> {
-    let client = Client::connect(&context.settings).await?;
-    let mut report = Report::new(
-        command,
-        &[
-            Column::left("TOPIC", "topic"),
-            Column::left("NAME", "name"),
-            Column::left("CURRENT", "now").in_csv("now"),
-            Column::left("NEW", "then").in_csv("then"),
-            Column::left("RESULT", "result"),
-            freed::COLUMN,
-        ],
-    );
-    let keys: Vec<_> = changes.iter().map(|(key, _)| &**key).collect();
-    let mut before = settings_of(&client, std::slice::from_ref(topic), &keys, &mut report).await?;
-    // Reject unknown settings here: they are probably typos, and a broker may accept them silently.
-    before.retain(|(topic, settings)| {
-        let invalid = changes.iter().find(|(key, _)| !settings.iter().any(|setting| *setting.name == **key));
-        if let Some((key, _)) = invalid {
-            report.fail(unknown(topic, key, settings));
-        }
-        invalid.is_none()
-    });
-    let undo = Undo::before_deletion(context, purges).await?;
-    let dry_run = !accept_losses(context, consent, &before, changes, &undo, purges).await?;
-
-    let topics: Vec<Arc<str>> = before.iter().map(|(topic, _)| Arc::clone(topic)).collect();
-    let lowered = before.iter().filter(|(_, settings)| {
-        !dry_run
-            && settings.iter().any(|setting| changes.iter().any(|change| lowers_retention(setting, *change)))
-    });
-    let lowered: Vec<_> = lowered.map(|(topic, _)| Arc::clone(topic)).collect();
-    let watch = SpaceWatch::begin(&client, &lowered).await;
-    let responses = if topics.is_empty() {
-        Vec::new()
-    } else {
-        client.change_settings(&topics, changes, dry_run).await?
-    };
-    let is_changed =
-        |topic: &str| responses.iter().any(|it| *it.resource_name == *topic && it.error_code == 0);
-    let freed = watch.finish(&|it| is_changed(&it.topic)).await;
-
-    if !purges {
-        let lowered = lowered.iter().filter(|topic| is_changed(topic));
-        undo.report_lowered_retention(lowered.map(ToString::to_string).collect()).await;
-    } else if !dry_run {
-        let changed: Vec<_> = topics.iter().filter(|topic| is_changed(topic)).cloned().collect();
-        if let Err(failure) = purge::erase_removed(&client, &undo, &changed).await {
-            report.fail(failure);
-        }
-    }
-
-    let after = if dry_run || changes.iter().all(|(_, value)| value.is_some()) {
-        Vec::new()
-    } else {
-        client.settings_of(&topics).await?
-    };
-    let effective = |topic: &str, key: &str| {
-        let settings = &after.iter().find(|result| *result.resource_name == *topic)?.configs;
-        settings.iter().find(|setting| *setting.name == *key).and_then(inherited)
-    };
-    let result = match (changes.iter().all(|(_, value)| value.is_some()), dry_run) {
-        (true, false) => "set",
-        (true, true) => "would be set",
-        (false, false) => "unset",
-        (false, true) => "would be unset",
-    };
-    for (topic, settings) in before {
-        let response = responses.iter().find(|response| *response.resource_name == *topic);
-        if let Some(response) = response.filter(|response| response.error_code != 0) {
-            let what = format!("settings of topic '{topic}' were not changed");
-            report.fail(kafka_failure(response.error_code, &topic, &what, response.error_message.as_deref()));
+    let mut found = Vec::new();
+    for response in client.settings_of(&topics).await? {
+        let name: Arc<str> = Arc::from(&*response.resource_name);
+        if response.error_code != 0 {
+            let what = format!("settings of topic '{name}'");
+            report.fail(kafka_failure(response.error_code, &name, &what, response.error_message.as_deref()));
             continue;
         }
-        if let Some(notice) = response.and_then(|response| response.error_message.as_deref()) {
-            context.terminal.warn(&format!("topic '{topic}': {notice}"));
-        }
-        let mut bytes =
-            freed.iter().filter(|(it, _)| it.topic == topic).map(|(_, bytes)| *bytes).reduce(|a, b| a + b);
-        for (key, value) in changes {
-            let Some(setting) = settings.iter().find(|setting| *setting.name == **key) else { continue };
-            if value.is_some() {
-                warn_if_discarded(context, &topic, key);
+
+        let mut topic = TopicSettings { name, settings: response.configs };
+        for extra in extra_settings() {
+            if keys.contains(&extra.name) && topic.find(extra.name).is_none() {
+                topic.settings.push(Setting {
+                    name: extra.name.into(),
+                    value: Some(extra.default.into()),
+                    config_source: DEFAULT_CONFIG,
+                    ..Default::default()
+                });
             }
-            let mut row = json!({
-                "topic": &*topic,
-                "name": key,
-                "now": setting.value.as_deref(),
-                "then": value.or_else(|| effective(&topic, key)).or_else(|| inherited(setting)),
-                "result": result,
-            });
-            if let Some(bytes) = bytes.take_if(|_| lowers_retention(setting, (key, *value))) {
-                row[freed::FIELD] = json!(bytes);
-            }
-            report.row(row);
         }
+        topic.settings.sort_by(|left, right| left.name.cmp(&right.name));
+        found.push(topic);
     }
-    report.print(&context.terminal)
+    Ok(found)
+}
+
+fn source_name(source: i8) -> &'static str {
+    match source {
+        DYNAMIC_TOPIC_CONFIG => "topic",
+        DYNAMIC_BROKER_CONFIG | DYNAMIC_DEFAULT_BROKER_CONFIG | STATIC_BROKER_CONFIG => "broker",
+        DEFAULT_CONFIG => "default",
+        _ => "unknown",
+    }
 }

@@ -39,7 +39,7 @@ use log_store::{batch::crc32c, config::TimestampType};
 use serde_json::json;
 
 use self::{
-    checkpoint::{Checkpoint, Store},
+    checkpoint::{Checkpoint, Range, Store},
     partitioner::Partitioner,
     topics::Topics,
 };
@@ -59,6 +59,19 @@ use crate::{
 const NAME_PREFIX: &str = "alluvium-copy.";
 /// How long a step is retried, which is enough for a failover.
 const RETRY_TIME: Duration = Duration::from_secs(30);
+const CONTINUE: &str = "repeat the command to continue without duplicates";
+
+const COLUMNS: [Column; 9] = [
+    Column::left("SOURCE", "source"),
+    Column::right("PARTITION", "partition"),
+    Column::right("FROM", "from"),
+    Column::right("TO", "to"),
+    Column::right("RECORDS", "records"),
+    Column::right("REJECTED", "rejected"),
+    Column::left("RESULT", "result"),
+    Column::left("TARGET", "target").wide(),
+    Column::left("GROUP", "group").wide(),
+];
 
 #[derive(Args)]
 #[command(
@@ -217,20 +230,7 @@ fn print_report(
     tally: &Tally,
     outcome: Result<Exit, Failure>,
 ) -> Result<Exit, CommandError> {
-    let mut report = Report::new(
-        "topic copy",
-        &[
-            Column::left("SOURCE", "source"),
-            Column::right("PARTITION", "partition"),
-            Column::right("FROM", "from"),
-            Column::right("TO", "to"),
-            Column::right("RECORDS", "records"),
-            Column::right("REJECTED", "rejected"),
-            Column::left("RESULT", "result"),
-            Column::left("TARGET", "target").wide(),
-            Column::left("GROUP", "group").wide(),
-        ],
-    );
+    let mut report = Report::new("topic copy", &COLUMNS);
 
     let mut total = Counts::default();
     let mut overtaken = Vec::new();
@@ -242,19 +242,6 @@ fn print_report(
             overtaken.push(format!("{}-{partition}", job.arguments.source));
         }
 
-        let result = if !range.is_done() {
-            "stopped"
-        } else if job.arguments.dry_run && counts.rejected > 0 && !job.arguments.skip_rejected {
-            "would stop"
-        } else if range.is_overtaken {
-            "incomplete"
-        } else if counts.copied == 0 {
-            "nothing to copy"
-        } else if job.arguments.dry_run {
-            "would be copied"
-        } else {
-            "copied"
-        };
         report.row(json!({
             "source": job.arguments.source,
             "partition": partition,
@@ -262,7 +249,7 @@ fn print_report(
             "to": range.end,
             "records": counts.copied,
             "rejected": counts.rejected,
-            "result": result,
+            "result": result_of(job.arguments, range, counts),
             "target": job.arguments.target,
             "group": job.name,
         }));
@@ -276,6 +263,7 @@ fn print_report(
         );
         report.fail(Failure::local(Exit::Failed, "RECORDS_DELETED", &job.arguments.source, message));
     }
+
     let is_interrupted = matches!(outcome, Ok(Exit::Interrupted));
     match outcome {
         Err(failure) if is_transient(&failure) => report.fail(failure.hint(CONTINUE)),
@@ -288,7 +276,22 @@ fn print_report(
     Ok(if is_interrupted { Exit::Interrupted } else { exit })
 }
 
-const CONTINUE: &str = "repeat the command to continue without duplicates";
+/// What has become of one source partition.
+fn result_of(arguments: &CopyArgs, range: &Range, counts: Counts) -> &'static str {
+    if !range.is_done() {
+        "stopped"
+    } else if arguments.dry_run && counts.rejected > 0 && !arguments.skip_rejected {
+        "would stop"
+    } else if range.is_overtaken {
+        "incomplete"
+    } else if counts.copied == 0 {
+        "nothing to copy"
+    } else if arguments.dry_run {
+        "would be copied"
+    } else {
+        "copied"
+    }
+}
 
 /// Whether a failover or a restart can resolve the failure.
 fn is_transient(failure: &Failure) -> bool {

@@ -16,7 +16,7 @@ use log_store::config::DELETION_PROTECTION;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{named::resolve_topics, purge, undo::Undo};
+use super::{named::resolve_or_report, purge, undo::Undo};
 use crate::{
     Context,
     commands::preview::{self, Change},
@@ -26,6 +26,13 @@ use crate::{
         output::{Column, Report, count_of},
     },
 };
+
+const COLUMNS: [Column; 4] = [
+    Column::left("NAME", "name"),
+    Column::right("PARTITIONS", "partitions"),
+    Column::right("RECORDS", "records"),
+    Column::left("RESULT", "result"),
+];
 
 #[derive(Args)]
 pub(crate) struct DeleteArgs {
@@ -66,10 +73,41 @@ impl TopicToDelete {
                 partition: partition.partition_index,
             })
             .collect();
+
         let watermarks = client.each_watermarks(&partitions).await?.into_values();
         let records = watermarks.map(|watermarks| watermarks.ok().map(|(start, end)| end - start)).sum();
         Ok(Self { name, id: uuid_of(topic), partitions: partitions.len(), records })
     }
+}
+
+pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let mut report = Report::new("topic delete", &COLUMNS);
+
+    let undo = Undo::before_deletion(context, arguments.purge).await?;
+    let selection = if arguments.purge {
+        purge::select(&client, &undo, &arguments.topics, arguments.id).await?
+    } else {
+        purge::Selection { deleted: Vec::new(), live: arguments.topics.clone() }
+    };
+    let to_delete = find_deletable(&client, &selection.live, &mut report).await?;
+
+    let planned: Vec<Change> =
+        to_delete.iter().map(|topic| Change::DeleteTopic { topic: topic.name.to_string() }).collect();
+    preview::show(context, &planned).await;
+    if !arguments.yes && !arguments.dry_run {
+        ask(&to_delete, &selection, &undo, arguments.purge).await?;
+    }
+
+    let deleted = delete(&client, to_delete, arguments, &mut report).await?;
+    if !arguments.purge {
+        undo.report_deletion(&deleted).await;
+    } else if let Err(failure) = undo.purge_all(&deleted).await {
+        report.fail(failure.hint("the bucket may still have the records: repeat the command"));
+    }
+
+    purge::erase(&undo, &selection, arguments.dry_run, &mut report).await;
+    report.print(&context.terminal)
 }
 
 /// The topic's ID as the HTTP API writes it.
@@ -79,45 +117,37 @@ pub(super) fn uuid_of(topic: &MetadataTopic) -> String {
 
 /// Formats a record count for a confirmation prompt.
 pub(super) fn records_of(records: Option<i64>) -> String {
-    records.map_or("an unknown number of records".to_owned(), |records| match records {
-        1 => "1 record".to_owned(),
-        _ => format!("{records} records"),
-    })
+    match records {
+        None => "an unknown number of records".to_owned(),
+        Some(1) => "1 record".to_owned(),
+        Some(records) => format!("{records} records"),
+    }
 }
 
 /// The failure to report before a prompt or in a dry run, if a topic's settings show that it is protected.
 pub(super) fn protection(settings: &DescribeConfigsResult, verb: &str) -> Option<Failure> {
-    settings
+    let is_protected = settings
         .configs
         .iter()
-        .find(|it| *it.name == *DELETION_PROTECTION && it.value.as_deref() == Some("true"))?;
+        .any(|setting| *setting.name == *DELETION_PROTECTION && setting.value.as_deref() == Some("true"));
+    if !is_protected {
+        return None;
+    }
+
     let topic = &*settings.resource_name;
     let what = format!("topic '{topic}' cannot be {verb}");
     let failure = kafka_failure(ErrorCode::PolicyViolation.number(), topic, &what, Some("it is protected"));
     Some(failure.hint(format!("alluvium topic config set {topic} {DELETION_PROTECTION}=false")))
 }
 
-pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exit, CommandError> {
-    let client = Client::connect(&context.settings).await?;
-    let mut report = Report::new(
-        "topic delete",
-        &[
-            Column::left("NAME", "name"),
-            Column::right("PARTITIONS", "partitions"),
-            Column::right("RECORDS", "records"),
-            Column::left("RESULT", "result"),
-        ],
-    );
-    let undo = Undo::before_deletion(context, arguments.purge).await?;
-    let mut selection = purge::Selection { deleted: Vec::new(), live: arguments.topics.clone() };
-    if arguments.purge {
-        selection = purge::select(&client, &undo, &arguments.topics, arguments.id).await?;
-    }
+/// Looks up the topics that `patterns` name. Those that are missing or protected are added to `report`.
+async fn find_deletable(
+    client: &Client,
+    patterns: &[String],
+    report: &mut Report,
+) -> Result<Vec<TopicToDelete>, Failure> {
+    let mut topics = resolve_or_report(client, patterns, report).await?;
 
-    let (mut topics, missing) = resolve_topics(&client, &selection.live).await?;
-    for failure in missing {
-        report.fail(failure);
-    }
     // Deleting does not need the permission to read settings, and the broker checks again.
     for settings in client.settings_of(&topics).await.unwrap_or_default() {
         if let Some(failure) = protection(&settings, "deleted") {
@@ -125,64 +155,34 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             topics.retain(|topic| **topic != *settings.resource_name);
         }
     }
-    let mut to_delete = Vec::new();
+
+    let mut deletable = Vec::new();
     for topic in client.metadata(Some(&topics)).await?.topics {
         if topic.error_code == 0 {
-            to_delete.push(TopicToDelete::new(&client, &topic).await?);
-            continue;
+            deletable.push(TopicToDelete::new(client, &topic).await?);
+        } else {
+            let name = topic.name.as_deref().unwrap_or_default();
+            report.fail(kafka_failure(
+                topic.error_code,
+                name,
+                &format!("topic '{name}' was not deleted"),
+                None,
+            ));
         }
-        let name = topic.name.as_deref().unwrap_or_default();
-        report.fail(kafka_failure(topic.error_code, name, &format!("topic '{name}' was not deleted"), None));
     }
-    if !to_delete.is_empty() && !client.may_delete_topics().await? {
+
+    if !deletable.is_empty() && !client.may_delete_topics().await? {
         let message = "no topic was deleted: delete.topic.enable is false";
         return Err(Failure::kafka(
             ErrorCode::TopicDeletionDisabled.number(),
             "delete.topic.enable",
             message,
-        )
-        .into());
+        ));
     }
-
-    let planned: Vec<Change> =
-        to_delete.iter().map(|topic| Change::DeleteTopic { topic: topic.name.to_string() }).collect();
-    preview::show(context, &planned).await;
-    if !arguments.yes && !arguments.dry_run {
-        ask(&to_delete, &selection, &undo, arguments.purge).await?;
-    }
-
-    let mut responses = Vec::new();
-    if !arguments.dry_run && !to_delete.is_empty() {
-        responses = client.delete_topics(to_delete.iter().map(|topic| &*topic.name), arguments.purge).await?;
-    }
-    let mut deleted = BTreeMap::new();
-    for TopicToDelete { name, id, partitions, records } in to_delete {
-        let response = responses.iter().find(|response| response.name.as_deref() == Some(&name));
-        if let Some(response) = response.filter(|response| response.error_code != 0) {
-            let what = format!("topic '{name}' was not deleted");
-            report.fail(kafka_failure(response.error_code, &name, &what, response.error_message.as_deref()));
-            continue;
-        }
-        report.row(json!({
-            "name": &*name,
-            "partitions": partitions,
-            "records": records,
-            "result": if arguments.dry_run { "would be deleted" } else { "deleted" },
-        }));
-        if !arguments.dry_run {
-            deleted.insert(id, name.to_string());
-        }
-    }
-
-    if !arguments.purge {
-        undo.report_deletion(&deleted).await;
-    } else if let Err(failure) = undo.purge_all(&deleted).await {
-        report.fail(failure.hint("the bucket may still have the records: repeat the command"));
-    }
-    purge::erase(&undo, &selection, arguments.dry_run, &mut report).await;
-    report.print(&context.terminal)
+    Ok(deletable)
 }
 
+/// Asks for confirmation, unless there is nothing to delete or erase.
 async fn ask(
     topics: &[TopicToDelete],
     selection: &purge::Selection,
@@ -208,4 +208,40 @@ async fn ask(
 
     let names: Vec<String> = topics.iter().map(|topic| topic.name.to_string()).collect();
     confirm(list, format!("{} {}", actions.join(" "), undo.prospect("They", &names, purges)), "topics").await
+}
+
+/// Deletes the topics unless this is a dry run, and reports each. Returns the names of the deleted ones by topic ID.
+async fn delete(
+    client: &Client,
+    topics: Vec<TopicToDelete>,
+    arguments: &DeleteArgs,
+    report: &mut Report,
+) -> Result<BTreeMap<String, String>, Failure> {
+    let mut responses = Vec::new();
+    if !arguments.dry_run && !topics.is_empty() {
+        responses = client.delete_topics(topics.iter().map(|topic| &*topic.name), arguments.purge).await?;
+    }
+
+    let mut deleted = BTreeMap::new();
+    for TopicToDelete { name, id, partitions, records } in topics {
+        let response = responses.iter().find(|response| response.name.as_deref() == Some(&name));
+        if let Some(response) = response
+            && response.error_code != 0
+        {
+            let what = format!("topic '{name}' was not deleted");
+            report.fail(kafka_failure(response.error_code, &name, &what, response.error_message.as_deref()));
+            continue;
+        }
+
+        report.row(json!({
+            "name": &*name,
+            "partitions": partitions,
+            "records": records,
+            "result": if arguments.dry_run { "would be deleted" } else { "deleted" },
+        }));
+        if !arguments.dry_run {
+            deleted.insert(id, name.to_string());
+        }
+    }
+    Ok(deleted)
 }

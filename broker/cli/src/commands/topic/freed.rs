@@ -6,6 +6,7 @@ use alluvium_client::{Client, TopicPartition};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::position::Watermarks;
 use crate::terminal::{notice::note, output::Column};
 
 pub(super) const FIELD: &str = "freed_bytes";
@@ -26,14 +27,21 @@ const RETENTION_DELAY: Duration = Duration::from_millis(1200);
 const QUIET_WHILE_DUE: Duration = Duration::from_secs(15);
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Replica {
+    partition: TopicPartition,
+    broker: i32,
+}
+
 pub(super) struct SpaceWatch<'a> {
     client: &'a Client,
     brokers: Vec<i32>,
     partitions: Vec<TopicPartition>,
     /// The log start offsets and high watermarks before the change.
-    watermarks: BTreeMap<TopicPartition, (i64, i64)>,
-    /// By partition and broker.
-    sizes: BTreeMap<(TopicPartition, i32), i64>,
+    watermarks: Watermarks,
+    /// The latest size of each replica, in bytes.
+    sizes: BTreeMap<Replica, i64>,
+    /// By how many bytes the replicas of each partition have shrunk.
     freed: BTreeMap<TopicPartition, i64>,
 }
 
@@ -48,18 +56,23 @@ impl<'a> SpaceWatch<'a> {
             sizes: BTreeMap::new(),
             freed: BTreeMap::new(),
         };
-        if !topics.is_empty()
-            && let Ok(metadata) = client.metadata(Some(topics)).await
-        {
-            watch.brokers.extend(metadata.brokers.iter().map(|it| it.node_id));
-            for topic in metadata.topics {
-                let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
-                let key = |partition| TopicPartition { topic: Arc::clone(&name), partition };
-                watch.partitions.extend(topic.partitions.iter().map(|it| key(it.partition_index)));
-            }
-            watch.poll().await;
-            watch.watermarks = watch.current_watermarks().await;
+        if topics.is_empty() {
+            return watch;
         }
+        let Ok(metadata) = client.metadata(Some(topics)).await else { return watch };
+
+        watch.brokers.extend(metadata.brokers.iter().map(|broker| broker.node_id));
+        for topic in metadata.topics {
+            let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
+            for partition in &topic.partitions {
+                watch
+                    .partitions
+                    .push(TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index });
+            }
+        }
+
+        watch.poll().await;
+        watch.watermarks = watch.current_watermarks().await;
         watch
     }
 
@@ -68,81 +81,106 @@ impl<'a> SpaceWatch<'a> {
         mut self,
         is_changed: &(dyn Fn(&TopicPartition) -> bool + Sync),
     ) -> BTreeMap<TopicPartition, i64> {
-        self.sizes.retain(|(partition, _), _| is_changed(partition));
-        if self.sizes.values().sum::<i64>() < MIN_BYTES {
+        self.sizes.retain(|replica, _| is_changed(&replica.partition));
+        self.partitions.retain(is_changed);
+        if self.total_bytes() < MIN_BYTES {
             return BTreeMap::new();
         }
+
         let begun = Instant::now();
-        self.partitions.retain(is_changed);
-        let deleted = loop {
-            let deleted = self.deleted_shares().await;
-            if !deleted.is_empty() {
-                break deleted;
+        let Some(deleted_shares) = self.wait_for_deletion(begun).await else { return BTreeMap::new() };
+
+        let mut due = self.sizes.clone();
+        due.retain(|replica, size| {
+            let Some(&share) = deleted_shares.get(&replica.partition) else { return false };
+            share >= LARGE_SHARE && share * *size as f64 >= MIN_BYTES as f64
+        });
+
+        let late_replicas = self.wait_until_quiet(due, begun).await;
+        if late_replicas > 0 {
+            note(format!(
+                "{late_replicas} replicas have not freed space yet; 'alluvium topic describe' shows the sizes"
+            ));
+        }
+        self.freed
+    }
+
+    /// Waits until a log start offset moves, and returns `deleted_shares`. `None` if none moves in time.
+    async fn wait_for_deletion(&self, begun: Instant) -> Option<BTreeMap<TopicPartition, f64>> {
+        loop {
+            let shares = self.deleted_shares().await;
+            if !shares.is_empty() {
+                return Some(shares);
             }
             if begun.elapsed() > RETENTION_DELAY {
-                return BTreeMap::new();
+                return None;
             }
             sleep(POLL_INTERVAL).await;
-        };
-        let mut due = self.sizes.clone();
-        due.retain(|(partition, _), size| {
-            deleted
-                .get(partition)
-                .is_some_and(|share| *share >= LARGE_SHARE && share * *size as f64 >= MIN_BYTES as f64)
-        });
-        let mut shrunk = Instant::now();
+        }
+    }
+
+    /// Polls the sizes until they stop shrinking. `due` has the sizes of the replicas that are expected to shrink.
+    /// Returns how many of those have not.
+    async fn wait_until_quiet(&mut self, mut due: BTreeMap<Replica, i64>, begun: Instant) -> usize {
+        let mut last_shrunk = Instant::now();
         loop {
             due.retain(|replica, size| self.sizes[replica] >= *size);
-            let copied = self.sizes.values().sum::<i64>().min(MAX_COPIED_BYTES);
+
+            let copied_bytes = self.total_bytes().min(MAX_COPIED_BYTES);
+            let copy_time = Duration::from_secs((copied_bytes / COPIED_BYTES_PER_SECOND).unsigned_abs());
             let quiet = if due.is_empty() { QUIET } else { QUIET_WHILE_DUE };
-            let quiet = quiet + Duration::from_secs((copied / COPIED_BYTES_PER_SECOND).unsigned_abs());
-            if copied == 0 || shrunk.elapsed() > quiet || begun.elapsed() > MAX_WAIT {
-                if !due.is_empty() {
-                    note(format!(
-                        "{} replicas have not freed space yet; 'alluvium topic describe' shows the sizes",
-                        due.len()
-                    ));
-                }
-                return self.freed;
+            if copied_bytes == 0 || last_shrunk.elapsed() > quiet + copy_time || begun.elapsed() > MAX_WAIT {
+                return due.len();
             }
+
             sleep(POLL_INTERVAL).await;
             if self.poll().await {
-                shrunk = Instant::now();
+                last_shrunk = Instant::now();
             }
         }
     }
 
-    async fn current_watermarks(&self) -> BTreeMap<TopicPartition, (i64, i64)> {
-        let mut known = BTreeMap::new();
-        if let Ok(Ok(all)) = timeout(QUIET, self.client.each_watermarks(&self.partitions)).await {
-            known.extend(all.into_iter().filter_map(|(partition, it)| Some((partition, it.ok()?))));
-        }
-        known
+    fn total_bytes(&self) -> i64 {
+        self.sizes.values().sum()
+    }
+
+    /// Leaves out the partitions that fail or do not respond soon.
+    async fn current_watermarks(&self) -> Watermarks {
+        let Ok(Ok(responses)) = timeout(QUIET, self.client.each_watermarks(&self.partitions)).await else {
+            return Watermarks::new();
+        };
+        responses.into_iter().filter_map(|(partition, response)| Some((partition, response.ok()?))).collect()
     }
 
     /// For each partition whose log start offset has moved, the share of its offsets that is deleted.
     async fn deleted_shares(&self) -> BTreeMap<TopicPartition, f64> {
         let mut shares = BTreeMap::new();
         for (partition, (start, _)) in self.current_watermarks().await {
-            if let Some((before, end)) = self.watermarks.get(&partition).filter(|(before, _)| start > *before)
+            if let Some(&(old_start, old_end)) = self.watermarks.get(&partition)
+                && start > old_start
             {
-                shares.insert(partition, (start - before) as f64 / (end - before).max(1) as f64);
+                shares.insert(partition, (start - old_start) as f64 / (old_end - old_start).max(1) as f64);
             }
         }
         shares
     }
 
-    /// Returns whether a replica has shrunk. Only decreases count, so that producers do not hide them.
+    /// Updates the sizes, and returns whether a replica has shrunk. Only decreases count as freed, so that producers do
+    /// not hide them.
     async fn poll(&mut self) -> bool {
-        let requests =
-            self.brokers.iter().map(|it| timeout(QUIET, self.client.replica_sizes(*it, &self.partitions)));
+        let requests = self
+            .brokers
+            .iter()
+            .map(|broker| timeout(QUIET, self.client.replica_sizes(*broker, &self.partitions)));
         let responses = join_all(requests.collect::<Vec<_>>()).await;
+
         let mut has_shrunk = false;
-        for (broker, sizes) in self.brokers.iter().zip(responses) {
+        for (&broker, sizes) in self.brokers.iter().zip(responses) {
             for (partition, size) in sizes.ok().flatten().unwrap_or_default() {
-                let before = self.sizes.insert((partition.clone(), *broker), size).unwrap_or(size);
-                *self.freed.entry(partition).or_default() += (before - size).max(0);
-                has_shrunk |= size < before;
+                let replica = Replica { partition: partition.clone(), broker };
+                let old_size = self.sizes.insert(replica, size).unwrap_or(size);
+                *self.freed.entry(partition).or_default() += (old_size - size).max(0);
+                has_shrunk |= size < old_size;
             }
         }
         has_shrunk

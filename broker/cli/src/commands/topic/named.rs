@@ -2,7 +2,7 @@
 //!
 //! Topic names cannot contain `*`, so a name is never mistaken for a pattern.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use alluvium_client::{
     Client,
@@ -10,35 +10,20 @@ use alluvium_client::{
 };
 use alluvium_protocol::messages::metadata::MetadataTopic;
 
-/// Whether the name or pattern `text` matches `name`.
-pub(crate) fn matches_pattern(text: &str, name: &str) -> bool {
-    let mut pieces = text.split('*');
-    let Some(mut left) = name.strip_prefix(pieces.next().unwrap_or_default()) else { return false };
-    let Some(last) = pieces.next_back() else { return left.is_empty() };
+use crate::terminal::output::Report;
+
+/// Whether `name` matches `pattern`, which may be an exact name.
+pub(crate) fn matches_pattern(pattern: &str, name: &str) -> bool {
+    let mut pieces = pattern.split('*');
+    let prefix = pieces.next().unwrap_or_default();
+    let Some(mut rest) = name.strip_prefix(prefix) else { return false };
+    let Some(suffix) = pieces.next_back() else { return rest.is_empty() };
+
     for piece in pieces {
-        match left.split_once(piece) {
-            Some((_, behind)) => left = behind,
-            None => return false,
-        }
+        let Some((_, after_piece)) = rest.split_once(piece) else { return false };
+        rest = after_piece;
     }
-    left.ends_with(last)
-}
-
-/// Whether `text` matches this topic. Internal topics such as `__consumer_offsets` match only their exact name or a
-/// pattern starting with `__`, so that `topic delete '*'` affects only user topics.
-pub(super) fn matches_topic(text: &str, topic: &MetadataTopic) -> bool {
-    matches_pattern(text, topic.name.as_deref().unwrap_or_default())
-        && (!topic.is_internal || !text.contains('*') || text.starts_with("__"))
-}
-
-/// The error for a name or pattern that matches no topic.
-pub(super) fn no_matching_topic(text: &str) -> Failure {
-    let message = if text.contains('*') {
-        format!("no topic matches '{text}'")
-    } else {
-        format!("topic '{text}': no such topic")
-    };
-    Failure::local(Exit::NotFound, "NO_SUCH_TOPIC", text, message).hint("alluvium topic list")
+    rest.ends_with(suffix)
 }
 
 /// Expands patterns to topic names and removes duplicates. Exact names are kept without checking that they exist. Also
@@ -49,30 +34,67 @@ pub(crate) async fn resolve_topics(
     client: &Client,
     given: &[String],
 ) -> Result<(Vec<Arc<str>>, Vec<Failure>), Failure> {
-    let all = if given.iter().any(|text| text.contains('*')) {
-        client.metadata(None).await?.topics
-    } else {
-        Vec::new()
-    };
-    let (mut names, mut failures): (Vec<Arc<str>>, _) = (Vec::new(), Vec::new());
-    for text in given {
-        let mut matched: Vec<Arc<str>> = if text.contains('*') {
-            all.iter()
-                .filter(|topic| matches_topic(text, topic))
-                .filter_map(|topic| topic.name.as_deref().map(Arc::from))
-                .collect()
-        } else {
-            vec![text.as_str().into()]
-        };
+    let existing = if has_wildcard(given) { client.metadata(None).await?.topics } else { Vec::new() };
+
+    let mut names: Vec<Arc<str>> = Vec::new();
+    let mut failures = Vec::new();
+    for pattern in given {
+        if !pattern.contains('*') {
+            names.push(pattern.as_str().into());
+            continue;
+        }
+
+        let mut matched: Vec<Arc<str>> = existing
+            .iter()
+            .filter(|topic| matches_topic(pattern, topic))
+            .filter_map(|topic| topic.name.as_deref().map(Arc::from))
+            .collect();
         if matched.is_empty() {
-            failures.push(no_matching_topic(text));
+            failures.push(no_matching_topic(pattern));
         }
         matched.sort();
         names.extend(matched);
     }
-    let mut seen = std::collections::HashSet::new();
+
+    let mut seen = HashSet::new();
     names.retain(|name| seen.insert(Arc::clone(name)));
     Ok((names, failures))
+}
+
+/// Like `resolve_topics`, but adds the failures to `report`.
+pub(super) async fn resolve_or_report(
+    client: &Client,
+    given: &[String],
+    report: &mut Report,
+) -> Result<Vec<Arc<str>>, Failure> {
+    let (topics, failures) = resolve_topics(client, given).await?;
+    for failure in failures {
+        report.fail(failure);
+    }
+    Ok(topics)
+}
+
+/// Whether any of the arguments is a pattern, and not an exact name.
+pub(super) fn has_wildcard(given: &[String]) -> bool {
+    given.iter().any(|pattern| pattern.contains('*'))
+}
+
+/// Whether `pattern` matches this topic. Internal topics such as `__consumer_offsets` match only their exact name or a
+/// pattern starting with `__`, so that `topic delete '*'` affects only user topics.
+pub(super) fn matches_topic(pattern: &str, topic: &MetadataTopic) -> bool {
+    let may_match_internal = !pattern.contains('*') || pattern.starts_with("__");
+    matches_pattern(pattern, topic.name.as_deref().unwrap_or_default())
+        && (!topic.is_internal || may_match_internal)
+}
+
+/// The error for a name or pattern that matches no topic.
+pub(super) fn no_matching_topic(pattern: &str) -> Failure {
+    let message = if pattern.contains('*') {
+        format!("no topic matches '{pattern}'")
+    } else {
+        format!("topic '{pattern}': no such topic")
+    };
+    Failure::local(Exit::NotFound, "NO_SUCH_TOPIC", pattern, message).hint("alluvium topic list")
 }
 
 #[cfg(test)]

@@ -2,37 +2,38 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use alluvium_api::deleted_topics::DeletedTopic;
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use uuid::Uuid;
 
 use super::{
     delete::uuid_of,
-    named::{matches_pattern, matches_topic},
+    named::{has_wildcard, matches_pattern, matches_topic},
     undo::Undo,
 };
-use crate::{connection::http::text, terminal::output::Report};
+use crate::terminal::output::Report;
 
 /// What a command's arguments name.
 pub(super) struct Selection {
-    /// Entries of `Undo::list`.
-    pub(super) deleted: Vec<Value>,
+    /// The earlier deletions that the bucket still has.
+    pub(super) deleted: Vec<DeletedTopic>,
     /// The names and patterns to look up among the topics that exist.
     pub(super) live: Vec<String>,
 }
 
 impl Selection {
-    /// For a prompt.
+    /// A line of the prompt for each earlier deletion.
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
-        self.deleted
-            .iter()
-            .map(|deleted| format!("{}: deleted already ({})", text(&deleted["name"]), text(&deleted["id"])))
+        self.deleted.iter().map(|deleted| format!("{}: deleted already ({})", deleted.name, deleted.id))
     }
 }
 
+/// Sorts the arguments into earlier deletions and topics that exist.
+///
 /// An argument names deleted topics only if it matches no topic that exists, or if there is an `id`.
 pub(super) async fn select(
     client: &Client,
@@ -49,13 +50,12 @@ pub(super) async fn select(
         return Ok(Selection { deleted: Vec::new(), live });
     }
 
-    let has_pattern = others.iter().any(|pattern| pattern.contains('*'));
-    let mut deleted = undo.list(if has_pattern { &[] } else { &others }).await?;
-    let is_named = |entry: &Value, pattern: &String| matches_pattern(pattern, text(&entry["name"]));
+    let mut deleted = undo.list(if has_wildcard(&others) { &[] } else { &others }).await?;
+    let is_named = |entry: &DeletedTopic, pattern: &String| matches_pattern(pattern, &entry.name);
     deleted.retain(|entry| others.iter().any(|pattern| is_named(entry, pattern)));
 
     if let Some(id) = id {
-        deleted.retain(|entry| entry["id"] == id.to_string());
+        deleted.retain(|entry| entry.id == id.to_string());
         if deleted.is_empty() {
             let message = format!("the bucket has no deletion of {} with the ID {id}", given.join(", "));
             return Err(Failure::local(Exit::NotFound, "NO_SUCH_TOPIC", "--id", message)
@@ -69,17 +69,18 @@ pub(super) async fn select(
     Ok(Selection { deleted, live })
 }
 
+/// Erases the selected earlier deletions from the bucket, and reports each.
 pub(super) async fn erase(undo: &Undo, selection: &Selection, is_dry_run: bool, report: &mut Report) {
     for deleted in &selection.deleted {
-        let name = text(&deleted["name"]);
-        if !is_dry_run && let Err(failure) = undo.purge(name, text(&deleted["id"])).await {
+        let name = &deleted.name;
+        if !is_dry_run && let Err(failure) = undo.purge(name, &deleted.id).await {
             report.fail(failure);
             continue;
         }
+
         let result = if is_dry_run { "would be erased" } else { "erased" };
-        report.row(
-            json!({"name": name, "partitions": deleted["partitions"], "records": null, "result": result}),
-        );
+        report
+            .row(json!({"name": name, "partitions": deleted.partitions, "records": null, "result": result}));
     }
 }
 
@@ -89,15 +90,19 @@ pub(super) async fn erase_removed(client: &Client, undo: &Undo, topics: &[Arc<st
         return Ok(());
     }
 
-    let erased = async {
-        let mut ids = BTreeMap::new();
-        for topic in client.metadata(Some(topics)).await?.topics {
-            let (id, name) = (uuid_of(&topic), topic.name.as_deref().unwrap_or_default().to_owned());
-            undo.purge(&name, &id).await?;
-            ids.insert(id, name);
-        }
-        // An interrupted undelete may have copied them.
-        undo.purge_all(&ids).await
-    };
-    erased.await.map_err(|failure| failure.hint("the bucket may still have the records: repeat the command"))
+    let erased = erase_by_topic_id(client, undo, topics).await;
+    erased.map_err(|failure| failure.hint("the bucket may still have the records: repeat the command"))
+}
+
+async fn erase_by_topic_id(client: &Client, undo: &Undo, topics: &[Arc<str>]) -> Result<(), Failure> {
+    let mut names_by_id = BTreeMap::new();
+    for topic in client.metadata(Some(topics)).await?.topics {
+        let id = uuid_of(&topic);
+        let name = topic.name.as_deref().unwrap_or_default().to_owned();
+        undo.purge(&name, &id).await?;
+        names_by_id.insert(id, name);
+    }
+
+    // An interrupted undelete may have copied the records.
+    undo.purge_all(&names_by_id).await
 }

@@ -1,6 +1,6 @@
 //! `alluvium topic trim`: deletes the oldest records of partitions after confirmation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_client::{
     Client, TopicPartition,
@@ -8,16 +8,18 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_formats::offset_spec::Bound;
-use alluvium_protocol::ErrorCode;
+use alluvium_protocol::{
+    ErrorCode,
+    messages::{describe_configs::DescribeConfigsResult, metadata::MetadataTopic},
+};
 use clap::Args;
 use serde_json::json;
 
 use super::{
-    check_reached,
     delete::{protection, records_of},
     freed::{self, SpaceWatch},
-    log_position,
-    named::resolve_topics,
+    named::resolve_or_report,
+    position::{Watermarks, check_reached, parse_position, watermarks_or_report},
     purge,
     undo::Undo,
 };
@@ -30,6 +32,16 @@ use crate::{
         output::{Column, Report, count_of},
     },
 };
+
+const COLUMNS: [Column; 7] = [
+    Column::left("TOPIC", "topic"),
+    Column::right("PARTITION", "partition"),
+    Column::right("LOG-START", "log_start"),
+    Column::right("NEW-LOG-START", "then").in_csv("then"),
+    Column::right("RECORDS", "records"),
+    Column::left("RESULT", "result"),
+    freed::COLUMN,
+];
 
 #[derive(Args)]
 pub(crate) struct TrimArgs {
@@ -55,90 +67,208 @@ pub(crate) struct TrimArgs {
 
 impl TrimArgs {
     fn bound(&self, now_ms: i64) -> Result<Bound, Failure> {
-        log_position("--before", &self.before, now_ms)
+        parse_position("--before", &self.before, now_ms)
             .map_err(|failure| failure.hint("1000, @2026-02-14, @-7d, -1000 or end"))
     }
+}
+
+/// Where a trim cuts a partition.
+struct Cut {
+    partition: TopicPartition,
+    log_start: i64,
+    new_start: i64,
+}
+
+impl Cut {
+    fn records(&self) -> i64 {
+        self.new_start - self.log_start
+    }
+}
+
+/// What the brokers have done. A partition that had nothing to delete is absent, and so are all in a dry run.
+#[derive(Default)]
+struct Outcome {
+    /// The new log start offsets.
+    responses: BTreeMap<TopicPartition, Result<i64, Failure>>,
+    freed_bytes: BTreeMap<TopicPartition, i64>,
 }
 
 pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit, CommandError> {
     let bound = arguments.bound(context.clock.now_ms())?;
     let client = Client::connect(&context.settings).await?;
-    let mut report = Report::new(
-        "topic trim",
-        &[
-            Column::left("TOPIC", "topic"),
-            Column::right("PARTITION", "partition"),
-            Column::right("LOG-START", "log_start"),
-            Column::right("NEW-LOG-START", "then").in_csv("then"),
-            Column::right("RECORDS", "records"),
-            Column::left("RESULT", "result"),
-            freed::COLUMN,
-        ],
-    );
-    let starts = partitions(&client, arguments, &mut report).await?;
-    check_reached("--before", bound, &starts)?;
-    let mut then = client.resolve(bound, &starts).await?;
-    for (partition, offset) in &mut then {
-        let (start, end) = starts.get(partition).copied().unwrap_or_default();
-        *offset = (*offset).clamp(start, end);
-    }
-    // how many records each partition loses
-    let lost = |partition: &TopicPartition, then: i64| {
-        then - starts.get(partition).map_or(then, |(start, _)| *start)
-    };
-    let to_delete: BTreeMap<TopicPartition, i64> = then
-        .iter()
-        .filter(|(partition, then)| lost(partition, **then) > 0)
-        .map(|(partition, then)| (partition.clone(), *then))
-        .collect();
-    preview::show(context, &Change::trims(&to_delete)).await;
-    let undo = Undo::before_deletion(context, arguments.purge).await?;
-    let mut selected: Vec<_> = starts.keys().map(|partition| partition.topic.clone()).collect();
-    selected.dedup();
+    let mut report = Report::new("topic trim", &COLUMNS);
 
-    let erases = arguments.purge && undo.has_bucket() && !selected.is_empty();
-    if (erases || !to_delete.is_empty()) && !arguments.yes && !arguments.dry_run {
-        let names: Vec<_> = selected.iter().map(ToString::to_string).collect();
-        let list = to_delete
-            .iter()
-            .map(|(partition, then)| format!("{partition}: {}", records_of(Some(lost(partition, *then)))));
-        let question = format!(
-            "Delete {} from the start of {}{}? {}",
-            records_of(Some(to_delete.iter().map(|(partition, then)| lost(partition, *then)).sum())),
-            count_of(to_delete.len(), "partition"),
-            if erases { ", and erase those of earlier deletions" } else { "" },
-            undo.prospect("They", &names, arguments.purge),
-        );
-        confirm(list.collect(), question, "records").await?;
+    let partitions = trimmable_partitions(&client, arguments, &mut report).await?;
+    let watermarks = watermarks_or_report(&client, &partitions, &mut report).await?;
+    let topics = topics_of(watermarks.keys());
+    let cuts = plan(&client, bound, &watermarks).await?;
+    let mut new_starts: BTreeMap<TopicPartition, i64> = cuts
+        .iter()
+        .filter(|cut| cut.records() > 0)
+        .map(|cut| (cut.partition.clone(), cut.new_start))
+        .collect();
+
+    preview::show(context, &Change::trims(&new_starts)).await;
+    let undo = Undo::before_deletion(context, arguments.purge).await?;
+    if !arguments.yes && !arguments.dry_run {
+        ask(&cuts, &topics, &undo, arguments.purge).await?;
     }
-    let mut responses = BTreeMap::new();
-    let mut freed = BTreeMap::new();
-    if !to_delete.is_empty() && !arguments.dry_run {
-        let topics: BTreeSet<_> = to_delete.keys().map(|partition| partition.topic.clone()).collect();
-        let topics: Vec<_> = topics.into_iter().collect();
-        let watch = SpaceWatch::begin(&client, &topics).await;
-        responses = client.delete_records(&to_delete, arguments.purge).await?;
-        for failure in responses.values_mut().filter_map(|response| response.as_mut().err()) {
-            if undo.has_bucket() && failure.error_code() == Some(ErrorCode::KafkaStorageError) {
-                *failure = failure.clone().hint("the bucket may lack them: try again, or add --purge");
-            }
-        }
-        freed = watch.finish(&|it| responses.get(it).is_some_and(Result::is_ok)).await;
+
+    let mut outcome = Outcome::default();
+    if !new_starts.is_empty() && !arguments.dry_run {
+        outcome = delete_records(&client, &new_starts, &undo, arguments.purge).await?;
     }
 
     if !arguments.purge {
-        let mut trimmed = to_delete.clone();
-        trimmed.retain(|partition, _| responses.get(partition).is_some_and(Result::is_ok));
-        undo.report_removal(&trimmed).await;
+        new_starts.retain(|partition, _| outcome.responses.get(partition).is_some_and(Result::is_ok));
+        undo.report_removal(&new_starts).await;
     } else if !arguments.dry_run
-        && let Err(failure) = purge::erase_removed(&client, &undo, &selected).await
+        && let Err(failure) = purge::erase_removed(&client, &undo, &topics).await
     {
         report.fail(failure);
     }
 
-    for (partition, then) in then {
-        let then = match responses.remove(&partition) {
-            // The response has no message, and the other causes of this error were checked above.
+    report_cuts(cuts, outcome, arguments.dry_run, &mut report);
+    report.print(&context.terminal)
+}
+
+/// The selected partitions. The broker would refuse to trim protected, compact-only and internal topics. They are
+/// reported as failures here already, so that `--dry-run` shows them too.
+async fn trimmable_partitions(
+    client: &Client,
+    arguments: &TrimArgs,
+    report: &mut Report,
+) -> Result<Vec<TopicPartition>, Failure> {
+    let mut topics = resolve_or_report(client, &arguments.topics, report).await?;
+    for settings in client.settings_of(&topics).await? {
+        if let Some(failure) = protection(&settings, "trimmed").or_else(|| compact_only(&settings)) {
+            report.fail(failure);
+            topics.retain(|topic| **topic != *settings.resource_name);
+        }
+    }
+
+    let mut partitions = Vec::new();
+    for topic in client.metadata(Some(&topics)).await?.topics {
+        let name = topic.name.as_deref().unwrap_or_default();
+        if topic.error_code != 0 {
+            report.fail(cannot_trim(name, topic.error_code, None));
+        } else if topic.is_internal {
+            let code = ErrorCode::InvalidTopicException.number();
+            report.fail(cannot_trim(name, code, Some("it is an internal topic")));
+        } else {
+            partitions.extend(choose_partitions(&topic, &arguments.partitions, report));
+        }
+    }
+    Ok(partitions)
+}
+
+/// The failure for a topic whose `cleanup.policy` does not include `delete`.
+fn compact_only(settings: &DescribeConfigsResult) -> Option<Failure> {
+    let setting = settings.configs.iter().find(|setting| &*setting.name == "cleanup.policy")?;
+    if setting.value.as_deref()?.split(',').any(|policy| policy.trim() == "delete") {
+        return None;
+    }
+
+    let reason = "its cleanup.policy is 'compact', which keeps the last record of each key";
+    Some(cannot_trim(&settings.resource_name, ErrorCode::PolicyViolation.number(), Some(reason)))
+}
+
+fn cannot_trim(topic: &str, code: i16, reason: Option<&str>) -> Failure {
+    kafka_failure(code, topic, &format!("records of topic '{topic}' cannot be deleted"), reason)
+}
+
+/// The partitions of `topic` that are `wanted`, or all if none is. Those that it does not have are added to `report`.
+fn choose_partitions(topic: &MetadataTopic, wanted: &[i32], report: &mut Report) -> Vec<TopicPartition> {
+    let name = topic.name.as_deref().unwrap_or_default();
+    let mut indexes: Vec<i32> = topic.partitions.iter().map(|partition| partition.partition_index).collect();
+
+    for index in wanted {
+        if !indexes.contains(index) {
+            let item = format!("{name}-{index}");
+            let code = ErrorCode::UnknownTopicOrPartition.number();
+            report.fail(kafka_failure(code, &item, &format!("partition {item}"), None));
+        }
+    }
+
+    if !wanted.is_empty() {
+        indexes.retain(|index| wanted.contains(index));
+    }
+    indexes.into_iter().map(|partition| TopicPartition { topic: name.into(), partition }).collect()
+}
+
+/// The topics of `partitions`, which must be sorted.
+fn topics_of<'a>(partitions: impl Iterator<Item = &'a TopicPartition>) -> Vec<Arc<str>> {
+    let mut topics: Vec<_> = partitions.map(|partition| Arc::clone(&partition.topic)).collect();
+    topics.dedup();
+    topics
+}
+
+/// Resolves `bound` to an offset within each partition's log.
+async fn plan(client: &Client, bound: Bound, watermarks: &Watermarks) -> Result<Vec<Cut>, Failure> {
+    check_reached("--before", bound, watermarks)?;
+
+    let mut cuts = Vec::new();
+    for (partition, offset) in client.resolve(bound, watermarks).await? {
+        let (log_start, log_end) = watermarks.get(&partition).copied().unwrap_or_default();
+        cuts.push(Cut { partition, log_start, new_start: offset.clamp(log_start, log_end) });
+    }
+    Ok(cuts)
+}
+
+/// Asks for confirmation, unless there is nothing to delete or erase.
+async fn ask(cuts: &[Cut], topics: &[Arc<str>], undo: &Undo, purges: bool) -> Result<(), Failure> {
+    let mut list = Vec::new();
+    let mut records = 0;
+    for cut in cuts.iter().filter(|cut| cut.records() > 0) {
+        list.push(format!("{}: {}", cut.partition, records_of(Some(cut.records()))));
+        records += cut.records();
+    }
+
+    let erases = purges && undo.has_bucket() && !topics.is_empty();
+    if list.is_empty() && !erases {
+        return Ok(());
+    }
+
+    let names: Vec<_> = topics.iter().map(ToString::to_string).collect();
+    let question = format!(
+        "Delete {} from the start of {}{}? {}",
+        records_of(Some(records)),
+        count_of(list.len(), "partition"),
+        if erases { ", and erase those of earlier deletions" } else { "" },
+        undo.prospect("They", &names, purges),
+    );
+    confirm(list, question, "records").await
+}
+
+/// Deletes the records before `new_starts`, and measures the space that this frees.
+async fn delete_records(
+    client: &Client,
+    new_starts: &BTreeMap<TopicPartition, i64>,
+    undo: &Undo,
+    purges: bool,
+) -> Result<Outcome, Failure> {
+    let watch = SpaceWatch::begin(client, &topics_of(new_starts.keys())).await;
+
+    let mut responses = client.delete_records(new_starts, purges).await?;
+    for response in responses.values_mut() {
+        if let Err(failure) = response
+            && undo.has_bucket()
+            && failure.error_code() == Some(ErrorCode::KafkaStorageError)
+        {
+            *failure = failure.clone().hint("the bucket may lack them: try again, or add --purge");
+        }
+    }
+
+    let freed_bytes = watch.finish(&|partition| responses.get(partition).is_some_and(Result::is_ok)).await;
+    Ok(Outcome { responses, freed_bytes })
+}
+
+fn report_cuts(cuts: Vec<Cut>, mut outcome: Outcome, is_dry_run: bool, report: &mut Report) {
+    for mut cut in cuts {
+        match outcome.responses.remove(&cut.partition) {
+            None => {}
+            Some(Ok(new_start)) => cut.new_start = new_start,
+            // The response has no message, and `trimmable_partitions` has ruled out the other causes of this error.
             Some(Err(failure)) if failure.error_code() == Some(ErrorCode::PolicyViolation) => {
                 report.fail(
                     failure.hint("if the topic is mirrored, trim it at the source: alluvium mirror status"),
@@ -149,95 +279,26 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
                 report.fail(failure);
                 continue;
             }
-            Some(Ok(start)) => start,
-            None => then,
+        }
+
+        let result = if cut.records() == 0 {
+            "nothing to delete"
+        } else if is_dry_run {
+            "would be deleted"
+        } else {
+            "deleted"
         };
-        let records = lost(&partition, then);
         let mut row = json!({
-            "topic": &*partition.topic,
-            "partition": partition.partition,
-            "log_start": starts.get(&partition).map(|(start, _)| start),
-            "then": then,
-            "records": records,
-            "result": match (records, arguments.dry_run) {
-                (0, _) => "nothing to delete",
-                (_, true) => "would be deleted",
-                (_, false) => "deleted",
-            },
+            "topic": &*cut.partition.topic,
+            "partition": cut.partition.partition,
+            "log_start": cut.log_start,
+            "then": cut.new_start,
+            "records": cut.records(),
+            "result": result,
         });
-        if let Some(bytes) = freed.get(&partition) {
+        if let Some(bytes) = outcome.freed_bytes.get(&cut.partition) {
             row[freed::FIELD] = json!(bytes);
         }
         report.row(row);
     }
-    report.print(&context.terminal)
-}
-
-/// Fetches the start and end offsets of the selected partitions. The broker would refuse to trim protected,
-/// compact-only and internal topics. This function already reports those topics as failures, so that `--dry-run` shows them too.
-async fn partitions(
-    client: &Client,
-    arguments: &TrimArgs,
-    report: &mut Report,
-) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
-    let (mut topics, missing) = resolve_topics(client, &arguments.topics).await?;
-    for failure in missing {
-        report.fail(failure);
-    }
-    let mut partitions = Vec::new();
-    let mut rejected = BTreeSet::new();
-    for settings in client.settings_of(&topics).await? {
-        let policy = settings.configs.iter().find(|setting| &*setting.name == "cleanup.policy");
-        let policy = policy.and_then(|policy| policy.value.as_deref());
-        if let Some(failure) = protection(&settings, "trimmed") {
-            report.fail(failure);
-            rejected.insert(settings.resource_name.to_string());
-        } else if policy.is_some_and(|policy| !policy.split(',').any(|one| one.trim() == "delete")) {
-            let topic = &*settings.resource_name;
-            let reason = "its cleanup.policy is 'compact', which keeps the last record of each key";
-            let what = format!("records of topic '{topic}' cannot be deleted");
-            report.fail(kafka_failure(ErrorCode::PolicyViolation.number(), topic, &what, Some(reason)));
-            rejected.insert(topic.to_owned());
-        }
-    }
-    topics.retain(|topic| !rejected.contains(&**topic));
-    for topic in client.metadata(Some(&topics)).await?.topics {
-        let name = topic.name.as_deref().unwrap_or_default();
-        let what = format!("records of topic '{name}' cannot be deleted");
-        if topic.error_code != 0 {
-            report.fail(kafka_failure(topic.error_code, name, &what, None));
-        } else if topic.is_internal {
-            report.fail(kafka_failure(
-                ErrorCode::InvalidTopicException.number(),
-                name,
-                &what,
-                Some("it is an internal topic"),
-            ));
-        } else {
-            let has = |partition: i32| topic.partitions.iter().any(|has| has.partition_index == partition);
-            for partition in arguments.partitions.iter().filter(|partition| !has(**partition)) {
-                let item = format!("{name}-{partition}");
-                report.fail(kafka_failure(
-                    ErrorCode::UnknownTopicOrPartition.number(),
-                    &item,
-                    &format!("partition {item}"),
-                    None,
-                ));
-            }
-            let chosen =
-                |partition: &i32| arguments.partitions.is_empty() || arguments.partitions.contains(partition);
-            let indexes = topic.partitions.iter().map(|partition| partition.partition_index);
-            partitions.extend(
-                indexes.filter(chosen).map(|partition| TopicPartition { topic: name.into(), partition }),
-            );
-        }
-    }
-    let mut found = BTreeMap::new();
-    for (partition, watermarks) in client.each_watermarks(&partitions).await? {
-        match watermarks {
-            Ok(watermarks) => drop(found.insert(partition, watermarks)),
-            Err(failure) => report.fail(failure),
-        }
-    }
-    Ok(found)
 }

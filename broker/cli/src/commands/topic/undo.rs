@@ -2,19 +2,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use alluvium_api::deleted_topics::{DeletedTopic, DeletedTopics, UndeletePolicy};
 use alluvium_client::{
     TopicPartition,
     failure::{Exit, Failure},
 };
 use alluvium_formats::time::Rfc3339;
 use hyper::Method;
-use serde_json::Value;
 use tokio::time::timeout;
 
 use super::undelete::missing;
 use crate::{
     Context,
-    connection::http::{Api, Request, failure, items, number, text},
+    connection::http::{Api, Request, failure},
     terminal::{
         notice::{note, warn},
         output::count_of,
@@ -34,29 +34,30 @@ const PAUSED: &str = "Uploads are paused, so the records that are not in the buc
 pub(crate) struct Undo {
     /// `None` unless the cluster writes a bucket.
     api: Option<Api>,
+    /// Until when a deletion by this command can be undone.
     until_ms: i64,
+    /// The topics that are not in the bucket, so that their deletion is final.
     excluded_topics: Vec<String>,
+    /// Whether uploads are paused.
     is_paused: bool,
 }
 
 impl Undo {
     pub(super) async fn connect(context: &Context) -> Result<Self, Failure> {
         let Some(api) = Api::over_kafka(context).await? else { return Ok(Self::default()) };
-        let policy = api.call("the bucket", Request::new(Method::GET, "undelete-policy".to_owned())).await?;
+        let request = Request::new(Method::GET, "undelete-policy".to_owned());
+        let policy: UndeletePolicy = api.call_for("the bucket", request).await?;
 
-        let Some(delay_ms) = policy["delay_ms"].as_i64() else { return Ok(Self::default()) };
+        let Some(delay_ms) = policy.delay_ms else { return Ok(Self::default()) };
         Ok(Self {
             api: Some(api),
-            is_paused: policy["paused"] == true,
             until_ms: context.clock.now_ms().saturating_add(delay_ms),
-            excluded_topics: items(&policy["excluded_topics"])
-                .iter()
-                .map(|name| text(name).to_owned())
-                .collect(),
+            excluded_topics: policy.excluded_topics,
+            is_paused: policy.paused,
         })
     }
 
-    /// For a command that deletes. Unless it is to purge, it goes on even if the policy is unknown.
+    /// Fetches the policy for a command that deletes. Unless it is to purge, the command goes on even if that fails.
     pub(crate) async fn before_deletion(context: &Context, purges: bool) -> Result<Self, Failure> {
         match Self::connect(context).await {
             Err(_) if !purges => Ok(Self::default()),
@@ -76,10 +77,6 @@ impl Undo {
         let no_bucket =
             || Failure::local(Exit::NotFound, "NO_SUCH_TOPIC", topic, "this cluster writes no bucket");
         self.api.as_ref().ok_or_else(no_bucket)
-    }
-
-    fn covers(&self, topic: &str) -> bool {
-        self.has_bucket() && !self.excluded_topics.iter().any(|excluded| excluded == topic)
     }
 
     /// The end of a prompt. `subject` is what the command deletes, such as "They".
@@ -116,15 +113,18 @@ impl Undo {
     }
 
     /// The entries of `GET /v1/deleted-topics` for these topics, or for all if there are none.
-    pub(super) async fn list(&self, topics: &[String]) -> Result<Vec<Value>, Failure> {
+    pub(super) async fn list(&self, topics: &[String]) -> Result<Vec<DeletedTopic>, Failure> {
         let Some(api) = &self.api else { return Ok(Vec::new()) };
-        let names = (1..=MAX_NAMES).contains(&topics.len()).then(|| topics.join(","));
+        let asks_by_name = (1..=MAX_NAMES).contains(&topics.len());
+        let names = asks_by_name.then(|| topics.join(","));
         let mut request = Request::new(Method::GET, "deleted-topics".to_owned()).with("topics", names);
         request.timeout = REQUEST_TIMEOUT;
 
-        let mut all = items(&api.call("the bucket", request).await?["deleted"]).to_vec();
-        all.retain(|deleted| topics.is_empty() || topics.iter().any(|topic| deleted["name"] == *topic));
-        Ok(all)
+        let DeletedTopics { mut deleted } = api.call_for("the bucket", request).await?;
+        if !topics.is_empty() {
+            deleted.retain(|deleted| topics.contains(&deleted.name));
+        }
+        Ok(deleted)
     }
 
     /// Erases what has this ID in `list`. It is no failure if that is gone.
@@ -132,6 +132,7 @@ impl Undo {
         let Some(api) = &self.api else { return Ok(()) };
         let mut request = Request::new(Method::DELETE, format!("deleted-topics/{id}"));
         request.timeout = REQUEST_TIMEOUT;
+
         match api.send(&request).await? {
             (200..300 | 404, _) => Ok(()),
             (status, body) => Err(failure(topic, status, &body)),
@@ -146,9 +147,9 @@ impl Undo {
         }
 
         for deleted in self.list(&names).await? {
-            let name = text(&deleted["name"]);
-            if topics.contains_key(text(&deleted["topic_id"])) {
-                self.purge(name, text(&deleted["id"])).await?;
+            let name = &deleted.name;
+            if topics.contains_key(&deleted.topic_id) {
+                self.purge(name, &deleted.id).await?;
             } else {
                 warn(format!(
                     "the bucket still has an earlier topic '{name}': see 'alluvium topic list --deleted'"
@@ -158,8 +159,60 @@ impl Undo {
         Ok(())
     }
 
+    /// Says what can be undone of a deletion. `topics` maps the topics' IDs to their names.
+    pub(super) async fn report_deletion(&self, topics: &BTreeMap<String, String>) {
+        let Some(listed) = self.list_soon(topics.values().cloned().collect()).await else { return };
+        for deleted in listed.iter().filter(|deleted| topics.contains_key(&deleted.topic_id)) {
+            if let Some(missing) = missing(deleted) {
+                warn(format!("topic '{}': {missing} were not uploaded", deleted.name));
+            }
+        }
+        note(format!("'alluvium topic undelete' can undo this until {}", Rfc3339(self.until_ms)));
+    }
+
+    /// Says what can be undone of a removal, after which the partitions begin at `starts`.
+    pub(super) async fn report_removal(&self, starts: &BTreeMap<TopicPartition, i64>) {
+        let mut topics: Vec<String> = starts.keys().map(|partition| partition.topic.to_string()).collect();
+        topics.dedup();
+        let Some(listed) = self.list_soon(topics).await else { return };
+
+        let mut uploaded_ends = BTreeMap::new();
+        for deleted in &listed {
+            for removed in &deleted.removed {
+                uploaded_ends.insert((deleted.name.as_str(), removed.partition), removed.end);
+            }
+        }
+
+        let mut incomplete = 0;
+        for (partition, start) in starts.iter().filter(|(partition, _)| self.covers(&partition.topic)) {
+            let end = uploaded_ends.get(&(&*partition.topic, partition.partition));
+            if end.is_none_or(|end| end < start) {
+                incomplete += 1;
+            }
+        }
+        if incomplete > 0 {
+            warn(format!(
+                "the last deleted records of {} were not uploaded",
+                count_of(incomplete, "partition")
+            ));
+        }
+        if !uploaded_ends.is_empty() {
+            self.note_removal();
+        }
+    }
+
+    pub(super) async fn report_lowered_retention(&self, topics: Vec<String>) {
+        if self.list_soon(topics).await.is_some() {
+            self.note_removal();
+        }
+    }
+
+    fn covers(&self, topic: &str) -> bool {
+        self.has_bucket() && !self.excluded_topics.iter().any(|excluded| excluded == topic)
+    }
+
     /// Like `list` for the topics that are in the bucket, but warns and returns `None` if that does not respond soon.
-    async fn check(&self, mut topics: Vec<String>) -> Option<Vec<Value>> {
+    async fn list_soon(&self, mut topics: Vec<String>) -> Option<Vec<DeletedTopic>> {
         topics.retain(|topic| self.covers(topic));
         if topics.is_empty() {
             return None;
@@ -176,54 +229,6 @@ impl Undo {
             );
         }
         listed
-    }
-
-    /// Says what can be undone of a deletion. `topics` maps the topics' IDs to their names.
-    pub(super) async fn report_deletion(&self, topics: &BTreeMap<String, String>) {
-        let Some(listed) = self.check(topics.values().cloned().collect()).await else { return };
-        for deleted in listed.iter().filter(|deleted| topics.contains_key(text(&deleted["topic_id"]))) {
-            if let Some(missing) = missing(deleted) {
-                warn(format!("topic '{}': {missing} were not uploaded", text(&deleted["name"])));
-            }
-        }
-        note(format!("'alluvium topic undelete' can undo this until {}", Rfc3339(self.until_ms)));
-    }
-
-    /// Says what can be undone of a removal, after which the partitions begin at `starts`.
-    pub(super) async fn report_removal(&self, starts: &BTreeMap<TopicPartition, i64>) {
-        let mut topics: Vec<String> = starts.keys().map(|partition| partition.topic.to_string()).collect();
-        topics.dedup();
-        let Some(listed) = self.check(topics).await else { return };
-
-        let mut ends = BTreeMap::new();
-        for deleted in &listed {
-            for removed in items(&deleted["removed"]) {
-                ends.insert((text(&deleted["name"]), number(&removed["partition"])), number(&removed["end"]));
-            }
-        }
-
-        let mut incomplete = 0;
-        for (partition, start) in starts.iter().filter(|(partition, _)| self.covers(&partition.topic)) {
-            let end = ends.get(&(&*partition.topic, i64::from(partition.partition)));
-            if end.is_none_or(|end| end < start) {
-                incomplete += 1;
-            }
-        }
-        if incomplete > 0 {
-            warn(format!(
-                "the last deleted records of {} were not uploaded",
-                count_of(incomplete, "partition")
-            ));
-        }
-        if !ends.is_empty() {
-            self.note_removal();
-        }
-    }
-
-    pub(super) async fn report_lowered_retention(&self, topics: Vec<String>) {
-        if self.check(topics).await.is_some() {
-            self.note_removal();
-        }
     }
 
     fn note_removal(&self) {

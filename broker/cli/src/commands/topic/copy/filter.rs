@@ -29,7 +29,8 @@ impl<'a> Filter<'a> {
         is_in_range: &(dyn Fn(&Record<'_>) -> bool + Sync),
     ) -> Result<Vec<ConsumedRecord>, Failure> {
         let job = self.job;
-        let own = |record: Record<'_>| ConsumedRecord::new(&partition.topic, partition.partition, record);
+        let to_owned =
+            |record: Record<'_>| ConsumedRecord::new(&partition.topic, partition.partition, record);
         let decodes = job.arguments.decode && !job.matcher.is_empty();
 
         let mut kept = Vec::new();
@@ -39,9 +40,9 @@ impl<'a> Filter<'a> {
                 return;
             }
             if decodes || job.matcher.matches(&record) {
-                kept.push(own(record));
+                kept.push(to_owned(record));
             } else if first_left_out.is_none() {
-                first_left_out = Some(own(record));
+                first_left_out = Some(to_owned(record));
             }
         })?;
 
@@ -52,14 +53,25 @@ impl<'a> Filter<'a> {
             return Ok(kept);
         }
 
+        self.keep_matching_as_json(partition, batch, kept).await
+    }
+
+    /// Those of the batch's `candidates` that match once they are decoded.
+    async fn keep_matching_as_json(
+        &mut self,
+        partition: &TopicPartition,
+        batch: &RecordBatch,
+        candidates: Vec<ConsumedRecord>,
+    ) -> Result<Vec<ConsumedRecord>, Failure> {
+        let job = self.job;
         let decoding = match &mut self.decoding {
             Some(decoding) => decoding,
             none => none.insert(Decoding::connect(job.context, &job.arguments.urls).await?),
         };
-        decoding.prepare(&kept).await?;
+        decoding.prepare(&candidates).await?;
 
         // The matcher takes the headers in their stored form, so the batch is read again.
-        let mut candidates = kept.into_iter().peekable();
+        let mut candidates = candidates.into_iter().peekable();
         let mut matching = Vec::new();
         visit(partition, batch, &mut |record| {
             let Some(stored) = candidates.next_if(|stored| stored.offset == record.offset) else { return };
@@ -84,7 +96,8 @@ fn visit(
     })
 }
 
-/// A condition on encoded records selects nothing, which must not pass for their absence.
+/// Suggests `--decode`, once, if the parts of a record that the filter examines seem to be encoded. A condition on
+/// encoded records selects nothing, which must not pass for their absence.
 fn suggest_decoding(job: &Job<'_>, left_out: &ConsumedRecord) {
     let filter = &job.arguments.filter;
     let mut examined = left_out.clone();

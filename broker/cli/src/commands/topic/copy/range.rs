@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use alluvium_client::{TopicPartition, failure::Failure};
+use alluvium_client::failure::Failure;
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec},
     time::{Rfc3339, UTC_ASSUMED},
@@ -16,7 +16,7 @@ use super::{
     topics::Topics,
 };
 use crate::{
-    commands::topic::check_reached,
+    commands::topic::position::{Watermarks, check_reached},
     terminal::notice::{note, warn},
 };
 
@@ -33,6 +33,7 @@ pub(super) fn parse(offset: Option<&str>, now_ms: i64) -> Result<OffsetSpec, Fai
     Ok(spec)
 }
 
+/// The checkpoint that this run starts from. `stored` is the last one of the earlier runs.
 pub(super) async fn plan(job: &Job<'_>, stored: Option<Checkpoint>) -> Result<Checkpoint, Failure> {
     let Some(stored) = stored else { return begin(job).await };
     if job.arguments.partitioner.is_some() && job.arguments.partitioner != stored.plan.partitioner {
@@ -49,7 +50,7 @@ pub(super) async fn plan(job: &Job<'_>, stored: Option<Checkpoint>) -> Result<Ch
 }
 
 /// The log start and end offsets of the partitions to copy.
-async fn watermarks(job: &Job<'_>) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
+async fn watermarks(job: &Job<'_>) -> Result<Watermarks, Failure> {
     let source = &job.topics.source;
     let chosen = &job.arguments.partitions;
     if let Some(missing) = chosen.iter().find(|index| **index >= source.partition_count) {

@@ -205,6 +205,7 @@ impl<'a> Reader<'a> {
         if self.merges() { (BUFFER_BYTES / self.unfinished.max(1)).max(1) } else { usize::MAX }
     }
 
+    /// The current fetcher, or a new one for the unfinished partitions that hold less than their share.
     fn fetcher(&mut self) -> &mut Fetcher {
         let share = self.share();
         self.fetcher.get_or_insert_with(|| {
@@ -226,6 +227,7 @@ impl<'a> Reader<'a> {
         })
     }
 
+    /// Buffers the fetched records that are in range and match the filter.
     async fn select(&mut self, fetched: &Fetched) -> Result<(), Failure> {
         self.has_fetched = true;
         let share = self.share();
@@ -245,7 +247,8 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
 
-        let (unread, plan) = (partition.unread.clone(), self.plan);
+        let unread = partition.unread.clone();
+        let plan = self.plan;
         let is_in_range = |record: &Record<'_>| {
             unread.contains(&record.offset)
                 && plan.from_ms.is_none_or(|from_ms| record.timestamp >= from_ms)

@@ -185,7 +185,7 @@ struct Source<'a> {
     /// The offsets that this run has got through.
     passed: u64,
     /// When `passed` last grew; `None` once the user has been told of a stall.
-    advanced: Option<Instant>,
+    last_advanced: Option<Instant>,
 }
 
 impl<'a> Source<'a> {
@@ -197,19 +197,16 @@ impl<'a> Source<'a> {
             reader: Reader::new(job, checkpoint.plan, ranges.collect()),
             progress: Progress::start(&format!("{{spinner}} {{pos}} of {total} offsets, {{elapsed}}")),
             passed: 0,
-            advanced: Some(Instant::now()),
+            last_advanced: Some(Instant::now()),
         }
     }
 
     /// Takes as many records as the rate allows, and as fit into one batch for each target partition.
     fn next_round(&mut self, checkpoint: &mut Checkpoint) -> Batches {
         let config = &self.job.topics.target_config;
-        // Compression can make a batch a little larger.
-        let max_bytes = (config.max_message_bytes as usize / 16 * 15).min(if config.has_jobs {
-            MAX_JOB_BATCH_BYTES
-        } else {
-            MAX_BATCH_BYTES
-        });
+        let limit = if config.has_jobs { MAX_JOB_BATCH_BYTES } else { MAX_BATCH_BYTES };
+        // Compression can make a batch a little larger, so a sixteenth of the target's limit stays free.
+        let max_bytes = limit.min(config.max_message_bytes as usize / 16 * 15);
         let mut records_left =
             self.job.arguments.rate.map_or(u64::MAX, |rate| rate.div_ceil(ROUNDS_PER_SECOND));
 
@@ -250,9 +247,9 @@ impl<'a> Source<'a> {
         self.progress.at(self.passed);
 
         if self.passed > before {
-            self.advanced = Some(Instant::now());
-        } else if self.advanced.is_some_and(|since| since.elapsed() >= STALL_NOTICE_DELAY) {
-            self.advanced = None;
+            self.last_advanced = Some(Instant::now());
+        } else if self.last_advanced.is_some_and(|since| since.elapsed() >= STALL_NOTICE_DELAY) {
+            self.last_advanced = None;
             note(format!(
                 "waiting for topic '{}': it has an open transaction (alluvium transaction list --unfinished), or a \
                  partition is unavailable",
@@ -262,7 +259,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Depends only on the plan and the record, so that every run chooses alike.
+/// Chooses a record's partition in the target. It depends only on the plan and the record, so every run chooses alike.
 fn target_partition(plan: &Plan, selected: &Selected) -> i32 {
     let Some(partitioner) = plan.partitioner else { return selected.partition };
 

@@ -152,16 +152,7 @@ impl<'a> Writer<'a> {
             return Ok(());
         }
 
-        let mut reasons = BTreeMap::new();
-        for error in &response.record_errors {
-            reasons
-                .insert(usize::try_from(error.batch_index).unwrap_or(usize::MAX), error.message.as_deref());
-        }
-        if code == ErrorCode::MessageTooLarge.number() && records.len() == 1 {
-            reasons.insert(0, response.error_message.as_deref());
-        }
-        reasons.retain(|index, _| *index < records.len());
-
+        let reasons = rejected_records(response, records.len());
         if reasons.is_empty() {
             let item = self.job.topics.target.partition(response.index).to_string();
             let what = format!("{item} rejected a batch");
@@ -190,6 +181,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Moves a partition's next intent past a batch of `count` records, unless that batch was an earlier run's.
     fn advance(&mut self, response: &PartitionResponse, intent: Intent, count: usize) {
         let count = i32::try_from(count).expect("a batch counts its records in an i32");
         if let Some(next) = self.next.get_mut(&response.index)
@@ -201,6 +193,24 @@ impl<'a> Writer<'a> {
             }
         }
     }
+}
+
+/// The records that a response rejects in a batch of `count`, by index, each with the broker's reason. It is empty if
+/// the error concerns the whole batch.
+fn rejected_records(response: &PartitionResponse, count: usize) -> BTreeMap<usize, Option<&str>> {
+    let mut reasons = BTreeMap::new();
+    for error in &response.record_errors {
+        if let Ok(index) = usize::try_from(error.batch_index)
+            && index < count
+        {
+            reasons.insert(index, error.message.as_deref());
+        }
+    }
+
+    if response.error_code == ErrorCode::MessageTooLarge.number() && count == 1 {
+        reasons.insert(0, response.error_message.as_deref());
+    }
+    reasons
 }
 
 fn encode(records: &[Selected], intent: Intent) -> RecordBatch {
@@ -293,6 +303,7 @@ pub(super) async fn find_unwritten(
     Ok(unwritten)
 }
 
+/// Whether the intent's batch is among these offsets of the target partition.
 async fn is_written(
     job: &Job<'_>,
     partition: i32,

@@ -13,62 +13,109 @@ pub(super) struct Planner {
     eligible: BTreeSet<i32>,
     /// The rack of each live broker.
     racks: BTreeMap<i32, Option<Str>>,
-    /// Replica counts per broker: (in the current topic, in all non-internal topics).
-    load: BTreeMap<i32, (i64, i64)>,
+    load: BTreeMap<i32, Load>,
+}
+
+/// How many replicas a broker holds. The fields are compared in this order.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Load {
+    /// Of the topic that is being planned.
+    of_topic: i64,
+    /// Of all topics but the internal ones.
+    of_all_topics: i64,
+}
+
+/// The cost of having a replica on a broker. Lower is better, and the fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PlacementCost {
+    /// How many of the partition's other replicas are in the broker's rack.
+    replicas_in_rack: usize,
+    load: Load,
+}
+
+/// The replica with the highest priority is removed first. The fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RemovalPriority {
+    /// Whether its broker is down, or it is not in sync.
+    is_unhealthy: bool,
+    is_ineligible: bool,
+    is_not_preferred_leader: bool,
+    cost: PlacementCost,
 }
 
 impl Planner {
     pub(super) fn new(metadata: &MetadataResponse, eligible: BTreeSet<i32>) -> Self {
-        let racks = metadata.brokers.iter().map(|it| (it.node_id, it.rack.clone())).collect();
+        let racks = metadata.brokers.iter().map(|broker| (broker.node_id, broker.rack.clone())).collect();
         let mut planner = Self { eligible, racks, load: BTreeMap::new() };
-        let partitions = metadata.topics.iter().filter(|it| !it.is_internal).flat_map(|it| &it.partitions);
-        for node in partitions.flat_map(|partition| &partition.replica_nodes) {
-            planner.count(*node, 1);
+
+        for topic in metadata.topics.iter().filter(|topic| !topic.is_internal) {
+            for node in topic.partitions.iter().flat_map(|partition| &partition.replica_nodes) {
+                planner.add_load(*node, 1);
+            }
         }
         planner
     }
 
     /// Called once per topic, before its partitions' new replicas are chosen.
     pub(super) fn begin(&mut self, topic: &MetadataTopic) {
-        for (of_topic, _) in self.load.values_mut() {
-            *of_topic = 0;
+        for load in self.load.values_mut() {
+            load.of_topic = 0;
         }
-        for node in topic.partitions.iter().flat_map(|it| &it.replica_nodes) {
-            self.load.entry(*node).or_default().0 += 1;
+        for node in topic.partitions.iter().flat_map(|partition| &partition.replica_nodes) {
+            self.load.entry(*node).or_default().of_topic += 1;
         }
-    }
-
-    fn count(&mut self, node: i32, by: i64) {
-        let (of_topic, of_all) = self.load.entry(node).or_default();
-        (*of_topic, *of_all) = (*of_topic + by, *of_all + by);
-    }
-
-    /// The cost of placing a replica on `node`. Costs are compared first by how many of the partition's other replicas
-    /// are in the node's rack, and then by the node's load. Lower is better.
-    fn placement_cost(&self, node: i32, replicas: &[i32]) -> (usize, (i64, i64)) {
-        let rack = |node: &i32| self.racks.get(node)?.as_ref();
-        let beside =
-            replicas.iter().filter(|it| **it != node && rack(it).is_some() && rack(it) == rack(&node));
-        (beside.count(), self.load.get(&node).copied().unwrap_or_default())
     }
 
     /// The partition's replicas with a new replication factor; `None` if too few brokers are eligible.
     pub(super) fn resize(&mut self, partition: &MetadataPartition, factor: usize) -> Option<Vec<i32>> {
         let mut replicas = partition.replica_nodes.clone();
+
         while replicas.len() < factor {
-            let others = self.eligible.iter().copied().filter(|node| !replicas.contains(node));
-            let added = others.min_by_key(|node| self.placement_cost(*node, &replicas))?;
+            let candidates = self.eligible.iter().copied().filter(|node| !replicas.contains(node));
+            let added = candidates.min_by_key(|node| self.placement_cost(*node, &replicas))?;
             replicas.push(added);
-            self.count(added, 1);
+            self.add_load(added, 1);
         }
+
         while replicas.len() > factor {
-            let (at, _) = replicas.iter().enumerate().max_by_key(|(at, node)| {
-                let is_unhealthy = !self.racks.contains_key(node) || !partition.isr_nodes.contains(node);
-                (is_unhealthy, !self.eligible.contains(node), *at > 0, self.placement_cost(**node, &replicas))
-            })?;
-            self.count(replicas.remove(at), -1);
+            let index = (0..replicas.len())
+                .max_by_key(|index| self.removal_priority(partition, &replicas, *index))?;
+            let removed = replicas.remove(index);
+            self.add_load(removed, -1);
         }
         Some(replicas)
+    }
+
+    fn add_load(&mut self, node: i32, replicas: i64) {
+        let load = self.load.entry(node).or_default();
+        load.of_topic += replicas;
+        load.of_all_topics += replicas;
+    }
+
+    fn placement_cost(&self, node: i32, replicas: &[i32]) -> PlacementCost {
+        let rack_of = |node: i32| self.racks.get(&node)?.as_ref();
+        let rack = rack_of(node);
+        let shares_rack = |other: i32| other != node && rack.is_some() && rack_of(other) == rack;
+
+        PlacementCost {
+            replicas_in_rack: replicas.iter().filter(|other| shares_rack(**other)).count(),
+            load: self.load.get(&node).copied().unwrap_or_default(),
+        }
+    }
+
+    fn removal_priority(
+        &self,
+        partition: &MetadataPartition,
+        replicas: &[i32],
+        index: usize,
+    ) -> RemovalPriority {
+        let node = replicas[index];
+        RemovalPriority {
+            is_unhealthy: !self.racks.contains_key(&node) || !partition.isr_nodes.contains(&node),
+            is_ineligible: !self.eligible.contains(&node),
+            is_not_preferred_leader: index > 0,
+            cost: self.placement_cost(node, replicas),
+        }
     }
 }
 
