@@ -1,8 +1,10 @@
 //! The list of all queues, and the description of one.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::{UnknownFields, pauses::PauseEntry};
+use crate::{UnknownFields, clients::Client, forwarding::Route, groups::QueueCounts, pauses::PauseEntry};
 
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -20,6 +22,38 @@ pub struct ListedQueue {
     pub state: String,
     pub amqp: Option<AmqpName>,
     pub pauses: Vec<PauseEntry>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Queue {
+    pub name: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub kind: QueueKind,
+    pub state: String,
+    pub amqp: Option<AmqpName>,
+    /// Null unless all partition leaders respond.
+    pub counts: Option<QueueCounts>,
+    /// The topics that are deleted with the queue.
+    pub owned_topics: Vec<String>,
+    /// The policy that is in effect. Empty without the permission to describe settings.
+    pub settings: Vec<QueueSetting>,
+    pub dead_letters: DeadLetterTarget,
+    pub declarations: Vec<Declaration>,
+    pub bindings: Vec<QueueBinding>,
+    /// Those that depend on a user's permissions. Empty without the permission to describe the cluster.
+    pub routes: Vec<Route>,
+    pub consumers: Vec<Client>,
+    /// The records that were dropped since the brokers started, by reason.
+    pub dropped: BTreeMap<String, u64>,
+    pub warnings: Vec<String>,
+    /// The pauses that are in effect.
+    pub pauses: Vec<PauseEntry>,
+    /// What can lose or reject records while the queue is paused, whether or not it is now.
+    pub pause_warnings: Vec<String>,
+    #[serde(flatten)]
+    #[cfg_attr(feature = "openapi", schema(ignore))]
+    pub unknown: UnknownFields,
 }
 
 /// What has created a queue. `Share` is a plain share group.

@@ -1,9 +1,33 @@
 //! Receiving and acknowledging the records of a queue.
 
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde_json::{Value, value::RawValue};
 
 use crate::lists::bounded;
+
+/// The response to `receive`, as a client reads it. The broker writes it from a type of its own, which serializes the
+/// records' bytes without copying them.
+#[derive(Deserialize)]
+pub struct Received {
+    pub records: Vec<Delivery>,
+}
+
+/// A locked record. Its key, value and headers are strings if they are valid UTF-8, and `{"base64": ".."}` otherwise.
+#[derive(Deserialize)]
+pub struct Delivery {
+    pub partition: i32,
+    pub offset: i64,
+    pub key: Value,
+    pub value: Value,
+    /// Name-value pairs.
+    pub headers: Vec<[Value; 2]>,
+    /// The number of this delivery attempt, starting at 1.
+    pub delivery_count: i16,
+    pub receipt: String,
+    pub lock_ms: u64,
+    /// In a job queue, the job's ID.
+    pub job: Option<String>,
+}
 
 #[derive(Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
