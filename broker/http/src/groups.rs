@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use alluvium_api::{UnknownFields, groups::QueueCounts};
+use alluvium_api::{UnknownFields, groups::QueueCounts, pauses::PauseEntry};
 use alluvium_protocol::Str;
 use alluvium_service::{
     caller::Caller,
@@ -20,7 +20,7 @@ use axum::{Json, http::StatusCode};
 use consumer_groups::assigned::Kind;
 use serde::Serialize;
 
-use crate::{Reply, User, failure::HttpError, openapi::routes, parameters::Path, pauses::PauseEntry};
+use crate::{Reply, User, failure::HttpError, openapi::routes, parameters::Path, pauses::pause_entries};
 
 routes! {
     get "/v1/groups" => list_groups,
@@ -117,7 +117,7 @@ pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Rep
         kind: kind.map_or("classic", Kind::name),
         state,
         members: members.collect(),
-        pauses: PauseEntry::list(&pauses),
+        pauses: pause_entries(&pauses),
         ..Group::default()
     };
 

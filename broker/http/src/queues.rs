@@ -2,28 +2,29 @@
 //! and returns a receipt (acknowledgement token) per record. A receipt contains the consumer's ID, so the record can be
 //! acknowledged through any node.
 
+use alluvium_api::queues::Receipts;
 use alluvium_formats::records::json::parse_value;
 use alluvium_service::{
     error::ServiceError,
-    operations::queues::{self, AckFailure, Receipt, ReceiveOptions, Report},
+    operations::{
+        queues::{self, AckFailure, Receipt, ReceiveOptions, Report},
+        schemas,
+    },
 };
 use axum::{Json, http::StatusCode};
+use bytes::Bytes;
 use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{
-    Reply, User,
-    body::{BODY_BYTES, Sent, bounded},
-    failure::{Cause, HttpError, status_of},
-    reading::{Record, limit_of, wait_of},
-};
-use crate::reading::with_notes;
 use crate::{
+    Reply, User,
+    body::{BODY_BYTES, Sent},
+    failure::{Cause, HttpError, status_of},
     openapi::routes,
     parameters::{Path, Query, duration_ms},
+    reading::{Record, limit_of, wait_of, with_notes},
 };
-use alluvium_service::operations::schemas;
 
 routes! {
     post "/v1/queues/{group}/receive" => receive,
@@ -47,6 +48,7 @@ struct ReceiveParams {
     decode: bool,
 }
 
+// The CLI reads this as `alluvium_api::queues::Received`.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Received {
@@ -81,27 +83,30 @@ async fn receive(
         max_records: limit_of(query.limit.unwrap_or(1))?,
         max_bytes: BODY_BYTES / 2,
         max_wait: wait_of(query.wait.as_deref())?,
-        lock_ms: query.lock.map(|it| duration_ms("lock", &it)).transpose()?,
+        lock_ms: query.lock.map(|lock| duration_ms("lock", &lock)).transpose()?,
     };
     let topic = query.topic.unwrap_or_else(|| group.clone());
     let mut received = queues::acquire(&user, group, &topic, options, || user.may_continue()).await?;
+
     let to_decode = if query.decode {
         received.records.iter_mut().map(|delivery| &mut delivery.record).collect()
     } else {
         Vec::new()
     };
     let notes = schemas::decode(&user, to_decode).await;
-    let records =
-        with_notes(std::mem::take(&mut *received.records), notes).map(|(delivery, notes)| Delivery {
-            job: match &delivery.record.key {
-                Some(id) if received.are_jobs => Some(String::from_utf8_lossy(id).into_owned()),
-                _ => None,
-            },
-            lock_ms: received.lock_ms,
-            record: (delivery.record, notes).into(),
-            delivery_count: delivery.delivery_count,
-            receipt: delivery.receipt.to_string(),
-        });
+
+    // Records that are left in `received` count as undelivered.
+    let acquired = std::mem::take(&mut *received.records);
+    let records = with_notes(acquired, notes).map(|(delivery, notes)| Delivery {
+        job: match &delivery.record.key {
+            Some(id) if received.are_jobs => Some(String::from_utf8_lossy(id).into_owned()),
+            _ => None,
+        },
+        lock_ms: received.lock_ms,
+        record: (delivery.record, notes).into(),
+        delivery_count: delivery.delivery_count,
+        receipt: delivery.receipt.to_string(),
+    });
     Ok(Json(Received { records: records.collect() }))
 }
 
@@ -117,86 +122,14 @@ enum Verb {
     Renew,
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct Receipts {
-    #[serde(deserialize_with = "bounded")]
-    receipts: Vec<String>,
-    /// For `reject` and `release`: the reason to store in the dead-letter record, or as a job's error, up to 1 KiB.
-    #[serde(alias = "error")]
-    reason: Option<String>,
-    /// For `release`: the delay before redelivery, in seconds or as a duration such as `"1h30m"`.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    delay: Option<Box<RawValue>>,
-    /// For `renew`: the new duration of the lock, from 1 s to 12 h.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    lock: Option<Box<RawValue>>,
-    /// For `ack` in a job queue: the result of one job, at most 256 KiB, written like a record's value.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
-    result: Option<Box<RawValue>>,
-    /// Instead of `result`: one result per receipt.
-    #[serde(default, deserialize_with = "bounded")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>, required = false))]
-    results: Vec<Box<RawValue>>,
-    /// In a job queue: how far the jobs have got, at most 1 KiB.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
-    progress: Option<Box<RawValue>>,
-}
-
-impl Receipts {
-    fn settlement(&mut self, verb: &Verb) -> Result<Settlement, ServiceError> {
-        let ack_type = match verb {
-            Verb::Ack => AckType::Accept,
-            Verb::Release => AckType::Release,
-            Verb::Reject => AckType::Reject,
-            Verb::Renew => AckType::Renew,
-        };
-        if self.delay.is_some() && ack_type != AckType::Release {
-            return Err(ServiceError::invalid("only release takes a delay"));
+impl Verb {
+    fn ack_type(&self) -> AckType {
+        match self {
+            Self::Ack => AckType::Accept,
+            Self::Release => AckType::Release,
+            Self::Reject => AckType::Reject,
+            Self::Renew => AckType::Renew,
         }
-        if self.reason.is_some() && !matches!(ack_type, AckType::Release | AckType::Reject) {
-            return Err(ServiceError::invalid("only reject and release take a reason"));
-        }
-        if self.lock.is_some() && ack_type != AckType::Renew {
-            return Err(ServiceError::invalid("only renew takes a lock"));
-        }
-        self.results.extend(self.result.take());
-        if !self.results.is_empty()
-            && (ack_type != AckType::Accept || self.results.len() != self.receipts.len())
-        {
-            return Err(ServiceError::invalid(
-                "only ack takes results: 'result' for one receipt, or 'results' with one for each",
-            ));
-        }
-        let duration =
-            self.delay.as_ref().map(|it| ("delay", it)).or(self.lock.as_ref().map(|it| ("lock", it)));
-        Ok(Settlement {
-            ack_type: Some(ack_type),
-            delay_ms: duration.map(|(name, json)| duration_ms(name, json.get())).transpose()?,
-            reason: self.reason.take(),
-        })
-    }
-
-    fn parse(&self) -> Result<Vec<Receipt>, String> {
-        let value = |field, json: Option<&RawValue>| {
-            json.map(|it| parse_value(field, it)).transpose().map(Option::flatten)
-        };
-        let progress =
-            value("progress", self.progress.as_deref())?.map(|it| String::from_utf8_lossy(&it).into_owned());
-        if progress.as_ref().is_some_and(|it| it.len() * self.receipts.len() > BODY_BYTES) {
-            return Err("the progress is too long for this number of receipts".to_owned());
-        }
-        let receipts = self.receipts.iter().enumerate().map(|(at, text)| {
-            let mut receipt =
-                Receipt::parse(text).ok_or_else(|| format!("receipts[{at}] is not a valid receipt"))?;
-            receipt.report = Report {
-                result: value("result", self.results.get(at).map(|it| &**it))?,
-                progress: progress.clone(),
-            };
-            Ok(receipt)
-        });
-        receipts.collect()
     }
 }
 
@@ -222,16 +155,74 @@ async fn settle(
     Path((group, verb)): Path<(String, Verb)>,
     Sent(mut sent): Sent<Receipts>,
 ) -> Result<(StatusCode, Json<Settled>), HttpError> {
-    let settlement = sent.settlement(&verb)?;
-    let receipts = sent.parse().map_err(ServiceError::invalid)?;
-    let (status, failed, cancelled, error) =
-        match queues::acknowledge(&user, &group, receipts, settlement).await {
-            Ok(()) => (StatusCode::OK, Vec::new(), Vec::new(), None),
-            Err(AckFailure { failed, cancelled, error }) => {
-                (status_of(error.error), failed, cancelled, Some(error))
-            }
-        };
-    let cancelled = cancelled.into_iter().map(|at| sent.receipts[at].clone()).collect();
-    let failed = failed.into_iter().map(|at| std::mem::take(&mut sent.receipts[at])).collect();
-    Ok((status, Json(Settled { failed, cancelled, failure: error.into() })))
+    sent.results.extend(sent.result.take());
+    check_fields(&sent, verb.ack_type())?;
+    let settlement = Settlement {
+        ack_type: Some(verb.ack_type()),
+        delay_ms: delay_or_lock_ms(&sent)?,
+        reason: sent.reason.take(),
+    };
+    let receipts = parse_receipts(&sent).map_err(ServiceError::invalid)?;
+
+    let outcome = queues::acknowledge(&user, &group, receipts, settlement).await;
+    let Err(AckFailure { failed, cancelled, error }) = outcome else {
+        let settled = Settled { failed: Vec::new(), cancelled: Vec::new(), failure: None.into() };
+        return Ok((StatusCode::OK, Json(settled)));
+    };
+
+    // The cancelled receipts are among the failed ones, so they are copied before those are moved.
+    let cancelled = cancelled.into_iter().map(|index| sent.receipts[index].clone()).collect();
+    let failed = failed.into_iter().map(|index| std::mem::take(&mut sent.receipts[index])).collect();
+    Ok((status_of(error.error), Json(Settled { failed, cancelled, failure: Some(error).into() })))
+}
+
+/// Rejects the fields that the verb does not take.
+fn check_fields(sent: &Receipts, ack_type: AckType) -> Result<(), ServiceError> {
+    if sent.delay.is_some() && ack_type != AckType::Release {
+        return Err(ServiceError::invalid("only release takes a delay"));
+    }
+    if sent.reason.is_some() && !matches!(ack_type, AckType::Release | AckType::Reject) {
+        return Err(ServiceError::invalid("only reject and release take a reason"));
+    }
+    if sent.lock.is_some() && ack_type != AckType::Renew {
+        return Err(ServiceError::invalid("only renew takes a lock"));
+    }
+    if !sent.results.is_empty() && (ack_type != AckType::Accept || sent.results.len() != sent.receipts.len())
+    {
+        return Err(ServiceError::invalid(
+            "only ack takes results: 'result' for one receipt, or 'results' with one for each",
+        ));
+    }
+    Ok(())
+}
+
+/// The delay of a release, or the lock duration of a renewal.
+fn delay_or_lock_ms(sent: &Receipts) -> Result<Option<i64>, ServiceError> {
+    if let Some(delay) = &sent.delay {
+        return duration_ms("delay", delay.get()).map(Some);
+    }
+    sent.lock.as_ref().map(|lock| duration_ms("lock", lock.get())).transpose()
+}
+
+/// Parses the receipts, and gives each one its result and a copy of the progress.
+fn parse_receipts(sent: &Receipts) -> Result<Vec<Receipt>, String> {
+    let progress = parse_optional_value("progress", sent.progress.as_deref())?;
+    let progress = progress.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    if progress.as_ref().is_some_and(|text| text.len() * sent.receipts.len() > BODY_BYTES) {
+        return Err("the progress is too long for this number of receipts".to_owned());
+    }
+
+    let mut receipts = Vec::new();
+    for (index, text) in sent.receipts.iter().enumerate() {
+        let mut receipt =
+            Receipt::parse(text).ok_or_else(|| format!("receipts[{index}] is not a valid receipt"))?;
+        let result = parse_optional_value("result", sent.results.get(index).map(Box::as_ref))?;
+        receipt.report = Report { result, progress: progress.clone() };
+        receipts.push(receipt);
+    }
+    Ok(receipts)
+}
+
+fn parse_optional_value(field: &str, json: Option<&RawValue>) -> Result<Option<Bytes>, String> {
+    json.map_or(Ok(None), |json| parse_value(field, json))
 }

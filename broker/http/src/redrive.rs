@@ -1,42 +1,18 @@
 //! Redrive: sends dead-letter records back to their source queues.
 
+use alluvium_api::redrive::{Redriven, Selected};
 use alluvium_service::{
     error::ServiceError,
     operations::queues::redrive::{self, Selection, Totals},
 };
 use axum::Json;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::{Reply, User, body::Sent};
-use crate::{openapi::routes, parameters::Path};
+use crate::{Reply, User, body::Sent, openapi::routes, parameters::Path};
 
 routes! {
     post "/v1/queues/{group}/redrive" => redrive,
     get "/v1/queues/{group}/redrive" => redrive_progress,
-}
-
-/// Selects the dead-letter records to redrive. Without a body, all are selected.
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct Selected {
-    /// Only these records, each given as `PARTITION:OFFSET` in the dead-letter topic.
-    letters: Option<Vec<String>>,
-    /// Only records with this text in their key, value or headers.
-    filter: Option<String>,
-    /// The queue that holds them, if a dead-letter exchange routes to several.
-    from: Option<String>,
-}
-
-#[derive(Default, Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Redriven {
-    sent: usize,
-    /// Dead-letter records skipped because they do not contain the original record.
-    omitted: usize,
-    /// Dead-letter records skipped because their source topic rejects them, is compacted, is not consumed by the group,
-    /// or is not visible to the user.
-    refused: usize,
 }
 
 /// Redrive the dead-letter records that have not been redriven yet
@@ -46,9 +22,11 @@ async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Sel
     if selected.letters.as_ref().is_some_and(Vec::is_empty) {
         return Ok(Json(Redriven::default()));
     }
-    let mut selection = Selection::parse(&selected.letters.unwrap_or_default(), selected.filter)
-        .map_err(ServiceError::invalid)?;
+
+    let letters = selected.letters.unwrap_or_default();
+    let mut selection = Selection::parse(&letters, selected.filter).map_err(ServiceError::invalid)?;
     selection.from = selected.from;
+
     let Totals { sent, omitted, rejected } = redrive::redrive(&user, group, selection).await?;
     Ok(Json(Redriven { sent, omitted, refused: rejected }))
 }
@@ -74,11 +52,10 @@ struct RedrivenOffsets {
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/queues/{group}/redrive",
     responses((status = 200, body = RedriveProgress), (status = "default", body = crate::Failure))))]
 async fn redrive_progress(user: User, Path(group): Path<String>) -> Reply<RedriveProgress> {
-    let partitions =
-        redrive::progress(&user, &group).await?.into_iter().map(|(partition, sent)| RedrivenOffsets {
-            partition,
-            below: sent.below,
-            ranges: sent.runs.iter().map(|it| vec![it.start, it.end - 1]).collect(),
-        });
-    Ok(Json(RedriveProgress { partitions: partitions.collect() }))
+    let mut partitions = Vec::new();
+    for (partition, sent) in redrive::progress(&user, &group).await? {
+        let ranges = sent.runs.iter().map(|run| vec![run.start, run.end - 1]).collect();
+        partitions.push(RedrivenOffsets { partition, below: sent.below, ranges });
+    }
+    Ok(Json(RedriveProgress { partitions }))
 }

@@ -1,16 +1,17 @@
-//! The cron schedules of job queues.
+//! Lists, sets and deletes the cron schedules of job queues.
 
+use alluvium_api::{
+    UnknownFields,
+    schedules::{NewSchedule, Schedule, Schedules},
+};
 use alluvium_formats::records::json::{bytes_to_json, parse_value};
 use alluvium_service::{
     error::ServiceError,
     operations::jobs::schedules::{self, Described},
 };
 use axum::{Json, http::StatusCode};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, value::RawValue};
 
-use super::{Reply, User, body::Sent, failure::HttpError};
-use crate::{openapi::routes, parameters::Path};
+use crate::{Reply, User, body::Sent, failure::HttpError, openapi::routes, parameters::Path};
 
 routes! {
     get "/v1/jobs/{queue}/schedules" => list_schedules,
@@ -19,66 +20,12 @@ routes! {
     delete "/v1/jobs/{queue}/schedules/{name}" => delete_schedule,
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct NewSchedule {
-    /// `[SECOND] MINUTE HOUR DAY MONTH WEEKDAY`, or a name such as `@daily`.
-    cron: String,
-    /// An IANA name, such as `Europe/Berlin`. The default is `UTC`.
-    time_zone: Option<String>,
-    /// The payload of each job, at most 4 KiB, written like a record's value.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
-    payload: Option<Box<RawValue>>,
-    priority: Option<u8>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Schedule {
-    name: String,
-    cron: String,
-    time_zone: String,
-    payload: Value,
-    priority: u8,
-    /// The principal whose permissions the submissions need.
-    creator: String,
-    /// The next tick, in milliseconds since the Unix epoch.
-    next_at: Option<i64>,
-    /// How the pattern is read, if cron dialects disagree on it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<&'static str>,
-}
-
-impl From<Described> for Schedule {
-    fn from(Described { name, schedule, creator, next_ms, warning }: Described) -> Self {
-        let schedules::Schedule { cron, time_zone, payload, priority } = schedule;
-        Self {
-            name,
-            cron,
-            time_zone,
-            payload: bytes_to_json(payload.as_deref()),
-            priority,
-            creator,
-            next_at: next_ms,
-            warning,
-        }
-    }
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Schedules {
-    schedules: Vec<Schedule>,
-}
-
 /// List the schedules of a job queue
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs/{queue}/schedules",
     responses((status = 200, body = Schedules), (status = "default", body = crate::Failure))))]
 async fn list_schedules(user: User, Path(queue): Path<String>) -> Reply<Schedules> {
-    Ok(Json(Schedules {
-        schedules: schedules::list(&user, &queue).await?.into_iter().map(Into::into).collect(),
-    }))
+    let listed = schedules::list(&user, &queue).await?;
+    Ok(Json(Schedules { schedules: listed.into_iter().map(schedule_body).collect() }))
 }
 
 /// Create or replace a schedule, which submits the job `NAME@TIME` at each tick
@@ -89,22 +36,25 @@ async fn set_schedule(
     Path((queue, name)): Path<(String, String)>,
     Sent(new): Sent<NewSchedule>,
 ) -> Reply<Schedule> {
-    let payload =
-        new.payload.map(|json| parse_value("payload", &json)).transpose().map_err(ServiceError::invalid)?;
+    let payload = match new.payload {
+        Some(json) => parse_value("payload", &json).map_err(ServiceError::invalid)?,
+        None => None,
+    };
     let schedule = schedules::Schedule {
         cron: new.cron.trim().to_owned(),
         time_zone: new.time_zone.unwrap_or_else(|| "UTC".to_owned()),
-        payload: payload.flatten(),
+        payload,
         priority: new.priority.unwrap_or(0),
     };
-    Ok(Json(schedules::set(&user, &queue, &name, schedule).await?.into()))
+
+    Ok(Json(schedule_body(schedules::set(&user, &queue, &name, schedule).await?)))
 }
 
 /// Show a schedule
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs/{queue}/schedules/{name}",
     responses((status = 200, body = Schedule), (status = "default", body = crate::Failure))))]
 async fn show_schedule(user: User, Path((queue, name)): Path<(String, String)>) -> Reply<Schedule> {
-    Ok(Json(schedules::get(&user, &queue, &name).await?.into()))
+    Ok(Json(schedule_body(schedules::get(&user, &queue, &name).await?)))
 }
 
 /// Delete a schedule; the jobs that it has submitted stay
@@ -115,4 +65,18 @@ async fn delete_schedule(
 ) -> Result<StatusCode, HttpError> {
     schedules::delete(&user, &queue, &name).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+fn schedule_body(Described { name, schedule, creator, next_ms, warning }: Described) -> Schedule {
+    Schedule {
+        name,
+        cron: schedule.cron,
+        time_zone: schedule.time_zone,
+        payload: bytes_to_json(schedule.payload.as_deref()),
+        priority: schedule.priority,
+        creator,
+        next_at: next_ms,
+        warning: warning.map(str::to_owned),
+        unknown: UnknownFields::new(),
+    }
 }

@@ -1,5 +1,6 @@
 //! Declares SQS queues for users who have no access key, with the ACLs of CreateQueue and SetQueueAttributes.
 
+use alluvium_api::sqs_queues::NewSqsQueue;
 use alluvium_service::{
     error::ServiceError,
     operations::sqs::{
@@ -8,7 +9,6 @@ use alluvium_service::{
     },
 };
 use axum::http::StatusCode;
-use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use crate::{User, body::Sent, failure::HttpError, openapi::routes, parameters::Path};
@@ -18,17 +18,6 @@ const MAX_MAP_BYTES: usize = 64 << 10;
 
 routes! {
     put "/v1/sqs/queues/{name}" => declare_sqs_queue,
-}
-
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-struct NewSqsQueue {
-    /// As in CreateQueue. One that is left out gets its default.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
-    attributes: Option<Box<RawValue>>,
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
-    tags: Option<Box<RawValue>>,
 }
 
 /// Create an SQS queue, or replace its attributes and tags
@@ -42,25 +31,33 @@ async fn declare_sqs_queue(
     let tags = parse_map("tags", new.tags.as_deref())?;
     let given = parse_map("attributes", new.attributes.as_deref())?;
     let wanted = attributes::parse(&name, &given, &tags).map_err(ServiceError::invalid)?;
+
     let current = sqs::create(&user, &name, wanted.clone(), tags.clone()).await?.definition;
-    if current.attributes != wanted || current.tags != tags {
-        let before = attributes::declared(&current.attributes);
-        let after = attributes::declared(&wanted);
-        let mut changed: Vec<_> = before.keys().chain(after.keys()).map(String::as_str).collect();
-        changed.retain(|it| before.get(*it) != after.get(*it));
-        let replace = |definition: &mut sqs::Definition| {
-            definition.attributes = wanted.clone();
-            definition.tags = tags.clone();
-            Ok::<(), ServiceError>(())
-        };
-        sqs::alter(&user, &name, &changed, replace).await?;
+    if current.attributes == wanted && current.tags == tags {
+        return Ok(StatusCode::NO_CONTENT);
     }
+
+    let before = attributes::declared(&current.attributes);
+    let after = attributes::declared(&wanted);
+    let mut changed: Vec<&str> = before.keys().chain(after.keys()).map(String::as_str).collect();
+    changed.retain(|attribute| before.get(*attribute) != after.get(*attribute));
+
+    let replace = |definition: &mut sqs::Definition| {
+        definition.attributes = wanted.clone();
+        definition.tags = tags.clone();
+        Ok::<(), ServiceError>(())
+    };
+    sqs::alter(&user, &name, &changed, replace).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 fn parse_map(field: &str, json: Option<&RawValue>) -> Result<Given, ServiceError> {
-    let text = Some(json.map_or("{}", RawValue::get)).filter(|it| it.len() <= MAX_MAP_BYTES);
-    text.and_then(|it| serde_json::from_str(it).ok()).ok_or_else(|| {
-        ServiceError::invalid(format!("{field} must be an object of strings, of at most 64 KiB"))
-    })
+    let invalid =
+        || ServiceError::invalid(format!("{field} must be an object of strings, of at most 64 KiB"));
+
+    let text = json.map_or("{}", RawValue::get);
+    if text.len() > MAX_MAP_BYTES {
+        return Err(invalid());
+    }
+    serde_json::from_str(text).map_err(|_| invalid())
 }

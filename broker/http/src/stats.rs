@@ -2,6 +2,7 @@
 
 use std::{cmp::Ordering, collections::HashSet};
 
+use alluvium_api::pauses::PauseEntry;
 use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::operations::{
     amqp::names::name_of,
@@ -17,7 +18,7 @@ use crate::{
     history::rounded,
     openapi::routes,
     parameters::{Path, Query},
-    pauses::PauseEntry,
+    pauses::pause_entries,
 };
 
 /// As `retention_ms`: records do not expire by age.
@@ -411,7 +412,7 @@ fn pauses_of(user: &User, group: &str, topic: Option<&str>) -> Vec<PauseEntry> {
     if let Some(topic) = topic {
         entries.retain(|pause| pause.scope.topic().is_none_or(|paused| paused == topic));
     }
-    PauseEntry::list(&Pauses::new(entries))
+    pause_entries(&Pauses::new(entries))
 }
 
 /// Returns a test for whether a name contains `filter`, ignoring case.

@@ -1,8 +1,9 @@
 //! Finds queues by their AMQP names.
 
+use alluvium_api::exchanges::{AmqpQueue, AmqpQueues};
 use alluvium_service::operations::amqp::names;
 use axum::Json;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::{Reply, User, openapi::routes, parameters::Query};
 
@@ -16,23 +17,6 @@ routes! {
 struct AmqpQueueParams {
     /// Only the queues that have this name, in AMQP or as their topic.
     name: Option<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct AmqpQueues {
-    queues: Vec<AmqpQueue>,
-    /// Whether `name` is both the name of a queue in `/v1/queues`, and the AMQP name of another one.
-    ambiguous: bool,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct AmqpQueue {
-    name: String,
-    vhost: String,
-    /// The name of its topic, which is also its name in `/v1/queues`.
-    topic: String,
 }
 
 /// List the AMQP queues of all virtual hosts, with the names of their topics
