@@ -1,17 +1,20 @@
 //! `alluvium queue`: manages queues of every kind.
 
+mod create;
+mod delete;
 mod details;
 mod import;
 mod list;
-mod named;
 mod names;
 mod pause;
+mod purge;
 mod redrive;
 mod routes;
 mod seek;
 
 use std::collections::BTreeMap;
 
+use alluvium_api::queue_descriptions::Queue;
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -47,9 +50,9 @@ const COUNTS: [Column; 5] = [
 #[command(after_help = "`consume --share-group` receives records.")]
 pub(crate) enum QueueCommand {
     /// Create a queue with its topic and dead-letter topic, or change its settings
-    Create(named::CreateArgs),
+    Create(create::CreateArgs),
     /// Drop the records that wait in a queue, or cancel its pending jobs
-    Purge(named::PurgeArgs),
+    Purge(purge::PurgeArgs),
     /// Show or change the policy of a queue; a change overrides its AMQP or SQS declaration
     Config {
         #[command(flatten)]
@@ -58,7 +61,7 @@ pub(crate) enum QueueCommand {
         vhost: VhostArgs,
     },
     /// Delete a queue with its records, settings, bindings and dead-letter topic
-    Delete(named::DeleteArgs),
+    Delete(delete::DeleteArgs),
     /// Import the exchanges, queues, bindings and policies in RabbitMQ's definitions.json
     Import(import::ImportArgs),
     /// List the dead-letter routes, bindings and alternate exchanges that depend on a user's permissions
@@ -110,10 +113,10 @@ impl QueueCommand {
 pub(crate) async fn run(context: &Context, command: QueueCommand) -> Result<Exit, CommandError> {
     let title = command.name();
     match command {
-        QueueCommand::Create(arguments) => named::create(context, arguments).await,
-        QueueCommand::Purge(arguments) => named::purge(context, arguments).await,
+        QueueCommand::Create(arguments) => create::run(context, arguments).await,
+        QueueCommand::Purge(arguments) => purge::run(context, arguments).await,
         QueueCommand::Config { settings, vhost } => configure(context, settings, vhost).await,
-        QueueCommand::Delete(arguments) => named::delete(context, arguments).await,
+        QueueCommand::Delete(arguments) => delete::run(context, arguments).await,
         QueueCommand::Import(arguments) => import::run(context, arguments).await,
         QueueCommand::Routes(arguments) => routes::list(context, arguments).await,
         QueueCommand::TakeOver(arguments) => routes::take_over(context, arguments).await,
@@ -122,17 +125,19 @@ pub(crate) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
         QueueCommand::Pause(arguments) => pause::pause(context, arguments).await,
         QueueCommand::Resume(target) => pause::resume(context, target).await,
         QueueCommand::Describe { group, vhost, urls } => {
-            let queue = names::find(context, None, &group, vhost.vhost.as_deref()).await?;
+            let queue = names::find(context, None, &group, vhost.name()).await?;
             let client = Client::connect(&context.settings).await?;
+
             let offsets = offsets_of(&client, &queue.stored).await?;
             let details = details::fetch(context, &urls, &queue.stored).await;
-            print_offsets(context, title, offsets, details)
+            print_offsets(context, title, offsets, details.as_ref())
         }
         QueueCommand::Seek(arguments) => {
-            let queue =
-                names::find(context, None, &arguments.group, arguments.vhost.vhost.as_deref()).await?;
+            let queue = names::find(context, None, &arguments.group, arguments.vhost.name()).await?;
             let client = Client::connect(&context.settings).await?;
-            let offsets = if seek::run(context, &client, &queue, &arguments).await? {
+
+            let has_moved = seek::run(context, &client, &queue, &arguments).await?;
+            let offsets = if has_moved {
                 offsets_of(&client, &queue.stored).await?
             } else {
                 client.share_group_offsets(&queue.stored, true).await?
@@ -142,17 +147,39 @@ pub(crate) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     }
 }
 
-/// Fails if there is no such queue.
+/// Runs `queue config`. Unlike `group config`, it stores nothing for a misspelled name.
+async fn configure(
+    context: &Context,
+    mut arguments: config::ConfigArgs,
+    vhost: VhostArgs,
+) -> Result<Exit, CommandError> {
+    arguments.group = names::find(context, None, &arguments.group, vhost.name()).await?.stored;
+
+    let offsets =
+        Client::connect(&context.settings).await?.share_group_offsets(&arguments.group, false).await;
+    // A user may be allowed to change the settings, but not to see the offsets.
+    if offsets.is_ok_and(|offsets| offsets.is_empty()) {
+        return Err(not_found(&arguments.group).into());
+    }
+    config::run(context, "queue config", arguments).await
+}
+
+/// Reads a queue's offsets and record counts. Fails if there is no such queue.
 async fn offsets_of(client: &Client, group: &str) -> Result<Offsets, Failure> {
     let offsets = client.share_group_offsets(group, true).await?;
     if offsets.is_empty() { Err(not_found(group)) } else { Ok(offsets) }
 }
 
+fn not_found(group: &str) -> Failure {
+    kafka_failure(ErrorCode::GroupIdNotFound.number(), group, &format!("share group '{group}'"), None)
+}
+
+/// Prints a row for each partition, and then the queue's `details`.
 fn print_offsets(
     context: &Context,
     title: &'static str,
     offsets: Offsets,
-    details: Option<Value>,
+    details: Option<&Queue>,
 ) -> Result<Exit, CommandError> {
     let mut columns = vec![
         Column::left("TOPIC", "topic"),
@@ -165,57 +192,41 @@ fn print_offsets(
         columns.extend(COUNTS);
     }
     columns.push(pause::PAUSED);
+
     let mut report = Report::new(title, &columns);
-    for (TopicPartition { topic, partition }, it) in offsets {
-        let mut row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
-        if let Some(queue) = &details {
-            let pauses = pause::covering(queue, &topic, Some(partition));
+    for (TopicPartition { topic, partition }, state) in offsets {
+        let mut row = json!({"topic": *topic, "partition": partition, "start": state.start_offset});
+        if let Some(queue) = details {
+            let pauses = pause::covering(&queue.pauses, &topic, Some(partition));
             row["paused"] = (!pauses.is_empty()).into();
             if context.terminal.is_table() {
-                row["pause"] = pause::cell(&pauses, &topic, Some(partition));
+                row["pause"] = pause::cell(&pauses, &topic, Some(partition)).into();
             }
-            row["queue"] = queue.clone();
+            row["queue"] = json!(queue);
         }
-        report.row(with_counts(row, &[&it]));
+        report.row(with_counts(row, &[&state]));
     }
     let exit = report.print(&context.terminal)?;
-    if let Some(queue) = &details {
+
+    if let Some(queue) = details {
         details::print(context, queue)?;
     }
     Ok(exit)
 }
 
-fn not_found(group: &str) -> Failure {
-    kafka_failure(ErrorCode::GroupIdNotFound.number(), group, &format!("share group '{group}'"), None)
-}
-
-/// Unlike `group config`, this stores nothing for a misspelled name.
-async fn configure(
-    context: &Context,
-    mut arguments: config::ConfigArgs,
-    vhost: VhostArgs,
-) -> Result<Exit, CommandError> {
-    arguments.group = names::find(context, None, &arguments.group, vhost.vhost.as_deref()).await?.stored;
-
-    let offsets =
-        Client::connect(&context.settings).await?.share_group_offsets(&arguments.group, false).await;
-    // A user may be allowed to change the settings, but not to see the offsets.
-    if offsets.is_ok_and(|it| it.is_empty()) {
-        return Err(not_found(&arguments.group).into());
-    }
-    config::run(context, "queue config", arguments).await
-}
-
 /// Adds record counts, summed over `partitions`, to a row. A sum is null if any partition's leader did not respond.
 fn with_counts(mut row: Value, partitions: &[&ResponsePartition]) -> Value {
-    let sum = |of: fn(&ResponsePartition) -> i64| {
-        partitions.iter().map(|it| Some(of(it)).filter(|it| *it >= 0)).sum::<Option<i64>>()
+    let known = |count: i64| (count >= 0).then_some(count);
+    let sum = |count_of: fn(&ResponsePartition) -> i64| -> Option<i64> {
+        partitions.iter().map(|partition| known(count_of(partition))).sum()
     };
-    row["unfinished"] = sum(|it| it.lag).into();
-    row["ready"] = sum(|it| it.ready).into();
-    row["in_flight"] = sum(|it| it.in_flight).into();
-    row["delayed"] = sum(|it| it.delayed).into();
-    row["dead_lettered"] = sum(|it| it.dead_lettered).into();
-    row["oldest_age_ms"] = partitions.iter().map(|it| it.oldest_age_ms).max().filter(|ms| *ms >= 0).into();
+    let oldest_age_ms = partitions.iter().map(|partition| partition.oldest_age_ms).max();
+
+    row["unfinished"] = sum(|partition| partition.lag).into();
+    row["ready"] = sum(|partition| partition.ready).into();
+    row["in_flight"] = sum(|partition| partition.in_flight).into();
+    row["delayed"] = sum(|partition| partition.delayed).into();
+    row["dead_lettered"] = sum(|partition| partition.dead_lettered).into();
+    row["oldest_age_ms"] = oldest_age_ms.and_then(known).into();
     row
 }

@@ -1,8 +1,12 @@
-//! `alluvium queue list`.
+//! `alluvium queue list`: the counts come from the Kafka API, and the AMQP names and pauses from the HTTP API.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use alluvium_client::{Client, failure::Exit};
+use alluvium_api::queue_descriptions::{ListedQueue, Queues};
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -10,7 +14,7 @@ use serde_json::{Value, json};
 use super::{COUNTS, names, pause, with_counts};
 use crate::{
     Context,
-    connection::http::{Request, items, text},
+    connection::http::Request,
     terminal::{
         error::CommandError,
         notice::warn,
@@ -27,18 +31,7 @@ pub(crate) struct ListArgs {
 
 pub(super) async fn run(context: &Context, ListArgs { vhost }: ListArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    let listed = match names::ask(context, None, Request::new(Method::GET, "queues".to_owned())).await? {
-        Ok(listed) => listed,
-        Err(failure) if vhost.is_some() => return Err(failure.into()),
-        Err(failure) => {
-            if failure.exit() == Exit::Unreachable {
-                warn(format!("AMQP names and pauses are not shown: {}", failure.message));
-            }
-            Value::Null
-        }
-    };
-    let details: HashMap<&str, &Value> =
-        items(&listed["queues"]).iter().map(|queue| (text(&queue["name"]), queue)).collect();
+    let details = fetch_details(context, vhost.is_some()).await?;
 
     let mut columns = vec![
         Column::left("QUEUE", "group").in_csv("group"),
@@ -55,36 +48,68 @@ pub(super) async fn run(context: &Context, ListArgs { vhost }: ListArgs) -> Resu
         report.fail(failure);
     }
     for (group, (_, listed)) in groups {
-        let queue = details.get(group.as_str()).copied().unwrap_or(&Value::Null);
-        let amqp = &queue["amqp"];
-        if *listed.protocol_type != *"share" || vhost.as_deref().is_some_and(|vhost| amqp["vhost"] != vhost) {
+        let queue = details.get(group.as_str());
+        let amqp = queue.and_then(|queue| queue.amqp.as_ref());
+        let is_in_vhost = vhost.as_ref().is_none_or(|vhost| amqp.is_some_and(|amqp| amqp.vhost == *vhost));
+        if *listed.protocol_type != *"share" || !is_in_vhost {
             continue;
         }
 
-        let offsets = client.share_group_offsets(&group, true).await;
-        let offsets = offsets.map_err(|failure| report.fail(failure)).unwrap_or_default();
-        let offsets: Vec<_> = offsets.iter().collect();
-        for of_topic in offsets.chunk_by(|one, next| one.0.topic == next.0.topic) {
-            let topic = &*of_topic[0].0.topic;
+        let offsets = match client.share_group_offsets(&group, true).await {
+            Ok(offsets) => offsets,
+            Err(failure) => {
+                report.fail(failure);
+                continue;
+            }
+        };
+        let mut by_topic: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for (partition, state) in &offsets {
+            by_topic.entry(&partition.topic).or_default().push(state);
+        }
+
+        for (topic, partitions) in by_topic {
             let mut row = json!({"group": group, "topic": topic, "state": &*listed.group_state});
-            if amqp.is_object() {
-                row["amqp_name"] = amqp["name"].clone();
-                row["vhost"] = amqp["vhost"].clone();
-                if context.terminal.is_table() {
-                    row["group"] = amqp["name"].clone();
-                }
+            if let Some(queue) = queue {
+                add_details(context, &mut row, queue, topic);
             }
-
-            let pauses = pause::covering(queue, topic, None);
-            if context.terminal.is_table() {
-                row["pause"] = pause::cell(&pauses, topic, None);
-            } else if queue["pauses"].is_array() {
-                row["pauses"] = pauses.into_iter().cloned().collect();
-            }
-
-            let partitions: Vec<_> = of_topic.iter().map(|(_, partition)| *partition).collect();
             report.row(with_counts(row, &partitions));
         }
     }
     report.print(&context.terminal)
+}
+
+/// What the HTTP API knows of each queue, by stored name. Empty if the request fails, unless it `is_required`.
+async fn fetch_details(
+    context: &Context,
+    is_required: bool,
+) -> Result<HashMap<String, ListedQueue>, Failure> {
+    let request = Request::new(Method::GET, "queues".to_owned());
+    match names::ask::<Queues>(context, None, request).await? {
+        Ok(listed) => Ok(listed.queues.into_iter().map(|queue| (queue.name.clone(), queue)).collect()),
+        Err(failure) if is_required => Err(failure),
+        Err(failure) => {
+            if failure.exit() == Exit::Unreachable {
+                warn(format!("AMQP names and pauses are not shown: {}", failure.message));
+            }
+            Ok(HashMap::new())
+        }
+    }
+}
+
+/// Adds the queue's AMQP name and pauses to the row of one of its topics.
+fn add_details(context: &Context, row: &mut Value, queue: &ListedQueue, topic: &str) {
+    if let Some(amqp) = &queue.amqp {
+        row["amqp_name"] = json!(amqp.name);
+        row["vhost"] = json!(amqp.vhost);
+        if context.terminal.is_table() {
+            row["group"] = json!(amqp.name);
+        }
+    }
+
+    let pauses = pause::covering(&queue.pauses, topic, None);
+    if context.terminal.is_table() {
+        row["pause"] = pause::cell(&pauses, topic, None).into();
+    } else {
+        row["pauses"] = json!(pauses);
+    }
 }

@@ -6,14 +6,15 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use alluvium_api::exchanges::{AmqpQueue, AmqpQueues};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use crate::{
     Context,
-    connection::http::{Api, Request, UrlArgs, failure, items, text},
+    connection::http::{Api, Request, UrlArgs},
     terminal::notice::note,
 };
 
@@ -24,7 +25,13 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct VhostArgs {
     /// The virtual host of an AMQP queue [default: /]
     #[arg(long, value_name = "VHOST")]
-    pub(super) vhost: Option<String>,
+    vhost: Option<String>,
+}
+
+impl VhostArgs {
+    pub(super) fn name(&self) -> Option<&str> {
+        self.vhost.as_deref()
+    }
 }
 
 pub(super) struct QueueName {
@@ -45,12 +52,12 @@ impl QueueName {
         message.replace(&format!("'{}'", self.stored), &format!("'{}'", self.given))
     }
 
-    /// For a report's row.
+    /// The name for a report's row.
     pub(super) fn shown(&self, context: &Context) -> &str {
         if context.terminal.is_table() { &self.given } else { &self.stored }
     }
 
-    /// For a question, which must leave no doubt about the queue.
+    /// The name for a question, which must leave no doubt about the queue.
     pub(super) fn in_full(&self) -> String {
         if self.given == self.stored {
             self.given.clone()
@@ -69,30 +76,21 @@ impl QueueName {
 }
 
 /// Reads from the HTTP API, which Kafka lacks. Only the outer error means that no broker can be reached.
-pub(super) async fn ask(
+pub(super) async fn ask<T: DeserializeOwned>(
     context: &Context,
     urls: Option<&UrlArgs>,
     request: Request,
-) -> Result<Result<Value, Failure>, Failure> {
+) -> Result<Result<T, Failure>, Failure> {
     let api = match urls {
         Some(urls) if urls.is_given() => Some(Api::connect(context, urls).await?),
         _ => Api::over_kafka(context).await?,
     };
     let Some(api) = api else { return Ok(Err(unsupported())) };
 
-    let Ok(response) = tokio::time::timeout(TIMEOUT, api.send(&request)).await else {
-        return Ok(Err(Failure::local(
-            Exit::Unreachable,
-            "UNREACHABLE",
-            "queues",
-            "the HTTP API does not respond",
-        )));
-    };
-    Ok(match response {
-        Ok((200, body)) => Ok(body),
-        Ok((status, body)) => Err(failure("queues", status, &body)),
-        Err(failure) => Err(failure),
-    })
+    let response = tokio::time::timeout(TIMEOUT, api.call_for("queues", request)).await;
+    Ok(response.unwrap_or_else(|_| {
+        Err(Failure::local(Exit::Unreachable, "UNREACHABLE", "queues", "the HTTP API does not respond"))
+    }))
 }
 
 fn unsupported() -> Failure {
@@ -114,7 +112,8 @@ pub(super) async fn find(
     Ok(queue)
 }
 
-/// Without a virtual host, a stored name comes first, and a name that no AMQP queue has is taken as a stored one.
+/// Finds a queue's stored name. Without a virtual host, a stored name comes first, and a name that no AMQP queue has is
+/// taken as a stored one.
 pub(super) async fn look_up(
     context: &Context,
     urls: Option<&UrlArgs>,
@@ -124,17 +123,18 @@ pub(super) async fn look_up(
     let named = |stored: &str| QueueName::new(given, stored);
 
     let request = Request::new(Method::GET, "amqp/queues".to_owned()).with("name", Some(given));
-    let found = match ask(context, urls, request).await? {
+    let found: AmqpQueues = match ask(context, urls, request).await? {
         Ok(found) => found,
         Err(_) if vhost.is_none() => return Ok(named(given)),
         Err(failure) => return Err(failure),
     };
-    let queues = items(&found["queues"]);
-    let in_vhost = |field: &str| {
-        queues.iter().find(|queue| queue["vhost"] == vhost.unwrap_or("/") && queue[field] == given)
-    };
-    let stored = in_vhost("name").or_else(|| in_vhost("topic")).map(|queue| text(&queue["topic"]));
-    let other_vhost = queues.iter().find(|queue| queue["name"] == given).map(|queue| text(&queue["vhost"]));
+
+    let in_vhost = || found.queues.iter().filter(|queue| queue.vhost == vhost.unwrap_or("/"));
+    let stored = in_vhost()
+        .find(|queue| queue.name == given)
+        .or_else(|| in_vhost().find(|queue| queue.topic == given))
+        .map(|queue| queue.topic.as_str());
+    let other_vhost = found.queues.iter().find(|queue| queue.name == given).map(|queue| queue.vhost.as_str());
 
     if let Some(vhost) = vhost {
         let Some(stored) = stored else {
@@ -146,7 +146,7 @@ pub(super) async fn look_up(
         return Ok(named(stored));
     }
 
-    if found["ambiguous"] == true {
+    if found.ambiguous {
         if stored.is_some_and(|stored| stored != given) {
             note(format!(
                 "this is the share group '{given}'; for the AMQP queue of that name, add --vhost /"
@@ -164,21 +164,9 @@ pub(super) fn vhost_hint(name: &str, vhost: &str) -> String {
     format!("for the AMQP queue '{name}', use --vhost {vhost}")
 }
 
-pub(super) struct AmqpName {
-    pub(super) name: String,
-    pub(super) vhost: String,
-}
-
-/// The AMQP names of all queues, by stored name. Empty if the broker does not tell them.
-pub(super) async fn amqp_names(api: &Api) -> HashMap<String, AmqpName> {
-    let listed =
-        api.call("queues", Request::new(Method::GET, "amqp/queues".to_owned())).await.unwrap_or_default();
-
-    let mut names = HashMap::new();
-    for queue in items(&listed["queues"]) {
-        let name =
-            AmqpName { name: text(&queue["name"]).to_owned(), vhost: text(&queue["vhost"]).to_owned() };
-        names.insert(text(&queue["topic"]).to_owned(), name);
-    }
-    names
+/// All AMQP queues, by stored name. Empty if the broker does not tell them.
+pub(super) async fn amqp_queues(api: &Api) -> HashMap<String, AmqpQueue> {
+    let request = Request::new(Method::GET, "amqp/queues".to_owned());
+    let Ok(listed) = api.call_for::<AmqpQueues>("queues", request).await else { return HashMap::new() };
+    listed.queues.into_iter().map(|queue| (queue.topic.clone(), queue)).collect()
 }

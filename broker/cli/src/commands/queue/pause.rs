@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use alluvium_api::{pauses::PauseEntry, queue_descriptions::Queue};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -9,10 +10,12 @@ use alluvium_client::{
 use alluvium_formats::time::Rfc3339;
 use clap::Args;
 use consumer_groups::pause::{Pause, Scope};
-use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::names::{self, QueueName, VhostArgs};
+use super::{
+    details::{self, Lookup},
+    names::{self, QueueName, VhostArgs},
+};
 use crate::{
     Context,
     commands::{
@@ -20,7 +23,7 @@ use crate::{
         pauses::PauseClient,
         produce::positive_duration,
     },
-    connection::http::{Api, Request, encoded, failure, items, text},
+    connection::http::Api,
     terminal::{
         error::CommandError,
         notice::{note, warn},
@@ -53,32 +56,31 @@ pub(crate) struct PauseArgs {
     duration: Option<Duration>,
 }
 
+/// The queue and the scopes that a `Target` names.
 struct Found {
     queue: QueueName,
     scopes: Vec<Scope>,
     /// `None` if the user may pause the queue without being allowed to describe it.
-    description: Option<Value>,
+    description: Option<Box<Queue>>,
 }
 
 impl Target {
     async fn find(&self, context: &Context) -> Result<Found, Failure> {
-        let queue = names::find(context, None, &self.queue, self.vhost.vhost.as_deref()).await?;
+        let queue = names::find(context, None, &self.queue, self.vhost.name()).await?;
         let topics: Vec<String> = self.topics.iter().map(|topic| with_stored_name(&queue, topic)).collect();
         let scopes = scopes_of(&topics)?;
 
         let mut description = None;
-        if let Some(api) = Api::over_kafka(context).await? {
-            match api.send(&Request::new(Method::GET, format!("queues/{}", encoded(&queue.stored)))).await? {
-                (200, body) => description = Some(body),
-                (403, _) => {}
-                (status, body) => return Err(failure(&queue.given, status, &body)),
-            }
+        if let Some(api) = Api::over_kafka(context).await?
+            && let Lookup::Found(described) = details::look_up(&api, &queue.stored, &queue.given).await?
+        {
+            description = Some(described);
         }
         Ok(Found { queue, scopes, description })
     }
 }
 
-/// The queue's AMQP name also names its topic, and may contain a colon itself.
+/// Replaces the queue's AMQP name in a `TOPIC[:PARTITION]` with its stored one. The AMQP name may contain a colon itself.
 fn with_stored_name(queue: &QueueName, argument: &str) -> String {
     match argument.strip_prefix(&queue.given) {
         Some(partition) if partition.is_empty() || partition.starts_with(':') => {
@@ -181,13 +183,13 @@ fn in_words(pause: &Pause) -> String {
     }
 }
 
-pub(super) fn warn_of_losses(description: &Value) {
-    for warning in items(&description["pause_warnings"]) {
-        warn(text(warning));
+pub(super) fn warn_of_losses(queue: &Queue) {
+    for warning in &queue.pause_warnings {
+        warn(warning);
     }
 }
 
-/// A topic can be paused before the queue consumes it, but it is more likely the wrong one.
+/// Warns of named topics that the queue has not consumed. Such a topic can be paused, but is more likely the wrong one.
 async fn warn_of_other_topics(context: &Context, queue: &QueueName, scopes: &[Scope]) {
     let mut topics: Vec<&str> =
         scopes.iter().filter_map(Scope::topic).filter(|topic| *topic != queue.stored).collect();
@@ -206,12 +208,15 @@ async fn warn_of_other_topics(context: &Context, queue: &QueueName, scopes: &[Sc
 }
 
 /// Those of a queue's `pauses` that apply to a topic, or to one of its partitions.
-pub(super) fn covering<'a>(queue: &'a Value, topic: &str, partition: Option<i32>) -> Vec<&'a Value> {
+pub(super) fn covering<'a>(
+    pauses: &'a [PauseEntry],
+    topic: &str,
+    partition: Option<i32>,
+) -> Vec<&'a PauseEntry> {
     let mut covering = Vec::new();
-    for pause in items(&queue["pauses"]) {
-        let has_topic = pause["topic"].is_null() || pause["topic"] == topic;
-        let has_partition =
-            pause["partition"].is_null() || partition.is_none_or(|index| pause["partition"] == index);
+    for pause in pauses {
+        let has_topic = pause.topic.as_deref().is_none_or(|paused| paused == topic);
+        let has_partition = pause.partition.is_none() || partition.is_none() || pause.partition == partition;
         if has_topic && has_partition {
             covering.push(pause);
         }
@@ -219,16 +224,16 @@ pub(super) fn covering<'a>(queue: &'a Value, topic: &str, partition: Option<i32>
     covering
 }
 
-/// The cell of a topic's or a partition's row for the pauses `covering` it. It is null without any.
-pub(super) fn cell(covering: &[&Value], topic: &str, partition: Option<i32>) -> Value {
+/// The cell of a topic's or a partition's row for the pauses `covering` it. `None` without any.
+pub(super) fn cell(covering: &[&PauseEntry], topic: &str, partition: Option<i32>) -> Option<String> {
     let mut pauses = Vec::new();
     for pause in covering {
-        let scope = match pause["partition"].as_i64() {
-            Some(index) if partition.is_none() => Scope::Partition(topic.to_owned(), index as i32),
+        let scope = match pause.partition {
+            Some(index) if partition.is_none() => Scope::Partition(topic.to_owned(), index),
             // It applies to all that the row stands for.
             _ => Scope::All,
         };
-        pauses.push(Pause { scope, until_ms: pause["until_ms"].as_i64() });
+        pauses.push(Pause { scope, until_ms: pause.until_ms });
     }
 
     let pauses = uncovered(&pauses);
@@ -236,5 +241,5 @@ pub(super) fn cell(covering: &[&Value], topic: &str, partition: Option<i32>) -> 
     if pauses.len() > MAX_LISTED {
         parts.push(format!("and {} more", pauses.len() - MAX_LISTED));
     }
-    (!parts.is_empty()).then(|| parts.join(", ")).into()
+    (!parts.is_empty()).then(|| parts.join(", "))
 }

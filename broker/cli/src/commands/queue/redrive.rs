@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
+use alluvium_api::redrive::{Redriven, Selected};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
 };
-use alluvium_service::operations::queues::{
-    DEAD_LETTER_EXCHANGE, DEAD_LETTERS,
-    redrive::{Selection, Totals},
-};
+use alluvium_service::operations::queues::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, redrive::Selection};
 use clap::Args;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     names::{self, QueueName, VhostArgs},
@@ -28,6 +26,15 @@ use crate::{
         output::{Column, Report},
     },
 };
+
+/// The broker responds only when it has sent all records back.
+const REDRIVE_TIMEOUT: Duration = Duration::from_secs(3600);
+const COLUMNS: [Column; 4] = [
+    Column::left("DEAD-LETTER-TOPIC", "topic").in_csv("from"),
+    Column::right("SENT", "sent"),
+    Column::right("NO-PAYLOAD", "omitted").in_csv("without-record"),
+    Column::right("REJECTED", "refused").in_csv("refused"),
+];
 
 #[derive(Args)]
 pub(crate) struct RedriveArgs {
@@ -49,7 +56,7 @@ pub(crate) struct RedriveArgs {
 }
 
 pub(super) async fn run(context: &Context, arguments: RedriveArgs) -> Result<Exit, CommandError> {
-    let vhost = arguments.vhost.vhost.as_deref();
+    let vhost = arguments.vhost.name();
     let queue = names::find(context, None, &arguments.group, vhost).await?;
     let holder = match &arguments.from {
         Some(holder) => Some(names::find(context, None, holder, vhost).await?),
@@ -65,6 +72,7 @@ pub(super) async fn run(context: &Context, arguments: RedriveArgs) -> Result<Exi
     result
 }
 
+/// Redrives the dead letters of `group`. `holder` is the queue that has them, if the user has named one.
 async fn send_back(
     context: &Context,
     arguments: &RedriveArgs,
@@ -90,40 +98,29 @@ async fn send_back(
         return Err(failure.hint(format!("alluvium group config {group} {DEAD_LETTERS}=TOPIC")).into());
     }
 
-    let from = holder.map(|holder| &holder.stored);
-    let body = json!({"letters": (!letters.is_empty()).then_some(letters), "filter": filter, "from": from});
-    print(context, source, in_broker(context, urls, group, &body).await?)
+    let selected = Selected {
+        letters: (!letters.is_empty()).then(|| letters.clone()),
+        filter: filter.clone(),
+        from: holder.map(|holder| holder.stored.clone()),
+    };
+    let mut request = Request::new(Method::POST, format!("queues/{}/redrive", encoded(group)))
+        .body(json!(selected).to_string());
+    request.timeout = REDRIVE_TIMEOUT;
+
+    let redriven = Api::connect(context, urls).await?.call_for(group, request).await?;
+    print(context, source, redriven)
 }
 
-async fn in_broker(context: &Context, urls: &UrlArgs, group: &str, body: &Value) -> Result<Totals, Failure> {
-    let mut request =
-        Request::new(Method::POST, format!("queues/{}/redrive", encoded(group))).body(body.to_string());
-    request.timeout = Duration::from_secs(3600);
-    let totals = Api::connect(context, urls).await?.call(group, request).await?;
-    let [sent, omitted, rejected] =
-        ["sent", "omitted", "refused"].map(|it| totals[it].as_u64().unwrap_or_default() as usize);
-    Ok(Totals { sent, omitted, rejected })
-}
-
-fn print(
-    context: &Context,
-    topic: Option<&str>,
-    Totals { sent, omitted, rejected }: Totals,
-) -> Result<Exit, CommandError> {
-    let mut report = Report::new(
-        "queue redrive",
-        &[
-            Column::left("DEAD-LETTER-TOPIC", "topic").in_csv("from"),
-            Column::right("SENT", "sent"),
-            Column::right("NO-PAYLOAD", "omitted").in_csv("without-record"),
-            Column::right("REJECTED", "refused").in_csv("refused"),
-        ],
-    );
-    report.row(json!({"topic": topic, "sent": sent, "omitted": omitted, "refused": rejected}));
-    if rejected > 0 {
+fn print(context: &Context, topic: Option<&str>, redriven: Redriven) -> Result<Exit, CommandError> {
+    let Redriven { sent, omitted, refused } = redriven;
+    if refused > 0 {
         warn(
             "their topic has rejected some records: it is compacted or has other limits, or a job with this ID exists",
         );
     }
-    report.print(&context.terminal).map(|exit| if rejected > 0 { Exit::Failed } else { exit })
+
+    let mut report = Report::new("queue redrive", &COLUMNS);
+    report.row(json!({"topic": topic, "sent": sent, "omitted": omitted, "refused": refused}));
+    let exit = report.print(&context.terminal)?;
+    Ok(if refused > 0 { Exit::Failed } else { exit })
 }

@@ -1,14 +1,17 @@
-//! `alluvium queue routes` and `queue take-over`.
+//! `alluvium queue routes` and `queue take-over`: the forwarding that depends on a user's permissions.
 
+use std::collections::HashMap;
+
+use alluvium_api::forwarding::{Route, Routes};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::names::{self, VhostArgs};
 use crate::{
     Context,
-    connection::http::{Api, Request, UrlArgs, text},
+    connection::http::{Api, Request, UrlArgs},
     terminal::{
         confirmation::Consent,
         error::CommandError,
@@ -49,7 +52,7 @@ pub(crate) struct RoutesArgs {
 impl RoutesArgs {
     /// Replaces the queue's name with its stored one.
     async fn find_queue(&mut self, context: &Context) -> Result<(), Failure> {
-        let vhost = self.vhost.vhost.as_deref();
+        let vhost = self.vhost.name();
         match &mut self.queue {
             Some(queue) => *queue = names::find(context, Some(&self.urls), queue, vhost).await?.stored,
             None if vhost.is_some() => {
@@ -60,19 +63,14 @@ impl RoutesArgs {
         Ok(())
     }
 
-    async fn call(&self, api: &Api, method: Method, path: &str) -> Result<Vec<Value>, Failure> {
+    /// Sends a request with these filters, and returns the routes that match.
+    async fn call(&self, api: &Api, method: Method, path: &str) -> Result<Vec<Route>, Failure> {
         let request = Request::new(method, path.to_owned())
             .with("queue", self.queue.as_ref())
             .with("user", self.of_user.as_ref())
             .with("kind", self.kind.as_ref())
             .with("suspended", Some(self.suspended));
-        let mut response = api.call("routes", request).await?;
-        let mut routes = response["routes"].as_array_mut().map(std::mem::take).unwrap_or_default();
-        // A null leaves the column out.
-        for route in routes.iter_mut().filter(|route| route["groups"].as_array().is_some_and(Vec::is_empty)) {
-            route["groups"].take();
-        }
-        Ok(routes)
+        Ok(api.call_for::<Routes>("routes", request).await?.routes)
     }
 }
 
@@ -84,53 +82,65 @@ pub(crate) struct TakeOverArgs {
     consent: Consent,
 }
 
-async fn show_amqp_names(context: &Context, api: &Api, routes: &mut [Value]) {
-    if !context.terminal.is_table() || routes.is_empty() {
-        return;
-    }
+pub(super) async fn list(context: &Context, mut arguments: RoutesArgs) -> Result<Exit, CommandError> {
+    arguments.find_queue(context).await?;
+    let api = Api::connect(context, &arguments.urls).await?;
+    let routes = arguments.call(&api, Method::GET, "routes").await?;
 
-    let names = names::amqp_names(api).await;
-    for route in routes {
-        if let Some(amqp) = names.get(text(&route["queue"])) {
-            route["queue"] = amqp.name.as_str().into();
-            route["vhost"] = amqp.vhost.as_str().into();
-        }
-    }
-}
-
-pub(super) async fn list(context: &Context, mut routes: RoutesArgs) -> Result<Exit, CommandError> {
-    routes.find_queue(context).await?;
-    let api = Api::connect(context, &routes.urls).await?;
-    let mut report =
-        Report::new("queue routes", &[&COLUMNS[..], &[Column::left("SUSPENDED", "suspended")]].concat());
-    let mut rows = routes.call(&api, Method::GET, "routes").await?;
-    show_amqp_names(context, &api, &mut rows).await;
-    for row in rows {
+    let columns = [&COLUMNS[..], &[Column::left("SUSPENDED", "suspended")]].concat();
+    let mut report = Report::new("queue routes", &columns);
+    for row in rows(context, &api, &routes).await {
         report.row(row);
     }
     report.print(&context.terminal)
 }
 
-pub(super) async fn take_over(
-    context: &Context,
-    TakeOverArgs { mut routes, consent }: TakeOverArgs,
-) -> Result<Exit, CommandError> {
-    if routes.queue.is_none() && routes.of_user.is_none() {
+pub(super) async fn take_over(context: &Context, arguments: TakeOverArgs) -> Result<Exit, CommandError> {
+    let TakeOverArgs { routes: mut selection, consent } = arguments;
+    if selection.queue.is_none() && selection.of_user.is_none() {
         return Err(Failure::usage("routes", "name a queue, or a user with --of-user".to_owned()).into());
     }
-    routes.find_queue(context).await?;
-    let api = Api::connect(context, &routes.urls).await?;
-    let mut rows = routes.call(&api, Method::GET, "routes").await?;
-    let targets = rows.iter().map(|it| format!("{} to {}", it["source"], it["destination"])).collect();
+    selection.find_queue(context).await?;
+    let api = Api::connect(context, &selection.urls).await?;
+
+    let mut routes = selection.call(&api, Method::GET, "routes").await?;
+    let targets = routes
+        .iter()
+        .map(|route| format!("{} to {}", json!(route.source), json!(route.destination)))
+        .collect();
     if consent.allows("Take over", targets, "route").await? {
-        rows = routes.call(&api, Method::POST, "routes/take-over").await?;
+        routes = selection.call(&api, Method::POST, "routes/take-over").await?;
     }
-    show_amqp_names(context, &api, &mut rows).await;
-    let mut report =
-        Report::new("queue take-over", &[&COLUMNS[..], &[Column::left("RESULT", "result")]].concat());
-    for mut row in rows {
-        row["result"] = if consent.is_dry_run() { "would be taken over" } else { "taken over" }.into();
+
+    let result = if consent.is_dry_run() { "would be taken over" } else { "taken over" };
+    let columns = [&COLUMNS[..], &[Column::left("RESULT", "result")]].concat();
+    let mut report = Report::new("queue take-over", &columns);
+    for mut row in rows(context, &api, &routes).await {
+        row["result"] = result.into();
         report.row(row);
     }
     report.print(&context.terminal)
+}
+
+/// A row for each route. In tables, AMQP queues have their AMQP names.
+async fn rows(context: &Context, api: &Api, routes: &[Route]) -> Vec<Value> {
+    let mut amqp_queues = HashMap::new();
+    if context.terminal.is_table() && !routes.is_empty() {
+        amqp_queues = names::amqp_queues(api).await;
+    }
+
+    let mut rows = Vec::new();
+    for route in routes {
+        let mut row = json!(route);
+        // A null leaves the column out.
+        if route.groups.is_empty() {
+            row["groups"] = Value::Null;
+        }
+        if let Some(amqp) = route.queue.as_ref().and_then(|queue| amqp_queues.get(queue)) {
+            row["queue"] = json!(amqp.name);
+            row["vhost"] = json!(amqp.vhost);
+        }
+        rows.push(row);
+    }
+    rows
 }

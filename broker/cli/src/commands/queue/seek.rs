@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use alluvium_client::{Client, failure::Failure};
+use alluvium_client::{Client, TopicPartition, failure::Failure};
 use alluvium_formats::offset_spec::OffsetSpec;
 use alluvium_protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic,
@@ -34,7 +34,7 @@ pub(crate) struct SeekArgs {
     consent: Consent,
 }
 
-/// Returns whether the queue was moved, which it is not in a dry run.
+/// Moves the queue. Returns whether it did, which it does not in a dry run.
 pub(super) async fn run(
     context: &Context,
     client: &Client,
@@ -68,6 +68,16 @@ pub(super) async fn run(
         return Ok(false);
     }
 
+    alter_offsets(client, group, &topic, starts).await?;
+    Ok(true)
+}
+
+async fn alter_offsets(
+    client: &Client,
+    group: &str,
+    topic: &str,
+    starts: BTreeMap<TopicPartition, i64>,
+) -> Result<(), Failure> {
     let partitions = starts
         .into_iter()
         .map(|(partition, start_offset)| RequestPartition {
@@ -76,13 +86,15 @@ pub(super) async fn run(
         })
         .collect();
     let request = AlterShareGroupOffsetsRequest {
-        group_id: group.as_str().into(),
-        topics: vec![RequestTopic { topic_name: topic.as_str().into(), partitions }],
+        group_id: group.into(),
+        topics: vec![RequestTopic { topic_name: topic.into(), partitions }],
     };
+
     let moved = client.request_coordinator(group, &request, |response| {
         let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
         let mut codes = partitions.map(|partition| partition.error_code);
         codes.find(|code| *code != 0).unwrap_or(response.error_code)
     });
-    moved.await.map(|_| true)
+    moved.await?;
+    Ok(())
 }

@@ -6,6 +6,8 @@ use alluvium_formats::text_input::read_text;
 use serde_json::{Map, Value};
 
 const MAX_BYTES: u64 = 256 << 20;
+/// An export has at least one of these keys.
+const SECTIONS: [&str; 6] = ["queues", "exchanges", "bindings", "policies", "vhosts", "users"];
 
 pub(super) type Fields = Map<String, Value>;
 
@@ -18,9 +20,10 @@ pub(super) struct Entry {
 
 pub(super) fn read(path: &Path) -> Result<Entry, String> {
     let text = read_text(path, MAX_BYTES)?;
-    let sections = ["queues", "exchanges", "bindings", "policies", "vhosts", "users"];
-    match serde_json::from_str::<Value>(&text).map_err(|it| format!("it is not valid JSON: {it}"))? {
-        Value::Object(fields) if sections.iter().any(|it| fields.contains_key(*it)) => {
+    let json = serde_json::from_str(&text).map_err(|error| format!("it is not valid JSON: {error}"))?;
+
+    match json {
+        Value::Object(fields) if SECTIONS.iter().any(|section| fields.contains_key(*section)) => {
             Ok(Entry { place: String::new(), fields })
         }
         _ => Err(
@@ -39,6 +42,7 @@ impl Entry {
         if self.place.is_empty() { key.to_owned() } else { format!("{}.{key}", self.place) }
     }
 
+    /// The error for a key whose value is not `what`.
     pub(super) fn expected(&self, key: &str, what: &str) -> String {
         let problem = if self.get(key).is_null() { " is missing" } else { "" };
         format!("{}{problem}: expected {what}", self.place_of(key))
@@ -59,30 +63,31 @@ impl Entry {
         }
     }
 
-    /// A missing object is empty. Erlang's form, a list of pairs, counts too.
+    /// Reads an object. A missing one is empty. Erlang's form, a list of pairs, counts too.
     pub(super) fn object(&self, key: &str) -> Result<Self, String> {
-        let pair = |it: &Value| Some((it[0].as_str()?.to_owned(), it.get(1)?.clone()));
+        let field_of = |pair: &Value| Some((pair[0].as_str()?.to_owned(), pair.get(1)?.clone()));
         let fields = match self.get(key) {
             Value::Null => Some(Fields::new()),
-            Value::Array(pairs) => pairs.iter().map(pair).collect::<Option<Fields>>(),
+            Value::Array(pairs) => pairs.iter().map(field_of).collect::<Option<Fields>>(),
             other => other.as_object().cloned(),
         };
         Ok(Self { place: self.place_of(key), fields: fields.ok_or_else(|| self.expected(key, "an object"))? })
     }
 
-    /// A missing list is empty.
+    /// Reads a list of objects. A missing one is empty.
     pub(super) fn list(&self, key: &str) -> Result<Vec<Self>, String> {
-        let entry = |(at, value): (usize, &Value)| {
-            let place = format!("{}[{at}]", self.place_of(key));
-            match value {
-                Value::Object(fields) => Ok(Self { place, fields: fields.clone() }),
-                _ => Err(format!("{place}: expected an object")),
-            }
+        let values = match self.get(key) {
+            Value::Null => return Ok(Vec::new()),
+            Value::Array(values) => values,
+            _ => return Err(self.expected(key, "a list")),
         };
-        match self.get(key) {
-            Value::Null => Ok(Vec::new()),
-            Value::Array(values) => values.iter().enumerate().map(entry).collect(),
-            _ => Err(self.expected(key, "a list")),
+
+        let mut entries = Vec::new();
+        for (index, value) in values.iter().enumerate() {
+            let place = format!("{}[{index}]", self.place_of(key));
+            let Value::Object(fields) = value else { return Err(format!("{place}: expected an object")) };
+            entries.push(Self { place, fields: fields.clone() });
         }
+        Ok(entries)
     }
 }

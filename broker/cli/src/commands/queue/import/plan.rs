@@ -2,12 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_api::{
+    exchanges::{NewAmqpBinding, NewAmqpExchange, NewAmqpQueue},
+    raw_json::raw_json,
+};
 use alluvium_service::operations::amqp::has_effect;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
     ImportArgs,
-    export::Entry,
+    export::{Entry, Fields},
     policies::{self, ATTEMPTS, Policy, Settings, UNLIMITED_ATTEMPTS},
 };
 
@@ -18,26 +23,65 @@ const QUEUE_TYPE: &str = "x-queue-type";
 /// The default of quorum queues since RabbitMQ 4.0, and of `x-queue-type=quorum` here.
 const QUORUM_ATTEMPTS: u64 = 21;
 const NO_COUNTERPART: &str = "has no counterpart";
-/// Each section, the kind of its entries, the key that names one, and the note.
-const SKIPPED_SECTIONS: [[&str; 4]; 4] = [
-    ["users", "user", "name", "password hashes cannot be converted; use `alluvium user create`"],
-    ["permissions", "permission", "user", "has no counterpart; use `alluvium acl create`"],
-    ["topic_permissions", "topic permission", "user", NO_COUNTERPART],
-    ["global_parameters", "global parameter", "name", NO_COUNTERPART],
+const SKIPPED_SECTIONS: [SkippedSection; 4] = [
+    SkippedSection {
+        key: "users",
+        kind: "user",
+        name_key: "name",
+        note: "password hashes cannot be converted; use `alluvium user create`",
+    },
+    SkippedSection {
+        key: "permissions",
+        kind: "permission",
+        name_key: "user",
+        note: "has no counterpart; use `alluvium acl create`",
+    },
+    SkippedSection {
+        key: "topic_permissions",
+        kind: "topic permission",
+        name_key: "user",
+        note: NO_COUNTERPART,
+    },
+    SkippedSection {
+        key: "global_parameters",
+        kind: "global parameter",
+        name_key: "name",
+        note: NO_COUNTERPART,
+    },
 ];
 /// The other top-level keys that are read, or that only describe the export.
 const KNOWN_KEYS: &str = "bindings exchanges parameters policies queues vhosts metadata default_queue_type description \
     explanation original_cluster_name original_vhost_name product_name product_version rabbit_version \
     rabbitmq_definition_format rabbitmq_version";
 
+/// A list in the export whose entries are reported, but not imported.
+struct SkippedSection {
+    key: &'static str,
+    /// The kind of its items.
+    kind: &'static str,
+    /// The key that names an entry.
+    name_key: &'static str,
+    note: &'static str,
+}
+
+/// The body of the request that declares an item.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(super) enum Declaration {
+    Exchange(NewAmqpExchange),
+    Queue(NewAmqpQueue),
+    Binding(NewAmqpBinding),
+}
+
+/// Something in the export, which gets a row in the report.
 #[derive(Default)]
 pub(super) struct Item {
     pub(super) kind: String,
     pub(super) vhost: String,
     pub(super) name: String,
     pub(super) place: String,
-    /// The body of the request that declares it.
-    pub(super) declaration: Option<String>,
+    /// `None` if it is skipped, or a policy.
+    pub(super) declaration: Option<Declaration>,
     pub(super) settings: Settings,
     pub(super) is_used_policy: bool,
     /// How it differs from RabbitMQ, or why it is skipped.
@@ -65,11 +109,15 @@ impl Item {
         self
     }
 
-    fn declared(mut self, entry: &Entry, mut body: Value) -> Self {
-        body["vhost"] = self.vhost.as_str().into();
-        let unknown = entry.fields.keys().filter(|key| *key != "type" && body.get(key.as_str()).is_none());
-        self.notes.extend(unknown.map(|key| format!("the unknown key {key} is ignored")));
-        Self { place: entry.place.clone(), declaration: Some(body.to_string()), ..self }
+    /// Adds the declaration, and a note for each key of the entry that it lacks.
+    fn declared(mut self, entry: &Entry, declaration: Declaration) -> Self {
+        let body = json!(declaration);
+        for key in entry.fields.keys() {
+            if key != "type" && body.get(key).is_none() {
+                self.notes.push(format!("the unknown key {key} is ignored"));
+            }
+        }
+        Self { place: entry.place.clone(), declaration: Some(declaration), ..self }
     }
 }
 
@@ -83,6 +131,7 @@ pub(super) fn items(export: &Entry, arguments: &ImportArgs) -> Result<Vec<Item>,
     };
     plan.read_vhosts(export, arguments.vhost.as_deref())?;
     plan.read_policies(export)?;
+
     for entry in export.list("exchanges")? {
         if !BUILT_IN_EXCHANGES.contains(&entry.text("name")?) {
             plan.add(plan.exchange(&entry)?);
@@ -97,6 +146,7 @@ pub(super) fn items(export: &Entry, arguments: &ImportArgs) -> Result<Vec<Item>,
             plan.add(plan.binding(&entry)?);
         }
     }
+
     let mut items = plan.items;
     for policy in plan.policies {
         let kind = if policy.is_operator { "operator policy" } else { "policy" };
@@ -108,14 +158,18 @@ pub(super) fn items(export: &Entry, arguments: &ImportArgs) -> Result<Vec<Item>,
 }
 
 fn add_skipped_sections(export: &Entry, items: &mut Vec<Item>) -> Result<(), String> {
-    for [section, kind, key, note] in SKIPPED_SECTIONS {
-        for entry in export.list(section)? {
-            items.push(Item::new(kind, entry.text_or("vhost", "")?, entry.text_or(key, "")?).noting(note));
+    for section in &SKIPPED_SECTIONS {
+        for entry in export.list(section.key)? {
+            let item =
+                Item::new(section.kind, entry.text_or("vhost", "")?, entry.text_or(section.name_key, "")?);
+            items.push(item.noting(section.note));
         }
     }
+
     for key in export.fields.keys() {
-        let mut known = KNOWN_KEYS.split(' ').chain(SKIPPED_SECTIONS.map(|it| it[0]));
-        if !known.any(|it| it == key.as_str()) && !export.object(key).is_ok_and(|it| it.fields.is_empty()) {
+        let is_known = KNOWN_KEYS.split(' ').any(|known| known == key)
+            || SKIPPED_SECTIONS.iter().any(|section| section.key == key);
+        if !is_known && !export.object(key).is_ok_and(|section| section.fields.is_empty()) {
             items.push(Item::new("section", "", key).noting(NO_COUNTERPART));
         }
     }
@@ -137,9 +191,9 @@ struct Plan {
     is_version_3: bool,
 }
 
-/// Also accepts the name of a type's Erlang module, such as `rabbit_quorum_queue`.
+/// Reads a queue type. Also accepts the name of its Erlang module, such as `rabbit_quorum_queue`.
 fn type_name(value: &Value) -> Option<&str> {
-    let name = value.as_str().filter(|it| *it != "undefined")?;
+    let name = value.as_str().filter(|name| *name != "undefined")?;
     Some(name.trim_start_matches("rabbit_").trim_end_matches("_queue"))
 }
 
@@ -152,12 +206,17 @@ impl Plan {
     }
 
     fn vhost_of(&self, entry: &Entry) -> Result<String, String> {
-        self.single_vhost.as_deref().map_or_else(|| entry.text("vhost"), Ok).map(str::to_owned)
+        match &self.single_vhost {
+            Some(vhost) => Ok(vhost.clone()),
+            None => entry.text("vhost").map(str::to_owned),
+        }
     }
 
     fn read_vhosts(&mut self, export: &Entry, given: Option<&str>) -> Result<(), String> {
         let is_whole_broker = export.fields.contains_key("vhosts")
-            || ["queues", "exchanges", "bindings"].iter().any(|it| !export.get(it)[0]["vhost"].is_null());
+            || ["queues", "exchanges", "bindings"]
+                .iter()
+                .any(|section| !export.get(section)[0]["vhost"].is_null());
         if is_whole_broker {
             if given.is_some() {
                 return Err(
@@ -169,6 +228,7 @@ impl Plan {
             }
             return Ok(());
         }
+
         let named = given.or(export.get("original_vhost_name").as_str());
         let named = named.or(export.get("policies")[0]["vhost"].as_str());
         if named.is_none() {
@@ -183,14 +243,14 @@ impl Plan {
     fn read_default_type(&mut self, vhost: &str, entry: &Entry) {
         let key = "default_queue_type";
         let default = type_name(&entry.get("metadata")[key]).or(type_name(entry.get(key)));
-        if let Some(default) = default.filter(|it| *it != "classic") {
+        if let Some(default) = default.filter(|name| *name != "classic") {
             self.default_types.insert(vhost.to_owned(), default.to_owned());
             let note = "does not apply to queues that are declared later";
             self.add(Item::new("default queue type", vhost, default).noting(note));
         }
     }
 
-    /// Operator policies are among the parameters, with shovels, federation upstreams and limits.
+    /// Reads the policies. Operator policies are among the parameters, with shovels, federation upstreams and limits.
     fn read_policies(&mut self, export: &Entry) -> Result<(), String> {
         for entry in export.list("policies")? {
             let vhost = self.vhost_of(&entry)?;
@@ -214,6 +274,7 @@ impl Plan {
         let mut item = Item::new("exchange", &self.vhost_of(entry)?, name);
         let kind = entry.text("type")?;
         let arguments = entry.object("arguments")?;
+
         if name.starts_with("amq.") {
             return Ok(item.noting("skipped, because it is one of RabbitMQ's own"));
         }
@@ -222,46 +283,63 @@ impl Plan {
                 return Ok(item.noting(&format!("skipped, because the type {kind} has no counterpart")));
             }
         }
-        for key in arguments.fields.keys().filter(|it| *it != "alternate-exchange" && *it != "x-delayed-type")
-        {
-            item.notes.push(format!("the argument {key} has no effect"));
+
+        for key in arguments.fields.keys() {
+            if key != "alternate-exchange" && key != "x-delayed-type" {
+                item.notes.push(format!("the argument {key} has no effect"));
+            }
         }
-        // As an argument, it would make the clients' declarations inequivalent.
+
+        // As an argument, a policy's alternate exchange would make the clients' declarations inequivalent.
         let selected = policies::select(&self.policies, &item.vhost, name, "exchanges", &mut item.notes)?;
         if arguments.get("alternate-exchange").is_null()
-            && selected.iter().any(|it| it.definition.get("alternate-exchange").is_string())
+            && selected.iter().any(|policy| policy.definition.get("alternate-exchange").is_string())
         {
             item = item
                 .noting("loses its policy's alternate exchange, so it drops or returns unroutable messages");
         }
-        let body = json!({
-            "name": name, "type": kind, "durable": entry.flag("durable", true)?, "internal": entry.flag("internal", false)?,
-            "auto_delete": entry.flag("auto_delete", false)?, "arguments": arguments.fields,
-        });
-        Ok(item.declared(entry, body))
+
+        let body = NewAmqpExchange {
+            vhost: Some(item.vhost.clone()),
+            name: name.to_owned(),
+            r#type: kind.to_owned(),
+            durable: Some(entry.flag("durable", true)?),
+            internal: Some(entry.flag("internal", false)?),
+            auto_delete: Some(entry.flag("auto_delete", false)?),
+            arguments: Some(raw_json(arguments.fields)),
+        };
+        Ok(item.declared(entry, Declaration::Exchange(body)))
     }
 
     fn queue(&self, entry: &Entry) -> Result<Item, String> {
         let name = entry.text("name")?;
         let mut item = Item::new("queue", &self.vhost_of(entry)?, name);
         let exported = entry.object("arguments")?;
+
         let default_type = self.default_types.get(&item.vhost).map(String::as_str);
         let omitted_type = self.omitted_type.as_deref().or(default_type);
-        let kind = type_name(entry.get("type")).or(type_name(exported.get(QUEUE_TYPE)));
-        let kind = kind.or(default_type).or(omitted_type).unwrap_or("classic");
+        let own_type = type_name(entry.get("type")).or(type_name(exported.get(QUEUE_TYPE)));
+        let kind = own_type.or(default_type).or(omitted_type).unwrap_or("classic");
+
         if name.starts_with("amq.") {
             return Ok(item.noting("skipped, because it is server-named"));
-        } else if !["classic", "quorum"].contains(&kind) {
+        }
+        if !["classic", "quorum"].contains(&kind) {
             return Ok(item.noting(&format!("skipped, because the type {kind} has no counterpart")));
-        } else if exported.get("x-overflow") == "reject-publish-dlx" {
+        }
+        if exported.get("x-overflow") == "reject-publish-dlx" {
             return Ok(item.noting("skipped, because x-overflow=reject-publish-dlx has no counterpart"));
         }
+
         let mut arguments = exported.fields.clone();
         // RabbitMQ adds the default type to a client's arguments. Here, a declaration without a type is classic.
         arguments.remove(QUEUE_TYPE);
-        for key in arguments.keys().filter(|it| !has_effect(it)) {
-            item.notes.push(format!("the argument {key} has no effect"));
+        for key in arguments.keys() {
+            if !has_effect(key) {
+                item.notes.push(format!("the argument {key} has no effect"));
+            }
         }
+
         let target = format!("{kind}_queues");
         let selected = policies::select(&self.policies, &item.vhost, name, &target, &mut item.notes)?;
         for policy in &selected {
@@ -269,25 +347,35 @@ impl Plan {
         }
         item.settings = policies::settings(&selected, &arguments, kind == "quorum");
         if kind == "quorum" {
-            let declared_attempts = if omitted_type == Some(kind) {
-                item = item.noting(
-                    "clients must omit x-queue-type; if they send it, use --default-queue-type classic",
-                );
-                UNLIMITED_ATTEMPTS
-            } else {
-                arguments.insert(QUEUE_TYPE.to_owned(), kind.into());
-                QUORUM_ATTEMPTS
-            };
-            let attempts = if self.is_version_3 { UNLIMITED_ATTEMPTS } else { QUORUM_ATTEMPTS };
-            if attempts != declared_attempts && !arguments.contains_key("x-delivery-limit") {
-                item.settings.entry(ATTEMPTS).or_insert_with(|| attempts.to_string());
-            }
+            self.adapt_quorum_queue(&mut item, &mut arguments, omitted_type);
         }
-        let body = json!({
-            "name": name, "durable": entry.flag("durable", true)?, "auto_delete": entry.flag("auto_delete", false)?,
-            "arguments": arguments,
-        });
-        Ok(item.declared(entry, body))
+
+        let body = NewAmqpQueue {
+            vhost: Some(item.vhost.clone()),
+            name: name.to_owned(),
+            durable: Some(entry.flag("durable", true)?),
+            auto_delete: Some(entry.flag("auto_delete", false)?),
+            arguments: Some(raw_json(arguments)),
+        };
+        Ok(item.declared(entry, Declaration::Queue(body)))
+    }
+
+    /// Declares a quorum queue as its clients do, and keeps the delivery limit that it has in RabbitMQ. `omitted_type` is
+    /// the type of the queues that clients declare without one.
+    fn adapt_quorum_queue(&self, item: &mut Item, arguments: &mut Fields, omitted_type: Option<&str>) {
+        let declared_attempts = if omitted_type == Some("quorum") {
+            let note = "clients must omit x-queue-type; if they send it, use --default-queue-type classic";
+            item.notes.push(note.to_owned());
+            UNLIMITED_ATTEMPTS
+        } else {
+            arguments.insert(QUEUE_TYPE.to_owned(), "quorum".into());
+            QUORUM_ATTEMPTS
+        };
+
+        let attempts = if self.is_version_3 { UNLIMITED_ATTEMPTS } else { QUORUM_ATTEMPTS };
+        if attempts != declared_attempts && !arguments.contains_key("x-delivery-limit") {
+            item.settings.entry(ATTEMPTS).or_insert_with(|| attempts.to_string());
+        }
     }
 
     fn binding(&self, entry: &Entry) -> Result<Item, String> {
@@ -299,6 +387,7 @@ impl Plan {
             return Err(entry.expected("destination_type", "queue or exchange"));
         }
         let key = entry.text_or("routing_key", "")?;
+
         let item = Item::new("binding", &vhost, &format!("{source} -> {destination} [{key}]"));
         for (kind, name) in [("exchange", source), (destination_type, destination)] {
             let is_built_in = kind == "exchange" && BUILT_IN_EXCHANGES.contains(&name);
@@ -306,10 +395,15 @@ impl Plan {
                 return Ok(item.noting(&format!("skipped, because its {kind} is skipped or not in the file")));
             }
         }
-        let body = json!({
-            "source": source, "destination": destination, "destination_type": destination_type, "routing_key": key,
-            "arguments": entry.object("arguments")?.fields,
-        });
-        Ok(item.declared(entry, body))
+
+        let body = NewAmqpBinding {
+            vhost: Some(vhost),
+            source: source.to_owned(),
+            destination: destination.to_owned(),
+            destination_type: Some(destination_type.to_owned()),
+            routing_key: Some(key.to_owned()),
+            arguments: Some(raw_json(entry.object("arguments")?.fields)),
+        };
+        Ok(item.declared(entry, Declaration::Binding(body)))
     }
 }

@@ -14,7 +14,7 @@ use super::export::{Entry, Fields};
 
 pub(super) const ATTEMPTS: &str = "share.delivery.count.limit";
 pub(super) const UNLIMITED_ATTEMPTS: u64 = 32_767;
-/// Keys with their settings. The key's queue argument has the prefix `x-`.
+/// The keys of numeric limits, with their settings. The key's queue argument has the prefix `x-`.
 const LIMITS: [(&str, &str); 6] = [
     ("consumer-timeout", "amqp.consumer.timeout.ms"),
     ("delivery-limit", ATTEMPTS),
@@ -23,12 +23,14 @@ const LIMITS: [(&str, &str); 6] = [
     ("max-length-bytes", "amqp.max.length.bytes"),
     ("message-ttl", "share.record.ttl.ms"),
 ];
+/// The same for the keys whose values are strings.
 const TEXTS: [(&str, &str); 4] = [
     ("dead-letter-exchange", "amqp.dead.letter.exchange"),
     ("dead-letter-routing-key", "amqp.dead.letter.routing.key"),
     ("dead-letter-strategy", "amqp.dead.letter.strategy"),
     ("overflow", "amqp.overflow"),
 ];
+/// The values of `apply-to` that this module knows.
 const TARGETS: [&str; 6] = ["all", "exchanges", "queues", "classic_queues", "quorum_queues", "streams"];
 
 pub(super) type Settings = BTreeMap<&'static str, String>;
@@ -55,17 +57,10 @@ impl Policy {
             value => value.as_i64().ok_or_else(|| entry.expected("priority", "an integer"))?,
         };
         let definition = entry.object("definition")?;
-        for (key, _) in LIMITS.into_iter().filter(|it| !definition.get(it.0).is_null()) {
-            if !definition.get(key).as_i64().is_some_and(|it| it >= 0 || key == "delivery-limit") {
-                return Err(definition.expected(key, "an integer of at least 0"));
-            }
-        }
-        for (key, _) in TEXTS {
-            definition.text_or(key, "")?;
-        }
-        let name = name.to_owned();
+        check_definition(&definition)?;
+
         Ok(Self {
-            name,
+            name: name.to_owned(),
             vhost,
             is_operator,
             definition,
@@ -76,7 +71,7 @@ impl Policy {
         })
     }
 
-    /// What does not carry over.
+    /// Describes what does not carry over.
     pub(super) fn notes(&self) -> Vec<String> {
         let note = if self.is_used.get() {
             "applies to the imported queues, but not to those that are declared later".to_owned()
@@ -85,9 +80,10 @@ impl Policy {
         } else {
             format!("apply-to={} has no counterpart", self.apply_to)
         };
+
         let mut notes = vec![note];
         for (key, value) in &self.definition.fields {
-            if !LIMITS.iter().chain(&TEXTS).any(|it| it.0 == key.as_str()) {
+            if !LIMITS.iter().chain(&TEXTS).any(|(known, _)| *known == key.as_str()) {
                 notes.push(format!("the key {key} has no counterpart"));
             } else if key == "overflow" && value == "reject-publish-dlx" {
                 notes
@@ -98,17 +94,31 @@ impl Policy {
     }
 
     fn covers(&self, target: &str) -> bool {
-        match target {
-            "exchanges" => ["all", target].contains(&self.apply_to.as_str()),
-            _ => {
-                ["all", "queues", target].contains(&self.apply_to.as_str())
-                    && self.definition.fields.keys().all(|key| supports(target, key))
-            }
+        let apply_to = self.apply_to.as_str();
+        if target == "exchanges" {
+            return ["all", target].contains(&apply_to);
         }
+        ["all", "queues", target].contains(&apply_to)
+            && self.definition.fields.keys().all(|key| supports(target, key))
     }
 }
 
-/// RabbitMQ ignores a whole policy if it has a key for another type of queue.
+fn check_definition(definition: &Entry) -> Result<(), String> {
+    for (key, _) in LIMITS {
+        let value = definition.get(key);
+        let is_valid = value.as_i64().is_some_and(|limit| limit >= 0 || key == "delivery-limit");
+        if !value.is_null() && !is_valid {
+            return Err(definition.expected(key, "an integer of at least 0"));
+        }
+    }
+
+    for (key, _) in TEXTS {
+        definition.text_or(key, "")?;
+    }
+    Ok(())
+}
+
+/// Whether a type of queue supports a key. RabbitMQ ignores a whole policy if it has a key for another type.
 fn supports(target: &str, key: &str) -> bool {
     match key {
         "max-age" | "stream-max-segment-size-bytes" | "initial-cluster-size" => false,
@@ -139,19 +149,26 @@ pub(super) fn select<'a>(
     notes: &mut Vec<String>,
 ) -> Result<Vec<&'a Policy>, String> {
     let mut matching: Vec<&Policy> = Vec::new();
-    for policy in policies.iter().filter(|it| it.vhost == vhost && it.covers(target)) {
-        let is_match = policy.pattern.is_match(name);
-        if is_match
-            .map_err(|error| format!("the pattern of policy '{}' fails on '{name}': {error}", policy.name))?
-        {
+    for policy in policies {
+        if policy.vhost != vhost || !policy.covers(target) {
+            continue;
+        }
+
+        let is_match = policy
+            .pattern
+            .is_match(name)
+            .map_err(|error| format!("the pattern of policy '{}' fails on '{name}': {error}", policy.name))?;
+        if is_match {
             matching.push(policy);
         }
     }
+
     let mut selected = Vec::new();
     for is_operator in [true, false] {
-        let candidates = matching.iter().copied().filter(|it| it.is_operator == is_operator);
-        let highest = candidates.clone().map(|it| it.priority).max();
-        let mut best = candidates.filter(|it| Some(it.priority) == highest);
+        let candidates = matching.iter().copied().filter(|policy| policy.is_operator == is_operator);
+        let highest = candidates.clone().map(|policy| policy.priority).max();
+        let mut best = candidates.filter(|policy| Some(policy.priority) == highest);
+
         let Some(first) = best.next() else { continue };
         if let Some(second) = best.next() {
             notes.push(format!("gets policy '{}', but '{}' has the same priority", first.name, second.name));
@@ -166,10 +183,11 @@ pub(super) fn settings(selected: &[&Policy], arguments: &Fields, is_quorum: bool
     let mut settings = Settings::new();
     for (key, setting) in LIMITS {
         // A negative limit is none, and as an unsigned number it is above all others.
-        let limits = selected.iter().filter_map(|it| it.definition.get(key).as_i64());
+        let limits = selected.iter().filter_map(|policy| policy.definition.get(key).as_i64());
         let Some(limit) = limits.map(i64::cast_unsigned).min() else { continue };
+
         let declared = arguments.get(&format!("x-{key}")).and_then(Value::as_i64);
-        if declared.is_none_or(|it| limit < it.cast_unsigned()) {
+        if declared.is_none_or(|declared| limit < declared.cast_unsigned()) {
             let value = match key {
                 "delivery-limit" => limit.saturating_add(1).min(UNLIMITED_ATTEMPTS),
                 // As a setting, 0 would not mean "at once".
@@ -179,9 +197,12 @@ pub(super) fn settings(selected: &[&Policy], arguments: &Fields, is_quorum: bool
             settings.insert(setting, value.to_string());
         }
     }
+
     for (key, setting) in TEXTS {
-        let Some(text) = selected.iter().find_map(|it| it.definition.get(key).as_str()) else { continue };
-        if !arguments.contains_key(&format!("x-{key}")) || is_quorum && key == "overflow" {
+        let Some(text) = selected.iter().find_map(|policy| policy.definition.get(key).as_str()) else {
+            continue;
+        };
+        if !arguments.contains_key(&format!("x-{key}")) || (is_quorum && key == "overflow") {
             let value = match (key, text) {
                 ("dead-letter-exchange", "") => "amq.default",
                 ("overflow", "reject-publish-dlx") => "reject-publish",
