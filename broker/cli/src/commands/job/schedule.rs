@@ -1,11 +1,15 @@
 //! `alluvium job schedule`: the cron schedules of a job queue.
 
+use alluvium_api::{
+    raw_json::raw_json,
+    schedules::{NewSchedule, Schedule, Schedules},
+};
 use alluvium_client::failure::Exit;
 use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
 
-use super::time;
+use super::{format_time, submit::call_creating};
 use crate::{
     Context,
     connection::http::{Api, Request, UrlArgs, encoded},
@@ -14,6 +18,15 @@ use crate::{
         output::{Column, Report},
     },
 };
+
+const COLUMNS: [Column; 6] = [
+    Column::left("NAME", "name"),
+    Column::left("CRON", "cron"),
+    Column::left("TIME-ZONE", "time_zone").in_csv("time_zone"),
+    Column::left("NEXT", "next"),
+    Column::left("CREATOR", "creator").wide(),
+    Column::left("PAYLOAD", "payload"),
+];
 
 #[derive(Subcommand)]
 pub(crate) enum ScheduleCommand {
@@ -65,48 +78,51 @@ impl ScheduleCommand {
 }
 
 pub(super) async fn run(context: &Context, command: ScheduleCommand) -> Result<Exit, CommandError> {
-    use ScheduleCommand::{Delete, List, Set};
-    let (Set { queue, urls, .. } | List { queue, urls } | Delete { queue, urls, .. }) = &command;
-    let (api, all) = (Api::connect(context, urls).await?, format!("jobs/{}/schedules", encoded(queue)));
-    let one = |method, name| Request::new(method, format!("{all}/{}", encoded(name)));
-    let schedules = match &command {
-        Set { name, cron, payload, time_zone, priority, .. } => {
+    let title = command.name();
+    let report = match command {
+        ScheduleCommand::Set { queue, name, cron, payload, time_zone, priority, urls } => {
+            let api = Api::connect(context, &urls).await?;
             let body =
-                json!({"cron": cron, "time_zone": time_zone, "payload": payload, "priority": priority});
-            let schedule =
-                super::call_creating(&api, queue, name, one(Method::PUT, name).body(body.to_string()))
-                    .await?;
-            if let Some(warning) = schedule["warning"].as_str() {
+                NewSchedule { cron, time_zone: Some(time_zone), payload: payload.map(raw_json), priority };
+            let request =
+                Request::new(Method::PUT, schedule_path(&queue, &name)).body(json!(body).to_string());
+
+            let schedule: Schedule = call_creating(&api, &queue, &name, request).await?;
+            if let Some(warning) = &schedule.warning {
                 context.terminal.warn(warning);
             }
-            vec![schedule]
+            schedules_report(title, &[schedule])
         }
-        List { .. } => {
-            let listed = api.call(queue, Request::new(Method::GET, all.clone())).await?;
-            listed["schedules"].as_array().cloned().unwrap_or_default()
+        ScheduleCommand::List { queue, urls } => {
+            let api = Api::connect(context, &urls).await?;
+            let request = Request::new(Method::GET, format!("jobs/{}/schedules", encoded(&queue)));
+
+            let listed: Schedules = api.call_for(&queue, request).await?;
+            schedules_report(title, &listed.schedules)
         }
-        Delete { name, .. } => {
-            api.call(name, one(Method::DELETE, name)).await?;
-            let mut report = Report::new(
-                command.name(),
-                &[Column::left("NAME", "name"), Column::left("RESULT", "result")],
-            );
+        ScheduleCommand::Delete { queue, name, urls } => {
+            let api = Api::connect(context, &urls).await?;
+            api.call(&name, Request::new(Method::DELETE, schedule_path(&queue, &name))).await?;
+
+            let mut report =
+                Report::new(title, &[Column::left("NAME", "name"), Column::left("RESULT", "result")]);
             report.row(json!({"name": name, "result": "deleted"}));
-            return report.print(&context.terminal);
+            report
         }
     };
-    let columns = [
-        Column::left("NAME", "name"),
-        Column::left("CRON", "cron"),
-        Column::left("TIME-ZONE", "time_zone").in_csv("time_zone"),
-        Column::left("NEXT", "next"),
-        Column::left("CREATOR", "creator").wide(),
-        Column::left("PAYLOAD", "payload"),
-    ];
-    let mut report = Report::new(command.name(), &columns);
-    for mut schedule in schedules {
-        schedule["next"] = time(&schedule["next_at"]);
-        report.row(schedule);
-    }
     report.print(&context.terminal)
+}
+
+fn schedule_path(queue: &str, name: &str) -> String {
+    format!("jobs/{}/schedules/{}", encoded(queue), encoded(name))
+}
+
+fn schedules_report(title: &'static str, schedules: &[Schedule]) -> Report {
+    let mut report = Report::new(title, &COLUMNS);
+    for schedule in schedules {
+        let mut row = json!(schedule);
+        row["next"] = schedule.next_at.map(format_time).into();
+        report.row(row);
+    }
+    report
 }
