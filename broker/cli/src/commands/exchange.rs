@@ -1,9 +1,10 @@
 //! `alluvium exchange`: lists AMQP's exchanges and bindings.
 
+use alluvium_api::exchanges::{Exchange, Exchanges};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::Value;
+use serde_json::json;
 
 use crate::{
     Context,
@@ -40,43 +41,47 @@ impl ExchangeCommand {
     }
 }
 
-fn take_list(value: &mut Value, field: &str) -> Vec<Value> {
-    value[field].as_array_mut().map(std::mem::take).unwrap_or_default()
-}
-
 pub(crate) async fn run(context: &Context, command: ExchangeCommand) -> Result<Exit, CommandError> {
     let (ExchangeCommand::List { urls } | ExchangeCommand::Bindings { urls, .. }) = &command;
-    let request = Request::new(Method::GET, "exchanges".to_owned());
-    let mut exchanges =
-        take_list(&mut Api::connect(context, urls).await?.call("exchanges", request).await?, "exchanges");
-    let ExchangeCommand::Bindings { exchange: wanted, .. } = &command else {
-        let columns = [
-            Column::left("EXCHANGE", "name"),
-            Column::left("VHOST", "vhost"),
-            Column::left("TYPE", "type"),
-            Column::right("BINDINGS", "bindings"),
-            Column::right("MESSAGES/S", "rate").in_csv("rate"),
-            Column::left("ARGUMENTS", "arguments").wide(),
-        ];
-        let mut report = Report::new(command.name(), &columns);
-        for mut exchange in exchanges {
-            exchange["bindings"] = take_list(&mut exchange, "bindings").len().into();
-            report.row(exchange);
+    let api = Api::connect(context, urls).await?;
+    let Exchanges { mut exchanges } =
+        api.call_for("exchanges", Request::new(Method::GET, "exchanges".to_owned())).await?;
+
+    if let ExchangeCommand::Bindings { exchange: Some(name), .. } = &command {
+        exchanges.retain(|exchange| exchange.name == *name);
+        if exchanges.is_empty() {
+            let message = format!("no exchange '{name}' is in use");
+            return Err(Failure::local(Exit::NotFound, "NOT_FOUND", name.as_str(), message).into());
         }
-        return report.print(&context.terminal);
-    };
-    exchanges.retain(|it| wanted.as_ref().is_none_or(|name| it["name"] == **name));
-    if let Some(name) = &wanted
-        && exchanges.is_empty()
-    {
-        return Err(Failure::local(
-            Exit::NotFound,
-            "NOT_FOUND",
-            &**name,
-            format!("no exchange '{name}' is in use"),
-        )
-        .into());
     }
+
+    let report = match command {
+        ExchangeCommand::List { .. } => exchanges_report(command.name(), &exchanges),
+        ExchangeCommand::Bindings { .. } => bindings_report(context, command.name(), &exchanges),
+    };
+    report.print(&context.terminal)
+}
+
+fn exchanges_report(title: &'static str, exchanges: &[Exchange]) -> Report {
+    let columns = [
+        Column::left("EXCHANGE", "name"),
+        Column::left("VHOST", "vhost"),
+        Column::left("TYPE", "type"),
+        Column::right("BINDINGS", "bindings"),
+        Column::right("MESSAGES/S", "rate").in_csv("rate"),
+        Column::left("ARGUMENTS", "arguments").wide(),
+    ];
+
+    let mut report = Report::new(title, &columns);
+    for exchange in exchanges {
+        let mut row = json!(exchange);
+        row["bindings"] = exchange.bindings.len().into();
+        report.row(row);
+    }
+    report
+}
+
+fn bindings_report(context: &Context, title: &'static str, exchanges: &[Exchange]) -> Report {
     let mut columns = vec![
         Column::left("EXCHANGE", "exchange"),
         Column::left("VHOST", "vhost"),
@@ -84,18 +89,21 @@ pub(crate) async fn run(context: &Context, command: ExchangeCommand) -> Result<E
         Column::left("DESTINATION", "destination"),
         Column::left("TYPE", "destination_type").in_csv("destination_type"),
         Column::left("TOPIC", "topic"),
-        Column::left("ARGUMENTS", "arguments").wide(),
     ];
     // Scripts depend on the number of CSV columns.
     if context.terminal.mode != OutputMode::Csv {
-        columns.insert(columns.len() - 1, Column::right("MESSAGES/S", "rate"));
+        columns.push(Column::right("MESSAGES/S", "rate"));
     }
-    let mut report = Report::new(command.name(), &columns);
-    for mut exchange in exchanges {
-        for mut binding in take_list(&mut exchange, "bindings") {
-            (binding["exchange"], binding["vhost"]) = (exchange["name"].clone(), exchange["vhost"].clone());
-            report.row(binding);
+    columns.push(Column::left("ARGUMENTS", "arguments").wide());
+
+    let mut report = Report::new(title, &columns);
+    for exchange in exchanges {
+        for binding in &exchange.bindings {
+            let mut row = json!(binding);
+            row["exchange"] = json!(exchange.name);
+            row["vhost"] = json!(exchange.vhost);
+            report.row(row);
         }
     }
-    report.print(&context.terminal)
+    report
 }

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use alluvium_api::pauses::{PauseRequest, PauseState, ResumeRequest, Uncommitted};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::pause::{Pause, Pauses, Scope};
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     Context,
     commands::group::uncommitted::Place,
-    connection::http::{Api, Request, encoded, items, number, text},
+    connection::http::{Api, Request, encoded},
     terminal::{notice::note, output::count_of},
 };
 
@@ -35,28 +36,30 @@ pub(crate) struct PauseStatus {
     pub(crate) now_ms: i64,
 }
 
-impl PauseStatus {
-    fn from_json(status: &Value) -> Self {
+impl From<PauseState> for PauseStatus {
+    fn from(state: PauseState) -> Self {
         let mut pauses = Vec::new();
-        for pause in items(&status["pauses"]) {
-            let scope = match (pause["topic"].as_str(), pause["partition"].as_i64()) {
+        for pause in state.pauses {
+            let scope = match (pause.topic, pause.partition) {
                 (None, _) => Scope::All,
-                (Some(topic), None) => Scope::Topic(topic.to_owned()),
-                (Some(topic), Some(partition)) => Scope::Partition(topic.to_owned(), partition as i32),
+                (Some(topic), None) => Scope::Topic(topic),
+                (Some(topic), Some(partition)) => Scope::Partition(topic, partition),
             };
-            pauses.push(Pause { scope, until_ms: pause["until_ms"].as_i64() });
+            pauses.push(Pause { scope, until_ms: pause.until_ms });
         }
 
-        let name = |member: &Value| format!("{} at {}", text(&member["client"]), text(&member["host"]));
+        let members = state.waiting_for.iter().map(|member| format!("{} at {}", member.client, member.host));
         Self {
             pauses: Pauses::new(pauses),
-            is_released: status["released"] == true,
-            waiting_for: items(&status["waiting_for"]).iter().map(name).collect(),
-            without_effect: status["without_effect"].as_str().map(str::to_owned),
-            now_ms: number(&status["now_ms"]),
+            is_released: state.released,
+            waiting_for: members.collect(),
+            without_effect: state.without_effect,
+            now_ms: state.now_ms,
         }
     }
+}
 
+impl PauseStatus {
     /// What holds up the release.
     pub(crate) fn obstacle(&self) -> String {
         let count = self.waiting_for.len();
@@ -100,9 +103,12 @@ impl PauseClient {
         scopes: &[Scope],
         until_ms: Option<i64>,
     ) -> Result<PauseStatus, Failure> {
-        let body =
-            json!({"partitions": strings(scopes), "until_ms": until_ms, "uncommitted": self.uncommitted});
-        let mut request = self.request(Method::POST, "pause").body(body.to_string());
+        let uncommitted = self.uncommitted.map(|place| match place {
+            Place::Start => Uncommitted::Start,
+            Place::End => Uncommitted::End,
+        });
+        let body = PauseRequest { partitions: strings(scopes), duration_ms: None, until_ms, uncommitted };
+        let mut request = self.request(Method::POST, "pause").body(json!(body).to_string());
         request.timeout += FIRST_COMMIT_TIMEOUT;
 
         self.call(request).await.map_err(|failure| {
@@ -113,15 +119,14 @@ impl PauseClient {
 
     /// Ends every pause of the scopes.
     pub(crate) async fn resume(&self, scopes: &[Scope]) -> Result<PauseStatus, Failure> {
-        let body = json!({"partitions": strings(scopes)});
-        self.call(self.request(Method::POST, "resume").body(body.to_string())).await
+        self.send_resume(ResumeRequest { partitions: strings(scopes), entries: None }).await
     }
 
     /// Takes back one call of `pause`, and leaves other pauses of the same partitions alone.
     pub(crate) async fn end(&self, scopes: &[Scope], until_ms: Option<i64>) -> Result<PauseStatus, Failure> {
         let entries: Vec<String> =
             scopes.iter().map(|scope| Pause { scope: scope.clone(), until_ms }.to_string()).collect();
-        self.call(self.request(Method::POST, "resume").body(json!({"entries": entries}).to_string())).await
+        self.send_resume(ResumeRequest { partitions: Vec::new(), entries: Some(entries) }).await
     }
 
     /// Waits until the members have given up the paused partitions. Returns earlier if they cannot be paused, if no
@@ -145,12 +150,16 @@ impl PauseClient {
         }
     }
 
+    async fn send_resume(&self, body: ResumeRequest) -> Result<PauseStatus, Failure> {
+        self.call(self.request(Method::POST, "resume").body(json!(body).to_string())).await
+    }
+
     fn request(&self, method: Method, action: &str) -> Request {
         Request::new(method, format!("groups/{}/{action}", encoded(&self.group)))
     }
 
     async fn call(&self, request: Request) -> Result<PauseStatus, Failure> {
-        Ok(PauseStatus::from_json(&self.api.call(&self.group, request).await?))
+        Ok(self.api.call_for::<PauseState>(&self.group, request).await?.into())
     }
 }
 

@@ -1,4 +1,4 @@
-//! `alluvium group pause` and `group resume`.
+//! `alluvium group pause` and `group resume`, and the steps that `queue pause` shares with them.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,7 +23,7 @@ use crate::{
     terminal::{
         error::CommandError,
         notice::{note, warn},
-        output::{Column, OutputMode, Report},
+        output::{Column, Report},
     },
 };
 
@@ -89,7 +89,8 @@ pub(super) async fn resume(context: &Context, arguments: &ResumeArgs) -> Result<
     let scopes = scopes_of(&arguments.topics)?;
     let client = PauseClient::connect(context, &arguments.group).await?;
     let status = end(&client, &scopes).await?;
-    if status.pauses.is_empty() && matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide) {
+
+    if status.pauses.is_empty() && context.terminal.is_table() {
         return Ok(Exit::Success);
     }
     report("group resume", &arguments.group, &status).print(&context.terminal)
@@ -113,11 +114,13 @@ pub(crate) async fn start(
 
     let outlasts =
         |other_ms: Option<i64>| until_ms.is_some_and(|own| other_ms.is_none_or(|other| other > own));
-    for pause in status.pauses.entries() {
-        if outlasts(pause.until_ms) && scopes.iter().any(|scope| pause.scope.includes(scope)) {
-            note("an earlier pause lasts longer, and still holds");
-            break;
-        }
+    let is_outlasted = status
+        .pauses
+        .entries()
+        .iter()
+        .any(|pause| outlasts(pause.until_ms) && scopes.iter().any(|scope| pause.scope.includes(scope)));
+    if is_outlasted {
+        note("an earlier pause lasts longer, and still holds");
     }
     Ok(until_ms)
 }
@@ -151,7 +154,7 @@ pub(crate) fn report(command: &'static str, group: &str, status: &PauseStatus) -
     report
 }
 
-/// A consumer that is no member keeps reading, and its next commit overwrites a seek.
+/// Warns that a consumer that is no member keeps reading. Its next commit overwrites a seek.
 pub(crate) fn warn_of_non_members(group: &str) {
     warn(format!(
         "group '{group}' has no members; consumers that assign partitions themselves, as Flink's do, cannot be paused"

@@ -1,56 +1,20 @@
 //! Shows a group's pauses in `group list`, `group describe` and `group lag`.
 
+use alluvium_api::pauses::{PauseEntry, PauseState};
 use alluvium_client::TopicPartition;
 use alluvium_formats::time::Rfc3339;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{
-    connection::http::{items, text},
-    terminal::output::{Column, Terminal},
-};
+use crate::terminal::output::{Column, Terminal};
 
 pub(super) const PAUSED: Column = Column::left("PAUSED", "pause").optional();
 /// A cell or a note names this many pauses or members, and counts the others.
 const MAX_LISTED: usize = 3;
 
-struct Pause {
-    /// `None` for all topics.
-    topic: Option<String>,
-    /// `None` for all partitions.
-    partition: Option<i64>,
-    /// `None` until the group is resumed.
-    until_ms: Option<i64>,
-}
-
-impl Pause {
-    fn covers(&self, partition: &TopicPartition) -> bool {
-        self.topic.as_deref().is_none_or(|topic| *topic == *partition.topic)
-            && self.partition.is_none_or(|index| index == i64::from(partition.partition))
-    }
-
-    fn scope(&self) -> String {
-        match (&self.topic, self.partition) {
-            (None, _) => "all".to_owned(),
-            (Some(topic), None) => topic.clone(),
-            (Some(topic), Some(partition)) => format!("{topic}:{partition}"),
-        }
-    }
-
-    fn expiry(&self) -> String {
-        match self.until_ms {
-            Some(until_ms) => format!("until {}", Rfc3339(until_ms)),
-            None => "until resumed".to_owned(),
-        }
-    }
-
-    fn to_json(&self) -> Value {
-        json!({"topic": self.topic, "partition": self.partition, "until_ms": self.until_ms})
-    }
-}
-
 pub(super) struct PauseStatus {
     /// Not empty.
-    pauses: Vec<Pause>,
+    pauses: Vec<PauseEntry>,
     is_released: bool,
     /// The members that have not yet given up their paused partitions.
     waiting_for: Vec<String>,
@@ -61,51 +25,44 @@ pub(super) struct PauseStatus {
 impl PauseStatus {
     /// `None` if the group is not paused.
     pub(super) fn parse(status: &Value) -> Option<Self> {
-        let pause = |pause: &Value| Pause {
-            topic: pause["topic"].as_str().map(str::to_owned),
-            partition: pause["partition"].as_i64(),
-            until_ms: pause["until_ms"].as_i64(),
-        };
-        let pauses: Vec<Pause> = items(&status["pauses"]).iter().map(pause).collect();
-        if pauses.is_empty() {
+        let state = PauseState::deserialize(status).ok()?;
+        if state.pauses.is_empty() {
             return None;
         }
 
-        let member = |member: &Value| {
-            format!("{} on {}", text(&member["client"]), text(&member["host"]).trim_start_matches('/'))
-        };
+        let members = state.waiting_for.iter().map(|member| format!("{} on {}", member.client, member.host));
         Some(Self {
-            pauses,
-            is_released: status["released"] == true,
-            waiting_for: items(&status["waiting_for"]).iter().map(member).collect(),
-            without_effect: status["without_effect"].as_str().map(str::to_owned),
+            pauses: state.pauses,
+            is_released: state.released,
+            waiting_for: members.collect(),
+            without_effect: state.without_effect,
         })
     }
 
     /// Whether a pause keeps the members from reading this partition.
     pub(super) fn stops(&self, partition: &TopicPartition) -> bool {
-        self.without_effect.is_none() && self.pauses.iter().any(|pause| pause.covers(partition))
+        self.without_effect.is_none() && self.pauses.iter().any(|pause| covers(pause, partition))
     }
 
     /// The field `pause` of a row about the whole group.
     pub(super) fn of_group(&self, terminal: &Terminal) -> Value {
         if !terminal.is_table() {
-            return self.to_json(self.pauses.iter().map(Pause::to_json).collect());
+            return self.to_json(&self.pauses);
         }
         format!("{} ({})", self.summary(), self.state()).into()
     }
 
     /// The field `pause` of a row about one partition, with the pause that lasts longest. Null if there is none.
     pub(super) fn of_partition(&self, partition: &TopicPartition, terminal: &Terminal) -> Value {
-        let covering = self.pauses.iter().filter(|pause| pause.covers(partition));
+        let covering = self.pauses.iter().filter(|pause| covers(pause, partition));
         let Some(longest) = covering.max_by_key(|pause| pause.until_ms.unwrap_or(i64::MAX)) else {
             return Value::Null;
         };
 
         if !terminal.is_table() {
-            return self.to_json(vec![longest.to_json()]);
+            return self.to_json(std::slice::from_ref(longest));
         }
-        format!("{} ({})", longest.expiry(), self.state()).into()
+        format!("{} ({})", expiry(longest), self.state()).into()
     }
 
     /// A sentence that also has what the rows leave out.
@@ -121,7 +78,7 @@ impl PauseStatus {
     }
 
     fn summary(&self) -> String {
-        let pauses = self.pauses.iter().map(|pause| format!("{} {}", pause.scope(), pause.expiry()));
+        let pauses = self.pauses.iter().map(|pause| format!("{} {}", scope(pause), expiry(pause)));
         abridged(&pauses.collect::<Vec<_>>())
     }
 
@@ -135,8 +92,28 @@ impl PauseStatus {
         }
     }
 
-    fn to_json(&self, pauses: Vec<Value>) -> Value {
+    fn to_json(&self, pauses: &[PauseEntry]) -> Value {
         json!({"pauses": pauses, "released": self.is_released, "without_effect": self.without_effect})
+    }
+}
+
+fn covers(pause: &PauseEntry, partition: &TopicPartition) -> bool {
+    pause.topic.as_deref().is_none_or(|topic| *topic == *partition.topic)
+        && pause.partition.is_none_or(|index| index == partition.partition)
+}
+
+fn scope(pause: &PauseEntry) -> String {
+    match (&pause.topic, pause.partition) {
+        (None, _) => "all".to_owned(),
+        (Some(topic), None) => topic.clone(),
+        (Some(topic), Some(partition)) => format!("{topic}:{partition}"),
+    }
+}
+
+fn expiry(pause: &PauseEntry) -> String {
+    match pause.until_ms {
+        Some(until_ms) => format!("until {}", Rfc3339(until_ms)),
+        None => "until resumed".to_owned(),
     }
 }
 
