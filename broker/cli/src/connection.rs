@@ -3,5 +3,8 @@
 pub mod context;
 pub(crate) mod diagnosis;
 pub(crate) mod http;
+pub(crate) mod identity_provider;
+pub(crate) mod logins;
+pub(crate) mod profiles;
 pub(crate) mod properties;
 pub mod settings;

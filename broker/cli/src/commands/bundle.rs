@@ -27,8 +27,10 @@ use tokio::{
 };
 
 use crate::{
-    Context,
-    connection::settings::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, SECURITY_KEYS, Settings},
+    connection::{
+        context::Context,
+        settings::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, SECURITY_KEYS, Settings},
+    },
     terminal::{
         error::CommandError,
         output::{Column, Report},

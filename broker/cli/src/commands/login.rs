@@ -1,9 +1,6 @@
 //! `alluvium login`, `logout` and `whoami`. A login belongs to a profile, and its tokens go only to that profile's addresses.
 //!
-//! `provider` speaks to the identity provider, and `store` keeps and renews the tokens.
-
-mod provider;
-pub(crate) mod store;
+//! `connection::identity_provider` speaks to the provider, and `connection::logins` keeps and renews the tokens.
 
 use std::time::Duration;
 
@@ -25,16 +22,14 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use self::{
-    provider::{Provider, Refusal},
-    store::Login,
-};
 use crate::{
-    Context,
     commands::profile,
     connection::{
+        context::Context,
         diagnosis,
         http::{Api, Request, UrlArgs},
+        identity_provider::{self, Provider, Refusal},
+        logins::{self, Login},
         settings::{GlobalArgs, ProfileUse, Settings},
     },
     terminal::{
@@ -89,9 +84,9 @@ pub(crate) async fn login(
         ));
     }
 
-    let login = sign_in(sign_on, provider::trusted_by(&anonymous)?, &target.brokers()).await?;
+    let login = sign_in(sign_on, identity_provider::trusted_by(&anonymous)?, &target.brokers()).await?;
     let name = target.store()?;
-    store::put(&process_env, &name, login)?;
+    logins::put(&process_env, &name, login)?;
 
     let flags = GlobalArgs { profile: Some(name), timeout: flags.timeout.clone(), ..GlobalArgs::default() };
     let settings =
@@ -185,10 +180,10 @@ pub(crate) async fn logout(context: &Context, flags: &GlobalArgs) -> Result<Exit
         return Err(Failure::usage("--profile", "no profile is in use").hint("--profile NAME").into());
     };
 
-    let removed = store::remove(&process_env, name)?;
+    let removed = logins::remove(&process_env, name)?;
     let result = if removed.is_some() { "signed out" } else { "was not signed in" };
     if let Some(login) = removed {
-        let trusted = provider::trusted_by(&settings).unwrap_or_default();
+        let trusted = identity_provider::trusted_by(&settings).unwrap_or_default();
         if let Err(reason) = blocking(move || login.revoke(&trusted)).await {
             warn(format!("the tokens are deleted here, but the provider has not revoked them: {reason}"));
         }

@@ -2,7 +2,6 @@
 //! connects to a broker.
 
 pub(crate) mod for_login;
-pub(crate) mod store;
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{
@@ -12,13 +11,16 @@ use alluvium_config::{
 use clap::Subcommand;
 use serde_json::json;
 
-use self::store::{Store, Values};
 use crate::{
-    Context,
     commands::user,
-    connection::settings::{
-        COMMAND_CONFIG_VARIABLE, GlobalArgs, Layer, NO_PROFILE, PROFILE_VARIABLE, Settings, is_inline_pem,
-        is_secret, known,
+    connection::{
+        context::Context,
+        logins,
+        profiles::{Store, Values},
+        settings::{
+            COMMAND_CONFIG_VARIABLE, GlobalArgs, Layer, NO_PROFILE, PROFILE_VARIABLE, Settings,
+            is_inline_pem, is_secret, known,
+        },
     },
     terminal::{
         confirmation::Consent,
@@ -328,7 +330,7 @@ async fn delete(
             store.selected.take_if(|selected| *selected == name);
             Ok(())
         })?;
-        crate::commands::login::store::remove(&process_env, name)?;
+        logins::remove(&process_env, name)?;
     }
 
     let mut report = Report::new(title, &[Column::left("NAME", "name"), Column::left("RESULT", "result")]);

@@ -3,13 +3,12 @@
 use alluvium_client::failure::Failure;
 use alluvium_config::{BROKERS, CA, CERTIFICATE, MECHANISM, SECURITY, TOKEN, USER};
 
-use super::{
-    MAX_NAME_BYTES, put,
-    store::{Store, Values},
-    warn_of_variables,
-};
+use super::{MAX_NAME_BYTES, put, warn_of_variables};
 use crate::{
-    connection::settings::{GlobalArgs, NO_PROFILE, ProfileUse, Settings, are_among},
+    connection::{
+        profiles::{Store, Values},
+        settings::{GlobalArgs, NO_PROFILE, ProfileUse, Settings, are_among},
+    },
     terminal::{notice::note, output::process_env},
 };
 

@@ -12,7 +12,7 @@ use alluvium_client::failure::Failure;
 use alluvium_config::{BROKERS, CA, CERTIFICATE, MECHANISM, PASSWORD, SECURITY, TOKEN, USER};
 
 use super::{GlobalArgs, Layer, SECURITY_KEYS, parse_brokers, pems};
-use crate::commands::{login, profile::store::Store};
+use crate::connection::{logins, profiles::Store};
 
 pub const PROFILE_VARIABLE: &str = "ALLUVIUM_PROFILE";
 pub const COMMAND_CONFIG_VARIABLE: &str = "ALLUVIUM_COMMAND_CONFIG";
@@ -260,12 +260,8 @@ fn add_login(profile: &mut Profile, flags: &Layer, env: &dyn Fn(&str) -> Option<
     }
 
     let brokers = profile.layer.value(&BROKERS).unwrap_or(BROKERS.default);
-    let tokens = login::store::tokens(
-        env,
-        &profile.name,
-        brokers,
-        pems(&CA, profile.layer.value(&CA).unwrap_or_default()),
-    );
+    let tokens =
+        logins::tokens(env, &profile.name, brokers, pems(&CA, profile.layer.value(&CA).unwrap_or_default()));
     profile.layer.set_tokens(tokens);
 }
 

@@ -17,8 +17,10 @@ use alluvium_security::{
 use replication::metadata::access::Secret;
 use serde::{Deserialize, Serialize};
 
-use super::provider::{Client, Issued, Refusal, TIMEOUT, text_of};
-use crate::commands::profile::store::{location, lock_directory, write_privately};
+use super::{
+    identity_provider::{Client, Issued, Refusal, TIMEOUT, text_of},
+    profiles::{location, lock_directory, write_privately},
+};
 
 /// How long a command waits for the provider while its token is still valid.
 const EARLY_RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,7 +45,7 @@ fn now_ms() -> i64 {
 }
 
 impl Login {
-    pub(super) fn new(brokers: &str, client: Client, issued: Issued) -> Self {
+    pub(crate) fn new(brokers: &str, client: Client, issued: Issued) -> Self {
         let lifetime_ms = issued.lifetime.as_millis() as i64;
         Self {
             brokers: brokers.to_owned(),
@@ -55,7 +57,7 @@ impl Login {
         }
     }
 
-    pub(super) fn revoke(&self, trusted: &str) -> Result<(), String> {
+    pub(crate) fn revoke(&self, trusted: &str) -> Result<(), String> {
         let Some(refresh_token) = &self.refresh_token else { return Ok(()) };
         self.client.revoke(refresh_token, trusted).map_err(|refusal| Failure::from(refusal).message)
     }
@@ -107,7 +109,7 @@ fn update<T>(path: &Path, change: impl FnOnce(&mut Logins) -> T) -> Result<T, Fa
     locked().map_err(|error| Failure::local(Exit::Failed, "FILE", &file, format!("{file}: {error}")))
 }
 
-pub(super) fn put(env: Environment<'_>, profile: &str, login: Login) -> Result<(), Failure> {
+pub(crate) fn put(env: Environment<'_>, profile: &str, login: Login) -> Result<(), Failure> {
     let path = path_of(env)
         .ok_or_else(|| Failure::usage("HOME", "a login needs HOME or XDG_CONFIG_HOME to be set"))?;
     update(&path, |logins| _ = logins.insert(profile.to_owned(), login))

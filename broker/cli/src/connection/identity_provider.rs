@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::connection::settings::Settings;
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
 /// For a provider that does not tell.
@@ -27,7 +27,7 @@ const MAX_SECONDS: u64 = 3600;
 
 /// What it takes to renew and to revoke tokens.
 #[derive(Clone, Deserialize, Serialize)]
-pub(super) struct Client {
+pub(crate) struct Client {
     id: String,
     token_endpoint: String,
     revocation_endpoint: Option<String>,
@@ -35,8 +35,8 @@ pub(super) struct Client {
 
 /// For a login that is under way.
 #[derive(Clone)]
-pub(super) struct Provider {
-    pub(super) client: Client,
+pub(crate) struct Provider {
+    pub(crate) client: Client,
     device_endpoint: String,
     scopes: String,
     trusted: String,
@@ -44,21 +44,21 @@ pub(super) struct Provider {
     verifier: String,
 }
 
-pub(super) struct Device {
-    pub(super) code: String,
-    pub(super) user_code: String,
-    pub(super) url: String,
-    pub(super) interval: Duration,
-    pub(super) lifetime: Duration,
+pub(crate) struct Device {
+    pub(crate) code: String,
+    pub(crate) user_code: String,
+    pub(crate) url: String,
+    pub(crate) interval: Duration,
+    pub(crate) lifetime: Duration,
 }
 
-pub(super) struct Issued {
-    pub(super) access_token: String,
-    pub(super) lifetime: Duration,
-    pub(super) refresh_token: Option<String>,
+pub(crate) struct Issued {
+    pub(crate) access_token: String,
+    pub(crate) lifetime: Duration,
+    pub(crate) refresh_token: Option<String>,
 }
 
-pub(super) enum Refusal {
+pub(crate) enum Refusal {
     /// The person has not confirmed yet.
     Pending,
     TooFast,
@@ -82,12 +82,12 @@ impl From<Refusal> for Failure {
 }
 
 /// The certificates that the command trusts for the brokers, as PEM text. A company's provider often has the same CA.
-pub(super) fn trusted_by(settings: &Settings) -> Result<String, Failure> {
+pub(crate) fn trusted_by(settings: &Settings) -> Result<String, Failure> {
     let pems = settings.tls.as_ref().map_or(&[][..], |tls| &tls.trusted);
     text_of(pems).map_err(|reason| Failure::usage("-X ca", reason))
 }
 
-pub(super) fn text_of(pems: &[Pem]) -> Result<String, String> {
+pub(crate) fn text_of(pems: &[Pem]) -> Result<String, String> {
     let mut text = String::new();
     for pem in pems {
         text.push_str(&String::from_utf8_lossy(&pem.read()?));
@@ -97,7 +97,7 @@ pub(super) fn text_of(pems: &[Pem]) -> Result<String, String> {
 }
 
 impl Provider {
-    pub(super) fn discover(sign_on: SignOn, trusted: String) -> Result<Self, Refusal> {
+    pub(crate) fn discover(sign_on: SignOn, trusted: String) -> Result<Self, Refusal> {
         let endpoints = discovery::fetch(&sign_on.issuer, &trusted, TIMEOUT).map_err(Refusal::Unavailable)?;
         let device_endpoint = endpoints.device_authorization.ok_or_else(|| {
             Refusal::Denied(format!(
@@ -116,7 +116,7 @@ impl Provider {
         Ok(Self { client, device_endpoint, scopes: sign_on.scopes, trusted, verifier })
     }
 
-    pub(super) fn authorize_device(&self) -> Result<Device, Refusal> {
+    pub(crate) fn authorize_device(&self) -> Result<Device, Refusal> {
         let challenge = BASE64_URL_SAFE_NO_PAD.encode(alluvium_security::sha256(self.verifier.as_bytes()));
         let form =
             [("scope", &*self.scopes), ("code_challenge", &challenge), ("code_challenge_method", "S256")];
@@ -143,7 +143,7 @@ impl Provider {
         })
     }
 
-    pub(super) fn redeem(&self, device_code: &str) -> Result<Issued, Refusal> {
+    pub(crate) fn redeem(&self, device_code: &str) -> Result<Issued, Refusal> {
         let form =
             [("grant_type", DEVICE_GRANT), ("device_code", device_code), ("code_verifier", &self.verifier)];
         self.client.get_tokens(&form, &self.trusted, TIMEOUT)
@@ -151,7 +151,7 @@ impl Provider {
 }
 
 impl Client {
-    pub(super) fn refresh(
+    pub(crate) fn refresh(
         &self,
         refresh_token: &str,
         trusted: &str,
@@ -165,7 +165,7 @@ impl Client {
     }
 
     /// Does nothing at a provider that cannot revoke tokens.
-    pub(super) fn revoke(&self, refresh_token: &str, trusted: &str) -> Result<(), Refusal> {
+    pub(crate) fn revoke(&self, refresh_token: &str, trusted: &str) -> Result<(), Refusal> {
         let Some(url) = &self.revocation_endpoint else { return Ok(()) };
         self.post(url, &[("token", refresh_token), ("token_type_hint", "refresh_token")], trusted, TIMEOUT)
             .map(drop)

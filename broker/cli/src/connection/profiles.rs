@@ -28,7 +28,7 @@ pub(crate) struct Store {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) selected: Option<String>,
     #[serde(default)]
-    pub(super) profiles: BTreeMap<String, Values>,
+    pub(crate) profiles: BTreeMap<String, Values>,
 }
 
 impl Store {
@@ -66,7 +66,7 @@ impl Store {
     }
 
     /// Reads the file, applies `change` and replaces the file. A lock keeps concurrent commands from losing a change.
-    pub(super) fn update(
+    pub(crate) fn update(
         env: &dyn Fn(&str) -> Option<String>,
         change: impl FnOnce(&mut Self) -> Result<(), Failure>,
     ) -> Result<Self, Failure> {
@@ -89,7 +89,7 @@ impl Store {
         write_privately(&self.path, &toml::to_string(self).map_err(io::Error::other)?)
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
