@@ -1,5 +1,6 @@
 //! Maps errors to HTTP status codes and JSON bodies.
 
+pub(super) use alluvium_api::error::Failure;
 use alluvium_protocol::ErrorCode;
 use alluvium_service::error::ServiceError;
 use axum::{
@@ -11,24 +12,15 @@ use axum::{
 use serde::Serialize;
 use serde_json::json;
 
+/// The longest body of an error from axum that becomes a message.
+const MAX_MESSAGE_BYTES: usize = 4096;
+
 /// The last two digits of a REST Proxy error code, for cases where the Kafka error code does not determine them.
 #[derive(Clone, Copy)]
 pub(super) struct Detail(pub(super) u32);
 
-/// An error response.
-#[derive(Clone, Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub(super) struct Failure {
-    /// The name of the Kafka error code.
-    error: &'static str,
-    /// A human-readable description of the error.
-    message: String,
-}
-
-impl From<ServiceError> for Failure {
-    fn from(rejected: ServiceError) -> Self {
-        Self { error: rejected.error.name(), message: rejected.reason }
-    }
+pub(super) fn to_failure(rejected: ServiceError) -> Failure {
+    Failure { error: Some(rejected.error.name().to_owned()), message: Some(rejected.reason) }
 }
 
 /// Error details, present only if part of the request failed.
@@ -45,7 +37,7 @@ pub(super) struct Cause {
 
 impl From<Option<ServiceError>> for Cause {
     fn from(rejected: Option<ServiceError>) -> Self {
-        let (error, message) = rejected.map(|it| (it.error.name(), it.reason)).unzip();
+        let (error, message) = rejected.map(|rejected| (rejected.error.name(), rejected.reason)).unzip();
         Self { error, message }
     }
 }
@@ -98,28 +90,27 @@ impl IntoResponse for HttpError {
 /// Adds a JSON body to every error response, including axum's own. Paths under `/v1` use `Failure`; the others use REST
 /// Proxy's format.
 pub(super) async fn with_error_body(response: Response, path: &str) -> Response {
-    let kind = crate::admin::pages::text(response.headers(), header::CONTENT_TYPE);
-    if response.status().as_u16() < 400
-        || ["application/json", crate::registry::CONTENT_TYPE].contains(&kind)
-        || kind.starts_with("text/html")
-        || response.extensions().get::<crate::guests::OfGuest>().is_some()
-    {
+    if !needs_error_body(&response) {
         return response;
     }
+
     let (mut head, body) = response.into_parts();
-    let rejected = match (head.extensions.remove(), to_bytes(body, 4096).await.unwrap_or_default()) {
-        (Some(rejected), _) => rejected,
-        (None, words) if words.is_empty() => ServiceError::invalid(format!(
+    let text = to_bytes(body, MAX_MESSAGE_BYTES).await.unwrap_or_default();
+    let rejected = match head.extensions.remove::<ServiceError>() {
+        Some(rejected) => rejected,
+        None if text.is_empty() => ServiceError::invalid(format!(
             "{path}: {}; see /v1/openapi.json for the available endpoints",
             head.status
         )),
-        (None, words) => ServiceError::invalid(String::from_utf8_lossy(&words)),
+        None => ServiceError::invalid(String::from_utf8_lossy(&text)),
     };
+
     head.headers.remove(header::CONTENT_TYPE);
     head.headers.remove(header::CONTENT_LENGTH);
     if path.starts_with("/v1") {
-        return (head, Json(Failure::from(rejected))).into_response();
+        return (head, Json(to_failure(rejected))).into_response();
     }
+
     let detail = match rejected.error {
         ErrorCode::DuplicateResource => 2,
         ErrorCode::ResourceNotFound => 3,
@@ -128,4 +119,14 @@ pub(super) async fn with_error_body(response: Response, path: &str) -> Response 
     let body =
         json!({"error_code": u32::from(head.status.as_u16()) * 100 + detail, "message": rejected.reason});
     (head, Json(body)).into_response()
+}
+
+/// Whether the response is an error that has no body in its protocol's own format yet.
+fn needs_error_body(response: &Response) -> bool {
+    let content_type = crate::admin::pages::text(response.headers(), header::CONTENT_TYPE);
+
+    response.status().as_u16() >= 400
+        && !["application/json", crate::registry::CONTENT_TYPE].contains(&content_type)
+        && !content_type.starts_with("text/html")
+        && response.extensions().get::<crate::guests::OfGuest>().is_none()
 }

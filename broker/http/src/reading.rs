@@ -38,12 +38,15 @@ use tungstenite::{
 };
 
 use super::{
-    Failure, User,
+    User,
     body::{BODY_BYTES, estimate_working_memory},
     keys,
     producing::{Produced, from_json, warnings_of},
 };
-use crate::{admin::pages::text, failure::HttpError};
+use crate::{
+    admin::pages::text,
+    failure::{HttpError, to_failure},
+};
 use crate::{
     openapi::routes,
     parameters::{Path, Query},
@@ -315,7 +318,7 @@ async fn tail(
             .id(&next)
             .data(json!({"next": next}).to_string())
             .retry(Duration::from_secs(1)),
-        Err(error) => Event::default().event("failure").data(json!(Failure::from(error)).to_string()),
+        Err(error) => Event::default().event("failure").data(json!(to_failure(error)).to_string()),
     });
     // Stop nginx from buffering the events.
     let unbuffered = [("x-accel-buffering", "no")];
@@ -377,7 +380,7 @@ async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut r
                 Err(_) => break,
             },
         };
-        let response = response.unwrap_or_else(|error| to_text(&Failure::from(error)));
+        let response = response.unwrap_or_else(|error| to_text(&to_failure(error)));
         write_buffer.charge(response.len().saturating_sub(write_buffer.bytes()));
         if socket.send(Message::text(response)).await.is_err() {
             return;

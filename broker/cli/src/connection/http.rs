@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_api::error::Failure as ErrorBody;
 use alluvium_client::{
     connection::{Connection, ConnectionError},
     failure::{Exit, Failure},
@@ -27,7 +28,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -244,7 +245,7 @@ impl Api {
             let url = self.urls.borrow()[at].clone();
             let reason = match timeout(request.timeout, self.attempt(&url, request, &connected)).await {
                 Ok(Ok((502..=504, body))) => {
-                    body["message"].as_str().unwrap_or("the service is unavailable").to_owned()
+                    error_body(&body).message.unwrap_or_else(|| "the service is unavailable".to_owned())
                 }
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(AttemptError::Rejected(failure))) => return Err(*failure),
@@ -439,26 +440,35 @@ pub(crate) fn number(value: &Value) -> i64 {
 
 /// The code that an object's field `error` names.
 pub(crate) fn error_code(body: &Value) -> Option<ErrorCode> {
-    let name = body["error"].as_str()?;
-    (-1..200).filter_map(ErrorCode::from_number).find(|it| it.name() == name)
+    code_named(&error_body(body).error?)
+}
+
+fn code_named(name: &str) -> Option<ErrorCode> {
+    (-1..200).filter_map(ErrorCode::from_number).find(|code| code.name() == name)
+}
+
+/// Reads the body of an error response. One of another shape has neither a name nor a message.
+fn error_body(body: &Value) -> ErrorBody {
+    ErrorBody::deserialize(body).unwrap_or_default()
 }
 
 /// The failure that an error response stands for.
 pub(crate) fn failure(item: &str, status: u16, body: &Value) -> Failure {
-    let message = body["message"].as_str().map_or_else(|| format!("HTTP status {status}"), str::to_owned);
+    let ErrorBody { error: name, message } = error_body(body);
+    let message = message.unwrap_or_else(|| format!("HTTP status {status}"));
     if status == 404 && message.contains("/v1/openapi.json") {
         let message = "the broker does not have this feature, or --url is not its HTTP address";
         return Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", item, message)
             .hint("upgrade all nodes first");
     }
-    let name = body["error"].as_str().unwrap_or("HTTP");
+
     let exit = match status {
         400 | 413 | 422 => Exit::Usage,
         401 | 403 => Exit::Denied,
         404 => Exit::NotFound,
         _ => Exit::Failed,
     };
-    let mut failure = Failure::local(exit, name, item, message);
-    failure.code = error_code(body).map(ErrorCode::number);
+    let mut failure = Failure::local(exit, name.as_deref().unwrap_or("HTTP"), item, message);
+    failure.code = name.as_deref().and_then(code_named).map(ErrorCode::number);
     failure
 }
