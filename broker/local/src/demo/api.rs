@@ -2,6 +2,7 @@
 
 use alluvium_client::failure::Failure;
 use anyhow::Context;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use ureq::{Agent, http::Request};
 
@@ -10,6 +11,27 @@ use super::failover::{Failover, REQUEST_TIMEOUT};
 pub(super) struct Api {
     agent: Agent,
     pub(super) failover: Failover,
+}
+
+/// The fields of a response to `receive` that the demo's workers use.
+#[derive(Default, Deserialize)]
+pub(super) struct Received {
+    pub(super) records: Vec<Delivery>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Delivery {
+    pub(super) receipt: String,
+    /// A string, `{"base64": ".."}` or null.
+    #[serde(default)]
+    pub(super) value: Value,
+}
+
+impl Received {
+    /// A response with status 409 has no records.
+    pub(super) fn of(response: Value) -> Self {
+        serde_json::from_value(response).unwrap_or_default()
+    }
 }
 
 impl Api {
@@ -24,10 +46,10 @@ impl Api {
         &mut self,
         method: &'static str,
         path: &str,
-        body: Value,
+        body: &impl Serialize,
     ) -> Result<Value, Failure> {
         loop {
-            match self.send(method, path, &body).await {
+            match self.send(method, path, body).await {
                 Ok(response) => {
                     self.failover.succeeded();
                     return Ok(response);
@@ -38,13 +60,19 @@ impl Api {
     }
 
     /// Sends a request once.
-    pub(super) async fn send(&self, method: &'static str, path: &str, body: &Value) -> anyhow::Result<Value> {
+    pub(super) async fn send(
+        &self,
+        method: &'static str,
+        path: &str,
+        body: &impl Serialize,
+    ) -> anyhow::Result<Value> {
         let agent = self.agent.clone();
         let request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.failover.url()))
             .header("Content-Type", "application/json")
-            .body(body.to_string())?;
+            .body(serde_json::to_string(body)?)?;
+
         let response = tokio::task::spawn_blocking(move || exchange(&agent, request)).await?;
         response.with_context(|| format!("{method} {path}"))
     }
@@ -54,6 +82,7 @@ fn exchange(agent: &Agent, request: Request<String>) -> anyhow::Result<Value> {
     let mut response = agent.run(request)?;
     let status = response.status();
     let text = response.body_mut().read_to_string()?;
+
     // A retry cannot help after status 409. Either the resource exists from an earlier run, or a record's acquisition
     // lock was lost in a failover, and the record is delivered again.
     anyhow::ensure!(status.is_success() || status == 409, "{status}: {text}");

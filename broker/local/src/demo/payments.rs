@@ -2,9 +2,11 @@
 
 use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
+use alluvium_api::registry::SchemaVersion;
 use alluvium_client::failure::Failure;
 use alluvium_service::clock::entropy;
 use anyhow::Context;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Counters, api::Api, failover::ticks};
@@ -21,14 +23,10 @@ pub(super) async fn run(urls: &[String], counters: &Counters) -> Result<Infallib
 }
 
 async fn produce(api: &mut Api, counters: &Counters) -> anyhow::Result<Infallible> {
-    let mut registered = Value::Null;
-    for schema in versions() {
-        let body = json!({"schema": schema.to_string()});
-        registered = api.send("POST", &format!("/subjects/{TOPIC}-value/versions"), &body).await?;
-    }
-    let id = registered["id"].as_i64().with_context(|| format!("the schema was rejected: {registered}"))?;
+    let id = register_schemas(api).await?;
     let topic = json!({"name": TOPIC, "partitions": 1, "settings": {"schema.validation.payload": "true"}});
     api.send("POST", "/v1/topics", &topic).await?;
+
     let path = format!("/v1/topics/{TOPIC}/records?schema={id}");
     let mut ticks = ticks(INTERVAL);
     loop {
@@ -37,6 +35,18 @@ async fn produce(api: &mut Api, counters: &Counters) -> anyhow::Result<Infallibl
         api.failover.succeeded();
         counters.payments.fetch_add(3, Ordering::Relaxed);
     }
+}
+
+/// Registers each version of the schema, and returns the ID of the last.
+async fn register_schemas(api: &Api) -> anyhow::Result<i32> {
+    let mut response = Value::Null;
+    for schema in versions() {
+        let body = SchemaVersion { schema: Some(schema.to_string()), ..SchemaVersion::default() };
+        response = api.send("POST", &format!("/subjects/{TOPIC}-value/versions"), &body).await?;
+    }
+
+    let registered = SchemaVersion::deserialize(&response).unwrap_or_default();
+    registered.id.with_context(|| format!("the schema was rejected: {response}"))
 }
 
 /// Two versions of the schema, so that the console has a change to show.

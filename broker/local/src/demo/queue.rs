@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_api::queues::Receipts;
 use alluvium_client::{
     Client,
     failure::Failure,
@@ -21,7 +22,12 @@ use alluvium_service::{
 use bytes::Bytes;
 use serde_json::json;
 
-use super::{Counters, api::Api, create_topic, failover::ticks};
+use super::{
+    Counters,
+    api::{Api, Received},
+    create_topic,
+    failover::ticks,
+};
 
 pub(super) const JOB_TOPIC: &str = "emails";
 pub(super) const DEAD_LETTER_TOPIC: &str = "emails.dead";
@@ -41,11 +47,13 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     create_topic(&client, JOB_TOPIC, 1).await?;
     create_topic(&client, DEAD_LETTER_TOPIC, 1).await?;
+
     let mut api = Api::new(GROUP, urls);
     let settings = json!({"errors.deadletterqueue.group.enable": "true"});
-    api.call("PATCH", &format!("/v1/topics/{DEAD_LETTER_TOPIC}/settings"), settings).await?;
+    api.call("PATCH", &format!("/v1/topics/{DEAD_LETTER_TOPIC}/settings"), &settings).await?;
     let settings = json!({DEAD_LETTERS: DEAD_LETTER_TOPIC, RESET: "earliest"});
-    api.call("PATCH", &format!("/v1/groups/{GROUP}/settings"), settings).await?;
+    api.call("PATCH", &format!("/v1/groups/{GROUP}/settings"), &settings).await?;
+
     tokio::select! {
         result = produce(client, clock) => result,
         result = work(api, counters) => result,
@@ -55,6 +63,7 @@ pub(super) async fn run(
 async fn produce(client: Arc<Client>, clock: Clock) -> Result<(), Failure> {
     let (mut producer, mut deliveries) =
         Producer::new(client, JOB_TOPIC, ProducerOptions::default(), clock.timestamps()).await?;
+
     let mut ticks = ticks(JOB_INTERVAL);
     let mut number = 0;
     loop {
@@ -77,12 +86,14 @@ fn job(number: u64) -> ProducedRecord {
 async fn work(mut api: Api, counters: &Counters) -> Result<(), Failure> {
     let receive = format!("/v1/queues/{GROUP}/receive?topic={JOB_TOPIC}&limit=10&wait=1");
     loop {
-        let received = api.call("POST", &receive, json!({})).await?;
-        for job in received["records"].as_array().into_iter().flatten() {
-            let is_valid = job["value"].as_str().is_some_and(|value| value.contains('@'));
+        let response = api.call("POST", &receive, &json!({})).await?;
+
+        for job in Received::of(response).records {
+            let is_valid = job.value.as_str().is_some_and(|value| value.contains('@'));
             let verb = if is_valid { "ack" } else { "reject" };
-            api.call("POST", &format!("/v1/queues/{GROUP}/{verb}"), json!({"receipts": [job["receipt"]]}))
-                .await?;
+            let body = Receipts { receipts: vec![job.receipt], ..Receipts::default() };
+
+            api.call("POST", &format!("/v1/queues/{GROUP}/{verb}"), &body).await?;
             counters.jobs.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -2,11 +2,17 @@
 
 use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
+use alluvium_api::{named_queues::NewQueue, queues::Receipts, schedules::NewSchedule};
 use alluvium_client::failure::Failure;
 use alluvium_service::clock::entropy;
-use serde_json::json;
+use serde_json::{json, value::to_raw_value};
 
-use super::{Counters, api::Api, failover::ticks, traffic::CITIES};
+use super::{
+    Counters,
+    api::{Api, Received},
+    failover::ticks,
+    traffic::CITIES,
+};
 
 pub(super) const QUEUE: &str = "sales-reports";
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -22,10 +28,18 @@ pub(super) async fn run(urls: &[String], counters: &Counters) -> Result<Infallib
 }
 
 async fn submit_and_work(api: &mut Api, counters: &Counters) -> anyhow::Result<Infallible> {
-    let queue = json!({"jobs": true, "partitions": 1, "dead_letters": false});
+    let queue =
+        NewQueue { jobs: Some(true), partitions: Some(1), dead_letters: Some(false), ..NewQueue::default() };
     api.send("PUT", &format!("/v1/queues/{QUEUE}"), &queue).await?;
-    let schedule = json!({"cron": "*/15 * * * * *", "payload": json!({"city": "all"}).to_string()});
+
+    let schedule = NewSchedule {
+        cron: "*/15 * * * * *".to_owned(),
+        time_zone: None,
+        payload: Some(to_raw_value(&json!({"city": "all"}).to_string())?),
+        priority: None,
+    };
     api.send("PUT", &format!("/v1/jobs/{QUEUE}/schedules/all-cities"), &schedule).await?;
+
     let mut ticks = ticks(INTERVAL);
     loop {
         ticks.tick().await;
@@ -38,16 +52,20 @@ async fn submit_and_work(api: &mut Api, counters: &Counters) -> anyhow::Result<I
 
 /// Runs the jobs that are waiting.
 async fn work(api: &Api, counters: &Counters) -> anyhow::Result<()> {
-    let received =
+    let response =
         api.send("POST", &format!("/v1/queues/{QUEUE}/receive?limit=10&wait=1"), &json!({})).await?;
-    for job in received["records"].as_array().into_iter().flatten() {
-        let receipts = [&job["receipt"]];
+
+    for job in Received::of(response).records {
         let attempt = counters.reports.load(Ordering::Relaxed) + 1;
-        let (verb, body) = if attempt.is_multiple_of(FAILS_EVERY) {
-            ("release", json!({"receipts": receipts, "error": "the sales database is busy"}))
+        let mut body = Receipts { receipts: vec![job.receipt], ..Receipts::default() };
+        let verb = if attempt.is_multiple_of(FAILS_EVERY) {
+            body.reason = Some("the sales database is busy".to_owned());
+            "release"
         } else {
-            ("ack", json!({"receipts": receipts, "result": format!("report-{attempt}.pdf")}))
+            body.result = Some(to_raw_value(&format!("report-{attempt}.pdf"))?);
+            "ack"
         };
+
         api.send("POST", &format!("/v1/queues/{QUEUE}/{verb}"), &body).await?;
         counters.reports.store(attempt, Ordering::Relaxed);
     }
