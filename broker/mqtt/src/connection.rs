@@ -1,105 +1,61 @@
-//! Moves bytes between a socket and its `Client`, and keeps the deadlines. A connection is one task.
+//! Moves bytes between a socket and its `Client`, and enforces the timeouts. A connection is one task.
+//!
+//! The task works in *turns*. Each handles the packets that have arrived, adds deliveries, saves the session if that is
+//! due, and only then hands the replies to the socket. Between turns, the task waits for the next event.
+//!
+//! The futures that an idle connection does not need are boxed, so that its task stays small.
 
 use std::{sync::Arc, time::Duration};
 
 use alluvium_service::{
     access::{listener::Authenticator, port::Stream},
     caller::Caller,
-    memory::{Budget, Share},
+    memory::Budget,
     operations::{clients::CLOSE_REASON, mqtt::Eviction},
 };
-use tokio::{
-    io::{AsyncWriteExt, ReadHalf, WriteHalf},
-    time::{Instant, sleep_until, timeout},
-};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::{
     client::Client,
     handshake,
-    input::{Input, MAX_PACKET_BYTES, MEMORY_INTERVAL},
+    input::{Input, MAX_PACKET_BYTES, MEMORY_RETRY_INTERVAL, RawPacket},
+    output::Output,
     packet,
     reason::{Code, Reason},
 };
 
 /// No message is delivered while this much waits for the socket.
-const DELIVERY_BYTES: usize = 64 << 10;
-/// A client whose responses pile up beyond this is not read.
+const MAX_UNSENT_DELIVERY_BYTES: usize = 64 << 10;
+/// A client whose replies pile up beyond this is not read.
 const MAX_UNSENT_BYTES: usize = 2 << 20;
-/// How long a packet may take to arrive, and how long a client may take nothing of what is sent to it.
+/// How long a packet may take to arrive, and how long a client may read nothing of what is sent to it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an idle connection checks its user and its position.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
-/// How much more is read from a connection that the broker ends.
-const MAX_REST_BYTES: usize = 8 << 20;
 /// After handling packets for this long, a connection attends to its output.
-const TURN: Duration = Duration::from_millis(10);
-/// The pause of a connection that may have further packets.
-const NEXT_TURN: Duration = Duration::from_nanos(1);
+const MAX_TURN: Duration = Duration::from_millis(10);
+/// The pause of a connection that may have further packets in its buffer.
+const YIELD_PAUSE: Duration = Duration::from_nanos(1);
 /// How long the last packets of a connection may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-struct Output {
-    socket: WriteHalf<Box<dyn Stream>>,
-    bytes: Vec<u8>,
-    written: usize,
-    /// When the socket last took something. `None` once everything is flushed.
-    progressed: Option<Instant>,
-    memory: Share,
-}
-
-impl Output {
-    fn unsent(&self) -> usize {
-        self.bytes.len() - self.written
-    }
-
-    fn add(&mut self, bytes: &mut Vec<u8>, budget: &Budget) {
-        if !bytes.is_empty() {
-            self.bytes.drain(..std::mem::take(&mut self.written));
-            if self.bytes.is_empty() {
-                self.bytes = std::mem::take(bytes)
-            } else {
-                self.bytes.extend(std::mem::take(bytes))
-            }
-            self.memory = budget.charge(self.bytes.capacity());
-            self.progressed.get_or_insert_with(Instant::now);
-        }
-    }
-
-    /// Makes some progress, and returns false if the socket has failed. Cancel-safe.
-    async fn write(&mut self) -> bool {
-        if self.unsent() > 0 {
-            let Ok(count @ 1..) = self.socket.write(&self.bytes[self.written..]).await else { return false };
-            (self.written, self.progressed) = (self.written + count, Some(Instant::now()));
-        }
-        if self.unsent() == 0 {
-            let Ok(()) = self.socket.flush().await else { return false };
-            (self.bytes, self.written, self.progressed) = (Vec::new(), 0, None);
-            self.memory.release();
-        }
-        true
-    }
-
-    /// A socket that is closed with unread input resets the connection, and the client may then miss the last packets.
-    async fn close(mut self, mut input: Input<ReadHalf<Box<dyn Stream>>>) {
-        let finish = async {
-            while self.progressed.is_some() && self.write().await {}
-            let _ = self.socket.shutdown().await;
-            input.discard().await;
-        };
-        let _ = timeout(CLOSE_TIMEOUT, finish).await;
-    }
-}
+/// How much more is read from a connection that the broker ends.
+const MAX_REST_BYTES: usize = 8 << 20;
+/// What each packet counts against `MAX_REST_BYTES`, besides its body.
+const REST_PACKET_BYTES: usize = 256;
+/// How long a connection that the broker ends waits for further bytes.
+const REST_READ_TIMEOUT: Duration = Duration::from_millis(5);
 
 pub(crate) async fn serve(
     stream: Box<dyn Stream>,
     caller: Caller,
     authenticator: Option<Arc<Authenticator>>,
 ) {
-    let ((reader, socket), broker, budget) =
-        (tokio::io::split(stream), Arc::clone(&caller.broker), caller.budget());
-    let mut output =
-        Output { socket, bytes: Vec::new(), written: 0, progressed: None, memory: budget.charge(0) };
-    let mut input = Input::new(reader, &budget);
+    let broker = Arc::clone(&caller.broker);
+    let address_budget = caller.budget();
+    let (read_half, write_half) = tokio::io::split(stream);
+    let mut output = Output::new(write_half, &address_budget);
+    let mut input = Input::new(read_half, &address_budget);
+
     let opened = tokio::select! {
         opened = Box::pin(handshake::open(&mut input, caller, authenticator)) => opened,
         () = broker.stopping.wait() => return,
@@ -107,169 +63,287 @@ pub(crate) async fn serve(
     let mut client = match opened {
         Ok(client) => client,
         Err(mut refusal) => {
-            output.add(&mut refusal, &budget);
-            return Box::pin(output.close(input)).await;
+            output.take_from(&mut refusal, &address_budget);
+            Box::pin(close_socket(input, output)).await;
+            return;
         }
     };
+
     broker.metrics.mqtt_connections.inc();
-    output.add(&mut client.replies.bytes, &client.caller.budget());
-    let mut ended = run(&mut client, &mut input, &mut output).await;
-    if ended.as_ref().is_err_and(|it| matches!(it.code, Code::TakenOver | Code::ShuttingDown))
-        && !client.must_save
-    {
-        ended = Box::pin(read_rest(&mut client, &mut input)).await.and(if client.has_left {
-            Ok(())
-        } else {
-            ended
-        });
+    output.take_from(&mut client.replies.bytes, &client.caller.budget());
+    let mut ended = Connection::new(&mut client, &mut input, &mut output).run().await;
+
+    let is_interrupted =
+        ended.as_ref().is_err_and(|reason| matches!(reason.code, Code::TakenOver | Code::ShuttingDown));
+    if is_interrupted && !client.must_save {
+        let rest = Box::pin(handle_rest(&mut client, &mut input)).await;
+        if rest.is_err() || client.has_left {
+            ended = rest;
+        }
     }
+
     broker.metrics.mqtt_connections.dec();
-    Box::pin(close(client, (input, output), ended.err())).await;
+    Box::pin(close(client, input, output, ended.err())).await;
 }
 
-/// Handles what the client has already sent, whatever its quota. It may have published and disconnected, and then connected again.
-async fn read_rest(client: &mut Client, input: &mut Input<ReadHalf<Box<dyn Stream>>>) -> Result<(), Reason> {
-    let (begun, mut bytes) = (Instant::now(), 0);
-    while !client.has_left && bytes < MAX_REST_BYTES && begun.elapsed() < CLOSE_TIMEOUT {
-        client.confirm_publishes()?;
-        match input.next(MAX_PACKET_BYTES)? {
-            Some((first, body)) => {
-                bytes += body.len() + 256;
-                let _memory = input.charge_decoded(&body);
-                let packet = packet::decode(client.replies.version, first, body)?;
-                // Without a cluster to answer, this would delay a shutdown.
-                let Ok(handled) = timeout(CLOSE_TIMEOUT, client.handle(packet)).await else { break };
-                handled?;
+/// A connection whose client has been accepted.
+struct Connection<'a> {
+    client: &'a mut Client,
+    input: &'a mut Input,
+    output: &'a mut Output,
+    budget: Budget,
+    /// The start of the client's silence. The time in which the broker does not read does not count, and moves it on.
+    silent_since: Instant,
+}
+
+/// When a connection goes on reading packets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextRead {
+    /// As soon as the socket has bytes.
+    Now,
+    /// After a pause: the client is throttled, or has used up its turn.
+    After(Duration),
+    /// Once there is memory for the incomplete packet in the buffer.
+    AfterMemory,
+    /// Once a write or a commit has ended.
+    AfterWriteOrCommit,
+}
+
+/// Why a turn has stopped handling packets.
+struct InputState {
+    next_read: NextRead,
+    /// False if the stream has ended.
+    is_open: bool,
+}
+
+impl<'a> Connection<'a> {
+    fn new(client: &'a mut Client, input: &'a mut Input, output: &'a mut Output) -> Self {
+        let budget = client.caller.budget();
+        Self { client, input, output, budget, silent_since: Instant::now() }
+    }
+
+    /// Runs turns until the connection ends. Returns `Ok` if the client has ended it.
+    async fn run(&mut self) -> Result<(), Reason> {
+        let broker = Arc::clone(&self.client.caller.broker);
+        let mut stopping = Box::pin(broker.stopping.wait());
+        let connection = self.client.caller.context.connection.clone();
+        let mut closed_by_operator = Box::pin(connection.closed());
+
+        loop {
+            let turn_start = Instant::now();
+            self.client.check_user()?;
+            self.client.confirm_publishes()?;
+
+            let InputState { mut next_read, is_open } = self.handle_packets(turn_start).await?;
+            if self.client.has_left {
+                return Ok(());
             }
-            None if timeout(Duration::from_millis(5), input.fill()).await == Ok(true) => {}
-            None => break,
+            if self.client.has_held() {
+                self.client.store_held().await?;
+                if next_read == NextRead::AfterWriteOrCommit {
+                    next_read = NextRead::After(YIELD_PAUSE);
+                }
+            }
+            if next_read == NextRead::Now && !self.input.make_room() {
+                next_read = NextRead::AfterMemory;
+            }
+
+            let delivery_room = MAX_UNSENT_DELIVERY_BYTES.saturating_sub(self.output.unsent_bytes());
+            let wants_messages = self.client.deliver(delivery_room).await?;
+            let shed_at = if wants_messages { None } else { Some(self.client.feed.shed_if_due(turn_start)) };
+
+            self.save_and_queue_replies(turn_start).await?;
+            if !is_open {
+                return Ok(());
+            }
+
+            let wake_at = self.check_timeouts(turn_start, next_read, shed_at)?;
+            let is_reading = next_read == NextRead::Now;
+            let is_writing = !self.output.is_flushed();
+            tokio::select! {
+                is_open = self.input.fill(), if is_reading => {
+                    if !is_open {
+                        return Ok(());
+                    }
+                }
+                is_open = self.output.write(), if is_writing => {
+                    if !is_open {
+                        // The connection goes on, because what the client sent before it closed its socket still counts.
+                        self.output.clear();
+                    }
+                }
+                () = self.client.publisher.wait() => {}
+                waited = self.client.feed.wait(), if wants_messages => waited?,
+                () = sleep_until(wake_at) => {}
+                eviction = self.client.session.evicted() => return Err(reason_for(eviction)),
+                () = &mut closed_by_operator => return Err(Code::AdministrativeAction.because(CLOSE_REASON)),
+                () = &mut stopping => return Err(Code::ShuttingDown.because("the broker is stopping")),
+            }
+
+            if !is_reading {
+                self.silent_since = Instant::now();
+            }
         }
+    }
+
+    /// Handles the packets that have been read, until the client has to wait or leaves, or the turn is over.
+    async fn handle_packets(&mut self, turn_start: Instant) -> Result<InputState, Reason> {
+        loop {
+            let next_read = self.next_read();
+            if next_read != NextRead::Now {
+                return Ok(InputState { next_read, is_open: true });
+            }
+
+            let Some(RawPacket { first_byte, body }) = self.input.next_packet(MAX_PACKET_BYTES)? else {
+                // The packets that have already reached the socket can share the commit that is due.
+                let filled = if self.client.must_save { self.input.try_fill().await } else { None };
+                match filled {
+                    Some(true) => continue,
+                    Some(false) => return Ok(InputState { next_read, is_open: false }),
+                    None => return Ok(InputState { next_read, is_open: true }),
+                }
+            };
+
+            let _memory = self.input.charge_decoded(&body);
+            let version = self.client.replies.version;
+            self.client.handle(packet::decode(version, first_byte, body)?).await?;
+            self.silent_since = turn_start;
+
+            if self.client.has_left || turn_start.elapsed() >= MAX_TURN {
+                return Ok(InputState { next_read: NextRead::After(YIELD_PAUSE), is_open: true });
+            }
+        }
+    }
+
+    fn next_read(&self) -> NextRead {
+        if self.output.unsent_bytes() + self.client.replies.bytes.len() >= MAX_UNSENT_BYTES {
+            return NextRead::AfterWriteOrCommit;
+        }
+
+        match self.client.delay() {
+            Some(delay) if delay.is_zero() => NextRead::Now,
+            Some(delay) => NextRead::After(delay),
+            None => NextRead::AfterWriteOrCommit,
+        }
+    }
+
+    /// Saves the session if that is due, and then hands the replies to the output.
+    async fn save_and_queue_replies(&mut self, turn_start: Instant) -> Result<(), Reason> {
+        if self.client.must_save || self.client.save_at.is_some_and(|save_at| save_at <= turn_start) {
+            let _replies_memory = self.budget.charge(self.client.replies.bytes.capacity());
+            self.client.save().await?;
+        }
+
+        self.output.take_from(&mut self.client.replies.bytes, &self.budget);
+        Ok(())
+    }
+
+    /// Fails if the client is silent or stalled. Otherwise, returns when the next turn must start at the latest.
+    fn check_timeouts(
+        &mut self,
+        turn_start: Instant,
+        next_read: NextRead,
+        shed_at: Option<Instant>,
+    ) -> Result<Instant, Reason> {
+        let now = Instant::now();
+
+        // The time in which the broker does not read is not the client's silence.
+        if next_read == NextRead::Now {
+            self.silent_since += now - turn_start;
+        } else {
+            self.silent_since = now;
+        }
+        let silent_at = self.client.max_silence.map(|max_silence| self.silent_since + max_silence);
+        if silent_at.is_some_and(|silent_at| silent_at <= now) {
+            let text = "the client was silent for one and a half times its keep alive";
+            return Err(Code::KeepAliveTimeout.because(text));
+        }
+
+        let stalled_at = self.waiting_since(next_read).map(|since| since + STALL_TIMEOUT);
+        if stalled_at.is_some_and(|stalled_at| stalled_at <= turn_start) {
+            return Err(Code::Unspecified.because("the connection has made no progress for a minute"));
+        }
+
+        let resume_at = match next_read {
+            NextRead::After(pause) => Some(now + pause),
+            NextRead::AfterMemory => Some(now + MEMORY_RETRY_INTERVAL),
+            NextRead::Now | NextRead::AfterWriteOrCommit => None,
+        };
+        let deadlines = [silent_at, stalled_at, resume_at, shed_at, self.client.save_at];
+        Ok(deadlines.into_iter().flatten().fold(now + IDLE_INTERVAL, Instant::min))
+    }
+
+    /// Since when the connection has waited for the rest of a packet, or for the socket to take its output.
+    fn waiting_since(&self, next_read: NextRead) -> Option<Instant> {
+        let packet_start = match next_read {
+            NextRead::Now | NextRead::AfterMemory => self.input.packet_start,
+            NextRead::After(_) | NextRead::AfterWriteOrCommit => None,
+        };
+        [packet_start, self.output.last_progress()].into_iter().flatten().min()
+    }
+}
+
+fn reason_for(eviction: Eviction) -> Reason {
+    match eviction {
+        Eviction::TakenOver => Code::TakenOver.because("another connection has this client ID"),
+        Eviction::Memory => Code::Busy.because("this node has no memory for the session's subscriptions"),
+        Eviction::SessionLost => Code::Busy.because("this node has lost the session: connect again"),
+    }
+}
+
+/// Handles the packets that the client has already sent, whatever its quota. It may have published and disconnected, and
+/// then connected again.
+async fn handle_rest(client: &mut Client, input: &mut Input) -> Result<(), Reason> {
+    let start = Instant::now();
+    let mut handled_bytes = 0;
+
+    while !client.has_left && handled_bytes < MAX_REST_BYTES && start.elapsed() < CLOSE_TIMEOUT {
+        client.confirm_publishes()?;
+
+        let Some(RawPacket { first_byte, body }) = input.next_packet(MAX_PACKET_BYTES)? else {
+            let has_read = timeout(REST_READ_TIMEOUT, input.fill()).await.unwrap_or(false);
+            if has_read {
+                continue;
+            }
+            break;
+        };
+
+        handled_bytes += body.len() + REST_PACKET_BYTES;
+        let _memory = input.charge_decoded(&body);
+        let packet = packet::decode(client.replies.version, first_byte, body)?;
+        // Without the timeout, a cluster that does not answer would delay a shutdown.
+        let Ok(handled) = timeout(CLOSE_TIMEOUT, client.handle(packet)).await else { break };
+        handled?;
     }
     Ok(())
 }
 
-async fn close(
-    mut client: Box<Client>,
-    (input, mut output): (Input<ReadHalf<Box<dyn Stream>>>, Output),
-    reason: Option<Reason>,
-) {
+/// Stores the client's last messages, tells it the `reason` if the broker ends the connection, and closes the session.
+async fn close(mut client: Box<Client>, input: Input, mut output: Output, reason: Option<Reason>) {
     // A client may publish with QoS 0 and leave at once. Its will follows its messages.
     let is_stopping = client.caller.broker.stopping.is_set();
-    let _ = timeout(if is_stopping { CLOSE_TIMEOUT } else { STALL_TIMEOUT }, client.finish_publishes()).await;
+    let publish_timeout = if is_stopping { CLOSE_TIMEOUT } else { STALL_TIMEOUT };
+    _ = timeout(publish_timeout, client.finish_publishes()).await;
+
     if client.must_save {
+        // These replies promise a state that is not durable.
         client.replies.bytes.clear();
     }
     if let Some(reason) = &reason {
         client.replies.disconnect(reason);
     }
-    output.add(&mut client.replies.bytes, &client.caller.budget());
-    tokio::join!(output.close(input), client.close());
+
+    output.take_from(&mut client.replies.bytes, &client.caller.budget());
+    tokio::join!(close_socket(input, output), client.close());
 }
 
-/// Returns without an error if the client has ended the connection.
-async fn run(
-    client: &mut Client,
-    input: &mut Input<ReadHalf<Box<dyn Stream>>>,
-    output: &mut Output,
-) -> Result<(), Reason> {
-    let (broker, budget, mut heard) =
-        (Arc::clone(&client.caller.broker), client.caller.budget(), Instant::now());
-    let mut stopping = Box::pin(broker.stopping.wait());
-    let connection = client.caller.context.connection.clone();
-    let mut closed = Box::pin(connection.closed());
-    loop {
-        let begun = Instant::now();
-        client.check_user()?;
-        client.confirm_publishes()?;
-        let mut is_open = true;
-        // `None` means until a write or a commit has ended.
-        let mut pause = loop {
-            let has_output_room = output.unsent() + client.replies.bytes.len() < MAX_UNSENT_BYTES;
-            let pause = if has_output_room { client.delay() } else { None };
-            if pause != Some(Duration::ZERO) {
-                break pause;
-            }
-
-            let Some((first, body)) = input.next(MAX_PACKET_BYTES)? else {
-                // The packets that have already arrived can share the commit that is due.
-                if client.must_save
-                    && let Some(has_read) = input.try_fill().await
-                {
-                    is_open = has_read;
-                    if is_open {
-                        continue;
-                    }
-                }
-                break pause;
-            };
-            let _memory = input.charge_decoded(&body);
-            client.handle(packet::decode(client.replies.version, first, body)?).await?;
-            heard = begun;
-            if client.has_left {
-                return Ok(());
-            }
-            if begun.elapsed() >= TURN {
-                break Some(NEXT_TURN);
-            }
-        };
-        if client.has_held() {
-            client.store_held().await?;
-            pause = pause.or(Some(NEXT_TURN));
-        }
-
-        let lacks_memory = pause == Some(Duration::ZERO) && !input.make_room();
-        let pause = if lacks_memory { Some(MEMORY_INTERVAL) } else { pause };
-        let is_hungry = client.deliver(DELIVERY_BYTES.saturating_sub(output.unsent())).await?;
-        let shed_at = (!is_hungry).then(|| client.feed.shed_if_due(begun));
-        if client.must_save || client.save_at.is_some_and(|it| it <= begun) {
-            let _unsent = budget.charge(client.replies.bytes.capacity());
-            client.save().await?;
-        }
-        output.add(&mut client.replies.bytes, &budget);
-        if !is_open {
-            return Ok(());
-        }
-
-        // The time in which the broker does not read is not the client's silence.
-        let (now, reads) = (Instant::now(), pause == Some(Duration::ZERO));
-        heard = if reads { heard + (now - begun) } else { now };
-        let silent_at = client.keep_alive.map(|it| heard + it);
-        let input_begun = if reads || lacks_memory { input.begun } else { None };
-        let stalled_at =
-            [input_begun, output.progressed].into_iter().flatten().min().map(|since| since + STALL_TIMEOUT);
-        if silent_at.is_some_and(|it| it <= now) {
-            return Err(Code::KeepAliveTimeout
-                .because("the client was silent for one and a half times its keep alive"));
-        }
-        if stalled_at.is_some_and(|it| it <= begun) {
-            return Err(Code::Unspecified.because("the connection has made no progress for a minute"));
-        }
-        let resume_at = if reads { None } else { pause.map(|pause| now + pause) };
-        let wake_at = [silent_at, stalled_at, resume_at, shed_at, client.save_at]
-            .into_iter()
-            .flatten()
-            .fold(now + IDLE_INTERVAL, Instant::min);
-        tokio::select! {
-            is_open = input.fill(), if reads => if !is_open {
-                return Ok(());
-            },
-            is_open = output.write(), if output.progressed.is_some() => if !is_open {
-                // What the client has sent before it closed its socket still counts.
-                (output.bytes, output.written, output.progressed) = (Vec::new(), 0, None);
-            },
-            () = client.publisher.wait() => {}
-            waited = client.feed.wait(), if is_hungry => waited?,
-            () = sleep_until(wake_at) => {}
-            eviction = client.session.evicted() => return Err(match eviction {
-                Eviction::TakenOver => Code::TakenOver.because("another connection has this client ID"),
-                Eviction::Memory => Code::Busy.because("this node has no memory for the session's subscriptions"),
-                Eviction::SessionLost => Code::Busy.because("this node has lost the session: connect again"),
-            }),
-            () = &mut closed => return Err(Code::AdministrativeAction.because(CLOSE_REASON)),
-            () = &mut stopping => return Err(Code::ShuttingDown.because("the broker is stopping")),
-        }
-        if !reads {
-            heard = Instant::now();
-        }
-    }
+/// Writes the last packets, and reads until the client closes its end.
+///
+/// A socket that is closed with unread input resets the connection, and the client may then miss those packets.
+async fn close_socket(mut input: Input, mut output: Output) {
+    let finish = async {
+        output.finish().await;
+        input.discard_rest().await;
+    };
+    _ = timeout(CLOSE_TIMEOUT, finish).await;
 }

@@ -1,6 +1,6 @@
 //! Handles CONNECT: authenticates the client, and opens its session.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use alluvium_formats::records::json::encode_base64;
 use alluvium_service::{
@@ -12,51 +12,53 @@ use alluvium_service::{
     clock::entropy,
     operations::mqtt,
 };
-use tokio::{io::AsyncRead, time::timeout};
+use bytes::Bytes;
+use tokio::time::timeout;
 
 use crate::{
-    client::{Client, MAX_UNRELEASED},
-    input::Input,
-    packet::{self, CONNECT, Connect, Version},
+    client::{Client, Login, MAX_UNRELEASED},
+    connect::{self, Connect},
+    header,
+    input::{Input, RawPacket},
+    packet::Version,
     properties::{AUTHENTICATION_METHOD, MAX_PACKET_SIZE},
     reason::{Code, Reason},
-    reply::{Replies, Welcome},
+    reply::{Connack, Replies},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONNECT_BYTES: usize = 256 << 10;
 const MAX_CLIENT_ID_BYTES: usize = 256;
 /// A will of up to this size counts as part of its connection.
-const SMALL_WILL_BYTES: usize = 4 << 10;
+const EXEMPT_WILL_BYTES: usize = 4 << 10;
+const PASSWORD_ADVICE: &str = "authenticate with a user name and a password";
 
-/// Returns the client, or what to send before its connection is closed.
+/// Returns the connected client, or the bytes to send before the connection is closed.
 pub(crate) async fn open(
-    input: &mut Input<impl AsyncRead + Unpin>,
+    input: &mut Input,
     caller: Caller,
     authenticator: Option<Arc<Authenticator>>,
 ) -> Result<Box<Client>, Vec<u8>> {
-    let first = async {
-        loop {
-            match input.next(MAX_CONNECT_BYTES).ok()? {
-                Some((first, body)) => return (first == CONNECT).then_some(body),
-                None => input.fill().await.then_some(())?,
-            }
-        }
-    };
-    let body = timeout(CONNECT_TIMEOUT, first).await.ok().flatten().ok_or_else(Vec::new)?;
-    let mut memory = LoginMemory::default();
-    let admitted = memory.add(&caller.broker, &caller.context, body.len());
-    let (version, connect) = packet::connect(body);
-    let connect = admitted.map_err(Reason::from).and(connect);
+    let Ok(Some(body)) = timeout(CONNECT_TIMEOUT, read_connect(input)).await else { return Err(Vec::new()) };
+
+    // The packet is decoded even if there is no memory for the login, because the refusal depends on its version.
+    let mut login_memory = LoginMemory::default();
+    let admitted = login_memory.add(&caller.broker, &caller.context, body.len());
+    let (version, decoded) = connect::decode(body);
+    let decoded = admitted.map_err(Reason::from).and(decoded);
+
     let mut replies = Replies::new(version);
-    if let Some(bytes) = connect.as_ref().ok().and_then(|it| it.properties.number(MAX_PACKET_SIZE)) {
-        replies.max_bytes = bytes as usize;
+    if let Ok(connect) = &decoded
+        && let Some(max_bytes) = connect.properties.number(MAX_PACKET_SIZE)
+    {
+        replies.max_packet_bytes = max_bytes as usize;
     }
+
     let accepted = tokio::select! {
         biased;
         // The client may have connected to another node since, and this CONNECT would take its session from it.
         () = input.abandoned() => return Err(Vec::new()),
-        accepted = async { accept(connect?, caller, authenticator, &mut replies).await } => accepted,
+        accepted = async { accept(decoded?, caller, authenticator, &mut replies).await } => accepted,
     };
     match accepted {
         Ok(client) => {
@@ -70,63 +72,104 @@ pub(crate) async fn open(
     }
 }
 
+/// Reads the body of the first packet. Returns `None` if that is not a CONNECT of an acceptable size.
+async fn read_connect(input: &mut Input) -> Option<Bytes> {
+    loop {
+        if let Some(RawPacket { first_byte, body }) = input.next_packet(MAX_CONNECT_BYTES).ok()? {
+            return (first_byte == header::CONNECT).then_some(body);
+        }
+        if !input.fill().await {
+            return None;
+        }
+    }
+}
+
+/// Authenticates the client and opens its session. On success, the client takes over `replies`, with the CONNACK.
 async fn accept(
-    Connect { mut session, keep_alive, user, password, properties }: Connect,
+    connect: Connect,
     mut caller: Caller,
     authenticator: Option<Arc<Authenticator>>,
     replies: &mut Replies,
 ) -> Result<Box<Client>, Reason> {
+    let Connect { mut session, keep_alive_seconds, user, password, properties } = connect;
+    let version = replies.version;
     if properties.text(AUTHENTICATION_METHOD).is_some() {
-        return Err(Code::BadAuthenticationMethod.because("authenticate with a user name and a password"));
+        return Err(Code::BadAuthenticationMethod.because(PASSWORD_ADVICE));
     }
-    let is_assigned = session.client_id.is_empty();
-    if session.client_id.len() > MAX_CLIENT_ID_BYTES
-        || is_assigned && replies.version == Version::V3 && !session.is_clean
-    {
+
+    check_client_id(version, &session)?;
+    let is_id_assigned = session.client_id.is_empty();
+    if is_id_assigned {
+        session.client_id = format!("auto-{:016x}{:016x}", entropy(), entropy());
+    }
+
+    let authorization = authorization_of(user, password);
+    let requires_credentials =
+        authenticator.as_ref().is_some_and(|authenticator| authenticator.sasl.is_some());
+    if requires_credentials && authorization.is_empty() {
+        return Err(Code::NotAuthorized.because(PASSWORD_ADVICE));
+    }
+    let connection_user = ConnectionUser::default();
+    let expires_ms =
+        connection_user.authenticate(authenticator.as_ref(), &mut caller, &authorization).await?;
+
+    let will_bytes = session.will.as_ref().map_or(0, |(message, _delay)| message.size());
+    let will_memory =
+        if will_bytes > EXEMPT_WILL_BYTES { Some(caller.budget().reserve(will_bytes).await?) } else { None };
+
+    let client_id = session.client_id.clone();
+    let wanted_expiry = session.expiry;
+    let receive_maximum = session.receive_maximum;
+    let opened = mqtt::open(&caller, session).await?;
+
+    let software = if version == Version::V5 { "MQTT 5" } else { "MQTT 3" };
+    caller.context.connection.describe("mqtt", &client_id, software);
+    let granted_expiry = opened.session.expiry;
+    replies.accept(Connack {
+        is_resumed: opened.resumed.is_some(),
+        assigned_id: is_id_assigned.then_some(client_id.as_str()),
+        expiry: (granted_expiry != wanted_expiry).then_some(granted_expiry),
+        receive_maximum: MAX_UNRELEASED,
+    });
+
+    let login = Login { caller, user: connection_user, expires_ms };
+    let replies = mem::replace(replies, Replies::new(version));
+    let mut client = Box::new(Client::new(login, opened, replies, receive_maximum));
+    client.will_memory = will_memory;
+    client.max_silence = max_silence(keep_alive_seconds);
+    Ok(client)
+}
+
+fn check_client_id(version: Version, session: &mqtt::Connect) -> Result<(), Reason> {
+    // Version 3.1.1 cannot tell a client the ID that it was assigned, so it could never resume its session.
+    let needs_own_id = version == Version::V3 && !session.is_clean;
+
+    if session.client_id.len() > MAX_CLIENT_ID_BYTES || (needs_own_id && session.client_id.is_empty()) {
         return Err(
             Code::InvalidClientId.because(format!("a client ID has 1 to {MAX_CLIENT_ID_BYTES} bytes"))
         );
     }
-    if is_assigned {
-        session.client_id = format!("auto-{:016x}{:016x}", entropy(), entropy());
+    Ok(())
+}
+
+/// Converts the credentials to the form of HTTP's header `Authorization`. The result is empty if there are none.
+fn authorization_of(user: Option<String>, password: Option<Bytes>) -> String {
+    if let Some(user) = user
+        && !user.is_empty()
+    {
+        let password = password.unwrap_or_default();
+        let credentials = [user.as_bytes(), b":", &password[..]].concat();
+        return format!("Basic {}", encode_base64(&credentials));
     }
+
     // A password without a user name is a token.
-    let (authorization, connection) = match (user.filter(|it| !it.is_empty()), password) {
-        (Some(user), password) => (
-            format!(
-                "Basic {}",
-                encode_base64(&[user.as_bytes(), b":", &password.unwrap_or_default()].concat())
-            ),
-            ConnectionUser::default(),
-        ),
-        (None, Some(token)) => {
-            (format!("Bearer {}", String::from_utf8_lossy(&token)), ConnectionUser::default())
-        }
-        (None, None) if authenticator.as_ref().is_some_and(|it| it.sasl.is_some()) => {
-            return Err(Code::NotAuthorized.because("authenticate with a user name and a password"));
-        }
-        (None, None) => Default::default(),
-    };
-    let expires_ms = connection.authenticate(authenticator.as_ref(), &mut caller, &authorization).await?;
-    let (client_id, wanted_expiry, receive_maximum) =
-        (session.client_id.clone(), session.expiry, session.receive_maximum);
-    let will_memory = match session.will.as_ref().map_or(0, |(message, _)| message.size()) {
-        ..=SMALL_WILL_BYTES => None,
-        bytes => Some(caller.budget().reserve(bytes).await?),
-    };
-    let opened = mqtt::open(&caller, session).await?;
-    let software = if replies.version == Version::V5 { "MQTT 5" } else { "MQTT 3" };
-    caller.context.connection.describe("mqtt", &client_id, software);
-    replies.accept(Welcome {
-        is_resumed: opened.resumed.is_some(),
-        assigned_id: is_assigned.then_some(&client_id),
-        expiry: Some(opened.session.expiry).filter(|it| *it != wanted_expiry),
-        receive_maximum: MAX_UNRELEASED,
-    });
-    let replies = std::mem::replace(replies, Replies::new(replies.version));
-    let mut client =
-        Box::new(Client::new((caller, connection, expires_ms), opened, replies, receive_maximum));
-    client.will_memory = will_memory;
-    client.keep_alive = (keep_alive > 0).then(|| Duration::from_millis(1500 * u64::from(keep_alive)));
-    Ok(client)
+    match password {
+        Some(token) => format!("Bearer {}", String::from_utf8_lossy(&token)),
+        None => String::new(),
+    }
+}
+
+/// How long a client may be silent: one and a half times its keep alive, unless that is 0.
+fn max_silence(keep_alive_seconds: u16) -> Option<Duration> {
+    (keep_alive_seconds > 0).then(|| Duration::from_millis(1500 * u64::from(keep_alive_seconds)))
 }

@@ -2,135 +2,105 @@
 
 use std::{future::ready, ops::Range, time::Duration};
 
-use alluvium_service::memory::{Budget, Share, Transfer};
+use alluvium_service::{
+    access::port::Stream,
+    memory::{Budget, Share, Transfer},
+};
 use bytes::Bytes;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt},
+    io::{AsyncReadExt, ReadHalf},
     time::{Instant, sleep},
 };
 
 use crate::{
     packet,
-    properties::varint,
     reason::{Code, Reason},
+    wire,
 };
 
 pub(crate) const MAX_PACKET_BYTES: usize = 1 << 20;
-/// This much of the buffer is exempt from the budget.
-const IDLE_BYTES: usize = 512;
-const BURST_BYTES: usize = 64 << 10;
 /// How often a connection that waits for memory tries again.
-pub(crate) const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
+pub(crate) const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The size of an idle connection's buffer, which is exempt from the budget.
+const IDLE_BUFFER_BYTES: usize = 512;
+/// While reads fill the buffer, it grows until it has at least this size.
+const BURST_BUFFER_BYTES: usize = 64 << 10;
+const BURST_GROWTH_FACTOR: usize = 4;
+/// Only a single large packet makes a buffer grow beyond this size. Such a buffer is not kept.
+const MAX_KEPT_BUFFER_BYTES: usize = BURST_GROWTH_FACTOR * BURST_BUFFER_BYTES;
 
-/// The place of the first packet's body, if the input has its length. It may end beyond the input.
-fn body_of(input: &[u8]) -> Result<Option<Range<usize>>, Reason> {
-    let Some(mut rest) = input.get(1..).filter(|it| it.len() >= 4 || it.iter().any(|it| *it < 0x80)) else {
-        return Ok(None);
-    };
-    let length = varint(&mut rest)? as usize;
-    let start = input.len() - rest.len();
-    Ok(Some(start..start + length))
+/// A packet that has been read, but not decoded.
+pub(crate) struct RawPacket {
+    pub(crate) first_byte: u8,
+    pub(crate) body: Bytes,
 }
 
-/// The place of the first packet's body, if the input has the whole packet.
-pub(crate) fn frame(input: &[u8], max_bytes: usize) -> Result<Option<Range<usize>>, Reason> {
-    match body_of(input)? {
-        Some(Range { end, .. }) if end > max_bytes => {
-            Err(Code::TooLarge.because(format!("the packet has {end} bytes, and the limit is {max_bytes}")))
-        }
-        body => Ok(body.filter(|it| it.end <= input.len())),
-    }
-}
-
-pub(crate) struct Input<R> {
-    socket: R,
+pub(crate) struct Input {
+    socket: ReadHalf<Box<dyn Stream>>,
     buffer: Vec<u8>,
-    /// The bytes before this have been decoded.
-    start: usize,
+    /// How many bytes at the start of the buffer `next_packet` has returned.
+    consumed: usize,
     budget: Budget,
-    /// Covers the buffer, or the whole packet that is being read into it.
+    /// The charge for the buffer, or for the whole packet that is being read into it.
     memory: Share,
-    /// When the first bytes of the next packet were read.
-    pub(crate) begun: Option<Instant>,
+    /// When the first bytes of the incomplete packet in the buffer were seen.
+    pub(crate) packet_start: Option<Instant>,
 }
 
-impl<R: AsyncRead + Unpin> Input<R> {
-    pub(crate) fn new(socket: R, budget: &Budget) -> Self {
+impl Input {
+    pub(crate) fn new(socket: ReadHalf<Box<dyn Stream>>, budget: &Budget) -> Self {
         Self {
             socket,
             buffer: Vec::new(),
-            start: 0,
+            consumed: 0,
             budget: budget.clone(),
             memory: budget.charge(0),
-            begun: None,
+            packet_start: None,
         }
     }
 
     /// Charges the buffer to the user who has authenticated.
     pub(crate) fn set_budget(&mut self, budget: &Budget) {
-        (self.budget, self.memory) = (budget.clone(), budget.charge(self.memory.bytes()));
+        self.budget = budget.clone();
+        self.memory = budget.charge(self.memory.bytes());
     }
 
-    /// The first byte and the body of the next packet that has been read.
-    pub(crate) fn next(&mut self, max_bytes: usize) -> Result<Option<(u8, Bytes)>, Reason> {
-        let input = &self.buffer[self.start..];
-        let Some(body) = frame(input, max_bytes)? else {
-            self.begun = (!input.is_empty()).then(|| self.begun.unwrap_or_else(Instant::now));
+    /// Returns the next packet if it has been read completely.
+    pub(crate) fn next_packet(&mut self, max_bytes: usize) -> Result<Option<RawPacket>, Reason> {
+        let unread = &self.buffer[self.consumed..];
+
+        let Some(body) = complete_body_range(unread, max_bytes)? else {
+            if unread.is_empty() {
+                self.packet_start = None;
+            } else {
+                self.packet_start.get_or_insert_with(Instant::now);
+            }
             return Ok(None);
         };
-        (self.start, self.begun) = (self.start + body.end, None);
-        Ok(Some((input[0], Bytes::copy_from_slice(&input[body]))))
+
+        self.consumed += body.end;
+        self.packet_start = None;
+        Ok(Some(RawPacket { first_byte: unread[0], body: Bytes::copy_from_slice(&unread[body]) }))
     }
 
-    /// Charges a packet while it is handled. One that fits the buffer of an idle connection is exempt too.
+    /// Charges the memory of a packet while it is handled. One that fits the buffer of an idle connection is exempt.
     pub(crate) fn charge_decoded(&self, body: &[u8]) -> Option<Share> {
-        (body.len() > IDLE_BYTES).then(|| self.budget.charge(packet::memory_of(body.len())))
-    }
-
-    /// Prepares the next read, and returns false if that has to wait for memory. Call it after `next` has returned `None`.
-    pub(crate) fn make_room(&mut self) -> bool {
-        if self.start > 0 {
-            let (capacity, was_full) = (self.buffer.capacity(), self.buffer.len() == self.buffer.capacity());
-            self.buffer.drain(..std::mem::take(&mut self.start));
-            // Buffers that are larger than their packets must not cause the pressure that makes packets wait.
-            let has_plenty = self.budget.for_records() >= self.budget.total() / 8;
-            if was_full && capacity < BURST_BYTES && has_plenty {
-                // A read that has filled the buffer is likely to be followed by more.
-                self.memory = self.budget.charge(4 * capacity);
-                self.buffer.reserve_exact(4 * capacity - self.buffer.len());
-            } else if self.buffer.is_empty() && (capacity > 4 * BURST_BYTES || !has_plenty) {
-                self.shrink();
-            }
+        if body.len() <= IDLE_BUFFER_BYTES {
+            return None;
         }
-        if self.buffer.len() == self.buffer.capacity() {
-            // A packet's memory is reserved at once. Connections that each held a part could wait for one another.
-            let needed = body_of(&self.buffer).ok().flatten().map_or(0, |it| it.end).max(IDLE_BYTES);
-            if needed > self.memory.bytes().max(IDLE_BYTES) {
-                let transfer =
-                    if needed > BURST_BYTES { Transfer::LargePacket } else { Transfer::SmallPacket };
-                if !self.budget.has_room_for(transfer) {
-                    return false;
-                }
-                self.memory = self.budget.charge(needed);
-            }
-            self.buffer
-                .reserve_exact((2 * self.buffer.len()).max(BURST_BYTES).min(needed) - self.buffer.len());
-        }
-        true
+        Some(self.budget.charge(packet::memory_of(body.len())))
     }
 
-    /// Replaces the buffer, which is empty, with that of an idle connection.
-    fn shrink(&mut self) {
-        self.buffer = Vec::with_capacity(IDLE_BYTES);
-        self.memory.release();
-    }
-
-    /// Reads more, and returns false at the end of the stream. Call it after `next` has returned `None`. Cancel-safe.
+    /// Reads from the socket once, and returns false at the end of the stream. Cancel-safe.
+    ///
+    /// Call it after `next_packet` has returned `None`.
     pub(crate) async fn fill(&mut self) -> bool {
         while !self.make_room() {
-            sleep(MEMORY_INTERVAL).await;
+            sleep(MEMORY_RETRY_INTERVAL).await;
         }
-        if self.buffer.is_empty() && self.buffer.capacity() > IDLE_BYTES {
+
+        // A large buffer is used only for bytes that have arrived already. Waiting takes a small one.
+        if self.buffer.is_empty() && self.buffer.capacity() > IDLE_BUFFER_BYTES {
             tokio::select! {
                 biased;
                 read = self.socket.read_buf(&mut self.buffer) => return read.is_ok_and(|count| count > 0),
@@ -149,15 +119,97 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
     }
 
-    /// Returns if the stream ends without a further byte.
+    /// Prepares the buffer for the next read, and returns false if that has to wait for memory.
+    ///
+    /// Call it after `next_packet` has returned `None`.
+    pub(crate) fn make_room(&mut self) -> bool {
+        if self.consumed > 0 {
+            self.remove_consumed();
+        }
+        self.buffer.len() < self.buffer.capacity() || self.grow_for_packet()
+    }
+
+    /// Returns if the stream ends without a further byte. Otherwise, it never returns.
     pub(crate) async fn abandoned(&mut self) {
-        if self.start < self.buffer.len() || self.fill().await {
+        if self.consumed < self.buffer.len() || self.fill().await {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Reads to the end of the stream.
-    pub(crate) async fn discard(&mut self) {
-        let _ = tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await;
+    /// Reads and drops everything until the client closes its end of the socket.
+    pub(crate) async fn discard_rest(&mut self) {
+        _ = tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await;
     }
+
+    /// Removes the consumed bytes, and adapts the buffer's size to how fast the client sends.
+    fn remove_consumed(&mut self) {
+        let capacity = self.buffer.capacity();
+        let was_full = self.buffer.len() == capacity;
+        self.buffer.drain(..self.consumed);
+        self.consumed = 0;
+
+        // Buffers that are larger than their packets must not cause the memory pressure that makes packets wait.
+        let has_plenty = self.budget.for_records() >= self.budget.total() / 8;
+        if was_full && capacity < BURST_BUFFER_BYTES && has_plenty {
+            // A read that has filled the buffer is likely to be followed by more.
+            let new_capacity = BURST_GROWTH_FACTOR * capacity;
+            self.memory = self.budget.charge(new_capacity);
+            self.buffer.reserve_exact(new_capacity - self.buffer.len());
+        } else if self.buffer.is_empty() && (capacity > MAX_KEPT_BUFFER_BYTES || !has_plenty) {
+            self.shrink();
+        }
+    }
+
+    /// Enlarges a buffer that an incomplete packet has filled. Returns false if there is no memory for that packet.
+    fn grow_for_packet(&mut self) -> bool {
+        let packet_bytes = body_range(&self.buffer).ok().flatten().map_or(0, |body| body.end);
+        let needed = packet_bytes.max(IDLE_BUFFER_BYTES);
+
+        // The memory for the whole packet is reserved at once. Connections that each held a part could wait for one
+        // another.
+        if needed > self.memory.bytes().max(IDLE_BUFFER_BYTES) {
+            let transfer =
+                if needed > BURST_BUFFER_BYTES { Transfer::LargePacket } else { Transfer::SmallPacket };
+            if !self.budget.has_room_for(transfer) {
+                return false;
+            }
+            self.memory = self.budget.charge(needed);
+        }
+
+        // The allocation only grows as the bytes arrive.
+        let new_capacity = (2 * self.buffer.len()).max(BURST_BUFFER_BYTES).min(needed);
+        self.buffer.reserve_exact(new_capacity - self.buffer.len());
+        true
+    }
+
+    /// Replaces the buffer, which is empty, with that of an idle connection.
+    fn shrink(&mut self) {
+        self.buffer = Vec::with_capacity(IDLE_BUFFER_BYTES);
+        self.memory.release();
+    }
+}
+
+/// Where the body of the first packet is, if `input` has that whole packet. Fails as soon as its size is known to
+/// exceed `max_bytes`.
+pub(crate) fn complete_body_range(input: &[u8], max_bytes: usize) -> Result<Option<Range<usize>>, Reason> {
+    let Some(body) = body_range(input)? else { return Ok(None) };
+
+    let packet_bytes = body.end;
+    if packet_bytes > max_bytes {
+        let text = format!("the packet has {packet_bytes} bytes, and the limit is {max_bytes}");
+        return Err(Code::TooLarge.because(text));
+    }
+    Ok((packet_bytes <= input.len()).then_some(body))
+}
+
+/// Where the body of the first packet is, if `input` has its length. The range may end beyond the input.
+fn body_range(input: &[u8]) -> Result<Option<Range<usize>>, Reason> {
+    let Some((_first_byte, mut rest)) = input.split_first() else { return Ok(None) };
+    if !wire::has_varint(rest) {
+        return Ok(None);
+    }
+
+    let length = wire::varint(&mut rest)? as usize;
+    let start = input.len() - rest.len();
+    Ok(Some(start..start + length))
 }

@@ -1,26 +1,38 @@
-//! MQTT 3.1.1 and 5. `deploy/manual/guides/mqtt.md` is the manual.
+//! The front end for MQTT 3.1.1 and 5. `deploy/manual/guides/mqtt.md` is the manual.
 //!
 //! ```text
-//!  socket ──> `input`: `packet`s with their `properties` ──> `handshake`, then `client` ──> service operations
-//!  socket <── `connection` <── `reply` <── `window`: the deliveries that are not acknowledged
+//!  socket ──> `input` ──> `connect`, `packet` ──> `handshake`, then `client` ──> service operations
+//!  socket <── `output` <── `reply` <───────────────────────────────────┘
 //! ```
-//! Invariants: a packet is sent only after the state that it promises is durable. No length from the wire sizes an allocation.
+//! `connection` is the task that drives all these.
+//!
+//! Invariants:
+//! - a packet is sent only after the state that it promises is durable;
+//! - no length from the wire sizes an allocation.
 
 #![recursion_limit = "256"]
 
 mod client;
+mod connect;
 mod connection;
 mod handshake;
+mod header;
 mod input;
+mod output;
 mod packet;
 mod properties;
 mod reason;
 mod reply;
 mod window;
+mod wire;
 
 use alluvium_service::access::port::Protocol;
+use bytes::Bytes;
 
-/// A static, so that the server is compiled in this crate and not where it is started.
+use self::packet::Version;
+
+/// The entry point of the MQTT port. It is a static so that the server's code is compiled in this crate, and not in the
+/// one that starts it.
 pub static PROTOCOL: Protocol = Protocol {
     id: "mqtt",
     name: "MQTT",
@@ -29,12 +41,13 @@ pub static PROTOCOL: Protocol = Protocol {
 
 /// Decodes any input as packets of each version.
 pub fn fuzz(input: &[u8]) {
-    for version in [packet::Version::V3, packet::Version::V5] {
+    for version in [Version::V3, Version::V5] {
         let mut rest = input;
-        while let Ok(Some(frame)) = input::frame(rest, input::MAX_PACKET_BYTES) {
-            let body = bytes::Bytes::copy_from_slice(&rest[frame.clone()]);
-            let _ = (packet::connect(body.clone()), packet::decode(version, rest[0], body));
-            rest = &rest[frame.end..];
+        while let Ok(Some(range)) = input::complete_body_range(rest, input::MAX_PACKET_BYTES) {
+            let body = Bytes::copy_from_slice(&rest[range.clone()]);
+            _ = connect::decode(body.clone());
+            _ = packet::decode(version, rest[0], body);
+            rest = &rest[range.end..];
         }
     }
 }

@@ -1,81 +1,137 @@
-//! Decodes the packets that clients send.
+//! Decodes the packets that a connected client sends. `connect` decodes the first one.
 
 use alluvium_formats::mqtt::{self, Message};
-use alluvium_service::operations::mqtt::{self as operations, Options, RetainHandling};
+use alluvium_service::operations::mqtt::{Options, RetainHandling};
 use bytes::{Buf, Bytes};
 
 use crate::{
+    header::{self, PublishFlags},
     properties::*,
     reason::{Code, Reason},
+    wire,
 };
 
+pub(crate) const MAX_QOS: u8 = 2;
+/// The most filters in one SUBSCRIBE or UNSUBSCRIBE.
 const MAX_FILTERS: usize = 1000;
-/// The protocol level of 3.1.1 with the bit by which mosquitto marks a bridge. In MQTT 5, it uses subscription options.
-const BRIDGE_LEVEL: u8 = 0x84;
+/// Reason codes from this one on report a failure.
+const FIRST_FAILURE_CODE: u8 = 0x80;
+const PUBLISH_PROPERTIES: &[u8] =
+    &[PAYLOAD_FORMAT, MESSAGE_EXPIRY, CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION, TOPIC_ALIAS];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Version {
+    /// MQTT 3.1.1.
     V3,
     V5,
 }
 
-/// The first bytes of the packets that hold only a packet ID and a reason code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ack {
-    Acknowledged = 0x40,
-    Received = 0x50,
-    Released = 0x62,
-    Completed = 0x70,
-}
-
-pub(crate) const CONNECT: u8 = 0x10;
-
-pub(crate) struct Connect {
-    pub(crate) session: operations::Connect,
-    pub(crate) keep_alive: u16,
-    pub(crate) user: Option<String>,
-    pub(crate) password: Option<Bytes>,
-    pub(crate) properties: Properties,
-}
-
 pub(crate) enum Packet {
-    /// The packet ID is 0 with QoS 0.
-    Publish(u16, Message),
-    /// With its packet ID, and whether it reports success.
-    Ack(Ack, u16, bool),
-    Subscribe(u16, Vec<(String, Options, RetainHandling)>),
-    Unsubscribe(u16, Vec<String>),
+    Publish {
+        /// 0 if the message has QoS 0.
+        packet_id: u16,
+        message: Message,
+    },
+    Ack {
+        ack: Ack,
+        packet_id: u16,
+        is_success: bool,
+    },
+    Subscribe {
+        packet_id: u16,
+        subscriptions: Vec<Subscription>,
+    },
+    Unsubscribe {
+        packet_id: u16,
+        filters: Vec<String>,
+    },
     Ping,
     Disconnect {
+        /// Whether the will is still to be published.
         keeps_will: bool,
+        /// A new session expiry interval, in seconds.
         expiry: Option<u32>,
     },
 }
 
-fn malformed<T>(text: &str) -> Result<T, Reason> {
-    Err(Code::Malformed.because(text))
+/// The packets that acknowledge a PUBLISH, in either direction. Each has only a packet ID and a reason code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Ack {
+    /// The receiver has a message with QoS 1.
+    Puback = header::PUBACK,
+    /// The receiver has a message with QoS 2.
+    Pubrec = header::PUBREC,
+    /// Answers PUBREC: the sender releases the message, and will not repeat it.
+    Pubrel = header::PUBREL,
+    /// Answers PUBREL: the packet ID is free again.
+    Pubcomp = header::PUBCOMP,
 }
 
-fn properties(version: Version, input: &mut Bytes, allowed: &[u8]) -> Result<Properties, Reason> {
-    if version == Version::V5 { Properties::decode(input, allowed) } else { Ok(Properties::default()) }
+/// A topic filter with its options, in the form that `Feed::subscribe` takes.
+pub(crate) type Subscription = (String, Options, RetainHandling);
+
+/// Decodes any packet but CONNECT.
+pub(crate) fn decode(version: Version, first_byte: u8, mut body: Bytes) -> Result<Packet, Reason> {
+    let input = &mut body;
+    let packet = match first_byte {
+        _ if header::is_publish(first_byte) => decode_publish(version, first_byte, input)?,
+        header::PUBACK => decode_ack(version, Ack::Puback, input)?,
+        header::PUBREC => decode_ack(version, Ack::Pubrec, input)?,
+        header::PUBREL => decode_ack(version, Ack::Pubrel, input)?,
+        header::PUBCOMP => decode_ack(version, Ack::Pubcomp, input)?,
+        header::SUBSCRIBE => decode_subscribe(version, input)?,
+        header::UNSUBSCRIBE => decode_unsubscribe(version, input)?,
+        header::PINGREQ => Packet::Ping,
+        header::DISCONNECT => decode_disconnect(version, input)?,
+        header::CONNECT | header::AUTH => {
+            return Err(Code::ProtocolError.because("the client is connected already"));
+        }
+        _ => {
+            let text = format!("a client's packet cannot begin with {first_byte:#04x}");
+            return Err(Code::Malformed.because(text));
+        }
+    };
+
+    if !input.is_empty() {
+        return Err(Code::Malformed.because("the packet has trailing bytes"));
+    }
+    Ok(packet)
 }
 
-fn packet_id(input: &mut Bytes) -> Result<u16, Reason> {
-    Some(input.try_get_u16()?)
-        .filter(|it| *it > 0)
-        .ok_or_else(|| Code::ProtocolError.because("the packet ID is 0"))
+/// An upper bound on the memory of a packet's body, and of what it decodes to.
+pub(crate) fn memory_of(body_bytes: usize) -> usize {
+    // The limits on filters and on user properties bound the size of their lists.
+    let list_bytes = (1024 + 48 * body_bytes).min(96 << 10);
+    2 * body_bytes + list_bytes
 }
 
-fn message(
+/// Reads a packet's properties. Version 3.1.1 has none.
+pub(crate) fn read_properties(
+    version: Version,
+    input: &mut Bytes,
+    allowed: &[u8],
+) -> Result<Properties, Reason> {
+    match version {
+        Version::V3 => Ok(Properties::default()),
+        Version::V5 => Properties::decode(input, allowed),
+    }
+}
+
+/// Builds the message of a PUBLISH or of a will, and checks its topic names.
+pub(crate) fn build_message(
     subject: String,
     payload: Bytes,
-    (qos, retain): (u8, bool),
+    qos: u8,
+    retain: bool,
     properties: Properties,
 ) -> Result<Message, Reason> {
     let response_topic = properties.text(RESPONSE_TOPIC);
-    if !mqtt::is_subject(&subject) || response_topic.as_deref().is_some_and(|it| !mqtt::is_subject(it)) {
+    let is_valid = mqtt::is_subject(&subject) && response_topic.as_deref().is_none_or(mqtt::is_subject);
+    if !is_valid {
         return Err(Code::InvalidTopicName.because("a topic name is empty or has a wildcard"));
     }
+
     Ok(Message {
         subject,
         payload,
@@ -91,168 +147,129 @@ fn message(
     })
 }
 
-/// An upper bound on the memory of a packet's body of `bytes`, and of what it decodes to. The limits on filters and user
-/// properties bound the second term.
-pub(crate) fn memory_of(bytes: usize) -> usize {
-    2 * bytes + (1024 + 48 * bytes).min(96 << 10)
-}
+fn decode_publish(version: Version, first_byte: u8, input: &mut Bytes) -> Result<Packet, Reason> {
+    let PublishFlags { retain, qos, is_duplicate } = PublishFlags::decode(first_byte);
+    if qos > MAX_QOS || (qos == 0 && is_duplicate) {
+        return Err(Code::Malformed.because("the flags of PUBLISH are invalid"));
+    }
 
-/// Also returns the version in which to respond.
-pub(crate) fn connect(mut input: Bytes) -> (Version, Result<Connect, Reason>) {
-    match (binary(&mut input).as_deref(), input.try_get_u8()) {
-        (Ok(b"MQTT"), Ok(level @ (4 | BRIDGE_LEVEL))) => {
-            (Version::V3, connect_in(Version::V3, level == BRIDGE_LEVEL, &mut input))
-        }
-        (Ok(b"MQTT"), Ok(5)) => (Version::V5, connect_in(Version::V5, false, &mut input)),
-        (Ok(b"MQTT" | b"MQIsdp"), _) => {
-            (Version::V3, Err(Code::UnsupportedVersion.because("use MQTT 3.1.1 or 5")))
-        }
-        _ => (Version::V3, malformed("the protocol is not MQTT")),
-    }
-}
-
-fn connect_in(version: Version, is_bridge: bool, input: &mut Bytes) -> Result<Connect, Reason> {
-    let (flags, keep_alive) = (input.try_get_u8()?, input.try_get_u16()?);
-    let [is_reserved, is_clean, has_will, _, _, retain, has_password, has_user] =
-        std::array::from_fn(|bit| flags >> bit & 1 == 1);
-    let qos = flags >> 3 & 3;
-    if is_reserved
-        || qos == 3
-        || !has_will && (qos > 0 || retain)
-        || version == Version::V3 && has_password && !has_user
-    {
-        return malformed("the flags of CONNECT are invalid");
-    }
-    let allowed = [
-        SESSION_EXPIRY,
-        AUTHENTICATION_METHOD,
-        AUTHENTICATION_DATA,
-        REQUEST_PROBLEMS,
-        REQUEST_RESPONSE,
-        RECEIVE_MAXIMUM,
-        TOPIC_ALIAS_MAXIMUM,
-        MAX_PACKET_SIZE,
-    ];
-    let (own, client_id, mut will) = (properties(version, input, &allowed)?, string(input)?, None);
-    if has_will {
-        let properties = properties(
-            version,
-            input,
-            &[PAYLOAD_FORMAT, MESSAGE_EXPIRY, CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION, WILL_DELAY],
-        )?;
-        let delay = properties.number(WILL_DELAY).unwrap_or(0);
-        let mut message = message(string(input)?, binary(input)?, (qos, retain), properties)?;
-        // Slices would keep the whole packet for as long as the connection lasts.
-        message.payload = Bytes::copy_from_slice(&message.payload);
-        message.correlation = message.correlation.as_deref().map(Bytes::copy_from_slice);
-        message.user_properties.shrink_to_fit();
-        will = Some((message, delay));
-    }
-    let (user, password) =
-        (has_user.then(|| string(input)).transpose()?, has_password.then(|| binary(input)).transpose()?);
-    let expiry =
-        own.number(SESSION_EXPIRY).unwrap_or(if version == Version::V3 && !is_clean { u32::MAX } else { 0 });
-    let receive_maximum = own.number(RECEIVE_MAXIMUM).unwrap_or(u16::MAX.into()) as usize;
-    let session = operations::Connect { client_id, is_clean, expiry, will, receive_maximum, is_bridge };
-    if input.is_empty() {
-        Ok(Connect { session, keep_alive, user, password, properties: own })
-    } else {
-        malformed("CONNECT has trailing bytes")
-    }
-}
-
-/// Decodes any packet but CONNECT.
-pub(crate) fn decode(version: Version, first: u8, mut input: Bytes) -> Result<Packet, Reason> {
-    let input = &mut input;
-    // The reason code and the properties can be left out.
-    let tail = |input: &mut Bytes, allowed: &[u8]| {
-        let code = if version == Version::V5 { input.try_get_u8().unwrap_or(0) } else { 0 };
-        if input.is_empty() {
-            Ok((code, Properties::default()))
-        } else {
-            properties(version, input, allowed).map(|it| (code, it))
-        }
-    };
-    let ack = [Ack::Acknowledged, Ack::Received, Ack::Released, Ack::Completed]
-        .into_iter()
-        .find(|it| *it as u8 == first);
-    let packet = match (first, ack) {
-        (0x30..=0x3f, _) => publish(version, first, input)?,
-        (_, Some(ack)) => Packet::Ack(ack, packet_id(input)?, tail(input, &[REASON_STRING])?.0 < 0x80),
-        (0x82, _) => {
-            let (packet_id, id) =
-                (packet_id(input)?, properties(version, input, &[SUBSCRIPTION_ID])?.number(SUBSCRIPTION_ID));
-            Packet::Subscribe(packet_id, list(input, |input| subscription(version, input, id))?)
-        }
-        (0xa2, _) => {
-            Packet::Unsubscribe((packet_id(input)?, properties(version, input, &[])?).0, list(input, string)?)
-        }
-        (0xc0, _) => Packet::Ping,
-        (0xe0, _) => {
-            let (code, properties) = tail(input, &[SESSION_EXPIRY, REASON_STRING])?;
-            Packet::Disconnect { keeps_will: code != 0, expiry: properties.number(SESSION_EXPIRY) }
-        }
-        (CONNECT | 0xf0, _) => return Err(Code::ProtocolError.because("the client is connected already")),
-        _ => return malformed(&format!("a client's packet cannot begin with {first:#04x}")),
-    };
-    if input.is_empty() { Ok(packet) } else { malformed("the packet has trailing bytes") }
-}
-
-fn publish(version: Version, first: u8, input: &mut Bytes) -> Result<Packet, Reason> {
-    let qos = first >> 1 & 3;
-    if qos == 3 || qos == 0 && first & 8 != 0 {
-        return malformed("the flags of PUBLISH are invalid");
-    }
-    let (subject, id) = (string(input)?, if qos > 0 { packet_id(input)? } else { 0 });
-    let properties = properties(
-        version,
-        input,
-        &[PAYLOAD_FORMAT, MESSAGE_EXPIRY, CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION, TOPIC_ALIAS],
-    )?;
+    let subject = wire::string(input)?;
+    let packet_id = if qos > 0 { read_packet_id(input)? } else { 0 };
+    let properties = read_properties(version, input, PUBLISH_PROPERTIES)?;
     if properties.number(TOPIC_ALIAS).is_some() {
         return Err(Code::InvalidTopicAlias.because("the topic alias maximum is 0"));
     }
-    Ok(Packet::Publish(id, message(subject, std::mem::take(input), (qos, first & 1 == 1), properties)?))
+
+    let payload = std::mem::take(input);
+    let message = build_message(subject, payload, qos, retain, properties)?;
+    Ok(Packet::Publish { packet_id, message })
 }
 
-fn list<T>(input: &mut Bytes, item: impl Fn(&mut Bytes) -> Result<T, Reason>) -> Result<Vec<T>, Reason> {
-    let mut items = vec![item(input)?];
-    while !input.is_empty() {
-        if items.len() == MAX_FILTERS {
-            return Err(Code::QuotaExceeded.because(format!("a packet has at most {MAX_FILTERS} filters")));
-        }
-        items.push(item(input)?);
+fn decode_ack(version: Version, ack: Ack, input: &mut Bytes) -> Result<Packet, Reason> {
+    let packet_id = read_packet_id(input)?;
+    let (code, _properties) = read_code_and_properties(version, input, &[REASON_STRING])?;
+    Ok(Packet::Ack { ack, packet_id, is_success: code < FIRST_FAILURE_CODE })
+}
+
+fn decode_subscribe(version: Version, input: &mut Bytes) -> Result<Packet, Reason> {
+    let packet_id = read_packet_id(input)?;
+    let subscription_id = read_properties(version, input, &[SUBSCRIPTION_ID])?.number(SUBSCRIPTION_ID);
+    let subscriptions = read_filters(input, |input| read_subscription(version, input, subscription_id))?;
+    Ok(Packet::Subscribe { packet_id, subscriptions })
+}
+
+fn decode_unsubscribe(version: Version, input: &mut Bytes) -> Result<Packet, Reason> {
+    let packet_id = read_packet_id(input)?;
+    read_properties(version, input, &[])?;
+    let filters = read_filters(input, wire::string)?;
+    Ok(Packet::Unsubscribe { packet_id, filters })
+}
+
+fn decode_disconnect(version: Version, input: &mut Bytes) -> Result<Packet, Reason> {
+    let (code, properties) = read_code_and_properties(version, input, &[SESSION_EXPIRY, REASON_STRING])?;
+    Ok(Packet::Disconnect {
+        keeps_will: code != Code::Success as u8,
+        expiry: properties.number(SESSION_EXPIRY),
+    })
+}
+
+fn read_packet_id(input: &mut Bytes) -> Result<u16, Reason> {
+    match input.try_get_u16()? {
+        0 => Err(Code::ProtocolError.because("the packet ID is 0")),
+        packet_id => Ok(packet_id),
     }
-    Ok(items)
 }
 
-fn subscription(
+/// Reads the reason code and the properties at the end of a packet. Both may be left out, which means success.
+fn read_code_and_properties(
     version: Version,
     input: &mut Bytes,
-    id: Option<u32>,
-) -> Result<(String, Options, RetainHandling), Reason> {
-    let (filter, flags) = (string(input)?, input.try_get_u8()?);
-    let options =
-        Options { qos: flags & 3, no_local: flags & 4 != 0, retain_as_published: flags & 8 != 0, id };
-    match [RetainHandling::Send, RetainHandling::SendIfNew, RetainHandling::Never]
-        .get(usize::from(flags >> 4))
-    {
-        _ if options.no_local && filter.starts_with(mqtt::SHARED) => {
-            Err(Code::ProtocolError.because("a shared subscription cannot have No Local"))
+    allowed: &[u8],
+) -> Result<(u8, Properties), Reason> {
+    let success = Code::Success as u8;
+    let code = if version == Version::V5 { input.try_get_u8().unwrap_or(success) } else { success };
+    let properties =
+        if input.is_empty() { Properties::default() } else { read_properties(version, input, allowed)? };
+    Ok((code, properties))
+}
+
+/// Reads the rest of a packet as a list of one or more filters.
+fn read_filters<T>(
+    input: &mut Bytes,
+    read_one: impl Fn(&mut Bytes) -> Result<T, Reason>,
+) -> Result<Vec<T>, Reason> {
+    let mut filters = vec![read_one(input)?];
+    while !input.is_empty() {
+        if filters.len() == MAX_FILTERS {
+            return Err(Code::QuotaExceeded.because(format!("a packet has at most {MAX_FILTERS} filters")));
         }
-        Some(handling) if options.qos < 3 && (version == Version::V5 || flags < 3) => {
-            Ok((filter, options, *handling))
-        }
-        _ => malformed("the options of a subscription are invalid"),
+        filters.push(read_one(input)?);
     }
+    Ok(filters)
+}
+
+/// Reads a filter, and the byte with its options. From the lowest bit on, those are two bits of QoS, No Local, Retain As
+/// Published, and two bits of Retain Handling.
+fn read_subscription(version: Version, input: &mut Bytes, id: Option<u32>) -> Result<Subscription, Reason> {
+    let filter = wire::string(input)?;
+    let flags = input.try_get_u8()?;
+
+    let options = Options {
+        qos: flags & 0b0011,
+        no_local: flags & 0b0100 != 0,
+        retain_as_published: flags & 0b1000 != 0,
+        id,
+    };
+    if options.no_local && filter.starts_with(mqtt::SHARED) {
+        return Err(Code::ProtocolError.because("a shared subscription cannot have No Local"));
+    }
+
+    let invalid = || Code::Malformed.because("the options of a subscription are invalid");
+    let retain_handling = match flags >> 4 {
+        0 => RetainHandling::Send,
+        1 => RetainHandling::SendIfNew,
+        2 => RetainHandling::Never,
+        _ => return Err(invalid()),
+    };
+    // In version 3.1.1, the QoS is the only option.
+    if options.qos > MAX_QOS || (version == Version::V3 && flags != options.qos) {
+        return Err(invalid());
+    }
+
+    Ok((filter, options, retain_handling))
 }
 
 #[cfg(test)]
 mod tests {
     use allocation_counter::measure;
+    use alluvium_service::operations::mqtt::Publication;
     use proptest::prelude::*;
 
     use super::*;
+    use crate::{
+        connect,
+        wire::{put_binary, put_varint},
+    };
 
     fn user_properties(count: usize, text: &str) -> Vec<u8> {
         let mut one = vec![USER];
@@ -283,14 +300,14 @@ mod tests {
 
             let mut record = None;
             let real = measure(|| {
-                let Packet::Publish(_, message) = decoded(0x30, &publish) else { panic!("not PUBLISH") };
+                let Packet::Publish { message, .. } = decoded(0x30, &publish) else { panic!("not PUBLISH") };
                 record = Some(message.into_record());
             });
-            prop_assert!(real.bytes_current as usize <= operations::Publication::memory_of(&record.unwrap()), "{real:?}");
+            prop_assert!(real.bytes_current as usize <= Publication::memory_of(&record.unwrap()), "{real:?}");
 
             let body = [&b"\0\x04MQTT\x05\x06\0\0"[..], &properties, b"\0\0", &properties, b"\0\x01w\0\x01x"].concat();
             let mut will = None;
-            let real = measure(|| will = connect(Bytes::copy_from_slice(&body)).1.ok().unwrap().session.will);
+            let real = measure(|| will = connect::decode(Bytes::copy_from_slice(&body)).1.ok().unwrap().session.will);
             prop_assert!(real.bytes_max as usize <= alluvium_security::sasl::working_memory(body.len()), "{real:?}");
             prop_assert!(real.bytes_current as usize <= will.unwrap().0.size(), "{real:?}");
         }

@@ -1,8 +1,11 @@
-//! MQTT's data types, and the properties of version 5.
+//! The properties of MQTT 5: their IDs, and how a packet's list of them is decoded.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 
-use crate::reason::{Code, Reason};
+use crate::{
+    reason::{Code, Reason},
+    wire,
+};
 
 pub(crate) const PAYLOAD_FORMAT: u8 = 1;
 pub(crate) const MESSAGE_EXPIRY: u8 = 2;
@@ -26,49 +29,12 @@ pub(crate) const MAX_PACKET_SIZE: u8 = 39;
 
 const MAX_USER_PROPERTIES: usize = 256;
 
-/// Reads a variable byte integer.
-pub(crate) fn varint(input: &mut impl Buf) -> Result<u32, Reason> {
-    let mut value = 0;
-    for shift in [0, 7, 14, 21] {
-        let byte = input.try_get_u8()?;
-        value |= u32::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Ok(value);
-        }
-    }
-    Err(Code::Malformed.because("a length has more than four bytes"))
-}
-
-fn take(input: &mut Bytes, length: usize) -> Result<Bytes, Reason> {
-    if length <= input.len() {
-        Ok(input.split_to(length))
-    } else {
-        Err(Code::Malformed.because("the packet is truncated"))
-    }
-}
-
-pub(crate) fn binary(input: &mut Bytes) -> Result<Bytes, Reason> {
-    let length = input.try_get_u16()?;
-    take(input, length.into())
-}
-
-pub(crate) fn string(input: &mut Bytes) -> Result<String, Reason> {
-    let text = str::from_utf8(&binary(input)?).ok().filter(|it| !it.contains('\0')).map(str::to_owned);
-    text.ok_or_else(|| Code::Malformed.because("a string is not UTF-8, or contains a null character"))
-}
-
-pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: usize) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
-/// `bytes` has at most 65,535.
-pub(crate) fn put_binary(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.put_u16(bytes.len() as u16);
-    out.put_slice(bytes);
+/// The properties of one packet.
+#[derive(Debug, Default)]
+pub(crate) struct Properties {
+    values: Vec<(u8, Value)>,
+    /// The user properties, as names and values. A name may repeat.
+    pub(crate) user: Vec<(String, String)>,
 }
 
 #[derive(Debug)]
@@ -78,70 +44,87 @@ enum Value {
     Binary(Bytes),
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Properties {
-    values: Vec<(u8, Value)>,
-    pub(crate) user: Vec<(String, String)>,
-}
-
 impl Properties {
-    /// User properties are allowed in every packet.
+    /// Reads a list of properties. It may have user properties, and each ID in `allowed` once.
     pub(crate) fn decode(input: &mut Bytes, allowed: &[u8]) -> Result<Self, Reason> {
-        let length = varint(input)? as usize;
-        let (input, mut all) = (&mut take(input, length)?, Self::default());
-        while let Ok(id) = input.try_get_u8() {
-            let value = match id {
-                USER if all.user.len() == MAX_USER_PROPERTIES => {
-                    return Err(Code::QuotaExceeded
-                        .because(format!("a packet has at most {MAX_USER_PROPERTIES} user properties")));
-                }
-                USER => {
-                    all.user.push((string(input)?, string(input)?));
-                    continue;
-                }
-                _ if !allowed.contains(&id) => {
-                    return Err(Code::Malformed.because(format!("the packet cannot have property {id}")));
-                }
-                PAYLOAD_FORMAT | REQUEST_PROBLEMS | REQUEST_RESPONSE => {
-                    Value::Number(input.try_get_u8()?.into())
-                }
-                RECEIVE_MAXIMUM | TOPIC_ALIAS_MAXIMUM | TOPIC_ALIAS => {
-                    Value::Number(input.try_get_u16()?.into())
-                }
-                MESSAGE_EXPIRY | SESSION_EXPIRY | WILL_DELAY | MAX_PACKET_SIZE => {
-                    Value::Number(input.try_get_u32()?)
-                }
-                SUBSCRIPTION_ID => Value::Number(varint(input)?),
-                CORRELATION | AUTHENTICATION_DATA => Value::Binary(binary(input)?),
-                _ => Value::Text(string(input)?),
-            };
-            let is_invalid = matches!(
-                (id, &value),
-                (PAYLOAD_FORMAT | REQUEST_PROBLEMS | REQUEST_RESPONSE, Value::Number(2..))
-                    | (RECEIVE_MAXIMUM | MAX_PACKET_SIZE | SUBSCRIPTION_ID, Value::Number(0))
-            );
-            if is_invalid || all.get(id).is_some() {
-                return Err(Code::ProtocolError
-                    .because(format!("property {id} is repeated, or has an invalid value")));
-            }
-            all.values.push((id, value));
-        }
-        Ok(all)
-    }
+        let length = wire::varint(input)? as usize;
+        let mut encoded = wire::take(input, length)?;
 
-    fn get(&self, id: u8) -> Option<&Value> {
-        self.values.iter().find(|it| it.0 == id).map(|it| &it.1)
+        let mut properties = Self::default();
+        while let Ok(id) = encoded.try_get_u8() {
+            if id == USER {
+                properties.read_user_property(&mut encoded)?;
+                continue;
+            }
+            if !allowed.contains(&id) {
+                return Err(Code::Malformed.because(format!("the packet cannot have property {id}")));
+            }
+
+            let value = Value::decode(id, &mut encoded)?;
+            if !value.is_valid_for(id) || properties.get(id).is_some() {
+                let text = format!("property {id} is repeated, or has an invalid value");
+                return Err(Code::ProtocolError.because(text));
+            }
+            properties.values.push((id, value));
+        }
+        Ok(properties)
     }
 
     pub(crate) fn number(&self, id: u8) -> Option<u32> {
-        if let Value::Number(number) = self.get(id)? { Some(*number) } else { None }
+        let Value::Number(number) = self.get(id)? else { return None };
+        Some(*number)
     }
 
     pub(crate) fn text(&self, id: u8) -> Option<String> {
-        if let Value::Text(text) = self.get(id)? { Some(text.clone()) } else { None }
+        let Value::Text(text) = self.get(id)? else { return None };
+        Some(text.clone())
     }
 
     pub(crate) fn binary(&self, id: u8) -> Option<Bytes> {
-        if let Value::Binary(bytes) = self.get(id)? { Some(bytes.clone()) } else { None }
+        let Value::Binary(bytes) = self.get(id)? else { return None };
+        Some(bytes.clone())
+    }
+
+    fn get(&self, wanted_id: u8) -> Option<&Value> {
+        let (_, value) = self.values.iter().find(|(id, _)| *id == wanted_id)?;
+        Some(value)
+    }
+
+    fn read_user_property(&mut self, input: &mut Bytes) -> Result<(), Reason> {
+        if self.user.len() == MAX_USER_PROPERTIES {
+            let text = format!("a packet has at most {MAX_USER_PROPERTIES} user properties");
+            return Err(Code::QuotaExceeded.because(text));
+        }
+
+        let name = wire::string(input)?;
+        let value = wire::string(input)?;
+        self.user.push((name, value));
+        Ok(())
+    }
+}
+
+impl Value {
+    /// Reads a value of the type that the property `id` has.
+    fn decode(id: u8, input: &mut Bytes) -> Result<Self, Reason> {
+        Ok(match id {
+            PAYLOAD_FORMAT | REQUEST_PROBLEMS | REQUEST_RESPONSE => Self::Number(input.try_get_u8()?.into()),
+            RECEIVE_MAXIMUM | TOPIC_ALIAS_MAXIMUM | TOPIC_ALIAS => Self::Number(input.try_get_u16()?.into()),
+            MESSAGE_EXPIRY | SESSION_EXPIRY | WILL_DELAY | MAX_PACKET_SIZE => {
+                Self::Number(input.try_get_u32()?)
+            }
+            SUBSCRIPTION_ID => Self::Number(wire::varint(input)?),
+            CORRELATION | AUTHENTICATION_DATA => Self::Binary(wire::binary(input)?),
+            _ => Self::Text(wire::string(input)?),
+        })
+    }
+
+    fn is_valid_for(&self, id: u8) -> bool {
+        let Self::Number(number) = self else { return true };
+
+        match id {
+            PAYLOAD_FORMAT | REQUEST_PROBLEMS | REQUEST_RESPONSE => *number <= 1,
+            RECEIVE_MAXIMUM | MAX_PACKET_SIZE | SUBSCRIPTION_ID => *number > 0,
+            _ => true,
+        }
     }
 }

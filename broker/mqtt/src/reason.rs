@@ -1,7 +1,10 @@
-//! The reason codes of MQTT 5. Version 3.1.1 has fewer, and mostly just closes the connection.
+//! The reason codes of MQTT 5, and how the broker's errors map to them.
+//!
+//! Version 3.1.1 has fewer codes, and reports most errors by closing the connection.
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service::error::ServiceError;
+use bytes::TryGetError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
@@ -44,25 +47,24 @@ impl Code {
     }
 }
 
-impl From<bytes::TryGetError> for Reason {
-    fn from(_: bytes::TryGetError) -> Self {
+impl From<TryGetError> for Reason {
+    fn from(_: TryGetError) -> Self {
         Code::Malformed.because("the packet is truncated")
     }
 }
 
 impl From<ServiceError> for Reason {
     fn from(ServiceError { error, reason, .. }: ServiceError) -> Self {
-        use ErrorCode as E;
         let code = match error {
-            E::TopicAuthorizationFailed | E::GroupAuthorizationFailed | E::ClusterAuthorizationFailed => {
-                Code::NotAuthorized
-            }
-            E::SaslAuthenticationFailed => Code::BadCredentials,
-            E::ThrottlingQuotaExceeded => Code::QuotaExceeded,
-            E::InvalidTopicException => Code::InvalidFilter,
-            E::InvalidRecord => Code::InvalidPayload,
-            E::FencedMemberEpoch => Code::TakenOver,
-            E::ResourceNotFound => Code::Busy,
+            ErrorCode::TopicAuthorizationFailed
+            | ErrorCode::GroupAuthorizationFailed
+            | ErrorCode::ClusterAuthorizationFailed => Code::NotAuthorized,
+            ErrorCode::SaslAuthenticationFailed => Code::BadCredentials,
+            ErrorCode::ThrottlingQuotaExceeded => Code::QuotaExceeded,
+            ErrorCode::InvalidTopicException => Code::InvalidFilter,
+            ErrorCode::InvalidRecord => Code::InvalidPayload,
+            ErrorCode::FencedMemberEpoch => Code::TakenOver,
+            ErrorCode::ResourceNotFound => Code::Busy,
             _ if error.is_retriable() => Code::Busy,
             _ => Code::Unspecified,
         };
