@@ -1,48 +1,61 @@
-//! Charges a call to its client's address until it has authenticated and reserved its own memory. With HPACK, a call
-//! takes a dozen bytes on the wire, and a header one.
+//! Decides whether there is memory for another call of a connection.
+//!
+//! A call is charged to its client's address until it has authenticated and reserved its own memory. The bytes on the
+//! wire are no measure of that memory: with HPACK, a call takes a dozen of them, and a header one.
 
 use alluvium_service::memory::{Budget, Share};
 use http::HeaderMap;
 
-/// The task of a call that waits.
-const WAITING_BYTES: usize = 8 << 10;
-/// An entry of a `HeaderMap`, and its share of the spare capacity.
+/// The most concurrent calls of one connection.
+pub(crate) const MAX_CALLS: u32 = 200;
+/// The memory of a running call besides its messages and metadata: its task and its HTTP/2 state.
+pub(crate) const CALL_BYTES: usize = 32 << 10;
+/// The memory of the task of a call that waits to authenticate, or for `CALL_BYTES`.
+const WAITING_CALL_BYTES: usize = 8 << 10;
+/// The memory of an entry of a `HeaderMap`, with its share of the spare capacity.
 const HEADER_BYTES: usize = 400;
 /// h2's tables never shrink, so a connection keeps this much for each call at its peak.
 const STREAM_BYTES: usize = 1 << 10;
-/// These count as part of their connection.
+/// This many streams count as part of their connection.
 const EXEMPT_STREAMS: usize = 16;
-
-pub(crate) fn metadata_memory(metadata: &HeaderMap) -> usize {
-    metadata.iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len()).sum()
-}
 
 pub(crate) struct Admission {
     budget: Budget,
-    streams: Share,
-    /// The calls that were rejected since the last one was admitted.
-    rejected: usize,
+    /// The charge for h2's tables.
+    streams_memory: Share,
+    /// How many calls were rejected since the last one was admitted. h2 has had a stream for each.
+    rejected_calls: usize,
 }
 
 impl Admission {
     pub(crate) fn new(budget: Budget) -> Self {
-        Self { streams: budget.charge(0), budget, rejected: 0 }
+        Self { streams_memory: budget.charge(0), budget, rejected_calls: 0 }
     }
 
-    /// Returns the memory of a further call, if there is any.
-    pub(crate) fn admit(&mut self, metadata: &HeaderMap, running: usize) -> Option<Share> {
-        let streams = (running + self.rejected).min(crate::connection::MAX_CALLS as usize);
-        let bytes = STREAM_BYTES * streams.saturating_sub(EXEMPT_STREAMS);
-        self.streams.charge(bytes.saturating_sub(self.streams.bytes()));
-        let memory = self.budget.try_take(WAITING_BYTES + metadata_memory(metadata));
-        self.rejected = if memory.is_some() { 0 } else { self.rejected + 1 };
+    /// Returns the memory for a new call, or `None` if the call must be rejected.
+    pub(crate) fn admit(&mut self, metadata: &HeaderMap, running_calls: usize) -> Option<Share> {
+        let streams = (running_calls + self.rejected_calls).min(MAX_CALLS as usize);
+        let streams_bytes = STREAM_BYTES * streams.saturating_sub(EXEMPT_STREAMS);
+        let growth = streams_bytes.saturating_sub(self.streams_memory.bytes());
+        self.streams_memory.charge(growth);
+
+        let memory = self.budget.try_take(WAITING_CALL_BYTES + metadata_memory(metadata));
+        if memory.is_some() {
+            self.rejected_calls = 0;
+        } else {
+            self.rejected_calls += 1;
+        }
         memory
     }
 
     /// Whether rejecting calls is not enough, and the connection has to be closed.
     pub(crate) fn is_overdrawn(&self) -> bool {
-        self.streams.bytes() > 0 && self.budget.is_overdrawn()
+        self.streams_memory.bytes() > 0 && self.budget.is_overdrawn()
     }
+}
+
+pub(crate) fn metadata_memory(metadata: &HeaderMap) -> usize {
+    metadata.iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len()).sum()
 }
 
 #[cfg(test)]

@@ -15,21 +15,24 @@ use tokio::{
 };
 
 use crate::{
-    admission::Admission,
+    admission::{Admission, MAX_CALLS},
     call,
-    inflow::{CONNECTION_WINDOW, Inflow, Metered},
-    outbox,
+    inflow::{CONNECTION_WINDOW, Inflow, MeteredSocket},
 };
 
-/// For the handshake, for the first call, and for the calls that remain after GOAWAY.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A worker's records are released only once its connection is known to be dead.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new connection may take to make a call, and to authenticate.
+const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the calls that remain after GOAWAY may take.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check that the client is still there. A worker's records are released only once its connection is known
+/// to be dead.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-pub(crate) const MAX_CALLS: u32 = 200;
-/// Smaller than the connection's window, so that a throttled call does not block the others.
+/// The flow control window of a call. It is smaller than the connection's, so that a throttled call does not block the
+/// others.
 const CALL_WINDOW: u32 = 256 << 10;
-const METADATA_BYTES: u32 = 32 << 10;
+const MAX_METADATA_BYTES: u32 = 32 << 10;
 
 /// What the calls of a connection share.
 pub(crate) struct Connection {
@@ -39,77 +42,104 @@ pub(crate) struct Connection {
     pub(crate) inflow: Arc<Inflow>,
 }
 
+impl Connection {
+    /// Whether a call has authenticated, or the listener does not require that.
+    fn is_trusted(&self) -> bool {
+        let needs_user =
+            self.authenticator.as_ref().is_some_and(|authenticator| authenticator.sasl.is_some());
+        !needs_user || self.user.is_known()
+    }
+}
+
 /// Serves a connection on which the client is about to send the HTTP/2 preface.
 pub(crate) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     mut caller: Caller,
     authenticator: Option<Arc<Authenticator>>,
 ) {
-    (caller.context.client_id, caller.context.api) = ("grpc".into(), "gRPC");
-    let (broker, inflow) = (Arc::clone(&caller.broker), Inflow::new(caller.budget()));
+    caller.context.client_id = "grpc".into();
+    caller.context.api = "gRPC";
+    let broker = Arc::clone(&caller.broker);
+    let inflow = Inflow::new(caller.budget());
     let mut admission = Admission::new(caller.budget());
-    let mut builder = Builder::new();
-    builder.max_concurrent_streams(MAX_CALLS).max_header_list_size(METADATA_BYTES);
-    builder.initial_window_size(CALL_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
-    let handshake = builder.handshake::<_, Bytes>(Metered::new(stream, Arc::clone(&inflow)));
-    let Ok(Ok(mut frames)) = timeout(SHORT_TIMEOUT, handshake).await else { return };
-    let needs_user = authenticator.as_ref().is_some_and(|it| it.sasl.is_some());
+
+    let settings = http2_settings();
+    let handshake = settings.handshake::<_, Bytes>(MeteredSocket::new(stream, Arc::clone(&inflow)));
+    let Ok(Ok(mut http2)) = timeout(HANDSHAKE_TIMEOUT, handshake).await else { return };
+
     let connection = Arc::new(Connection { caller, authenticator, user: ConnectionUser::default(), inflow });
-    let (mut dead, mut stopping) =
-        (Box::pin(until_dead(frames.ping_pong(), &connection.inflow)), Box::pin(broker.stopping.wait()));
-    let mut closed = Box::pin(connection.caller.context.connection.closed());
-    let (mut calls, mut deadline, mut is_closing) = (JoinSet::new(), Instant::now() + SHORT_TIMEOUT, false);
+    let mut dead = Box::pin(ping_until_dead(http2.ping_pong(), &connection.inflow));
+    let mut stopping = Box::pin(broker.stopping.wait());
+    let mut closed_by_operator = Box::pin(connection.caller.context.connection.closed());
+
+    let mut calls = JoinSet::new();
+    // When to send GOAWAY to a client that is idle or untrusted. After GOAWAY, when to drop the connection.
+    let mut deadline = Instant::now() + FIRST_CALL_TIMEOUT;
+    let mut has_sent_goaway = false;
     loop {
-        // A client that has not authenticated counts against no user's limits, so it cannot stay.
-        let is_trusted = !needs_user || connection.user.is_known();
-        let closes = tokio::select! {
-            accepted = frames.accept() => {
+        // A client that has not authenticated counts against no user's limits, so it cannot stay even if it has calls.
+        let has_deadline = has_sent_goaway || calls.is_empty() || !connection.is_trusted();
+        let mut sends_goaway = false;
+
+        tokio::select! {
+            accepted = http2.accept() => {
                 let Some(Ok((request, respond))) = accepted else { break };
                 match admission.admit(request.headers(), calls.len()) {
                     Some(memory) => {
-                        calls.spawn(call::run(Arc::clone(&connection), connection.inflow.busy(), memory, request, respond));
+                        let busy = connection.inflow.mark_busy();
+                        calls.spawn(call::run(Arc::clone(&connection), busy, memory, request, respond));
                     }
                     None if admission.is_overdrawn() => break,
-                    None => {
-                        let error = connection.caller.budget().reject();
-                        call::count(&connection, outbox::reject(respond, &error.into()));
-                    }
+                    None => call::reject_for_memory(&connection, respond),
                 }
-                false
             }
             Some(_) = calls.join_next() => {
-                if !is_closing && (!needs_user || connection.user.is_known()) {
+                if !has_sent_goaway && connection.is_trusted() {
                     deadline = Instant::now() + broker.config().connections_max_idle;
                 }
-                false
             }
-            () = sleep_until(deadline), if is_closing || calls.is_empty() || !is_trusted => {
-                if is_closing {
+            () = sleep_until(deadline), if has_deadline => {
+                if has_sent_goaway {
                     break;
                 }
-                calls.is_empty() || !connection.user.is_known()
+                // A call may have authenticated during the wait.
+                sends_goaway = calls.is_empty() || !connection.user.is_known();
             }
-            () = &mut stopping, if !is_closing => true,
+            () = &mut stopping, if !has_sent_goaway => sends_goaway = true,
             () = &mut dead => break,
-            () = &mut closed => break,
-        };
-        if closes {
-            frames.graceful_shutdown();
-            (is_closing, deadline) = (true, Instant::now() + SHORT_TIMEOUT);
+            () = &mut closed_by_operator => break,
+        }
+
+        if sends_goaway {
+            http2.graceful_shutdown();
+            has_sent_goaway = true;
+            deadline = Instant::now() + CLOSE_TIMEOUT;
         }
     }
+
     // The calls notice that their streams are gone, and release what they hold.
-    drop(frames);
+    drop(http2);
     while calls.join_next().await.is_some() {}
 }
 
-async fn until_dead(pings: Option<PingPong>, inflow: &Inflow) {
+fn http2_settings() -> Builder {
+    let mut builder = Builder::new();
+    builder
+        .max_concurrent_streams(MAX_CALLS)
+        .max_header_list_size(MAX_METADATA_BYTES)
+        .initial_window_size(CALL_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    builder
+}
+
+/// Pings the client regularly, and returns once it does not answer.
+async fn ping_until_dead(pings: Option<PingPong>, inflow: &Inflow) {
     let Some(mut pings) = pings else { return };
+
     loop {
         sleep(PING_INTERVAL).await;
         inflow.reset_if_idle();
-        if !matches!(timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await, Ok(Ok(_))) {
-            return;
-        }
+
+        let Ok(Ok(_pong)) = timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await else { return };
     }
 }

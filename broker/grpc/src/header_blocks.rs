@@ -1,59 +1,77 @@
-//! Charges the headers that h2 decodes and keeps without announcing a call: those of a block whose last frame has not
-//! arrived, and trailers. gRPC clients send no trailers, and continue a block only beyond 16 KiB.
+//! Charges the memory budget for the headers that h2 decodes and keeps without announcing a call: those of a block whose
+//! last frame has not arrived, and trailers. It finds them by following the frames in the bytes that h2 is about to read.
+//!
+//! Ordinary gRPC clients are not charged: they send no trailers, and split a block into frames only beyond 16 KiB.
+//!
+//! ```text
+//!  u24 length | u8 type | u8 flags | 1 reserved bit, u31 stream | payload
+//! ```
 
 use std::io;
 
 use alluvium_service::memory::Share;
 
+/// The size of the text that precedes a connection's first frame.
 const PREFACE_BYTES: usize = 24;
+const FRAME_HEAD_BYTES: usize = 9;
+
 const HEADERS: u8 = 1;
 const PUSH_PROMISE: u8 = 5;
 const CONTINUATION: u8 = 9;
+/// The flag of a block's last frame.
 const END_HEADERS: u8 = 4;
-/// The 1,000 headers that the limit on metadata allows.
+const STREAM_ID_MASK: u32 = u32::MAX >> 1;
+
+/// The charge for one block: the memory of the 1,000 headers that the limit on metadata allows.
 const BLOCK_BYTES: usize = 400 << 10;
 
 pub(crate) struct HeaderBlocks {
-    /// The header of the current frame, as far as it has arrived.
-    head: Vec<u8>,
-    /// The part of the current payload that has not arrived.
-    missing: usize,
-    last_stream: u32,
-    /// Whether the current frame belongs to a block of several frames, and whether it is the last of them.
-    is_continued: bool,
-    is_last: bool,
-    /// They count until the connection ends.
+    /// The head of the next frame, as far as it has arrived.
+    frame_head: Vec<u8>,
+    /// How much of the current frame's payload has not arrived.
+    missing_payload: usize,
+    current_frame: FramePosition,
+    highest_stream_id: u32,
+    /// The number of blocks that were trailers. They count until the connection ends.
     trailers: usize,
     memory: Share,
+}
+
+/// Where a frame stands relative to a block that has several frames.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FramePosition {
+    Outside,
+    /// More frames of the block follow.
+    Within,
+    /// It ends the block.
+    Last,
 }
 
 impl HeaderBlocks {
     pub(crate) fn new(memory: Share) -> Self {
         Self {
-            head: Vec::new(),
-            missing: PREFACE_BYTES,
-            last_stream: 0,
-            is_continued: false,
-            is_last: false,
+            frame_head: Vec::new(),
+            // The preface is skipped like a payload.
+            missing_payload: PREFACE_BYTES,
+            current_frame: FramePosition::Outside,
+            highest_stream_id: 0,
             trailers: 0,
             memory,
         }
     }
 
-    /// Call this before h2 gets the connection's next bytes. Fails if the client has no memory left for them.
-    pub(crate) fn charge(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        while let Some((byte, rest)) = bytes.get(self.missing..).and_then(<[u8]>::split_first) {
-            bytes = rest;
-            self.missing = 0;
-            self.head.push(*byte);
-            if let Ok(head) = self.head[..].try_into() {
-                self.head.clear();
-                self.begin_frame(head);
-            }
-        }
-        self.missing -= bytes.len();
-        let is_open = self.is_continued && (self.missing > 0 || !self.is_last);
-        let needed = BLOCK_BYTES * (self.trailers + usize::from(is_open));
+    /// Updates the charge for the connection's next bytes. Call it before h2 gets them. Fails if the client has no memory
+    /// left for them.
+    pub(crate) fn charge(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.follow_frames(bytes);
+
+        let has_open_block = match self.current_frame {
+            FramePosition::Outside => false,
+            FramePosition::Within => true,
+            FramePosition::Last => self.missing_payload > 0,
+        };
+        let needed = BLOCK_BYTES * (self.trailers + usize::from(has_open_block));
+
         if needed != self.memory.bytes() {
             self.memory.release();
             if needed > 0 && !self.memory.try_grow(needed) {
@@ -63,18 +81,46 @@ impl HeaderBlocks {
         Ok(())
     }
 
-    fn begin_frame(&mut self, head: [u8; 9]) {
-        let [high, middle, low, kind, flags, stream @ ..] = head;
-        self.missing = u32::from_be_bytes([0, high, middle, low]) as usize;
-        // Any other frame within a block ends the connection, but only once it has arrived whole.
-        let was_open = self.is_continued && !self.is_last;
-        self.is_last = flags & END_HEADERS != 0;
-        self.is_continued =
-            was_open || matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION) && !self.is_last;
+    /// Skips payloads, and collects the heads of frames byte by byte.
+    fn follow_frames(&mut self, mut bytes: &[u8]) {
+        while bytes.len() > self.missing_payload {
+            self.frame_head.push(bytes[self.missing_payload]);
+            bytes = &bytes[self.missing_payload + 1..];
+            self.missing_payload = 0;
+
+            if let Ok(head) = <[u8; FRAME_HEAD_BYTES]>::try_from(&self.frame_head[..]) {
+                self.frame_head.clear();
+                self.begin_frame(head);
+            }
+        }
+        self.missing_payload -= bytes.len();
+    }
+
+    fn begin_frame(&mut self, head: [u8; FRAME_HEAD_BYTES]) {
+        let [length_high, length_middle, length_low, kind, flags, stream @ ..] = head;
+        self.missing_payload = u32::from_be_bytes([0, length_high, length_middle, length_low]) as usize;
+
+        // Within a block, the type does not matter. A frame of another type ends the connection, but only once it has
+        // arrived whole.
+        let continues_block = self.current_frame == FramePosition::Within;
+        let has_headers = matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION);
+        let ends_headers = flags & END_HEADERS != 0;
+        self.current_frame = if continues_block && ends_headers {
+            FramePosition::Last
+        } else if continues_block || (has_headers && !ends_headers) {
+            FramePosition::Within
+        } else {
+            FramePosition::Outside
+        };
+
         if kind == HEADERS {
-            let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
-            self.trailers += usize::from(stream <= self.last_stream);
-            self.last_stream = self.last_stream.max(stream);
+            // Each new call has a higher stream ID, so any other headers are trailers.
+            let stream_id = u32::from_be_bytes(stream) & STREAM_ID_MASK;
+            if stream_id > self.highest_stream_id {
+                self.highest_stream_id = stream_id;
+            } else {
+                self.trailers += 1;
+            }
         }
     }
 }

@@ -1,19 +1,25 @@
-//! gRPC's health checking protocol.
+//! gRPC's health checking protocol. A service is healthy until the broker begins to stop.
+
+use std::time::Duration;
 
 use prost::Message;
+use tokio::time::timeout;
 
 use crate::{
-    call::User,
-    inbox::Inbox,
+    inbox::{Decoded, Inbox},
     outbox::Outbox,
     status::{Code, Status},
+    user::User,
 };
 
+/// The empty name stands for the whole server.
 const SERVICES: [&str; 4] = ["", "alluvium.v1.Topics", "alluvium.v1.Queues", "alluvium.v1.Jobs"];
+const MAX_REQUEST_BYTES: usize = 1024;
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
 const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 const SERVICE_UNKNOWN: i32 = 3;
-const WATCH_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
 #[derive(Message)]
 struct Request {
@@ -27,27 +33,49 @@ struct Response {
     status: i32,
 }
 
-/// With `watches`, reports each change until the broker stops.
-pub(crate) async fn report(user: &User, inbox: Inbox, outbox: &Outbox, watches: bool) -> Result<(), Status> {
-    let (Request { service }, _) = inbox.limited_to(1024).only().await?;
-    let mut reported = None;
+/// `Health/Check`: reports the status once.
+pub(crate) async fn check(user: &User, inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
+    let service = read_service_name(inbox).await?;
+
+    let status = status_of(user, &service);
+    if status == SERVICE_UNKNOWN {
+        return Err(Code::NotFound.because(format!("there is no service '{service:.200}'")));
+    }
+    outbox.send(Response { status }).await
+}
+
+/// `Health/Watch`: reports the status, and then each change, until the broker stops.
+pub(crate) async fn watch(user: &User, inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
+    let service = read_service_name(inbox).await?;
+
+    let mut last_reported = None;
     loop {
         // Checked before the status is read, so that a call that ends because the broker stops has reported that.
         let may_continue = user.check();
-        let status = if SERVICES.contains(&&*service) {
-            if user.broker.stopping.is_set() { NOT_SERVING } else { SERVING }
-        } else if watches {
-            SERVICE_UNKNOWN
-        } else {
-            return Err(Code::NotFound.because(format!("there is no service '{service:.200}'")));
-        };
-        if reported.replace(status) != Some(status) {
+
+        let status = status_of(user, &service);
+        if last_reported != Some(status) {
+            last_reported = Some(status);
             outbox.send(Response { status }).await?;
         }
-        if !watches {
-            return Ok(());
-        }
+
         may_continue?;
-        let _ = tokio::time::timeout(WATCH_INTERVAL, user.broker.stopping.wait()).await;
+        _ = timeout(WATCH_INTERVAL, user.broker.stopping.wait()).await;
+    }
+}
+
+async fn read_service_name(inbox: Inbox) -> Result<String, Status> {
+    let mut inbox = inbox.limited_to(MAX_REQUEST_BYTES);
+    let Decoded { message: Request { service }, .. } = inbox.only_message::<Request>().await?;
+    Ok(service)
+}
+
+fn status_of(user: &User, service: &str) -> i32 {
+    if !SERVICES.contains(&service) {
+        SERVICE_UNKNOWN
+    } else if user.broker.stopping.is_set() {
+        NOT_SERVING
+    } else {
+        SERVING
     }
 }

@@ -1,13 +1,15 @@
-//! Charges the memory budget for what a connection has received and no call has taken yet.
+//! Charges the memory budget for the data that a connection has received, and that no call has taken from h2 yet.
 //!
-//! HTTP/2 does not tell how much that is. An upper bound is what was read and not taken since the last moment at which every call
-//! was waiting for data, and so is the flow control window. While the budget does not grant that much, the socket is not read.
+//! h2 does not tell how much that is, but there are two upper bounds: the flow control window, and the bytes that were
+//! read and not taken since the last moment at which every call was waiting for data. While the budget does not grant
+//! the lower of them, the socket is not read.
 
 use std::{
     io::{self, IoSlice},
     pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use alluvium_service::{
@@ -16,108 +18,130 @@ use alluvium_service::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::{Duration, Sleep, sleep},
+    time::{Sleep, sleep},
 };
 
 use crate::header_blocks::HeaderBlocks;
 
+/// The flow control window of a connection.
 pub(crate) const CONNECTION_WINDOW: u32 = 2 << 20;
-const FREE_BYTES: usize = 64 << 10;
-const PAUSE: Duration = Duration::from_millis(5);
+/// This much untaken data counts as part of its connection.
+const EXEMPT_BYTES: usize = 64 << 10;
+/// How often a connection that waits for memory tries again.
+const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-pub(crate) struct Inflow(Mutex<State>);
+/// The account of a connection's untaken data.
+pub(crate) struct Inflow {
+    state: Mutex<State>,
+}
 
 struct State {
-    /// The calls that may have data which they have not taken.
-    busy: usize,
-    bytes: usize,
+    /// The number of calls that may have data which they have not taken.
+    busy_calls: usize,
+    /// An upper bound on that data.
+    untaken_bytes: usize,
     memory: Share,
     budget: Budget,
 }
 
-/// Marks a call as one that may have data.
-pub(crate) struct Busy(Arc<Inflow>);
+/// Counts a call as one that may have untaken data, until it is dropped.
+pub(crate) struct Busy {
+    inflow: Arc<Inflow>,
+}
 
 impl Inflow {
     pub(crate) fn new(budget: Budget) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(State { busy: 0, bytes: 0, memory: budget.charge(0), budget })))
+        let state = State { busy_calls: 0, untaken_bytes: 0, memory: budget.charge(0), budget };
+        Arc::new(Self { state: Mutex::new(state) })
     }
 
-    pub(crate) fn busy(self: &Arc<Self>) -> Busy {
-        lock(&self.0).busy += 1;
-        Busy(Arc::clone(self))
+    pub(crate) fn mark_busy(self: &Arc<Self>) -> Busy {
+        lock(&self.state).busy_calls += 1;
+        Busy { inflow: Arc::clone(self) }
     }
 
-    pub(crate) fn taken(&self, bytes: usize) {
-        let mut state = lock(&self.0);
-        state.bytes = state.bytes.saturating_sub(bytes);
+    pub(crate) fn note_taken(&self, bytes: usize) {
+        let mut state = lock(&self.state);
+        state.untaken_bytes = state.untaken_bytes.saturating_sub(bytes);
     }
 
-    /// Forgets the bytes that were not for a call. The calls must have had the time to notice their data.
+    /// If no call is busy, forgets the bytes that are left, because they were not data for a call.
+    ///
+    /// The calls must have had the time to notice their data.
     pub(crate) fn reset_if_idle(&self) {
-        let mut state = lock(&self.0);
-        if state.busy == 0 {
-            state.bytes = 0;
+        let mut state = lock(&self.state);
+        if state.busy_calls == 0 {
+            state.untaken_bytes = 0;
             state.memory.release();
         }
     }
 
-    fn add(&self, bytes: usize) {
-        let mut state = lock(&self.0);
-        state.bytes = (state.bytes + bytes).min(CONNECTION_WINDOW as usize);
+    fn note_read(&self, bytes: usize) {
+        let mut state = lock(&self.state);
+        state.untaken_bytes = (state.untaken_bytes + bytes).min(CONNECTION_WINDOW as usize);
     }
 
-    fn has_room(&self) -> bool {
-        let mut state = lock(&self.0);
-        let more = state.bytes.saturating_sub(FREE_BYTES + state.memory.bytes());
-        // The calls need memory too, to take the bytes.
-        more == 0
-            || more + state.budget.total() / 8 <= state.budget.for_records() && state.memory.try_grow(more)
+    /// Charges the untaken bytes that are not charged yet. Returns false if the budget does not grant them.
+    fn try_charge(&self) -> bool {
+        let mut state = lock(&self.state);
+        let uncharged = state.untaken_bytes.saturating_sub(EXEMPT_BYTES + state.memory.bytes());
+        if uncharged == 0 {
+            return true;
+        }
+
+        // The calls need memory too, in order to take the bytes.
+        let kept_for_calls = state.budget.total() / 8;
+        uncharged + kept_for_calls <= state.budget.for_records() && state.memory.try_grow(uncharged)
     }
 }
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        lock(&self.0.0).busy -= 1;
-        self.0.reset_if_idle();
+        lock(&self.inflow.state).busy_calls -= 1;
+        self.inflow.reset_if_idle();
     }
 }
 
-/// A socket whose reads count as inflow.
-pub(crate) struct Metered<S> {
+/// A socket whose reads are charged to an `Inflow` and to its `HeaderBlocks`. Writes pass through.
+pub(crate) struct MeteredSocket<S> {
     socket: S,
     inflow: Arc<Inflow>,
-    blocks: HeaderBlocks,
-    pause: Option<Pin<Box<Sleep>>>,
+    header_blocks: HeaderBlocks,
+    /// Set while the next read waits for memory.
+    retry_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Metered<S> {
+impl<S> MeteredSocket<S> {
     pub(crate) fn new(socket: S, inflow: Arc<Inflow>) -> Self {
-        let blocks = HeaderBlocks::new(lock(&inflow.0).budget.charge(0));
-        Self { socket, inflow, blocks, pause: None }
+        let header_blocks = HeaderBlocks::new(lock(&inflow.state).budget.charge(0));
+        Self { socket, inflow, header_blocks, retry_timer: None }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while !self.inflow.has_room() {
-            ready!(self.pause.get_or_insert_with(|| Box::pin(sleep(PAUSE))).as_mut().poll(context));
-            self.pause = None;
+        while !self.inflow.try_charge() {
+            let timer = self.retry_timer.get_or_insert_with(|| Box::pin(sleep(MEMORY_RETRY_INTERVAL)));
+            ready!(timer.as_mut().poll(context));
+            self.retry_timer = None;
             self.inflow.reset_if_idle();
         }
-        self.pause = None;
-        let before = into.filled().len();
-        ready!(Pin::new(&mut self.socket).poll_read(context, into))?;
-        self.inflow.add(into.filled().len() - before);
-        Poll::Ready(self.blocks.charge(&into.filled()[before..]))
+        self.retry_timer = None;
+
+        let start = buffer.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
+
+        let read = &buffer.filled()[start..];
+        self.inflow.note_read(read.len());
+        Poll::Ready(self.header_blocks.charge(read))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,6 +1,5 @@
 //! The messages of `proto/alluvium/v1.proto`, which describes their fields. A test keeps the two equal.
 
-use alluvium_service::operations::read;
 use bytes::Bytes;
 use prost::{Enumeration, Message};
 
@@ -85,19 +84,13 @@ pub(crate) struct ReadResponse {
 #[derive(Message)]
 pub(crate) struct Gap {
     #[prost(int32, tag = "1")]
-    partition: i32,
+    pub(crate) partition: i32,
     #[prost(int64, tag = "2")]
-    from: i64,
+    pub(crate) from: i64,
     #[prost(int64, tag = "3")]
-    to: i64,
+    pub(crate) to: i64,
     #[prost(string, tag = "4")]
-    reason: String,
-}
-
-impl From<&read::Gap> for Gap {
-    fn from(gap: &read::Gap) -> Self {
-        Self { partition: gap.partition, from: gap.from, to: gap.to, reason: gap.reason().to_owned() }
-    }
+    pub(crate) reason: String,
 }
 
 #[derive(Message)]
@@ -347,7 +340,7 @@ mod tests {
                 let kind = messages.next().unwrap();
                 let decoded = filled(&kind).transcode_to::<$name>().unwrap();
                 assert_eq!((kind.name(), decoded.encode_to_vec()), (stringify!($name), filled(&kind).encode_to_vec()));
-                assert!(kind.fields().all(|it| format!("{decoded:?}").contains(&format!(" {}: ", it.name()))), "{decoded:?}");
+                assert!(kind.fields().all(|field| format!("{decoded:?}").contains(&format!(" {}: ", field.name()))), "{decoded:?}");
             )+};
         }
         check!(Record Header ProduceRequest ProduceResponse ReadRequest ReadResponse Gap ReceiveRequest ReceiveResponse Delivery);
@@ -356,8 +349,8 @@ mod tests {
         for (at, kind) in file.enums().enumerate() {
             for value in kind.values() {
                 let own = [
-                    Action::try_from(value.number()).map(|it| format!("{it:?}")),
-                    JobState::try_from(value.number()).map(|it| format!("{it:?}")),
+                    Action::try_from(value.number()).map(|action| format!("{action:?}")),
+                    JobState::try_from(value.number()).map(|state| format!("{state:?}")),
                 ];
                 assert!(value.name().ends_with(&own[at].as_ref().unwrap().to_uppercase()), "{value:?}");
             }

@@ -1,25 +1,28 @@
-//! gRPC's server reflection, with which tools such as `grpcurl` need no `.proto` file. The files import nothing.
+//! gRPC's server reflection, with which tools such as `grpcurl` need no `.proto` file.
 
 use std::sync::LazyLock;
 
+use bytes::Bytes;
 use prost::Message;
 use prost_reflect::{DescriptorPool, FileDescriptor};
 use protox::file::File;
 
 use crate::{
-    call::User,
-    inbox::Inbox,
+    inbox::{Decoded, Inbox},
     outbox::Outbox,
     status::{Code, Status},
-    topics::has_next,
+    user::{User, wait_for_message},
 };
 
+/// The names and texts of the files. They import nothing, so a response never needs more than one.
 const FILES: [(&str, &str); 2] = [
     ("alluvium/v1.proto", include_str!("../proto/alluvium/v1.proto")),
     ("grpc/health/v1/health.proto", include_str!("../proto/grpc/health.proto")),
 ];
+const MAX_REQUEST_BYTES: usize = 4096;
 
-/// The fields 3 to 7 are alternatives. Those for extensions, of which there are none, are left out.
+/// `ServerReflectionRequest`, whose fields 3 to 7 are alternatives. Field 5 asks for an extension, and is left out
+/// because the files have none.
 #[derive(Message)]
 struct Request {
     #[prost(string, optional, tag = "3")]
@@ -32,27 +35,29 @@ struct Request {
     list_services: Option<String>,
 }
 
+/// `ServerReflectionResponse`, whose fields 4 to 7 are alternatives.
 #[derive(Message)]
 struct Response {
     #[prost(bytes = "bytes", tag = "2")]
-    original_request: bytes::Bytes,
+    original_request: Bytes,
     #[prost(message, optional, tag = "4")]
-    files: Option<List>,
+    files: Option<EncodedList>,
     #[prost(message, optional, tag = "5")]
     extension_numbers: Option<Named>,
     #[prost(message, optional, tag = "6")]
-    services: Option<List>,
+    services: Option<EncodedList>,
     #[prost(message, optional, tag = "7")]
-    error: Option<Error>,
+    error: Option<ErrorResponse>,
 }
 
-/// Encoded messages.
+/// Any message whose only field is a list of messages, which are encoded already.
 #[derive(Message)]
-struct List {
+struct EncodedList {
     #[prost(bytes, repeated, tag = "1")]
     items: Vec<Vec<u8>>,
 }
 
+/// Any message whose first field is a name, and whose other fields are empty.
 #[derive(Message)]
 struct Named {
     #[prost(string, tag = "1")]
@@ -60,13 +65,25 @@ struct Named {
 }
 
 #[derive(Message)]
-struct Error {
+struct ErrorResponse {
     #[prost(int32, tag = "1")]
     code: i32,
     #[prost(string, tag = "2")]
     message: String,
 }
 
+/// `ServerReflectionInfo`: answers each request of the stream.
+pub(crate) async fn serve(user: &User, inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
+    let mut inbox = inbox.limited_to(MAX_REQUEST_BYTES);
+
+    while wait_for_message(user, &mut inbox).await? {
+        let Decoded { message: request, encoded, .. } = inbox.next_message::<Request>().await?;
+        outbox.send(Response { original_request: encoded, ..answer(request) }).await?;
+    }
+    Ok(())
+}
+
+/// The descriptors of `FILES`, which are parsed on first use.
 pub(crate) fn pool() -> &'static DescriptorPool {
     static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
         let mut pool = DescriptorPool::new();
@@ -79,44 +96,51 @@ pub(crate) fn pool() -> &'static DescriptorPool {
     &POOL
 }
 
-/// The file with the service, message or enum that is or contains `symbol`.
-fn file_of(symbol: &str) -> Option<FileDescriptor> {
-    let find = |name: &str| {
-        let service = pool().get_service_by_name(name).map(|it| it.parent_file());
-        service
-            .or(pool().get_message_by_name(name).map(|it| it.parent_file()))
-            .or(pool().get_enum_by_name(name).map(|it| it.parent_file()))
-    };
-    find(symbol).or_else(|| find(symbol.rsplit_once('.')?.0))
-}
-
-fn respond(request: Request) -> Response {
-    let file = request
-        .file_by_filename
-        .and_then(|it| pool().get_file_by_name(&it))
-        .or(request.file_containing_symbol.as_deref().and_then(file_of));
-    let services =
-        || pool().services().map(|it| Named { name: it.full_name().to_owned() }.encode_to_vec()).collect();
+fn answer(request: Request) -> Response {
     let mut response = Response::default();
-    match (file, request.all_extension_numbers_of_type, request.list_services) {
-        (Some(file), ..) => response.files = Some(List { items: vec![file.encode_to_vec()] }),
-        (_, Some(name), _) if file_of(&name).is_some() => response.extension_numbers = Some(Named { name }),
-        (.., Some(_)) => response.services = Some(List { items: services() }),
-        _ => {
-            response.error = Some(Error {
-                code: Code::NotFound as i32,
-                message: "there is no such file or symbol".to_owned(),
-            })
-        }
+
+    if let Some(file) = requested_file(&request) {
+        response.files = Some(EncodedList { items: vec![file.encode_to_vec()] });
+    } else if let Some(name) = request.all_extension_numbers_of_type
+        && file_containing(&name).is_some()
+    {
+        response.extension_numbers = Some(Named { name });
+    } else if request.list_services.is_some() {
+        response.services = Some(list_services());
+    } else {
+        let message = "there is no such file or symbol".to_owned();
+        response.error = Some(ErrorResponse { code: Code::NotFound as i32, message });
     }
     response
 }
 
-pub(crate) async fn serve(user: &User, inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
-    let mut inbox = inbox.limited_to(4096);
-    while has_next(user, &mut inbox).await? {
-        let (request, original_request, _) = inbox.first().await?;
-        outbox.send(Response { original_request, ..respond(request) }).await?;
+fn requested_file(request: &Request) -> Option<FileDescriptor> {
+    let by_name = request.file_by_filename.as_deref().and_then(|name| pool().get_file_by_name(name));
+    by_name.or_else(|| file_containing(request.file_containing_symbol.as_deref()?))
+}
+
+/// The file that defines `symbol`: a service, message or enum, or a member of one.
+fn file_containing(symbol: &str) -> Option<FileDescriptor> {
+    file_defining(symbol).or_else(|| {
+        let (parent, _member) = symbol.rsplit_once('.')?;
+        file_defining(parent)
+    })
+}
+
+fn file_defining(name: &str) -> Option<FileDescriptor> {
+    if let Some(service) = pool().get_service_by_name(name) {
+        return Some(service.parent_file());
     }
-    Ok(())
+    if let Some(message) = pool().get_message_by_name(name) {
+        return Some(message.parent_file());
+    }
+    pool().get_enum_by_name(name).map(|enumeration| enumeration.parent_file())
+}
+
+fn list_services() -> EncodedList {
+    let mut items = Vec::new();
+    for service in pool().services() {
+        items.push(Named { name: service.full_name().to_owned() }.encode_to_vec());
+    }
+    EncodedList { items }
 }

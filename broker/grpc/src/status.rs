@@ -1,13 +1,22 @@
-//! The status with which a call ends.
+//! The status with which a call ends, and how the broker's errors map to it.
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service::error::ServiceError;
 use http::{HeaderMap, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-/// Clients limit the size of metadata to 8 KiB, and an escape takes three bytes.
-const MESSAGE_BYTES: usize = 1500;
+/// A longer message is truncated. Clients limit the size of metadata to 8 KiB, and an escape takes three bytes.
+const MAX_MESSAGE_BYTES: usize = 1500;
+/// The ASCII characters that are percent-encoded in `grpc-message`.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
+#[derive(Debug)]
+pub(crate) struct Status {
+    pub(crate) code: Code,
+    message: String,
+    /// The Kafka error code, if the status comes from the service.
+    error: Option<ErrorCode>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
@@ -27,41 +36,21 @@ pub(crate) enum Code {
     Unauthenticated = 16,
 }
 
-#[derive(Debug)]
-pub(crate) struct Status {
-    pub(crate) code: Code,
-    message: String,
-    error: Option<ErrorCode>,
-}
+impl Status {
+    pub(crate) fn trailers(&self) -> HeaderMap {
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", HeaderValue::from(self.code as u16));
 
-impl Code {
-    pub(crate) fn because(self, message: impl Into<String>) -> Status {
-        Status { code: self, message: message.into(), error: None }
-    }
-
-    fn of(error: ErrorCode) -> Self {
-        use ErrorCode as E;
-        match error {
-            E::SaslAuthenticationFailed => Self::Unauthenticated,
-            E::TopicAuthorizationFailed
-            | E::GroupAuthorizationFailed
-            | E::ClusterAuthorizationFailed
-            | E::PolicyViolation => Self::PermissionDenied,
-            E::UnknownTopicOrPartition | E::UnknownTopicId | E::GroupIdNotFound | E::ResourceNotFound => {
-                Self::NotFound
-            }
-            E::TopicAlreadyExists | E::DuplicateResource => Self::AlreadyExists,
-            E::InvalidRecordState | E::UnsupportedVersion | E::InconsistentGroupProtocol => {
-                Self::FailedPrecondition
-            }
-            E::MessageTooLarge | E::RecordListTooLarge | E::ThrottlingQuotaExceeded => {
-                Self::ResourceExhausted
-            }
-            E::OffsetOutOfRange => Self::OutOfRange,
-            E::UnknownServerError => Self::Internal,
-            retriable if retriable.is_retriable() => Self::Unavailable,
-            _ => Self::InvalidArgument,
+        let end = self.message.floor_char_boundary(MAX_MESSAGE_BYTES);
+        let message = utf8_percent_encode(self.message[..end].trim(), ESCAPED).to_string();
+        if !message.is_empty() {
+            insert_text(&mut trailers, "grpc-message", &message);
         }
+
+        if let Some(error) = self.error {
+            insert_text(&mut trailers, "alluvium-error", error.name());
+        }
+        trailers
     }
 }
 
@@ -71,24 +60,39 @@ impl From<ServiceError> for Status {
     }
 }
 
-impl Status {
-    pub(crate) fn trailers(&self) -> HeaderMap {
-        let mut trailers = HeaderMap::new();
-        trailers.insert(http::HeaderName::from_static("grpc-status"), HeaderValue::from(self.code as u16));
-        let message = utf8_percent_encode(
-            self.message[..self.message.floor_char_boundary(MESSAGE_BYTES)].trim(),
-            ESCAPED,
-        )
-        .to_string();
-        let texts = [
-            ("grpc-message", Some(&*message).filter(|it| !it.is_empty())),
-            ("alluvium-error", self.error.map(ErrorCode::name)),
-        ];
-        for (name, text) in texts {
-            if let Some(Ok(value)) = text.map(HeaderValue::from_str) {
-                trailers.insert(name, value);
-            }
+impl Code {
+    pub(crate) fn because(self, message: impl Into<String>) -> Status {
+        Status { code: self, message: message.into(), error: None }
+    }
+
+    fn of(error: ErrorCode) -> Self {
+        match error {
+            ErrorCode::SaslAuthenticationFailed => Self::Unauthenticated,
+            ErrorCode::TopicAuthorizationFailed
+            | ErrorCode::GroupAuthorizationFailed
+            | ErrorCode::ClusterAuthorizationFailed
+            | ErrorCode::PolicyViolation => Self::PermissionDenied,
+            ErrorCode::UnknownTopicOrPartition
+            | ErrorCode::UnknownTopicId
+            | ErrorCode::GroupIdNotFound
+            | ErrorCode::ResourceNotFound => Self::NotFound,
+            ErrorCode::TopicAlreadyExists | ErrorCode::DuplicateResource => Self::AlreadyExists,
+            ErrorCode::InvalidRecordState
+            | ErrorCode::UnsupportedVersion
+            | ErrorCode::InconsistentGroupProtocol => Self::FailedPrecondition,
+            ErrorCode::MessageTooLarge
+            | ErrorCode::RecordListTooLarge
+            | ErrorCode::ThrottlingQuotaExceeded => Self::ResourceExhausted,
+            ErrorCode::OffsetOutOfRange => Self::OutOfRange,
+            ErrorCode::UnknownServerError => Self::Internal,
+            _ if error.is_retriable() => Self::Unavailable,
+            _ => Self::InvalidArgument,
         }
-        trailers
+    }
+}
+
+fn insert_text(trailers: &mut HeaderMap, name: &'static str, text: &str) {
+    if let Ok(value) = HeaderValue::from_str(text) {
+        trailers.insert(name, value);
     }
 }

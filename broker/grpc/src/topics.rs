@@ -1,8 +1,8 @@
 //! The service `Topics`: producing and reading.
 
-use std::{mem::take, time::Duration};
+use std::{mem, time::Duration};
 
-use alluvium_formats::records::json::ProducedRecord;
+use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use alluvium_schemas::JsonStyle;
 use alluvium_service::operations::{
     append::{WithinQuota, append, authorize_append, single_use_producer_id, wait_for_quota},
@@ -11,111 +11,140 @@ use alluvium_service::operations::{
 };
 
 use crate::{
-    call::User,
-    inbox::Inbox,
+    inbox::{Decoded, Inbox},
     messages::{Gap, ProduceRequest, ProduceResponse, ReadRequest, ReadResponse, Record},
     outbox::Outbox,
-    records::{RESPONSE_BYTES, RESPONSE_RECORDS},
+    records::{MAX_RESPONSE_BYTES, MAX_RESPONSE_RECORDS},
     status::{Code, Status},
+    user::{CHECK_INTERVAL, User, wait_for_message},
 };
 
-/// How often an idle stream checks whether its user may continue.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Waits for the next message of a stream. Returns false at its end.
-pub(crate) async fn has_next(user: &User, inbox: &mut Inbox) -> Result<bool, Status> {
-    loop {
-        user.check()?;
-        tokio::select! {
-            has_more = inbox.has_more() => return has_more,
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-            () = user.broker.stopping.wait() => {}
-        }
-    }
+/// `Topics/Produce`.
+pub(crate) async fn produce(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
+    let within_quota = wait_for_quota(user).await;
+    let request = inbox.only_message().await?;
+    answer_produce(user, within_quota, request, outbox).await
 }
 
-pub(crate) async fn produce(
-    user: &User,
-    mut inbox: Inbox,
-    outbox: &Outbox,
-    is_stream: bool,
-) -> Result<(), Status> {
-    while !is_stream || has_next(user, &mut inbox).await? {
-        // A throttled client waits before its request is read and after it is freed, so it holds no memory.
+/// `Topics/ProduceStream`.
+pub(crate) async fn produce_stream(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
+    while wait_for_message(user, &mut inbox).await? {
         let within_quota = wait_for_quota(user).await;
-        let (request, bytes, memory) = if is_stream { inbox.first().await? } else { inbox.last().await? };
-        let response = append_all(user, within_quota, request, &bytes).await?;
-        drop((bytes, memory));
-        wait_for_quota(user).await;
-        outbox.send(response).await?;
-        if !is_stream {
-            break;
+        let request = inbox.next_message().await?;
+        answer_produce(user, within_quota, request, outbox).await?;
+    }
+    Ok(())
+}
+
+/// `Topics/Read`.
+pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
+    let Decoded { message: request, memory: _memory, .. } = inbox.only_message::<ReadRequest>().await?;
+    let follows = request.follow;
+    let mut records_left = if request.limit == 0 { u64::MAX } else { request.limit };
+    let max_wait = if follows { CHECK_INTERVAL } else { Duration::ZERO };
+
+    // The first response has only the starting position.
+    let mut cursor = open_cursor(user, request).await?;
+    outbox.send(ReadResponse { records: Vec::new(), next: cursor.to_text(), gaps: Vec::new() }).await?;
+
+    while records_left > 0 {
+        user.check()?;
+
+        let positions_before = cursor.positions.clone();
+        let max_records = records_left.min(MAX_RESPONSE_RECORDS as u64) as usize;
+        let records = cursor.next(user, max_records, max_wait).await?;
+
+        let has_moved = cursor.positions != positions_before || !cursor.gaps.is_empty();
+        if has_moved {
+            records_left -= records.len() as u64;
+            let response = read_response(&mut cursor, records);
+            outbox.send(response).await?;
+        } else if !follows {
+            return user.check();
         }
     }
     Ok(())
 }
 
-async fn append_all(
+/// Appends the records of a request, and sends the response.
+///
+/// A throttled client waits before its request is read and after it is freed, so that it holds no memory meanwhile.
+async fn answer_produce(
+    user: &User,
+    within_quota: WithinQuota,
+    request: Decoded<ProduceRequest>,
+    outbox: &Outbox,
+) -> Result<(), Status> {
+    let Decoded { message, encoded, memory } = request;
+    let response = append_records(user, within_quota, message, &encoded).await?;
+    drop(encoded);
+    drop(memory);
+
+    wait_for_quota(user).await;
+    outbox.send(response).await
+}
+
+/// Appends the records of `request`. With an idempotency key, its `encoded` form tells a repetition from another request.
+async fn append_records(
     user: &User,
     within_quota: WithinQuota,
     request: ProduceRequest,
-    bytes: &[u8],
+    encoded: &[u8],
 ) -> Result<ProduceResponse, Status> {
-    let ProduceRequest { topic, records, idempotency_key: key } = request;
-    authorize_append(user, &topic).map_err(|it| it.of(format_args!("topic '{topic:.250}'")))?;
-    let producer =
-        (!key.is_empty()).then(|| single_use_producer_id(user, key.as_bytes(), [bytes], Some("grpc")));
-    let topic = find(user, &topic, !records.is_empty()).await?;
+    let ProduceRequest { topic, records, idempotency_key } = request;
+    authorize_append(user, &topic).map_err(|error| error.of(format_args!("topic '{topic:.250}'")))?;
+
+    let producer_id = if idempotency_key.is_empty() {
+        None
+    } else {
+        Some(single_use_producer_id(user, idempotency_key.as_bytes(), [encoded], Some("grpc")))
+    };
+    let may_create = !records.is_empty();
+    let topic = find(user, &topic, may_create).await?;
+
     let records: Vec<_> = records.into_iter().map(ProducedRecord::from).collect();
-    let appended = append(user, within_quota, &topic, &records, producer).await?;
+    let appended = append(user, within_quota, &topic, &records, producer_id).await?;
+
     let mut response = ProduceResponse::default();
-    for (at, (partition, offset)) in appended.results.into_iter().enumerate() {
-        match offset {
-            Ok(offset) => response.offsets.push(offset),
+    for (index, (partition, result)) in appended.results.into_iter().enumerate() {
+        let offset = match result {
+            Ok(offset) => offset,
             Err(error) if appended.conflict.is_some() => {
                 return Err(Code::FailedPrecondition.because(error.reason));
             }
-            Err(error) => return Err(error.of(format_args!("records[{at}]")).into()),
-        }
+            Err(error) => return Err(error.of(format_args!("records[{index}]")).into()),
+        };
         response.partitions.push(partition);
+        response.offsets.push(offset);
     }
     Ok(response)
 }
 
-pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
-    let (ReadRequest { topic, offset, partition, follow, limit, read_committed, filter, decode }, _memory) =
-        inbox.only().await?;
-    let (topic, start) =
-        (find(user, &topic, false).await?, if offset.is_empty() { "start" } else { &offset });
-    let cursor = Cursor::open(user, topic, partition, start, read_committed.unwrap_or(true)).await?;
-    let mut cursor = Cursor {
-        filter,
+async fn open_cursor(user: &User, request: ReadRequest) -> Result<Cursor, Status> {
+    let topic = find(user, &request.topic, false).await?;
+    let start = if request.offset.is_empty() { "start" } else { request.offset.as_str() };
+    let read_committed = request.read_committed.unwrap_or(true);
+
+    let cursor = Cursor::open(user, topic, request.partition, start, read_committed).await?;
+    Ok(Cursor {
+        filter: request.filter,
         is_binary: true,
         waits_for_memory: true,
-        decodes: decode.then_some(JsonStyle::Plain),
-        max_bytes: RESPONSE_BYTES,
+        decodes: request.decode.then_some(JsonStyle::Plain),
+        max_bytes: MAX_RESPONSE_BYTES,
         ..cursor
-    };
-    let (mut left, wait) =
-        (if limit == 0 { u64::MAX } else { limit }, if follow { POLL_INTERVAL } else { Duration::ZERO });
-    outbox.send(ReadResponse { records: Vec::new(), next: cursor.to_text(), gaps: Vec::new() }).await?;
-    while left > 0 {
-        user.check()?;
-        let before = cursor.positions.clone();
-        let records = cursor.next(user, left.min(RESPONSE_RECORDS as u64) as usize, wait).await?;
-        if cursor.positions == before && cursor.gaps.is_empty() {
-            if follow {
-                continue;
-            }
-            return user.check();
-        }
-        left -= records.len() as u64;
-        let mut notes = take(&mut cursor.notes).into_iter();
-        let records =
-            records.into_iter().map(|it| Record::new(it, notes.next().unwrap_or_default())).collect();
-        cursor.memory = None;
-        let gaps = cursor.gaps.iter().map(Gap::from).collect();
-        outbox.send(ReadResponse { records, next: cursor.to_text(), gaps }).await?;
-    }
-    Ok(())
+    })
+}
+
+/// Builds the response for the `records` that `cursor` has just returned.
+fn read_response(cursor: &mut Cursor, records: Vec<ConsumedRecord>) -> ReadResponse {
+    let mut notes = mem::take(&mut cursor.notes).into_iter();
+    let records =
+        records.into_iter().map(|record| Record::new(record, notes.next().unwrap_or_default())).collect();
+
+    // From here on, the outbox charges the records.
+    cursor.memory = None;
+
+    let gaps = cursor.gaps.iter().map(Gap::from).collect();
+    ReadResponse { records, next: cursor.to_text(), gaps }
 }
