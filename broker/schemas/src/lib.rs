@@ -35,7 +35,7 @@ pub use self::{
     decoder::{Decoder, Notes},
     file::SchemaRequest,
     fuzzing::fuzz,
-    protobuf::{MovedMessage, is_descriptor, normalized},
+    protobuf::{is_descriptor, normalized},
     schema::{Encoder, Encoders, JsonStyle, Schema},
     source::{Format, Reference, Source},
     work::{Cancellation, Stopwatch},

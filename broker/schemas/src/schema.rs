@@ -15,7 +15,7 @@ use crate::{
     avro::{Avro, without_comments},
     json::JsonSchema,
     limits::Origin,
-    protobuf::{MovedMessage, Protobuf},
+    protobuf::Protobuf,
     source::{Dependencies, Find, without_bom},
     wire::Framed,
     work::{self, Turn},
@@ -94,14 +94,6 @@ impl Schema {
             Parsed::Protobuf(protobuf) => protobuf.memory(),
         };
         BASE_BYTES + 2 * text_bytes(&self.source, &self.dependencies) + parsed_bytes
-    }
-
-    /// The messages whose indexes differ from their positions in protoc's descriptor. Empty unless this is Protobuf.
-    pub fn moved_messages(&self) -> Vec<MovedMessage> {
-        match &self.parsed {
-            Parsed::Protobuf(protobuf) => protobuf.moved_messages(),
-            _ => Vec::new(),
-        }
     }
 
     /// A Protobuf schema as a `FileDescriptorProto` in base64. `None` for the other formats.
