@@ -23,19 +23,23 @@ use crate::{
         error::CommandError,
         notice::note,
         output::{Column, Report},
+        units::plain_value,
     },
 };
 
 /// Kafka's codes for the GROUP resource type and the DYNAMIC_GROUP_CONFIG source.
 const GROUP: i8 = 32;
 const SET_ON_GROUP: i8 = 8;
+/// The operations of IncrementalAlterConfigs.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
 
 #[derive(Args)]
 pub(crate) struct ConfigArgs {
     /// The group
     pub(crate) group: String,
     /// Settings to change; NAME= resets a setting to its default
-    #[arg(value_name = "NAME=VALUE", value_parser = change)]
+    #[arg(value_name = "NAME=VALUE", value_parser = parse_change)]
     changes: Vec<AlterableConfig>,
     /// Set this setting to an empty value, such as a declared dead-letter exchange
     #[arg(long, value_name = "NAME")]
@@ -44,15 +48,49 @@ pub(crate) struct ConfigArgs {
     consent: Consent,
 }
 
-fn change(text: &str) -> Result<AlterableConfig, String> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    Ok(AlterableConfig {
-        name: name.into(),
-        config_operation: value.is_empty().into(),
-        value: Some(crate::terminal::units::plain_value(name, value)?.into()),
-    })
+pub(crate) async fn run(
+    context: &Context,
+    command: &'static str,
+    ConfigArgs { group, mut changes, empty, consent }: ConfigArgs,
+) -> Result<Exit, CommandError> {
+    for name in empty {
+        changes.push(AlterableConfig { name: name.into(), config_operation: SET, value: Some("".into()) });
+    }
+
+    let client = Client::connect(&context.settings).await?;
+    let mut settings = settings_of(&client, &group).await?;
+    if !changes.is_empty() {
+        check_resets(&settings, &changes)?;
+        let dry_run = !accept_losses(context, &consent, &group, &settings, &changes).await?;
+
+        alter(&client, &group, changes.clone(), dry_run).await?;
+        if dry_run {
+            note("nothing was changed; these are the current values");
+        }
+
+        settings = settings_of(&client, &group).await?;
+        settings.retain(|setting| changes.iter().any(|change| change.name == setting.name));
+    }
+
+    let columns = [
+        Column::left("SETTING", "setting"),
+        Column::left("VALUE", "value"),
+        Column::left("SOURCE", "source").in_csv("from"),
+        Column::left("DESCRIPTION", "meaning").in_csv("meaning").wide(),
+    ];
+    let mut report = Report::new(command, &columns);
+    for setting in settings {
+        report.row(json!({
+            "setting": *setting.name,
+            "value": setting.value.as_deref(),
+            "source": if setting.config_source == SET_ON_GROUP { "group" } else { "default" },
+            "meaning": setting.documentation.as_deref(),
+        }));
+    }
+    report.print(&context.terminal)
 }
 
+/// All settings of a group, including those that have their default.
 pub(crate) async fn settings_of(
     client: &Client,
     group: &str,
@@ -63,9 +101,48 @@ pub(crate) async fn settings_of(
         configuration_keys: None,
     }];
     let request = DescribeConfigsRequest { resources, include_documentation: true, include_synonyms: false };
+
     let result = client.request(&request).await?.results.pop().unwrap_or_default();
-    succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())
-        .map(|()| result.configs)
+    succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())?;
+    Ok(result.configs)
+}
+
+pub(crate) async fn alter(
+    client: &Client,
+    group: &str,
+    configs: Vec<AlterableConfig>,
+    validate_only: bool,
+) -> Result<(), Failure> {
+    let resources = vec![AlterConfigsResource { resource_type: GROUP, resource_name: group.into(), configs }];
+    let request = IncrementalAlterConfigsRequest { resources, validate_only };
+
+    for result in client.request_admin(&request).await?.responses {
+        succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())?;
+    }
+    Ok(())
+}
+
+fn parse_change(text: &str) -> Result<AlterableConfig, String> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok(AlterableConfig {
+        name: name.into(),
+        config_operation: if value.is_empty() { DELETE } else { SET },
+        value: Some(plain_value(name, value)?.into()),
+    })
+}
+
+/// Rejects the reset of an unknown setting, which brokers silently ignore.
+fn check_resets(
+    settings: &[DescribeConfigsResourceResult],
+    changes: &[AlterableConfig],
+) -> Result<(), Failure> {
+    for change in changes {
+        let is_known = settings.iter().any(|setting| setting.name == change.name);
+        if change.config_operation == DELETE && !is_known {
+            return Err(Failure::usage(&*change.name, format!("groups have no setting '{}'", change.name)));
+        }
+    }
+    Ok(())
 }
 
 /// Shows which of a queue's records the changes give up. Returns whether to go ahead.
@@ -79,7 +156,7 @@ async fn accept_losses(
     let mut settings = Edits::new();
     let mut suspected = Vec::new();
     for change in changes {
-        let is_reset = change.config_operation != 0;
+        let is_reset = change.config_operation == DELETE;
         let value = if is_reset { None } else { change.value.as_deref() };
         settings.insert(change.name.to_string(), value.map(str::to_owned));
 
@@ -92,64 +169,4 @@ async fn accept_losses(
 
     let planned = [Change::GroupSettings { group: group.to_owned(), settings }];
     preview::accept(context, consent, &planned, suspected, "Change the settings?").await
-}
-
-pub(crate) async fn alter(
-    client: &Client,
-    group: &str,
-    configs: Vec<AlterableConfig>,
-    validate_only: bool,
-) -> Result<(), Failure> {
-    let resources = vec![AlterConfigsResource { resource_type: GROUP, resource_name: group.into(), configs }];
-    for result in
-        client.request_admin(&IncrementalAlterConfigsRequest { resources, validate_only }).await?.responses
-    {
-        succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())?;
-    }
-    Ok(())
-}
-
-pub(crate) async fn run(
-    context: &Context,
-    command: &'static str,
-    ConfigArgs { group, mut changes, empty, consent }: ConfigArgs,
-) -> Result<Exit, CommandError> {
-    changes.extend(empty.into_iter().map(|name| AlterableConfig {
-        name: name.into(),
-        config_operation: 0,
-        value: Some("".into()),
-    }));
-    let client = Client::connect(&context.settings).await?;
-    let mut settings = settings_of(&client, &group).await?;
-    if !changes.is_empty() {
-        // Brokers silently ignore the deletion of an unknown setting, so check for it here.
-        if let Some(unknown) = changes
-            .iter()
-            .find(|change| change.config_operation != 0 && settings.iter().all(|it| it.name != change.name))
-        {
-            return Err(
-                Failure::usage(&*unknown.name, format!("groups have no setting '{}'", unknown.name)).into()
-            );
-        }
-        let dry_run = !accept_losses(context, &consent, &group, &settings, &changes).await?;
-
-        alter(&client, &group, changes.clone(), dry_run).await?;
-        if dry_run {
-            note("nothing was changed; these are the current values");
-        }
-        settings = settings_of(&client, &group).await?;
-        settings.retain(|it| changes.iter().any(|change| change.name == it.name));
-    }
-    let columns = [
-        Column::left("SETTING", "setting"),
-        Column::left("VALUE", "value"),
-        Column::left("SOURCE", "source").in_csv("from"),
-        Column::left("DESCRIPTION", "meaning").in_csv("meaning").wide(),
-    ];
-    let mut report = Report::new(command, &columns);
-    for it in settings {
-        let source = if it.config_source == SET_ON_GROUP { "group" } else { "default" };
-        report.row(json!({"setting": *it.name, "value": it.value.as_deref(), "source": source, "meaning": it.documentation.as_deref()}));
-    }
-    report.print(&context.terminal)
 }

@@ -1,6 +1,10 @@
 //! `alluvium group delete`: deletes groups after confirmation.
 
-use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
+use alluvium_client::{
+    Client,
+    connection::kafka_failure,
+    failure::{Exit, Failure},
+};
 use alluvium_protocol::{ErrorCode, Str, messages::delete_groups::DeleteGroupsRequest};
 use clap::Args;
 use serde_json::json;
@@ -29,6 +33,13 @@ pub(crate) struct DeleteArgs {
     dry_run: bool,
 }
 
+/// A group that can be deleted.
+struct Deletion<'a> {
+    group: &'a str,
+    /// The number of partitions in which it has an offset.
+    partitions: usize,
+}
+
 pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new(
@@ -39,64 +50,80 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             Column::left("RESULT", "result"),
         ],
     );
-    let mut to_delete = Vec::new();
-    for group in &arguments.groups {
-        match known(&client, group).await {
-            // Fail early with NON_EMPTY_GROUP, as the coordinator would.
-            Ok(known) if !known.described.members.is_empty() => {
-                report.fail(kafka_failure(
-                    ErrorCode::NonEmptyGroup.number(),
-                    group,
-                    &format!("group '{group}' was not deleted"),
-                    None,
-                ));
-            }
-            Ok(known) => to_delete.push((group, known.committed.len())),
-            Err(failure)
-                if failure.error_code() == Some(ErrorCode::GroupIdNotFound)
-                    && client.share_group(group).await?.is_some() =>
-            {
-                to_delete.push((group, client.share_group_offsets(group, false).await?.len()));
-            }
-            Err(failure) if failure.code.is_some() => report.fail(failure),
-            Err(failure) => return Err(failure.into()),
-        }
+
+    let deletions = plan(&client, &arguments.groups, &mut report).await?;
+    let changes: Vec<Change> = deletions
+        .iter()
+        .map(|deletion| Change::DeleteOffsets { group: deletion.group.to_owned(), topics: None })
+        .collect();
+    preview::show(context, &changes).await;
+    if !deletions.is_empty() && !arguments.yes && !arguments.dry_run {
+        confirm_deletions(&deletions).await?;
     }
 
-    let planned: Vec<Change> = to_delete
-        .iter()
-        .map(|(group, _)| Change::DeleteOffsets { group: (*group).clone(), topics: None })
-        .collect();
-    preview::show(context, &planned).await;
-    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
-        let list = to_delete.iter().map(|(group, partitions)| {
-            format!("{group}: committed offsets of {}", count_of(*partitions, "partition"))
-        });
-        let question = format!(
-            "Delete {} with the committed offsets of {}?",
-            count_of(to_delete.len(), "group"),
-            count_of(to_delete.iter().map(|(_, partitions)| partitions).sum(), "partition")
-        );
-        confirm(list.collect(), question, "groups").await?;
-    }
-    for (group, partitions) in to_delete {
-        if !arguments.dry_run {
-            let request = DeleteGroupsRequest { groups_names: vec![Str::from(group.as_str())] };
-            let deleted = client
-                .request_coordinator(group, &request, |response| {
-                    response.results.first().map_or(0, |result| result.error_code)
-                })
-                .await;
-            if let Err(failure) = deleted {
-                report.fail(failure);
-                continue;
-            }
+    let result = if arguments.dry_run { "would be deleted" } else { "deleted" };
+    for Deletion { group, partitions } in deletions {
+        if !arguments.dry_run
+            && let Err(failure) = delete(&client, group).await
+        {
+            report.fail(failure);
+            continue;
         }
-        report.row(json!({
-            "group": group,
-            "partitions": partitions,
-            "result": if arguments.dry_run { "would be deleted" } else { "deleted" },
-        }));
+        report.row(json!({"group": group, "partitions": partitions, "result": result}));
     }
     report.print(&context.terminal)
+}
+
+/// Finds the consumer groups and share groups that can be deleted, and adds a failure to `report` for each other name.
+async fn plan<'a>(
+    client: &Client,
+    groups: &'a [String],
+    report: &mut Report,
+) -> Result<Vec<Deletion<'a>>, Failure> {
+    let mut deletions = Vec::new();
+    for group in groups {
+        match known(client, group).await {
+            // Fail early with NON_EMPTY_GROUP, as the coordinator would.
+            Ok(known) if !known.described.members.is_empty() => {
+                let what = format!("group '{group}' was not deleted");
+                report.fail(kafka_failure(ErrorCode::NonEmptyGroup.number(), group, &what, None));
+            }
+            Ok(known) => deletions.push(Deletion { group, partitions: known.committed.len() }),
+            Err(failure) => {
+                let is_missing = failure.error_code() == Some(ErrorCode::GroupIdNotFound);
+                if is_missing && client.share_group(group).await?.is_some() {
+                    let partitions = client.share_group_offsets(group, false).await?.len();
+                    deletions.push(Deletion { group, partitions });
+                } else if failure.code.is_some() {
+                    report.fail(failure);
+                } else {
+                    return Err(failure);
+                }
+            }
+        }
+    }
+    Ok(deletions)
+}
+
+async fn confirm_deletions(deletions: &[Deletion<'_>]) -> Result<(), Failure> {
+    let mut lines = Vec::new();
+    let mut all_partitions = 0;
+    for Deletion { group, partitions } in deletions {
+        lines.push(format!("{group}: committed offsets of {}", count_of(*partitions, "partition")));
+        all_partitions += partitions;
+    }
+
+    let groups = count_of(deletions.len(), "group");
+    let partitions = count_of(all_partitions, "partition");
+    confirm(lines, format!("Delete {groups} with the committed offsets of {partitions}?"), "groups").await
+}
+
+async fn delete(client: &Client, group: &str) -> Result<(), Failure> {
+    let request = DeleteGroupsRequest { groups_names: vec![Str::from(group)] };
+    client
+        .request_coordinator(group, &request, |response| {
+            response.results.first().map_or(0, |result| result.error_code)
+        })
+        .await?;
+    Ok(())
 }

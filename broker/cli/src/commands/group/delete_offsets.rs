@@ -15,7 +15,7 @@ use alluvium_protocol::{
 use clap::Args;
 use serde_json::json;
 
-use super::known;
+use super::{details::GroupDetails, known};
 use crate::{
     Context,
     commands::{
@@ -58,45 +58,22 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
             Column::left("RESULT", "result"),
         ],
     );
-    for text in &arguments.topics {
-        if !known.committed.keys().any(|partition| matches_pattern(text, &partition.topic)) {
-            let message = format!("group '{group}' has committed nothing for '{text}'");
-            report.fail(
-                Failure::local(Exit::NotFound, "NOTHING_COMMITTED", text, message)
-                    .hint(format!("alluvium group lag {group}")),
-            );
-        }
-    }
-    let mut to_delete = known.committed;
-    to_delete
-        .retain(|partition, _| arguments.topics.iter().any(|text| matches_pattern(text, &partition.topic)));
-    // Fail early with GROUP_SUBSCRIBED_TO_TOPIC for topics that a member subscribes to, as the coordinator would.
-    let members = known.described.members.iter();
-    let read: Vec<_> = members.flat_map(|member| decode_subscription(&member.member_metadata)).collect();
-    to_delete.retain(|partition, _| {
-        let is_read = read.contains(&partition.topic);
-        if is_read {
-            report.fail(rejected(ErrorCode::GroupSubscribedToTopic.number(), group, partition));
-        }
-        !is_read
-    });
 
-    if !to_delete.is_empty() {
-        let mut topics: Vec<String> = to_delete.keys().map(|partition| partition.topic.to_string()).collect();
-        topics.dedup();
-        preview::show(context, &[Change::DeleteOffsets { group: group.clone(), topics: Some(topics) }]).await;
+    let to_delete = select(group, known, &arguments.topics, &mut report);
+    if to_delete.is_empty() {
+        return report.print(&context.terminal);
     }
-    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
-        let list = to_delete.iter().map(|(partition, offset)| format!("{partition}: {offset}"));
+
+    let mut topics: Vec<String> = to_delete.keys().map(|partition| partition.topic.to_string()).collect();
+    topics.dedup();
+    preview::show(context, &[Change::DeleteOffsets { group: group.clone(), topics: Some(topics) }]).await;
+    if !arguments.yes && !arguments.dry_run {
+        let lines = to_delete.iter().map(|(partition, offset)| format!("{partition}: {offset}"));
         let offsets = count_of(to_delete.len(), "committed offset");
-        let question = format!("Delete {offsets} of group '{group}'?");
-        confirm(list.collect(), question, "offsets").await?;
+        confirm(lines.collect(), format!("Delete {offsets} of group '{group}'?"), "offsets").await?;
     }
-    let codes = if to_delete.is_empty() || arguments.dry_run {
-        BTreeMap::new()
-    } else {
-        delete(&client, group, &to_delete).await?
-    };
+
+    let codes = if arguments.dry_run { BTreeMap::new() } else { delete(&client, group, &to_delete).await? };
     for (partition, offset) in to_delete {
         if let Some(code) = codes.get(&partition).copied().filter(|code| *code != 0) {
             report.fail(rejected(code, group, &partition));
@@ -112,17 +89,50 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
     report.print(&context.terminal)
 }
 
-fn rejected(code: i16, group: &str, partition: &TopicPartition) -> Failure {
-    let reason = (code == ErrorCode::GroupSubscribedToTopic.number())
-        .then_some("a member of the group reads this topic");
-    let what = format!("the offset of {partition} was not deleted");
-    let failure = kafka_failure(code, &partition.to_string(), &what, reason);
-    match ErrorCode::from_number(code) {
-        Some(ErrorCode::GroupSubscribedToTopic) => {
-            failure.hint(format!("stop its members: alluvium group describe {group}"))
+/// Returns the committed offsets that match `patterns` and can be deleted. Adds a failure to `report` for each pattern
+/// without a match, and for each partition that a member reads.
+fn select(
+    group: &str,
+    details: GroupDetails,
+    patterns: &[String],
+    report: &mut Report,
+) -> BTreeMap<TopicPartition, i64> {
+    for pattern in patterns {
+        if !details.committed.keys().any(|partition| matches_pattern(pattern, &partition.topic)) {
+            let message = format!("group '{group}' has committed nothing for '{pattern}'");
+            let failure = Failure::local(Exit::NotFound, "NOTHING_COMMITTED", pattern, message);
+            report.fail(failure.hint(format!("alluvium group lag {group}")));
         }
-        _ => failure,
     }
+
+    let members = details.described.members.iter();
+    let subscribed: Vec<_> =
+        members.flat_map(|member| decode_subscription(&member.member_metadata)).collect();
+
+    let mut selected = BTreeMap::new();
+    for (partition, offset) in details.committed {
+        if !patterns.iter().any(|pattern| matches_pattern(pattern, &partition.topic)) {
+            continue;
+        }
+        if subscribed.contains(&partition.topic) {
+            // Fail early with GROUP_SUBSCRIBED_TO_TOPIC, as the coordinator would.
+            report.fail(rejected(ErrorCode::GroupSubscribedToTopic.number(), group, &partition));
+        } else {
+            selected.insert(partition, offset);
+        }
+    }
+    selected
+}
+
+fn rejected(code: i16, group: &str, partition: &TopicPartition) -> Failure {
+    let item = partition.to_string();
+    let what = format!("the offset of {partition} was not deleted");
+    if code != ErrorCode::GroupSubscribedToTopic.number() {
+        return kafka_failure(code, &item, &what, None);
+    }
+
+    kafka_failure(code, &item, &what, Some("a member of the group reads this topic"))
+        .hint(format!("stop its members: alluvium group describe {group}"))
 }
 
 /// Sends OffsetDelete and returns each partition's error code.
@@ -136,11 +146,13 @@ async fn delete(
         let index = OffsetDeleteRequestPartition { partition_index: partition.partition };
         topics.entry(&partition.topic).or_default().push(index);
     }
+
     let topics = topics
         .into_iter()
         .map(|(name, partitions)| OffsetDeleteRequestTopic { name: Str::from(name), partitions });
     let request = OffsetDeleteRequest { group_id: Str::from(group), topics: topics.collect() };
     let response = client.request_coordinator(group, &request, |response| response.error_code).await?;
+
     let mut codes = BTreeMap::new();
     for topic in response.topics {
         for partition in topic.partitions {

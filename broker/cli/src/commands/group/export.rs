@@ -36,13 +36,16 @@ pub(super) async fn run(context: &Context, arguments: &ExportArgs) -> Result<Exi
         let message = format!("group '{group}' has committed nothing yet");
         return Err(Failure::local(Exit::NotFound, "NOTHING_COMMITTED", group, message).into());
     }
+
     if matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide) {
-        let line = |(partition, offset): (&super::TopicPartition, &i64)| {
-            format!("{} {} {offset}\n", partition.topic, partition.partition)
-        };
-        io::stdout().write_all(committed.iter().map(line).collect::<String>().as_bytes())?;
+        let mut lines = String::new();
+        for (partition, offset) in &committed {
+            lines += &format!("{} {} {offset}\n", partition.topic, partition.partition);
+        }
+        io::stdout().write_all(lines.as_bytes())?;
         return Ok(Exit::Success);
     }
+
     let mut report = Report::new(
         "group export",
         &[

@@ -4,14 +4,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use alluvium_api::history::{Event, EventKind, Events, History};
 use futures_util::{StreamExt, stream};
 use hyper::Method;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use super::pause_status::PauseStatus;
 use crate::{
     Context,
-    connection::http::{Api, Request, encoded, failure, items, number},
+    connection::http::{Api, Request, encoded, failure},
     terminal::{notice::warn, output::OutputMode},
 };
 
@@ -31,20 +32,6 @@ impl Insight {
         let api = if is_wanted { Api::over_kafka(context).await.ok().flatten() } else { None };
 
         Self { api, timeout: Duration::from_millis(context.settings.timeout_ms) }
-    }
-
-    /// `None` for Kafka, if the group does not exist, or if the user lacks the permission. The error is a reason.
-    async fn get(&self, request: Request) -> Result<Option<Value>, String> {
-        let Some(api) = &self.api else { return Ok(None) };
-        let Ok(response) = tokio::time::timeout(self.timeout, api.send(&request)).await else {
-            return Err("no response in time".to_owned());
-        };
-
-        match response.map_err(|failure| failure.message)? {
-            (200, body) => Ok(Some(body)),
-            (401 | 403 | 404, _) => Ok(None),
-            (status, body) => Err(failure("", status, &body).message),
-        }
     }
 
     /// The status of those of the groups that are paused.
@@ -74,7 +61,7 @@ impl Insight {
     }
 
     /// The last minute of the group's lag, and of the traffic of its topics.
-    pub(super) async fn history(&self, group: &str) -> Option<Value> {
+    pub(super) async fn history(&self, group: &str) -> Option<History> {
         let request = Request::new(Method::GET, "history".to_owned())
             .with("group", Some(group))
             .with("window", Some("1m"))
@@ -85,9 +72,28 @@ impl Insight {
     /// How often the group has rebalanced since that time.
     pub(super) async fn rebalances(&self, group: &str, since_ms: i64) -> usize {
         let request = Request::new(Method::GET, "events".to_owned()).with("group", Some(group));
-        let Ok(Some(body)) = self.get(request).await else { return 0 };
+        let Ok(Some(Events { events })) = self.get(request).await else { return 0 };
 
-        let is_recent = |event: &&Value| event["kind"] == "rebalance" && number(&event["time"]) >= since_ms;
-        items(&body["events"]).iter().filter(is_recent).count()
+        let is_recent_rebalance =
+            |event: &&Event| event.kind == EventKind::Rebalance && event.time >= since_ms;
+        events.iter().filter(is_recent_rebalance).count()
+    }
+
+    /// Sends a request and decodes its response. The error is a reason to show to the user.
+    ///
+    /// Returns `None` for Kafka, if the group does not exist, or if the user lacks the permission.
+    async fn get<T: DeserializeOwned>(&self, request: Request) -> Result<Option<T>, String> {
+        let Some(api) = &self.api else { return Ok(None) };
+        let Ok(response) = tokio::time::timeout(self.timeout, api.send(&request)).await else {
+            return Err("no response in time".to_owned());
+        };
+
+        match response.map_err(|failure| failure.message)? {
+            (200, body) => serde_json::from_value(body)
+                .map(Some)
+                .map_err(|error| format!("the response is malformed: {error}")),
+            (401 | 403 | 404, _) => Ok(None),
+            (status, body) => Err(failure("", status, &body).message),
+        }
     }
 }

@@ -13,7 +13,7 @@ use alluvium_client::{
 use clap::Args;
 use serde_json::json;
 
-use super::{GroupDetails, insight::Insight, known, pause_status::PAUSED};
+use super::{details::GroupDetails, insight::Insight, known, pause_status::PAUSED};
 use crate::{
     Context, interrupted, interruptible,
     terminal::{
@@ -21,6 +21,9 @@ use crate::{
         output::{Column, OutputMode, Report, RowStream, Terminal},
     },
 };
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 
 #[derive(Args)]
 pub(crate) struct LagArgs {
@@ -66,6 +69,9 @@ const GROUP_COLUMNS: [Column; 5] = [
     PAUSED,
 ];
 
+/// The start and end offset of each partition.
+type Watermarks = BTreeMap<TopicPartition, (i64, i64)>;
+
 /// A group's committed offset and lag in one partition.
 pub(super) struct Lag {
     pub(super) committed: Option<i64>,
@@ -76,30 +82,16 @@ pub(super) struct Lag {
 }
 
 impl Lag {
-    fn new(committed: Option<i64>, watermarks: Option<(i64, i64)>) -> Self {
-        // Records below the log start offset are deleted, so they do not count as lag.
-        let behind = |(start, end): (i64, i64)| (end - committed.unwrap_or(start).max(start)).max(0);
-        Self { committed, log_end: watermarks.map(|(_, end)| end), lag: watermarks.map(behind) }
-    }
-}
+    fn of(group: &GroupDetails, partition: &TopicPartition, watermarks: &Watermarks) -> Self {
+        let committed = group.committed.get(partition).copied();
+        let Some(&(start, end)) = watermarks.get(partition) else {
+            return Self { committed, log_end: None, lag: None };
+        };
 
-/// Fetches start and end offsets. An unavailable partition is added to `report` as a failure, unless its topic was
-/// deleted.
-async fn watermarks(
-    client: &Client,
-    partitions: BTreeSet<TopicPartition>,
-    report: &mut Report,
-) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
-    let partitions: Vec<TopicPartition> = partitions.into_iter().collect();
-    let mut found = BTreeMap::new();
-    for (partition, response) in client.each_watermarks(&partitions).await? {
-        match response {
-            Ok(watermarks) => drop(found.insert(partition, watermarks)),
-            Err(failure) if failure.exit() == Exit::NotFound => {}
-            Err(failure) => report.fail(failure),
-        }
+        // Records below the log start offset are deleted, so they do not count as lag.
+        let next_offset = committed.unwrap_or(start).max(start);
+        Self { committed, log_end: Some(end), lag: Some((end - next_offset).max(0)) }
     }
-    Ok(found)
 }
 
 /// Computes a group's lag in each of its partitions.
@@ -110,18 +102,20 @@ pub(super) async fn lags(
 ) -> Result<BTreeMap<TopicPartition, Lag>, Failure> {
     let partitions = group.partitions();
     let watermarks = watermarks(client, partitions.clone(), report).await?;
-    let lag = |partition: TopicPartition| {
-        let committed = group.committed.get(&partition).copied();
-        let lag = Lag::new(committed, watermarks.get(&partition).copied());
-        (partition, lag)
-    };
-    Ok(partitions.into_iter().map(lag).collect())
+
+    let mut lags = BTreeMap::new();
+    for partition in partitions {
+        let lag = Lag::of(group, &partition, &watermarks);
+        lags.insert(partition, lag);
+    }
+    Ok(lags)
 }
 
 pub(super) async fn run(context: &Context, arguments: &LagArgs) -> Result<Exit, CommandError> {
     if arguments.watch {
         return watch(context, arguments).await;
     }
+
     let once = async {
         let sources = Sources::connect(context).await?;
         report(&sources, arguments).await?.print(&context.terminal)
@@ -138,18 +132,20 @@ async fn watch(context: &Context, arguments: &LagArgs) -> Result<Exit, CommandEr
         }
         _ => None,
     };
+
     let ended = tokio::select! {
         ended = watch_rounds(context, arguments, document.as_mut()) => ended,
         () = interrupted() => Ok(Exit::Interrupted),
     };
-    match (document, ended) {
-        (None, ended) => ended,
-        (Some(document), Ok(exit)) => document.finish().map(|_| exit),
-        (Some(mut document), Err(CommandError::Failure(failure))) => {
+
+    let Some(mut document) = document else { return ended };
+    match ended {
+        Ok(exit) => document.finish().map(|_| exit),
+        Err(CommandError::Failure(failure)) => {
             document.fail(failure);
             document.finish()
         }
-        (Some(_), Err(error)) => Err(error),
+        Err(error) => Err(error),
     }
 }
 
@@ -169,14 +165,15 @@ async fn watch_rounds(
         if exit != Exit::Success {
             return Ok(exit);
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        tokio::time::sleep(WATCH_INTERVAL).await;
         if context.terminal.mode == OutputMode::Table && context.terminal.color {
-            print!("\x1b[2J\x1b[H");
+            print!("{CLEAR_SCREEN}");
         }
     }
 }
 
-/// What a report is made from, and for.
+/// The connections from which a report is made, and the terminal for which it is formatted.
 struct Sources<'a> {
     client: Arc<Client>,
     insight: Insight,
@@ -193,15 +190,19 @@ impl<'a> Sources<'a> {
 async fn report(sources: &Sources<'_>, arguments: &LagArgs) -> Result<Report, Failure> {
     let mut report = Report::new("group lag", arguments.columns());
     if arguments.groups.is_empty() {
-        all_groups(sources, arguments, &mut report).await?;
+        add_group_rows(sources, arguments, &mut report).await?;
     } else {
-        partitions(sources, arguments, &mut report).await?;
+        add_partition_rows(sources, arguments, &mut report).await?;
     }
     Ok(report)
 }
 
 /// Adds one row per partition of each group named on the command line.
-async fn partitions(sources: &Sources<'_>, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
+async fn add_partition_rows(
+    sources: &Sources<'_>,
+    arguments: &LagArgs,
+    report: &mut Report,
+) -> Result<(), Failure> {
     let Sources { client, insight, terminal } = sources;
     let paused = insight.pauses(&arguments.groups).await;
 
@@ -214,6 +215,7 @@ async fn partitions(sources: &Sources<'_>, arguments: &LagArgs, report: &mut Rep
             }
             Err(failure) => return Err(failure),
         };
+
         let mut behind = 0;
         for (partition, lag) in lags(client, &known, report).await? {
             behind += lag.lag.unwrap_or(0);
@@ -235,7 +237,11 @@ async fn partitions(sources: &Sources<'_>, arguments: &LagArgs, report: &mut Rep
 }
 
 /// Adds one row per group, and a total. End offsets for all groups are fetched together.
-async fn all_groups(sources: &Sources<'_>, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
+async fn add_group_rows(
+    sources: &Sources<'_>,
+    arguments: &LagArgs,
+    report: &mut Report,
+) -> Result<(), Failure> {
     let Sources { client, insight, terminal } = sources;
     let (listed, failures) = client.groups().await?;
     for failure in failures {
@@ -255,18 +261,19 @@ async fn all_groups(sources: &Sources<'_>, arguments: &LagArgs, report: &mut Rep
             Err(failure) => return Err(failure),
         }
     }
+
     let partitions = groups.iter().flat_map(|(_, group)| group.partitions()).collect();
     let watermarks = watermarks(client, partitions, report).await?;
-    let (mut all_partitions, mut all_behind) = (0, 0);
+
+    let mut all_partitions = 0;
+    let mut all_behind = 0;
     for (id, group) in groups {
         let partitions = group.partitions();
-        let lag = |partition| {
-            let committed = group.committed.get(partition).copied();
-            Lag::new(committed, watermarks.get(partition).copied()).lag.unwrap_or(0)
-        };
-        let behind = partitions.iter().map(lag).sum();
+        let behind =
+            partitions.iter().filter_map(|partition| Lag::of(&group, partition, &watermarks).lag).sum();
         all_partitions += partitions.len();
         all_behind += behind;
+
         report.row(json!({
             "group": id,
             "state": &*group.described.group_state,
@@ -278,6 +285,28 @@ async fn all_groups(sources: &Sources<'_>, arguments: &LagArgs, report: &mut Rep
             report.fail(failure);
         }
     }
+
     report.total(json!({"partitions": all_partitions, "lag": all_behind}));
     Ok(())
+}
+
+/// Fetches start and end offsets. An unavailable partition is added to `report` as a failure, unless its topic was
+/// deleted.
+async fn watermarks(
+    client: &Client,
+    partitions: BTreeSet<TopicPartition>,
+    report: &mut Report,
+) -> Result<Watermarks, Failure> {
+    let partitions: Vec<TopicPartition> = partitions.into_iter().collect();
+    let mut found = BTreeMap::new();
+    for (partition, response) in client.each_watermarks(&partitions).await? {
+        match response {
+            Ok(watermarks) => {
+                found.insert(partition, watermarks);
+            }
+            Err(failure) if failure.exit() == Exit::NotFound => {}
+            Err(failure) => report.fail(failure),
+        }
+    }
+    Ok(found)
 }

@@ -30,6 +30,7 @@ pub(super) struct Facts<'a> {
     pub(super) pause: Option<&'a PauseStatus>,
 }
 
+/// Whether a group is catching up, with the figures that show it.
 pub(super) struct Progress {
     finding: Finding,
     trend: Trend,
@@ -37,9 +38,9 @@ pub(super) struct Progress {
 }
 
 struct Finding {
-    /// For scripts.
+    /// A fixed name, which scripts can compare.
     status: &'static str,
-    /// Follows the group's name.
+    /// The rest of a sentence that begins with the group's name.
     text: String,
     catch_up_ms: Option<i64>,
 }
@@ -51,7 +52,7 @@ impl Finding {
 }
 
 impl Progress {
-    /// `None` if the broker offers this user no history.
+    /// Judges the group by its state and its recent history. Returns `None` if the broker offers this user no history.
     pub(super) async fn of(facts: &Facts<'_>, insight: &Insight, now_ms: i64) -> Option<Self> {
         let name = &*facts.group.group_id;
         let (history, rebalances) =
@@ -89,10 +90,10 @@ impl Progress {
             figures.push(format!("at least {} behind", long_duration(behind_ms)));
         }
         if let Some(consumed) = self.trend.consumed {
-            figures.push(format!("consuming {} records/s", amount(consumed)));
+            figures.push(format!("consuming {} records/s", format_rate(consumed)));
         }
         if let Some(produced) = self.trend.produced {
-            figures.push(format!("producers write {} records/s", amount(produced)));
+            figures.push(format!("producers write {} records/s", format_rate(produced)));
         }
 
         let mut lines = vec![format!("group '{group}' {}", self.finding.text)];
@@ -144,6 +145,7 @@ impl Facts<'_> {
         Some(finding)
     }
 
+    /// The finding for a stable group that has a lag.
     fn by_trend(&self, lag: i64, trend: &Trend) -> Finding {
         let consumed = trend.consumed.unwrap_or(0.0);
         match trend.direction {
@@ -161,7 +163,8 @@ impl Facts<'_> {
                 Finding { catch_up_ms: Some(catch_up_ms), ..Finding::new("catching_up", text) }
             }
             Direction::Changing(growth) => {
-                let text = format!("is falling behind by {} records/s. {}", amount(growth), self.advice(lag));
+                let text =
+                    format!("is falling behind by {} records/s. {}", format_rate(growth), self.advice(lag));
                 Finding::new("falling_behind", text)
             }
             _ if lag as f64 <= KEEPING_UP_SECONDS * consumed => Finding::new("keeping_up", "is keeping up"),
@@ -200,11 +203,12 @@ impl Facts<'_> {
     }
 }
 
-fn amount(rate: f64) -> String {
+/// Formats a rate, with decimals only if it is small.
+fn format_rate(rate: f64) -> String {
     if rate == 0.0 || rate >= 10.0 { format!("{rate:.0}") } else { format!("{rate:.2}") }
 }
 
-/// Rounds down, in the largest unit of which there are at least two.
+/// Formats a duration, rounded down, in the largest unit of which there are at least two.
 fn long_duration(ms: i64) -> String {
     let seconds = (ms / 1000).max(1) as usize;
     for (unit, length) in [("day", 86_400), ("hour", 3_600), ("minute", 60)] {

@@ -4,10 +4,9 @@
 
 mod direction;
 
-use serde_json::Value;
+use alluvium_api::history::History;
 
 pub(super) use self::direction::Direction;
-use crate::connection::http::{items, number};
 
 /// Rates and trends are judged over this time.
 const PERIOD_MS: i64 = 30_000;
@@ -23,29 +22,39 @@ pub(super) struct Trend {
 
 impl Trend {
     /// `history` is the response of `/v1/history` for one group.
-    pub(super) fn of(history: &Value) -> Self {
-        let step_ms = number(&history["step_ms"]).max(1);
+    pub(super) fn of(history: &History) -> Self {
+        let step_ms = history.step_ms.max(1);
         let steps = (PERIOD_MS / step_ms) as usize;
-        let period = |series: &Value| -> Vec<Option<f64>> {
-            let series = items(series);
-            series[series.len().saturating_sub(steps)..].iter().map(Value::as_f64).collect()
+
+        // The rate is unknown unless that of every topic is known.
+        let produced = if history.topics.is_empty() {
+            None
+        } else {
+            history.topics.iter().map(|topic| mean(latest(&topic.traffic.records_in, steps))).sum()
         };
-        let recent = |series: &Value| -> Vec<f64> { period(series).into_iter().flatten().collect() };
 
-        let group = &history["groups"][0];
-        let consumed = mean(&recent(&group["consumed"]));
-        let topics = items(&history["topics"]);
-        let produced: Option<f64> = topics.iter().map(|topic| mean(&recent(&topic["records_in"]))).sum();
+        let Some(group) = history.groups.first() else {
+            return Self { consumed: None, produced, behind_ms: None, direction: Direction::Unmeasured };
+        };
+        let consumed = mean(latest(&group.consumed, steps));
+        let behind_ms = latest(&group.behind_ms, steps).iter().flatten().next_back().copied();
 
-        Self {
-            consumed,
-            produced: produced.filter(|_| !topics.is_empty()),
-            behind_ms: recent(&group["behind_ms"]).last().map(|ms| *ms as i64),
-            direction: Direction::of(&period(&group["lag"]), consumed.unwrap_or(0.0), step_ms),
-        }
+        let lags: Vec<Option<f64>> =
+            latest(&group.lag, steps).iter().map(|lag| lag.map(|records| records as f64)).collect();
+        let direction = Direction::of(&lags, consumed.unwrap_or(0.0), step_ms);
+        Self { consumed, produced, behind_ms, direction }
     }
 }
 
-fn mean(values: &[f64]) -> Option<f64> {
-    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
+fn latest<T>(series: &[T], steps: usize) -> &[T] {
+    &series[series.len().saturating_sub(steps)..]
+}
+
+/// The mean of the rates that were measured, if there are any.
+fn mean(series: &[Option<f32>]) -> Option<f64> {
+    let rates: Vec<f64> = series.iter().flatten().copied().map(f64::from).collect();
+    if rates.is_empty() {
+        return None;
+    }
+    Some(rates.iter().sum::<f64>() / rates.len() as f64)
 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::terminal::{notice::warn, output::count_of};
 
+/// The number of partitions that a warning names.
 const MAX_NAMED: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, ValueEnum, Serialize)]
