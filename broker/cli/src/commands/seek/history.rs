@@ -1,7 +1,6 @@
 //! `group seek --to-committed` and `--undo`: the offsets that a group had earlier.
 
-use std::collections::BTreeMap;
-
+use alluvium_api::groups::{EarlierOffset, EarlierOffsets};
 use alluvium_client::{
     TopicPartition,
     failure::{Exit, Failure},
@@ -11,9 +10,8 @@ use alluvium_formats::{
     time::{Rfc3339, UTC_ASSUMED},
 };
 use hyper::Method;
-use serde_json::Value;
 
-use super::selection::Selection;
+use super::{Offsets, selection::Selection};
 use crate::{
     Context,
     connection::http::{Api, Request, encoded},
@@ -59,7 +57,7 @@ pub(super) async fn offsets(
     group: &str,
     moment: Moment,
     selection: &Selection,
-) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
+) -> Result<Offsets, Failure> {
     let Some(api) = Api::over_kafka(context).await? else {
         let message = "the broker keeps no history of offsets";
         return Err(Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", group, message)
@@ -71,9 +69,9 @@ pub(super) async fn offsets(
         Moment::At(time_ms) => request.with("at", Some(Rfc3339(time_ms))),
         Moment::BeforeSeek => request.with("before", Some("seek")),
     };
-    let earlier = api.call(group, request).await?;
+    let earlier: EarlierOffsets = api.call_for(group, request).await?;
 
-    let time = Rfc3339(earlier["time_ms"].as_i64().unwrap_or_default());
+    let time = Rfc3339(earlier.time_ms);
     match moment {
         Moment::At(_) => note(format!("using the offsets that were recorded at {time}")),
         Moment::BeforeSeek => note(format!(
@@ -81,27 +79,17 @@ pub(super) async fn offsets(
         )),
     }
 
-    let mut unknown = by_partition(&earlier["without_offset"]);
-    unknown.retain(|partition, _| selection.contains(partition));
-    if !unknown.is_empty() {
-        let named: Vec<String> = unknown.keys().take(MAX_NAMED).map(TopicPartition::to_string).collect();
-        let more = if unknown.len() > MAX_NAMED { ", .." } else { "" };
-        warn(format!(
-            "not moving {} in which the group had no offset then: {}{more}",
-            count_of(unknown.len(), "partition"),
-            named.join(", ")
-        ));
-        if let Moment::At(_) = moment
-            && let Some(TopicPartition { topic, partition }) = unknown.keys().next()
-        {
+    let left_out = selected(&earlier.without_offset, selection);
+    if let Some(TopicPartition { topic, partition }) = left_out.keys().next() {
+        warn_of_left_out(&left_out);
+        if let Moment::At(_) = moment {
             note(format!(
                 "to replay what was written there since: alluvium group seek {group} --topics {topic}:{partition} --to @{time} --back-only --live"
             ));
         }
     }
 
-    let mut offsets = by_partition(&earlier["offsets"]);
-    offsets.retain(|partition, _| selection.contains(partition));
+    let offsets = selected(&earlier.offsets, selection);
     if offsets.is_empty() {
         let message = match moment {
             Moment::At(_) => {
@@ -118,15 +106,24 @@ pub(super) async fn offsets(
     Ok(offsets)
 }
 
-fn by_partition(list: &Value) -> BTreeMap<TopicPartition, i64> {
-    let mut offsets = BTreeMap::new();
-    for item in list.as_array().into_iter().flatten() {
-        if let Some(topic) = item["topic"].as_str()
-            && let Some(partition) = item["partition"].as_i64()
-        {
-            let partition = TopicPartition { topic: topic.into(), partition: partition as i32 };
-            offsets.insert(partition, item["offset"].as_i64().unwrap_or(-1));
+/// The selected offsets by partition, with -1 where there was none.
+fn selected(earlier: &[EarlierOffset], selection: &Selection) -> Offsets {
+    let mut offsets = Offsets::new();
+    for EarlierOffset { topic, partition, offset } in earlier {
+        let partition = TopicPartition { topic: topic.as_str().into(), partition: *partition };
+        if selection.contains(&partition) {
+            offsets.insert(partition, offset.unwrap_or(-1));
         }
     }
     offsets
+}
+
+fn warn_of_left_out(left_out: &Offsets) {
+    let named: Vec<String> = left_out.keys().take(MAX_NAMED).map(TopicPartition::to_string).collect();
+    let more = if left_out.len() > MAX_NAMED { ", .." } else { "" };
+    let partitions = count_of(left_out.len(), "partition");
+    warn(format!(
+        "not moving {partitions} in which the group had no offset then: {}{more}",
+        named.join(", ")
+    ));
 }

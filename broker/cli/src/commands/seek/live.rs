@@ -15,7 +15,10 @@ use alluvium_protocol::{
 use consumer_groups::pause::Scope;
 use tokio::time::{Instant, sleep};
 
-use super::{Codes, Offsets, SeekArgs, commit_offsets};
+use super::{
+    Offsets, SeekArgs,
+    commit::{Codes, commit_offsets},
+};
 use crate::{
     Context,
     commands::pauses::{PauseClient, PauseStatus, cannot_be_paused},
@@ -81,7 +84,7 @@ impl PausedGroup {
         Self { client, own_pause: None }
     }
 
-    /// The pause expires by itself, in case this process is killed.
+    /// Pauses `scopes` for the seek. The pause expires by itself, in case this process is killed.
     pub(super) async fn pause(&mut self, scopes: Vec<Scope>, max_wait: Duration) -> Result<(), Failure> {
         let until_ms = self.client.status().await?.now_ms + (max_wait + COMMIT_MARGIN).as_millis() as i64;
 
@@ -142,7 +145,7 @@ impl PausedGroup {
     }
 }
 
-/// For a group without members, whose consumers may have been stopped during a pause.
+/// Notes that moved partitions are paused, in a group without members. Its consumers may have been stopped during a pause.
 pub(super) async fn remind_of_pause(context: &Context, group: &str, moved: &Offsets) {
     if let Ok(client) = PauseClient::connect(context, group).await
         && let Ok(status) = client.status().await

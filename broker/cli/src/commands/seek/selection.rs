@@ -8,6 +8,7 @@ use consumer_groups::pause::Scope;
 
 use crate::commands::topic::matches_pattern;
 
+/// What `--topics` and `--partitions` select.
 pub(crate) struct Selection {
     /// If it is empty, every topic is selected.
     topics: Vec<SelectedTopic>,
@@ -20,8 +21,22 @@ struct SelectedTopic {
     partitions: BTreeSet<i32>,
 }
 
+impl SelectedTopic {
+    /// Parses `PATTERN` or `PATTERN:PARTITION`.
+    fn parse(item: &str) -> Result<Self, Failure> {
+        let Some((pattern, partition)) = item.split_once(':') else {
+            return Ok(Self { pattern: item.to_owned(), partitions: BTreeSet::new() });
+        };
+        let Ok(index) = partition.parse() else {
+            let message = format!("'{item}': '{partition}' is not a partition number");
+            return Err(Failure::usage(item, message).hint("orders, orders:1 or orders:0,2"));
+        };
+        Ok(Self { pattern: pattern.to_owned(), partitions: BTreeSet::from([index]) })
+    }
+}
+
 impl Selection {
-    /// `topics` has been split at its commas, so Kafka's `orders:0,2` arrives as `orders:0` and `2`.
+    /// Parses the two flags. `topics` has been split at its commas, so Kafka's `orders:0,2` arrives as `orders:0` and `2`.
     pub(crate) fn parse(topics: &[String], partitions: &[i32]) -> Result<Self, Failure> {
         let mut selected: Vec<SelectedTopic> = Vec::new();
         for item in topics {
@@ -33,16 +48,7 @@ impl Selection {
                 continue;
             }
 
-            let mut topic = SelectedTopic { pattern: item.clone(), partitions: BTreeSet::new() };
-            if let Some((pattern, partition)) = item.split_once(':') {
-                let partition = partition.parse().map_err(|_| {
-                    Failure::usage(item, format!("'{item}': '{partition}' is not a partition number"))
-                        .hint("orders, orders:1 or orders:0,2")
-                })?;
-                topic =
-                    SelectedTopic { pattern: pattern.to_owned(), partitions: BTreeSet::from([partition]) };
-            }
-            selected.push(topic);
+            selected.push(SelectedTopic::parse(item)?);
         }
         Ok(Self { topics: selected, partitions: partitions.iter().copied().collect() })
     }
@@ -83,6 +89,7 @@ impl Selection {
                 }
             }
         }
+
         for index in &self.partitions {
             if has_offsets && !offsets.keys().any(|found| found.partition == *index) {
                 return Err(missing(&index.to_string()));

@@ -1,0 +1,227 @@
+//! Reads offsets from the lines of a table, with or without a header.
+//!
+//! A spreadsheet may have formatted the numbers. A row is rejected if a thousands separator may have cut its offset in two.
+
+use alluvium_client::TopicPartition;
+
+use super::OffsetsOfGroups;
+use crate::records::table::{
+    numbers::{Mark, Number, are_digits, may_be_cut},
+    rows::Rows,
+};
+
+/// What the lines so far have shown about a table's layout.
+#[derive(Default)]
+pub(super) struct Table {
+    header: Option<Header>,
+    first_row: Option<Columns>,
+}
+
+#[derive(Clone, Copy)]
+struct Header {
+    columns: Columns,
+    separator: u8,
+}
+
+impl Table {
+    /// Adds the offset of a row to `groups`. The line may also be a header, a remark or empty.
+    pub(super) fn add_line(&mut self, line: &str, groups: &mut OffsetsOfGroups) -> Result<(), String> {
+        let (separator, fields) = split(line, self.header.map(|header| header.separator))?;
+        if filled(&fields) == 0 || is_remark(line) {
+            return Ok(());
+        }
+
+        // kafka-consumer-groups prints a table for each group.
+        let may_be_header = self.first_row.is_none() || self.header.is_some();
+        if may_be_header && let Some(columns) = Columns::of_headers(&fields) {
+            self.header = Some(Header { columns, separator });
+            return Ok(());
+        }
+        self.add_row(line, separator, &fields, groups)
+    }
+
+    fn add_row(
+        &mut self,
+        line: &str,
+        separator: u8,
+        fields: &[String],
+        groups: &mut OffsetsOfGroups,
+    ) -> Result<(), String> {
+        let invalid = || format!("'{:.200}' is not TOPIC PARTITION OFFSET", line.trim());
+        let columns = match self.header {
+            Some(header) => header.columns,
+            None => Columns::of_fields(fields).ok_or_else(invalid)?,
+        };
+
+        // Among rows without a group, `orders,0,1,200` is not about the topic `0`.
+        let first_row = self.first_row.get_or_insert(columns);
+        let is_shifted = first_row.width < columns.width && are_digits(&fields[1]);
+        if is_shifted || may_have_cut_number(fields, columns, separator) {
+            return Err(format!(
+                "'{:.200}' does not have the columns of the first line; write numbers without separators",
+                line.trim()
+            ));
+        }
+
+        // Skip partitions with no committed offset, which tables show as empty or `-`.
+        let lacks_offset = fields.get(columns.offset).is_none_or(|text| text.is_empty() || text == "-");
+        if self.header.is_some() && lacks_offset {
+            return Ok(());
+        }
+
+        let field = |index: usize| match fields.get(index) {
+            Some(text) if !text.is_empty() => Ok(text.as_str()),
+            _ => Err(invalid()),
+        };
+        let number = |index: usize| whole_number(field(index)?, separator)?.ok_or_else(invalid);
+        let partition = TopicPartition {
+            topic: field(columns.topic)?.into(),
+            partition: number(columns.partition)?.try_into().map_err(|_| invalid())?,
+        };
+        let group = columns.group.map(field).transpose()?.map(str::to_owned);
+        let offset = number(columns.offset)?;
+
+        if groups.entry(group).or_default().insert(partition.clone(), offset).is_some() {
+            return Err(format!("{partition} is listed twice"));
+        }
+        Ok(())
+    }
+}
+
+/// Column indexes in an offsets file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Columns {
+    group: Option<usize>,
+    topic: usize,
+    partition: usize,
+    offset: usize,
+    /// The number of columns, without the unnamed ones at the end.
+    width: usize,
+    /// The number of columns, with them.
+    cells: usize,
+}
+
+impl Columns {
+    /// Finds the columns from a header line, as written by this CLI, Kafka's tools or a spreadsheet.
+    fn of_headers(fields: &[String]) -> Option<Self> {
+        let names: Vec<String> =
+            fields.iter().map(|field| field.to_lowercase().replace(['-', '_', ' '], "")).collect();
+        let find =
+            |wanted: &[&str]| wanted.iter().find_map(|wanted| names.iter().position(|name| name == wanted));
+        Some(Self {
+            group: find(&["group", "groupid"]),
+            topic: find(&["topic"])?,
+            partition: find(&["partition"])?,
+            offset: find(&["offset", "newoffset", "committed", "committedoffset", "currentoffset"])?,
+            width: filled(fields),
+            cells: fields.len(),
+        })
+    }
+
+    /// Infers the columns from the field count, for a file without a header.
+    fn of_fields(fields: &[String]) -> Option<Self> {
+        match filled(fields) {
+            3 => Some(Self { group: None, topic: 0, partition: 1, offset: 2, width: 3, cells: 3 }),
+            4 => Some(Self { group: Some(0), topic: 1, partition: 2, offset: 3, width: 4, cells: 4 }),
+            _ => None,
+        }
+    }
+}
+
+/// Whether the line is Excel's declaration of the separator, or a note of kafka-consumer-groups.
+fn is_remark(line: &str) -> bool {
+    line.len() == "sep=;".len() && line.starts_with("sep=") || line.starts_with("Consumer group '")
+}
+
+/// The number of fields, without the empty ones at the end.
+fn filled(fields: &[String]) -> usize {
+    fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
+}
+
+/// A line's separator and its fields. The header's separator is tried first, because a cell's text may contain the others.
+fn split(line: &str, header_separator: Option<u8>) -> Result<(u8, Vec<String>), String> {
+    let words: Vec<_> = line.split_ascii_whitespace().map(str::to_owned).collect();
+    let mut candidates = header_separator.into_iter().chain(*b";,\t");
+
+    if let Some(separator) = candidates.find(|candidate| separates(*candidate, line, &words))
+        && separator != b' '
+    {
+        let row = Rows::new(separator, true).next(&mut line.as_bytes());
+        let cells = row.map_err(|error| error.to_string())?.unwrap_or_default();
+        let fields = cells.iter().map(|cell| String::from_utf8_lossy(cell).trim().to_owned());
+        return Ok((separator, fields.collect()));
+    }
+
+    // A no-break space is a thousands separator, unless the line has no other spaces.
+    match words.len() {
+        3.. => Ok((b' ', words)),
+        1 => Ok((b':', words[0].split(':').map(str::to_owned).collect())),
+        _ => Ok((b' ', line.split_whitespace().map(str::to_owned).collect())),
+    }
+}
+
+/// Whether `separator` is what divides the fields of `line`. `words` are the line's parts between ASCII whitespace.
+fn separates(separator: u8, line: &str, words: &[String]) -> bool {
+    if separator == b' ' {
+        return words.len() >= 3 && !line.contains('\t') && !words[..2].concat().contains([',', ';']);
+    }
+
+    let outside_quotes = line.split('"').step_by(2).collect::<Vec<_>>().join("\"").into_bytes();
+    let count = outside_quotes.iter().filter(|byte| **byte == separator).count();
+
+    // The commas in `orders 0 1,200,000` separate no fields.
+    let is_comma_in_number = |bytes: &&[u8]| matches!(bytes, [b'0'..=b'9', b',', b'0'..=b'9']);
+    let commas_in_numbers = outside_quotes.windows(3).filter(is_comma_in_number).count();
+    let are_thousands = separator == b',' && count == commas_in_numbers && words.len() >= 3;
+
+    let is_empty_row = count == 1 && line.trim().len() == 1;
+    count >= 2 && !are_thousands || is_empty_row
+}
+
+/// Whether the row has too many fields, and the reason may be a separator within the offset or a number before it.
+fn may_have_cut_number(fields: &[String], columns: Columns, separator: u8) -> bool {
+    let after_offset = fields.get(columns.offset + 1);
+    let is_before_digits =
+        after_offset.is_some_and(|field| field.starts_with(|first: char| first.is_ascii_digit()));
+    if !is_before_digits || fields.len() <= columns.width {
+        return false;
+    }
+
+    match separator {
+        b',' => {
+            let has_more_text = filled(fields) > columns.width;
+            has_more_text || fields.len() != columns.cells && is_cut_at_thousands(&fields[columns.offset..])
+        }
+        // The last column may be text with spaces.
+        b' ' => {
+            let has_trailing_number = fields[columns.width - 1..].iter().any(|field| are_digits(field));
+            has_trailing_number && fields[..columns.offset + 2].windows(2).any(is_cut_at_thousands)
+        }
+        _ => false,
+    }
+}
+
+/// Whether the first two fields may be one number that was divided at a thousands separator.
+fn is_cut_at_thousands(fields: &[String]) -> bool {
+    let (before, after) = (&fields[0], &fields[1]);
+    may_be_cut(before, after) && after.split(['.', ',']).next().is_some_and(|digits| digits.len() == 3)
+}
+
+/// Reads `1200`, `1,200`, `1.200` or `1200.0`. Returns `None` for any other text, and fails if it is ambiguous.
+fn whole_number(text: &str, separator: u8) -> Result<Option<i64>, String> {
+    // A number with an exponent has probably been rounded.
+    if text.contains(['e', 'E']) {
+        return Ok(None);
+    }
+
+    let usual = Mark::usual_with(separator);
+    let read = |mark| Number::parse(text, mark)?.whole();
+    let number = match (read(Mark::Point), read(Mark::Comma)) {
+        (Some(_), Some(_)) if text.contains(usual.thousands()) => read(usual),
+        (Some(one), Some(other)) if one != other => {
+            return Err(format!("'{text}' may mean {one} or {other}; write it without a separator"));
+        }
+        (one, other) => one.or(other),
+    };
+    Ok(number.and_then(|number| i64::try_from(number).ok()).filter(|number| *number >= 0))
+}
