@@ -1,5 +1,6 @@
 //! `alluvium client`: lists and closes client connections.
 
+use alluvium_api::clients::{Client, Clients};
 use alluvium_client::failure::Exit;
 use alluvium_formats::time::Rfc3339;
 use alluvium_service::operations::clients::PROTOCOLS;
@@ -70,17 +71,20 @@ pub(crate) async fn run(context: &Context, command: ClientCommand) -> Result<Exi
     let (ClientCommand::List { urls, .. } | ClientCommand::Close { urls, .. }) = &command;
     let api = Api::connect(context, urls).await?;
     let name = command.name();
+
     match command {
         ClientCommand::List { protocol, for_user, consumes, .. } => {
-            let request = Request::new(Method::GET, "clients".to_owned());
-            let request =
-                request.with("protocol", protocol).with("user", for_user).with("consumes", consumes);
-            print_listing(context, name, api.call("clients", request).await?)
+            let request = Request::new(Method::GET, "clients".to_owned())
+                .with("protocol", protocol)
+                .with("user", for_user)
+                .with("consumes", consumes);
+            print_listing(context, name, api.call_for("clients", request).await?)
         }
         ClientCommand::Close { ids, .. } => {
             let mut report = Report::new(name, &[Column::left("ID", "id"), Column::left("RESULT", "result")]);
             for id in ids {
-                match api.call(&id, Request::new(Method::DELETE, format!("clients/{}", encoded(&id)))).await {
+                let request = Request::new(Method::DELETE, format!("clients/{}", encoded(&id)));
+                match api.call(&id, request).await {
                     Ok(_) => report.row(json!({"id": id, "result": "closed"})),
                     Err(failure) => report.fail(failure),
                 }
@@ -90,25 +94,29 @@ pub(crate) async fn run(context: &Context, command: ClientCommand) -> Result<Exi
     }
 }
 
-fn print_listing(context: &Context, name: &'static str, mut listing: Value) -> Result<Exit, CommandError> {
+fn print_listing(context: &Context, name: &'static str, listing: Clients) -> Result<Exit, CommandError> {
     let terminal = &context.terminal;
+    let is_json = matches!(terminal.mode, OutputMode::Json | OutputMode::Jsonl);
+
     let mut report = Report::new(name, &COLUMNS);
-    for mut client in listing["clients"].as_array_mut().map(std::mem::take).unwrap_or_default() {
-        if !matches!(terminal.mode, OutputMode::Json | OutputMode::Jsonl) {
-            client["connected"] =
-                Rfc3339(client["connected_ms"].as_i64().unwrap_or_default()).to_string().into();
-            for source in client["consumes"].as_array_mut().into_iter().flatten() {
-                let text = ["kind", "name"].map(|field| source[field].as_str().unwrap_or_default()).join(":");
-                *source = text.into();
-            }
-        }
-        report.row(client);
+    for client in &listing.clients {
+        report.row(if is_json { json!(client) } else { table_row(client) });
     }
-    for node in listing["silent_nodes"].as_array().into_iter().flatten() {
+
+    for node in listing.silent_nodes {
         terminal.warn(&format!("the connections of node {node} are missing: it did not respond"));
     }
-    if listing["truncated"].as_bool() == Some(true) {
+    if listing.truncated {
         terminal.warn("the list is truncated: narrow it with --protocol, --for-user or --consumes");
     }
     report.print(terminal)
+}
+
+/// The client's fields, with its connection time and its sources as text.
+fn table_row(client: &Client) -> Value {
+    let mut row = json!(client);
+    row["connected"] = Rfc3339(client.connected_ms).to_string().into();
+    row["consumes"] =
+        client.consumes.iter().map(|source| format!("{}:{}", source.kind, source.name)).collect();
+    row
 }

@@ -1,7 +1,8 @@
 //! `alluvium user key`: manages access keys.
 
+use alluvium_api::users::{AccessKey, AccessKeys, NewAccessKey};
 use alluvium_client::failure::{Exit, Failure};
-use alluvium_formats::printable;
+use alluvium_formats::{printable, time::Rfc3339};
 use alluvium_security::sasl::scram::random_text;
 use clap::Subcommand;
 use hyper::Method;
@@ -17,6 +18,10 @@ use crate::{
         output::{Column, Report},
     },
 };
+
+const ID_PREFIX: &str = "ALVK";
+const ID_RANDOM_CHARACTERS: usize = 16;
+const SECRET_CHARACTERS: usize = 40;
 
 #[derive(Subcommand)]
 pub(crate) enum KeyCommand {
@@ -53,70 +58,77 @@ impl KeyCommand {
     }
 }
 
-fn request(method: Method, user: &str, id: &str) -> Request {
+pub(super) async fn run(context: &Context, command: KeyCommand) -> Result<Exit, CommandError> {
+    let (KeyCommand::Create { urls, .. } | KeyCommand::List { urls } | KeyCommand::Delete { urls, .. }) =
+        &command;
+    let api = Api::connect(context, urls).await?;
+
+    let last_column = match command {
+        KeyCommand::Create { .. } => Column::left("SECRET", "secret"),
+        KeyCommand::List { .. } => Column::left("CREATED", "created"),
+        KeyCommand::Delete { .. } => Column::left("RESULT", "result"),
+    };
+    let columns = [Column::left("USER", "user"), Column::left("ACCESS-KEY-ID", "id"), last_column];
+    let mut report = Report::new(command.name(), &columns);
+
+    match command {
+        KeyCommand::Create { user, .. } => create(&api, &user, &mut report).await?,
+        KeyCommand::List { .. } => {
+            for key in all_keys(&api).await? {
+                let created = Rfc3339(key.created_at).to_string();
+                report.row(json!({"user": key.user, "id": key.id, "created": created}));
+            }
+        }
+        KeyCommand::Delete { id, consent, .. } => delete(&api, &id, &consent, &mut report).await?,
+    }
+    report.print(&context.terminal)
+}
+
+async fn create(api: &Api, user: &str, report: &mut Report) -> Result<(), Failure> {
+    let id = format!("{ID_PREFIX}{}", random_alphanumeric(ID_RANDOM_CHARACTERS).to_ascii_uppercase());
+    let key = NewAccessKey { secret: random_alphanumeric(SECRET_CHARACTERS) };
+
+    api.call(user, key_request(Method::PUT, user, &id).body(json!(key).to_string())).await?;
+    report.row(json!({"user": user, "id": id, "secret": key.secret}));
+    Ok(())
+}
+
+async fn delete(api: &Api, id: &str, consent: &Consent, report: &mut Report) -> Result<(), Failure> {
+    let keys = all_keys(api).await?;
+    let Some(key) = keys.iter().find(|key| key.id == id) else {
+        let message = format!("there is no access key '{id}'");
+        return Err(Failure::local(Exit::NotFound, "NOT_FOUND", id, message).hint("alluvium user key list"));
+    };
+
+    let keys_of_user = keys.iter().filter(|other| other.user == key.user).count();
+    if keys_of_user == 1 {
+        let user = printable::line(&key.user);
+        warn(format!("this is the last access key of '{user}', who could no longer sign SQS requests"));
+    }
+
+    if consent.confirm_deletion(vec![id.to_owned()], "access key").await? {
+        api.call(id, key_request(Method::DELETE, &key.user, id)).await?;
+    }
+    report.row(json!({"user": key.user, "id": id, "result": consent.result()}));
+    Ok(())
+}
+
+async fn all_keys(api: &Api) -> Result<Vec<AccessKey>, Failure> {
+    let request = Request::new(Method::GET, "access-keys".to_owned());
+    let listing: AccessKeys = api.call_for("access keys", request).await?;
+    Ok(listing.keys)
+}
+
+fn key_request(method: Method, user: &str, id: &str) -> Request {
     Request::new(method, format!("users/{}/access-keys/{}", encoded(user), encoded(id)))
 }
 
-/// Letters and digits only, because Celery takes the key in a URL.
-fn random(length: usize) -> String {
+/// Returns random letters and digits. It has no other characters, because Celery takes the key in a URL.
+fn random_alphanumeric(length: usize) -> String {
     std::iter::repeat_with(random_text)
         .flat_map(String::into_bytes)
         .filter(u8::is_ascii_alphanumeric)
         .take(length)
         .map(char::from)
         .collect()
-}
-
-pub(super) async fn run(context: &Context, command: KeyCommand) -> Result<Exit, CommandError> {
-    let (KeyCommand::Create { urls, .. } | KeyCommand::List { urls } | KeyCommand::Delete { urls, .. }) =
-        &command;
-    let api = Api::connect(context, urls).await?;
-    let last = match command {
-        KeyCommand::Create { .. } => Column::left("SECRET", "secret"),
-        KeyCommand::List { .. } => Column::left("CREATED", "created"),
-        KeyCommand::Delete { .. } => Column::left("RESULT", "result"),
-    };
-    let mut report = Report::new(
-        command.name(),
-        &[Column::left("USER", "user"), Column::left("ACCESS-KEY-ID", "id"), last],
-    );
-    let list = async || {
-        let mut listed = api.call("access keys", Request::new(Method::GET, "access-keys".to_owned())).await?;
-        Ok::<_, Failure>(listed["keys"].as_array_mut().map(std::mem::take).unwrap_or_default())
-    };
-    match command {
-        KeyCommand::Create { user, .. } => {
-            let (id, secret) = (format!("ALVK{}", random(16).to_ascii_uppercase()), random(40));
-            api.call(&user, request(Method::PUT, &user, &id).body(json!({"secret": secret}).to_string()))
-                .await?;
-            report.row(json!({"user": user, "id": id, "secret": secret}));
-        }
-        KeyCommand::List { .. } => {
-            for key in list().await? {
-                let created = alluvium_formats::time::Rfc3339(key["created_at"].as_i64().unwrap_or_default())
-                    .to_string();
-                report.row(json!({"user": key["user"], "id": key["id"], "created": created}));
-            }
-        }
-        KeyCommand::Delete { id, consent, .. } => {
-            let keys = list().await?;
-            let key = keys.iter().find(|key| key["id"] == *id).ok_or_else(|| {
-                Failure::local(Exit::NotFound, "NOT_FOUND", &id, format!("there is no access key '{id}'"))
-                    .hint("alluvium user key list")
-            })?;
-
-            if keys.iter().filter(|other| other["user"] == key["user"]).count() == 1 {
-                let user = printable::line(key["user"].as_str().unwrap_or_default());
-                warn(format!(
-                    "this is the last access key of '{user}', who could no longer sign SQS requests"
-                ));
-            }
-
-            if consent.confirm_deletion(vec![id.clone()], "access key").await? {
-                api.call(&id, request(Method::DELETE, key["user"].as_str().unwrap_or_default(), &id)).await?;
-            }
-            report.row(json!({"user": key["user"], "id": id, "result": consent.result()}));
-        }
-    }
-    report.print(&context.terminal)
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use alluvium_api::forwarding::{Route, Routes};
 use alluvium_client::failure::Failure;
 use hyper::Method;
-use serde_json::Value;
 
 use crate::{
     Context,
-    connection::http::{Api, Request, UrlArgs, items, text},
+    connection::http::{Api, Request, UrlArgs},
     terminal::{notice, output::count_of},
 };
 
@@ -30,29 +30,26 @@ pub(super) async fn preview(context: &Context, urls: &UrlArgs, users: &[String])
     notice::note(format!("cannot list the routes that the deletion would suspend: {reason}"));
 }
 
-async fn routes_of(context: &Context, urls: &UrlArgs, users: &[String]) -> Result<Vec<Value>, Failure> {
+async fn routes_of(context: &Context, urls: &UrlArgs, users: &[String]) -> Result<Vec<Route>, Failure> {
     let api = Api::connect(context, urls).await?;
-    let is_deleted = |owner: &Value| users.iter().any(|user| user == text(owner));
 
     let mut routes = Vec::new();
     for user in users {
         let request = Request::new(Method::GET, "routes".to_owned()).with("user", Some(user));
-        let listing = api.call("routes", request).await?;
+        let listing: Routes = api.call_for("routes", request).await?;
 
-        for route in items(&listing["routes"]) {
-            // A route of several users is in the listing of each.
-            let owners = items(&route["users"]);
-            let is_first_listing =
-                owners.iter().find(|owner| is_deleted(owner)).is_some_and(|owner| owner == user);
-            if is_first_listing {
-                routes.push(route.clone());
+        for route in listing.routes {
+            // A route of several users is in the listing of each, so take it only from that of the first.
+            let first_deleted = route.users.iter().find(|owner| users.contains(owner));
+            if first_deleted == Some(user) {
+                routes.push(route);
             }
         }
     }
     Ok(routes)
 }
 
-fn warn_of(routes: &[Value]) {
+fn warn_of(routes: &[Route]) {
     if routes.is_empty() {
         return;
     }
@@ -70,13 +67,6 @@ fn warn_of(routes: &[Value]) {
     notice::note("'alluvium queue take-over --of-user USER' keeps the routes working");
 }
 
-fn describe(route: &Value) -> String {
-    let users: Vec<&str> = items(&route["users"]).iter().map(text).collect();
-    format!(
-        "{} route from '{}' to '{}', of {}",
-        text(&route["kind"]),
-        text(&route["source"]),
-        text(&route["destination"]),
-        users.join(", ")
-    )
+fn describe(Route { kind, source, destination, users, .. }: &Route) -> String {
+    format!("{kind} route from '{source}' to '{destination}', of {}", users.join(", "))
 }
