@@ -1,19 +1,28 @@
 //! `alluvium cluster export` and `cluster apply`. `deploy/manual/operate/definitions.md` is the manual.
 //!
 //! ```text
-//! cluster -> `live`, `live_queues` -> `model` <-> `file`
-//! both models -> `plan`, `access`, `removals` -> changes -> `execute`
+//! cluster -> `live`, `live_queues`, `live_access` -> `model` <-> `file`
+//! both models -> `plan`, with `configure`, `queues`, `access`, `removals` -> `change` -> `execute`, `http_step`
 //! ```
+//!
+//! `sections` has the fields of a file, and `settings` its settings.
+//!
 //! What could not be read never counts as absent, and omitting a setting never shortens the life of a record.
 
 mod access;
+mod change;
+mod configure;
 mod execute;
 mod file;
+mod http_step;
 mod live;
+mod live_access;
 mod live_queues;
 mod model;
 mod plan;
+mod queues;
 mod removals;
+mod sections;
 pub(super) mod settings;
 
 use std::{
@@ -31,7 +40,14 @@ use serde_json::json;
 
 pub use self::file::fuzz;
 pub(super) use self::live::{all_topics, check_all_visible};
-use self::{execute::Target, live::Live, model::Kind, plan::Plan};
+use self::{
+    change::{Change, Status},
+    execute::Target,
+    live::Live,
+    model::Definitions,
+    plan::Plan,
+    sections::Kind,
+};
 use crate::{
     Context,
     commands::preview,
@@ -71,23 +87,26 @@ pub(super) async fn export(context: &Context, scope: &Scope) -> Result<Exit, Com
     let Live { mut definitions, mut gaps, mut omissions, .. } =
         Live::read(context, &client, &scope.urls).await?;
     definitions.skip(&scope.skip);
-    gaps.retain(|gap| gap.kinds.iter().any(|it| !scope.skip.contains(it)));
-    omissions.retain(|(kind, _)| !scope.skip.contains(kind));
-    let failures: Vec<_> = gaps.into_iter().map(|gap| gap.failure).collect();
+    gaps.retain(|gap| gap.kinds.iter().any(|kind| !scope.skip.contains(kind)));
+    omissions.retain(|omission| !scope.skip.contains(&omission.kind));
+
     let mut remarks: Vec<_> =
-        omissions.into_iter().map(|(_, omission)| format!("left out: {omission}")).collect();
+        omissions.iter().map(|omission| format!("left out: {}", omission.description)).collect();
     remarks.sort();
     for remark in &remarks {
         warn(remark);
     }
+
+    let failures: Vec<_> = gaps.into_iter().map(|gap| gap.failure).collect();
     if matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide) {
-        remarks.extend(failures.iter().map(|it| format!("INCOMPLETE: {}", it.message)));
+        remarks.extend(failures.iter().map(|failure| format!("INCOMPLETE: {}", failure.message)));
         io::stdout().write_all(file::write(&definitions, &remarks).as_bytes())?;
         for failure in &failures {
             context.terminal.print_failure(failure);
         }
         return Ok(exit_of(&failures));
     }
+
     let columns = [
         Column::left("NAME", "name"),
         Column::left("KIND", "kind"),
@@ -104,39 +123,59 @@ pub(super) async fn export(context: &Context, scope: &Scope) -> Result<Exit, Com
 }
 
 pub(super) async fn apply(context: &Context, arguments: &ApplyArgs) -> Result<Exit, CommandError> {
-    let ApplyArgs { file, delete, consent, scope } = arguments;
-    let path = file.display().to_string();
-    let invalid = |reason: &str| Failure::usage(&path, format!("{path}: {reason}"));
-    let mut wanted = file::read(file).map_err(|it| invalid(&it))?;
-    if !delete {
-        wanted.complete.clear();
-    } else if wanted.complete.is_empty() {
-        let hint =
-            "unless the file was cut short, end it with [file] and, for example, complete = [\"topic\"]";
-        return Err(invalid("--delete needs a file that lists its complete sections").hint(hint).into());
-    }
-    wanted.skip(&scope.skip);
+    let ApplyArgs { consent, scope, .. } = arguments;
+    let wanted = read_wanted(arguments)?;
     let client = Client::connect(&context.settings).await?;
     let live = Live::read(context, &client, &scope.urls).await?;
+
     let Plan { mut changes, warnings, mut failures, .. } = Plan::new(&wanted, &live, &context.settings);
     for warning in &warnings {
         warn(printable::line(warning));
     }
-    let needs_http = changes.iter().flat_map(|it| &it.steps).any(|(_, step)| step.needs_http());
-    let api =
-        if needs_http { Some(live_queues::connect(context, &client, &scope.urls).await?) } else { None };
-    let target = Target { client: &client, api };
+
+    let mut target = Target { client: &client, api: None };
+    if changes.iter().any(Change::needs_http) {
+        target.api = Some(live_queues::connect(context, &client, &scope.urls).await?);
+    }
     failures.extend(target.validate(&mut changes).await);
+
     if !failures.is_empty() {
         note("nothing was changed");
     } else if changes.is_empty() {
         note("no difference");
     } else {
-        preview::show(context, &execute::risky_steps(&changes)).await;
-        if consent.allows("Apply", changes.iter().map(|change| change.preview()).collect(), "change").await? {
+        preview::show(context, &change::risky_steps(&changes)).await;
+        if consent.allows("Apply", changes.iter().map(Change::preview).collect(), "change").await? {
             failures = target.run(&mut changes).await;
         }
     }
+
+    let mut report = apply_report(&changes, consent);
+    for failure in failures {
+        report.fail(failure);
+    }
+    report.print(&context.terminal)
+}
+
+/// Reads the file without the skipped sections. Without `--delete`, none of its sections counts as complete.
+fn read_wanted(ApplyArgs { file, delete, scope, .. }: &ApplyArgs) -> Result<Definitions, Failure> {
+    let path = file.display().to_string();
+    let invalid = |reason: &str| Failure::usage(&path, format!("{path}: {reason}"));
+    let mut wanted = file::read(file).map_err(|reason| invalid(&reason))?;
+
+    if !delete {
+        wanted.complete.clear();
+    } else if wanted.complete.is_empty() {
+        let hint =
+            "unless the file was cut short, end it with [file] and, for example, complete = [\"topic\"]";
+        return Err(invalid("--delete needs a file that lists its complete sections").hint(hint));
+    }
+
+    wanted.skip(&scope.skip);
+    Ok(wanted)
+}
+
+fn apply_report(changes: &[Change], consent: &Consent) -> Report {
     let columns = [
         Column::left("NAME", "name"),
         Column::left("KIND", "kind"),
@@ -145,16 +184,18 @@ pub(super) async fn apply(context: &Context, arguments: &ApplyArgs) -> Result<Ex
         Column::left("DELETES-RECORDS", "deletes_records").labels(&[("true", "POSSIBLY"), ("false", "no")]),
         Column::left("DETAILS", "details"),
     ];
+    let not_run = if consent.is_dry_run() { "would be applied" } else { "skipped" };
+
     let mut report = Report::new("cluster apply", &columns);
-    for it in changes {
-        let pending = if consent.is_dry_run() { "would be applied" } else { "skipped" };
+    for change in changes {
         report.row(json!({
-            "name": it.name, "kind": it.kind.name(), "action": it.action, "result": it.result.unwrap_or(pending),
-            "deletes_records": it.deletes_records, "details": it.details.join(", "),
+            "name": change.name,
+            "kind": change.kind.name(),
+            "action": change.action.name(),
+            "result": change.status.map_or(not_run, Status::name),
+            "deletes_records": change.deletes_records,
+            "details": change.details.join(", "),
         }));
     }
-    for failure in failures {
-        report.fail(failure);
-    }
-    report.print(&context.terminal)
+    report
 }

@@ -1,4 +1,4 @@
-//! Plans ACLs and quotas.
+//! Converts ACLs and quotas to and from entries, plans their changes, and checks the plan for lockouts.
 
 use std::collections::BTreeSet;
 
@@ -19,9 +19,10 @@ use replication::metadata::access::{
 use serde_json::json;
 
 use super::{
-    execute::{Phase, Step},
-    model::{Definitions, Entry, Kind, items_of, text_of},
-    plan::{Change, Plan},
+    change::{Action, Change, Phase, Step},
+    model::{Definitions, Entry},
+    plan::Plan,
+    sections::Kind,
     settings::Family,
 };
 use crate::{
@@ -35,21 +36,25 @@ use crate::{
 /// A quota's fields, and their entity types.
 pub(super) const ENTITY_FIELDS: [(&str, &str); 3] =
     [("user", "user"), ("client_id", "client-id"), ("ip", "ip")];
+/// In a file, this name stands for the default quota of its entity type.
 pub(super) const DEFAULT_ENTITY: &str = "*";
 
+/// The user, client ID or address that a quota applies to.
 pub(super) fn entity_of(quota: &Entry) -> Vec<EntityData> {
-    let parts = ENTITY_FIELDS.into_iter().filter_map(|(field, entity_type)| {
-        let name = quota.fields[field].as_str()?;
-        Some(EntityData {
-            entity_type: entity_type.into(),
-            entity_name: (name != DEFAULT_ENTITY).then(|| name.into()),
-        })
-    });
-    parts.collect()
+    let mut entity = Vec::new();
+    for (field, entity_type) in ENTITY_FIELDS {
+        if let Some(name) = quota.fields[field].as_str() {
+            let entity_name = (name != DEFAULT_ENTITY).then(|| name.into());
+            entity.push(EntityData { entity_type: entity_type.into(), entity_name });
+        }
+    }
+    entity
 }
 
+/// One ACL for each of the entry's operations. Fails if the broker would reject one.
 pub(super) fn acls_of(entry: &Entry) -> Result<Vec<Acl>, String> {
-    let acls = items_of(&entry.fields["operations"]).iter().map(|operation| {
+    let mut acls = Vec::new();
+    for operation in entry.words("operations") {
         let acl = Acl {
             resource_type: parse_enum_name(
                 entry.text("resource_type"),
@@ -60,81 +65,83 @@ pub(super) fn acls_of(entry: &Entry) -> Result<Vec<Acl>, String> {
             name: entry.text("name").into(),
             principal: entry.text("principal").into(),
             host: entry.text("host").into(),
-            operation: parse_enum_name(&text_of(operation), Operation::VALUES, Operation::name)?,
+            operation: parse_enum_name(&operation, Operation::VALUES, Operation::name)?,
             permission: parse_enum_name(entry.text("permission"), Permission::VALUES, Permission::name)?,
         };
-        AclBinding::from(&acl).parse().map_err(|it| it.reason)
-    });
-    acls.collect()
+        acls.push(AclBinding::from(&acl).parse().map_err(|error| error.reason)?);
+    }
+    Ok(acls)
 }
 
 /// The entry of one or more ACLs that differ only in their operation.
 pub(super) fn entry_of(acls: &[Acl]) -> Entry {
     let acl = &acls[0];
     let fields = json!({
-        "principal": *acl.principal, "permission": acl.permission.name(), "resource_type": acl.resource_type.name(),
-        "name": *acl.name, "pattern": acl.pattern.name(), "host": *acl.host,
+        "principal": *acl.principal,
+        "permission": acl.permission.name(),
+        "resource_type": acl.resource_type.name(),
+        "name": *acl.name,
+        "pattern": acl.pattern.name(),
+        "host": *acl.host,
         "operations": acls.iter().map(|acl| acl.operation.name()).collect::<Vec<_>>(),
     });
     Entry::new(Kind::Acl, &fields)
 }
 
 fn all_acls(definitions: &Definitions) -> BTreeSet<Acl> {
-    definitions.of(Kind::Acl).flat_map(|it| acls_of(it).expect("an entry is valid")).collect()
+    definitions.of(Kind::Acl).flat_map(|entry| acls_of(entry).expect("an entry is valid")).collect()
 }
 
 impl Plan<'_> {
     pub(super) fn converge_quota(&mut self, entry: &Entry, current: Option<&Entry>, change: &mut Change) {
-        let before = current.map(|it| it.configs("limits")).unwrap_or_default();
-        let after = self.merged(entry, ("limits", Family::Quota), &before);
-        let ops: Vec<_> = change
-            .edits(Family::Quota, &before, &after, None)
-            .into_iter()
-            .map(|(key, value)| OpData {
-                key: key.into(),
-                remove: value.is_none(),
-                value: value.and_then(|text| text.parse().ok()).unwrap_or_default(),
-            })
-            .collect();
+        let before = current.map(|quota| quota.configs("limits")).unwrap_or_default();
+        let after = self.merged(entry, "limits", Family::Quota, &before);
         if after.is_empty() {
-            change.action = "delete";
+            change.action = Action::Delete;
+        }
+
+        let mut ops = Vec::new();
+        for (name, rate) in change.edits(Family::Quota, &before, &after, None) {
+            ops.push(OpData {
+                key: name.into(),
+                remove: rate.is_none(),
+                value: rate.and_then(|text| text.parse().ok()).unwrap_or_default(),
+            });
         }
         if !ops.is_empty() {
-            change
-                .steps
-                .push((Phase::Quotas, Step::Quota(QuotaAlteration { entity: entity_of(entry), ops })));
+            change.add_step(Phase::Quotas, Step::Quota(QuotaAlteration { entity: entity_of(entry), ops }));
         }
     }
 
+    /// Plans one change for each ACL to create or to delete.
     pub(super) fn converge_acls(&mut self) {
         let before = all_acls(&self.live.definitions);
         let mut after = all_acls(self.wanted);
         if self.live.lacks_authorizer && !after.is_empty() {
-            let failure = Failure::local(
-                Exit::Failed,
-                "SECURITY_DISABLED",
-                "acl",
-                "the file has ACLs, and the cluster has no authorizer",
-            );
-            return self
-                .failures
-                .push(failure.hint("set authorizer.class.name on the brokers, or pass --skip acl"));
+            let message = "the file has ACLs, and the cluster has no authorizer";
+            let failure = Failure::local(Exit::Failed, "SECURITY_DISABLED", "acl", message);
+            self.failures.push(failure.hint("set authorizer.class.name on the brokers, or pass --skip acl"));
+            return;
         }
+
         if !self.wanted.complete.contains(&Kind::Acl) {
             after.extend(before.iter().cloned());
         }
         for acl in after.symmetric_difference(&before) {
-            let (action, phase) =
-                if after.contains(acl) { ("create", Phase::Grant) } else { ("delete", Phase::Revoke) };
-            let change = Change::new(&entry_of(std::slice::from_ref(acl)), action);
-            self.changes.push(Change {
-                name: acl.to_string(),
-                steps: vec![(phase, Step::Acl(acl.clone()))],
-                ..change
-            });
+            let (action, phase) = if after.contains(acl) {
+                (Action::Create, Phase::Grant)
+            } else {
+                (Action::Delete, Phase::Revoke)
+            };
+
+            let mut change = Change::new(&entry_of(std::slice::from_ref(acl)), action);
+            change.name = acl.to_string();
+            change.add_step(phase, Step::Acl(acl.clone()));
+            self.changes.push(change);
         }
     }
 
+    /// The cluster's current users, ACLs and quotas, as the check for lockouts needs them.
     fn live_rules(&self) -> Rules {
         let setting = |name| self.live.setting(Family::Cluster, "", name);
         let authorizer =

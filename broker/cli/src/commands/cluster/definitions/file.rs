@@ -1,30 +1,35 @@
-//! Reads and writes definitions as TOML.
+//! Reads definitions from TOML, and checks them. `writer` does the reverse.
+
+mod writer;
 
 use std::{net::IpAddr, path::Path};
 
 use alluvium_config::{toml_error, topic_names};
-use alluvium_formats::{printable, text_input::read_text};
+use alluvium_formats::text_input::read_text;
 use alluvium_service::operations::sqs::attributes;
 use replication::metadata::Configs;
 use serde_json::{Value, json};
 
+pub(super) use self::writer::write;
 use super::{
     access,
-    model::{Definitions, Entry, Kind, Type, items_of, text_of},
+    model::{Definitions, Entry, items_of, text_of},
+    sections::{Field, Kind, Type},
     settings::Family,
 };
 
 const VERSION: i64 = 1;
 const MAX_BYTES: u64 = 256 << 20;
-/// The limits of strings in the two protocols.
+/// The longest string in Kafka's protocol.
 const MAX_TEXT_BYTES: usize = i16::MAX as usize;
+/// The longest name in AMQP.
 const MAX_AMQP_BYTES: usize = 255;
 
 pub(super) fn read(path: &Path) -> Result<Definitions, String> {
     parse(&read_text(path, MAX_BYTES)?)
 }
 
-/// What parses must also be written in a form that parses.
+/// The fuzz target: what parses must also be written in a form that parses.
 pub fn fuzz(input: &[u8]) {
     if let Ok(definitions) = parse(&String::from_utf8_lossy(input)) {
         assert_eq!(parse(&write(&definitions, &[])).err(), None);
@@ -32,51 +37,62 @@ pub fn fuzz(input: &[u8]) {
 }
 
 fn parse(text: &str) -> Result<Definitions, String> {
-    let mut sections: toml::Table = text.parse().map_err(|it| toml_error(text, &it))?;
+    let mut sections: toml::Table = text.parse().map_err(|error| toml_error(text, &error))?;
     if sections.is_empty() {
         return Err("it is empty".to_owned());
     }
+
     let mut definitions = Definitions::default();
     if let Some(trailer) = sections.remove("file") {
-        definitions.complete.extend(parse_trailer(&trailer).map_err(|it| format!("[file]: {it}"))?);
+        let complete = parse_trailer(&trailer).map_err(|reason| format!("[file]: {reason}"))?;
+        definitions.complete.extend(complete);
     }
+
     for (section, value) in &sections {
-        let kind = Kind::parse(section).map_err(|it| format!("the section {it}"))?;
+        let kind = Kind::parse(section).map_err(|reason| format!("the section {reason}"))?;
         let tables = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+
         for (index, table) in tables.iter().enumerate() {
-            let at = |reason: String| {
-                let header = format!("[[{section}]]");
-                match (1..)
-                    .zip(text.lines())
-                    .filter(|(_, line)| line.trim_start().starts_with(&header))
-                    .nth(index)
-                {
-                    Some((number, _)) => format!("the {section} at line {number}: {reason}"),
-                    None if tables.len() == 1 => format!("{section}: {reason}"),
-                    None => format!("{section} number {}: {reason}", index + 1),
-                }
-            };
-            let entry = parse_entry(kind, table).map_err(at)?;
+            let with_place =
+                |reason: String| format!("{}: {reason}", place(text, section, index, tables.len()));
+            let entry = parse_entry(kind, table).map_err(with_place)?;
+
             let label = entry.label();
             if !definitions.add(entry) {
-                return Err(at(format!("'{label}' is defined twice")));
+                return Err(with_place(format!("'{label}' is defined twice")));
             }
         }
     }
     Ok(definitions)
 }
 
+/// Names the table at `index` among the `count` of a section, by its line if its header can be found.
+fn place(text: &str, section: &str, index: usize, count: usize) -> String {
+    let header = format!("[[{section}]]");
+    let mut headers = (1..).zip(text.lines()).filter(|(_, line)| line.trim_start().starts_with(&header));
+
+    match headers.nth(index) {
+        Some((number, _)) => format!("the {section} at line {number}"),
+        None if count == 1 => section.to_owned(),
+        None => format!("{section} number {}", index + 1),
+    }
+}
+
+/// Parses `[file]`, and returns the sections that it lists as complete.
 fn parse_trailer(trailer: &toml::Value) -> Result<Vec<Kind>, String> {
     let trailer = json_of(trailer)?;
-    if trailer.get("version").is_some_and(|it| *it != VERSION) {
-        return Err(format!("this program reads version {VERSION}, not {}", trailer["version"]));
+    if let Some(version) = trailer.get("version")
+        && *version != VERSION
+    {
+        return Err(format!("this program reads version {VERSION}, not {version}"));
     }
+
     let is_known =
         |(name, value): (&String, &Value)| name == "version" || name == "complete" && value.is_array();
-    if !trailer.as_object().is_some_and(|it| it.iter().all(is_known)) {
+    if !trailer.as_object().is_some_and(|fields| fields.iter().all(is_known)) {
         return Err("expected only 'version', and 'complete' with a list of sections".to_owned());
     }
-    items_of(&trailer["complete"]).iter().map(|it| Kind::parse(&text_of(it))).collect()
+    items_of(&trailer["complete"]).iter().map(|section| Kind::parse(&text_of(section))).collect()
 }
 
 fn json_of(value: &toml::Value) -> Result<Value, String> {
@@ -90,7 +106,7 @@ fn json_of(value: &toml::Value) -> Result<Value, String> {
         toml::Value::Boolean(flag) => Ok((*flag).into()),
         toml::Value::Array(items) => items.iter().map(json_of).collect(),
         toml::Value::Table(table) => {
-            table.iter().map(|(name, it)| Ok((name.as_str(), json_of(it)?))).collect()
+            table.iter().map(|(name, value)| Ok((name.as_str(), json_of(value)?))).collect()
         }
         toml::Value::Float(_) | toml::Value::Datetime(_) => Err("dates, nan and inf need quotes".to_owned()),
     }
@@ -99,17 +115,20 @@ fn json_of(value: &toml::Value) -> Result<Value, String> {
 fn parse_entry(kind: Kind, table: &toml::Value) -> Result<Entry, String> {
     let mut fields = json!({});
     for (name, value) in table.as_table().ok_or("expected a table")? {
-        let Some((_, of_type)) = kind.fields().iter().find(|it| it.0 == name) else {
-            let known: Vec<_> = kind.fields().iter().map(|(name, _)| *name).collect();
+        let Some(field) = kind.fields().iter().find(|field| field.name == name) else {
+            let known: Vec<_> = kind.fields().iter().map(|field| field.name).collect();
             return Err(format!("the field '{name}' is not one of {}", known.join(", ")));
         };
-        fields[name] = parse_field(*of_type, value).map_err(|it| format!("{name}: {it}"))?;
+        fields[name] = parse_field(field.of_type, value).map_err(|reason| format!("{name}: {reason}"))?;
     }
-    let mut required = kind.fields().iter().filter(|it| matches!(it.1, Type::Required | Type::Words));
-    match required.find(|it| fields[it.0].is_null() || fields[it.0] == "") {
-        Some((name, _)) => Err(format!("'{name}' is missing")),
-        None => checked(Entry::new(kind, &fields)),
+
+    for &Field { name, of_type } in kind.fields() {
+        let is_required = matches!(of_type, Type::Required | Type::Words);
+        if is_required && (fields[name].is_null() || fields[name] == "") {
+            return Err(format!("'{name}' is missing"));
+        }
     }
+    checked(Entry::new(kind, &fields))
 }
 
 fn parse_field(of_type: Type, value: &toml::Value) -> Result<Value, String> {
@@ -117,10 +136,14 @@ fn parse_field(of_type: Type, value: &toml::Value) -> Result<Value, String> {
     let (is_valid, expected) = match of_type {
         Type::Required | Type::Optional | Type::Text(_) => (value.is_string(), "a string"),
         Type::Flag(_) => (value.is_boolean(), "true or false"),
-        Type::Count(max) if value.as_i64().is_some_and(|it| (1..=i64::from(max)).contains(&it)) => {
-            return Ok(value);
+        Type::Count(max) => {
+            let is_in_range = value.as_i64().is_some_and(|count| (1..=i64::from(max)).contains(&count));
+            return if is_in_range {
+                Ok(value)
+            } else {
+                Err(format!("expected a whole number from 1 to {max}"))
+            };
         }
-        Type::Count(max) => return Err(format!("expected a whole number from 1 to {max}")),
         Type::Words => (!items_of(&value).is_empty(), "a list that is not empty"),
         Type::Arguments => {
             if let Some(json) = value.as_str() {
@@ -137,7 +160,7 @@ fn parse_field(of_type: Type, value: &toml::Value) -> Result<Value, String> {
     if is_valid { Ok(value) } else { Err(format!("expected {expected}")) }
 }
 
-/// TOML reads a name with dots and without quotes as nested tables.
+/// Adds the settings of `table` in their normal form. TOML reads a name with dots and without quotes as nested tables.
 fn flatten(family: Family, prefix: &str, table: &Value, settings: &mut Configs) -> Result<(), String> {
     for (name, value) in table.as_object().ok_or("expected a table")? {
         let name = format!("{prefix}{name}");
@@ -149,6 +172,7 @@ fn flatten(family: Family, prefix: &str, table: &Value, settings: &mut Configs) 
             Value::Array(items) => items.iter().map(text_of).collect::<Vec<_>>().join(","),
             _ => text_of(value),
         };
+
         let (normal_name, text) = family.normalize(&name, &text)?;
         if settings.insert(normal_name, text).is_some() {
             return Err(format!("'{name}' is set twice"));
@@ -173,8 +197,9 @@ fn checked(mut entry: Entry) -> Result<Entry, String> {
             Some("names that begin with 'amq.' are reserved".to_owned())
         }
         Kind::AmqpQueue | Kind::Exchange | Kind::Binding => {
-            let long = entry.kind.fields().iter().find(|it| entry.text(it.0).len() > MAX_AMQP_BYTES);
-            long.map(|(field, _)| format!("{field}: expected at most {MAX_AMQP_BYTES} bytes"))
+            let too_long =
+                entry.kind.fields().iter().find(|field| entry.text(field.name).len() > MAX_AMQP_BYTES);
+            too_long.map(|field| format!("{}: expected at most {MAX_AMQP_BYTES} bytes", field.name))
         }
         Kind::Quota => {
             if let Ok(address) = entry.text("ip").parse::<IpAddr>() {
@@ -186,73 +211,6 @@ fn checked(mut entry: Entry) -> Result<Entry, String> {
         Kind::Cluster | Kind::Group | Kind::User => None,
     };
     problem.map_or(Ok(entry), Err)
-}
-
-/// The list of complete sections comes last, so that a file that was cut short allows no deletion.
-pub(super) fn write(definitions: &Definitions, remarks: &[String]) -> String {
-    let mut text = "# Definitions for 'alluvium cluster apply'.\n".to_owned();
-    text.extend(remarks.iter().map(|it| format!("# {}\n", printable::line(it))));
-    for Entry { kind, fields } in definitions.entries.values() {
-        let section = kind.name();
-        text += &if *kind == Kind::Cluster { "\n".to_owned() } else { format!("\n[[{section}]]\n") };
-        for (name, of_type) in kind.fields().iter().filter(|it| fields[it.0] != it.1.default()) {
-            let value = &fields[name];
-            if let Type::Settings(_) = of_type {
-                text += &format!("[{section}.{name}]\n");
-                let settings = value.as_object().into_iter().flatten();
-                text.extend(settings.map(|(name, it)| format!("{} = {}\n", key(name), setting(text_of(it)))));
-            } else {
-                text +=
-                    &format!("{name} = {}\n", inline(value).unwrap_or_else(|| quoted(&value.to_string())));
-            }
-        }
-    }
-    let complete = definitions.complete.iter().map(|kind| quoted(kind.name())).collect::<Vec<_>>().join(", ");
-    text + &format!(
-        "\n[file]\nversion = {VERSION}\n# --delete applies only to these sections.\ncomplete = [{complete}]\n"
-    )
-}
-
-fn setting(text: String) -> String {
-    let is_plain = text.parse::<bool>().is_ok() || text.parse::<i64>().is_ok_and(|it| it.to_string() == text);
-    if is_plain { text } else { quoted(&text) }
-}
-
-/// `None` if the value contains a null, which TOML lacks.
-fn inline(value: &Value) -> Option<String> {
-    Some(match value {
-        Value::Null => return None,
-        Value::String(text) => quoted(text),
-        Value::Array(items) => {
-            format!("[{}]", items.iter().map(inline).collect::<Option<Vec<_>>>()?.join(", "))
-        }
-        Value::Object(fields) => {
-            let pairs = fields.iter().map(|(name, it)| Some(format!("{} = {}", key(name), inline(it)?)));
-            format!("{{ {} }}", pairs.collect::<Option<Vec<_>>>()?.join(", "))
-        }
-        Value::Bool(_) | Value::Number(_) => value.to_string(),
-    })
-}
-
-fn key(name: &str) -> String {
-    let is_bare =
-        !name.is_empty() && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
-    if is_bare { name.to_owned() } else { quoted(name) }
-}
-
-fn quoted(text: &str) -> String {
-    if text.contains('"') && !text.contains(|it: char| it == '\'' || it.is_control()) {
-        return format!("'{text}'");
-    }
-    let mut quoted = String::from('"');
-    for it in text.chars() {
-        match it {
-            '"' | '\\' => quoted.extend(['\\', it]),
-            _ if it.is_control() => quoted += &format!("\\u{:04X}", u32::from(it)),
-            _ => quoted.push(it),
-        }
-    }
-    quoted + "\""
 }
 
 #[cfg(test)]
@@ -296,9 +254,9 @@ mod tests {
             let kind = Kind::ALL[kind];
             let values = ["'topic'", "'User:a'", "['Read']", "[]", "3", "-1", "true", "nan", "{ retention.ms = '+1' }", "{}", &noise];
             let mut text = format!("[[{}]]\n", kind.name());
-            for ((name, of_type), pick) in kind.fields().iter().zip(picks) {
+            for (Field { name, of_type }, pick) in kind.fields().iter().zip(picks) {
                 let usual = matches!(of_type, Type::Required).then_some(&values[0]);
-                text.extend(values.get(usize::from(pick) % 32).or(usual).map(|it| format!("{name} = {it}\n")));
+                text.extend(values.get(usize::from(pick) % 32).or(usual).map(|value| format!("{name} = {value}\n")));
             }
             if let Ok(parsed) = parse(&text) {
                 let written = write(&parsed, &[]);

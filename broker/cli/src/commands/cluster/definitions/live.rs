@@ -14,11 +14,8 @@ use alluvium_config::{bucket, topic_names::is_listed_as_internal};
 use alluvium_protocol::{
     ErrorCode,
     messages::{
-        describe_client_quotas::DescribeClientQuotasRequest,
-        describe_configs::{DescribeConfigsRequest, DescribeConfigsResource},
-        describe_user_scram_credentials::{
-            DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResult,
-        },
+        describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult},
+        describe_user_scram_credentials::DescribeUserScramCredentialsResult,
         list_config_resources::ListConfigResourcesRequest,
         metadata::MetadataTopic,
     },
@@ -29,15 +26,15 @@ use replication::metadata::{
     Configs,
     features::{AMQP, SQS},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
-    access::{self, DEFAULT_ENTITY, ENTITY_FIELDS},
     live_queues::{self, LiveQueue},
-    model::{Definitions, Entry, Key, Kind},
+    model::{Definitions, Entry, Key},
+    sections::Kind,
     settings::{AWAITED_GROUPS, Family, is_state},
 };
-use crate::{Context, commands::acl, connection::http::UrlArgs};
+use crate::{Context, connection::http::UrlArgs};
 
 /// Keeps a response far below a broker's memory limit.
 const RESOURCES_PER_REQUEST: usize = 200;
@@ -45,6 +42,7 @@ const RESOURCES_PER_REQUEST: usize = 200;
 /// The settings of a topic, a group or the cluster.
 #[derive(Default)]
 pub(super) struct Resource {
+    /// Those that are set on it, and that a file can have.
     pub(super) own: Configs,
     /// Also the inherited values, where they are known.
     pub(super) in_effect: Configs,
@@ -58,75 +56,63 @@ pub(super) struct Gap {
     pub(super) is_partial: bool,
 }
 
+/// Something that was read, but has no place in a file.
+pub(super) struct Omission {
+    pub(super) kind: Kind,
+    pub(super) description: String,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct TopicShape {
+    pub(super) partitions: i32,
+    pub(super) replication_factor: i32,
+}
+
+/// A cluster's definitions, and what else a plan must know of it.
 #[derive(Default)]
 pub(super) struct Live {
     pub(super) definitions: Definitions,
     pub(super) gaps: Vec<Gap>,
-    /// What was read, but has no place in a file.
-    pub(super) omissions: Vec<(Kind, String)>,
-    /// Also those of queues. The cluster's name is empty.
+    pub(super) omissions: Vec<Omission>,
+    /// The settings of all topics and groups, including those of queues. The cluster's name is empty.
     pub(super) resources: BTreeMap<(Family, String), Resource>,
-    /// The partition count and replication factor of each topic.
-    pub(super) topics: BTreeMap<String, (i32, i32)>,
+    pub(super) topics: BTreeMap<String, TopicShape>,
     /// By topic.
     pub(super) queues: BTreeMap<String, LiveQueue>,
+    /// The topic of each declaration of a queue.
     pub(super) queue_topics: BTreeMap<Key, String>,
     pub(super) users: Vec<DescribeUserScramCredentialsResult>,
-    /// Including those that are down.
+    /// The number of brokers, including those that are down.
     pub(super) brokers: usize,
     pub(super) lacks_authorizer: bool,
 }
 
-/// The topics that the user may describe, without the internal ones.
-pub(crate) async fn all_topics(client: &Client) -> Result<BTreeMap<String, MetadataTopic>, Failure> {
-    let topics = client.metadata(None).await?.topics.into_iter();
-    let named = topics.map(|it| (it.name.as_deref().unwrap_or_default().to_owned(), it));
-    Ok(named.filter(|(name, it)| !it.is_internal && !is_listed_as_internal(name)).collect())
-}
-
-/// Fails if ACLs hide topics, which a list of all topics omits without an error.
-pub(crate) async fn check_all_visible(
-    client: &Client,
-    visible: &BTreeMap<String, MetadataTopic>,
-) -> Result<(), Failure> {
-    // Without the list, as before Kafka 4.1, a name that no ACL mentions stands for the others.
-    let mut names =
-        list(client, Family::Topic).await.unwrap_or_else(|_| vec![uuid::Uuid::new_v4().to_string()]);
-    names.retain(|it| !visible.contains_key(it) && !is_listed_as_internal(it));
-    let names: Vec<_> = names.into_iter().map(Arc::from).collect();
-    let others = client.metadata(Some(&names)).await?.topics;
-    let denied = ErrorCode::TopicAuthorizationFailed.number();
-    if others.iter().any(|topic| topic.error_code == denied) {
-        return Err(Failure::kafka(denied, "topics", "the user may not describe every topic"));
-    }
-    Ok(())
-}
-
-async fn list(client: &Client, family: Family) -> Result<Vec<String>, Failure> {
-    let response =
-        client.request(&ListConfigResourcesRequest { resource_types: vec![family.resource_type()] }).await?;
-    succeeded(response.error_code, "the list of settings", None)?;
-    Ok(response.config_resources.iter().map(|it| it.resource_name.to_string()).collect())
-}
-
 impl Live {
     pub(super) async fn read(context: &Context, client: &Client, urls: &UrlArgs) -> Result<Self, Failure> {
-        let mut live = Self::default();
         let features = client.features().await?;
-        let is_used = |name: &str| {
-            features.finalized_features.iter().any(|it| *it.name == *name && it.max_version_level > 0)
+        let is_finalized = |name: &str| {
+            features
+                .finalized_features
+                .iter()
+                .any(|feature| *feature.name == *name && feature.max_version_level > 0)
         };
-        let is_kafka = !features.supported_features.iter().any(|it| *it.name == *AMQP);
-        live.definitions
-            .complete
-            .extend(Kind::ALL.into_iter().filter(|it| !is_kafka || !live_queues::KINDS.contains(it)));
+        let is_kafka = !features.supported_features.iter().any(|feature| *feature.name == *AMQP);
+
+        let mut live = Self::default();
+        live.definitions.complete.extend(Kind::ALL);
+        if is_kafka {
+            live.definitions.complete.retain(|kind| !live_queues::KINDS.contains(kind));
+        }
         live.brokers = match client.cluster_health().await? {
             Some(cluster) => cluster.brokers.len(),
             None => client.metadata(Some(&[])).await?.brokers.len(),
         };
+
         live.read_topics(client).await?;
-        let has_queues =
-            is_used(AMQP) || is_used(SQS) || live.topics.keys().any(|it| live.looks_like_queue(it));
+        let has_queues = is_finalized(AMQP)
+            || is_finalized(SQS)
+            || live.topics.keys().any(|topic| live.looks_like_queue(topic));
+
         let queue_kinds = [&[Kind::Group], &live_queues::KINDS[..]].concat();
         let results = [
             (vec![Kind::Cluster], live.read_cluster(client).await),
@@ -141,28 +127,27 @@ impl Live {
         ];
         for (kinds, result) in results {
             if let Err(failure) = result {
-                live.add_gap(kinds, failure, false);
+                live.add_gap(Gap { kinds, failure, is_partial: false });
             }
         }
+
         live.add_topics_and_groups();
         Ok(live)
     }
 
-    pub(super) fn add_gap(&mut self, kinds: Vec<Kind>, failure: Failure, is_partial: bool) {
-        self.definitions.complete.retain(|it| !kinds.contains(it));
-        let names = kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(",");
-        let message = format!("cannot read all of {names}: {}", failure.message);
-        let hint = failure.hint.as_ref().map(|it| format!("{it}; ")).unwrap_or_default();
-        let failure = failure.with_message(message).hint(format!("{hint}to do without: --skip {names}"));
-        self.gaps.push(Gap { kinds, failure, is_partial });
-    }
-
+    /// Records that an entry of this kind exists, but cannot be written to a file.
     pub(super) fn add_inexpressible(&mut self, kind: Kind, message: String) {
-        self.add_gap(vec![kind], Failure::local(Exit::Failed, "UNSUPPORTED", kind.name(), message), true);
+        let failure = Failure::local(Exit::Failed, "UNSUPPORTED", kind.name(), message);
+        self.add_gap(Gap { kinds: vec![kind], failure, is_partial: true });
     }
 
+    pub(super) fn omit(&mut self, kind: Kind, description: String) {
+        self.omissions.push(Omission { kind, description });
+    }
+
+    /// Whether the section could not be read at all.
     pub(super) fn is_unread(&self, kind: Kind) -> bool {
-        self.gaps.iter().any(|it| !it.is_partial && it.kinds.contains(&kind))
+        self.gaps.iter().any(|gap| !gap.is_partial && gap.kinds.contains(&kind))
     }
 
     pub(super) fn resource(&self, family: Family, name: &str) -> Option<&Resource> {
@@ -171,138 +156,104 @@ impl Live {
 
     /// The value in effect. It is empty if unknown.
     pub(super) fn setting(&self, family: Family, resource: &str, name: &str) -> &str {
-        self.resource(family, resource).and_then(|it| it.in_effect.get(name)).map_or("", String::as_str)
+        let value = self.resource(family, resource).and_then(|resource| resource.in_effect.get(name));
+        value.map_or("", String::as_str)
     }
 
-    fn looks_like_queue(&self, topic: &str) -> bool {
-        self.setting(Family::Topic, topic, "jobs.enable") == "true"
-            || self.setting(Family::Topic, topic, AWAITED_GROUPS).split(',').any(|it| it.trim() == topic)
-    }
-
-    /// Keeps the settings that a file can have.
+    /// Returns the settings that a file can have, in their normal form, and records the others as omissions of `owner`.
     pub(super) fn portable(&mut self, kind: Kind, owner: &str, family: Family, all: &Configs) -> Configs {
+        let has_bucket = !self.setting(Family::Cluster, "", bucket::URL).is_empty();
+
         let mut kept = Configs::new();
-        for (name, value) in all.iter().filter(|it| !is_state(it.0)) {
+        for (name, value) in all.iter().filter(|(name, _)| !is_state(name)) {
             match family.normalize(name, value) {
                 // A cluster without a bucket would reject the topic, and one with a bucket tiers it by default.
-                Ok((name, value))
-                    if name == REMOTE_STORAGE
-                        && value == "true"
-                        && self.setting(Family::Cluster, "", bucket::URL).is_empty() =>
-                {
-                    self.omissions.push((
-                        kind,
-                        format!("{name} of {owner}: set {} in the brokers' files", bucket::URL),
-                    ));
+                Ok((name, value)) if name == REMOTE_STORAGE && value == "true" && !has_bucket => {
+                    self.omit(kind, format!("{name} of {owner}: set {} in the brokers' files", bucket::URL));
                 }
-                Ok(setting) => kept.extend([setting]),
-                Err(reason) => self.omissions.push((kind, format!("{name} of {owner}: {reason}"))),
+                Ok((name, value)) => {
+                    kept.insert(name, value);
+                }
+                Err(reason) => self.omit(kind, format!("{name} of {owner}: {reason}")),
             }
         }
         kept
     }
 
-    async fn describe(&mut self, client: &Client, family: Family, names: &[String]) -> Result<(), Failure> {
-        let (kind, source) = match family {
-            Family::Cluster => (Kind::Cluster, Source::AllBrokers),
-            Family::Group => (Kind::Group, Source::Group),
-            _ => (Kind::Topic, Source::Topic),
-        };
-        for names in names.chunks(RESOURCES_PER_REQUEST) {
-            let resources: Vec<_> = names
-                .iter()
-                .map(|name| DescribeConfigsResource {
-                    resource_type: family.resource_type(),
-                    resource_name: name.as_str().into(),
-                    configuration_keys: None,
-                })
-                .collect();
-            for result in
-                client.request(&DescribeConfigsRequest { resources, ..Default::default() }).await?.results
-            {
-                let name = result.resource_name.to_string();
-                let owner = if name.is_empty() {
-                    "the cluster".to_owned()
-                } else {
-                    format!("{} '{name}'", kind.name())
-                };
-                match succeeded(result.error_code, &owner, result.error_message.as_deref()) {
-                    // It was deleted a moment ago.
-                    Err(failure) if failure.exit() == Exit::NotFound => drop(self.topics.remove(&name)),
-                    Err(failure) => self.add_gap(vec![kind], failure, kind == Kind::Topic),
-                    Ok(()) => {
-                        let mut resource = Resource::default();
-                        for it in result.configs {
-                            let setting =
-                                (it.name.to_string(), it.value.as_deref().unwrap_or_default().to_owned());
-                            resource.own.extend((it.config_source == source as i8).then(|| setting.clone()));
-                            resource.in_effect.extend([setting]);
-                        }
-                        resource.own = self.portable(kind, &owner, family, &resource.own);
-                        self.resources.insert((family, name), resource);
-                    }
-                }
-            }
-        }
-        Ok(())
+    /// Marks the gap's sections as incomplete, and has its failure say how to do without them.
+    fn add_gap(&mut self, Gap { kinds, failure, is_partial }: Gap) {
+        self.definitions.complete.retain(|kind| !kinds.contains(kind));
+
+        let names = kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(",");
+        let message = format!("cannot read all of {names}: {}", failure.message);
+        let earlier_hint = failure.hint.as_ref().map(|hint| format!("{hint}; ")).unwrap_or_default();
+        let failure =
+            failure.with_message(message).hint(format!("{earlier_hint}to do without: --skip {names}"));
+        self.gaps.push(Gap { kinds, failure, is_partial });
+    }
+
+    fn looks_like_queue(&self, topic: &str) -> bool {
+        self.setting(Family::Topic, topic, "jobs.enable") == "true"
+            || self
+                .setting(Family::Topic, topic, AWAITED_GROUPS)
+                .split(',')
+                .any(|group| group.trim() == topic)
     }
 
     async fn read_topics(&mut self, client: &Client) -> Result<(), Failure> {
         let topics = all_topics(client).await?;
         if let Err(failure) = check_all_visible(client, &topics).await {
-            self.add_gap(vec![Kind::Topic], failure, true);
+            self.add_gap(Gap { kinds: vec![Kind::Topic], failure, is_partial: true });
         }
-        let moves = client.reassignments().await?;
+
+        let reassignments = client.reassignments().await?;
         for (name, topic) in topics {
             succeeded(topic.error_code, &format!("topic '{name}'"), None)?;
+
             // A partition that is being moved lists both its old and its new replicas.
-            let moving = moves.iter().filter(|it| *it.name == *name).flat_map(|it| &it.partitions);
-            let factor = moving.map(|it| it.replicas.len().saturating_sub(it.removing_replicas.len())).max();
-            let factor = factor.or_else(|| topic.partitions.iter().map(|it| it.replica_nodes.len()).max());
-            self.topics.insert(name, (topic.partitions.len() as i32, factor.unwrap_or(1) as i32));
+            let moving =
+                reassignments.iter().filter(|moved| *moved.name == *name).flat_map(|moved| &moved.partitions);
+            let factor_after_moves = moving
+                .map(|partition| partition.replicas.len().saturating_sub(partition.removing_replicas.len()))
+                .max();
+            let listed_factor = topic.partitions.iter().map(|partition| partition.replica_nodes.len()).max();
+
+            let replication_factor = factor_after_moves.or(listed_factor).unwrap_or(1) as i32;
+            self.topics
+                .insert(name, TopicShape { partitions: topic.partitions.len() as i32, replication_factor });
         }
+
         let names: Vec<_> = self.topics.keys().cloned().collect();
-        self.describe(client, Family::Topic, &names).await
+        self.read_settings(client, Family::Topic, &names).await
     }
 
-    /// A topic default in a broker's file counts as a cluster-wide setting. Otherwise, topics that rely on a long retention
-    /// would get the shorter default of another cluster.
+    /// Reads the cluster-wide settings.
+    ///
+    /// A topic default in a broker's file counts as one. Otherwise, topics that rely on a long retention would get the
+    /// shorter default of another cluster.
     async fn read_cluster(&mut self, client: &Client) -> Result<(), Failure> {
         let nodes: BTreeSet<_> =
             client.metadata(Some(&[])).await?.brokers.iter().map(|broker| broker.node_id).collect();
-        self.describe(client, Family::Cluster, &[String::new()]).await?;
+        self.read_settings(client, Family::Cluster, &[String::new()]).await?;
         let Some(mut cluster) = self.resources.remove(&(Family::Cluster, String::new())) else {
             return Ok(());
         };
-        let mut defaults = None;
+
+        let mut first_defaults = None;
         for node in nodes {
-            let mut configured = Configs::new();
-            for it in client.broker_configs(node).await? {
-                let of_file = it.synonyms.iter().filter(|it| it.source == Source::StaticBroker as i8);
-                configured.extend(
-                    of_file.filter_map(|it| Some((it.name.to_string(), it.value.as_deref()?.to_owned()))),
-                );
-                if it.config_source != Source::Broker as i8 {
-                    cluster
-                        .in_effect
-                        .insert(it.name.to_string(), it.value.as_deref().unwrap_or_default().to_owned());
-                } else if !is_state(&it.name) {
-                    self.omissions
-                        .push((Kind::Cluster, format!("{}, which is set only for broker {node}", it.name)));
-                }
-            }
-            let own = topic_defaults(&configured);
-            if *defaults.get_or_insert_with(|| own.clone()) != own {
-                self.omissions.push((
-                    Kind::Cluster,
-                    format!("the topic defaults of broker {node}, which differ from the first broker's"),
-                ));
+            let defaults = topic_defaults(&self.read_broker(client, node, &mut cluster).await?);
+            if *first_defaults.get_or_insert_with(|| defaults.clone()) != defaults {
+                let description =
+                    format!("the topic defaults of broker {node}, which differ from the first broker's");
+                self.omit(Kind::Cluster, description);
             }
         }
-        let mut settings =
-            self.portable(Kind::Cluster, "the brokers", Family::Cluster, &defaults.unwrap_or_default());
+
+        let defaults = first_defaults.unwrap_or_default();
+        let mut settings = self.portable(Kind::Cluster, "the brokers", Family::Cluster, &defaults);
         settings.extend(cluster.own.clone());
         cluster.in_effect.extend(settings.clone());
+
         self.resources.insert((Family::Cluster, String::new()), cluster);
         if !settings.is_empty() {
             self.definitions.add(Entry::new(Kind::Cluster, &json!({"settings": settings})));
@@ -310,115 +261,185 @@ impl Live {
         Ok(())
     }
 
+    /// Adds a broker's values to those in effect in `cluster`, and returns the settings of the broker's file.
+    async fn read_broker(
+        &mut self,
+        client: &Client,
+        node: i32,
+        cluster: &mut Resource,
+    ) -> Result<Configs, Failure> {
+        let mut in_file = Configs::new();
+        for config in client.broker_configs(node).await? {
+            for synonym in &config.synonyms {
+                if synonym.source == Source::StaticBroker as i8
+                    && let Some(value) = synonym.value.as_deref()
+                {
+                    in_file.insert(synonym.name.to_string(), value.to_owned());
+                }
+            }
+
+            if config.config_source != Source::Broker as i8 {
+                let value = config.value.as_deref().unwrap_or_default();
+                cluster.in_effect.insert(config.name.to_string(), value.to_owned());
+            } else if !is_state(&config.name) {
+                self.omit(Kind::Cluster, format!("{}, which is set only for broker {node}", config.name));
+            }
+        }
+        Ok(in_file)
+    }
+
     async fn read_groups(&mut self, client: &Client) -> Result<(), Failure> {
-        let names = match list(client, Family::Group).await {
+        let names = match names_with_settings(client, Family::Group).await {
             // Kafka lists the settings of groups only since 4.1.
             Err(failure) if failure.name == "UNSUPPORTED_API" => Vec::new(),
             listed => listed?,
         };
-        self.describe(client, Family::Group, &names).await
+        self.read_settings(client, Family::Group, &names).await
     }
 
-    /// Adds those that no queue's entry stands for.
+    async fn read_settings(
+        &mut self,
+        client: &Client,
+        family: Family,
+        names: &[String],
+    ) -> Result<(), Failure> {
+        for batch in names.chunks(RESOURCES_PER_REQUEST) {
+            let resources = batch.iter().map(|name| DescribeConfigsResource {
+                resource_type: family.resource_type(),
+                resource_name: name.as_str().into(),
+                configuration_keys: None,
+            });
+            let request = DescribeConfigsRequest { resources: resources.collect(), ..Default::default() };
+
+            for result in client.request(&request).await?.results {
+                self.add_resource(family, result);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_resource(&mut self, family: Family, result: DescribeConfigsResult) {
+        let (kind, own_source) = match family {
+            Family::Cluster => (Kind::Cluster, Source::AllBrokers),
+            Family::Group => (Kind::Group, Source::Group),
+            _ => (Kind::Topic, Source::Topic),
+        };
+        let name = result.resource_name.to_string();
+        let owner =
+            if name.is_empty() { "the cluster".to_owned() } else { format!("{} '{name}'", kind.name()) };
+
+        if let Err(failure) = succeeded(result.error_code, &owner, result.error_message.as_deref()) {
+            if failure.exit() == Exit::NotFound {
+                // It was deleted a moment ago.
+                self.topics.remove(&name);
+            } else {
+                self.add_gap(Gap { kinds: vec![kind], failure, is_partial: kind == Kind::Topic });
+            }
+            return;
+        }
+
+        let mut resource = Resource::default();
+        for config in result.configs {
+            let value = config.value.as_deref().unwrap_or_default();
+            if config.config_source == own_source as i8 {
+                resource.own.insert(config.name.to_string(), value.to_owned());
+            }
+            resource.in_effect.insert(config.name.to_string(), value.to_owned());
+        }
+        resource.own = self.portable(kind, &owner, family, &resource.own);
+        self.resources.insert((family, name), resource);
+    }
+
+    /// Adds an entry for each topic and group that no queue's entry stands for.
     fn add_topics_and_groups(&mut self) {
-        let lacks_queues = self.is_unread(Kind::Queue);
-        for ((family, name), resource) in &self.resources {
-            let mut fields = json!({"name": name, "settings": resource.own});
-            let queue = self.queues.get(name);
-            match (family, self.topics.get(name)) {
-                (Family::Group, _) if queue.is_none() && !resource.own.is_empty() => {
-                    self.definitions.add(Entry::new(Kind::Group, &fields));
-                }
-                (Family::Topic, _) if self.setting(Family::Topic, name, SCHEMA_OWNER) == "true" => {
-                    self.omissions.push((
-                        Kind::Topic,
-                        format!("the schema registry in '{name}'; 'alluvium schema import' copies it"),
-                    ));
-                }
-                (Family::Topic, _) if lacks_queues && self.looks_like_queue(name) => {
-                    self.definitions.complete.remove(&Kind::Topic);
-                    self.omissions
-                        .push((Kind::Topic, format!("topic '{name}', which may belong to a queue")));
-                }
-                (Family::Topic, Some(&(partitions, factor))) if queue.is_none_or(|it| !it.owns_topic) => {
-                    fields["partitions"] = partitions.into();
-                    // A single broker had no choice, so another cluster should use its default.
-                    fields["replication_factor"] = (self.brokers > 1).then_some(factor).into();
-                    self.definitions.add(Entry::new(Kind::Topic, &fields));
+        let resources = self.resources.iter().map(|(key, resource)| (key.clone(), resource.own.clone()));
+        for ((family, name), settings) in resources.collect::<Vec<_>>() {
+            match family {
+                Family::Topic => self.add_topic(&name, &settings),
+                Family::Group if !self.queues.contains_key(&name) && !settings.is_empty() => {
+                    self.definitions
+                        .add(Entry::new(Kind::Group, &json!({"name": name, "settings": settings})));
                 }
                 _ => {}
             }
         }
     }
 
-    async fn read_users(&mut self, client: &Client) -> Result<(), Failure> {
-        let response = client.request(&DescribeUserScramCredentialsRequest::default()).await?;
-        succeeded(response.error_code, "users", response.error_message.as_deref())?;
-        for it in &response.results {
-            self.definitions.add(Entry::new(Kind::User, &json!({"name": *it.user})));
+    fn add_topic(&mut self, name: &str, settings: &Configs) {
+        if self.setting(Family::Topic, name, SCHEMA_OWNER) == "true" {
+            let description = format!("the schema registry in '{name}'; 'alluvium schema import' copies it");
+            return self.omit(Kind::Topic, description);
         }
-        self.users = response.results;
-        Ok(())
-    }
+        if self.is_unread(Kind::Queue) && self.looks_like_queue(name) {
+            self.definitions.complete.remove(&Kind::Topic);
+            return self.omit(Kind::Topic, format!("topic '{name}', which may belong to a queue"));
+        }
 
-    async fn read_quotas(&mut self, client: &Client) -> Result<(), Failure> {
-        let response = client.request(&DescribeClientQuotasRequest::default()).await?;
-        succeeded(response.error_code, "quotas", response.error_message.as_deref())?;
-        for quota in response.entries.iter().flatten() {
-            let fields = quota.entity.iter().map(|part| {
-                let (field, _) = ENTITY_FIELDS.iter().find(|it| *it.1 == *part.entity_type)?;
-                let name = part.entity_name.as_deref();
-                (name != Some(DEFAULT_ENTITY)).then(|| (*field, name.unwrap_or(DEFAULT_ENTITY)))
-            });
-            let Some(fields) = fields.collect::<Option<Value>>() else {
-                self.add_inexpressible(
-                    Kind::Quota,
-                    "a quota has an unknown entity type, or the literal name '*'".to_owned(),
-                );
-                continue;
-            };
-            let mut entry = Entry::new(Kind::Quota, &fields);
-            let limits = quota.values.iter().map(|it| (it.key.to_string(), it.value.to_string())).collect();
-            entry.fields["limits"] =
-                json!(self.portable(Kind::Quota, &entry.title(), Family::Quota, &limits));
-            self.definitions.add(entry);
+        let Some(shape) = self.topics.get(name) else { return };
+        if self.queues.get(name).is_some_and(|queue| queue.owns_topic) {
+            return;
         }
-        Ok(())
-    }
 
-    async fn read_acls(&mut self, client: &Client) -> Result<(), Failure> {
-        let bindings = acl::bindings(client).await;
-        if bindings.as_ref().is_err_and(|it| it.error_code() == Some(ErrorCode::SecurityDisabled)) {
-            self.lacks_authorizer = true;
-            self.definitions.complete.remove(&Kind::Acl);
-            self.omissions.push((Kind::Acl, "ACLs, because the cluster has no authorizer".to_owned()));
-            return Ok(());
-        }
-        for name in ["super.users", "allow.everyone.if.no.acl.found"] {
-            let value = self.setting(Family::Cluster, "", name);
-            if !["", "false"].contains(&value) {
-                self.omissions
-                    .push((Kind::Acl, format!("{name}={value}, which belongs in the brokers' files")));
-            }
-        }
-        for it in bindings? {
-            match it.parse() {
-                Ok(acl) => _ = self.definitions.add(access::entry_of(&[acl])),
-                Err(error) => self.add_inexpressible(
-                    Kind::Acl,
-                    format!("{} on '{}': {}", it.principal, it.resource_name, error.reason),
-                ),
-            }
-        }
-        Ok(())
+        // A single broker had no choice, so another cluster should use its default.
+        let replication_factor = (self.brokers > 1).then_some(shape.replication_factor);
+        let fields = json!({
+            "name": name,
+            "partitions": shape.partitions,
+            "replication_factor": replication_factor,
+            "settings": settings,
+        });
+        self.definitions.add(Entry::new(Kind::Topic, &fields));
     }
 }
 
+/// The topics that the user may describe, without the internal ones.
+pub(crate) async fn all_topics(client: &Client) -> Result<BTreeMap<String, MetadataTopic>, Failure> {
+    let mut topics = BTreeMap::new();
+    for topic in client.metadata(None).await?.topics {
+        let name = topic.name.as_deref().unwrap_or_default().to_owned();
+        if !topic.is_internal && !is_listed_as_internal(&name) {
+            topics.insert(name, topic);
+        }
+    }
+    Ok(topics)
+}
+
+/// Fails if ACLs hide topics, which a list of all topics omits without an error.
+pub(crate) async fn check_all_visible(
+    client: &Client,
+    visible: &BTreeMap<String, MetadataTopic>,
+) -> Result<(), Failure> {
+    // Without the list, as before Kafka 4.1, a name that no ACL mentions stands for the others.
+    let listed = names_with_settings(client, Family::Topic).await;
+    let mut names = listed.unwrap_or_else(|_| vec![uuid::Uuid::new_v4().to_string()]);
+    names.retain(|name| !visible.contains_key(name) && !is_listed_as_internal(name));
+
+    let names: Vec<_> = names.into_iter().map(Arc::from).collect();
+    let others = client.metadata(Some(&names)).await?.topics;
+    let denied = ErrorCode::TopicAuthorizationFailed.number();
+    if others.iter().any(|topic| topic.error_code == denied) {
+        return Err(Failure::kafka(denied, "topics", "the user may not describe every topic"));
+    }
+    Ok(())
+}
+
+async fn names_with_settings(client: &Client, family: Family) -> Result<Vec<String>, Failure> {
+    let request = ListConfigResourcesRequest { resource_types: vec![family.resource_type()] };
+    let response = client.request(&request).await?;
+    succeeded(response.error_code, "the list of settings", None)?;
+    Ok(response.config_resources.iter().map(|resource| resource.resource_name.to_string()).collect())
+}
+
 /// The topic defaults that a broker's file changes, each under its dynamic name.
-fn topic_defaults(configured: &Configs) -> Configs {
-    let changed = TOPIC_SETTINGS.iter().filter(|it| it.has_effect).filter_map(|setting| {
-        let (_, value) = setting.broker_value(|name| configured.get(name).cloned())?;
-        Some((setting.synonyms.first()?.0.to_owned(), value)).filter(|it| it.1 != setting.default)
-    });
-    changed.collect()
+fn topic_defaults(in_file: &Configs) -> Configs {
+    let mut changed = Configs::new();
+    for setting in TOPIC_SETTINGS.iter().filter(|setting| setting.has_effect) {
+        if let Some((_, value)) = setting.broker_value(|name| in_file.get(name).cloned())
+            && let Some(&(dynamic_name, _)) = setting.synonyms.first()
+            && value != setting.default
+        {
+            changed.insert(dynamic_name.to_owned(), value);
+        }
+    }
+    changed
 }

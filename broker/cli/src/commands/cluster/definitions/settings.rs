@@ -12,13 +12,16 @@ use crate::{
     terminal::units::plain_value,
 };
 
+/// What a table of settings belongs to, which decides the names and values that it may have.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::commands::cluster) enum Family {
     Cluster,
     Topic,
     Group,
     Quota,
+    /// An SQS queue's attributes.
     Sqs,
+    /// An SQS queue's tags.
     Tags,
 }
 
@@ -40,15 +43,19 @@ impl Family {
         }
     }
 
+    /// Looks up a setting that a file may have.
     pub(super) fn find(self, name: &str) -> Result<&'static TopicSetting, String> {
+        if is_state(name) {
+            return Err(format!("'{name}' is operational state, not a definition"));
+        }
+
         match self {
-            _ if is_state(name) => Err(format!("'{name}' is operational state, not a definition")),
             Self::Cluster => {
                 let setting = alluvium_config::find_dynamic(name);
                 setting.ok_or_else(|| format!("Alluvium has no dynamic broker setting '{name}'"))
             }
-            Self::Group => declared::find_setting(name).map_err(|it| it.reason),
-            _ => TopicSetting::find(name).map_err(|it| it.to_string()),
+            Self::Group => declared::find_setting(name).map_err(|error| error.reason),
+            _ => TopicSetting::find(name).map_err(|error| error.to_string()),
         }
     }
 
@@ -56,21 +63,10 @@ impl Family {
     pub(super) fn normalize(self, name: &str, value: &str) -> Result<(String, String), String> {
         let value = match self {
             Self::Sqs | Self::Tags => value.to_owned(),
-            Self::Quota => {
-                let quota = parse_enum_name(name, Quota::VALUES, Quota::name)?;
-                let rate = plain_value(quota.name(), value)?.trim().parse().ok();
-                let rate = rate.filter(|rate| Rate::new(*rate).is_some());
-                let rate = rate.ok_or_else(|| format!("'{name}' must be a number above 0"))?;
-                return Ok((quota.name().to_owned(), rate.to_string()));
-            }
-            _ => self.find(name)?.normalize(&plain_value(name, value)?).map_err(|it| it.to_string())?,
+            Self::Quota => return normalize_quota(name, value),
+            _ => self.find(name)?.normalize(&plain_value(name, value)?).map_err(|error| error.to_string())?,
         };
         Ok((name.to_owned(), value))
-    }
-
-    /// The name under which `hazards` knows a setting: for a broker's default, that of the topic setting.
-    fn hazard_name(self, name: &str) -> Option<&str> {
-        (self != Self::Tags).then(|| self.find(name).map_or(name, |setting| setting.name))
     }
 
     /// Whether the setting changes only if the file gives it a value.
@@ -78,7 +74,7 @@ impl Family {
         self.hazard_name(name).is_some_and(hazards::guards_records)
     }
 
-    /// `before` is the value in effect, if that is known.
+    /// Whether changing the setting to `after` can delete records. `before` is the value in effect, if that is known.
     pub(in crate::commands::cluster) fn can_delete_records(
         self,
         name: &str,
@@ -86,6 +82,19 @@ impl Family {
         after: &str,
     ) -> bool {
         self.hazard_name(name).is_some_and(|name| hazards::can_delete_records(name, before, after))
+    }
+
+    /// The name under which `hazards` knows a setting: for a broker's default, that of the topic setting.
+    fn hazard_name(self, name: &str) -> Option<&str> {
+        (self != Self::Tags).then(|| self.find(name).map_or(name, |setting| setting.name))
+    }
+}
+
+fn normalize_quota(name: &str, value: &str) -> Result<(String, String), String> {
+    let quota = parse_enum_name(name, Quota::VALUES, Quota::name)?;
+    match plain_value(quota.name(), value)?.trim().parse::<f64>() {
+        Ok(rate) if Rate::new(rate).is_some() => Ok((quota.name().to_owned(), rate.to_string())),
+        _ => Err(format!("'{name}' must be a number above 0")),
     }
 }
 
