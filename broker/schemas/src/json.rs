@@ -1,4 +1,7 @@
-//! JSON Schema, drafts 4 to 2020-12, as a graph of numbered subschemas. `format` is an annotation, and asserts nothing.
+//! JSON Schema, drafts 4 to 2020-12. `format` is an annotation, and asserts nothing.
+//!
+//! A schema is a graph with one `Node` for each subschema. `documents` finds the subschemas, and `parse` builds their
+//! nodes. `validate` checks a value against the graph, and `inclusion` checks compatibility.
 
 mod documents;
 mod fields;
@@ -7,6 +10,7 @@ mod inline;
 mod number;
 mod parse;
 mod pattern;
+mod types;
 mod validate;
 
 use std::{
@@ -14,148 +18,108 @@ use std::{
     sync::Arc,
 };
 
-use self::{number::Bound, pattern::Pattern};
-use crate::tree::{Number, Value};
+use self::{number::Bound, pattern::Pattern, types::Types};
+use crate::{
+    limits::Steps,
+    tree::{Number, Value},
+};
 
-type Id = usize;
+/// An index into `JsonSchema::nodes`, and into `Documents::subschemas`.
+type NodeId = usize;
+
+/// The schema itself is found first.
+const ROOT: NodeId = 0;
 
 pub(crate) struct JsonSchema {
     nodes: Vec<Node>,
-    root: Id,
-    /// At least the memory that this schema takes.
     memory: usize,
     /// The length of the longest `anyOf` or `oneOf`.
-    alternatives: usize,
+    most_alternatives: usize,
+    /// The text from which the fingerprint is computed.
     pub(crate) identity: String,
     pub(crate) title: Option<String>,
 }
 
-/// A set of JSON types, as bits. A number is either `INTEGER` or `FRACTION`.
-type Types = u8;
-const NULL: Types = 1;
-const BOOLEAN: Types = 2;
-const OBJECT: Types = 4;
-const ARRAY: Types = 8;
-const STRING: Types = 16;
-const INTEGER: Types = 32;
-const FRACTION: Types = 64;
-const NUMBER: Types = INTEGER | FRACTION;
-const ANY: Types = 127;
-const TYPE_NAMES: [(&str, Types); 7] = [
-    ("null", NULL),
-    ("boolean", BOOLEAN),
-    ("object", OBJECT),
-    ("array", ARRAY),
-    ("string", STRING),
-    ("number", NUMBER),
-    ("integer", INTEGER),
-];
-
-/// The lower and upper limit of a count, both included.
-type Count = (u64, u64);
-const ANY_COUNT: Count = (0, u64::MAX);
-
-/// The keywords that contain no subschema.
-#[derive(Clone, PartialEq)]
-struct Assertions {
-    types: Types,
-    /// `enum` and `const`, by `number::canonical`.
-    values: Option<BTreeMap<String, Value>>,
-    minimum: Option<Bound>,
-    maximum: Option<Bound>,
-    multiple_of: Option<Number>,
-    length: Count,
-    pattern: Option<Arc<Pattern>>,
-    item_count: Count,
-    contains_count: Count,
-    is_unique: bool,
-    property_count: Count,
-    required: BTreeSet<String>,
-    dependent_required: BTreeMap<String, Vec<String>>,
-}
-
-impl Default for Assertions {
-    fn default() -> Self {
-        Self {
-            types: ANY,
-            values: None,
-            minimum: None,
-            maximum: None,
-            multiple_of: None,
-            length: ANY_COUNT,
-            pattern: None,
-            item_count: ANY_COUNT,
-            contains_count: (1, u64::MAX),
-            is_unique: false,
-            property_count: ANY_COUNT,
-            required: BTreeSet::new(),
-            dependent_required: BTreeMap::new(),
-        }
+impl JsonSchema {
+    /// An upper bound on the memory of this schema.
+    pub(crate) fn memory(&self) -> usize {
+        self.memory
     }
 }
 
+/// A subschema. Keywords that the drafts spell differently have their form of 2020-12.
 #[derive(Default)]
 struct Node {
-    is: Assertions,
+    assertions: Assertions,
     has_default: bool,
-    prefix_items: Vec<Id>,
-    items: Option<Id>,
-    contains: Option<Id>,
-    unevaluated_items: Option<Id>,
-    properties: BTreeMap<String, Id>,
-    pattern_properties: Vec<(Arc<Pattern>, Id)>,
-    additional_properties: Option<Id>,
-    property_names: Option<Id>,
-    unevaluated_properties: Option<Id>,
-    dependent_schemas: BTreeMap<String, Id>,
-    /// Includes the target of `$ref`.
-    all_of: Vec<Id>,
-    any_of: Vec<Id>,
-    one_of: Vec<Id>,
-    /// See `resolved`.
-    alias_of: Option<Id>,
-    not: Option<Id>,
-    /// `if`, `then` and `else`.
-    condition: Option<(Id, Option<Id>, Option<Id>)>,
+    prefix_items: Vec<NodeId>,
+    items: Option<NodeId>,
+    contains: Option<NodeId>,
+    unevaluated_items: Option<NodeId>,
+    properties: BTreeMap<String, NodeId>,
+    pattern_properties: Vec<(Arc<Pattern>, NodeId)>,
+    additional_properties: Option<NodeId>,
+    property_names: Option<NodeId>,
+    unevaluated_properties: Option<NodeId>,
+    dependent_schemas: BTreeMap<String, NodeId>,
+    /// The target of `$ref`, and the subschemas of `allOf`.
+    all_of: Vec<NodeId>,
+    any_of: Vec<NodeId>,
+    one_of: Vec<NodeId>,
+    /// Set if this subschema does nothing but refer to another one.
+    alias_of: Option<NodeId>,
+    not: Option<NodeId>,
+    condition: Option<Condition>,
 }
 
 impl Node {
-    /// The subschemas that apply to the same value.
-    fn in_place(&self) -> impl Iterator<Item = Id> {
-        let condition =
-            self.condition.iter().flat_map(|(test, then, other)| [Some(*test), *then, *other]).flatten();
+    /// The subschemas that apply to the same value as this one.
+    fn in_place(&self) -> impl Iterator<Item = NodeId> {
         let lists = [&self.all_of, &self.any_of, &self.one_of].into_iter().flatten();
-        lists.chain(self.dependent_schemas.values()).chain(&self.not).copied().chain(condition)
+        let unconditional = lists.chain(self.dependent_schemas.values()).chain(&self.not).copied();
+
+        let conditional = self
+            .condition
+            .iter()
+            .flat_map(|condition| [Some(condition.test), condition.then, condition.otherwise]);
+        unconditional.chain(conditional.flatten())
     }
 
-    /// At least the memory of its lists and maps. Its values share their contents with the schema's tree.
-    fn memory(&self) -> usize {
-        /// A B-tree allocates for 11 entries at once, and may be half empty.
-        fn map<'a>(keys: impl ExactSizeIterator<Item = &'a String>, entry: usize) -> usize {
-            keys.len().div_ceil(5) * (11 * entry + 32) + keys.map(String::capacity).sum::<usize>()
+    /// The subschema that applies to the item at `index`.
+    fn item_schema(&self, index: usize) -> Option<NodeId> {
+        self.prefix_items.get(index).copied().or(self.items)
+    }
+
+    /// The subschemas that apply to the property `name`.
+    fn property_schemas(&self, name: &str, steps: &mut Steps) -> impl Iterator<Item = NodeId> + use<> {
+        let declared = self.properties.get(name).copied();
+
+        let mut by_pattern = Vec::new();
+        for (pattern, id) in &self.pattern_properties {
+            if pattern.matches(name, steps) {
+                by_pattern.push(*id);
+            }
         }
-        let needs = self.is.dependent_required.values().flatten();
-        64 * self.edges().len()
-            + map(self.properties.keys(), 32)
-            + map(self.dependent_schemas.keys(), 32)
-            + map(self.is.required.iter(), 24)
-            + map(self.is.dependent_required.keys(), 48)
-            + self.is.values.as_ref().map_or(0, |it| map(it.keys(), 48))
-            + needs.map(|it| 96 + it.len()).sum::<usize>()
+
+        let additional = if by_pattern.is_empty() { self.additional_properties } else { None };
+        declared.or(additional).into_iter().chain(by_pattern)
     }
 
-    /// The subschema that this one only refers to.
-    fn target(&self) -> Option<Id> {
-        let first = *self.all_of.first()?;
-        let only_refers = self.is == Assertions::default() && self.edges().len() == 1;
-        only_refers.then_some(first)
+    /// Whether the subschema of `additionalProperties`, which is among `nodes`, allows no type.
+    fn forbids_additional_properties(&self, nodes: &[Self]) -> bool {
+        self.additional_properties.is_some_and(|id| nodes[id].assertions.types.is_empty())
     }
 
-    /// All subschemas, each with its keyword and key.
-    fn edges(&self) -> Vec<((&'static str, &str), Id)> {
+    /// The length of `anyOf` or of `oneOf`, whichever is longer.
+    fn alternatives(&self) -> usize {
+        self.any_of.len().max(self.one_of.len())
+    }
+
+    /// All direct subschemas, in an order that depends only on the keywords.
+    fn edges(&self) -> Vec<Edge<'_>> {
         let mut edges = Vec::new();
-        let (test, then, other) = self.condition.map_or((None, None, None), |it| (Some(it.0), it.1, it.2));
-        let single = [
+
+        let singles = [
             ("items", self.items),
             ("contains", self.contains),
             ("unevaluatedItems", self.unevaluated_items),
@@ -163,61 +127,140 @@ impl Node {
             ("propertyNames", self.property_names),
             ("unevaluatedProperties", self.unevaluated_properties),
             ("not", self.not),
-            ("if", test),
-            ("then", then),
-            ("else", other),
+            ("if", self.condition.map(|condition| condition.test)),
+            ("then", self.condition.and_then(|condition| condition.then)),
+            ("else", self.condition.and_then(|condition| condition.otherwise)),
         ];
-        edges.extend(single.into_iter().filter_map(|(keyword, id)| Some(((keyword, ""), id?))));
-        for (keyword, ids) in [
+        for (keyword, target) in singles {
+            if let Some(target) = target {
+                edges.push(Edge { keyword, key: "", target });
+            }
+        }
+
+        let lists = [
             ("prefixItems", &self.prefix_items),
             ("allOf", &self.all_of),
             ("anyOf", &self.any_of),
             ("oneOf", &self.one_of),
-        ] {
-            edges.extend(ids.iter().map(|id| ((keyword, ""), *id)));
+        ];
+        for (keyword, targets) in lists {
+            edges.extend(targets.iter().map(|&target| Edge { keyword, key: "", target }));
         }
-        for (keyword, ids) in
-            [("properties", &self.properties), ("dependentSchemas", &self.dependent_schemas)]
-        {
-            edges.extend(ids.iter().map(|(key, id)| ((keyword, key.as_str()), *id)));
+
+        let maps = [("properties", &self.properties), ("dependentSchemas", &self.dependent_schemas)];
+        for (keyword, targets) in maps {
+            edges.extend(targets.iter().map(|(key, &target)| Edge { keyword, key: key.as_str(), target }));
         }
-        edges.extend(
-            self.pattern_properties.iter().map(|(it, id)| (("patternProperties", it.source.as_str()), *id)),
-        );
+
+        for (pattern, target) in &self.pattern_properties {
+            edges.push(Edge { keyword: "patternProperties", key: pattern.source.as_str(), target: *target });
+        }
         edges
     }
-}
 
-impl JsonSchema {
-    pub(crate) fn memory(&self) -> usize {
-        self.memory
+    /// An upper bound on the memory of the lists and maps. Listed values share their contents with the schema's tree.
+    fn memory(&self) -> usize {
+        const EDGE_BYTES: usize = 64;
+        const DEPENDENCY_BYTES: usize = 96;
+        /// The entries of the maps: a name alone, a name with an ID, and a name with a list or a value.
+        const NAME_ENTRY_BYTES: usize = 24;
+        const ID_ENTRY_BYTES: usize = 32;
+        const LARGE_ENTRY_BYTES: usize = 48;
+
+        let Assertions { required, dependent_required, values, .. } = &self.assertions;
+        let dependencies = dependent_required.values().flatten();
+        EDGE_BYTES * self.edges().len()
+            + btree_bytes(self.properties.keys(), ID_ENTRY_BYTES)
+            + btree_bytes(self.dependent_schemas.keys(), ID_ENTRY_BYTES)
+            + btree_bytes(required.iter(), NAME_ENTRY_BYTES)
+            + btree_bytes(dependent_required.keys(), LARGE_ENTRY_BYTES)
+            + values.as_ref().map_or(0, |values| btree_bytes(values.keys(), LARGE_ENTRY_BYTES))
+            + dependencies.map(|name| DEPENDENCY_BYTES + name.len()).sum::<usize>()
     }
 }
 
-/// Follows the subschemas that only refer to another.
-fn resolved(nodes: &[Node], id: Id) -> Id {
-    std::iter::successors(Some(id), |it| nodes[*it].alias_of).last().unwrap_or(id)
+/// The keywords `if`, `then` and `else`.
+#[derive(Clone, Copy)]
+struct Condition {
+    test: NodeId,
+    then: Option<NodeId>,
+    otherwise: Option<NodeId>,
 }
 
-fn type_of(value: &Value) -> Types {
-    match value {
-        Value::Null => NULL,
-        Value::Bool(_) => BOOLEAN,
-        Value::Object(_) => OBJECT,
-        Value::Array(_) => ARRAY,
-        Value::String(_) => STRING,
-        Value::Number(number) if number.is_integer() => INTEGER,
-        Value::Number(_) => FRACTION,
-    }
+/// The link from a node to one of its subschemas.
+struct Edge<'a> {
+    keyword: &'static str,
+    /// The property name or the pattern. Empty if the keyword has neither.
+    key: &'a str,
+    target: NodeId,
 }
 
-fn names_of(mut types: Types) -> String {
-    let mut names = Vec::new();
-    for (name, bits) in TYPE_NAMES {
-        if types & bits != 0 && (bits != NUMBER || types & FRACTION != 0) {
-            names.push(name);
-            types &= !bits;
+/// The values of `enum` and `const`, by the text that `number::canonical` gives them.
+type ListedValues = BTreeMap<String, Value>;
+
+/// The keywords that contain no subschema. The default asserts nothing.
+#[derive(Clone, PartialEq)]
+struct Assertions {
+    types: Types,
+    values: Option<ListedValues>,
+    minimum: Option<Bound>,
+    maximum: Option<Bound>,
+    multiple_of: Option<Number>,
+    length: CountRange,
+    pattern: Option<Arc<Pattern>>,
+    item_count: CountRange,
+    contains_count: CountRange,
+    is_unique: bool,
+    property_count: CountRange,
+    required: BTreeSet<String>,
+    dependent_required: BTreeMap<String, Vec<String>>,
+}
+
+impl Default for Assertions {
+    fn default() -> Self {
+        Self {
+            types: Types::ANY,
+            values: None,
+            minimum: None,
+            maximum: None,
+            multiple_of: None,
+            length: CountRange::ANY,
+            pattern: None,
+            item_count: CountRange::ANY,
+            contains_count: CountRange { min: 1, ..CountRange::ANY },
+            is_unique: false,
+            property_count: CountRange::ANY,
+            required: BTreeSet::new(),
+            dependent_required: BTreeMap::new(),
         }
     }
-    if names.is_empty() { "nothing".to_owned() } else { names.join(" or ") }
+}
+
+/// The limits of a count. Both are inclusive.
+#[derive(Clone, Copy, PartialEq)]
+struct CountRange {
+    min: u64,
+    max: u64,
+}
+
+impl CountRange {
+    const ANY: Self = Self { min: 0, max: u64::MAX };
+
+    fn intersection(self, other: Self) -> Self {
+        Self { min: self.min.max(other.min), max: self.max.min(other.max) }
+    }
+}
+
+/// Follows `Node::alias_of` to the subschema that has keywords of its own.
+fn resolve_aliases(nodes: &[Node], mut id: NodeId) -> NodeId {
+    while let Some(target) = nodes[id].alias_of {
+        id = target;
+    }
+    id
+}
+
+/// The memory of a B-tree with these keys. It allocates for 11 entries at once, and may use only 5 of them.
+fn btree_bytes<'a>(keys: impl ExactSizeIterator<Item = &'a String>, entry_bytes: usize) -> usize {
+    let node_bytes = 11 * entry_bytes + 32;
+    keys.len().div_ceil(5) * node_bytes + keys.map(String::capacity).sum::<usize>()
 }

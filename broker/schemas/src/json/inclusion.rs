@@ -1,18 +1,31 @@
 //! Decides whether a reader's schema accepts every value that a writer's schema accepts.
 //!
-//! Each keyword of the reader must follow from a keyword of the writer. That is sound but not complete: what cannot be shown
-//! counts as incompatible. Recursive schemas are compared by assuming that a pair holds while it is being checked.
+//! Each keyword of the reader must follow from a keyword of the writer. That is sound but not complete: what cannot be
+//! shown counts as incompatible. Recursive schemas are compared by assuming that a pair of subschemas is compatible
+//! while it is being checked.
 //!
 //! One exception follows Confluent: a reader may require a property for which it has a default.
+//!
+//! ```text
+//! writer       what is known about the writer's values, and how they are split into cases
+//! keywords     the keywords for scalars and arrays
+//! objects      the keywords for objects
+//! branches     anyOf and oneOf
+//! disjoint     whether the reader rejects all of the writer's values
+//! equality     whether two subschemas are the same
+//! ```
 
 mod branches;
+mod disjoint;
+mod equality;
 mod keywords;
+mod objects;
 mod writer;
 
 use std::collections::{HashMap, HashSet};
 
 use self::writer::Writer;
-use super::{Id, JsonSchema, Node, resolved, validate::Validator};
+use super::{Condition, JsonSchema, Node, NodeId, ROOT, Types, resolve_aliases, validate::Validator};
 use crate::{
     Policy, Problem,
     compatibility::MAX_PROBLEMS,
@@ -20,230 +33,214 @@ use crate::{
     tree::Value,
 };
 
-/// Empty if the reader accepts everything.
+/// The deepest recursion of `Inclusion::compare`.
+const MAX_DEPTH: usize = 8 * DEPTH;
+/// A problem lists at most this many rejected values.
+const MAX_SHOWN_VALUES: usize = 10;
+const WIDEN_REMEDY: &str = "the reader must accept at least what the writer does";
+
+/// Empty if the reader accepts all of the writer's values.
 type Problems = Vec<Problem>;
-type Pair = (Vec<Id>, Id);
-
-const WIDEN: &str = "the reader must accept at least what the writer does";
-
-struct Inclusion<'a> {
-    readers: &'a [Node],
-    writers: &'a [Node],
-    policy: Policy,
-    steps: Steps,
-    depth: usize,
-    /// The pairs that hold or are being checked, also in order. A failure withdraws those that may have relied on it.
-    assumed: (HashSet<Pair>, Vec<Pair>),
-    failed: HashMap<Pair, Problems>,
-    equal: HashMap<(Id, Id), bool>,
-}
 
 impl JsonSchema {
     pub(crate) fn problems_reading(&self, writer: &Self, policy: Policy) -> Problems {
-        let (assumed, failed, equal) = Default::default();
-        let steps = Steps::for_schemas();
-        let mut it = Inclusion {
-            readers: &self.nodes,
-            writers: &writer.nodes,
+        let mut inclusion = Inclusion {
+            reader_nodes: &self.nodes,
+            writer_nodes: &writer.nodes,
             policy,
-            steps,
+            steps: Steps::for_schemas(),
             depth: 0,
-            assumed,
-            failed,
-            equal,
+            assumed: HashSet::new(),
+            assumed_in_order: Vec::new(),
+            failed: HashMap::new(),
+            equal: HashMap::new(),
         };
-        let mut problems = it.nested(vec![writer.root], self.root, "");
+
+        let mut problems = inclusion.compare_nested(vec![ROOT], ROOT, "");
+        if inclusion.steps.are_used_up() {
+            return vec![Problem::too_complex()];
+        }
+
         problems.dedup();
-        if it.steps.are_used_up() { vec![Problem::too_complex()] } else { problems }
+        problems
     }
 }
 
-impl<'a> Inclusion<'a> {
-    /// Compares the schemas of a nested value. The writer's value fits all of `writers`.
-    fn nested(&mut self, writers: Vec<Id>, reader: Id, path: &str) -> Problems {
-        let pair: Pair = (
-            writers.into_iter().map(|it| resolved(self.writers, it)).collect(),
-            resolved(self.readers, reader),
-        );
-        if let Some(problems) = self.failed.get(&pair) {
-            return problems.iter().take(1).cloned().collect();
+/// One comparison of two schemas. Once its steps are used up, its methods may return anything.
+struct Inclusion<'a> {
+    reader_nodes: &'a [Node],
+    writer_nodes: &'a [Node],
+    policy: Policy,
+    steps: Steps,
+    depth: usize,
+    /// The pairs that are compatible, or are being checked.
+    assumed: HashSet<Pair>,
+    /// The same pairs, oldest first. If a pair fails, the later ones are withdrawn, because they may have relied on it.
+    assumed_in_order: Vec<Pair>,
+    /// The first problem of each incompatible pair.
+    failed: HashMap<Pair, Problem>,
+    /// The results of `is_equal`, by the writer's and the reader's subschema.
+    equal: HashMap<(NodeId, NodeId), bool>,
+}
+
+/// The subschemas that a value of the writer matches, and the reader's subschema for that value.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Pair {
+    writers: Vec<NodeId>,
+    reader: NodeId,
+}
+
+impl Inclusion<'_> {
+    /// Compares the subschemas of the root, an item or a property, and remembers the result.
+    ///
+    /// The writer's value matches all of `writers`. If there are none, it can be anything.
+    fn compare_nested(&mut self, writers: Vec<NodeId>, reader: NodeId, path: &str) -> Problems {
+        let pair = Pair {
+            writers: writers.into_iter().map(|id| resolve_aliases(self.writer_nodes, id)).collect(),
+            reader: resolve_aliases(self.reader_nodes, reader),
+        };
+        if let Some(problem) = self.failed.get(&pair) {
+            return vec![problem.clone()];
         }
-        if !self.steps.take(5 + pair.0.len()) || !self.assumed.0.insert(pair.clone()) {
+        if !self.steps.take(5 + pair.writers.len()) || !self.assumed.insert(pair.clone()) {
             return Vec::new();
         }
-        let before = self.assumed.1.len();
-        self.assumed.1.push(pair.clone());
-        let writer = self.writer(&pair.0);
-        let problems = self.includes(&writer, reader, path);
-        if !problems.is_empty() {
-            for assumption in self.assumed.1.drain(before..) {
-                self.assumed.0.remove(&assumption);
+
+        let earlier_assumptions = self.assumed_in_order.len();
+        self.assumed_in_order.push(pair.clone());
+        let writer = self.writer(&pair.writers);
+        let problems = self.compare(&writer, reader, path);
+
+        if let Some(first) = problems.first() {
+            for assumption in self.assumed_in_order.drain(earlier_assumptions..) {
+                self.assumed.remove(&assumption);
             }
             self.steps.take(20);
-            self.failed.insert(pair, problems[..1].to_vec());
+            self.failed.insert(pair, first.clone());
         }
         problems
     }
 
-    fn includes(&mut self, writer: &Writer, reader: Id, path: &str) -> Problems {
-        let cost = if self.depth > 8 * DEPTH { usize::MAX } else { 2 + writer.all.len() };
+    /// Returns the reasons why the subschema `reader` may reject a value of `writer`.
+    fn compare(&mut self, writer: &Writer, reader: NodeId, path: &str) -> Problems {
+        // Recursing too deeply uses up all steps.
+        let cost = if self.depth > MAX_DEPTH { usize::MAX } else { 2 + writer.matched.len() };
         if !self.steps.take(cost)
-            || writer.types == 0
-            || writer.all.iter().any(|it| self.is_equal(*it, reader))
+            || writer.types.is_empty()
+            || writer.matched.iter().any(|id| self.is_equal(*id, reader))
         {
             return Vec::new();
         }
+
         self.depth += 1;
-        let mut problems = self.listed_values(writer, reader, path).unwrap_or_else(|| {
-            let splits_first = self.splits_first(writer, reader);
-            let whole = if splits_first { Vec::new() } else { self.each_keyword(writer, reader, path) };
-            if whole.is_empty() && !splits_first {
-                return whole;
-            }
-            let Some(cases) = self.cases(writer, reader) else { return whole };
-            cases.iter().flat_map(|it| self.includes(it, reader, path)).take(MAX_PROBLEMS).collect()
-        });
+        let mut problems = match self.values_of(writer) {
+            Some(values) => self.compare_values(&values, reader, path),
+            None => self.compare_whole_or_cases(writer, reader, path),
+        };
         self.depth -= 1;
+
         problems.truncate(MAX_PROBLEMS);
         problems
     }
 
-    /// The exact answer for a writer that has a finite list of values.
-    fn listed_values(&mut self, writer: &Writer, reader: Id, path: &str) -> Option<Problems> {
-        let values = self.values_of(writer)?;
-        let rejected = values.iter().filter(|it| !self.reader_accepts(reader, it)).take(10).map(Value::brief);
-        let rejected = rejected.collect::<Vec<_>>().join(", ");
+    /// Validates each value that the writer can have, which gives an exact answer.
+    fn compare_values(&mut self, values: &[Value], reader: NodeId, path: &str) -> Problems {
+        let rejected = values.iter().filter(|value| !self.reader_accepts(reader, value));
+        let rejected: Vec<_> = rejected.take(MAX_SHOWN_VALUES).map(Value::brief).collect();
         if rejected.is_empty() {
-            return Some(Vec::new());
+            return Vec::new();
         }
-        Some(vec![Problem::new(path, "VALUES_NARROWED", format!("the reader rejects {rejected}"), WIDEN)])
+
+        let reason = format!("the reader rejects {}", rejected.join(", "));
+        vec![Problem::new(path, "VALUES_NARROWED", reason, WIDEN_REMEDY)]
     }
 
-    fn reader_accepts(&mut self, reader: Id, value: &Value) -> bool {
-        Validator { nodes: self.readers, steps: &mut self.steps }.check(reader, value, None, 0).is_ok()
-    }
-
-    fn each_keyword(&mut self, writer: &Writer, id: Id, path: &str) -> Problems {
-        let reader = &self.readers[id];
-        let mut problems = self.assertions(writer, reader, path);
-        problems.extend(self.items(writer, reader, path));
-        problems.extend(self.properties(writer, reader, path));
-        problems
-            .extend(reader.all_of.iter().flat_map(|it| self.includes(writer, *it, path)).take(MAX_PROBLEMS));
-        problems.extend(self.alternatives(writer, &reader.any_of, false, path));
-        problems.extend(self.alternatives(writer, &reader.one_of, self.policy == Policy::Strict, path));
-        problems.extend(self.conditions(writer, reader, path));
-        problems
-    }
-
-    fn alternatives(&mut self, writer: &Writer, branches: &[Id], is_exclusive: bool, path: &str) -> Problems {
-        let mut nearest: Option<Problems> = None;
-        let candidates = self.candidates(writer, branches);
-        let is_only = candidates.len() == 1;
-        for (at, branch) in candidates.iter().enumerate() {
-            if !is_only && self.is_disjoint(writer, *branch, 0) {
-                continue;
+    /// Compares the writer as a whole. If that fails, splits it into cases, about each of which more is known.
+    fn compare_whole_or_cases(&mut self, writer: &Writer, reader: NodeId, path: &str) -> Problems {
+        let mut problems_of_whole = Vec::new();
+        if !self.should_split_first(writer, reader) {
+            problems_of_whole = self.compare_keywords(writer, reader, path);
+            if problems_of_whole.is_empty() {
+                return problems_of_whole;
             }
-            let mut problems = self.includes(writer, *branch, path);
-            if is_only && !problems.is_empty() && self.is_disjoint(writer, *branch, 0) {
-                continue;
-            }
-            let mut others = candidates.iter().enumerate().filter(|it| it.0 != at);
-            if problems.is_empty() && is_exclusive && !others.all(|it| self.is_disjoint(writer, *it.1, 0)) {
-                let remedy = "give each branch a required property with its own 'const', use 'anyOf', or set compatibilityPolicy to LENIENT";
-                problems.push(Problem::new(
-                    path,
-                    "ONE_OF_OVERLAPS",
-                    "a value of the writer may match several branches of the reader's 'oneOf'",
-                    remedy,
-                ));
-            }
-            if problems.is_empty() || self.steps.are_used_up() {
-                return problems;
-            }
-            nearest = nearest.filter(|it| it.len() <= problems.len()).or(Some(problems));
         }
-        let missing = || {
-            Problem::new(
-                path,
-                "MISSING_BRANCH",
-                "no branch of the reader's 'anyOf' or 'oneOf' accepts the writer's value",
-                WIDEN,
-            )
-        };
-        nearest.unwrap_or_else(|| if branches.is_empty() { Vec::new() } else { vec![missing()] })
+
+        let Some(cases) = self.split_into_cases(writer, reader) else { return problems_of_whole };
+        let problems = cases.iter().flat_map(|case| self.compare(case, reader, path));
+        problems.take(MAX_PROBLEMS).collect()
     }
 
-    /// `not`, `if` and the keywords that depend on what other subschemas evaluated.
-    fn conditions(&mut self, writer: &Writer, reader: &'a Node, path: &str) -> Problems {
-        let undecidable = |keyword: &str| {
-            let reason = format!("the reader's '{keyword}' may reject a value of the writer");
-            Problem::new(path, "UNDECIDABLE_CHANGE", reason, "leave that part of the schema as it is")
-        };
+    fn compare_keywords(&mut self, writer: &Writer, reader_id: NodeId, path: &str) -> Problems {
+        let reader = &self.reader_nodes[reader_id];
+
+        let mut problems = self.compare_assertions(writer, &reader.assertions, path);
+        problems.extend(self.compare_items(writer, reader, path));
+        problems.extend(self.compare_properties(writer, reader, path));
+
+        let of_all_of = reader.all_of.iter().flat_map(|schema| self.compare(writer, *schema, path));
+        problems.extend(of_all_of.take(MAX_PROBLEMS));
+        problems.extend(self.compare_any_of(writer, reader, path));
+        problems.extend(self.compare_one_of(writer, reader, path));
+
+        if let Some(forbidden) = reader.not
+            && !self.is_disjoint(writer, forbidden)
+        {
+            problems.push(undecidable("not", path));
+        }
+        if let Some(condition) = reader.condition {
+            problems.extend(self.compare_condition(writer, condition, path));
+        }
+        problems.extend(self.compare_unevaluated(writer, reader, path));
+        problems
+    }
+
+    /// Compares the reader's `then` and `else`. If the writer has the same `if`, its own outcomes narrow its values.
+    fn compare_condition(&mut self, writer: &Writer, reader: Condition, path: &str) -> Problems {
+        let mut conditions = self.nodes_of(writer).filter_map(|node| node.condition);
+        let same = conditions.find(|condition| self.is_equal(condition.test, reader.test));
+
         let mut problems = Vec::new();
-        problems
-            .extend(reader.not.filter(|it| !self.is_disjoint(writer, *it, 0)).map(|_| undecidable("not")));
-        if let Some((test, then, other)) = reader.condition {
-            let same = self.nodes(writer).filter_map(|it| it.condition).find(|it| self.is_equal(it.0, test));
-            let cases = [
-                (then, same.into_iter().flat_map(|it| [Some(it.0), it.1]).flatten().collect()),
-                (other, same.and_then(|(_, _, otherwise)| otherwise).into_iter().collect::<Vec<_>>()),
-            ];
-            for (at, (branch, known)) in cases.into_iter().enumerate() {
-                let Some(branch) = branch else { continue };
-                if at == 0 && self.is_disjoint(writer, test, 0) {
-                    continue;
-                }
-                let narrower = self.narrowed(writer, &known);
-                problems.extend(self.includes(&narrower, branch, path));
-            }
+        if let Some(then) = reader.then
+            && !self.is_disjoint(writer, reader.test)
+        {
+            let known: Vec<_> = same.iter().flat_map(|same| [Some(same.test), same.then]).flatten().collect();
+            let narrowed = self.narrowed(writer, &known);
+            problems.extend(self.compare(&narrowed, then, path));
         }
-        let unevaluated = [
-            ("unevaluatedItems", reader.unevaluated_items, super::ARRAY),
-            ("unevaluatedProperties", reader.unevaluated_properties, super::OBJECT),
+
+        if let Some(otherwise) = reader.otherwise {
+            let known = same.and_then(|same| same.otherwise);
+            let narrowed = self.narrowed(writer, known.as_slice());
+            problems.extend(self.compare(&narrowed, otherwise, path));
+        }
+        problems
+    }
+
+    /// Checks the keywords that depend on what other subschemas have evaluated. They pass only if they accept anything.
+    fn compare_unevaluated(&mut self, writer: &Writer, reader: &Node, path: &str) -> Problems {
+        let keywords = [
+            ("unevaluatedItems", reader.unevaluated_items, Types::ARRAY),
+            ("unevaluatedProperties", reader.unevaluated_properties, Types::OBJECT),
         ];
-        for (keyword, id, types) in unevaluated {
-            if id.is_some_and(|id| writer.types & types != 0 && !self.nested(Vec::new(), id, path).is_empty())
+
+        let mut problems = Vec::new();
+        for (keyword, schema, applies_to) in keywords {
+            if let Some(schema) = schema
+                && writer.types.intersects(applies_to)
+                && !self.compare_nested(Vec::new(), schema, path).is_empty()
             {
-                problems.push(undecidable(keyword));
+                problems.push(undecidable(keyword, path));
             }
         }
         problems
     }
 
-    /// Whether a subschema of the writer and one of the reader have the same keywords throughout.
-    fn is_equal(&mut self, writer: Id, reader: Id) -> bool {
-        let (mut open, mut seen) = (vec![(writer, reader)], HashSet::from([(writer, reader)]));
-        while let Some(pair) = open.pop() {
-            let is_same = self.steps.take(1)
-                && self.equal.get(&pair).copied().unwrap_or_else(|| {
-                    let (theirs, ours) = (
-                        &self.writers[resolved(self.writers, pair.0)],
-                        &self.readers[resolved(self.readers, pair.1)],
-                    );
-                    if theirs.one_of.len() != ours.one_of.len() || theirs.any_of.len() != ours.any_of.len() {
-                        return false;
-                    }
-                    let edges = [theirs.edges(), ours.edges()];
-                    self.steps.take(
-                        (edges[0].len()
-                            + edges[1].len()
-                            + ours.is.required.len()
-                            + ours.is.values.as_ref().map_or(0, |it| it.len()))
-                            / 4,
-                    );
-                    let is_same = theirs.is == ours.is
-                        && edges[0].iter().map(|it| it.0).eq(edges[1].iter().map(|it| it.0));
-                    let nested = edges[0].iter().zip(&edges[1]).map(|(theirs, ours)| (theirs.1, ours.1));
-                    open.extend(nested.filter(|it| is_same && seen.insert(*it)));
-                    is_same
-                });
-            if !is_same {
-                self.equal.extend([(pair, false), ((writer, reader), false)]);
-                return false;
-            }
-        }
-        self.equal.extend(seen.into_iter().map(|it| (it, true)));
-        true
+    fn reader_accepts(&mut self, reader: NodeId, value: &Value) -> bool {
+        Validator { nodes: self.reader_nodes, steps: &mut self.steps }.accepts(reader, value)
     }
+}
+
+fn undecidable(keyword: &str, path: &str) -> Problem {
+    let reason = format!("the reader's '{keyword}' may reject a value of the writer");
+    Problem::new(path, "UNDECIDABLE_CHANGE", reason, "leave that part of the schema as it is")
 }

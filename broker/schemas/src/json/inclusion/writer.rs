@@ -1,76 +1,111 @@
-//! What is known about a value of the writer.
+//! Tracks what is known about a value of the writer, and splits its values into cases.
 
 use std::collections::{BTreeSet, HashSet};
 
 use super::Inclusion;
 use crate::{
-    json::{
-        ANY, ARRAY, BOOLEAN, Id, NULL, NUMBER, Node, OBJECT, STRING, Types, type_of, validate::Validator,
-    },
+    json::{ListedValues, Node, NodeId, Types, validate::Validator},
     tree::Value,
 };
 
 /// Comparing every pair of this many branches is cheap.
 const FEW_BRANCHES: usize = 16;
 
+/// A set of values that the writer can produce.
 #[derive(Clone)]
 pub(super) struct Writer {
-    /// The value fits all of these, and none of `excluded`.
-    pub(super) all: Vec<Id>,
-    excluded: Vec<Id>,
+    /// The values match all of these subschemas.
+    pub(super) matched: Vec<NodeId>,
+    /// The values match none of these subschemas, which come from `not`.
+    excluded: Vec<NodeId>,
     pub(super) types: Types,
-    /// The `anyOf` and `oneOf` (true) for which a branch has been chosen, with that branch.
-    chosen: Vec<((Id, bool), Id)>,
+    /// The choices by which the values have been split, each with the branch that these values match.
+    chosen: Vec<(Choice, NodeId)>,
 }
 
 impl Writer {
-    /// `excluded`, and the other branches of each `oneOf`.
-    fn exclusions<'n>(&'n self, nodes: &'n [Node]) -> impl Iterator<Item = Id> {
-        let exclusive = self.chosen.iter().filter(|it| it.0.1);
-        let others = exclusive
-            .flat_map(move |((id, _), chosen)| nodes[*id].one_of.iter().filter(move |it| *it != chosen));
-        self.excluded.iter().chain(others).copied()
+    /// The subschemas that the values do not match: `excluded`, and the other branches of each chosen `oneOf`.
+    pub(super) fn exclusions<'n>(&'n self, nodes: &'n [Node]) -> impl Iterator<Item = NodeId> {
+        let exclusive = self.chosen.iter().filter(|(choice, _)| matches!(choice, Choice::OneOf(_)));
+        let other_branches = exclusive.flat_map(move |(choice, chosen)| {
+            choice.branches(nodes).iter().filter(move |branch| *branch != chosen)
+        });
+        self.excluded.iter().chain(other_branches).copied()
+    }
+}
+
+/// The `oneOf` or the `anyOf` of a subschema.
+#[derive(Clone, Copy, PartialEq)]
+enum Choice {
+    OneOf(NodeId),
+    AnyOf(NodeId),
+}
+
+impl Choice {
+    fn branches(self, nodes: &[Node]) -> &[NodeId] {
+        match self {
+            Self::OneOf(id) => &nodes[id].one_of,
+            Self::AnyOf(id) => &nodes[id].any_of,
+        }
     }
 }
 
 impl<'a> Inclusion<'a> {
-    pub(super) fn writer(&mut self, ids: &[Id]) -> Writer {
-        self.narrowed(&Writer { all: Vec::new(), excluded: Vec::new(), types: ANY, chosen: Vec::new() }, ids)
+    /// The values that match all of these subschemas of the writer.
+    pub(super) fn writer(&mut self, schemas: &[NodeId]) -> Writer {
+        let anything =
+            Writer { matched: Vec::new(), excluded: Vec::new(), types: Types::ANY, chosen: Vec::new() };
+        self.narrowed(&anything, schemas)
     }
 
-    pub(super) fn narrowed(&mut self, writer: &Writer, ids: &[Id]) -> Writer {
-        self.steps.take(writer.all.len() + writer.excluded.len());
-        let (mut writer, mut open) = (writer.clone(), ids.to_vec());
-        let mut seen: HashSet<Id> = writer.all.iter().copied().collect();
-        while let Some(id) = open.pop()
+    /// The values of `writer` that also match `schemas`, and thus the `allOf` of those.
+    pub(super) fn narrowed(&mut self, writer: &Writer, schemas: &[NodeId]) -> Writer {
+        self.steps.take(writer.matched.len() + writer.excluded.len());
+
+        let mut narrowed = writer.clone();
+        let mut pending = schemas.to_vec();
+        let mut seen: HashSet<NodeId> = writer.matched.iter().copied().collect();
+        while let Some(id) = pending.pop()
             && self.steps.take(1)
         {
             if seen.insert(id) {
-                let node = &self.writers[id];
-                writer.all.push(id);
-                writer.types &= node.is.types;
-                writer.excluded.extend(node.not);
-                open.extend(&node.all_of);
+                let node = &self.writer_nodes[id];
+                narrowed.matched.push(id);
+                narrowed.types &= node.assertions.types;
+                narrowed.excluded.extend(node.not);
+                pending.extend(&node.all_of);
             }
         }
-        writer
+        narrowed
     }
 
-    pub(super) fn nodes(&self, writer: &Writer) -> std::vec::IntoIter<&'a Node> {
-        let nodes: Vec<_> = writer.all.iter().map(|id| &self.writers[*id]).collect();
+    /// The nodes that the writer's values match. The iterator does not borrow `self`.
+    pub(super) fn nodes_of(&self, writer: &Writer) -> std::vec::IntoIter<&'a Node> {
+        let nodes: Vec<_> = writer.matched.iter().map(|id| &self.writer_nodes[*id]).collect();
         nodes.into_iter()
     }
 
-    pub(super) fn property_of(&mut self, writer: &Writer, name: &str) -> Vec<Id> {
-        self.steps.take(writer.all.len());
-        self.nodes(writer).flat_map(|it| it.schemas_of(name, &mut self.steps)).collect()
+    /// The writer's subschemas for a property.
+    pub(super) fn property_schemas(&mut self, writer: &Writer, name: &str) -> Vec<NodeId> {
+        self.steps.take(writer.matched.len());
+        self.nodes_of(writer).flat_map(|node| node.property_schemas(name, &mut self.steps)).collect()
     }
 
-    pub(super) fn required_of(&mut self, writer: &Writer) -> BTreeSet<&'a String> {
-        self.collect_names(self.nodes(writer).flat_map(|node| &node.is.required))
+    /// The values that the writer can give a property.
+    pub(super) fn property_writer(&mut self, writer: &Writer, name: &str) -> Writer {
+        let schemas = self.property_schemas(writer, name);
+        self.writer(&schemas)
     }
 
-    /// Takes a step for each name, and leaves out the rest once the steps are used up.
+    pub(super) fn never_has_property(&mut self, writer: &Writer, name: &str) -> bool {
+        self.property_writer(writer, name).types.is_empty()
+    }
+
+    pub(super) fn required_properties(&mut self, writer: &Writer) -> BTreeSet<&'a String> {
+        self.collect_names(self.nodes_of(writer).flat_map(|node| &node.assertions.required))
+    }
+
+    /// Collects names at one step each. Once the steps are used up, the remaining names are left out.
     pub(super) fn collect_names<'n>(
         &mut self,
         names: impl Iterator<Item = &'n String>,
@@ -85,105 +120,92 @@ impl<'a> Inclusion<'a> {
         collected.into_iter().collect()
     }
 
-    /// Whether the writer never has this property.
-    pub(super) fn lacks(&mut self, writer: &Writer, name: &str) -> bool {
-        let schemas = self.property_of(writer, name);
-        self.writer(&schemas).types == 0
+    /// The first `enum` or `const` among the writer's subschemas. The other subschemas may reject some of its values.
+    pub(super) fn listed_values(&self, writer: &Writer) -> Option<&'a ListedValues> {
+        self.nodes_of(writer).find_map(|node| node.assertions.values.as_ref())
     }
 
-    /// All values, if they can be listed.
+    /// All values of the writer, if they can be enumerated.
     pub(super) fn values_of(&mut self, writer: &Writer) -> Option<Vec<Value>> {
-        let few = [Value::Null, Value::Bool(true), Value::Bool(false)];
-        let listed: Vec<_> = match self.nodes(writer).find_map(|node| node.is.values.as_ref()) {
+        let null_and_booleans = [Value::Null, Value::Bool(true), Value::Bool(false)];
+        let candidates: Vec<_> = match self.listed_values(writer) {
             Some(values) => values.values().collect(),
-            None if writer.types & !(NULL | BOOLEAN) == 0 => few.iter().collect(),
+            None if writer.types.without(Types::NULL | Types::BOOLEAN).is_empty() => {
+                null_and_booleans.iter().collect()
+            }
             None => return None,
         };
-        self.steps.take(listed.len());
-        let mut validator = Validator { nodes: self.writers, steps: &mut self.steps };
-        let is_written = |value: &&Value| {
-            let mut fits = |id: &Id| validator.check(*id, value, None, 0).is_ok();
-            writer.types & type_of(value) != 0
-                && writer.all.iter().all(&mut fits)
-                && !writer.exclusions(self.writers).any(|it| fits(&it))
-        };
-        Some(listed.into_iter().filter(is_written).cloned().collect())
+        self.steps.take(candidates.len());
+
+        let nodes = self.writer_nodes;
+        let mut validator = Validator { nodes, steps: &mut self.steps };
+        let mut values = Vec::new();
+        for value in candidates {
+            if writer.types.intersects(Types::of(value))
+                && writer.matched.iter().all(|id| validator.accepts(*id, value))
+                && !writer.exclusions(nodes).any(|id| validator.accepts(id, value))
+            {
+                values.push(value.clone());
+            }
+        }
+        Some(values)
     }
 
-    /// Whether a branch that has not been chosen yet may declare more properties.
+    /// Whether the writer has an `anyOf` or `oneOf` that is not split yet. Its branches may declare more properties.
     pub(super) fn has_open_choice(&self, writer: &Writer) -> bool {
         self.open_choice(writer).is_some()
     }
 
-    fn branches(&self, (id, is_exclusive): (Id, bool)) -> &'a [Id] {
-        if is_exclusive { &self.writers[id].one_of } else { &self.writers[id].any_of }
-    }
-
-    fn open_choice(&self, writer: &Writer) -> Option<(Id, bool)> {
-        let mut choices = writer.all.iter().flat_map(|id| [(*id, true), (*id, false)]);
-        choices
-            .find(|it| !self.branches(*it).is_empty() && writer.chosen.iter().all(|chosen| chosen.0 != *it))
-    }
-
-    /// Whether to compare only the writer's cases. As a whole, it would be split again for each of the reader's many branches.
-    pub(super) fn splits_first(&self, writer: &Writer, reader: Id) -> bool {
-        let reader = &self.readers[reader];
-        let chosen = writer.chosen.iter().map(|it| self.branches(it.0).len());
-        reader.any_of.len().max(reader.one_of.len()) > FEW_BRANCHES
-            && chosen.fold(1, usize::saturating_mul) <= FEW_BRANCHES
+    /// Whether to compare only the writer's cases, and not the writer as a whole.
+    ///
+    /// If the reader has many branches, the whole would be split again for each of them.
+    pub(super) fn should_split_first(&self, writer: &Writer, reader: NodeId) -> bool {
+        let branch_counts = writer.chosen.iter().map(|(choice, _)| choice.branches(self.writer_nodes).len());
+        self.reader_nodes[reader].alternatives() > FEW_BRANCHES
+            && branch_counts.fold(1, usize::saturating_mul) <= FEW_BRANCHES
             && self.has_open_choice(writer)
     }
 
-    /// Splits the writer's values by the branches of an `anyOf` or `oneOf`, or by type if the reader has branches.
-    pub(super) fn cases(&mut self, writer: &Writer, reader: Id) -> Option<Vec<Writer>> {
+    /// Splits the writer's values by the branches of an `anyOf` or `oneOf`, or else by type if the reader has branches.
+    pub(super) fn split_into_cases(&mut self, writer: &Writer, reader: NodeId) -> Option<Vec<Writer>> {
         if let Some(choice) = self.open_choice(writer) {
-            let branches = self.branches(choice);
-            let case = |branch: &Id| {
-                let mut case = self.narrowed(writer, &[*branch]);
-                case.chosen.push((choice, *branch));
-                self.steps.take(4 + case.chosen.len()).then_some(case)
-            };
-            return branches.iter().map(case).collect();
+            return self.split_by_choice(writer, choice);
         }
-        let reader = &self.readers[reader];
-        let kinds = [NULL, BOOLEAN, OBJECT, ARRAY, STRING, NUMBER]
-            .map(|it| it & writer.types)
-            .into_iter()
-            .filter(|it| *it != 0);
-        let cases: Vec<_> = kinds.map(|types| Writer { types, ..writer.clone() }).collect();
-        (cases.len() > 1 && !(reader.any_of.is_empty() && reader.one_of.is_empty())).then_some(cases)
+        if self.reader_nodes[reader].alternatives() == 0 {
+            return None;
+        }
+
+        let mut cases = Vec::new();
+        for types in [Types::NULL, Types::BOOLEAN, Types::OBJECT, Types::ARRAY, Types::STRING, Types::NUMBER]
+        {
+            if writer.types.intersects(types) {
+                cases.push(Writer { types: writer.types & types, ..writer.clone() });
+            }
+        }
+        (cases.len() > 1).then_some(cases)
     }
 
-    /// Whether the reader's subschema certainly rejects every value of the writer.
-    pub(super) fn is_disjoint(&mut self, writer: &Writer, id: Id, nesting: usize) -> bool {
-        let reader = &self.readers[id];
-        if !self.steps.take(1 + writer.all.len()) || writer.types & reader.is.types == 0 {
-            return true;
+    /// Returns one case for each branch, or `None` if the steps are used up.
+    fn split_by_choice(&mut self, writer: &Writer, choice: Choice) -> Option<Vec<Writer>> {
+        let nodes = self.writer_nodes;
+
+        let mut cases = Vec::new();
+        for &branch in choice.branches(nodes) {
+            let mut case = self.narrowed(writer, &[branch]);
+            case.chosen.push((choice, branch));
+            if !self.steps.take(4 + case.chosen.len()) {
+                return None;
+            }
+            cases.push(case);
         }
-        if let Some(values) = self.values_of(writer) {
-            return !values.iter().any(|it| self.reader_accepts(id, it));
-        }
-        let mut rejects_all = |branches: &[Id]| {
-            !branches.is_empty() && branches.iter().all(|it| self.is_disjoint(writer, *it, nesting))
+        Some(cases)
+    }
+
+    fn open_choice(&self, writer: &Writer) -> Option<Choice> {
+        let is_open = |choice: &Choice| {
+            !choice.branches(self.writer_nodes).is_empty()
+                && writer.chosen.iter().all(|(chosen, _)| chosen != choice)
         };
-        rejects_all(&reader.any_of)
-            || rejects_all(&reader.one_of)
-            || reader.all_of.iter().any(|it| self.is_disjoint(writer, *it, nesting))
-            || writer.types & reader.is.types == OBJECT
-                && nesting < 2
-                && self.has_disjoint_property(writer, reader, nesting)
-            || writer.exclusions(self.writers).any(|it| self.is_equal(it, id))
-    }
-
-    /// A property that either side requires, and whose values differ.
-    fn has_disjoint_property(&mut self, writer: &Writer, reader: &'a Node, nesting: usize) -> bool {
-        self.required_of(writer).into_iter().chain(&reader.is.required).any(|name| {
-            let schemas = self.property_of(writer, name);
-            let value = self.writer(&schemas);
-            value.types == 0
-                || reader
-                    .schemas_of(name, &mut self.steps)
-                    .any(|it| self.is_disjoint(&value, it, nesting + 1))
-        })
+        writer.matched.iter().flat_map(|id| [Choice::OneOf(*id), Choice::AnyOf(*id)]).find(is_open)
     }
 }

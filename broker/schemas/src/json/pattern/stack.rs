@@ -1,110 +1,142 @@
-//! Bounds the stack of `fancy_regex`'s backtracking engine. It has an entry for each open choice and each saved position, so
-//! `(?:(?=)|c){900000}` takes 60 MB for the empty string.
+//! Bounds the stack of `fancy_regex`'s backtracking engine.
+//!
+//! The stack has an entry for each open choice and each saved position. For example, `(?:(?=)|c){900000}` takes 60 MB
+//! for the empty string.
 
 use fancy_regex::{
     Absent, Assertion, Expr,
     LookAround::{LookAheadNeg, LookBehindNeg},
 };
 
-/// The entries that a part of a pattern can add.
-#[derive(Default)]
-struct Growth {
-    fixed: usize,
-    /// For each character that it matches.
-    per_character: usize,
-    /// Whether it always matches a character.
-    advances: bool,
-}
+/// The upper limit of a repeat such as `*`.
+const UNBOUNDED: usize = usize::MAX;
 
 /// Whether a single automaton cannot match the pattern.
 pub(super) fn backtracks(pattern: &Expr) -> bool {
-    pattern.has_descendant_or_self(|it| {
-        !is_character(it)
-            && !matches!(
-                it,
-                Expr::Empty
-                    | Expr::Assertion(Assertion::StartText | Assertion::EndText)
-                    | Expr::Concat(_)
-                    | Expr::Alt(_)
-                    | Expr::Group(_)
-                    | Expr::Repeat { .. }
-            )
-    })
+    pattern.has_descendant_or_self(|part| !is_regular(part))
 }
 
-/// At least the entries for a string of `length` characters.
-pub(super) fn entries(pattern: &Expr, length: usize) -> usize {
-    lasting_entries(pattern, length).saturating_add(passing_entries(pattern, length))
-}
-
-/// Those inside a negative lookaround are gone when it has matched, so that a loop around it does not add them up.
-fn passing_entries(part: &Expr, length: usize) -> usize {
-    match part {
-        Expr::LookAround(inner, LookAheadNeg | LookBehindNeg) | Expr::Absent(Absent::Repeater(inner)) => {
-            entries(inner, length)
-        }
-        _ => part.children_iter().map(|it| passing_entries(it, length)).max().unwrap_or(0),
-    }
-}
-
-fn lasting_entries(pattern: &Expr, length: usize) -> usize {
-    let growth = growth(pattern, length);
-    growth.per_character.saturating_mul(length).saturating_add(growth.fixed)
-}
-
-fn is_character(part: &Expr) -> bool {
-    matches!(part, Expr::Any { .. } | Expr::Literal { .. } | Expr::Delegate { .. })
-}
-
-fn growth(part: &Expr, length: usize) -> Growth {
-    let fixed = |fixed: usize| Growth { fixed, ..Growth::default() };
-    let children = part.children_iter().map(|it| growth(it, length));
-    let sequence = |all: Growth, next: Growth| Growth {
-        fixed: all.fixed.saturating_add(next.fixed),
-        per_character: all.per_character.max(next.per_character),
-        advances: all.advances || next.advances,
-    };
-    match part {
-        _ if is_character(part) => Growth { advances: true, ..Growth::default() },
-        Expr::Concat(_) | Expr::Empty | Expr::Assertion(_) | Expr::Backref { .. } => {
-            children.fold(fixed(0), sequence)
-        }
-        Expr::Group(_) | Expr::AtomicGroup(_) => children.fold(fixed(2), sequence),
-        Expr::Alt(_) => children.fold(Growth { advances: true, ..Growth::default() }, |all, next| Growth {
-            fixed: all.fixed.max(next.fixed.saturating_add(1)),
-            per_character: all.per_character.max(next.per_character),
-            advances: all.advances && next.advances,
-        }),
-        Expr::Repeat { child, lo, hi, .. } => repeated(&growth(child, length), *lo, *hi),
-        Expr::LookAround(inner, _) if !inner.has_descendant_or_self(is_group) && !backtracks(inner) => {
-            fixed(2)
-        }
-        Expr::LookAround(_, LookAheadNeg | LookBehindNeg) => fixed(2),
-        Expr::LookAround(inner, _) => fixed(lasting_entries(inner, length).saturating_add(2)),
-        // A loop around a negative lookahead.
-        Expr::Absent(Absent::Repeater(_)) => repeated(&fixed(4), 0, usize::MAX),
-        // It was too large to expand.
-        Expr::SubroutineCall(_) => fixed(usize::MAX),
-        _ => Growth { advances: false, ..children.fold(fixed(4), sequence) },
-    }
+/// An upper bound on the stack's entries for a string of `length` characters.
+pub(super) fn max_entries(pattern: &Expr, length: usize) -> usize {
+    lasting_entries(pattern, length).saturating_add(temporary_entries(pattern, length))
 }
 
 pub(super) fn is_group(part: &Expr) -> bool {
     matches!(part, Expr::Group(_))
 }
 
-fn repeated(child: &Growth, least: usize, most: usize) -> Growth {
-    let has_counter = least > 1 || most != usize::MAX || !child.advances;
-    let round = child.fixed.saturating_add(if has_counter { 3 } else { 1 });
-    // An unbounded loop ends after a round that does not advance.
-    let (rounds, per_character) = match most {
-        2.. if child.advances => (1, round),
-        usize::MAX => (least.saturating_add(1), round),
-        _ => (most, 0),
-    };
-    Growth {
-        fixed: round.saturating_mul(rounds),
-        per_character: child.per_character.saturating_add(per_character),
-        advances: child.advances && least > 0,
+/// Whether an automaton can match this part, without regard to its children.
+fn is_regular(part: &Expr) -> bool {
+    is_character(part)
+        || matches!(
+            part,
+            Expr::Empty
+                | Expr::Assertion(Assertion::StartText | Assertion::EndText)
+                | Expr::Concat(_)
+                | Expr::Alt(_)
+                | Expr::Group(_)
+                | Expr::Repeat { .. }
+        )
+}
+
+fn is_character(part: &Expr) -> bool {
+    matches!(part, Expr::Any { .. } | Expr::Literal { .. } | Expr::Delegate { .. })
+}
+
+/// The entries that stay on the stack after the pattern has matched.
+fn lasting_entries(pattern: &Expr, length: usize) -> usize {
+    let growth = growth_of(pattern, length);
+    growth.per_character.saturating_mul(length).saturating_add(growth.fixed)
+}
+
+/// The entries within a negative lookaround. They are gone once it has matched, so a loop does not add them up.
+fn temporary_entries(part: &Expr, length: usize) -> usize {
+    match part {
+        Expr::LookAround(inner, LookAheadNeg | LookBehindNeg) | Expr::Absent(Absent::Repeater(inner)) => {
+            max_entries(inner, length)
+        }
+        _ => part.children_iter().map(|child| temporary_entries(child, length)).max().unwrap_or(0),
+    }
+}
+
+fn growth_of(part: &Expr, length: usize) -> Growth {
+    if is_character(part) {
+        return Growth::CHARACTER;
+    }
+
+    let children = part.children_iter().map(|child| growth_of(child, length));
+    match part {
+        Expr::Concat(_) | Expr::Empty | Expr::Assertion(_) | Expr::Backref { .. } => {
+            children.fold(Growth::constant(0), Growth::followed_by)
+        }
+        Expr::Group(_) | Expr::AtomicGroup(_) => children.fold(Growth::constant(2), Growth::followed_by),
+        Expr::Alt(_) => children.fold(Growth::CHARACTER, Growth::with_alternative),
+        Expr::Repeat { child, lo, hi, .. } => growth_of(child, length).repeated(*lo, *hi),
+        // An automaton matches the contents of this lookaround.
+        Expr::LookAround(inner, _) if !inner.has_descendant_or_self(is_group) && !backtracks(inner) => {
+            Growth::constant(2)
+        }
+        Expr::LookAround(_, LookAheadNeg | LookBehindNeg) => Growth::constant(2),
+        Expr::LookAround(inner, _) => Growth::constant(lasting_entries(inner, length).saturating_add(2)),
+        // The library compiles this as a loop around a negative lookahead.
+        Expr::Absent(Absent::Repeater(_)) => Growth::constant(4).repeated(0, UNBOUNDED),
+        // This call was too large to expand.
+        Expr::SubroutineCall(_) => Growth::constant(usize::MAX),
+        _ => Growth { advances: false, ..children.fold(Growth::constant(4), Growth::followed_by) },
+    }
+}
+
+/// The entries that a part of a pattern can add to the stack.
+struct Growth {
+    fixed: usize,
+    /// The further entries for each character that the part matches.
+    per_character: usize,
+    /// Whether the part always matches at least one character.
+    advances: bool,
+}
+
+impl Growth {
+    const CHARACTER: Self = Self { fixed: 0, per_character: 0, advances: true };
+
+    fn constant(entries: usize) -> Self {
+        Self { fixed: entries, per_character: 0, advances: false }
+    }
+
+    fn followed_by(self, next: Self) -> Self {
+        Self {
+            fixed: self.fixed.saturating_add(next.fixed),
+            per_character: self.per_character.max(next.per_character),
+            advances: self.advances || next.advances,
+        }
+    }
+
+    /// Adds a branch to an alternation. The open choice takes one entry.
+    fn with_alternative(self, branch: Self) -> Self {
+        Self {
+            fixed: self.fixed.max(branch.fixed.saturating_add(1)),
+            per_character: self.per_character.max(branch.per_character),
+            advances: self.advances && branch.advances,
+        }
+    }
+
+    fn repeated(self, min: usize, max: usize) -> Self {
+        let has_counter = min > 1 || max != UNBOUNDED || !self.advances;
+        let per_round = self.fixed.saturating_add(if has_counter { 3 } else { 1 });
+
+        // A round that advances is charged to its character, and any other round to the fixed entries.
+        let (fixed_rounds, per_character) = if self.advances && max >= 2 {
+            (1, per_round)
+        } else if max == UNBOUNDED {
+            // An unbounded loop ends after a round that does not advance.
+            (min.saturating_add(1), per_round)
+        } else {
+            (max, 0)
+        };
+
+        Self {
+            fixed: per_round.saturating_mul(fixed_rounds),
+            per_character: self.per_character.saturating_add(per_character),
+            advances: self.advances && min > 0,
+        }
     }
 }
