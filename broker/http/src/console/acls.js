@@ -8,7 +8,7 @@ import { remember } from "./route.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Acl, Page, View } from "./types.js" */
+/** @import { Acl, Acls, Api, Page, View } from "./types.js" */
 
 const OPERATIONS = ["read", "write", "create", "delete", "alter", "describe", "describe-configs", "alter-configs", "cluster-action", "idempotent-write", "all"];
 const RESOURCES = ["topic", "group", "transactional-id", "cluster"];
@@ -18,7 +18,7 @@ const principalOf = (user) => (/^(User|Group):/.test(user) ? user : `User:${user
 
 /** @param {AbortSignal} signal @returns {Promise<Acl[] | null>} Null if ACLs are not enabled. */
 export const readAcls = (signal) =>
-  read("acls", { signal }).then((it) => it.acls, (error) => (error instanceof ApiError && error.code === "SECURITY_DISABLED" ? null : Promise.reject(error)));
+  read("acls", { signal }).then((/** @type {Acls} */ it) => it.acls, (error) => (error instanceof ApiError && error.code === "SECURITY_DISABLED" ? null : Promise.reject(error)));
 
 /** @param {Acl} acl */
 export const resourceOf = ({ resource_type: type, name, pattern }) => (type === "cluster" ? type : `${type} ${label(name)}${pattern === "prefixed" ? "*" : ""}`);
@@ -32,7 +32,7 @@ const resource = (type, text, name = text.trim()) =>
 
 /** Asks once more if a change would lock somebody out, and fails unless the user agrees. @param {object} change */
 export async function confirmLockouts(change) {
-  /** @type {{ warnings: string[] }} */
+  /** @type {Api["Lockouts"]} */
   const { warnings } = await read("lockouts/preview", { method: "POST", body: change }).catch((error) => {
     // The change itself reports invalid input. ACLs may deny the preview.
     if (error instanceof ApiError && error.status >= 400 && error.status < 500) return { warnings: [] };
@@ -138,6 +138,7 @@ export function checkView(page) {
     const { user, groups, operation, type, name, host } = values;
     remember(page, values);
     const access = { principal: principalOf(user), member_of: groups.trim(), operation, resource_type: type, name: type !== "cluster" && name.trim(), host: host.trim() };
+    /** @type {Api["Decision"]} */
     const { allowed, rule } = await read(`acls/check${search(access)}`);
     replace(result, notice(allowed ? "good" : "bad", h("strong", {}, allowed ? "Allowed." : "Denied."), " Deciding rule: ", h("code", {}, label(rule))));
   });

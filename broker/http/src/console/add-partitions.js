@@ -6,7 +6,7 @@ import { h, notice, path, search } from "./dom.js";
 import { count, label } from "./format.js";
 import { messageOf } from "./live.js";
 
-/** @import { Groups, Setting } from "./types.js" */
+/** @import { Api, Groups } from "./types.js" */
 /** @typedef {{ names: string[], unchecked: number }} Exposed */
 
 const FROM_START = "offsets.new.partitions.from.start";
@@ -14,7 +14,7 @@ const CHECKED_GROUPS = 30;
 
 /** False also if the user may not see the setting. @param {string} group */
 async function lacksSetting(group) {
-  /** @type {{ settings: Setting[] }} */
+  /** @type {Api["Settings"]} */
   const { settings } = await read(path`groups/${group}/settings`).catch(() => ({ settings: [] }));
   return settings.some(({ name, value }) => name === FROM_START && value === "false");
 }

@@ -9,7 +9,7 @@ import { byRelevance, SETTING_COLUMNS, unitsOf } from "./settings.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Page, Setting, View } from "./types.js" */
+/** @import { Api, Page, Setting, View } from "./types.js" */
 
 /** @param {number} broker @param {Setting} setting */
 function sourceOf(broker, { source, set }) {
@@ -71,7 +71,7 @@ export function brokerSettingsView(page) {
       const broker = Number(page.query.broker || (brokers.find(({ alive }) => alive) ?? brokers[0]).id);
       update(brokerChoice, options(Object.fromEntries(brokers.map(({ id }) => [id, `Broker ${id}`])), String(broker)));
 
-      /** @type {{ settings: Setting[] }} */
+      /** @type {Api["Settings"]} */
       const { settings } = await read(`brokers/${broker}/settings`, { signal });
       // Somebody who searches for a setting wants to find it, even if it needs a restart.
       const shown = settings.filter((setting) => !setting.read_only || page.query.all || selection.filter);

@@ -14,7 +14,7 @@ import { table } from "./table.js";
 import { bucketCard, watchTier } from "./tier.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Broker, Cluster, Page, Partition, Tier, View } from "./types.js" */
+/** @import { Api, Broker, Cluster, NonNull, Page, Partition, Tier, View } from "./types.js" */
 
 const ROLES = { leader: "leader", follower: "follower", behind: "out of sync", adding: "being added", removing: "being removed", down: "down" };
 
@@ -62,7 +62,7 @@ function startMaintenance(broker) {
   const title = `Put broker ${id} into maintenance?`;
   const start = () => setState(broker, "maintenance").then(() => `Broker ${id} is in maintenance.`);
 
-  /** @param {{ stop_risks: string[] }} check */
+  /** @param {NonNull<Cluster>} check */
   function open({ stop_risks: risks }) {
     const effect = h("p", {}, `Its ${plural(leaders, "leader")} move to other brokers. Its replicas stay.`);
     if (risks.length === 0) {
@@ -79,9 +79,10 @@ function startMaintenance(broker) {
 /** Has the broker check its configuration with the installed binary, and asks. @param {Broker} broker */
 function restart({ id }) {
   const title = `Restart broker ${id}?`;
-  /** @param {[{ run: string, version: string, installed: string }, HTMLElement[]]} checked */
+  /** @param {[NonNull<Api["RestartProgress"]>, HTMLElement[]]} checked */
   function open([{ run, version, installed }, losses]) {
     const begin = async () => {
+      /** @type {Api["RestartProgress"]} */
       const { state, reason } = await send("POST", `brokers/${id}/restart`, { run });
       if (state === "waiting") throw new Error(`The broker cannot stop yet: ${reason}`);
       return `Broker ${id} is restarting.`;

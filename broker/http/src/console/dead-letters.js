@@ -14,16 +14,16 @@ import { go } from "./route.js";
 import { table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Child, LogRecord, Page, Queue, View } from "./types.js" */
-/** @typedef {{ partition: number, below: number, ranges: [number, number][] }} Progress */
+/** @import { Api, Child, LogRecord, Page, Queue, View } from "./types.js" */
+/** @typedef {Api["RedrivenOffsets"]} Progress */
 
 /** @param {LogRecord} record @param {string} name */
 const header = ({ headers }, name) => printable(toText(headers.findLast(([it]) => it === `__dlq.errors.${name}`)?.[1] ?? null));
 
 /** @param {string} queue @returns {Promise<Progress[]>} Empty if the user may not see the redrive's group. */
-const readProgress = (queue) => read(path`queues/${queue}/redrive`).then((it) => it.partitions, () => []);
+const readProgress = (queue) => read(path`queues/${queue}/redrive`).then((/** @type {Api["RedriveProgress"]} */ it) => it.partitions, () => []);
 
-/** @param {Record<"sent" | "omitted" | "refused", number>} totals */
+/** @param {Api["Redriven"]} totals */
 function outcome({ sent, omitted, refused }) {
   const problems = [omitted > 0 && `${count(omitted)} skipped, because the original record is not stored`, refused > 0 && `${count(refused)} rejected by the source topic`];
   return `${[`${count(sent)} redriven`, ...problems].filter(Boolean).join("; ")}.`;

@@ -7,7 +7,7 @@ import { capitalized, clock, count, dateTime, label, plural, printable } from ".
 import { listing, selected, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { ClusterEvent, Page, View } from "./types.js" */
+/** @import { Api, ClusterEvent, Page, View } from "./types.js" */
 
 /** More than a broker keeps, so that the events of one kind do not hide the others. */
 const ALL_EVENTS = 20_000;
@@ -25,7 +25,7 @@ const KINDS = {
 };
 
 /** @param {AbortSignal} signal @param {{ group?: string, kind?: string, limit?: number }} [query] @returns {Promise<ClusterEvent[]>} */
-export const readEvents = async (signal, query = {}) => (await read(`events${search(query)}`, { signal })).events;
+export const readEvents = async (signal, query = {}) => /** @type {Api["Events"]} */ (await read(`events${search(query)}`, { signal })).events;
 
 /** A member ID ends in a UUID, of which the first digits are enough to tell members apart. @param {string} message */
 const shortened = (message) => printable(message).replace(/(-[0-9a-f]{4})[0-9a-f]{4}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/g, "$1…");

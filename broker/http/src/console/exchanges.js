@@ -6,10 +6,10 @@ import { count, label, printable, rate } from "./format.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Binding, Exchange, Page, View } from "./types.js" */
+/** @import { Api, Binding, Exchange, Page, View } from "./types.js" */
 
 /** @param {AbortSignal} signal @returns {Promise<Exchange[]>} */
-const readExchanges = async (signal) => (await read("exchanges", { signal })).exchanges;
+const readExchanges = async (signal) => /** @type {Api["Exchanges"]} */ (await read("exchanges", { signal })).exchanges;
 
 /** @param {string} vhost @param {string} name */
 const exchangeLink = (vhost, name) => (name ? link(`${path`exchanges/${name}`}${search({ vhost })}`, label(name)) : "(default)");

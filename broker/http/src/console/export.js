@@ -9,7 +9,7 @@ import { scan } from "./pager.js";
 import { isDecoded, stored, whole } from "./record.js";
 
 /** @import { Request } from "./pager.js" */
-/** @import { LogRecord } from "./types.js" */
+/** @import { LogRecord, Records } from "./types.js" */
 
 /** The limits of one export, which the browser holds in memory. */
 const [MAX_RECORDS, MAX_CHARACTERS] = [100_000, 200e6];
@@ -55,7 +55,7 @@ async function undecoded(topic, records, signal) {
     const { partition, offset } = first;
     const near = new Map(wanted.filter((it) => it.partition === partition && offset <= it.offset && it.offset < offset + BATCH).map((it) => [it.offset, it]));
     const limit = Math.max(...near.keys()) - offset + 1;
-    for (const found of (await read(path`topics/${topic}/records?partition=${partition}&offset=${offset}&limit=${limit}&isolation=read_uncommitted`, { signal })).records) {
+    for (const found of /** @type {Records} */ (await read(path`topics/${topic}/records?partition=${partition}&offset=${offset}&limit=${limit}&isolation=read_uncommitted`, { signal })).records) {
       const record = near.get(found.offset);
       if (record) originals.set(record, { ...record, ...found, key_schema_id: undefined, value_schema_id: undefined });
     }

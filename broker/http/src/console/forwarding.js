@@ -8,7 +8,7 @@ import { messageOf } from "./live.js";
 import { PAGE_ROWS, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Queue, QueueRoute } from "./types.js" */
+/** @import { Api, Queue, QueueRoute } from "./types.js" */
 
 /** @type {Column<QueueRoute>[]} */
 const COLUMNS = [
@@ -23,6 +23,7 @@ const COLUMNS = [
 function takeOver(name) {
   const text = "The suspended routes will forward messages again, with your permissions, also those that wait now. Check first who can read their destinations and write to their sources.";
   ask(`Take over the routes of ${label(name)}?`, h("p", {}, text), "Take over routes", async () => {
+    /** @type {Api["Routes"]} */
     const { routes } = await send("POST", path`routes/take-over?queue=${name}&suspended=true`);
     return `${plural(routes.length, "route")} taken over.`;
   });
@@ -39,7 +40,7 @@ export function routesCard({ name, routes = [] }) {
 /** The routes that deleting a user would suspend, or why they cannot be listed. @param {string} user */
 export async function routesOfUser(user) {
   try {
-    /** @type {{ routes: QueueRoute[] }} */
+    /** @type {Api["Routes"]} */
     const { routes } = await read(path`routes?user=${user}`);
     const advice = `A route stops forwarding messages when its last user is deleted. This concerns ${plural(routes.length, "route")}. To keep them working, first run alluvium queue take-over --of-user ${label(user)}.`;
     return routes.length > 0 && [notice("warn", advice), table("Routes", COLUMNS, routes.slice(0, PAGE_ROWS))];

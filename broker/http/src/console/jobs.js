@@ -12,7 +12,7 @@ import { go, tabs } from "./route.js";
 import { PAGE_ROWS, listing, selected, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { GroupRow, Job, JobCounts, JobQueue, Page, PauseStatus, Schedule, View } from "./types.js" */
+/** @import { Api, GroupRow, Job, JobCounts, JobQueue, Jobs, Page, PauseStatus, Schedule, Schedules, View } from "./types.js" */
 
 /** @type {(keyof JobCounts)[]} */
 const STATES = ["pending", "running", "completed", "failed", "cancelled"];
@@ -30,6 +30,7 @@ function submitJob(known) {
   ];
   ask(known ? `Submit a job to ${label(known)}` : "Submit a job", content, "Submit", async ({ queue: typed, payload, job: id, ...options }) => {
     const queue = known ?? typed.trim();
+    /** @type {Api["Job"]} */
     const job = await send("POST", `${path`jobs/${queue}`}${search({ id, ...options })}`, new Blob([payload]));
     // The response describes an existing job in full, or by its ID alone if the user may not read it.
     if (id && (job.submitted_at || !job.state)) throw new Error("A job with this ID exists already, so nothing was submitted.");
@@ -49,7 +50,7 @@ export function jobQueuesPage(page) {
   const list = listing(page, {
     name: "Job queues",
     async load(selection, signal) {
-      /** @type {[{ queues: JobQueue[] }, GroupRow[]]} */
+      /** @type {[Api["JobQueues"], GroupRow[]]} */
       const [{ queues }, paused] = await Promise.all([read("jobs", { signal }), readPaused(signal)]);
       return { ...selected(queues, selection, ({ name }) => name, orders), data: new Map(paused.map((queue) => [queue.name, queue])) };
     },
@@ -73,7 +74,7 @@ function jobsView(page) {
     { title: "Progress or error", style: "wide clipped", cell: (it) => printable((it.state === "running" ? it.progress : it.error) ?? "") },
   ];
   const resume = button("Resume", () => resumeGroup(queue), { hidden: true });
-  /** @type {(signal: AbortSignal) => Promise<[{ counts: JobCounts, jobs: Job[], next: string | null }, PauseStatus | null]>} */
+  /** @type {(signal: AbortSignal) => Promise<[Jobs, PauseStatus | null]>} */
   const load = (signal) => Promise.all([read(`${path`jobs/${queue}`}${search({ state, cursor, limit: PAGE_ROWS })}`, { signal }), readPause(queue, signal)]);
   const view = live(page.signal, load, ([{ counts, jobs, next }, pause]) => {
     resume.hidden = !pause?.pauses.length;
@@ -111,7 +112,7 @@ function schedulesView({ name: queue, signal }) {
     row(field("Cron pattern", "cron", { required: true, placeholder: "30 2 * * MON-FRI" }),
       field("Time zone", "time_zone", { required: true, value: Intl.DateTimeFormat().resolvedOptions().timeZone })),
     textField("Payload", "payload"),
-  ], "Save", async ({ name, ...schedule }) => `The next job is submitted at ${dateTime((await send("PUT", at(name), schedule)).next_at)}.`);
+  ], "Save", async ({ name, ...schedule }) => `The next job is submitted at ${dateTime(/** @type {Schedule & { next_at: number }} */ (await send("PUT", at(name), schedule)).next_at)}.`);
   const remove = (/** @type {Schedule} */ { name }) =>
     ask(`Delete the schedule ${label(name)}?`, h("p", {}, "The jobs that it has submitted stay."), "Delete", () => send("DELETE", at(name)).then(() => "Schedule deleted."), "danger");
   /** @type {Column<Schedule>[]} */
@@ -123,7 +124,7 @@ function schedulesView({ name: queue, signal }) {
     { title: "Payload", style: "wide clipped", cell: (it) => preview(it.payload, "none") },
     { title: "Delete", style: "actions", cell: (it) => button("Delete", () => remove(it), { "aria-label": `Delete ${it.name}` }) },
   ];
-  const view = live(signal, (own) => read(path`jobs/${queue}/schedules`, { signal: own }), ({ schedules }) =>
+  const view = live(signal, (own) => read(path`jobs/${queue}/schedules`, { signal: own }), (/** @type {Schedules} */ { schedules }) =>
     h("div", { class: "card" }, schedules.length ? table("Schedules", columns, schedules, { key: (it) => it.name }) : empty("No schedules", "A schedule submits a job at each tick of a cron pattern.")));
   return { content: view.element, actions: button("New schedule", add, { class: "primary" }) };
 }

@@ -5,14 +5,14 @@ import { ask, confirmByName, whenLoaded } from "./dialog.js";
 import { notice } from "./dom.js";
 import { printable } from "./format.js";
 
-/** @import { Child } from "./types.js" */
+/** @import { Api, Child } from "./types.js" */
 
 /**
  * A notice for each loss. There are none if nothing is lost.
  * @param {object[]} changes As `POST /v1/preview` takes them. @returns {Promise<HTMLElement[]>}
  */
 export async function lossNotices(changes) {
-  /** @type {{ lines: string[] }} */
+  /** @type {Api["LossPreview"]} */
   const preview = await read("preview", { method: "POST", body: { changes } });
   return preview.lines.map((line) => notice("warn", printable(line[0].toUpperCase() + line.slice(1))));
 }

@@ -33,7 +33,7 @@ import { topicPage } from "./topic.js";
 import { topicsPage } from "./topics.js";
 import { transactionsPage } from "./transactions.js";
 
-/** @import { Cluster, Page, View } from "./types.js" */
+/** @import { Api, Cluster, Page, View } from "./types.js" */
 
 /** @type {Map<string, { title: string, list: (page: Page) => View, item?: (page: Page) => View }>} */
 const SECTIONS = new Map([
@@ -57,7 +57,7 @@ const [main, navigation, footer, heading, actions, health, content] = ["main", "
 );
 let [pageEnd, sessionEnd] = [new AbortController(), new AbortController()];
 let [section, isSignedOut] = ["", false];
-/** @typedef {{ user: string | null, groups?: string[], has_permissions?: boolean, broker: number, base: string }} Session */
+/** @typedef {Api["Session"] & { base: string }} Session */
 /** @type {{ cluster?: Cluster, error?: unknown, session?: Session }} */
 let status = {};
 

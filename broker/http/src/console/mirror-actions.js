@@ -6,8 +6,8 @@ import { h, notice, path } from "./dom.js";
 import { capitalized, count, label, plural, position, printable } from "./format.js";
 import { go } from "./route.js";
 
-/** @import { Mirror } from "./types.js" */
-/** @typedef {{ topics: { name: string, problem: string | null }[], groups: string[], warnings: string[] }} Plan */
+/** @import { Api, Mirror } from "./types.js" */
+/** @typedef {Api["MirrorPlan"]} Plan */
 
 const SHOWN_LINES = 8;
 const PROMOTION_TIMEOUT_MS = 60_000;
@@ -131,10 +131,10 @@ export function promote(name) {
   ];
   askWithPreview(`Promote mirror ${label(name)}`, content, async (values) => {
     const topics = values.topics.split(",").map((topic) => topic.trim()).filter(Boolean);
-    /** @type {{ obstacles: { reason: string }[], warnings: string[] }} */
+    /** @type {Api["MirrorReadiness"]} */
     const { obstacles, warnings } = await read(path`mirrors/${name}/readiness`, { method: "POST", body: { promote: topics } });
     async function run() {
-      /** @type {{ topics: string[] }} */
+      /** @type {Api["MirrorSwitch"]} */
       const started = await send("POST", path`mirrors/${name}/promote`, { topics, timeout_ms: PROMOTION_TIMEOUT_MS });
       await waitForPromotion(name, started.topics);
       return `${plural(started.topics.length, "topic")} promoted.`;

@@ -9,7 +9,7 @@ import { newMirror, promote } from "./mirror-actions.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Child, Mirror, MirrorTopic, Page, View } from "./types.js" */
+/** @import { Api, Child, Mirror, MirrorTopic, Page, View } from "./types.js" */
 
 /** The number of problems of a topic, and of skipped topics of a mirror, that are shown. */
 const SHOWN_PROBLEMS = 5;
@@ -64,7 +64,7 @@ function mirrorBadge(mirror) {
 export function watchFailingMirrors(signal, changed) {
   /** @type {Mirror[]} */
   let failing = [];
-  /** @param {AbortSignal} signal @returns {Promise<{ mirrors: Mirror[] } | null>} */
+  /** @param {AbortSignal} signal @returns {Promise<Api["Mirrors"] | null>} */
   const load = (signal) => read("mirrors", { signal }).catch(() => null);
   live(signal, load, (data) => {
     const before = failing;
@@ -102,7 +102,7 @@ export function mirrorsPage(page) {
   const list = listing(page, {
     name: "Mirrors",
     async load(selection, signal) {
-      /** @type {{ mirrors: Mirror[] }} */
+      /** @type {Api["Mirrors"]} */
       const data = await read("mirrors", { signal });
       return { ...selected(data.mirrors, selection, (it) => `${it.name} ${sourceOf(it)}`), data };
     },

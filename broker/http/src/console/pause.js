@@ -7,7 +7,7 @@ import { and, clock, count, dateTime, groupLabel, label, longDuration, parseDura
 import { messageOf } from "./live.js";
 import { readQueue } from "./queue.js";
 
-/** @import { Group, GroupRow, Pause, PauseStatus, Queue } from "./types.js" */
+/** @import { Group, GroupRow, Groups, Pause, PauseStatus, Queue } from "./types.js" */
 
 /** The most partitions or members that a sentence names. */
 const NAMED = 5;
@@ -17,7 +17,7 @@ const MAX_PARTITIONS = 10_000;
 export const readPause = (name, signal) => read(path`groups/${name}/pause`, { signal }).catch(() => null);
 
 /** The groups and queues that have a pause; none if the broker cannot tell. @param {AbortSignal} signal @returns {Promise<GroupRow[]>} */
-export const readPaused = (signal) => read("stats/groups?paused=true", { signal }).then(({ groups }) => groups, () => []);
+export const readPaused = (signal) => read("stats/groups?paused=true", { signal }).then((/** @type {Groups} */ { groups }) => groups, () => []);
 
 /** @param {Pause[]} pauses @param {string} topic @param {number | null} partition Null asks about the whole topic. */
 export const covers = (pauses, topic, partition) =>
@@ -131,7 +131,7 @@ export async function readGroupOrQueue(name, signal) {
   } catch (error) {
     const queue = error instanceof ApiError && error.status === 404 && (await readQueue(name, signal));
     if (!queue) throw error;
-    return { kind: "share", state: queue.state, members: [], partitions: [], dead_letters: null, pauses: (await readPause(name, signal))?.pauses };
+    return { kind: "share", state: queue.state, members: [], partitions: [], dead_letters: null, counts: null, pauses: (await readPause(name, signal))?.pauses ?? [] };
   }
 }
 

@@ -6,7 +6,7 @@ import { ask, choice, field, row, textField } from "./dialog.js";
 import { button, h, path, search } from "./dom.js";
 import { typeName } from "./schemas.js";
 
-/** @import { Bytes, LogRecord, Part, Schema } from "./types.js" */
+/** @import { Api, Bytes, LogRecord, Part, Schema } from "./types.js" */
 
 /**
  * Returns a function that reads a field. An unchanged field gives the original bytes, which an input cannot always
@@ -129,6 +129,7 @@ export function produce(topic, original, stored) {
       ...(it.partition && { partition: Number(it.partition) }),
     };
     const query = search({ key_schema: newKey.schema, schema: newValue.schema, message: newValue.schema && messageName });
+    /** @type {Api["Produced"]} */
     const { offsets: [{ partition, offset }] } = await send("POST", `${path`topics/${topic}/records`}${query}`, { records: [record] });
     dispatchEvent(new Event("produced"));
     return `Produced to partition ${partition} at offset ${offset}.`;

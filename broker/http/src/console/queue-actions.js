@@ -8,7 +8,7 @@ import { confirmLoss } from "./losses.js";
 import { kindName, readQueue } from "./queue.js";
 import { go } from "./route.js";
 
-/** @import { Group, Queue } from "./types.js" */
+/** @import { Api, Group, Queue } from "./types.js" */
 
 export function createQueue() {
   const kinds = Object.fromEntries(["named", "jobs", "amqp", "sqs"].map((it) => [it, kindName(it)]));
@@ -48,9 +48,10 @@ async function purge(name, shown, topics) {
   let total = 0;
   for (const topic of topics) {
     for (let cursor = "start"; cursor; ) {
+      /** @type {Api["Purged"]} */
       const { purged, next } = await send("POST", path`queues/${name}/purge?topic=${topic}&cursor=${cursor}`);
       total += purged;
-      cursor = next;
+      cursor = next ?? "";
     }
   }
   return `${plural(total, "record")} purged from ${shown}.`;
@@ -89,6 +90,7 @@ function consequences({ owned_topics: topics, counts, bindings, consumers }) {
 export const deleteQueue = (name) => whenLoaded("Delete queue", readQueue(name), (queue) => {
   const shown = groupLabel(queue);
   return confirmLoss([{ delete_queue: { queue: name } }], `Delete queue ${shown}?`, queue.amqp?.name ?? name, consequences(queue), "Delete queue", async () => {
+    /** @type {Api["DeletedQueue"]} */
     const { deleted_topics: topics } = await send("DELETE", path`queues/${name}`);
     go("queues");
     return `The queue ${shown} was deleted${topics.length ? `, with ${topicNoun(topics.length)} ${and(topics)}` : ""}.`;

@@ -16,7 +16,7 @@ const CONCURRENT_READS = 3;
 /** Counting is work for the leaders, so a longer list is refreshed less often. */
 const MS_PER_QUEUE = 300;
 
-/** @type {Map<string, { queue?: Queue, counts?: Counts, at: number, isLoading: boolean }>} */
+/** @type {Map<string, { queue?: Queue, counts?: Counts | null, at: number, isLoading: boolean }>} */
 const known = new Map();
 
 /** @param {string} name */

@@ -10,7 +10,7 @@ import { failure, messageOf } from "./live.js";
 import { produce } from "./produce.js";
 import { schemaLink } from "./schemas.js";
 
-/** @import { Child, LogRecord, Part } from "./types.js" */
+/** @import { Child, LogRecord, Part, Records, SearchPage } from "./types.js" */
 
 /** Marks a record that `read_committed` consumers do not get, or not yet. @param {LogRecord} record */
 export const transactionBadge = ({ transaction }) =>
@@ -25,9 +25,9 @@ export const isDecoded = (record) => record.key_schema_id !== undefined || recor
 
 /** @param {LogRecord} record @param {boolean} decode @returns {Promise<LogRecord>} */
 async function readAgain({ topic, partition, offset, bytes, transaction }, decode) {
-  const [found] = (await read(`${path`topics/${topic}/records`}${search({ partition, offset, limit: 1, decode, isolation: "read_uncommitted" })}`)).records;
+  const [found] = /** @type {Records} */ (await read(`${path`topics/${topic}/records`}${search({ partition, offset, limit: 1, decode, isolation: "read_uncommitted" })}`)).records;
   if (found?.offset !== offset) throw new ApiError(`the record at offset ${offset} has been deleted`, 404);
-  return { topic, bytes, transaction, ...found, truncated: false };
+  return { bytes, transaction, ...found, truncated: false };
 }
 
 /** Reads the rest of a record of which a search returned only the beginning. @param {LogRecord} record */
@@ -39,6 +39,7 @@ export const stored = async (record) => (record.truncated || isDecoded(record) ?
 /** @param {string} topic @param {number} partition @param {number} offset @returns {Promise<LogRecord>} */
 export async function findRecord(topic, partition, offset) {
   const body = { decode: true, forward: true, partition, from: String(offset), until: String(offset + 1), limit: 1, isolation: "read_uncommitted" };
+  /** @type {SearchPage} */
   const { records, unavailable } = await read(path`topics/${topic}/search`, { method: "POST", body });
   if (unavailable.length) throw new ApiError(`partition ${partition} is offline`, 503);
   if (records[0]?.offset !== offset) throw new ApiError(`partition ${partition} has no record at offset ${offset}`, 404);

@@ -7,7 +7,7 @@ import { levelName, registerSchema, setCompatibility, TYPES } from "./schema-act
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Page, Part, Subject, SubjectVersion, View } from "./types.js" */
+/** @import { Api, Page, Part, Subject, SubjectVersion, View } from "./types.js" */
 
 /** The registry may omit the type of an Avro schema. @param {string} [type] */
 export const typeName = (type = "AVRO") => TYPES[type] ?? type;
@@ -52,7 +52,7 @@ export function schemasPage(page) {
   const orders = { versions: (/** @type {Subject} */ it) => it.versions, id: (/** @type {Subject} */ it) => it.id };
   const list = listing(page, {
     name: "Subjects",
-    load: async (selection, signal) => ({ ...selected((await read("subjects", { signal })).subjects, selection, (/** @type {Subject} */ it) => it.subject, orders), data: null }),
+    load: async (selection, signal) => ({ ...selected(/** @type {Api["Subjects"]} */ (await read("subjects", { signal })).subjects, selection, (/** @type {Subject} */ it) => it.subject, orders), data: null }),
     columns: () => columns,
     key: (it) => it.subject,
     empty: () => empty("No schemas yet", "Set a serializer's schema.registry.url to this address, or run", h("code", {}, "alluvium schema register orders-value order.avsc")),

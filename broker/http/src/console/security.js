@@ -10,8 +10,8 @@ import { tabs } from "./route.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Acl, Page, Quota, View } from "./types.js" */
-/** @typedef {{ name: string, mechanisms: string[] }} User */
+/** @import { Acl, Api, Page, Quota, Quotas, View } from "./types.js" */
+/** @typedef {Api["ListedUser"]} User */
 
 const passwordField = () => field("Password", "password", { type: "password", required: true, autocomplete: "new-password" });
 
@@ -56,7 +56,7 @@ function usersView(page) {
   const list = listing(page, {
     name: "Users",
     async load(selection, signal) {
-      /** @type {[{ users: User[] }, Acl[] | null, { user: string | null }]} */
+      /** @type {[Api["Users"], Acl[] | null, Api["Session"]]} */
       const [{ users }, acls, session] = await Promise.all([read("users", { signal }), readAcls(signal), read("session", { signal })]);
       return { ...selected(users, selection, (it) => it.name), data: { acls, isOpen: session.user === null } };
     },
@@ -124,7 +124,7 @@ function quotasView(page) {
   const list = listing(page, {
     name: "Quotas",
     async load(selection, signal) {
-      /** @type {{ quotas: Quota[] }} */
+      /** @type {Quotas} */
       const { quotas } = await read("quotas", { signal });
       const rows = quotas.flatMap(({ entity, values }) => Object.entries(values).map(([name, value]) => ({ entity, name, value })));
       return { ...selected(rows, selection, (it) => `${entityOf(it.entity)} ${it.name}`), data: null };

@@ -13,9 +13,9 @@ import { awaited, covers, readPause, topicChoice, topicsOf, uncommittedField } f
 import { table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Child, Group, Pause } from "./types.js" */
-/** @typedef {{ topic: string, partition: number, from: number | null, to: number }} Jump */
-/** @typedef {{ topic: string, partition: number, offset: number }} Offset */
+/** @import { Api, Child, EarlierOffsets, Group, Pause } from "./types.js" */
+/** @typedef {Api["Jump"] & { topic: string }} Jump */
+/** @typedef {Api["SeekOffset"]} Offset */
 /**
  * @typedef {object} Plan
  * @property {Jump[]} jumps
@@ -46,7 +46,7 @@ const COLUMNS = [
 
 /** @param {string} name @param {string} topic @param {object} body @returns {Promise<Plan>} */
 async function planTopic(name, topic, body) {
-  /** @type {{ to: string, topic_id: string, partitions: Omit<Jump, "topic">[] }} */
+  /** @type {Api["SeekPreview"]} */
   const { to, topic_id, partitions } = await read(path`groups/${name}/seek/preview`, { method: "POST", body });
   return { jumps: partitions.map((jump) => ({ ...jump, topic })), body: { topic, to, topic_id } };
 }
@@ -71,7 +71,7 @@ async function planDistance(name, topics, partition, typed) {
 
 /** @param {string} name @param {Record<string, string>} when @param {(place: Omit<Offset, "offset">) => boolean} isChosen @returns {Promise<Plan>} */
 async function planHistory(name, when, isChosen) {
-  /** @type {{ time_ms: number, offsets: Offset[], without_offset?: Offset[] }} */
+  /** @type {EarlierOffsets} */
   const history = await read(`${path`groups/${name}/history`}${search(when)}`);
   const offsets = history.offsets.filter(isChosen);
   if (!offsets.length) throw new Error("The group had no offsets in these partitions then.");

@@ -9,7 +9,7 @@ import { readQueue, warnings } from "./queue.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Page, Queue, Setting } from "./types.js" */
+/** @import { Api, Page, Queue, Setting } from "./types.js" */
 
 /** The settings of topics and brokers that people change most often, in the order in which they are listed. */
 const COMMON = [
@@ -89,7 +89,7 @@ export function settingsList(page, resource, applies = () => true) {
   return listing(page, {
     name: "Settings",
     async load(selection, signal) {
-      /** @type {[{ settings: Setting[] }, Queue | undefined]} */
+      /** @type {[Api["Settings"], Queue | undefined]} */
       const [{ settings }, queue] = await Promise.all([
         read(`${resource}/settings`, { signal }),
         // A share group can be configured before it exists, and while its coordinator is down.

@@ -1,8 +1,7 @@
 // Single sign-on: OpenID Connect's authorization code flow with PKCE. The tokens stay in this tab, and the brokers keep no session.
 
 /**
- * @typedef {{ issuer: string, client_id: string, scopes: string, authorization_endpoint: string | null, token_endpoint: string,
- *   revocation_endpoint: string | null, end_session_endpoint: string | null }} Provider
+ * @typedef {import("./types.js").Api["Login"]} Provider
  * @typedef {{ provider: Provider, state: string, verifier: string, view: string }} Attempt
  * @typedef {{ provider: Provider, access: string, refresh?: string, renewAt: number, expiresAt: number }} Tokens
  */

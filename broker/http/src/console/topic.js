@@ -20,9 +20,9 @@ import { condition, retention } from "./topics.js";
 import { prospect } from "./undelete.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { History, Page, Partition, Topic, View } from "./types.js" */
+/** @import { Api, History, Page, Partition, Topic, View } from "./types.js" */
 
-/** @param {string} name @param {AbortSignal} [signal] @returns {Promise<{ topic: Topic, partitions: Partition[] }>} */
+/** @param {string} name @param {AbortSignal} [signal] @returns {Promise<Api["TopicDetails"]>} */
 const readTopic = (name, signal) => read(path`stats/topics/${name}`, { signal });
 
 /** @param {Page} page @returns {View} */
@@ -41,13 +41,14 @@ function trim(name) {
   askWithPreview(`Trim topic ${name}`, content, async (it) => {
     const to = path`topics/${name}/trim`;
     const body = { before: position(it.before), partition: it.partition ? Number(it.partition) : null, preview: true };
+    /** @type {Api["Trimmed"]} */
     const { records, before, topic_id } = await read(to, { method: "POST", body });
     const offsets = Object.fromEntries(String(before).split(",").map((pair) => pair.split(":").map(Number)));
     const losses = records ? await lossNotices([{ trim: { topic: name, before: offsets } }]) : [];
     return {
       content: records ? [notice("warn", `This deletes ${plural(records, "record")} from ${name}. ${await prospect(name)}`), losses] : notice("plain", "No record is that old."),
       action: records ? `Delete ${plural(records, "record")}` : undefined,
-      run: async () => `${plural((await send("POST", to, { before, topic_id })).records, "record")} deleted from ${name}.`,
+      run: async () => `${plural(/** @type {Api["Trimmed"]} */ (await send("POST", to, { before, topic_id })).records, "record")} deleted from ${name}.`,
     };
   });
 }

@@ -10,7 +10,7 @@ import { count, duration, label, longDuration, NONE, plural } from "./format.js"
 import { listing } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Page, Transaction, View } from "./types.js" */
+/** @import { Api, Page, Transaction, View } from "./types.js" */
 
 const SHOWN_PARTITIONS = 5;
 
@@ -42,6 +42,7 @@ function abort(transaction) {
     "Consumers with read_committed never get its records, and its offset commits are discarded. Its producer is fenced, and must be restarted.",
   ];
   confirmByName(`Abort the transaction of ${label(id)}?`, id, consequence, "Abort transaction", async () => {
+    /** @type {Api["AbortOutcome"]} */
     const { aborted } = await send("POST", path`transactions/${id}/abort`, { started_ms });
     return aborted ? `The transaction of ${label(id)} was aborted.` : "That transaction had ended by then, so it was not aborted.";
   });
@@ -68,7 +69,7 @@ export function transactionsPage(page) {
   const list = listing(page, {
     name: "Transactions",
     async load({ filter, limit }, signal) {
-      /** @type {{ total: number, complete: boolean, transactions: Transaction[] }} */
+      /** @type {Api["TransactionList"]} */
       const { total, complete, transactions } = await read(`transactions${search({ filter, limit })}`, { signal });
       return { items: transactions, total, data: complete };
     },

@@ -6,11 +6,13 @@ import { notice, path } from "./dom.js";
 import { dateTime } from "./format.js";
 import { go } from "./route.js";
 
-/** @typedef {{ id: string, name: string, kind: string, expires_ms: number, incomplete: number[], has_all_groups: boolean }} Deleted */
+/** @import { Api } from "./types.js" */
+
+/** @typedef {Api["DeletedTopic"]} Deleted */
 
 /** Says whether the records that are deleted from a topic now can come back. @param {string} topic */
 export async function prospect(topic) {
-  /** @type {{ delay_ms: number | null, excluded_topics: string[], paused: boolean }} */
+  /** @type {Api["UndeletePolicy"]} */
   const policy = await read("undelete-policy");
   if (policy.delay_ms == null || policy.excluded_topics.includes(topic)) return "They cannot be restored.";
   if (policy.paused) return "Uploads are paused, so the records that are not in the bucket yet cannot be restored.";
@@ -25,6 +27,7 @@ function summary({ name, kind, expires_ms: expires, incomplete, has_all_groups: 
 
 /** @param {string} id @param {string} name Empty for the old name. */
 async function undelete(id, name) {
+  /** @type {Api["Undeletion"]} */
   let progress = { id, name, done: false };
   while (!progress.done) progress = await send("POST", path`deleted-topics/${progress.id}/undelete`, { name: name || null });
   go(path`topics/${progress.name}`);
@@ -33,7 +36,7 @@ async function undelete(id, name) {
 
 export function undeleteTopic() {
   const title = "Undelete a topic";
-  whenLoaded(title, /** @type {Promise<{ deleted: Deleted[] }>} */ (read("deleted-topics")), ({ deleted }) => {
+  whenLoaded(title, /** @type {Promise<Api["DeletedTopics"]>} */ (read("deleted-topics")), ({ deleted }) => {
     const choices = deleted.filter(({ kind }) => kind === "topic" || kind === "records").map((entry) => [entry.id, summary(entry)]);
     if (!choices.length) return void dialog(title, notice("plain", "Nothing can be undeleted. Only a bucket keeps deleted topics."));
 
