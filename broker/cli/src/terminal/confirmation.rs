@@ -83,6 +83,7 @@ pub async fn confirm(affected: Vec<String>, question: String, what: &str) -> Res
             format!("{question} Cannot prompt because standard input is not a terminal; nothing was done.");
         return Err(Failure::usage(what, message).hint("--yes to do it, --dry-run to see what would be done"));
     }
+
     let show_prompt = move || {
         let list: String = affected.iter().map(|line| format!("  {line}\n")).collect();
         io::stderr().write_all(list.as_bytes())?;
@@ -102,6 +103,7 @@ fn prompt(question: &str, input: &mut dyn io::BufRead) -> io::Result<bool> {
     let mut stderr = io::stderr().lock();
     write!(stderr, "{question} [y/N] ")?;
     stderr.flush()?;
+
     let mut response = String::new();
     if input.read_line(&mut response)? == 0 {
         writeln!(stderr)?;

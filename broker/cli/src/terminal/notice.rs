@@ -6,6 +6,10 @@ use std::{
     time::Duration,
 };
 
+/// How long `waiting_for` waits before printing its note. It is longer than Kafka's 3-second initial rebalance delay,
+/// so that a normal group join prints nothing.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
+
 /// Prints an informational message, such as progress or how an argument was interpreted.
 pub fn note(message: impl Display) {
     print("note", message);
@@ -14,11 +18,6 @@ pub fn note(message: impl Display) {
 /// Prints a warning about a problem that does not stop the command.
 pub fn warn(message: impl Display) {
     print("warning", message);
-}
-
-fn print(kind: &str, message: impl Display) {
-    // Ignore write errors: stderr may be closed.
-    let _ = writeln!(io::stderr(), "{kind}: {}", alluvium_formats::printable::message(&message.to_string()));
 }
 
 /// Awaits `future`, and prints a "waiting for" note if it takes longer than `WAIT_NOTICE_DELAY`.
@@ -31,6 +30,7 @@ pub async fn waiting_for<T>(what: impl Display, future: impl Future<Output = T>)
     future.await
 }
 
-/// How long `waiting_for` waits before printing its note. It is longer than Kafka's 3-second initial rebalance delay,
-/// so that a normal group join prints nothing.
-const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
+fn print(kind: &str, message: impl Display) {
+    // Ignore write errors: stderr may be closed.
+    let _ = writeln!(io::stderr(), "{kind}: {}", alluvium_formats::printable::message(&message.to_string()));
+}

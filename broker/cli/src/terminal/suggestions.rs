@@ -60,6 +60,7 @@ fn is_destructive(name: &str) -> bool {
     !HARMLESS.contains(&name) && name.split('-').any(|word| DESTRUCTIVE_WORDS.contains(&word))
 }
 
+/// Removes the destructive commands and flags from the suggestions in clap's error.
 pub fn remove_destructive(error: &mut clap::Error) {
     if let Some(ContextValue::Strings(mut commands)) = error.remove(ContextKind::SuggestedSubcommand) {
         commands.retain(|command| !is_destructive(command));

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use unicode_width::UnicodeWidthStr;
 
-use super::{Column, Terminal, write_line};
+use super::{Column, Terminal, lines::write_line};
 
 /// A longer cell does not widen its column, so that one record cannot push all others off the screen.
 const MAX_WIDTH: usize = 80;
@@ -19,35 +19,49 @@ pub(super) struct StreamedTable {
 }
 
 impl StreamedTable {
-    /// Holds a row until the next `write`. Returns whether that is due.
-    pub(super) fn add(&mut self, cells: Vec<String>) -> bool {
+    /// Holds a row until the next `write`.
+    pub(super) fn add(&mut self, cells: Vec<String>) {
         self.held_bytes += cells.iter().map(String::len).sum::<usize>();
         self.held.push(cells);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
         self.held_bytes > MAX_HELD_BYTES
     }
 
-    /// A terminal gets the header again when a column has grown. A pipe gets it only once.
+    /// Writes the held rows. A terminal gets the header again when a column has grown, and a pipe gets it only once.
     pub(super) fn write(
         &mut self,
         columns: &[Column],
         terminal: &Terminal,
         out: &mut dyn Write,
     ) -> io::Result<()> {
-        let Self { widths: earlier, held, .. } = std::mem::take(self);
-        let width = |(at, column): (usize, &Column)| {
-            let least = earlier.get(at).copied().unwrap_or(column.width.max(column.header.len()));
-            let is_padded = column.right || at + 1 < columns.len();
-            if !is_padded {
-                return least;
-            }
-            held.iter().map(|row| row[at].width()).filter(|width| *width <= MAX_WIDTH).fold(least, usize::max)
-        };
-        self.widths = columns.iter().enumerate().map(width).collect();
+        let widths = (0..columns.len()).map(|index| self.width_of(columns, index)).collect();
+        let earlier = std::mem::replace(self, Self { widths, ..Self::default() });
+
         let columns: Vec<_> = columns.iter().collect();
-        if earlier.is_empty() || terminal.stdout_is_terminal && earlier != self.widths {
+        if earlier.widths.is_empty() || (terminal.stdout_is_terminal && earlier.widths != self.widths) {
             let headers: Vec<_> = columns.iter().map(|column| column.header.to_owned()).collect();
             write_line(out, &columns, &self.widths, &headers, terminal.color)?;
         }
-        held.iter().try_for_each(|cells| write_line(out, &columns, &self.widths, cells, false))
+
+        for cells in &earlier.held {
+            write_line(out, &columns, &self.widths, cells, false)?;
+        }
+        Ok(())
+    }
+
+    /// The width that a column needs for the held rows.
+    fn width_of(&self, columns: &[Column], index: usize) -> usize {
+        let column = &columns[index];
+        let current = self.widths.get(index).copied().unwrap_or(column.min_width.max(column.header.len()));
+
+        let is_padded = column.is_right_aligned || index + 1 < columns.len();
+        if !is_padded {
+            return current;
+        }
+
+        let cell_widths = self.held.iter().map(|cells| cells[index].width());
+        cell_widths.filter(|width| *width <= MAX_WIDTH).fold(current, usize::max)
     }
 }
