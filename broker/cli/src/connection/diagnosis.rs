@@ -34,6 +34,7 @@ enum Mismatch {
     HasNoSasl,
 }
 
+/// Adds to a failure what is wrong with the settings, and which profile they come from.
 pub(crate) async fn explain(settings: &Settings, mut failure: Failure) -> Failure {
     let limit = Duration::from_millis(settings.timeout_ms);
     let mismatch = timeout(limit, find_mismatch(settings, &failure, limit)).await.ok().flatten();

@@ -20,7 +20,7 @@ use crate::connection::settings::Settings;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
-/// For a provider that does not tell.
+/// The interval of polls and the lifetime of a code, for a provider that does not state them.
 const DEFAULT_POLL_SECONDS: u64 = 5;
 const DEFAULT_CODE_SECONDS: u64 = 600;
 const MAX_SECONDS: u64 = 3600;
@@ -33,7 +33,7 @@ pub(crate) struct Client {
     revocation_endpoint: Option<String>,
 }
 
-/// For a login that is under way.
+/// A provider during one device flow (RFC 8628).
 #[derive(Clone)]
 pub(crate) struct Provider {
     pub(crate) client: Client,
@@ -44,6 +44,7 @@ pub(crate) struct Provider {
     verifier: String,
 }
 
+/// The codes of a device flow, and where the person confirms it.
 pub(crate) struct Device {
     pub(crate) code: String,
     pub(crate) user_code: String,
@@ -52,12 +53,14 @@ pub(crate) struct Device {
     pub(crate) lifetime: Duration,
 }
 
+/// The tokens in a provider's response.
 pub(crate) struct Issued {
     pub(crate) access_token: String,
     pub(crate) lifetime: Duration,
     pub(crate) refresh_token: Option<String>,
 }
 
+/// Why the provider has issued no tokens.
 pub(crate) enum Refusal {
     /// The person has not confirmed yet.
     Pending,
@@ -131,6 +134,7 @@ impl Provider {
         else {
             return Err(Refusal::Denied(format!("{} responds without a code", self.device_endpoint)));
         };
+
         let seconds = |name: &str, default: u64| {
             Duration::from_secs(response[name].as_u64().unwrap_or(default).clamp(1, MAX_SECONDS))
         };
@@ -164,7 +168,7 @@ impl Client {
         )
     }
 
-    /// Does nothing at a provider that cannot revoke tokens.
+    /// Revokes a refresh token. Does nothing at a provider that cannot revoke tokens.
     pub(crate) fn revoke(&self, refresh_token: &str, trusted: &str) -> Result<(), Refusal> {
         let Some(url) = &self.revocation_endpoint else { return Ok(()) };
         self.post(url, &[("token", refresh_token), ("token_type_hint", "refresh_token")], trusted, TIMEOUT)
@@ -185,7 +189,7 @@ impl Client {
         })
     }
 
-    /// Returns the body of a success. A redirect is not followed, so a token goes nowhere else.
+    /// Posts a form, and returns the body of a success. A redirect is not followed, so a token goes nowhere else.
     fn post(
         &self,
         url: &str,
@@ -229,11 +233,12 @@ fn refusal_of(url: &str, status: u16, body: &[u8], form: &[(&str, &str)]) -> Ref
         Some(description) => format!("{description} ({error})"),
         None => error.to_owned(),
     };
+
     // Some providers quote what they reject.
-    for (_, secret) in
-        form.iter().filter(|(name, _)| ["refresh_token", "token", "device_code"].contains(name))
-    {
-        reason = reason.replace(secret, "[hidden]");
+    for (name, value) in form {
+        if ["refresh_token", "token", "device_code"].contains(name) {
+            reason = reason.replace(value, "[hidden]");
+        }
     }
     Refusal::Denied(format!("the identity provider refuses: {:.400}", printable::line(&reason)))
 }

@@ -26,7 +26,7 @@ use super::{
 const EARLY_RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
-/// By profile.
+/// The logins, by the name of their profile.
 type Logins = BTreeMap<String, Login>;
 
 #[derive(Clone, Deserialize, Serialize)]
@@ -72,7 +72,7 @@ impl Login {
         Ok(Self::new(&self.brokers, self.client.clone(), issued))
     }
 
-    /// `None` once it has expired.
+    /// The access token, unless it has expired.
     fn token(&self) -> Option<Token> {
         let remaining_ms = u64::try_from(self.expires_ms - now_ms()).ok()?;
         Some(Token {
@@ -112,7 +112,7 @@ fn update<T>(path: &Path, change: impl FnOnce(&mut Logins) -> T) -> Result<T, Fa
 pub(crate) fn put(env: Environment<'_>, profile: &str, login: Login) -> Result<(), Failure> {
     let path = path_of(env)
         .ok_or_else(|| Failure::usage("HOME", "a login needs HOME or XDG_CONFIG_HOME to be set"))?;
-    update(&path, |logins| _ = logins.insert(profile.to_owned(), login))
+    update(&path, |logins| logins.insert(profile.to_owned(), login)).map(drop)
 }
 
 pub(crate) fn remove(env: Environment<'_>, profile: &str) -> Result<Option<Login>, Failure> {
@@ -129,19 +129,24 @@ pub(crate) fn tokens(
     brokers: &str,
     trusted: Vec<Pem>,
 ) -> Option<Tokens> {
-    let source =
-        Stored { path: path_of(env)?, profile: profile.to_owned(), brokers: brokers.to_owned(), trusted };
+    let source = StoredLogin {
+        path: path_of(env)?,
+        profile: profile.to_owned(),
+        brokers: brokers.to_owned(),
+        trusted,
+    };
     Some(Tokens::new(source, Vec::new()))
 }
 
-struct Stored {
+/// Supplies a profile's tokens from the file.
+struct StoredLogin {
     path: PathBuf,
     profile: String,
     brokers: String,
     trusted: Vec<Pem>,
 }
 
-impl Stored {
+impl StoredLogin {
     fn find<'a>(&self, logins: &'a Logins) -> Result<&'a Login, String> {
         let login = logins.get(&self.profile).filter(|login| login.brokers == self.brokers);
         login.ok_or_else(|| {
@@ -153,7 +158,7 @@ impl Stored {
         format!("run 'alluvium login --profile {}'", self.profile)
     }
 
-    /// Another command may have done so meanwhile. The old token serves until it expires.
+    /// Renews the token, unless another command has done so meanwhile. The old token serves until it expires.
     fn renew(&self, logins: &mut Logins) -> Result<Token, String> {
         let login = self.find(logins)?.clone();
         let renewed = if now_ms() < login.renew_at_ms {
@@ -161,6 +166,7 @@ impl Stored {
         } else {
             login.renewed(&text_of(&self.trusted)?)
         };
+
         match renewed {
             Ok(renewed) => {
                 let token = renewed.token().ok_or("the provider has issued an expired token");
@@ -178,10 +184,11 @@ impl Stored {
     }
 }
 
-impl TokenSource for Stored {
+impl TokenSource for StoredLogin {
     fn request(&self) -> Result<Token, String> {
         let logins = read(&self.path).map_err(|error| format!("{}: {error}", self.path.display()))?;
         let login = self.find(&logins)?;
+
         match login.token() {
             Some(token) if now_ms() < login.renew_at_ms => Ok(token),
             _ => update(&self.path, |logins| self.renew(logins)).map_err(|failure| failure.message)?,

@@ -35,7 +35,7 @@ impl Store {
     /// The name of the failure for a file that this user may not read.
     pub(crate) const FORBIDDEN: &str = "PERMISSION_DENIED";
 
-    /// The store is empty if there is no file.
+    /// Reads the file. Without one, the store is empty.
     pub(crate) fn read(env: &dyn Fn(&str) -> Option<String>) -> Result<Self, Failure> {
         let Some(path) = location(env) else { return Ok(Self::default()) };
         let file = path.display().to_string();
@@ -120,7 +120,7 @@ pub(crate) fn write_privately(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(&temporary, path)
 }
 
-/// `None` for a user without a home directory.
+/// The path of the file; `None` for a user without a home directory.
 pub(crate) fn location(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
     let for_everybody = config_files(&|_| None);
     let of_user = config_files(env).into_iter().find(|file| !for_everybody.contains(file))?;

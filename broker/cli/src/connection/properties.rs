@@ -5,6 +5,8 @@
 //! password or a key.
 
 mod jaas;
+mod login_module;
+mod pem;
 
 use std::{
     collections::BTreeMap,
@@ -22,6 +24,8 @@ use alluvium_security::{
 use alluvium_service::operations::mirrors::SETTING_NAMES;
 use replication::metadata::access::Secret;
 
+pub(crate) use self::pem::insert;
+use self::{login_module::add_login, pem::add_file};
 use crate::{connection::settings::exposure, terminal::notice::warn};
 
 type Settings = BTreeMap<String, String>;
@@ -68,7 +72,7 @@ const WITHOUT_EFFECT: [&str; 8] = [
 
 /// The settings of a mirror that depend on `security.protocol`.
 pub(crate) fn security_settings() -> impl Iterator<Item = &'static str> {
-    SETTING_NAMES.into_iter().filter(|it| it.starts_with("sasl.") || it.starts_with("ssl."))
+    SETTING_NAMES.into_iter().filter(|name| is_security_setting(name))
 }
 
 pub(crate) fn read_for_mirror(path: &Path) -> Result<Settings, Failure> {
@@ -118,6 +122,7 @@ pub(crate) fn tokens(settings: &Settings) -> Result<Option<Tokens>, String> {
     for path in value(TRUSTED_FILES).iter().flat_map(|paths| paths.split(',')) {
         trusted.push_str(&String::from_utf8_lossy(&Pem::File(path.into()).read()?));
     }
+
     let credentials = ClientCredentials {
         url,
         client_id,
@@ -127,6 +132,7 @@ pub(crate) fn tokens(settings: &Settings) -> Result<Option<Tokens>, String> {
         timeout: TOKEN_TIMEOUT,
     };
     credentials.check_url().map_err(|reason| format!("{TOKEN_URL}: {reason}"))?;
+
     let extensions = parse_extensions(&value("sasl.oauthbearer.extensions").unwrap_or_default());
     let extensions = extensions.map_err(|reason| format!("sasl.oauthbearer.extensions: {reason}"))?;
     Ok(Some(Tokens::new(credentials, extensions)))
@@ -137,6 +143,10 @@ pub fn fuzz(input: &[u8]) {
     for value in decode_text(input).map(|text| parse(&text)).unwrap_or_default().values() {
         drop(add_login(&mut Settings::new(), value));
     }
+}
+
+fn is_security_setting(name: &str) -> bool {
+    name.starts_with("sasl.") || name.starts_with("ssl.")
 }
 
 /// Parses the file as Java does, except for librdkafka's credentials, in which a backslash is an ordinary character.
@@ -151,6 +161,7 @@ fn parse(text: &str) -> Settings {
             _ => rest.extend([line, "\n"]),
         }
     }
+
     let mut properties = alluvium_config::properties(&rest);
     properties.extend(verbatim);
     properties
@@ -159,30 +170,36 @@ fn parse(text: &str) -> Settings {
 /// Returns the settings and the warnings. `folder` is that of the file.
 fn convert(text: &str, folder: &Path, purpose: Purpose) -> Result<(Settings, Vec<String>), String> {
     let properties = parse(text);
-    if properties.keys().any(|it| it.starts_with(['[', '{'])) {
+    if properties.keys().any(|name| name.starts_with(['[', '{'])) {
         return Err(
             "expected a Java or librdkafka client.properties, with lines such as security.protocol=SSL"
                 .to_owned(),
         );
     }
+
     // A file without a protocol may hold only a new password.
-    let protocol = properties.get("security.protocol").map(|it| it.to_ascii_uppercase());
-    let uses = |layer: &str| protocol.as_ref().is_none_or(|it| it.contains(layer));
+    let protocol = properties.get("security.protocol").map(|protocol| protocol.to_ascii_uppercase());
+    let uses = |layer: &str| protocol.as_ref().is_none_or(|protocol| protocol.contains(layer));
+    let has_providers = properties.contains_key("config.providers");
+
     let mut settings = Settings::new();
     let mut warnings = Vec::new();
     for (name, value) in &properties {
-        if name.starts_with("sasl.") && !uses("SASL") || name.contains("ssl.") && !uses("SSL") {
+        let is_sasl = name.starts_with("sasl.");
+        let is_ssl = name.contains("ssl.");
+        if (is_sasl && !uses("SASL")) || (is_ssl && !uses("SSL")) {
             continue;
         }
-        let is_indirect = properties.contains_key("config.providers")
-            && (name.contains("ssl.") || name.starts_with("sasl."));
-        let value = if is_indirect { provided(value, folder) } else { Ok(value.clone()) };
-        let warning = value.and_then(|value| add(&mut settings, name, &value, folder, purpose));
-        warnings.extend(
-            warning
-                .map_err(|reason| format!("{name}: {reason}"))?
-                .map(|it| format!("{name} is ignored: {it}")),
-        );
+
+        let invalid = |reason| format!("{name}: {reason}");
+        let value = if has_providers && (is_sasl || is_ssl) {
+            provided(value, folder).map_err(invalid)?
+        } else {
+            value.clone()
+        };
+        if let Some(reason) = add(&mut settings, name, &value, folder, purpose).map_err(invalid)? {
+            warnings.push(format!("{name} is ignored: {reason}"));
+        }
     }
     if purpose == Purpose::Command {
         return Ok((settings, warnings));
@@ -193,7 +210,7 @@ fn convert(text: &str, folder: &Path, purpose: Purpose) -> Result<(Settings, Vec
             "it has no setting that a mirror uses, such as bootstrap.servers or security.protocol".to_owned()
         );
     }
-    if protocol.is_none() && security_settings().any(|it| settings.contains_key(it)) {
+    if protocol.is_none() && security_settings().any(|name| settings.contains_key(name)) {
         warnings.push(
             "security.protocol is not set, and a new mirror uses neither TLS nor SASL without it".to_owned(),
         );
@@ -208,20 +225,26 @@ fn provided(mut rest: &str, folder: &Path) -> Result<String, String> {
         && let Some((placeholder, after)) = after.split_once('}')
     {
         value += before;
-        value += &match placeholder.split_once(':') {
-            Some(("env", name)) => std::env::var(name).map_err(|_| "its environment variable is not set")?,
-            Some(("file", place)) => {
-                let (path, key) = place.rsplit_once(':').ok_or("expected ${file:PATH:KEY}")?;
-                let bytes =
-                    std::fs::read(locate(path, folder)?).map_err(|error| format!("{path}: {error}"))?;
-                let text = decode_text(&bytes).map_err(|reason| format!("{path}: {reason}"))?;
-                parse(&text).remove(key).ok_or_else(|| format!("{path} has no key '{key}'"))?
-            }
-            _ => return Err("only the config providers env and file are supported".to_owned()),
-        };
+        value += &resolve_placeholder(placeholder, folder)?;
         rest = after;
     }
     Ok(value + rest)
+}
+
+fn resolve_placeholder(placeholder: &str, folder: &Path) -> Result<String, String> {
+    match placeholder.split_once(':') {
+        Some(("env", name)) => {
+            std::env::var(name).map_err(|_| "its environment variable is not set".to_owned())
+        }
+        Some(("file", place)) => {
+            let (path, key) = place.rsplit_once(':').ok_or("expected ${file:PATH:KEY}")?;
+            let bytes = fs::read(locate(path, folder)?).map_err(|error| format!("{path}: {error}"))?;
+            let text = decode_text(&bytes).map_err(|reason| format!("{path}: {reason}"))?;
+
+            parse(&text).remove(key).ok_or_else(|| format!("{path} has no key '{key}'"))
+        }
+        _ => Err("only the config providers env and file are supported".to_owned()),
+    }
 }
 
 /// Adds what a property means. Returns why it is ignored, if the user should know.
@@ -265,7 +288,7 @@ fn add(
         "ssl.certificate.pem" => insert(settings, CHAIN, value)?,
         "ssl.key.pem" => insert(settings, KEY, value)?,
         _ if SETTING_NAMES.contains(&name) => insert(settings, name, value)?,
-        _ if (name.starts_with("sasl.") || name.starts_with("ssl.")) && !WITHOUT_EFFECT.contains(&name) => {
+        _ if is_security_setting(name) && !WITHOUT_EFFECT.contains(&name) => {
             return Ok(Some(format!("{} has no such setting", purpose.subject())));
         }
         _ => {}
@@ -273,123 +296,14 @@ fn add(
     Ok(None)
 }
 
-fn add_login(settings: &mut Settings, text: &str) -> Result<(), String> {
-    let mut login = jaas::parse(text)?;
-    if login.module.contains("OAuthBearer") {
-        add_oauth_login(settings, login.options);
-        return Ok(());
-    }
-    for (part, name) in [("Krb5", "Kerberos"), ("IAM", "AWS IAM")] {
-        if login.module.contains(part) {
-            return Err(format!("{name} is not supported: {SUPPORTED}"));
-        }
-    }
-    if login.options.get("tokenauth").is_some_and(|it| it.eq_ignore_ascii_case("true")) {
-        return Err(format!("delegation tokens are not supported: {SUPPORTED}"));
-    }
-    for option in ["username", "password"] {
-        let value = login.options.remove(option).ok_or_else(|| format!("it has no {option}"))?;
-        settings.insert(format!("sasl.{option}"), value);
-    }
-    Ok(())
-}
-
-/// The names with `oauth.` are those of Strimzi's callback handler. As in Java, a property of its own wins over an option.
-fn add_oauth_login(settings: &mut Settings, options: Settings) {
-    let mut extensions = Vec::new();
-    for (option, value) in options {
-        let name = match option.as_str() {
-            "clientId" | "oauth.client.id" => CLIENT_ID,
-            "clientSecret" | "oauth.client.secret" => CLIENT_SECRET,
-            "scope" | "oauth.scope" => "sasl.oauthbearer.scope",
-            "oauth.token.endpoint.uri" => TOKEN_URL,
-            _ => {
-                extensions.extend(option.strip_prefix("extension_").map(|name| format!("{name}={value}")));
-                continue;
-            }
-        };
-        settings.entry(name.to_owned()).or_insert(value);
-    }
-    if !extensions.is_empty() {
-        settings.insert("sasl.oauthbearer.extensions".to_owned(), extensions.join(","));
-    }
-}
-
-/// Adds a PEM file to the setting `name`. A command keeps the path, so that a profile follows a renewed certificate.
-fn add_file(
-    settings: &mut Settings,
-    name: &str,
-    path: &str,
-    folder: &Path,
-    purpose: Purpose,
-) -> Result<(), String> {
-    let path = locate(path, folder)?;
-    let text = String::from_utf8_lossy(&Pem::File(path.clone()).read()?).into_owned();
-    let absolute = std::path::absolute(&path).map_err(|error| error.to_string())?.display().to_string();
-    if purpose == Purpose::Mirror || absolute.contains(',') {
-        return insert(settings, name, &text);
-    }
-
-    // Check the contents now, while an error can name the property.
-    insert(&mut Settings::new(), name, &text)?;
-
-    let list = if name == TRUSTED { TRUSTED_FILES } else { OWN_FILES };
-    let files = settings.entry(list.to_owned()).or_default();
-    if files.is_empty() {
-        *files = absolute;
-    } else if *files != absolute {
-        *files = format!("{files},{absolute}");
-    }
-    Ok(())
-}
-
-/// A relative path starts at the working directory, as for Kafka's clients, or else at the folder of the properties.
+/// Finds a file that a property names. A relative path starts at the working directory, as for Kafka's clients, or else at the folder of the properties.
 fn locate(path: &str, folder: &Path) -> Result<PathBuf, String> {
     if path.contains("-----") {
         return Err("expected the name of a file, not its contents".to_owned());
     }
+
     let beside = folder.join(path);
     Ok(if !Path::new(path).exists() && beside.exists() { beside } else { path.into() })
-}
-
-/// Sets a value. PEM text is added block by block: certificates where they were given, and keys only to `KEY`.
-pub(crate) fn insert(settings: &mut Settings, name: &str, value: &str) -> Result<(), String> {
-    if ![TRUSTED, CHAIN, KEY].contains(&name) || value.trim().is_empty() {
-        settings.insert(name.to_owned(), value.to_owned());
-        return Ok(());
-    }
-    let mut is_used = false;
-    // In a shell or an environment variable, line breaks are often written as `\n`.
-    for block in value.replace("\\n", "\n").replace("\\r", "\n").split("-----BEGIN ").skip(1) {
-        let malformed = "a block between BEGIN and END is malformed";
-        let (label, rest) = block.split_once("-----").ok_or(malformed)?;
-        let (body, _) = rest.split_once("-----END ").ok_or(malformed)?;
-        let target = match label {
-            "CERTIFICATE" if name == TRUSTED => TRUSTED,
-            "CERTIFICATE" => CHAIN,
-            _ if name == TRUSTED || !label.ends_with("PRIVATE KEY") => continue,
-            _ if label.starts_with("ENCRYPTED") || body.contains("Proc-Type:") => {
-                return Err("the private key is encrypted; decrypt it with `openssl pkey -in KEY -out NEW`"
-                    .to_owned());
-            }
-            _ => KEY,
-        };
-        // The continuation lines of a properties file leave spaces, or nothing, in place of the line breaks.
-        let base64: String = body.split_whitespace().collect();
-        if !base64.bytes().all(|it| it.is_ascii_alphanumeric() || b"+/=".contains(&it)) {
-            return Err(malformed.to_owned());
-        }
-        let lines = base64.as_bytes().chunks(64).map(String::from_utf8_lossy).collect::<Vec<_>>().join("\n");
-        let block = format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n");
-        let all = settings.entry(target.to_owned()).or_default();
-        // librdkafka's settings for the key and the certificate often name the same file.
-        if !all.contains(&block) {
-            all.push_str(&block);
-        }
-        is_used = true;
-    }
-    let wanted = if name == KEY { "private key" } else { "certificate" };
-    if is_used { Ok(()) } else { Err(format!("there is no {wanted} in PEM format")) }
 }
 
 #[cfg(test)]

@@ -7,7 +7,9 @@
 //! In a file they go in the `[client]` table; the rest of the file configures the server. `sources` decides which of the
 //! sources apply.
 
+mod client_table;
 mod layer;
+mod security;
 mod sources;
 
 use std::{
@@ -21,27 +23,31 @@ use alluvium_client::{
     sasl::Credentials,
 };
 use alluvium_config::{
-    BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD,
-    SECURITY, TIMEOUT, TOKEN, USER, client_text, toml_error,
+    BROKERS, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD, SECURITY,
+    TIMEOUT, TOKEN, USER,
 };
 use alluvium_formats::time::parse_duration;
 use alluvium_security::{
-    sasl::{Mechanism, tokens::Tokens},
+    sasl::Mechanism,
     tls::{ClientTls, Pem},
 };
 use log_store::config::closest;
-use replication::metadata::access::{Scram, Secret};
+use replication::metadata::access::Secret;
 
-use self::sources::Sources;
 pub use self::sources::{COMMAND_CONFIG_VARIABLE, PROFILE_VARIABLE, ProfileUse};
+use self::{layer::Given, security::Security, sources::Sources};
 pub(crate) use self::{
     layer::{Layer, SECURITY_KEYS, is_secret},
+    security::is_inline_pem,
     sources::{NO_PROFILE, are_among},
 };
 use crate::terminal::{
     notice::warn,
     output::{ColorChoice, OutputMode},
 };
+
+const DEFAULT_PORT: &str = "9092";
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
 /// Global flags, as given.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -199,53 +205,32 @@ impl Settings {
 
     /// Takes each setting from the first layer that has it.
     pub(crate) fn of(layers: &[Layer]) -> Result<Self, Failure> {
-        let find = |key: &ClientSetting| {
-            let given = layers.iter().find_map(|layer| layer.get(key))?;
-            Some((given.origin.clone(), given.value.clone()))
-        };
-
         let mut settings = Self::default();
-        if let Some((origin, value)) = find(&BROKERS) {
-            settings.brokers = parse_brokers(&value)
-                .map_err(|reason| Failure::usage(&origin, format!("{origin}: {reason}")))?;
+        if let Some(given) = Given::find(layers, &BROKERS) {
+            settings.brokers = parse_brokers(&given.value).map_err(|reason| given.invalid(&reason))?;
         }
-        if let Some((origin, value)) = find(&OUTPUT) {
-            settings.output = parse_value(&value, &origin)?;
+        if let Some(given) = Given::find(layers, &OUTPUT) {
+            settings.output = parse_choice(given)?;
         }
-        if let Some((origin, value)) = find(&COLOR) {
-            settings.color = parse_value(&value, &origin)?;
+        if let Some(given) = Given::find(layers, &COLOR) {
+            settings.color = parse_choice(given)?;
         }
-        if let Some((origin, value)) = find(&TIMEOUT) {
-            settings.timeout_ms = value
-                .parse()
-                .ok()
-                .or_else(|| parse_duration(&value).and_then(|millis| u64::try_from(millis).ok()))
-                .filter(|millis| *millis > 0)
-                .ok_or_else(|| {
-                    Failure::usage(&origin, format!("{origin}: '{value}' is not a valid duration"))
-                        .hint("a number with a unit: 500ms, 10s, 1m")
-                })?;
+        if let Some(given) = Given::find(layers, &TIMEOUT) {
+            settings.timeout_ms = parse_timeout_ms(given)?;
         }
-        if let Some((_, value)) = find(&CLIENT_ID) {
-            settings.client_id = value;
+        if let Some(given) = Given::find(layers, &CLIENT_ID) {
+            settings.client_id.clone_from(&given.value);
         }
-        for key in SECURITY_KEYS {
-            let given = find(key).filter(|(_, value)| !value.is_empty());
-            settings.security_variables.extend(given.map(|(_, value)| (key.variable, Secret(value.into()))));
-        }
-        let tokens = layers.iter().find_map(|layer| layer.get(&MECHANISM)?.tokens.clone());
-        (settings.tls, settings.credentials) =
-            security(|key| find(key).filter(|(_, value)| !value.is_empty()), tokens)?;
 
-        for pem in settings.tls.iter().flat_map(|tls| &tls.own) {
-            if let Pem::File(path) = pem
-                && let Some(warning) = exposure(path)
-                && fs::read_to_string(path).is_ok_and(|text| text.contains("PRIVATE KEY"))
-            {
-                settings.warnings.push(warning);
+        for key in SECURITY_KEYS {
+            if let Some(given) = security::find(layers, key) {
+                settings.security_variables.push((key.variable, Secret(given.value.clone().into())));
             }
         }
-        Ok(settings)
+
+        let Security { tls, credentials } = Security::of(layers)?;
+        let warnings = tls.iter().flat_map(|tls| &tls.own).filter_map(exposure_of_key).collect();
+        Ok(Self { tls, credentials, warnings, ..settings })
     }
 }
 
@@ -259,99 +244,66 @@ pub(crate) fn exposure(path: &Path) -> Option<String> {
     is_exposed.then(|| format!("{name} holds a secret, and other users can read it: chmod 600 {name}"))
 }
 
-/// Resolves the TLS and SASL settings. If `security` is unset, certificates imply TLS, and a user or token implies
-/// SASL.
-fn security(
-    find: impl Fn(&ClientSetting) -> Option<(String, String)>,
-    tokens: Option<Tokens>,
-) -> Result<(Option<ClientTls>, Option<Credentials>), Failure> {
-    let value = |key| find(key).map(|(_, value)| value);
-    let invalid = |origin: &str, reason: &str| Failure::usage(origin, format!("{origin}: {reason}"));
-    let [trusted, own] = [&CA, &CERTIFICATE].map(|key| pems(key, &value(key).unwrap_or_default()));
-    let tls = ClientTls { trusted, own };
-    let (has_tls, has_sasl) = match find(&SECURITY) {
-        None => (tls != ClientTls::default(), value(&USER).or(value(&TOKEN)).is_some()),
-        Some((origin, protocol)) => match protocol.to_ascii_uppercase().as_str() {
-            known @ ("PLAINTEXT" | "SSL" | "SASL_PLAINTEXT" | "SASL_SSL") => {
-                (known.ends_with("SSL"), known.starts_with("SASL"))
-            }
-            _ => return Err(invalid(&origin, "expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL")),
-        },
-    };
-    let mechanism = match find(&MECHANISM) {
-        Some((origin, name)) => Mechanism::parse(&name).map_err(|reason| invalid(&origin, &reason))?,
-        None if value(&TOKEN).is_some() => Mechanism::OauthBearer,
-        None => Mechanism::Scram(Scram::Sha256),
-    };
-    let needed = |key: &'static ClientSetting| {
-        value(key)
-            .ok_or_else(|| invalid(mechanism.name(), &format!("needs {} or -X {}", key.variable, key.name)))
-    };
-    let tokens = tokens.filter(|_| mechanism == Mechanism::OauthBearer && value(&TOKEN).is_none());
-    let (user, secret) = match mechanism {
-        _ if !has_sasl => return Ok((has_tls.then_some(tls), None)),
-        Mechanism::OauthBearer if tokens.is_some() => (String::new(), String::new()),
-        Mechanism::OauthBearer => (String::new(), needed(&TOKEN)?),
-        Mechanism::Plain | Mechanism::Scram(_) => (needed(&USER)?, needed(&PASSWORD)?),
-    };
-    Ok((has_tls.then_some(tls), Some(Credentials { mechanism, user, secret: Secret(secret.into()), tokens })))
+/// The warning for a file with a private key that other users can read.
+fn exposure_of_key(pem: &Pem) -> Option<String> {
+    let Pem::File(path) = pem else { return None };
+    let warning = exposure(path)?;
+
+    let has_key = fs::read_to_string(path).is_ok_and(|text| text.contains("PRIVATE KEY"));
+    has_key.then_some(warning)
 }
 
-/// Whether an item of `ca` or `certificate` is PEM text instead of a path.
-pub(crate) fn is_inline_pem(item: &str) -> bool {
-    item.contains("-----BEGIN ")
-}
-
-/// Splits a comma-separated list of paths and PEM texts.
-fn pems(key: &ClientSetting, list: &str) -> Vec<Pem> {
-    let mut pems = Vec::new();
-    for item in list.split(',').map(str::trim) {
-        if is_inline_pem(item) {
-            pems.push(Pem::Text { name: key.name.to_owned(), text: Secret(format!("{item}\n").into()) });
-        } else if !item.is_empty() {
-            pems.push(Pem::File(item.into()));
-        }
-    }
-    pems
-}
-
+/// The name of a choice on the command line.
 fn value_name<T: clap::ValueEnum>(value: T) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-fn parse_value<T: clap::ValueEnum>(value: &str, origin: &str) -> Result<T, Failure> {
-    T::from_str(value, false).map_err(|_| {
-        let choices: Vec<String> = T::value_variants()
-            .iter()
-            .filter_map(|variant| variant.to_possible_value().map(|value| value.get_name().to_owned()))
-            .collect();
-        Failure::usage(origin, format!("{origin}: '{value}' is not one of {}", choices.join(", ")))
+fn parse_choice<T: clap::ValueEnum>(given: &Given) -> Result<T, Failure> {
+    T::from_str(&given.value, false).map_err(|_| {
+        let choices: Vec<String> = T::value_variants().iter().cloned().map(value_name).collect();
+        given.invalid(&format!("'{}' is not one of {}", given.value, choices.join(", ")))
+    })
+}
+
+/// Parses a positive duration. A number without a unit means milliseconds.
+fn parse_timeout_ms(given: &Given) -> Result<u64, Failure> {
+    let text = &given.value;
+    let millis = text.parse().ok().or_else(|| u64::try_from(parse_duration(text)?).ok());
+
+    millis.filter(|millis| *millis > 0).ok_or_else(|| {
+        given
+            .invalid(&format!("'{text}' is not a valid duration"))
+            .hint("a number with a unit: 500ms, 10s, 1m")
     })
 }
 
 /// Parses `HOST:PORT,HOST:PORT`. The port defaults to 9092.
 pub(crate) fn parse_brokers(text: &str) -> Result<Vec<String>, String> {
-    let mut brokers = Vec::new();
-    for broker in text.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
-        let (host, port) = match broker.rsplit_once(':') {
-            Some((host, port)) if !host.ends_with(':') => (host, port),
-            _ => (broker, "9092"),
-        };
-        let bracketed = host.starts_with('[') && host.ends_with(']');
-        if host.is_empty()
-            || (host.contains(':') && !bracketed)
-            || port.parse::<u16>().ok().is_none_or(|port| port == 0)
-        {
-            return Err(format!("'{broker}' is not HOST:PORT"));
-        }
-        brokers.push(format!("{host}:{port}"));
-    }
+    let items = text.split(',').map(str::trim).filter(|broker| !broker.is_empty());
+    let brokers: Vec<String> = items.map(parse_broker).collect::<Result<_, _>>()?;
+
     if brokers.is_empty() {
         return Err("no broker was specified".to_owned());
     }
     Ok(brokers)
 }
 
+fn parse_broker(broker: &str) -> Result<String, String> {
+    let (host, port) = match broker.rsplit_once(':') {
+        Some((host, port)) if !host.ends_with(':') => (host, port),
+        _ => (broker, DEFAULT_PORT),
+    };
+
+    let is_bracketed = host.starts_with('[') && host.ends_with(']');
+    let is_valid_host = !host.is_empty() && (is_bracketed || !host.contains(':'));
+    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port != 0);
+    if !is_valid_host || !is_valid_port {
+        return Err(format!("'{broker}' is not HOST:PORT"));
+    }
+    Ok(format!("{host}:{port}"))
+}
+
+/// Looks up a client setting by its name or its alias. `origin` is for the error message.
 pub(crate) fn known(key: &str, origin: &str) -> Result<&'static ClientSetting, Failure> {
     CLIENT_SETTINGS.into_iter().find(|known| known.name == key || known.alias == key).ok_or_else(|| {
         let failure = Failure::usage(key, format!("{origin}: unknown setting '{key}'"));
@@ -363,57 +315,6 @@ pub(crate) fn known(key: &str, origin: &str) -> Result<&'static ClientSetting, F
     })
 }
 
-/// Reads the `[client]` table from a default configuration file. Empty if the file or the table is missing.
-fn read_client_table(file: &Path) -> Result<Vec<(&'static ClientSetting, String)>, Failure> {
-    use std::io::ErrorKind;
-    let name = file.display().to_string();
-    let warn_ignored = |reason: &dyn std::fmt::Display| warn(format!("{name} is ignored: {reason}"));
-    let bytes = match std::fs::read(file) {
-        Ok(bytes) => bytes,
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            return Ok(Vec::new());
-        }
-        Err(error) => {
-            // The file also holds server settings, so perhaps only the server's OS user may read it. Warn and continue
-            // without the file.
-            warn_ignored(&error);
-            return Ok(Vec::new());
-        }
-    };
-    let text = match client_text(&bytes) {
-        Ok(text) => text,
-        Err(reason) => {
-            warn_ignored(&reason);
-            return Ok(Vec::new());
-        }
-    };
-    parse_client_table(&name, &text)
-}
-
-/// `name` is that of the file.
-fn parse_client_table(name: &str, text: &str) -> Result<Vec<(&'static ClientSetting, String)>, Failure> {
-    let document: toml::Table = text
-        .parse()
-        .map_err(|error| Failure::usage(name, format!("{name}: {}", toml_error(text, &error))))?;
-    let Some(table) = document.get("client") else { return Ok(Vec::new()) };
-    let table =
-        table.as_table().ok_or_else(|| Failure::usage(name, format!("{name}: 'client' is not a table")))?;
-    table
-        .iter()
-        .map(|(key, value)| {
-            let key = known(key, name)?;
-            let value = match value {
-                toml::Value::String(text) => text.clone(),
-                toml::Value::Array(items) => {
-                    items.iter().filter_map(toml::Value::as_str).collect::<Vec<_>>().join(",")
-                }
-                other => other.to_string(),
-            };
-            Ok((key, value))
-        })
-        .collect()
-}
-
 impl From<&Settings> for alluvium_client::Options {
     fn from(settings: &Settings) -> Self {
         let Settings { brokers, timeout_ms, client_id, tls, credentials, .. } = settings.clone();
@@ -423,8 +324,8 @@ impl From<&Settings> for alluvium_client::Options {
             client_id,
             tls,
             credentials,
-            max_response_bytes: 1 << 30,
-            warn: crate::terminal::notice::warn,
+            max_response_bytes: MAX_RESPONSE_BYTES,
+            warn,
         }
     }
 }

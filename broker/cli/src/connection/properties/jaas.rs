@@ -2,7 +2,9 @@
 //!
 //! Quotes, escapes and comments are those of Java's `StreamTokenizer`, which Kafka uses. No error quotes the text.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, str::Chars};
+
+const UNCLOSED: &str = "a quote is not closed";
 
 #[derive(Debug)]
 pub(super) struct Login {
@@ -19,11 +21,13 @@ pub(super) fn parse(text: &str) -> Result<Login, &'static str> {
     if !["required", "requisite", "sufficient", "optional"].contains(&flag.as_str()) {
         return Err(FORM);
     }
+
     let mut options = BTreeMap::new();
     while let Some(name) = word(&mut rest)? {
         rest = skip_blanks(rest).strip_prefix('=').ok_or(FORM)?;
         options.insert(name, word(&mut rest)?.ok_or(FORM)?);
     }
+
     match rest.strip_prefix(';').map_or(rest, skip_blanks) {
         "" => Ok(Login { module, options }),
         _ if rest.starts_with(';') => {
@@ -48,42 +52,54 @@ fn skip_blanks(mut text: &str) -> &str {
 
 /// Takes a quoted or a bare word. Returns `None` at `=`, `;` and the end.
 fn word(rest: &mut &str) -> Result<Option<String>, &'static str> {
-    const UNCLOSED: &str = "a quote is not closed";
     let text = skip_blanks(rest);
     let mut chars = text.chars();
     let Some(quote @ ('"' | '\'')) = chars.next() else {
-        let end = text.find(|it: char| it.is_whitespace() || "=;\"'".contains(it)).unwrap_or(text.len());
+        let end =
+            text.find(|next: char| next.is_whitespace() || "=;\"'".contains(next)).unwrap_or(text.len());
         *rest = &text[end..];
         return Ok((end > 0).then(|| text[..end].to_owned()));
     };
+
     let mut value = String::new();
     loop {
-        value.push(match chars.next().ok_or(UNCLOSED)? {
-            '\\' => match chars.next().ok_or(UNCLOSED)? {
-                first @ '0'..='7' => {
-                    let mut code = first as u8 - b'0';
-                    for _ in 0..if first <= '3' { 2 } else { 1 } {
-                        let Some(digit @ '0'..='7') = chars.clone().next() else { break };
-                        code = code * 8 + (digit as u8 - b'0');
-                        chars.next();
-                    }
-                    code.into()
-                }
-                'a' => '\x07',
-                'b' => '\x08',
-                'f' => '\x0c',
-                'n' => '\n',
-                'r' => '\r',
-                't' => '\t',
-                'v' => '\x0b',
-                other => other,
-            },
+        match chars.next().ok_or(UNCLOSED)? {
+            '\\' => value.push(escaped(&mut chars).ok_or(UNCLOSED)?),
             end if end == quote => break,
-            other => other,
-        });
+            other => value.push(other),
+        }
     }
+
     *rest = chars.as_str();
     Ok(Some(value))
+}
+
+/// Takes what follows a backslash, and returns the character that it stands for.
+fn escaped(chars: &mut Chars<'_>) -> Option<char> {
+    Some(match chars.next()? {
+        first @ '0'..='7' => octal(first, chars).into(),
+        'a' => '\x07',
+        'b' => '\x08',
+        'f' => '\x0c',
+        'n' => '\n',
+        'r' => '\r',
+        't' => '\t',
+        'v' => '\x0b',
+        other => other,
+    })
+}
+
+/// Takes the rest of an octal number, which has as many digits as fit in a byte.
+fn octal(first: char, chars: &mut Chars<'_>) -> u8 {
+    let further_digits = if first <= '3' { 2 } else { 1 };
+
+    let mut code = first as u8 - b'0';
+    for _ in 0..further_digits {
+        let Some(digit @ '0'..='7') = chars.clone().next() else { break };
+        code = code * 8 + (digit as u8 - b'0');
+        chars.next();
+    }
+    code
 }
 
 #[cfg(test)]

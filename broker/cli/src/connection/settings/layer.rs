@@ -10,7 +10,11 @@ use alluvium_config::{
 use alluvium_formats::text_input::decode_text;
 use alluvium_security::sasl::tokens::Tokens;
 
-use super::{GlobalArgs, exposure, known, parse_client_table, read_client_table, value_name};
+use super::{
+    GlobalArgs,
+    client_table::{self, ClientTable},
+    exposure, known, value_name,
+};
 use crate::connection::properties::{self, Purpose};
 
 /// The TLS and SASL settings.
@@ -23,6 +27,7 @@ pub(crate) fn is_secret(name: &str, value: &str) -> bool {
     (is_credential && !value.is_empty()) || value.contains("PRIVATE KEY")
 }
 
+/// A setting's value in one source.
 #[derive(Clone)]
 pub(crate) struct Given {
     /// The flag, variable or file, for error messages.
@@ -32,6 +37,19 @@ pub(crate) struct Given {
     pub(crate) tokens: Option<Tokens>,
 }
 
+impl Given {
+    /// Finds a setting in the first layer that has it.
+    pub(super) fn find<'a>(layers: &'a [Layer], key: &ClientSetting) -> Option<&'a Self> {
+        layers.iter().find_map(|layer| layer.get(key))
+    }
+
+    /// The usage error for this value.
+    pub(super) fn invalid(&self, reason: &str) -> Failure {
+        Failure::usage(&self.origin, format!("{}: {reason}", self.origin))
+    }
+}
+
+/// The settings that one source has, by name.
 #[derive(Clone, Default)]
 pub(crate) struct Layer(BTreeMap<&'static str, Given>);
 
@@ -76,10 +94,10 @@ impl Layer {
 
     /// A default configuration file, which need not exist.
     pub(super) fn of_toml(path: &Path) -> Result<Self, Failure> {
-        Ok(Self::of_client_table(path, read_client_table(path)?))
+        Ok(Self::of_client_table(path, client_table::read(path)?))
     }
 
-    fn of_client_table(path: &Path, table: Vec<(&'static ClientSetting, String)>) -> Self {
+    fn of_client_table(path: &Path, table: ClientTable) -> Self {
         let mut layer = Self::default();
         for (key, value) in table {
             if layer.get(key).is_none() {
@@ -103,7 +121,7 @@ impl Layer {
             return Self::decode_properties(path, &bytes, warnings);
         }
 
-        let layer = Self::of_client_table(path, parse_client_table(&path.display().to_string(), &text)?);
+        let layer = Self::of_client_table(path, client_table::parse(&path.display().to_string(), &text)?);
         warnings.extend(layer.exposure(path));
         Ok(layer)
     }

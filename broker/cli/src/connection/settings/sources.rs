@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use alluvium_client::failure::Failure;
 use alluvium_config::{BROKERS, CA, CERTIFICATE, MECHANISM, PASSWORD, SECURITY, TOKEN, USER};
 
-use super::{GlobalArgs, Layer, SECURITY_KEYS, parse_brokers, pems};
+use super::{GlobalArgs, Layer, SECURITY_KEYS, parse_brokers, security::pems};
 use crate::connection::{logins, profiles::Store};
 
 pub const PROFILE_VARIABLE: &str = "ALLUVIUM_PROFILE";
@@ -50,7 +50,7 @@ struct File {
 }
 
 pub(super) struct Sources {
-    /// In descending precedence.
+    /// In descending precedence. The first has the flags.
     pub(super) layers: Vec<Layer>,
     pub(super) profile: ProfileUse,
     /// See `Settings::source_variables`.
@@ -134,25 +134,15 @@ impl Sources {
             if profile.layer.get(&MECHANISM).is_none() {
                 variables.remove(&[&TOKEN]);
             }
-        } else {
-            let mut above = vec![&self.layers[0], &variables];
-            if profile.choice == Choice::Selection {
-                above.extend(files.iter().filter(|file| file.path.is_relative()).map(|file| &file.layer));
+        } else if let Some(origin) = self.origin_of_other_address(&profile, &variables, files) {
+            if profile.choice == Choice::Variable && self.layers[0].get(&BROKERS).is_none() {
+                self.warnings
+                    .push(format!("{PROFILE_VARIABLE} is ignored, because {origin} has another address"));
             }
-
-            if let Some(address) = above.iter().find_map(|layer| layer.get(&BROKERS))
-                && !has_addresses(&profile.layer, &address.value)
-            {
-                if profile.choice == Choice::Variable && self.layers[0].get(&BROKERS).is_none() {
-                    let origin = &address.origin;
-                    self.warnings
-                        .push(format!("{PROFILE_VARIABLE} is ignored, because {origin} has another address"));
-                }
-                self.variables.push((PROFILE_VARIABLE, NO_PROFILE.to_owned()));
-                self.profile = ProfileUse::Skipped(profile.name);
-                self.layers.push(variables);
-                return;
-            }
+            self.variables.push((PROFILE_VARIABLE, NO_PROFILE.to_owned()));
+            self.profile = ProfileUse::Skipped(profile.name);
+            self.layers.push(variables);
+            return;
         }
 
         add_login(&mut profile, &self.layers[0], env);
@@ -178,6 +168,22 @@ impl Sources {
         self.warnings.extend(profile.exposure);
         self.variables.push((PROFILE_VARIABLE, profile.name.clone()));
         self.profile = ProfileUse::InUse(profile.name);
+    }
+
+    /// The source above the profile that sends the command to an address that is not the profile's, if there is one.
+    fn origin_of_other_address(
+        &self,
+        profile: &Profile,
+        variables: &Layer,
+        files: &[File],
+    ) -> Option<String> {
+        let mut above = vec![&self.layers[0], variables];
+        if profile.choice == Choice::Selection {
+            above.extend(files.iter().filter(|file| file.path.is_relative()).map(|file| &file.layer));
+        }
+
+        let address = above.iter().find_map(|layer| layer.get(&BROKERS))?;
+        (!has_addresses(&profile.layer, &address.value)).then(|| address.origin.clone())
     }
 
     /// Keeps a child process from following an `ALLUVIUM_BROKERS` that `winner` overrides.
@@ -242,7 +248,7 @@ fn has_addresses(profile: &Layer, addresses: &str) -> bool {
     are_among(addresses, profile.value(&BROKERS).unwrap_or(BROKERS.default))
 }
 
-/// Both are lists of brokers.
+/// Whether each of `addresses` is one of `others`. Both are comma-separated lists of brokers.
 pub(crate) fn are_among(addresses: &str, others: &str) -> bool {
     let parse = |text: &str| parse_brokers(&text.to_ascii_lowercase());
     let others = parse(others).unwrap_or_default();
