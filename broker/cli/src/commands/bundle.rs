@@ -8,7 +8,7 @@ use std::{
     fs::File,
     io,
     os::unix::ffi::OsStrExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
 };
@@ -19,10 +19,9 @@ use alluvium_client::{
 };
 use alluvium_security::tls;
 use clap::Args;
-use replication::Stream;
 use serde_json::json;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
 };
 
@@ -64,6 +63,7 @@ const LOG_LINES: &str = "20000";
 const PASSWORD_LINE: &str = "generated the password of the user";
 
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Args)]
 #[command(
@@ -89,65 +89,25 @@ struct Part {
 }
 
 pub(crate) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit, CommandError> {
+    let settings = &context.settings;
     let mut parts = Vec::new();
-    let mut cluster = "unknown".to_owned();
-    match Client::connect(&context.settings).await {
-        Ok(client) => {
-            let metadata = client.metadata(Some(&[])).await?;
-            if let Some(id) = metadata.cluster_id.as_deref() {
-                id.clone_into(&mut cluster);
-            }
-            for broker in metadata.brokers {
-                let name = format!("settings-of-broker-{}.txt", broker.node_id);
-                let content =
-                    client.settings_of_broker(broker.node_id).await.map_err(|failure| failure.message);
-                parts.push(Part { name, content: content.map(String::into_bytes) });
-            }
-        }
-        Err(failure) => {
-            parts.push(Part { name: "settings-of-brokers".to_owned(), content: Err(failure.message) })
-        }
-    }
+    let cluster_id = add_broker_settings(settings, &mut parts).await?;
+
     for (name, line) in COMMANDS {
         // A part that needs the token reports that it is missing.
-        let token = context.settings.current_token().await.unwrap_or_default();
-        parts.push(Part { name: name.to_owned(), content: output_of(line, &context.settings, token) });
+        let token = settings.current_token().await.unwrap_or_default();
+        parts.push(Part { name: name.to_owned(), content: output_of(line, settings, token) });
     }
     for address in &arguments.admin {
         for path in PATHS {
             let name = format!("{}-{path}.txt", address.trim_start_matches(HTTPS).replace(':', "-"));
-            parts.push(Part {
-                name,
-                content: get(address, path, &context.settings)
-                    .await
-                    .map_err(|error| format!("{address}: {error}")),
-            });
+            let content = get(address, path, settings).await.map_err(|error| format!("{address}: {error}"));
+            parts.push(Part { name, content });
         }
     }
-    let journal = Command::new("journalctl")
-        .args([
-            "--no-pager",
-            "--quiet",
-            "--output",
-            "short-iso",
-            "--lines",
-            LOG_LINES,
-            "--unit",
-            &arguments.unit,
-        ])
-        .stdin(Stdio::null())
-        .output();
-    let journal = journal.map_err(|error| format!("journalctl: {error}"));
-    let log = journal.and_then(|journal| {
-        if journal.stdout.is_empty() {
-            Err(format!("the journal has no entries for unit {}", arguments.unit))
-        } else {
-            Ok(without_passwords(&journal.stdout))
-        }
-    });
-    parts.push(Part { name: "log.txt".to_owned(), content: log });
+    parts.push(Part { name: "log.txt".to_owned(), content: journal_of(&arguments.unit) });
 
-    let folder = format!("alluvium-bundle-{cluster}");
+    let folder = format!("alluvium-bundle-{}", cluster_id.as_deref().unwrap_or("unknown"));
     let file = arguments.file.unwrap_or_else(|| format!("{folder}.tar.zst").into());
     let failed = |error: io::Error| {
         let message = format!("cannot write {}: {error}", file.display());
@@ -157,16 +117,53 @@ pub(crate) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
     let target = File::create_new(&file).map_err(failed)?;
     write(target, &folder, &parts, context.clock.now_ms() / 1000).map_err(failed)?;
 
+    report(&parts, &file).print(&context.terminal)
+}
+
+/// Adds a part with the settings of each broker. Returns the cluster ID, if a broker tells it.
+async fn add_broker_settings(settings: &Settings, parts: &mut Vec<Part>) -> Result<Option<String>, Failure> {
+    let client = match Client::connect(settings).await {
+        Ok(client) => client,
+        Err(failure) => {
+            parts.push(Part { name: "settings-of-brokers".to_owned(), content: Err(failure.message) });
+            return Ok(None);
+        }
+    };
+
+    let metadata = client.metadata(Some(&[])).await?;
+    for broker in &metadata.brokers {
+        let name = format!("settings-of-broker-{}.txt", broker.node_id);
+        let content = client.settings_of_broker(broker.node_id).await.map_err(|failure| failure.message);
+        parts.push(Part { name, content: content.map(String::into_bytes) });
+    }
+    Ok(metadata.cluster_id.as_deref().map(str::to_owned))
+}
+
+fn report(parts: &[Part], file: &Path) -> Report {
     let columns =
         [Column::left("PART", "part"), Column::right("BYTES", "bytes"), Column::left("MISSING", "missing")];
     let mut report = Report::new("bundle", &columns);
-    for Part { name, content } in &parts {
-        let missing = content.as_ref().err();
-        report
-            .row(json!({ "part": name, "bytes": content.as_ref().map_or(0, Vec::len), "missing": missing }));
+
+    for Part { name, content } in parts {
+        let bytes = content.as_ref().map_or(0, Vec::len);
+        report.row(json!({ "part": name, "bytes": bytes, "missing": content.as_ref().err() }));
     }
     report.total(json!({ "file": file.display().to_string() }));
-    report.print(&context.terminal)
+    report
+}
+
+/// The last lines of a systemd unit's journal.
+fn journal_of(unit: &str) -> Result<Vec<u8>, String> {
+    let journal = Command::new("journalctl")
+        .args(["--no-pager", "--quiet", "--output", "short-iso", "--lines", LOG_LINES, "--unit", unit])
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| format!("journalctl: {error}"))?;
+
+    if journal.stdout.is_empty() {
+        return Err(format!("the journal has no entries for unit {unit}"));
+    }
+    Ok(without_passwords(&journal.stdout))
 }
 
 fn without_passwords(journal: &[u8]) -> Vec<u8> {
@@ -191,6 +188,7 @@ fn output_of(line: &str, settings: &Settings, token: Option<String>) -> Result<V
         );
         command.envs(token.map(|token| (alluvium_config::TOKEN.variable, token)));
     }
+
     let ran = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
     if ran.stdout.is_empty() {
         let stderr = String::from_utf8_lossy(&ran.stderr);
@@ -207,18 +205,29 @@ fn output_of(line: &str, settings: &Settings, token: Option<String>) -> Result<V
 async fn get(url: &str, path: &str, settings: &Settings) -> io::Result<Vec<u8>> {
     let address = url.trim_start_matches(HTTPS);
     let requested = async {
-        let mut stream: Box<dyn Stream> = Box::new(TcpStream::connect(address).await?);
-        if address != url {
-            let config = settings.tls.clone().unwrap_or_default().load().map_err(io::Error::other)?;
-            stream = Box::new(tls::call(config, stream, address).await.map_err(io::Error::other)?);
+        let stream = TcpStream::connect(address).await?;
+        if !url.starts_with(HTTPS) {
+            return exchange(stream, address, path).await;
         }
-        stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
-        stream.flush().await?;
-        let mut response = Vec::new();
-        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
-        Ok(response)
+
+        let config = settings.tls.clone().unwrap_or_default().load().map_err(io::Error::other)?;
+        let stream = tls::call(config, stream, address).await.map_err(io::Error::other)?;
+        exchange(stream, address, path).await
     };
-    tokio::time::timeout(Duration::from_secs(20), requested).await?
+    tokio::time::timeout(ADMIN_TIMEOUT, requested).await?
+}
+
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    address: &str,
+    path: &str,
+) -> io::Result<Vec<u8>> {
+    stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
+    stream.flush().await?;
+
+    let mut response = Vec::new();
+    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
+    Ok(response)
 }
 
 fn write(target: File, folder: &str, parts: &[Part], seconds: i64) -> io::Result<()> {
@@ -230,6 +239,7 @@ fn write(target: File, folder: &str, parts: &[Part], seconds: i64) -> io::Result
         header.set_mtime(seconds.max(0) as u64);
         archive.append_data(&mut header, format!("{folder}/{name}"), content)
     };
+
     let mut missing = String::new();
     for Part { name, content } in parts {
         match content {
@@ -240,5 +250,6 @@ fn write(target: File, folder: &str, parts: &[Part], seconds: i64) -> io::Result
     if !missing.is_empty() {
         add("missing.txt", missing.as_bytes())?;
     }
+
     archive.into_inner()?.finish()?.sync_all()
 }

@@ -16,7 +16,7 @@ use crate::{
     connection::context::Context,
     terminal::{
         error::CommandError,
-        output::{Column, OutputMode, Report},
+        output::{Column, Report},
     },
 };
 
@@ -84,6 +84,7 @@ fn completions(shell: Shell) -> Result<String, Failure> {
         }
         None => Err(io::Error::other("completions are not supported for this shell")),
     };
+
     written.map_err(|error| Failure::usage(&shell, format!("{shell}: {error}")))?;
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
@@ -95,10 +96,11 @@ fn print_text(
     field: &'static str,
     text: &str,
 ) -> Result<Exit, CommandError> {
-    if matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide) {
+    if context.terminal.is_table() {
         io::stdout().write_all(text.as_bytes())?;
         return Ok(Exit::Success);
     }
+
     let mut report = Report::new(command, &[Column::left(field, field)]);
     report.row(json!({ field: text }));
     report.print(&context.terminal)
@@ -115,12 +117,13 @@ fn documented(context: &Context) -> clap::Command {
 /// Writes one man page per command, e.g. `alluvium-topic-list.1` for `alluvium topic list`.
 fn man_pages(context: &Context, folder: &Path) -> Result<Exit, CommandError> {
     let mut pages = Vec::new();
-    std::fs::create_dir_all(folder)
-        .and_then(|()| write_pages(&documented(context), folder, &mut pages))
-        .map_err(|error| {
-            let name = folder.display().to_string();
-            Failure::local(Exit::Failed, "SYSTEM", &name, format!("{name}: {error}"))
-        })?;
+    let written =
+        std::fs::create_dir_all(folder).and_then(|()| write_pages(&documented(context), folder, &mut pages));
+    if let Err(error) = written {
+        let name = folder.display().to_string();
+        return Err(Failure::local(Exit::Failed, "SYSTEM", &name, format!("{name}: {error}")).into());
+    }
+
     let mut report =
         Report::new("generate man", &[Column::left("FILE", "file"), Column::left("COMMAND", "command")]);
     for (command, file) in pages {
@@ -133,8 +136,9 @@ fn man_pages(context: &Context, folder: &Path) -> Result<Exit, CommandError> {
 fn write_pages(command: &clap::Command, folder: &Path, pages: &mut Vec<(String, PathBuf)>) -> io::Result<()> {
     let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
     pages.push((name.to_owned(), Man::new(command.clone()).generate_to(folder)?));
-    command
-        .get_subcommands()
-        .filter(|below| !below.is_hide_set())
-        .try_for_each(|below| write_pages(below, folder, pages))
+
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        write_pages(subcommand, folder, pages)?;
+    }
+    Ok(())
 }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use alluvium_api::users::Session;
 use alluvium_client::{
     Options,
     connection::{Connection, ConnectionError},
@@ -19,7 +20,7 @@ use alluvium_security::sasl::{
 };
 use clap::Args;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -73,6 +74,7 @@ pub(crate) async fn login(
     let files = config_files(&process_env);
     let anonymous = Settings::gather_anonymous(flags, &process_env, &files)?;
     let target = profile::for_login::choose(flags, &anonymous)?;
+
     let sign_on = match find_sign_on(&anonymous, arguments).await {
         Ok(sign_on) => sign_on,
         Err(failure) => return Err(diagnosis::explain(&anonymous, failure).await.into()),
@@ -88,9 +90,10 @@ pub(crate) async fn login(
     let name = target.store()?;
     logins::put(&process_env, &name, login)?;
 
+    // Connect as the profile alone would, so that the report is about the login and not about a variable's user.
     let flags = GlobalArgs { profile: Some(name), timeout: flags.timeout.clone(), ..GlobalArgs::default() };
-    let settings =
-        Settings::gather(&flags, &|name| process_env(name).filter(|_| !name.starts_with("ALLUVIUM_")), &[])?;
+    let other_variables = |name: &str| if name.starts_with("ALLUVIUM_") { None } else { process_env(name) };
+    let settings = Settings::gather(&flags, &other_variables, &[])?;
     let signed_in = Context {
         settings,
         terminal: context.terminal,
@@ -100,7 +103,32 @@ pub(crate) async fn login(
     describe(&signed_in, "login", &UrlArgs::default()).await
 }
 
-/// The options, completed by what a broker says.
+pub(crate) async fn logout(context: &Context, flags: &GlobalArgs) -> Result<Exit, CommandError> {
+    let settings = Settings::gather_anonymous(flags, &process_env, &config_files(&process_env))?;
+    let ProfileUse::InUse(name) = &settings.profile else {
+        return Err(Failure::usage("--profile", "no profile is in use").hint("--profile NAME").into());
+    };
+
+    let removed = logins::remove(&process_env, name)?;
+    let result = if removed.is_some() { "signed out" } else { "was not signed in" };
+    if let Some(login) = removed {
+        let trusted = identity_provider::trusted_by(&settings).unwrap_or_default();
+        if let Err(reason) = blocking(move || login.revoke(&trusted)).await {
+            warn(format!("the tokens are deleted here, but the provider has not revoked them: {reason}"));
+        }
+    }
+
+    let mut report =
+        Report::new("logout", &[Column::left("PROFILE", "profile"), Column::left("RESULT", "result")]);
+    report.row(json!({"profile": name, "result": result}));
+    report.print(&context.terminal)
+}
+
+pub(crate) async fn whoami(context: &Context, arguments: WhoamiArgs) -> Result<Exit, CommandError> {
+    describe(context, "whoami", &arguments.urls).await
+}
+
+/// Finds the provider and the client: those of the options, or else those that a broker names.
 async fn find_sign_on(settings: &Settings, arguments: LoginArgs) -> Result<SignOn, Failure> {
     let connection = connect(settings).await?;
     let named = match sasl::inquire(&connection).await.map_err(ConnectionError::into_failure) {
@@ -125,7 +153,7 @@ async fn find_sign_on(settings: &Settings, arguments: LoginArgs) -> Result<SignO
     Ok(SignOn { issuer, client_id, scopes: named.map_or(DEFAULT_SCOPES.to_owned(), |named| named.scopes) })
 }
 
-/// To the first bootstrap broker that responds.
+/// Connects to the first bootstrap broker that responds.
 async fn connect(settings: &Settings) -> Result<Connection, Failure> {
     let timeout = Duration::from_millis(settings.timeout_ms);
     let mut failure = Failure::usage("--brokers", "no broker was specified");
@@ -138,7 +166,7 @@ async fn connect(settings: &Settings) -> Result<Connection, Failure> {
     Err(failure)
 }
 
-/// The device flow (RFC 8628).
+/// Runs the device flow (RFC 8628).
 async fn sign_in(sign_on: SignOn, trusted: String, brokers: &str) -> Result<Login, Failure> {
     let provider = blocking(move || Provider::discover(sign_on, trusted)).await?;
     let asking = provider.clone();
@@ -174,44 +202,19 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     tokio::task::spawn_blocking(work).await.expect("a request to the provider does not panic")
 }
 
-pub(crate) async fn logout(context: &Context, flags: &GlobalArgs) -> Result<Exit, CommandError> {
-    let settings = Settings::gather_anonymous(flags, &process_env, &config_files(&process_env))?;
-    let ProfileUse::InUse(name) = &settings.profile else {
-        return Err(Failure::usage("--profile", "no profile is in use").hint("--profile NAME").into());
-    };
-
-    let removed = logins::remove(&process_env, name)?;
-    let result = if removed.is_some() { "signed out" } else { "was not signed in" };
-    if let Some(login) = removed {
-        let trusted = identity_provider::trusted_by(&settings).unwrap_or_default();
-        if let Err(reason) = blocking(move || login.revoke(&trusted)).await {
-            warn(format!("the tokens are deleted here, but the provider has not revoked them: {reason}"));
-        }
-    }
-
-    let mut report =
-        Report::new("logout", &[Column::left("PROFILE", "profile"), Column::left("RESULT", "result")]);
-    report.row(json!({"profile": name, "result": result}));
-    report.print(&context.terminal)
-}
-
-pub(crate) async fn whoami(context: &Context, arguments: WhoamiArgs) -> Result<Exit, CommandError> {
-    describe(context, "whoami", &arguments.urls).await
-}
-
+/// Prints who the brokers take the caller for.
 async fn describe(context: &Context, title: &'static str, urls: &UrlArgs) -> Result<Exit, CommandError> {
     let api = Api::connect(context, urls).await?;
-    let session = api.call("session", Request::new(Method::GET, "session".to_owned())).await?;
-    if session["has_permissions"] == false {
+    let session: Session = api.call_for("session", Request::new(Method::GET, "session".to_owned())).await?;
+    if !session.has_permissions {
         warn("no ACL allows this user or its groups anything: ask an administrator for access");
     }
 
     let token = context.settings.current_token().await?;
-    let expires =
-        token.and_then(|token| jiff::Timestamp::from_second(expiry_of(&token)?.try_into().ok()?).ok());
+    let expires = token.as_deref().and_then(expiry_time);
     let profile = match &context.settings.profile {
-        ProfileUse::InUse(name) => name.as_str().into(),
-        ProfileUse::None | ProfileUse::Skipped(_) => Value::Null,
+        ProfileUse::InUse(name) => Some(name),
+        ProfileUse::None | ProfileUse::Skipped(_) => None,
     };
 
     let columns = [
@@ -222,10 +225,15 @@ async fn describe(context: &Context, title: &'static str, urls: &UrlArgs) -> Res
     ];
     let mut report = Report::new(title, &columns);
     report.row(json!({
-        "user": session["user"].as_str().unwrap_or("ANONYMOUS"),
-        "groups": session["groups"].as_array().cloned().unwrap_or_default(),
+        "user": session.user.as_deref().unwrap_or("ANONYMOUS"),
+        "groups": session.groups,
         "token_expires": expires.map(|time| time.to_string()),
         "profile": profile,
     }));
     report.print(&context.terminal)
+}
+
+fn expiry_time(token: &str) -> Option<jiff::Timestamp> {
+    let seconds = expiry_of(token)?.try_into().ok()?;
+    jiff::Timestamp::from_second(seconds).ok()
 }

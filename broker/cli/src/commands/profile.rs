@@ -96,17 +96,26 @@ pub(crate) async fn run(
     }
 
     let report = match command {
-        ProfileCommand::Create { name } => list(title, &create(&store, flags, &name).await?, Some(&name)),
+        ProfileCommand::Create { name } => {
+            let changed = create(&store, flags, &name).await?;
+            list(title, &changed, Some(&name))
+        }
         ProfileCommand::List => list(title, &store, None),
         ProfileCommand::Use { name } => list(title, &select(&name)?, None),
         ProfileCommand::Show { name } => {
-            let name = name.map_or_else(|| name_in_use(&store, flags), Ok)?;
+            let name = match name {
+                Some(name) => name,
+                None => name_in_use(&store, flags)?,
+            };
             show(title, store.get(&name)?)
         }
         ProfileCommand::Set { changes } => {
             let name = name_in_use(&store, flags)?;
+            // A profile that does not exist must fail before the prompt for a secret.
             store.get(&name)?;
-            show(title, set(&name, &changes).await?.get(&name)?)
+
+            let changed = set(&name, &changes).await?;
+            show(title, changed.get(&name)?)
         }
         ProfileCommand::Delete { name, consent } => delete(title, &store, &name, &consent).await?,
     };
@@ -127,6 +136,7 @@ fn name_in_use(store: &Store, flags: &GlobalArgs) -> Result<String, Failure> {
     })
 }
 
+/// Reads an environment variable. An empty one counts as unset.
 fn variable(name: &str) -> Option<String> {
     process_env(name).filter(|value| !value.is_empty())
 }

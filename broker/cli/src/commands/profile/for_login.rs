@@ -12,19 +12,22 @@ use crate::{
     terminal::{notice::note, output::process_env},
 };
 
+/// The room in a name for the number that makes it unique.
+const SUFFIX_BYTES: usize = 8;
+
 /// A profile as it will be once the login has succeeded.
 pub(crate) struct LoginProfile {
     name: String,
     values: Values,
-    /// Otherwise it is the one that commands already use, or that `--profile` names.
-    is_selected: bool,
+    /// Whether the login selects the profile. It does not if commands already use it, or if `--profile` names it.
+    gets_selected: bool,
 }
 
 fn has_own_credentials(values: &Values) -> bool {
     values.contains_key(USER.name) || values.contains_key(TOKEN.name)
 }
 
-/// The profile in use, unless that has credentials. Otherwise one that is named after the host. `settings` say how to connect.
+/// Chooses the profile in use, unless that has credentials. Otherwise one that is named after the host. `settings` say how to connect.
 pub(crate) fn choose(flags: &GlobalArgs, settings: &Settings) -> Result<LoginProfile, Failure> {
     let store = Store::read(&process_env)?;
     let in_use = match &settings.profile {
@@ -34,7 +37,7 @@ pub(crate) fn choose(flags: &GlobalArgs, settings: &Settings) -> Result<LoginPro
 
     let mut profile = match in_use {
         Some((name, values)) if !has_own_credentials(values) => {
-            LoginProfile { name: name.clone(), values: values.clone(), is_selected: false }
+            LoginProfile { name: name.clone(), values: values.clone(), gets_selected: false }
         }
         Some((name, _)) if flags.profile.is_some() => {
             let failure = Failure::usage("--profile", format!("profile '{name}' has credentials of its own"));
@@ -43,16 +46,17 @@ pub(crate) fn choose(flags: &GlobalArgs, settings: &Settings) -> Result<LoginPro
         _ => LoginProfile {
             name: name_for(&store, &settings.brokers),
             values: Values::new(),
-            is_selected: true,
+            gets_selected: true,
         },
     };
 
-    if profile.is_selected {
+    if profile.gets_selected {
         put(&mut profile.values, &BROKERS, &settings.brokers.join(","))?;
     } else if !are_among(&settings.brokers.join(","), &profile.brokers()) {
         let failure = Failure::usage("--brokers", format!("profile '{}' has other addresses", profile.name));
         return Err(failure.hint("leave out -B or --profile"));
     }
+
     for key in [&CA, &CERTIFICATE] {
         if let Some((_, value)) =
             settings.security_variables.iter().find(|(variable, _)| *variable == key.variable)
@@ -69,7 +73,7 @@ pub(crate) fn choose(flags: &GlobalArgs, settings: &Settings) -> Result<LoginPro
 fn name_for(store: &Store, brokers: &[String]) -> String {
     let host = brokers[0].rsplit_once(':').map_or(&*brokers[0], |(host, _)| host);
     let is_allowed = |character: &char| character.is_ascii_alphanumeric() || ".-_".contains(*character);
-    let stem: String = host.chars().filter(is_allowed).take(MAX_NAME_BYTES - 8).collect();
+    let stem: String = host.chars().filter(is_allowed).take(MAX_NAME_BYTES - SUFFIX_BYTES).collect();
 
     let is_reusable = |values: &Values| {
         !has_own_credentials(values) && values.get(BROKERS.name) == Some(&brokers.join(","))
@@ -91,17 +95,17 @@ impl LoginProfile {
         self.values.get(BROKERS.name).map_or(BROKERS.default, String::as_str).to_owned()
     }
 
-    /// Returns its name.
+    /// Writes the profile to the file, and returns its name.
     pub(crate) fn store(self) -> Result<String, Failure> {
         Store::update(&process_env, |store| {
             store.profiles.entry(self.name.clone()).or_default().extend(self.values);
-            if self.is_selected {
+            if self.gets_selected {
                 store.selected = Some(self.name.clone());
             }
             Ok(())
         })?;
 
-        if self.is_selected {
+        if self.gets_selected {
             note(format!("profile '{}' has the login, and is selected: commands now use it", self.name));
             warn_of_variables();
         }
