@@ -78,6 +78,9 @@ const PARTITIONS: i32 = 6;
 const MIN_TIMEOUT_MS: u64 = 60_000;
 /// How long an interrupted burst may take to delete its topic. After that, the next run deletes it.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
+const KILL_INTERVAL: Duration = Duration::from_secs(20);
+/// How long a killed broker stays down.
+const DOWNTIME: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(crate) struct DemoArgs {
@@ -159,14 +162,15 @@ pub(crate) async fn run(
         let message = "--chaos needs three brokers or more, so that a majority survives when one is killed";
         return Err(Failure::usage("--chaos", message).into());
     }
+
     let (mut brokers, ready) = Brokers::start(server, &arguments)?;
     let ready =
         ready.into_iter().enumerate().map(|(index, ready)| async move { ready.await.map_err(|_| index) });
-    let addresses = tokio::select! {
-        addresses = try_join_all(ready) => addresses,
+    let started = tokio::select! {
+        started = try_join_all(ready) => started,
         () = interrupted() => return Ok(brokers.stop(Exit::Interrupted).await),
     };
-    let addresses = match addresses {
+    let addresses = match started {
         Ok(addresses) => addresses,
         Err(index) => {
             let message = format!("broker {} did not start: {}", index + 1, brokers.reason(index));
@@ -174,14 +178,8 @@ pub(crate) async fn run(
             return Err(Failure::local(Exit::Failed, "SERVER", "broker", message).into());
         }
     };
-    let settings = Settings {
-        brokers: addresses.iter().map(|broker| broker.bootstrap.clone()).collect(),
-        client_id: "demo".to_owned(),
-        tls: None,
-        credentials: None,
-        timeout_ms: context.settings.timeout_ms.max(MIN_TIMEOUT_MS),
-        ..context.settings.clone()
-    };
+
+    let settings = client_settings(context, &addresses);
     let endpoints = Arc::new(Endpoints {
         http: addresses.iter().filter_map(|broker| broker.http.clone()).collect(),
         amqp: brokers.urls("amqp"),
@@ -190,6 +188,7 @@ pub(crate) async fn run(
     });
     let storage = brokers.storage.clone();
     let counters = Arc::new(Counters::default());
+
     let result = tokio::select! {
         // Check for a signal first. If the child processes got it too, their exit must not be reported as a failure.
         biased;
@@ -197,17 +196,13 @@ pub(crate) async fn run(
         result = run_workload(context, &arguments, &settings, &endpoints, &storage, &counters) => result,
         result = run_chaos(&mut brokers, &endpoints.brokers, &counters), if arguments.chaos => result,
     };
+
     if io::stdout().is_terminal() {
         println!();
     }
     eprintln!("stopping");
     if arguments.keep.is_some() {
-        let deleted = tokio::time::timeout(CLEANUP_TIMEOUT, burst::delete(&settings, &storage)).await;
-        if !matches!(deleted, Ok(Ok(()))) {
-            context
-                .terminal
-                .warn("the burst's topic could not be deleted; the next run with --keep deletes it");
-        }
+        delete_burst(context, &settings, &storage).await;
     }
     match result {
         Ok(exit) => Ok(brokers.stop(exit).await),
@@ -218,9 +213,26 @@ pub(crate) async fn run(
     }
 }
 
-const KILL_INTERVAL: Duration = Duration::from_secs(20);
-/// How long a killed broker stays down.
-const DOWNTIME: Duration = Duration::from_secs(5);
+/// The settings of the demo's own clients.
+fn client_settings(context: &Context, addresses: &[Addresses]) -> Settings {
+    Settings {
+        brokers: addresses.iter().map(|broker| broker.bootstrap.clone()).collect(),
+        client_id: "demo".to_owned(),
+        tls: None,
+        credentials: None,
+        timeout_ms: context.settings.timeout_ms.max(MIN_TIMEOUT_MS),
+        ..context.settings.clone()
+    }
+}
+
+/// Deletes the topic of an interrupted burst, so that the kept directory does not hold it.
+async fn delete_burst(context: &Context, settings: &Settings, storage: &Storage) {
+    let deleted = tokio::time::timeout(CLEANUP_TIMEOUT, burst::delete(settings, storage)).await;
+
+    if !matches!(deleted, Ok(Ok(()))) {
+        context.terminal.warn("the burst's topic could not be deleted; the next run with --keep deletes it");
+    }
+}
 
 /// Kills and restarts each broker in turn.
 async fn run_chaos(
@@ -230,11 +242,13 @@ async fn run_chaos(
 ) -> Result<Exit, CommandError> {
     // Wait for startup, which on a slow machine can take longer than the first kill interval.
     counters.ready.notified().await;
+
     for index in (0..brokers.count()).cycle() {
         tokio::time::sleep(KILL_INTERVAL - DOWNTIME).await;
         let node = addresses[index].node_id;
         brokers.kill(index);
         *lock(&counters.event) = format!("broker {node} killed");
+
         tokio::time::sleep(DOWNTIME).await;
         brokers.restart(index).await?;
         *lock(&counters.event) = format!("broker {node} is back");
@@ -242,6 +256,7 @@ async fn run_chaos(
     Ok(Exit::Success)
 }
 
+/// Runs the burst, starts the sample traffic, prints the card, and then keeps the status line up to date.
 async fn run_workload(
     context: &Context,
     arguments: &DemoArgs,
@@ -266,12 +281,14 @@ async fn run_workload(
         let counters = Arc::clone(counters);
         async move { counters.note(queue::run(client, &endpoints.http, clock, &counters).await) }
     });
+
     // The summary's example commands need the group `dashboard` and the queue to exist.
     counters.wait_until(|| have_begun(&[&counters.dashboard, &counters.jobs])).await?;
     // The JSON line names none of the remaining traffic, so it does not wait for it.
     if arguments.print_ready.is_some() {
         writeln!(io::stdout(), "{}", ready_line(endpoints))?;
     }
+
     tasks.spawn(run_other_traffic(Arc::clone(&client), Arc::clone(endpoints), Arc::clone(counters)));
     if arguments.print_ready.is_none() {
         let others = [&counters.payments, &counters.reports, &counters.parcels];
@@ -280,6 +297,7 @@ async fn run_workload(
         let card = card::card(context, arguments, endpoints, storage, counters.round_trip.get());
         writeln!(io::stdout(), "{heading}{card}")?;
     }
+
     io::stdout().flush()?;
     counters.ready.notify_one();
     status::show(&client, counters, arguments).await
@@ -294,6 +312,7 @@ async fn start_orders(
     counters: &Arc<Counters>,
 ) -> Result<JoinSet<()>, Failure> {
     create_topic(client, TOPIC, PARTITIONS).await?;
+
     let named = |client_id: &str| Settings { client_id: client_id.to_owned(), ..settings.clone() };
     let mut tasks = JoinSet::new();
     for member in ["dashboard-1", "dashboard-2"] {
@@ -301,6 +320,7 @@ async fn start_orders(
     }
     tasks.spawn(replay(named("replay-1"), Arc::clone(counters)));
     tasks.spawn(analytics(named("analytics-1"), arguments.rate, Arc::clone(counters)));
+
     // Each demo run numbers its sample orders from 0. With `--keep`, the topic may still hold orders from an earlier
     // run. Record the end offsets, so that the check for lost records can skip those orders.
     let ends = client.watermarks(&client.partitions(&[TOPIC.into()]).await?).await?;

@@ -69,6 +69,9 @@ impl DumpCommand {
     }
 }
 
+/// The length of the base offset in a file name.
+const OFFSET_DIGITS: usize = 20;
+
 const BATCHES: [Column; 11] = [
     Column::right("BASE-OFFSET", "base_offset"),
     Column::right("LAST-OFFSET", "last_offset").at_least(12),
@@ -113,40 +116,23 @@ pub(crate) fn run(context: &Context, command: DumpCommand) -> Result<Exit, Comma
         DumpCommand::Timeindex(arguments) => (&TIME_ENTRIES[..], &arguments.files),
         DumpCommand::Producers(arguments) => (&PRODUCERS[..], &arguments.files),
     };
+
     // Validate all file names first, so that nothing is printed if one has the wrong type.
-    let mut bases = Vec::new();
-    for file in files {
-        bases.push(base_offset(file, &command)?);
-    }
+    let base_offsets: Vec<i64> =
+        files.iter().map(|file| base_offset(file, &command)).collect::<Result<_, _>>()?;
+
     let mut columns = columns.to_vec();
-    if let [_, _, ..] = files[..] {
+    if files.len() > 1 {
         let widest = files.iter().map(|file| file.display().to_string().width()).max();
         columns.insert(0, Column::left("FILE", "file").at_least(widest.unwrap_or(0)));
     }
+
     let mut rows = RowStream::start(name, &columns, &context.terminal)?;
-    for (file, base_offset) in files.iter().zip(bases) {
+    for (file, base_offset) in files.iter().zip(base_offsets) {
         match &command {
             DumpCommand::Segment(arguments) => segment(file, base_offset, arguments.records, &mut rows)?,
-            DumpCommand::Index(_) => {
-                let Some(bytes) = read(file, &mut rows) else { continue };
-                let (entries, rest) = offset_entries(&bytes, base_offset);
-                for OffsetIndexEntry { offset, position } in entries {
-                    rows.row(
-                        &json!({ "file": file.to_string_lossy(), "offset": offset, "position": position }),
-                    )?;
-                }
-                report_trailing_bytes(file, rest, &mut rows);
-            }
-            DumpCommand::Timeindex(_) => {
-                let Some(bytes) = read(file, &mut rows) else { continue };
-                let (entries, rest) = time_entries(&bytes, base_offset);
-                for TimeIndexEntry { timestamp, offset } in entries {
-                    rows.row(
-                        &json!({ "file": file.to_string_lossy(), "timestamp": timestamp, "offset": offset }),
-                    )?;
-                }
-                report_trailing_bytes(file, rest, &mut rows);
-            }
+            DumpCommand::Index(_) => offset_index(file, base_offset, &mut rows)?,
+            DumpCommand::Timeindex(_) => time_index(file, base_offset, &mut rows)?,
             DumpCommand::Producers(_) => producers(file, &mut rows)?,
         }
     }
@@ -161,45 +147,24 @@ fn base_offset(file: &Path, command: &DumpCommand) -> Result<i64, Failure> {
         DumpCommand::Timeindex(_) => "timeindex",
         DumpCommand::Producers(_) => "snapshot",
     };
-    let is_ours = file.extension().is_some_and(|found| found == extension);
-    let stem = file.file_stem().and_then(|stem| stem.to_str()).filter(|stem| is_ours && stem.len() == 20);
-    stem.and_then(|stem| stem.parse().ok()).ok_or_else(|| {
-        let message = format!("{}: expected a file name of 20 digits and .{extension}", file.display());
-        Failure::usage(file.display().to_string(), message)
-    })
-}
+    let has_extension = file.extension().is_some_and(|found| found == extension);
+    let stem = file.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
 
-fn unreadable(file: &Path, error: &std::io::Error) -> Failure {
-    let exit = if error.kind() == std::io::ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
-    Failure::local(exit, "UNREADABLE", file.display().to_string(), format!("{}: {error}", file.display()))
-}
-
-fn corrupt(file: &Path, message: impl Into<String>) -> Failure {
-    let name = file.display().to_string();
-    let message = format!("{name}: {}", message.into());
-    Failure::local(Exit::Failed, "DAMAGED", name, message)
-}
-
-fn read(file: &Path, rows: &mut RowStream<'_>) -> Option<Vec<u8>> {
-    match std::fs::read(file) {
-        Ok(bytes) => Some(bytes),
-        Err(error) => {
-            rows.fail(unreadable(file, &error));
-            None
-        }
+    if has_extension
+        && stem.len() == OFFSET_DIGITS
+        && let Ok(offset) = stem.parse()
+    {
+        return Ok(offset);
     }
-}
-
-fn report_trailing_bytes(file: &Path, rest: usize, rows: &mut RowStream<'_>) {
-    if rest > 0 {
-        rows.fail(corrupt(file, format!("{rest} bytes after the last complete entry")));
-    }
+    let message =
+        format!("{}: expected a file name of {OFFSET_DIGITS} digits and .{extension}", file.display());
+    Err(Failure::usage(file.display().to_string(), message))
 }
 
 fn segment(
     file: &Path,
     base_offset: i64,
-    records: bool,
+    prints_records: bool,
     rows: &mut RowStream<'_>,
 ) -> Result<(), CommandError> {
     let opened = File::open(file).and_then(|opened| Ok((opened.metadata()?.len(), opened)));
@@ -210,6 +175,7 @@ fn segment(
             return Ok(());
         }
     };
+
     for stored in BatchReader::new(BufReader::new(opened), base_offset, size) {
         let stored = match stored {
             Ok(stored) => stored,
@@ -218,7 +184,8 @@ fn segment(
                 break;
             }
         };
-        if records {
+
+        if prints_records {
             records_of(file, &stored, rows)?;
         } else {
             rows.row(&batch_row(file, &stored))?;
@@ -256,6 +223,7 @@ fn records_of(file: &Path, stored: &StoredBatch, rows: &mut RowStream<'_>) -> Re
     if stored.batch.header().record_count == 0 {
         return Ok(());
     }
+
     let mut records = match stored.batch.stream() {
         Ok(records) => records,
         Err(error) => {
@@ -263,6 +231,7 @@ fn records_of(file: &Path, stored: &StoredBatch, rows: &mut RowStream<'_>) -> Re
             return Ok(());
         }
     };
+
     while let Some(record) = records.next_record() {
         match record {
             Ok(record) => rows.row(&json!({
@@ -282,6 +251,28 @@ fn records_of(file: &Path, stored: &StoredBatch, rows: &mut RowStream<'_>) -> Re
     Ok(())
 }
 
+fn offset_index(file: &Path, base_offset: i64, rows: &mut RowStream<'_>) -> Result<(), CommandError> {
+    let Some(bytes) = read(file, rows) else { return Ok(()) };
+    let (entries, trailing_bytes) = offset_entries(&bytes, base_offset);
+
+    for OffsetIndexEntry { offset, position } in entries {
+        rows.row(&json!({ "file": file.to_string_lossy(), "offset": offset, "position": position }))?;
+    }
+    report_trailing_bytes(file, trailing_bytes, rows);
+    Ok(())
+}
+
+fn time_index(file: &Path, base_offset: i64, rows: &mut RowStream<'_>) -> Result<(), CommandError> {
+    let Some(bytes) = read(file, rows) else { return Ok(()) };
+    let (entries, trailing_bytes) = time_entries(&bytes, base_offset);
+
+    for TimeIndexEntry { timestamp, offset } in entries {
+        rows.row(&json!({ "file": file.to_string_lossy(), "timestamp": timestamp, "offset": offset }))?;
+    }
+    report_trailing_bytes(file, trailing_bytes, rows);
+    Ok(())
+}
+
 fn producers(file: &Path, rows: &mut RowStream<'_>) -> Result<(), CommandError> {
     let Some(bytes) = read(file, rows) else { return Ok(()) };
     let snapshot = match SnapshotRow::read_all(&bytes) {
@@ -291,6 +282,7 @@ fn producers(file: &Path, rows: &mut RowStream<'_>) -> Result<(), CommandError> 
             return Ok(());
         }
     };
+
     for row in snapshot {
         rows.row(&json!({
             "file": file.to_string_lossy(),
@@ -305,4 +297,32 @@ fn producers(file: &Path, rows: &mut RowStream<'_>) -> Result<(), CommandError> 
         }))?;
     }
     Ok(())
+}
+
+fn unreadable(file: &Path, error: &std::io::Error) -> Failure {
+    let exit = if error.kind() == std::io::ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
+    Failure::local(exit, "UNREADABLE", file.display().to_string(), format!("{}: {error}", file.display()))
+}
+
+fn corrupt(file: &Path, message: impl Into<String>) -> Failure {
+    let name = file.display().to_string();
+    let message = format!("{name}: {}", message.into());
+    Failure::local(Exit::Failed, "DAMAGED", name, message)
+}
+
+/// Reads a whole file. If it cannot, it adds the failure to `rows`.
+fn read(file: &Path, rows: &mut RowStream<'_>) -> Option<Vec<u8>> {
+    match std::fs::read(file) {
+        Ok(bytes) => Some(bytes),
+        Err(error) => {
+            rows.fail(unreadable(file, &error));
+            None
+        }
+    }
+}
+
+fn report_trailing_bytes(file: &Path, rest: usize, rows: &mut RowStream<'_>) {
+    if rest > 0 {
+        rows.fail(corrupt(file, format!("{rest} bytes after the last complete entry")));
+    }
 }

@@ -7,6 +7,7 @@ mod command_line;
 mod demo;
 mod doctor;
 mod dump;
+mod offline;
 mod recover;
 mod restore;
 mod server;

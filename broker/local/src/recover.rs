@@ -1,7 +1,7 @@
 //! `alluvium recover`: offline recovery after a majority of the cluster is lost. The preview runs the full recovery on
 //! an overlay disk that discards writes.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use alluvium_cli::{
     connection::context::Context,
@@ -14,28 +14,19 @@ use alluvium_cli::{
 };
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{Config, check_cluster_id};
-use alluvium_security::tls::Tls;
-use alluvium_service::{
-    broker::node_options,
-    clock::{Clock, entropy},
-    limits::Limits,
-    metrics,
-    startup::{peer_encryption, tier_options},
-};
+use alluvium_service::clock::entropy;
 use clap::Args;
 use log_store::{
     data_directory::identity,
     disk::{Disk, RealDisk, overlay::OverlayDisk},
 };
-use prometheus::IntGauge;
-use replication::{
-    NodeOptions, PeerEncryption,
-    metadata::BrokerInfo,
-    recover::{self, Outcome, Recovery, new_cluster_id, recover},
-};
+use replication::recover::{self, Outcome, Recovery, new_cluster_id, recover};
 use serde_json::json;
 
-use crate::doctor::{DirectoryArgs, load_with, restore_ownership};
+use crate::offline::{
+    DirectoryArgs, directories, load_config, not_a_data_directory, offline_options, peer_tls,
+    restore_ownership,
+};
 
 #[derive(Args)]
 #[command(
@@ -74,51 +65,32 @@ fn parse_cluster_id(id: &str) -> Result<String, &'static str> {
 }
 
 pub(crate) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
-    let config =
-        load_with(&arguments.directory, &[("--certs", "certs.dir", &arguments.certs)], &arguments.set)?;
-    let data = config.data_dir.display().to_string();
-    let failed = |error: &dyn std::fmt::Display| {
-        Failure::local(Exit::Failed, "NOT_RECOVERED", &data, error.to_string())
-    };
-    let Some(meta) = identity(&RealDisk, &config.data_dir).map_err(|error| failed(&error))? else {
-        return Err(Failure::usage(
-            "--data-dir",
-            format!("{data} is not a data directory: it has no meta.toml"),
-        )
-        .into());
-    };
-    if arguments.new_cluster == Some(None) && arguments.survivors.len() > 1 {
-        return Err(Failure::usage(
-            "--new-cluster",
-            "several survivors need the same new ID: give each --new-cluster=ID",
-        )
-        .into());
-    }
-    let new_cluster = arguments.new_cluster.clone().map(|id| id.unwrap_or_else(|| new_cluster_id(entropy)));
-    let recovery = |is_preview| Recovery {
+    let flags = [("--certs", "certs.dir", &arguments.certs)];
+    let config = load_config(&arguments.directory, &flags, &arguments.set)?;
+    let meta = identity(&RealDisk, &config.data_dir).map_err(|error| not_recovered(&config, error))?;
+    let node_id = meta.ok_or_else(|| not_a_data_directory(&config))?.node_id;
+
+    let mut recovery = Recovery {
         survivors: arguments.survivors.clone(),
-        new_cluster: new_cluster.clone(),
+        new_cluster: chosen_cluster_id(arguments)?,
         ignores_bucket: arguments.ignore_bucket,
-        is_preview,
+        is_preview: true,
     };
-    let recover_on = async |disk: Arc<dyn Disk>, recovery: &Recovery| {
-        let options = offline_options(&config, meta.node_id, disk, !recovery.ignores_bucket);
-        recover(options.map_err(|error| failed(&error))?, recovery).await.map_err(|error| failed(&error))
-    };
-    let mut result = recover_on(Arc::new(OverlayDisk::scratch()), &recovery(true)).await?;
-    let recovery = recovery(false);
+    let mut result = recover_on(Arc::new(OverlayDisk::scratch()), &config, node_id, &recovery).await?;
     if !result.has_changed {
         note("nothing to do: this node can start without any lost node");
         return report(&result).print(&context.terminal);
     }
+
     if !result.is_new_cluster {
-        let tls = peer_tls(&config).map_err(|error| failed(&error))?;
-        let warnings = result.check_others_are_down(tls).await.map_err(|error| failed(&error))?;
+        let tls = peer_tls(&config).map_err(|error| not_recovered(&config, error))?;
+        let warnings =
+            result.check_others_are_down(tls).await.map_err(|error| not_recovered(&config, error))?;
         for warning in warnings {
             warn(warning);
         }
     }
-    for line in preview(meta.node_id, config.has_bucket(), &recovery, &result) {
+    for line in preview(node_id, config.has_bucket(), &recovery, &result) {
         note(line);
     }
     if let Some(loss) = &result.known_loss {
@@ -127,52 +99,71 @@ pub(crate) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
              shows LOSS none. If another survivor has the same partitions, recover without this node, and start it on an empty directory"
         ));
     }
-    if arguments.consent.allows("Recover", vec![data.clone()], "directory").await? {
-        result = recover_on(Arc::new(RealDisk), &recovery).await?;
-        for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
-            restore_ownership(folder).map_err(|error| failed(&error))?;
+
+    let directory = config.data_dir.display().to_string();
+    if arguments.consent.allows("Recover", vec![directory], "directory").await? {
+        recovery.is_preview = false;
+        result = recover_on(Arc::new(RealDisk), &config, node_id, &recovery).await?;
+        for folder in directories(&config) {
+            restore_ownership(folder).map_err(|error| not_recovered(&config, error))?;
         }
-        note(match recovery.survivors.first().filter(|first| **first != meta.node_id) {
-            Some(first) => format!("recovered: start it with node {first} among its seeds"),
-            None if recovery.survivors.len() > 1 => format!(
-                "recovered: it belongs to cluster {}. Run the same command, with --survivors {} in this order, on each other survivor. Then \
-                 start them all, and run 'alluvium cluster recover --all' and 'alluvium transaction abort-hanging'",
-                result.cluster_id,
-                recovery.survivors.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
-            ),
-            None => format!(
-                "recovered: it belongs to cluster {}. Start it, and run 'alluvium transaction abort-hanging'",
-                result.cluster_id
-            ),
-        });
+        note(next_steps(node_id, &recovery, &result));
     }
     report(&result).print(&context.terminal)
 }
 
-/// Options for opening a node only for recovery, with no listeners or peer connections.
-pub(crate) fn offline_options(
-    config: &Config,
-    node_id: i32,
-    disk: Arc<dyn Disk>,
-    uses_bucket: bool,
-) -> Result<NodeOptions, String> {
-    let fsync_seconds = metrics::fsync_seconds().map_err(|error| error.to_string())?;
-    let limits = Limits::raise();
-    let tier = if uses_bucket { tier_options(config, &limits)? } else { None };
-    let options = node_options(config, disk, &Clock::system(), &[], |_| {}, &limits, fsync_seconds);
-    Ok(NodeOptions {
-        broker: BrokerInfo { id: node_id, ..options.broker },
-        cluster_id: None,
-        tier,
-        ..options
-    })
+/// The ID that `--new-cluster` asks for.
+fn chosen_cluster_id(arguments: &RecoverArgs) -> Result<Option<String>, Failure> {
+    match &arguments.new_cluster {
+        None => Ok(None),
+        Some(Some(id)) => Ok(Some(id.clone())),
+        Some(None) if arguments.survivors.len() > 1 => {
+            let message = "several survivors need the same new ID: give each --new-cluster=ID";
+            Err(Failure::usage("--new-cluster", message))
+        }
+        Some(None) => Ok(Some(new_cluster_id(entropy))),
+    }
 }
 
-pub(crate) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
-    let Some(settings) = &config.security.peer_tls else { return Ok(None) };
-    let expiry = IntGauge::new("expiry", "unused").map_err(|error| error.to_string())?;
-    let tls = Tls::start(settings, config.peer_audience(), expiry, &tokio::runtime::Handle::current())?;
-    Ok(Some(peer_encryption(tls, config.security.is_peer_tls_required)))
+async fn recover_on(
+    disk: Arc<dyn Disk>,
+    config: &Config,
+    node_id: i32,
+    recovery: &Recovery,
+) -> Result<recover::Report, Failure> {
+    let uses_bucket = !recovery.ignores_bucket;
+    let options =
+        offline_options(config, node_id, disk, uses_bucket).map_err(|error| not_recovered(config, error))?;
+
+    recover(options, recovery).await.map_err(|error| not_recovered(config, error))
+}
+
+fn not_recovered(config: &Config, error: impl Display) -> Failure {
+    Failure::local(Exit::Failed, "NOT_RECOVERED", config.data_dir.display().to_string(), error.to_string())
+}
+
+/// The other survivor whose metadata this node takes; `None` if it keeps its own.
+fn metadata_source(node_id: i32, recovery: &Recovery) -> Option<i32> {
+    recovery.survivors.first().copied().filter(|first| *first != node_id)
+}
+
+fn next_steps(node_id: i32, recovery: &Recovery, result: &recover::Report) -> String {
+    if let Some(first) = metadata_source(node_id, recovery) {
+        return format!("recovered: start it with node {first} among its seeds");
+    }
+
+    let cluster_id = &result.cluster_id;
+    if recovery.survivors.len() <= 1 {
+        return format!(
+            "recovered: it belongs to cluster {cluster_id}. Start it, and run 'alluvium transaction abort-hanging'"
+        );
+    }
+
+    let survivors = recovery.survivors.iter().map(i32::to_string).collect::<Vec<_>>().join(",");
+    format!(
+        "recovered: it belongs to cluster {cluster_id}. Run the same command, with --survivors {survivors} in this order, on each other survivor. Then \
+         start them all, and run 'alluvium cluster recover --all' and 'alluvium transaction abort-hanging'"
+    )
 }
 
 /// Describes what the recovery will do and what may be lost, as notes for the user.
@@ -180,7 +171,7 @@ fn preview(node: i32, has_bucket: bool, recovery: &Recovery, result: &recover::R
     let end = result
         .metadata_end
         .map_or("is empty".to_owned(), |end| format!("ends at epoch {}, entry {}", end.term, end.index));
-    let mut lines = vec![match recovery.survivors.first().filter(|first| **first != node) {
+    let mut lines = vec![match metadata_source(node, recovery) {
         Some(first) => {
             format!(
                 "node {node} takes the metadata of node {first}; its own {end}. It keeps the replicas that this metadata assigns to it. If its \
@@ -194,6 +185,7 @@ fn preview(node: i32, has_bucket: bool, recovery: &Recovery, result: &recover::R
     if has_bucket && !recovery.ignores_bucket && !result.is_new_cluster {
         lines.push("later topics, partitions and topic settings that the bucket has are kept".to_owned());
     }
+
     let lost = result.lost.iter().map(i32::to_string).collect::<Vec<_>>().join(", ");
     if result.is_new_cluster {
         lines.push("the cluster gets a new ID, and no node of the old one can connect to it".to_owned());
@@ -205,7 +197,8 @@ fn preview(node: i32, has_bucket: bool, recovery: &Recovery, result: &recover::R
     if !lost.is_empty() {
         lines.push("topics with min.insync.replicas above 1 reject acks=all until they have enough replicas again, or it is lowered".to_owned());
     }
-    for (outcome, words) in [
+
+    for (outcome, consequence) in [
         (Outcome::Served, "may lack the last acknowledged records"),
         (
             Outcome::FromBucket,
@@ -221,8 +214,10 @@ fn preview(node: i32, has_bucket: bool, recovery: &Recovery, result: &recover::R
         ),
         (Outcome::Corrupt, "will stay offline: see 'alluvium doctor'"),
     ] {
-        let count = result.partitions.iter().filter(|it| it.outcome == outcome).count();
-        lines.extend((count > 0).then(|| format!("{} {words}", count_of(count, "partition"))));
+        let count = result.partitions.iter().filter(|partition| partition.outcome == outcome).count();
+        if count > 0 {
+            lines.push(format!("{} {consequence}", count_of(count, "partition")));
+        }
     }
     lines
 }
@@ -236,11 +231,12 @@ fn report(result: &recover::Report) -> Report {
         Column::left("STATE", "state"),
     ];
     let mut report = Report::new("recover", &columns);
-    for it in &result.partitions {
-        let (loss, state) = match it.outcome {
+
+    for partition in &result.partitions {
+        let (loss, state) = match partition.outcome {
             Outcome::Served | Outcome::FromBucket => ("possible", "online"),
             Outcome::Complete | Outcome::KeepsMajority
-                if result.known_loss.is_some() && it.end_offset.is_some() =>
+                if result.known_loss.is_some() && partition.end_offset.is_some() =>
             {
                 ("possible", "online")
             }
@@ -249,7 +245,14 @@ fn report(result: &recover::Report) -> Report {
             Outcome::Empty => ("all", "online"),
             Outcome::Corrupt => ("possible", "corrupt"),
         };
-        report.row(json!({ "topic": &*it.topic, "partition": it.partition, "end_offset": it.end_offset, "loss": loss, "state": state }));
+
+        report.row(json!({
+            "topic": &*partition.topic,
+            "partition": partition.partition,
+            "end_offset": partition.end_offset,
+            "loss": loss,
+            "state": state,
+        }));
     }
     report
 }

@@ -2,7 +2,7 @@
 
 mod if_new;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use alluvium_cli::{
     connection::context::Context,
@@ -22,11 +22,9 @@ use log_store::disk::RealDisk;
 use replication::restore::{Restore, Restored, RestoredPartition, restore};
 use serde_json::json;
 
-use crate::{
-    doctor::{DirectoryArgs, load_with, restore_ownership},
-    recover::offline_options,
-};
+use crate::offline::{DirectoryArgs, directories, load_config, offline_options, restore_ownership};
 
+/// A message lists at most this many topics or groups.
 const MAX_NAMES: usize = 10;
 
 #[derive(Args)]
@@ -70,46 +68,25 @@ pub(crate) struct RestoreArgs {
 
 pub(crate) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Exit, CommandError> {
     let flags = [("--from", URL, &arguments.from), ("--node-id", "node.id", &arguments.node_id)];
-    let config = load_with(&arguments.directory, &flags, &arguments.set)?;
-    let url = &config.values[URL].0;
-    if url.is_empty() {
+    let config = load_config(&arguments.directory, &flags, &arguments.set)?;
+    if bucket_url(&config).is_empty() {
         return Err(Failure::usage("--from", "the bucket is missing: pass --from URL").into());
     }
-    let failed =
-        |error: &dyn std::fmt::Display| Failure::local(Exit::Failed, "NOT_RESTORED", url, error.to_string());
+
     if arguments.if_new_cluster
-        && let Some(reason) = if_new::reason_to_skip(&config).await.map_err(|error| failed(&error))?
+        && let Some(reason) =
+            if_new::reason_to_skip(&config).await.map_err(|error| not_restored(&config, error))?
     {
         note(format!("nothing to restore: {reason}"));
         return Ok(Exit::Success);
     }
-    let attempt = async |archive: Option<String>, is_dry_run: bool| {
-        let _progress = Progress::start("{spinner} reading the bucket, {elapsed}");
-        let options =
-            offline_options(&config, config.node_id, Arc::new(RealDisk), true).map_err(|it| failed(&it))?;
-        let takes_over = arguments.take_over;
-        let request = Restore {
-            archive,
-            takes_over,
-            is_forced: arguments.force,
-            is_dry_run,
-            accepts_loss: arguments.accept_loss,
-            lower_offsets,
-            unfinished_jobs,
-        };
-        restore(options, &request)
-            .await
-            .inspect(|restored| {
-                for loss in &restored.losses {
-                    warn(loss);
-                }
-            })
-            .map_err(|it| failed(&it))
-    };
-    let previews = arguments.take_over || arguments.consent.is_dry_run();
-    let mut restored = attempt(arguments.archive.clone(), previews).await?;
+
+    // A take-over is previewed and confirmed first. A clone changes nothing that exists.
+    let has_preview = arguments.take_over || arguments.consent.is_dry_run();
+    let mut restored = attempt(&config, arguments, arguments.archive.clone(), has_preview).await?;
     describe(&restored);
-    if previews {
+
+    if has_preview {
         let effect = format!(
             "{}: its nodes, and those of any earlier take-over, will reject writes, and must stay off",
             restored.source_cluster_id
@@ -118,22 +95,61 @@ pub(crate) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Ex
             note("nothing was changed");
             return report(&restored).print(&context.terminal);
         }
+
         let previewed_ms = restored.checkpoint_ms;
-        restored = attempt(Some(restored.archive.to_string()), false).await?;
+        restored = attempt(&config, arguments, Some(restored.archive.to_string()), false).await?;
         if restored.checkpoint_ms != previewed_ms {
             describe_offsets(&restored);
         }
     }
-    for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
-        restore_ownership(folder).map_err(|it| failed(&it))?;
+
+    for folder in directories(&config) {
+        restore_ownership(folder).map_err(|error| not_restored(&config, error))?;
     }
     let exit = report(&restored).print(&context.terminal);
     print_next_steps(&config, &restored, arguments.take_over);
     exit
 }
 
+/// Restores `archive`, or only previews that, and warns of what is lost.
+async fn attempt(
+    config: &Config,
+    arguments: &RestoreArgs,
+    archive: Option<String>,
+    is_dry_run: bool,
+) -> Result<Restored, Failure> {
+    let _progress = Progress::start("{spinner} reading the bucket, {elapsed}");
+    let options = offline_options(config, config.node_id, Arc::new(RealDisk), true)
+        .map_err(|error| not_restored(config, error))?;
+    let request = Restore {
+        archive,
+        takes_over: arguments.take_over,
+        is_forced: arguments.force,
+        is_dry_run,
+        accepts_loss: arguments.accept_loss,
+        lower_offsets,
+        unfinished_jobs,
+    };
+
+    let restored = restore(options, &request).await.map_err(|error| not_restored(config, error))?;
+    for loss in &restored.losses {
+        warn(loss);
+    }
+    Ok(restored)
+}
+
+fn bucket_url(config: &Config) -> &str {
+    let (url, _origin) = &config.values[URL];
+    url
+}
+
+fn not_restored(config: &Config, error: impl Display) -> Failure {
+    Failure::local(Exit::Failed, "NOT_RESTORED", bucket_url(config), error.to_string())
+}
+
+/// Says what the archive holds, and warns of the topics whose records it lacks.
 fn describe(restored: &Restored) {
-    let partitions = || restored.partitions.iter().filter(|it| !is_internal(&it.topic));
+    let partitions = || restored.partitions.iter().filter(|partition| !is_internal(&partition.topic));
     let topics: BTreeSet<_> = partitions().map(|partition| &*partition.topic).collect();
     note(format!(
         "archive {} of cluster {} has {} and {}, as of {}",
@@ -150,6 +166,7 @@ fn describe(restored: &Restored) {
     if !local.is_empty() {
         warn(format!("the settings disable the uploads of {}", named(&local, "topic")));
     }
+
     let uploaded: BTreeSet<_> =
         partitions().filter(|partition| partition.has_manifest).map(|partition| &*partition.topic).collect();
     let empty = &topics - &uploaded;
@@ -158,6 +175,7 @@ fn describe(restored: &Restored) {
     }
 }
 
+/// Says up to which time the offsets of groups and queues agree with the records.
 fn describe_offsets(restored: &Restored) {
     let Some(checkpoint_ms) = restored.checkpoint_ms else {
         let has_offsets =
@@ -170,6 +188,7 @@ fn describe_offsets(restored: &Restored) {
         }
         return;
     };
+
     let exception = if restored.losses.is_empty() { "" } else { ", apart from the losses above" };
     note(format!(
         "the offsets of groups and queues are as of {}, and each uploaded partition is complete up to then{exception}",
@@ -189,7 +208,7 @@ fn describe_offsets(restored: &Restored) {
     }
 }
 
-/// Such as `2 topics: a, b`.
+/// Counts and lists names, as in `2 topics: a, b`.
 fn named(names: &BTreeSet<&str>, noun: &str) -> String {
     let mut shown: Vec<_> = names.iter().copied().take(MAX_NAMES).collect();
     if names.len() > MAX_NAMES {
@@ -207,16 +226,18 @@ fn print_next_steps(config: &Config, restored: &Restored, takes_over: bool) {
             named(&restarted, "group")
         ));
     }
+
     if takes_over {
         note(format!("restored cluster {}. Its old nodes must stay off", restored.cluster_id));
     } else {
         note(format!("restored a clone, cluster {}, which uploads nothing", restored.cluster_id));
     }
+
     note(format!(
         "start it with the same keys, endpoint and security settings: alluvium server --data-dir {} --node-id {} --set {URL}={}",
         config.data_dir.display(),
         config.node_id,
-        config.values[URL].0
+        bucket_url(config)
     ));
     if takes_over {
         note(
@@ -236,18 +257,25 @@ fn report(restored: &Restored) -> Report {
         Column::left("RECORDS", "records"),
     ];
     let mut report = Report::new("restore", &columns);
-    for it in restored.partitions.iter().filter(|it| it.has_manifest || !is_internal(&it.topic)) {
-        let records = match (it.has_manifest, it.is_downloaded) {
-            (false, _) => "none",
-            (true, true) => "local",
-            (true, false) => "remote",
+
+    for partition in &restored.partitions {
+        if is_internal(&partition.topic) && !partition.has_manifest {
+            continue;
+        }
+
+        let records = if !partition.has_manifest {
+            "none"
+        } else if partition.is_downloaded {
+            "local"
+        } else {
+            "remote"
         };
         report.row(json!({
-            "topic": &*it.topic,
-            "partition": it.partition,
-            "start_offset": it.offsets.start,
-            "end_offset": it.offsets.end,
-            "bytes": it.bytes,
+            "topic": &*partition.topic,
+            "partition": partition.partition,
+            "start_offset": partition.offsets.start,
+            "end_offset": partition.offsets.end,
+            "bytes": partition.bytes,
             "records": records,
         }));
     }

@@ -156,6 +156,25 @@ pub(crate) fn run(server: Server, arguments: ServerArgs, terminal: &Terminal) ->
     }
 }
 
+/// Loads the configuration that a broker with the command line `words` would have in this process's environment.
+/// A command line other than `alluvium server` counts as one without flags.
+pub(crate) fn config_of_command_line(words: &[&OsStr]) -> Result<Config, String> {
+    let arguments = server_arguments(words)
+        .or_else(|| server_arguments(&["alluvium", "server"].map(OsStr::new)))
+        .ok_or("a variable of `alluvium server` is malformed")?;
+
+    let sources = Sources::from_environment().map_err(|error| error.to_string())?;
+    load(&arguments, sources).map_err(|failure| failure.message)
+}
+
+fn server_arguments(words: &[&OsStr]) -> Option<ServerArgs> {
+    let matches = command_line().try_get_matches_from(words).ok()?;
+    match Arguments::from_arg_matches(&matches).ok()?.command {
+        Command::Server(arguments) => Some(arguments),
+        _ => None,
+    }
+}
+
 /// Splits the arguments of `--set`, and converts their units.
 pub(crate) fn parse_settings(pairs: &[String]) -> Result<Vec<(String, String)>, Failure> {
     let parse = |pair: &String| {
@@ -167,6 +186,139 @@ pub(crate) fn parse_settings(pairs: &[String]) -> Result<Vec<(String, String)>, 
         Ok((name.to_owned(), value))
     };
     pairs.iter().map(parse).collect()
+}
+
+fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandError> {
+    let config = load(&arguments, Sources::from_environment().map_err(|error| reject(&error))?)?;
+    if arguments.print_statement {
+        writeln!(io::stdout(), "{}", json!(config.statement()))?;
+        return Ok(Exit::Success);
+    }
+    if arguments.check_config {
+        check_config(&config).map_err(|error| reject(&error))?;
+        return print_config(&config, terminal);
+    }
+
+    let sockets = if arguments.sockets_from_stdin { Some(Arc::new(receive_sockets()?)) } else { None };
+    apply_test_flags(&arguments);
+    let fault_switch = arguments.simulate_power_cuts.as_ref().and_then(|faults| faults.switch.clone());
+    let options = ServerOptions {
+        config,
+        ephemeral: arguments.ephemeral,
+        print_ready: arguments.print_ready.is_some(),
+        temporary: std::env::temp_dir(),
+        disk: match arguments.simulate_power_cuts {
+            Some(faults) => Arc::new(OverlayDisk::new(faults)),
+            None => Arc::new(RealDisk),
+        },
+    };
+    if arguments.until_stdin_ends {
+        std::thread::spawn(terminate_when_stdin_ends);
+    }
+
+    (server.run)(sockets, options, fault_switch)
+        .map_err(|error| Failure::local(Exit::Failed, "SERVER", "server", format!("{error:#}")))?;
+    Ok(Exit::Success)
+}
+
+fn receive_sockets() -> Result<Sockets, Failure> {
+    Sockets::receive(io::stdin()).map_err(|error| {
+        Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
+    })
+}
+
+/// Applies the flags for tests that concern the whole process.
+fn apply_test_flags(arguments: &ServerArgs) {
+    if let Some(seed) = arguments.draw_thresholds {
+        log_store::threshold::draw_for_process(seed);
+    }
+    #[cfg(debug_assertions)]
+    replication::metadata::features::lower_for_process(arguments.support_level.iter().cloned().collect());
+    SYSTEM_OFFSET_MS.store(arguments.simulate_clock_offset.unwrap_or(0), Ordering::Relaxed);
+}
+
+fn terminate_when_stdin_ends() {
+    // Block until EOF, which comes when the parent process exits.
+    let _ = io::copy(&mut io::stdin(), &mut io::sink());
+    let _ = kill_process(getpid(), Signal::TERM);
+}
+
+/// Loads the configuration from the flags and `sources`.
+fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
+    if arguments.ephemeral && arguments.data_dir.is_some() {
+        return Err(Failure::usage("--ephemeral", "--ephemeral and --data-dir cannot be used together"));
+    }
+    if arguments.port.is_some() && !arguments.listen.is_empty() {
+        return Err(Failure::usage("--port", "--port and --listen cannot be used together"));
+    }
+
+    for (flag, setting) in SETTING_FLAGS {
+        let variable = variable(flag);
+        // The loader reads a setting's own variable.
+        if variable != environment_name(setting)
+            && let Some(value) = sources.environment.get(&variable).cloned()
+        {
+            sources.variables.push((variable, setting, value));
+        }
+    }
+
+    sources.file.clone_from(&arguments.config);
+    sources.known_variables = variables(&command_line());
+    sources.set.extend(parse_settings(&arguments.set)?);
+    for (name, value) in parse_settings(&arguments.fallback)? {
+        sources.add_fallback(&name, value).map_err(|error| reject(&error))?;
+    }
+
+    if arguments.ephemeral && arguments.config.is_none() {
+        // These come first, so that the flags below override them.
+        sources.flags.extend(ephemeral_defaults(&sources));
+    }
+    add_flags(arguments, &mut sources);
+
+    let config = Config::load(&sources).map_err(|error| reject(&error))?;
+    if !arguments.ephemeral {
+        config.check_no_data_is_abandoned(&sources).map_err(|error| reject(&error))?;
+    }
+    Ok(config)
+}
+
+/// Adds the flags that stand for a setting.
+fn add_flags(arguments: &ServerArgs, sources: &mut Sources) {
+    let mut flag = |name: &'static str, setting: &'static str, value: Option<String>| {
+        if let Some(value) = value {
+            sources.flags.push((name, setting, value));
+        }
+    };
+    let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
+
+    flag("--data-dir", "log.dir", arguments.data_dir.clone());
+    flag("--node-id", "node.id", arguments.node_id.clone());
+    flag("--listen", "listeners", list(&arguments.listen));
+    flag("--port", "listeners", arguments.port.map(|port| format!("PLAINTEXT://127.0.0.1:{port}")));
+    flag("--advertise", "advertised.listeners", list(&arguments.advertise));
+    flag("--admin-listen", "admin.listen", arguments.admin_listen.clone());
+    flag("--peer-listen", "peer.listen", arguments.peer_listen.clone());
+    flag("--peer-advertise", "peer.advertise", arguments.peer_advertise.clone());
+    flag("--seeds", "peer.seeds", arguments.seeds.clone());
+    flag("--secure", "secure", arguments.secure.then(|| true.to_string()));
+    flag("--admin-password-file", "admin.password.file", arguments.admin_password_file.clone());
+    flag("--certs", "certs.dir", arguments.certs.clone());
+}
+
+/// Default listeners for `--ephemeral`, unless a variable or `--set` has them. They use port 0, so that many brokers can
+/// run at once.
+fn ephemeral_defaults(sources: &Sources) -> Vec<(&'static str, &'static str, String)> {
+    let is_given = |name: &str| {
+        sources.environment.contains_key(&environment_name(name))
+            || sources.variables.iter().any(|(_, setting, _)| *setting == name)
+            || sources.set.iter().any(|(setting, _)| setting == name)
+    };
+
+    [("listeners", "PLAINTEXT://127.0.0.1:0"), ("admin.listen", "127.0.0.1:0")]
+        .into_iter()
+        .filter(|(name, _)| !is_given(name))
+        .map(|(name, value)| ("--ephemeral", name, value.to_owned()))
+        .collect()
 }
 
 /// Prints every setting with its origin: as TOML in table mode, otherwise as rows.
@@ -183,6 +335,7 @@ fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandErr
         }
         return report.print(terminal);
     }
+
     let mut out = io::stdout().lock();
     for (name, value, origin) in config.shown() {
         // Quote the key: in TOML, dots in a bare key would create nested tables.
@@ -211,138 +364,6 @@ fn parse_feature_level(text: &str) -> Result<(String, i16), &'static str> {
     let (feature, level) = text.split_once('=').ok_or("expected FEATURE=LEVEL")?;
     let level = level.parse().or(Err("the level is not a number"))?;
     Ok((feature.to_owned(), level))
-}
-
-fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandError> {
-    let config = load(&arguments, Sources::from_environment().map_err(|error| reject(&error))?)?;
-    if arguments.print_statement {
-        writeln!(io::stdout(), "{}", json!(config.statement()))?;
-        return Ok(Exit::Success);
-    }
-    if arguments.check_config {
-        check_config(&config).map_err(|error| reject(&error))?;
-        return print_config(&config, terminal);
-    }
-    let sockets = arguments.sockets_from_stdin.then(|| Sockets::receive(io::stdin())).transpose();
-    let sockets = sockets.map_err(|error| {
-        Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
-    })?;
-    if let Some(seed) = arguments.draw_thresholds {
-        log_store::threshold::draw_for_process(seed);
-    }
-    #[cfg(debug_assertions)]
-    replication::metadata::features::lower_for_process(arguments.support_level.iter().cloned().collect());
-    SYSTEM_OFFSET_MS.store(arguments.simulate_clock_offset.unwrap_or(0), Ordering::Relaxed);
-    let fault_switch = arguments.simulate_power_cuts.as_ref().and_then(|it| it.switch.clone());
-    let options = ServerOptions {
-        config,
-        ephemeral: arguments.ephemeral,
-        print_ready: arguments.print_ready.is_some(),
-        temporary: std::env::temp_dir(),
-        disk: match arguments.simulate_power_cuts {
-            Some(faults) => Arc::new(OverlayDisk::new(faults)),
-            None => Arc::new(RealDisk),
-        },
-    };
-    if arguments.until_stdin_ends {
-        std::thread::spawn(|| {
-            // Block until EOF, which comes when the parent process exits.
-            let _ = io::copy(&mut io::stdin(), &mut io::sink());
-            let _ = kill_process(getpid(), Signal::TERM);
-        });
-    }
-    (server.run)(sockets.map(Arc::new), options, fault_switch)
-        .map(|()| Exit::Success)
-        .map_err(|error| Failure::local(Exit::Failed, "SERVER", "server", format!("{error:#}")).into())
-}
-
-/// Loads the configuration from the flags and `sources`.
-fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
-    for (one, other, both) in [
-        ("--ephemeral", "--data-dir", arguments.ephemeral && arguments.data_dir.is_some()),
-        ("--port", "--listen", arguments.port.is_some() && !arguments.listen.is_empty()),
-    ] {
-        if both {
-            return Err(Failure::usage(one, format!("{one} and {other} cannot be used together")));
-        }
-    }
-    for (flag, setting) in SETTING_FLAGS {
-        let variable = variable(flag);
-        // The loader reads a setting's own variable.
-        if variable != environment_name(setting)
-            && let Some(value) = sources.environment.get(&variable).cloned()
-        {
-            sources.variables.push((variable, setting, value));
-        }
-    }
-    sources.file.clone_from(&arguments.config);
-    sources.known_variables = variables(&command_line());
-    sources.set.extend(parse_settings(&arguments.set)?);
-    for (name, value) in parse_settings(&arguments.fallback)? {
-        sources.add_fallback(&name, value).map_err(|error| reject(&error))?;
-    }
-    if arguments.ephemeral && arguments.config.is_none() {
-        // These come first, so that the flags below override them.
-        sources.flags.extend(ephemeral_defaults(&sources));
-    }
-    let mut flag = |name: &'static str, setting: &'static str, value: Option<String>| {
-        if let Some(value) = value {
-            sources.flags.push((name, setting, value));
-        }
-    };
-    let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
-    flag("--data-dir", "log.dir", arguments.data_dir.clone());
-    flag("--node-id", "node.id", arguments.node_id.clone());
-    flag("--listen", "listeners", list(&arguments.listen));
-    flag("--port", "listeners", arguments.port.map(|port| format!("PLAINTEXT://127.0.0.1:{port}")));
-    flag("--advertise", "advertised.listeners", list(&arguments.advertise));
-    flag("--admin-listen", "admin.listen", arguments.admin_listen.clone());
-    flag("--peer-listen", "peer.listen", arguments.peer_listen.clone());
-    flag("--peer-advertise", "peer.advertise", arguments.peer_advertise.clone());
-    flag("--seeds", "peer.seeds", arguments.seeds.clone());
-    flag("--secure", "secure", arguments.secure.then(|| true.to_string()));
-    flag("--admin-password-file", "admin.password.file", arguments.admin_password_file.clone());
-    flag("--certs", "certs.dir", arguments.certs.clone());
-
-    let config = Config::load(&sources).map_err(|error| reject(&error))?;
-    if !arguments.ephemeral {
-        config.check_no_data_is_abandoned(&sources).map_err(|error| reject(&error))?;
-    }
-    Ok(config)
-}
-
-/// Loads the configuration that a broker with the command line `words` would have in this process's environment.
-/// A command line other than `alluvium server` counts as one without flags.
-pub(crate) fn config_of_command_line(words: &[&OsStr]) -> Result<Config, String> {
-    let arguments = server_arguments(words)
-        .or_else(|| server_arguments(&["alluvium", "server"].map(OsStr::new)))
-        .ok_or("a variable of `alluvium server` is malformed")?;
-
-    let sources = Sources::from_environment().map_err(|error| error.to_string())?;
-    load(&arguments, sources).map_err(|failure| failure.message)
-}
-
-fn server_arguments(words: &[&OsStr]) -> Option<ServerArgs> {
-    let matches = command_line().try_get_matches_from(words).ok()?;
-    match Arguments::from_arg_matches(&matches).ok()?.command {
-        Command::Server(arguments) => Some(arguments),
-        _ => None,
-    }
-}
-
-/// Default listeners for `--ephemeral`, unless a variable or `--set` has them. They use port 0, so that many brokers can
-/// run at once.
-fn ephemeral_defaults(sources: &Sources) -> Vec<(&'static str, &'static str, String)> {
-    let is_given = |name: &str| {
-        sources.environment.contains_key(&environment_name(name))
-            || sources.variables.iter().any(|(_, setting, _)| *setting == name)
-            || sources.set.iter().any(|(setting, _)| setting == name)
-    };
-    [("listeners", "PLAINTEXT://127.0.0.1:0"), ("admin.listen", "127.0.0.1:0")]
-        .into_iter()
-        .filter(|(name, _)| !is_given(name))
-        .map(|(name, value)| ("--ephemeral", name, value.to_owned()))
-        .collect()
 }
 
 fn reject(error: &ConfigError) -> Failure {

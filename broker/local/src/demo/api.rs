@@ -1,8 +1,9 @@
 //! The demo's HTTP client.
 
+use alluvium_api::queues::{Delivery, Received};
 use alluvium_client::failure::Failure;
 use anyhow::Context;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::Value;
 use ureq::{Agent, http::Request};
 
@@ -11,27 +12,6 @@ use super::failover::{Failover, REQUEST_TIMEOUT};
 pub(super) struct Api {
     agent: Agent,
     pub(super) failover: Failover,
-}
-
-/// The fields of a response to `receive` that the demo's workers use.
-#[derive(Default, Deserialize)]
-pub(super) struct Received {
-    pub(super) records: Vec<Delivery>,
-}
-
-#[derive(Deserialize)]
-pub(super) struct Delivery {
-    pub(super) receipt: String,
-    /// A string, `{"base64": ".."}` or null.
-    #[serde(default)]
-    pub(super) value: Value,
-}
-
-impl Received {
-    /// A response with status 409 has no records.
-    pub(super) fn of(response: Value) -> Self {
-        serde_json::from_value(response).unwrap_or_default()
-    }
 }
 
 impl Api {
@@ -76,6 +56,11 @@ impl Api {
         let response = tokio::task::spawn_blocking(move || exchange(&agent, request)).await?;
         response.with_context(|| format!("{method} {path}"))
     }
+}
+
+/// The records in a response to `receive`. One with status 409 has none.
+pub(super) fn deliveries(response: Value) -> Vec<Delivery> {
+    serde_json::from_value(response).map(|received: Received| received.records).unwrap_or_default()
 }
 
 fn exchange(agent: &Agent, request: Request<String>) -> anyhow::Result<Value> {

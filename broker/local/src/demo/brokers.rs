@@ -7,8 +7,7 @@ use std::{
         fd::OwnedFd,
         unix::{net::UnixStream, process::CommandExt},
     },
-    path::PathBuf,
-    process::{Child, Command, Stdio},
+    process::{Child, ChildStderr, Command, Stdio},
     sync::Arc,
     thread::JoinHandle,
     time::{Duration, Instant},
@@ -17,7 +16,7 @@ use std::{
 use alluvium_client::failure::Exit;
 use alluvium_config::Config;
 use alluvium_service::launch::{Addresses, Ephemeral, ServerOptions, Sockets};
-use serde_json::Value;
+use serde::Deserialize;
 use tokio::{sync::oneshot, task::JoinSet};
 
 use super::{DemoArgs, Failure, device, ports, storage::Storage};
@@ -29,7 +28,7 @@ const WAL_FILE_BYTES: &str = "4194304";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Broker settings as (name, value) pairs.
-type Set = Vec<(&'static str, String)>;
+type BrokerSettings = Vec<(&'static str, String)>;
 
 pub(super) struct Brokers {
     members: Vec<Member>,
@@ -39,7 +38,7 @@ pub(super) struct Brokers {
 }
 
 struct Member {
-    set: Set,
+    settings: BrokerSettings,
     handle: BrokerHandle,
 }
 
@@ -63,80 +62,46 @@ struct Process {
     _rejecting: JoinSet<std::io::Result<()>>,
 }
 
-fn address(listener: &TcpListener) -> Result<String, Failure> {
-    listener
-        .local_addr()
-        .map(|address| address.to_string())
-        .map_err(|error| failed("cannot get the listener's address", error))
-}
-
-fn failed(what: &str, error: impl std::fmt::Display) -> Failure {
-    Failure::local(Exit::Failed, "SERVER", "broker", format!("{what}: {error}"))
-}
-
 impl Brokers {
     /// Starts the brokers. Each returned receiver yields a broker's addresses once that broker is ready for clients.
     pub(super) fn start(
         server: Server,
         arguments: &DemoArgs,
     ) -> Result<(Self, Vec<oneshot::Receiver<Addresses>>), Failure> {
-        let temporary = match &arguments.keep {
-            Some(_) => None,
+        let (folder, temporary) = match &arguments.keep {
+            Some(folder) => (folder.clone(), None),
             None => {
-                let made = Ephemeral::create(&std::env::temp_dir());
-                Some(made.map_err(|error| failed("cannot create a temporary directory", error))?)
+                let temporary = Ephemeral::create(&std::env::temp_dir())
+                    .map_err(|error| failed("cannot create a temporary directory", error))?;
+                (temporary.data_dir(), Some(temporary))
             }
         };
-        let folder = match (&arguments.keep, &temporary) {
-            (Some(folder), _) => folder.clone(),
-            (None, Some(temporary)) => temporary.data_dir(),
-            (None, None) => PathBuf::new(),
-        };
+
         // If the data directory comes from an earlier single-broker demo, start one broker and ignore `--nodes`.
         let count = if folder.join("meta.toml").is_file() { 1 } else { arguments.nodes };
         let sockets =
             ports::bind(arguments.port, count).map_err(|error| failed("the broker did not start", error))?;
         let peers = sockets.iter().map(|sockets| address(&sockets.peer)).collect::<Result<Vec<_>, _>>()?;
+
         let mut brokers = Self { members: Vec::new(), storage: Storage::new(folder, count), temporary };
         let mut ready = Vec::new();
         for (index, sockets) in sockets.into_iter().enumerate() {
-            let data = &brokers.storage.brokers[index];
-            let mut set: Set = vec![
-                ("node.id", (index + 1).to_string()),
-                ("listeners", format!("PLAINTEXT://{}", address(&sockets.kafka)?)),
-                ("admin.listen", address(&sockets.admin)?),
-                ("http.listen", address(&sockets.http)?),
-                ("amqp.listen", address(&sockets.amqp)?),
-                ("mqtt.listen", address(&sockets.mqtt)?),
-                ("mqtt.topic", device::TOPIC.to_owned()),
-                ("http.allowed.origins", "http://localhost:*,http://127.0.0.1:*".to_owned()),
-                ("log.dir", data.display().to_string()),
-                ("group.initial.rebalance.delay.ms", "0".to_owned()),
-                // The demo has few partitions, so it can afford per-partition metrics.
-                ("metrics.partition.level", "all".to_owned()),
-            ];
-            if count > 1 {
-                set.extend([("peer.listen", peers[index].clone()), ("peer.seeds", peers.join(","))]);
-                // The default would delay the start by two seconds, for the sake of disks that are lost.
-                set.push(("cluster.bootstrap", "majority".to_owned()));
-            }
-            if arguments.keep.is_none() || arguments.has_burst() {
-                set.push(("wal.file.bytes", WAL_FILE_BYTES.to_owned()));
-            }
+            let settings = settings_of(arguments, index, &sockets, &brokers.storage, &peers)?;
             let (handle, ready_receiver) = if arguments.chaos {
-                process(&set, Arc::new(sockets))?
+                start_process(&settings, Arc::new(sockets))?
             } else {
-                thread(server, &set, Arc::new(sockets))?
+                start_thread(server, &settings, Arc::new(sockets))?
             };
+
             ready.push(ready_receiver);
-            brokers.members.push(Member { set, handle });
+            brokers.members.push(Member { settings, handle });
         }
         Ok((brokers, ready))
     }
 
     /// Each broker's URL for `amqp` or `mqtt`.
     pub(super) fn urls(&self, protocol: &str) -> Vec<String> {
-        let settings = self.members.iter().flat_map(|member| &member.set);
+        let settings = self.members.iter().flat_map(|member| &member.settings);
         settings
             .filter(|(name, _)| name.strip_suffix(".listen") == Some(protocol))
             .map(|(_, address)| format!("{protocol}://{address}"))
@@ -160,7 +125,7 @@ impl Brokers {
     pub(super) async fn restart(&mut self, index: usize) -> Result<(), Failure> {
         let member = &mut self.members[index];
         let BrokerHandle::Process(killed) = &member.handle else { return Ok(()) };
-        let (handle, ready) = process(&member.set, Arc::clone(&killed.sockets))?;
+        let (handle, ready) = start_process(&member.settings, Arc::clone(&killed.sockets))?;
         member.handle = handle;
         ready.await.map(drop).map_err(|_| failed("a broker did not restart", self.reason(index)))
     }
@@ -183,7 +148,7 @@ impl Brokers {
         tokio::task::spawn_blocking(move || self.stop_and_wait(exit)).await.unwrap_or(Exit::Failed)
     }
 
-    fn stop_and_wait(mut self, exit: Exit) -> Exit {
+    fn stop_and_wait(mut self, mut exit: Exit) -> Exit {
         let mut handles = Vec::new();
         for member in &mut self.members {
             handles.push(match std::mem::replace(&mut member.handle, BrokerHandle::Ended) {
@@ -199,6 +164,7 @@ impl Brokers {
                 BrokerHandle::Ended => BrokerHandle::Ended,
             });
         }
+
         // A broker that stops cleanly shrinks its write-ahead log, which the burst has grown.
         let deadline = Instant::now() + STOP_TIMEOUT;
         while self.temporary.is_none()
@@ -207,7 +173,7 @@ impl Brokers {
         {
             std::thread::sleep(Duration::from_millis(10));
         }
-        let mut exit = exit;
+
         for handle in handles {
             if let Err(reason) = handle.join() {
                 eprintln!("error: a broker did not stop cleanly: {reason}");
@@ -239,19 +205,55 @@ impl BrokerHandle {
     }
 }
 
-fn thread(
+/// The settings of the broker at `index`. `peers` has the peer address of each broker.
+fn settings_of(
+    arguments: &DemoArgs,
+    index: usize,
+    sockets: &Sockets,
+    storage: &Storage,
+    peers: &[String],
+) -> Result<BrokerSettings, Failure> {
+    let mut settings = vec![
+        ("node.id", (index + 1).to_string()),
+        ("listeners", format!("PLAINTEXT://{}", address(&sockets.kafka)?)),
+        ("admin.listen", address(&sockets.admin)?),
+        ("http.listen", address(&sockets.http)?),
+        ("amqp.listen", address(&sockets.amqp)?),
+        ("mqtt.listen", address(&sockets.mqtt)?),
+        ("mqtt.topic", device::TOPIC.to_owned()),
+        ("http.allowed.origins", "http://localhost:*,http://127.0.0.1:*".to_owned()),
+        ("log.dir", storage.brokers[index].display().to_string()),
+        ("group.initial.rebalance.delay.ms", "0".to_owned()),
+        // The demo has few partitions, so it can afford per-partition metrics.
+        ("metrics.partition.level", "all".to_owned()),
+    ];
+
+    if peers.len() > 1 {
+        settings.extend([("peer.listen", peers[index].clone()), ("peer.seeds", peers.join(","))]);
+        // The default would delay the start by two seconds, for the sake of disks that are lost.
+        settings.push(("cluster.bootstrap", "majority".to_owned()));
+    }
+    if arguments.keep.is_none() || arguments.has_burst() {
+        settings.push(("wal.file.bytes", WAL_FILE_BYTES.to_owned()));
+    }
+    Ok(settings)
+}
+
+/// Starts a broker in a thread of this process.
+fn start_thread(
     server: Server,
-    set: &Set,
+    settings: &BrokerSettings,
     sockets: Arc<Sockets>,
 ) -> Result<(BrokerHandle, oneshot::Receiver<Addresses>), Failure> {
-    let set: Vec<_> = set.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let settings: Vec<_> = settings.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let options = ServerOptions {
-        config: Config::with(&set).map_err(|error| Failure::usage("demo", error.to_string()))?,
+        config: Config::with(&settings).map_err(|error| Failure::usage("demo", error.to_string()))?,
         ephemeral: false,
         print_ready: false,
         temporary: std::env::temp_dir(),
         disk: Arc::new(log_store::disk::RealDisk),
     };
+
     let (stop, stopped) = oneshot::channel();
     let (ready_sender, ready) = oneshot::channel();
     let thread = std::thread::Builder::new()
@@ -268,8 +270,8 @@ fn thread(
 }
 
 /// Starts a broker in a child process that exits when the demo does.
-fn process(
-    set: &Set,
+fn start_process(
+    settings: &BrokerSettings,
     sockets: Arc<Sockets>,
 ) -> Result<(BrokerHandle, oneshot::Receiver<Addresses>), Failure> {
     let program =
@@ -277,9 +279,10 @@ fn process(
     let (stdin, child_stdin) =
         UnixStream::pair().map_err(|error| failed("cannot create a socket pair", error))?;
     sockets.send(&stdin).map_err(|error| failed("could not pass the sockets", error))?;
+
     let mut child = Command::new(program)
         .args(["server", "--sockets-from-stdin", "--until-stdin-ends", "--print-ready", "json"])
-        .args(set.iter().flat_map(|(name, value)| ["--set".to_owned(), format!("{name}={value}")]))
+        .args(settings.iter().flat_map(|(name, value)| ["--set".to_owned(), format!("{name}={value}")]))
         // Keep the terminal's Ctrl-C from the child. The demo may still need it to delete the burst.
         .process_group(0)
         .stdin(OwnedFd::from(child_stdin))
@@ -287,13 +290,10 @@ fn process(
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| failed("cannot spawn a process", error))?;
+
     let stderr = child.stderr.take();
-    let error = std::thread::spawn(move || {
-        let lines = BufReader::new(stderr?).split(b'\n').map_while(Result::ok);
-        lines
-            .filter_map(|line| Some(String::from_utf8_lossy(line.strip_prefix(b"error: ")?).into_owned()))
-            .last()
-    });
+    let error = std::thread::spawn(move || last_error(stderr?));
+
     let (ready_sender, ready) = oneshot::channel();
     let (alive, exited) = oneshot::channel::<()>();
     if let Some(stdout) = child.stdout.take() {
@@ -308,7 +308,9 @@ fn process(
             drop(alive);
         });
     }
-    let (mut rejecting, reserved) = (JoinSet::new(), Arc::clone(&sockets));
+
+    let reserved = Arc::clone(&sockets);
+    let mut rejecting = JoinSet::new();
     rejecting.spawn(async move {
         let _ = exited.await;
         ports::reject_connections(&reserved).await
@@ -316,9 +318,38 @@ fn process(
     Ok((BrokerHandle::Process(Process { child, error, sockets, stdin, _rejecting: rejecting }), ready))
 }
 
+/// Reads a broker's standard error to its end, and returns the last error message.
+fn last_error(stderr: ChildStderr) -> Option<String> {
+    let mut last = None;
+    for line in BufReader::new(stderr).split(b'\n').map_while(Result::ok) {
+        if let Some(message) = line.strip_prefix(b"error: ") {
+            last = Some(String::from_utf8_lossy(message).into_owned());
+        }
+    }
+    last
+}
+
+/// The line that `server --print-ready json` prints.
+#[derive(Deserialize)]
+struct ReadyLine {
+    bootstrap: String,
+    admin: Option<String>,
+    http: Option<String>,
+    node_id: i32,
+}
+
 fn parse_ready_line(line: &str) -> Option<Addresses> {
-    let ready: Value = serde_json::from_str(line).ok()?;
-    let text = |name: &str| ready[name].as_str().map(str::to_owned);
-    let node_id = i32::try_from(ready["node_id"].as_i64()?).ok()?;
-    Some(Addresses { http: text("http"), bootstrap: text("bootstrap")?, admin: text("admin"), node_id })
+    let ReadyLine { bootstrap, admin, http, node_id } = serde_json::from_str(line).ok()?;
+    Some(Addresses { bootstrap, admin, http, node_id })
+}
+
+fn address(listener: &TcpListener) -> Result<String, Failure> {
+    listener
+        .local_addr()
+        .map(|address| address.to_string())
+        .map_err(|error| failed("cannot get the listener's address", error))
+}
+
+fn failed(what: &str, error: impl std::fmt::Display) -> Failure {
+    Failure::local(Exit::Failed, "SERVER", "broker", format!("{what}: {error}"))
 }

@@ -39,6 +39,7 @@ pub(super) async fn run(settings: &Settings, clock: &Clock, storage: &Storage) -
     if storage.free_bytes().is_some_and(|free| free < REQUIRED_BYTES) {
         return print("Burst:", "skipped, because the data directory has less than 1 GiB free");
     }
+
     let client = Client::connect(settings).await?;
     let topic = Topic::create(&client, storage).await?;
     let events = Events::new();
@@ -86,17 +87,18 @@ fn durability(replicas: usize, is_in_memory: bool) -> String {
         1 => "to one replica".to_owned(),
         _ => format!("to {replicas} replicas"),
     };
-    match (is_in_memory, replicas) {
-        (true, _) => format!(
+
+    if is_in_memory {
+        return format!(
             "{copies} with acks=all, but in memory (tmpfs), where fsync does nothing; \
              use --keep DIR to measure a disk"
-        ),
-        (false, 1) => format!("{copies} with acks=all: acknowledged after fsync"),
-        (false, _) => format!("{copies} with acks=all: acknowledged after fsync on a majority"),
+        );
     }
+    let synced_where = if replicas == 1 { "" } else { " on a majority" };
+    format!("{copies} with acks=all: acknowledged after fsync{synced_where}")
 }
 
-/// The rate is rounded down to thousands, since it varies by more than that between runs.
+/// Describes a speed. The rate is rounded down to thousands, since it varies by more than that between runs.
 fn rate(events: i64, elapsed: Duration) -> String {
     let micros = i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX).max(1);
     let exact = events * 1_000_000 / micros;

@@ -46,10 +46,12 @@ pub(super) fn card(
         }
         _ => "alluvium".to_owned(),
     };
+
     // An environment variable or config file may point the CLI at another broker. The printed example commands then
     // need `-B` to reach the demo.
     let first = &endpoints.brokers[0];
     let is_default = context.settings.brokers == [first.bootstrap.as_str()];
+
     [
         addresses(endpoints) + &data(arguments, storage.is_in_memory()),
         traffic(arguments.rate) + &round_trip.map(crossing).unwrap_or_default(),
@@ -120,6 +122,7 @@ fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
         )
     };
     let other = |words: &[&str]| wrap("  ", words.iter().copied(), 6, " \\");
+
     let http = first.http.as_deref().unwrap_or_default();
     [
         ours(&format!("consume {TOPIC} -o -5 -n 5")),
@@ -182,12 +185,14 @@ fn program(executable: &Path, path: &str, folder: &Path) -> String {
     if on_path.is_some_and(same) {
         return "alluvium".to_owned();
     }
+
     let below = executable.strip_prefix(folder).ok();
     let name = match below {
         Some(below) if below.components().count() == 1 => format!("./{}", below.display()),
         Some(below) => below.display().to_string(),
         None => executable.display().to_string(),
     };
+
     let plain = |character: char| character.is_alphanumeric() || "/._-+@".contains(character);
     if name.chars().all(plain) { name } else { format!("'{}'", name.replace('\'', "'\\''")) }
 }

@@ -33,6 +33,7 @@ async fn publish_and_consume(failover: &mut Failover, counters: &Counters) -> an
         channel.declare_queue(queue).await?;
         channel.bind(queue, EXCHANGE, binding_key).await?;
     }
+
     let mut ticks = ticks(INTERVAL);
     loop {
         ticks.tick().await;
@@ -40,6 +41,7 @@ async fn publish_and_consume(failover: &mut Failover, counters: &Counters) -> an
         let service = if number.is_multiple_of(3) { "express" } else { "standard" };
         let city = CITIES[entropy() as usize % CITIES.len()];
         let parcel = json!({"parcel": number, "city": city, "grams": 250 * (1 + entropy() % 8)});
+
         let routing_key = format!("parcel.{service}.{}", city.to_lowercase());
         channel.publish(EXCHANGE, &routing_key, parcel.to_string().as_bytes()).await?;
         for (queue, _) in QUEUES {

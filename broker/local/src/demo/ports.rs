@@ -33,24 +33,24 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
         Some(0) => free_range(count)?,
         Some(first) => range(first, count)?,
     };
+
     // Use the default HTTP, AMQP and MQTT ports only with the default Kafka port. Otherwise leave them for another broker that may run
     // on this machine.
     let others = |first| {
-        if port.is_none_or(|it| it == KAFKA) { preferred_range(first, count) } else { free_range(count) }
+        if port.is_none_or(|port| port == KAFKA) { preferred_range(first, count) } else { free_range(count) }
     };
     let (http, amqp, mqtt) = (others(HTTP)?, others(AMQP)?, others(MQTT)?);
-    let mut admin = if port.is_none() { listen(ADMIN).ok() } else { None };
-    let sockets = |(((kafka, http), amqp), mqtt)| {
-        Ok(Sockets {
-            kafka,
-            http,
-            amqp,
-            mqtt,
-            admin: admin.take().map_or_else(|| listen(0), Ok)?,
-            peer: listen(0)?,
-        })
-    };
-    kafka.into_iter().zip(http).zip(amqp).zip(mqtt).map(sockets).collect()
+
+    let mut default_admin = if port.is_none() { listen(ADMIN).ok() } else { None };
+    let mut sockets = Vec::new();
+    for (((kafka, http), amqp), mqtt) in kafka.into_iter().zip(http).zip(amqp).zip(mqtt) {
+        let admin = match default_admin.take() {
+            Some(listener) => listener,
+            None => listen(0)?,
+        };
+        sockets.push(Sockets { kafka, http, amqp, mqtt, admin, peer: listen(0)? });
+    }
+    Ok(sockets)
 }
 
 /// Resets every connection to a broker that is down, until the future is dropped.

@@ -24,7 +24,7 @@ use serde_json::json;
 
 use super::{
     Counters,
-    api::{Api, Received},
+    api::{self, Api},
     create_topic,
     failover::ticks,
 };
@@ -88,7 +88,7 @@ async fn work(mut api: Api, counters: &Counters) -> Result<(), Failure> {
     loop {
         let response = api.call("POST", &receive, &json!({})).await?;
 
-        for job in Received::of(response).records {
+        for job in api::deliveries(response) {
             let is_valid = job.value.as_str().is_some_and(|value| value.contains('@'));
             let verb = if is_valid { "ack" } else { "reject" };
             let body = Receipts { receipts: vec![job.receipt], ..Receipts::default() };

@@ -9,7 +9,7 @@ use serde_json::{json, value::to_raw_value};
 
 use super::{
     Counters,
-    api::{Api, Received},
+    api::{self, Api},
     failover::ticks,
     traffic::CITIES,
 };
@@ -55,7 +55,7 @@ async fn work(api: &Api, counters: &Counters) -> anyhow::Result<()> {
     let response =
         api.send("POST", &format!("/v1/queues/{QUEUE}/receive?limit=10&wait=1"), &json!({})).await?;
 
-    for job in Received::of(response).records {
+    for job in api::deliveries(response) {
         let attempt = counters.reports.load(Ordering::Relaxed) + 1;
         let mut body = Receipts { receipts: vec![job.receipt], ..Receipts::default() };
         let verb = if attempt.is_multiple_of(FAILS_EVERY) {

@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IsTerminal, Write},
-    sync::{Arc, atomic::Ordering},
+    sync::atomic::Ordering,
     time::Duration,
 };
 
@@ -18,69 +18,95 @@ pub(super) async fn show(
     counters: &Counters,
     arguments: &DemoArgs,
 ) -> Result<Exit, CommandError> {
-    let shown = arguments.print_ready.is_none();
-    let terminal = io::stdout().is_terminal();
-    let topic: Vec<Arc<str>> = vec![TOPIC.into()];
-    let partitions = client.partitions(&topic).await?;
-    let counts =
-        || [&counters.produced, &counters.dashboard, &counters.replayed].map(|it| it.load(Ordering::Relaxed));
-    let mut before = counts();
-    let mut at = Instant::now();
+    let is_shown = arguments.print_ready.is_none();
+    let is_terminal = io::stdout().is_terminal();
+    let partitions = client.partitions(&[TOPIC.into()]).await?;
+
+    let mut previous = Sample::take(counters);
+    let mut previous_event = String::new();
     let mut seconds = 0_u64;
-    let mut last_event = String::new();
-    let mut ends = client.watermarks(&partitions).await?;
+    let mut watermarks = client.watermarks(&partitions).await?;
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
         counters.fail_if_failed()?;
         seconds += 1;
+
         let positions = lock(&counters.positions).clone();
         // Keep the previous end offsets if a broker is down.
-        if let Ok(now) = client.watermarks(&partitions).await {
-            ends = now;
+        if let Ok(current) = client.watermarks(&partitions).await {
+            watermarks = current;
         }
-        let lag: i64 = ends
-            .iter()
-            .map(|(partition, (start, end))| {
-                (end - positions.get(partition).copied().unwrap_or(*start)).max(0)
-            })
-            .sum();
-        let now = counts();
-        let elapsed = at.elapsed().as_secs_f64();
-        at = Instant::now();
-        #[expect(clippy::cast_precision_loss, reason = "for display only")]
-        let rates = [0, 1, 2].map(|index| ((now[index] - before[index]) as f64 / elapsed).round());
-        before = now;
+        let mut lag = 0;
+        for (partition, (start, end)) in &watermarks {
+            lag += (end - positions.get(partition).unwrap_or(start)).max(0);
+        }
+
+        let sample = Sample::take(counters);
+        let rates = sample.rates_since(&previous);
         let event = lock(&counters.event).clone();
         let line = if arguments.chaos {
             let tally = lock(&counters.tally).summary();
-            let line = format!("  {tally}   {}/s   {event}", rates[0]);
-            line.chars().take(columns().map_or(usize::MAX, |columns| columns.saturating_sub(1))).collect()
+            fitted(&format!("  {tally}   {}/s   {event}", rates.produced), columns())
         } else {
-            live_line(now, rates, lag, counters.replays.load(Ordering::Relaxed), columns())
+            live_line(sample.produced, rates, lag, counters.replays.load(Ordering::Relaxed), columns())
         };
+
+        // A file or a pipe gets a line every ten seconds, and whenever a broker is killed or restarted.
+        let is_due = seconds % 10 == 1 || event != previous_event;
         let mut out = io::stdout().lock();
-        match (shown, terminal) {
-            (false, _) => {}
-            (true, true) => write!(out, "\r\x1b[2K{line}")?,
-            // If the output is a file or pipe, print a status line every ten seconds, and whenever a broker is killed
-            // or restarted.
-            (true, false) if seconds % 10 == 1 || event != last_event => writeln!(out, "{line}")?,
-            (true, false) => {}
+        if is_shown && is_terminal {
+            write!(out, "\r\x1b[2K{line}")?;
+        } else if is_shown && is_due {
+            writeln!(out, "{line}")?;
         }
         out.flush()?;
-        last_event = event;
+
+        previous = sample;
+        previous_event = event;
+    }
+}
+
+/// The numbers of records that the producer and two of the groups have handled up to some time.
+struct Sample {
+    time: Instant,
+    produced: u64,
+    dashboard: u64,
+    replayed: u64,
+}
+
+/// Records per second.
+#[derive(Clone, Copy)]
+struct Rates {
+    produced: f64,
+    dashboard: f64,
+    replay: f64,
+}
+
+impl Sample {
+    fn take(counters: &Counters) -> Self {
+        Self {
+            time: Instant::now(),
+            produced: counters.produced.load(Ordering::Relaxed),
+            dashboard: counters.dashboard.load(Ordering::Relaxed),
+            replayed: counters.replayed.load(Ordering::Relaxed),
+        }
+    }
+
+    fn rates_since(&self, earlier: &Self) -> Rates {
+        let seconds = (self.time - earlier.time).as_secs_f64();
+        let rate = |records: u64| (records as f64 / seconds).round();
+
+        Rates {
+            produced: rate(self.produced - earlier.produced),
+            dashboard: rate(self.dashboard - earlier.dashboard),
+            replay: rate(self.replayed - earlier.replayed),
+        }
     }
 }
 
 /// Picks the widest status line that fits the terminal. A line that wraps would scroll the screen on every update.
-fn live_line(
-    [acknowledged, ..]: [u64; 3],
-    rates: [f64; 3],
-    lag: i64,
-    replays: u64,
-    columns: Option<usize>,
-) -> String {
-    let [produced, dashboard, replay] = rates;
+fn live_line(acknowledged: u64, rates: Rates, lag: i64, replays: u64, columns: Option<usize>) -> String {
+    let Rates { produced, dashboard, replay } = rates;
     let forms = [
         format!(
             "  {acknowledged} acknowledged, {produced}/s   dashboard {dashboard}/s, lag {lag}   \
@@ -91,10 +117,15 @@ fn live_line(
         ),
         format!("  {acknowledged} acknowledged   lag {lag}"),
     ];
-    let Some(columns) = columns else { return forms.into_iter().next().unwrap_or_default() };
+
     let [.., shortest] = &forms;
-    let fits = forms.iter().find(|form| form.len() < columns).unwrap_or(shortest);
-    fits.chars().take(columns.saturating_sub(1)).collect()
+    let fits = |form: &&String| columns.is_none_or(|columns| form.len() < columns);
+    fitted(forms.iter().find(fits).unwrap_or(shortest), columns)
+}
+
+/// Cuts a line so that it does not reach the last column.
+fn fitted(line: &str, columns: Option<usize>) -> String {
+    line.chars().take(columns.map_or(usize::MAX, |columns| columns.saturating_sub(1))).collect()
 }
 
 /// The terminal width; `None` if standard output is not a terminal.
@@ -109,7 +140,8 @@ mod tests {
 
     #[test]
     fn the_live_line_fits() {
-        let line = |columns| live_line([123_456, 0, 0], [200.0, 200.0, 51_234.0], 12, 345, columns);
+        let rates = Rates { produced: 200.0, dashboard: 200.0, replay: 51_234.0 };
+        let line = |columns| live_line(123_456, rates, 12, 345, columns);
         assert!(line(None).ends_with("times through") && line(None).len() > 80);
         for columns in 0..200 {
             let line = line(Some(columns));

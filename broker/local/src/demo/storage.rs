@@ -24,7 +24,8 @@ impl Storage {
     pub(super) fn is_in_memory(&self) -> bool {
         const TMPFS_MAGIC: u32 = 0x0102_1994;
         const RAMFS_MAGIC: u32 = 0x8584_58f6;
-        rustix::fs::statfs(&self.root).is_ok_and(|it| matches!(it.f_type as u32, TMPFS_MAGIC | RAMFS_MAGIC))
+        rustix::fs::statfs(&self.root)
+            .is_ok_and(|stats| matches!(stats.f_type as u32, TMPFS_MAGIC | RAMFS_MAGIC))
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -33,7 +34,7 @@ impl Storage {
     }
 
     pub(super) fn free_bytes(&self) -> Option<u64> {
-        rustix::fs::statvfs(&self.root).ok().map(|it| it.f_bavail.saturating_mul(it.f_frsize))
+        rustix::fs::statvfs(&self.root).ok().map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
     /// Whether any broker has a directory for a partition of `topic`.

@@ -10,8 +10,12 @@ use serde_json::Value;
 
 use super::{Client, Counters, Failure, TopicPartition, lock};
 
-/// (Partition, offset) of a record.
-type Location = (i32, i64);
+/// Where a record is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Location {
+    pub(super) partition: i32,
+    pub(super) offset: i64,
+}
 
 /// Tracks acknowledged and consumed events by their sequence numbers.
 #[derive(Debug, Default)]
@@ -29,19 +33,24 @@ pub(super) struct Tally {
 
 impl Tally {
     pub(super) fn acknowledged(&mut self, event: u64, location: Location) {
-        match self.read.get(&event) {
-            Some(_) => self.confirmed += 1,
-            None if self.positions.get(&location.0).is_some_and(|position| *position > location.1) => {
-                self.lost += 1
-            }
-            None => _ = self.awaited.insert(event, location),
+        let position = self.positions.get(&location.partition);
+
+        if self.read.contains_key(&event) {
+            self.confirmed += 1;
+        } else if position.is_some_and(|position| *position > location.offset) {
+            self.lost += 1;
+        } else {
+            self.awaited.insert(event, location);
         }
     }
 
     fn read(&mut self, event: u64, location: Location) {
-        match self.read.insert(event, location) {
-            Some(before) if before != location => self.duplicated += 1,
-            _ => self.confirmed += u64::from(self.awaited.remove(&event).is_some()),
+        let earlier = self.read.insert(event, location);
+
+        if earlier.is_some_and(|earlier| earlier != location) {
+            self.duplicated += 1;
+        } else if self.awaited.remove(&event).is_some() {
+            self.confirmed += 1;
         }
     }
 
@@ -49,8 +58,9 @@ impl Tally {
     /// count as lost.
     fn read_up_to(&mut self, partition: i32, position: i64) {
         self.positions.insert(partition, position);
+
         let before = self.awaited.len();
-        self.awaited.retain(|_, (of, offset)| *of != partition || *offset >= position);
+        self.awaited.retain(|_, location| location.partition != partition || location.offset >= position);
         self.lost += (before - self.awaited.len()) as u64;
     }
 
@@ -68,12 +78,13 @@ pub(super) async fn compare(
     let mut fetcher = Fetcher::start(client, positions, FetchOptions::default());
     while let Some(fetched) = fetcher.next().await {
         let fetched = fetched?;
+
         let mut tally = lock(&counters.tally);
         for record in &fetched.records {
             let value = record.value.as_deref().and_then(|value| serde_json::from_slice::<Value>(value).ok());
             // Ignore records without the demo's `order` field: users may also produce to this topic.
             if let Some(event) = value.and_then(|value| value["order"].as_u64()) {
-                tally.read(event, (record.partition, record.offset));
+                tally.read(event, Location { partition: record.partition, offset: record.offset });
             }
         }
         tally.read_up_to(fetched.partition.partition, fetched.next_offset);
@@ -85,23 +96,27 @@ pub(super) async fn compare(
 mod tests {
     use super::*;
 
+    fn at(partition: i32, offset: i64) -> Location {
+        Location { partition, offset }
+    }
+
     #[test]
     fn lost_and_duplicated_records_are_counted() {
         let mut tally = Tally::default();
         for event in 0..4 {
-            tally.acknowledged(event, (0, event as i64));
+            tally.acknowledged(event, at(0, event as i64));
         }
-        tally.read(0, (0, 0));
-        tally.read(2, (0, 2));
+        tally.read(0, at(0, 0));
+        tally.read(2, at(0, 2));
         assert_eq!(tally.summary(), "0 lost, 0 duplicated of 2");
         tally.read_up_to(0, 3);
         assert_eq!(tally.summary(), "1 lost, 0 duplicated of 3");
-        tally.read(3, (0, 3));
-        tally.read(3, (0, 9));
-        tally.read(8, (1, 0));
-        tally.acknowledged(8, (1, 0));
+        tally.read(3, at(0, 3));
+        tally.read(3, at(0, 9));
+        tally.read(8, at(1, 0));
+        tally.acknowledged(8, at(1, 0));
         assert_eq!(tally.summary(), "1 lost, 1 duplicated of 5");
-        tally.acknowledged(9, (0, 1));
+        tally.acknowledged(9, at(0, 1));
         assert_eq!(tally.summary(), "2 lost, 1 duplicated of 6");
     }
 }

@@ -8,7 +8,7 @@ use log_store::{
 };
 use replication::restore::seeds::{Member, find_member};
 
-use crate::recover::peer_tls;
+use crate::offline::peer_tls;
 
 /// Why this node needs no restore; `None` if it does. Does not contact the bucket.
 pub(super) async fn reason_to_skip(config: &Config) -> Result<Option<String>, String> {

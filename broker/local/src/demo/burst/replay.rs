@@ -27,6 +27,7 @@ pub(super) async fn replay(
     let client = Client::connect(settings).await?;
     let mut member = GroupMember::new(Arc::clone(&client), &group, vec![Arc::clone(&topic.name)])
         .with_instance_id(INSTANCE_ID);
+
     let assigned = member.join().await?;
     for (partition, (start, end)) in client.watermarks(&assigned).await? {
         let written = end_offset(partition.partition);
@@ -47,6 +48,7 @@ pub(super) async fn replay(
         }
     }
     drop(fetcher);
+
     // `check` advances a position by one for each record.
     let count = positions.values().sum();
     if count != EVENTS {

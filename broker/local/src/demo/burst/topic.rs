@@ -52,11 +52,14 @@ impl Topic {
         File::create(storage.root.join(NAME_FILE))
             .and_then(|mut file| file.write_all(name.as_bytes()).and_then(|()| file.sync_all()))
             .map_err(|error| file_failure(storage, &error))?;
+
         client.create_topic(&name, PARTITIONS).await?;
         let names = [Arc::clone(&name)];
         let partitions = client.partitions(&names).await?;
         client.leaders(&partitions).await?;
-        let described = client.metadata(Some(&names)).await?.topics.into_iter().flat_map(|it| it.partitions);
+
+        let described =
+            client.metadata(Some(&names)).await?.topics.into_iter().flat_map(|topic| topic.partitions);
         let replicas = described.map(|partition| partition.replica_nodes.len()).min().unwrap_or(1);
         Ok(Self { name, partitions, replicas })
     }
@@ -77,6 +80,7 @@ pub(in crate::demo) async fn delete(settings: &Settings, storage: &Storage) -> R
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.map_err(|error| file_failure(storage, &error))?,
     };
+
     // The file is empty if the demo was killed while creating it.
     if name.starts_with(PREFIX) {
         let client = Client::connect(settings).await?;
@@ -89,6 +93,7 @@ pub(in crate::demo) async fn delete(settings: &Settings, storage: &Storage) -> R
         for group in groups_of(&name) {
             delete_group(&client, &group).await?;
         }
+
         // The brokers remove the files in the background, and may be stopped next.
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         while storage.has_files_of(&name) && Instant::now() < deadline {
@@ -105,17 +110,25 @@ async fn delete_group(client: &Client, group: &str) -> Result<(), Failure> {
         ..Default::default()
     };
     let left = client.request_coordinator(group, &leave, |response| response.error_code).await.map(drop);
+
     let delete = DeleteGroupsRequest { groups_names: vec![Str::from(group)] };
     let deleted = client
         .request_coordinator(group, &delete, |response| {
-            response.results.first().map_or(0, |it| it.error_code)
+            response.results.first().map_or(0, |result| result.error_code)
         })
         .await
         .map(drop);
+
     // The group may never have been joined. If a user has joined it, it stays.
     let harmless = [ErrorCode::GroupIdNotFound, ErrorCode::UnknownMemberId, ErrorCode::NonEmptyGroup];
-    let is_harmless = |failure: &Failure| failure.error_code().is_some_and(|code| harmless.contains(&code));
-    [left, deleted].into_iter().filter_map(Result::err).find(|it| !is_harmless(it)).map_or(Ok(()), Err)
+    for result in [left, deleted] {
+        if let Err(failure) = result
+            && !failure.error_code().is_some_and(|code| harmless.contains(&code))
+        {
+            return Err(failure);
+        }
+    }
+    Ok(())
 }
 
 fn file_failure(storage: &Storage, error: &io::Error) -> Failure {

@@ -48,6 +48,7 @@ async fn write_partition(
         for offset in first..first + BATCH_EVENTS {
             batch.append(timestamp, None, Some(events.at(partition.partition, offset)), &[]);
         }
+
         let records = Some(batch.build().to_bytes());
         let request = ProduceRequest {
             acks: -1,
@@ -59,6 +60,7 @@ async fn write_partition(
                 ..Default::default()
             }],
         };
+
         let stored = retrying(client, || produce(client, partition, &request)).await?;
         if stored != first {
             return Err(mismatch(partition, format!("the batch for offset {first} was stored at {stored}")));
@@ -83,6 +85,7 @@ async fn produce(
     if client.known_leader(partition).is_none() {
         client.leaders(std::slice::from_ref(partition)).await?;
     }
+
     let result = async {
         let leader = client.node(client.known_leader(partition).unwrap_or(-1)).await?;
         let response = leader.request(request).await.map_err(ConnectionError::into_failure)?;
