@@ -151,15 +151,15 @@ fn mirrored_batches(input: &[u8]) {
 
 fn search_condition(input: &[u8]) {
     let matcher = alluvium_formats::records::matcher::Matcher::default();
-    assert!(!matcher.with_field(&String::from_utf8_lossy(input)).is_ok_and(|it| it.is_empty()));
+    assert!(!matcher.with_field(&String::from_utf8_lossy(input)).is_ok_and(|matcher| matcher.is_empty()));
 }
 
 fn cron_schedule(input: &[u8]) {
     const NOW_MS: i64 = 1_800_000_000_000;
     if let Ok(ticks) = Ticks::parse(&String::from_utf8_lossy(input), "America/Sao_Paulo") {
         assert!(
-            ticks.after(NOW_MS).is_none_or(|it| it > NOW_MS)
-                && ticks.latest(NOW_MS - 3_600_000, NOW_MS).is_none_or(|it| it <= NOW_MS)
+            ticks.after(NOW_MS).is_none_or(|tick| tick > NOW_MS)
+                && ticks.latest(NOW_MS - 3_600_000, NOW_MS).is_none_or(|tick| tick <= NOW_MS)
         );
     }
 }
@@ -186,13 +186,18 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     proptest! {
-            #[test]
-            fn no_parser_panics_near_its_seeds(changes in vec(any::<(usize, u8)>(), 0..4)) {
-                for (target, seed) in super::TARGETS.iter().flat_map(|it| it.seeds.iter().map(move |seed| (it, seed))) {
+        #[test]
+        fn no_parser_panics_near_its_seeds(changes in vec(any::<(usize, u8)>(), 0..4)) {
+            for target in &super::TARGETS {
+                for seed in target.seeds {
                     let mut input = seed.to_vec();
-    for (at, byte) in &changes { input[at % seed.len()] = *byte; }
+                    for (position, byte) in &changes {
+                        input[position % seed.len()] = *byte;
+                    }
+
                     (target.parse)(&input);
                 }
             }
         }
+    }
 }
