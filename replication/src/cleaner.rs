@@ -214,7 +214,7 @@ impl Cleaner {
         let now_ms = (self.context.options.expiry_now)();
         for partition in self.eligible_partitions() {
             let is_overdue = partition.open_log().is_some_and(|log| log.is_roll_overdue(now_ms));
-            if is_overdue && stable_upto(&partition).is_some() && partition.offsets().is_ok() {
+            if is_overdue && stable_upto(&partition).is_some() && partition.is_leader() {
                 // If this fails, as on a mirrored partition, the next round finds the same.
                 partition.append(roll_marker(), Acks::All, Completion::Discard);
             }

@@ -52,7 +52,7 @@ pub(crate) struct NodeContext {
     pub(crate) events: Events,
     /// Whether uploads or downloads keep failing. Fails the health check with `NodeFault::Bucket`.
     pub(crate) has_bucket_fault: AtomicBool,
-    /// Whether this node has learned that a restored cluster has taken the archive over (`tier::succession`). It stays
+    /// Whether this node has learned that a restored cluster has taken the archive over (`tier::take_over`). It stays
     /// set for a moment after this cluster has got a new ID, so ask [`Self::is_superseded`].
     pub(crate) knows_take_over: AtomicBool,
     pub(crate) release_pauses: ReleasePauses,
@@ -127,7 +127,7 @@ impl NodeContext {
 
     /// Whether this node is the controller.
     pub(crate) fn is_metadata_leader(&self) -> bool {
-        self.metadata.offsets().is_ok()
+        self.metadata.is_leader()
     }
 
     /// The controller's node ID, if known.

@@ -208,7 +208,7 @@ impl Node {
         };
 
         for (topic, index, partition) in self.partitions() {
-            let is_leader = partition.offsets().is_ok();
+            let is_leader = partition.is_leader();
             if partition.is_hibernating() {
                 if is_leader {
                     stats.hibernating_leaders += 1;

@@ -289,6 +289,13 @@ impl Partition {
         self.readers.has_follower_reads(|| self.now_ms())
     }
 
+    /// Whether this replica is serving as the leader, which is when [`Partition::offsets`] succeeds.
+    ///
+    /// It does not ask the other replicas, so a deposed leader may not know yet. See `confirm_leadership`.
+    pub fn is_leader(&self) -> bool {
+        matches!(lock(&self.marks).role, Role::Serving)
+    }
+
     /// The leader's current offsets.
     ///
     /// # Errors

@@ -149,7 +149,7 @@ impl Elections {
         if partition.replica() == self.context.metadata.replica() {
             return self.metadata_successor();
         }
-        let is_leader = partition.offsets().is_ok();
+        let is_leader = partition.is_leader();
         if !is_leader {
             return None;
         }
@@ -353,7 +353,7 @@ fn assignment(topic: &TopicInfo, partition: i32) -> impl Iterator<Item = (i32, R
 /// Waits until the local replica no longer leads. Returns `false` if it still does after `TRANSFER_TIMEOUT`.
 async fn wait_until_deposed(partition: &Partition) -> bool {
     let deposed = async {
-        while partition.offsets().is_ok() {
+        while partition.is_leader() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };

@@ -283,7 +283,7 @@ impl IsrTracker {
         let Some(partition) = moving.partition.upgrade() else { return false };
         let Some(topic) = pass.image.topics_by_id.get(&partition.topic_id()) else { return false };
         let Some(progress) = partition.progress() else { return false };
-        if partition.offsets().is_err() || !topic.is_moving(partition.index()) {
+        if !partition.is_leader() || !topic.is_moving(partition.index()) {
             return false;
         }
 
@@ -441,7 +441,7 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             let known = scan.led.remove(&key).filter(|state| state.replica == partition.replica());
 
             let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { continue };
-            let is_leader = partition.offsets().is_ok();
+            let is_leader = partition.is_leader();
             if !is_leader || (is_only_replica(&partition, topic) && !topic.is_moving(partition.index())) {
                 continue;
             }

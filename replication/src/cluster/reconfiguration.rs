@@ -460,7 +460,7 @@ impl Reconfiguration {
                     if let Some(successor) = this.intact_successor(&partition, candidates).await {
                         this.elections.transfer_leadership(Arc::clone(&partition), successor).await;
                     }
-                    partition.offsets().is_err()
+                    !partition.is_leader()
                 }
                 Action::Change(change) => this.change_members(&partition, &raft_handle, change).await,
             };

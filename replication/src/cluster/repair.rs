@@ -207,7 +207,7 @@ impl Repair {
         let mut corrupt = self.membership.unhealthy_replicas();
         corrupt.retain(|partition| partition.health() == Health::Corrupt);
 
-        let led = corrupt.iter().filter(|partition| partition.offsets().is_ok()).filter_map(|partition| {
+        let led = corrupt.iter().filter(|partition| partition.is_leader()).filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             Some((Arc::clone(partition), self.elections.any_successors(partition, topic).collect()))
         });

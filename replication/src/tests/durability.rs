@@ -1219,7 +1219,7 @@ async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
     }
     bench.disk.fail_writes_after(1, ".log", io::ErrorKind::StorageFull);
     assert!(bench.node.create_topics(vec![topic("b")], false).await[0].is_ok());
-    assert!(bench.node.context.metadata.offsets().is_err(), "the rewrite was to fail");
+    assert!(!bench.node.context.metadata.is_leader(), "the rewrite was to fail");
     bench.disk.heal_writes();
     bench.node.context.space.forget();
     for attempt in 0.. {
@@ -1321,7 +1321,7 @@ async fn a_raft_task_that_crashes_is_restarted() {
     let bench = Bench::new(Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
     for offset in 0..4 {
-        until("it serves", || orders.offsets().is_ok()).await;
+        until("it serves", || orders.is_leader()).await;
         assert_eq!(orders.append_committed(one_record_batch()).await.unwrap().base_offset, offset);
         orders.raft_handle().unwrap().shutdown().await.unwrap();
         orders.append_committed(one_record_batch()).await.unwrap_err();
@@ -1342,7 +1342,7 @@ async fn a_restart_that_fails_is_retried() {
     orders.stop_after_write_error("planted");
     until("an attempt has failed", || orders.failed_restarts() > 0).await;
     bench.disk.heal_reads();
-    until("it serves", || orders.offsets().is_ok()).await;
+    until("it serves", || orders.is_leader()).await;
     assert_eq!(orders.append_committed(one_record_batch()).await.unwrap().base_offset, 1);
     bench.node.abandon();
 }

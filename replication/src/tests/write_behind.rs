@@ -142,7 +142,7 @@ async fn a_partition_restarts_only_after_its_delayed_write() {
     assert!(busy.is_rescued());
     busy.disk.heal_writes();
     busy.clock.advance(2000);
-    until("the partition serves", || busy.orders.offsets().is_ok()).await;
+    until("the partition serves", || busy.orders.is_leader()).await;
     assert!(!busy.is_rescued(), "recovery would write it over later batches");
     busy.append(1).await;
     assert_eq!(values(&busy.orders, 0).len(), 22);

@@ -136,7 +136,7 @@ async fn a_failed_write_loses_no_cached_batch_before_it() {
     caching.disk.fail_writes(".log", ErrorKind::PermissionDenied);
     assert!(caching.metrics.append_committed(batch(&["lost"])).await.is_err());
     caching.disk.heal_writes();
-    until("the partition is back", || caching.metrics.offsets().is_ok()).await;
+    until("the partition is back", || caching.metrics.is_leader()).await;
 
     assert_eq!(caching.synced_end(), 5);
     caching.append(1).await;

@@ -62,7 +62,7 @@ impl Elections {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            let is_leader = partition.offsets().is_ok();
+            let is_leader = partition.is_leader();
             if !is_leader || self.membership.may_be_replaced(&partition) {
                 return None;
             }
@@ -83,7 +83,7 @@ impl Elections {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            let is_leader = partition.offsets().is_ok();
+            let is_leader = partition.is_leader();
             if !is_leader
                 || self.membership.may_be_replaced(&partition)
                 || partition.awaits_commit_after().is_some()
@@ -113,7 +113,7 @@ impl Elections {
         let candidates = partitions.into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             let preferred = *topic.replicas_of(partition.index()).first()?;
-            let is_leader = partition.offsets().is_ok();
+            let is_leader = partition.is_leader();
             if !is_leader {
                 return None;
             }
@@ -147,7 +147,7 @@ pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
     let mut is_urgent = false;
     let mut not_preferred = Subset::new(|image, partition| {
         let preferred = |topic: &Arc<TopicInfo>| topic.replicas_of(partition.index()).first().copied();
-        partition.offsets().is_ok()
+        partition.is_leader()
             && image.topics_by_id.get(&partition.topic_id()).and_then(preferred) != Some(partition.replica())
     });
     loop {

@@ -131,7 +131,7 @@ impl Membership {
 
     /// The approximate lag in bytes of each follower, by node ID. Empty unless this node is the leader.
     pub(crate) fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(i32, u64)> {
-        if partition.is_alone() || partition.offsets().is_err() {
+        if partition.is_alone() || !partition.is_leader() {
             return Vec::new();
         }
 

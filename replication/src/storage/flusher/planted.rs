@@ -64,9 +64,7 @@ impl Flusher {
         by_lane: &mut [Vec<Finished>],
     ) -> Option<Finished> {
         let is_ours = match &finished {
-            Finished::Appended { partition, .. } => {
-                &**partition.topic() == "orders" && partition.offsets().is_ok()
-            }
+            Finished::Appended { partition, .. } => &**partition.topic() == "orders" && partition.is_leader(),
             Finished::Signal(_) | Finished::Wake(_) => false,
         };
         if self.faults.mutation != Mutation::AcksOutOfOrder || !is_ours {

@@ -789,7 +789,7 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
         }
         cluster.fill_disk(leader);
         sleep_ms(2000).await;
-        assert!(cluster.node(leader).context.replicas.partitions().iter().all(|it| it.offsets().is_err()));
+        assert!(cluster.node(leader).context.replicas.partitions().iter().all(|it| !it.is_leader()));
         cluster.assert_serves(leader).await;
         let partitions = vec![order.map(|at| cluster.members[at].id).into()];
         for name in ["new", "newer"] {

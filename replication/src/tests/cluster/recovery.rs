@@ -50,7 +50,7 @@ async fn old_majority_returns(seed: u64) -> String {
     sleep_ms(4000 + cluster.chance.below(3000)).await;
     assert_eq!(cluster.node(1).leader(&cluster.topics[0], 0), None, "seed {seed}");
     let old = || [3, 4].map(|at| cluster.node(at).partition(topic, 0).unwrap()).into_iter();
-    let old_leader = old().find(|it| it.offsets().is_ok()).unwrap();
+    let old_leader = old().find(|it| it.is_leader()).unwrap();
     old_leader.append_committed(batch(&["on the other side"])).await.unwrap();
     let old_epoch = old_leader.offsets().unwrap().epoch;
     drop(old_leader);

@@ -639,7 +639,7 @@ fn a_late_node_initializes_no_separate_raft_group() {
         let node = cluster.boot(2).await;
         for _ in 0..1000 {
             let here = node.context.replicas.partition(created.id, 0);
-            assert!(here.is_none_or(|here| here.offsets().is_err()), "it leads a group of its own");
+            assert!(here.is_none_or(|here| !here.is_leader()), "it leads a group of its own");
             sleep_ms(1).await;
         }
         cluster.members[2].node = Some(node);

@@ -89,7 +89,7 @@ impl History {
                 let _files = lock(replica.directory_owner());
                 self.check_derived_state(&replica, offsets);
                 // A follower may have copied the gap of a compacted record, and not yet the record that replaced it.
-                if topic != COMPACTED || replica.offsets().is_ok() {
+                if topic != COMPACTED || replica.is_leader() {
                     self.check_records(topic, &replica, offsets);
                 }
             }
