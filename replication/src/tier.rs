@@ -19,20 +19,20 @@
 //!    be replaced, or deleted keys would stay. What a person may have trimmed by mistake stays for the delay.
 //! 4. No byte from the bucket is served before its CRC is checked, and no fault of it looks like a deleted offset.
 //!
-//! Each partition that this node leads has an `uploader`. `keeper` checks the archive, and on the controller uploads the
-//! metadata. `resources` is what they share, and `pressure` finds full disks. Appends never wait for any of them.
-//! `succession` handles a take-over by a restored cluster, and `location` the move or the removal of the bucket.
+//! Each partition that this node leads has an `uploader`. `supervisor` checks the archive, and on the controller uploads the
+//! metadata. `resources` is what they share, and `low_disks` finds full disks. Appends never wait for any of them.
+//! `take_over_monitor` handles a take-over by a restored cluster, and `relocation` the move or the removal of the bucket.
 //! `checkpoints` keeps the offsets of groups consistent with the records.
 //! `deleted` keeps deleted topics for `undelete`.
 
+mod archive_supervisor;
 pub(crate) mod checkpoints;
-mod deleted;
-mod keeper;
-mod location;
-mod pressure;
+mod deleted_topics;
+mod low_disks;
+mod relocation;
 mod reports;
 mod resources;
-mod succession;
+mod take_over;
 mod undelete;
 mod uploader;
 
@@ -47,15 +47,15 @@ use log_store::ReplicaId;
 use tokio::sync::watch;
 
 pub use self::reports::{CheckpointStatus, PartitionStatus, Reset, TierState, TierStatus, Verification};
-pub use self::succession::SUPERSEDED;
+pub use self::take_over::SUPERSEDED;
 pub use self::uploader::Removed;
 use self::{
-    checkpoints::Checkpoints,
-    keeper::Keeper,
-    pressure::Pressure,
-    resources::Resources,
-    succession::Succession,
-    uploader::{Circumstances, Handle},
+    archive_supervisor::ArchiveSupervisor,
+    checkpoints::Checkpointer,
+    low_disks::LowDisks,
+    resources::SharedResources,
+    take_over::TakeOverMonitor,
+    uploader::{PartitionUploader, UploadTriggers},
 };
 use crate::{
     NodeFault, Partition, ReplicationError,
@@ -81,34 +81,34 @@ type Pending<T> = BoxFuture<'static, Result<T, ReplicationError>>;
 
 /// A node's part in tiered storage.
 pub struct Tier {
-    resources: Arc<Resources>,
+    resources: Arc<SharedResources>,
     membership: Arc<Membership>,
     controller: Arc<Controller>,
-    keeper: Arc<Keeper>,
-    checkpoints: Arc<Checkpoints>,
-    succession: Arc<Succession>,
-    uploaders: Mutex<BTreeMap<ReplicaId, Arc<Handle>>>,
+    supervisor: Arc<ArchiveSupervisor>,
+    checkpoints: Arc<Checkpointer>,
+    take_over_monitor: Arc<TakeOverMonitor>,
+    uploaders: Mutex<BTreeMap<ReplicaId, Arc<PartitionUploader>>>,
     /// Ends all tasks when it is set or dropped. A request that hangs must not keep the data directory locked.
     stopped: watch::Sender<bool>,
 }
 
 /// Runs until the node is dropped.
 pub(crate) async fn run_uploads(tier: Weak<Tier>) {
-    let mut pressure = Pressure::default();
+    let mut low_disks = LowDisks::default();
     let mut known_archive = None;
     while let Some(tier) = tier.upgrade() {
         if *tier.stopped.borrow() {
             return;
         }
 
-        tier.follow_archive(&mut known_archive);
+        tier.apply_archive_change(&mut known_archive);
         let context = &tier.resources.context;
         let is_enabled = context.options.tier.is_some() || context.metadata().archive.is_some();
         let pause = if is_enabled {
-            tier.succession.update(|| tier.forget_writers()).await;
-            pressure.update(context, &tier.membership).await;
-            tier.tick(&pressure);
-            TICK.min(tier.resources.interval())
+            tier.take_over_monitor.update(|| tier.drop_sessions()).await;
+            low_disks.update(context, &tier.membership).await;
+            tier.tick(&low_disks);
+            TICK.min(tier.resources.upload_interval())
         } else {
             IDLE_TICK
         };
@@ -118,11 +118,6 @@ pub(crate) async fn run_uploads(tier: Weak<Tier>) {
     }
 }
 
-/// Whether this node leads the partition, in any epoch. Only a leader has offsets.
-fn is_led_here(partition: &Partition) -> bool {
-    partition.offsets().is_ok()
-}
-
 impl Tier {
     pub(crate) fn new(
         context: &Arc<NodeContext>,
@@ -130,13 +125,13 @@ impl Tier {
         controller: &Arc<Controller>,
         controller_client: &Arc<ControllerClient>,
     ) -> Arc<Self> {
-        let resources = Resources::new(context, controller_client);
-        let succession = Succession::new(context, membership, controller);
-        let keeper = Keeper::new(&resources, controller, &succession);
+        let resources = SharedResources::new(context, controller_client);
+        let take_over_monitor = TakeOverMonitor::new(context, membership, controller);
+        let supervisor = ArchiveSupervisor::new(&resources, controller, &take_over_monitor);
         Arc::new_cyclic(|tier| Self {
-            checkpoints: Checkpoints::new(tier, &resources, membership, &keeper),
-            keeper,
-            succession,
+            checkpoints: Checkpointer::new(tier, &resources, membership, &supervisor),
+            supervisor,
+            take_over_monitor,
             resources,
             membership: Arc::clone(membership),
             controller: Arc::clone(controller),
@@ -147,7 +142,7 @@ impl Tier {
 
     /// Rejects a wrong URL. A cluster that has its archive starts even while the bucket is down.
     pub(crate) async fn check_at_start(&self) -> Result<(), ReplicationError> {
-        self.succession.check_at_start().await;
+        self.take_over_monitor.check_at_start().await;
 
         let context = &self.resources.context;
         let Some(options) = &context.options.tier else {
@@ -188,12 +183,12 @@ impl Tier {
             archive: image.archive.clone(),
             is_read_only: image.archive.is_some() && !image.owns_archive(),
             traffic: context.replicas.store.as_ref().map(|store| store.traffic()).unwrap_or_default(),
-            ..self.keeper.status()
+            ..self.supervisor.status()
         };
 
         if image.archive.is_some() || context.options.tier.is_some() {
-            for handle in self.current_uploaders() {
-                status.partitions.extend(handle.status(status.is_read_only));
+            for uploader in self.current_uploaders() {
+                status.partitions.extend(uploader.status(status.is_read_only));
             }
         }
         status
@@ -212,22 +207,22 @@ impl Tier {
 
     /// Uploads a partition up to `upto`, or its last stable offset if that is lower. Returns the uploaded end.
     pub fn flush(&self, partition: &Arc<Partition>, upto: i64) -> Pending<i64> {
-        let handle = self.uploader(partition);
-        let keeper = Arc::clone(&self.keeper);
+        let uploader = self.uploader(partition);
+        let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
-            keeper.require_writable().await?;
-            handle?.flush(upto).await
+            supervisor.require_writable().await?;
+            uploader?.flush(upto).await
         })
     }
 
     /// Fails unless this node may write its bucket, and can read the marker there now.
     pub fn require_writable(&self) -> Pending<()> {
         let archive = self.resources.context.archive();
-        let succession = Arc::clone(&self.succession);
+        let take_over_monitor = Arc::clone(&self.take_over_monitor);
         self.spawn(async move {
             let archive = archive?;
             archive.require_writable()?;
-            succession.require_no_take_over(&archive).await
+            take_over_monitor.require_no_take_over(&archive).await
         })
     }
 
@@ -266,8 +261,8 @@ impl Tier {
 
     /// On the controller: uploads the metadata.
     pub fn flush_metadata(&self) -> Pending<()> {
-        let keeper = Arc::clone(&self.keeper);
-        self.spawn(async move { keeper.flush().await })
+        let supervisor = Arc::clone(&self.supervisor);
+        self.spawn(async move { supervisor.flush().await })
     }
 
     /// On the controller: uploads all partitions, and then a checkpoint with the offsets that were committed before this call.
@@ -278,7 +273,7 @@ impl Tier {
 
     /// Whether this node's last check of the archive has succeeded.
     pub fn is_bucket_usable(&self) -> bool {
-        self.keeper.is_usable()
+        self.supervisor.is_usable()
     }
 
     /// `None` unless this node is the controller, and has uploaded the metadata.
@@ -293,26 +288,26 @@ impl Tier {
         from: i64,
         reads_records: bool,
     ) -> Pending<Verification> {
-        let handle = self.uploader(partition);
-        self.spawn(async move { handle?.verify(from, reads_records).await })
+        let uploader = self.uploader(partition);
+        self.spawn(async move { uploader?.verify(from, reads_records).await })
     }
 
     /// Makes a partition's manifest fit its log and its objects. Returns `None` if it does already.
     pub fn reset(&self, partition: &Arc<Partition>, preview: bool) -> Pending<Option<Reset>> {
-        let handle = self.uploader(partition);
-        let keeper = Arc::clone(&self.keeper);
+        let uploader = self.uploader(partition);
+        let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
             if !preview {
-                keeper.require_writable().await?;
+                supervisor.require_writable().await?;
             }
-            handle?.reset(preview).await
+            uploader?.reset(preview).await
         })
     }
 
     /// On the controller: replaces a missing marker, and metadata that conflicts with the cluster's. Returns why.
     pub fn reset_metadata(&self, preview: bool) -> Pending<Option<String>> {
-        let keeper = Arc::clone(&self.keeper);
-        self.spawn(async move { keeper.reset(preview).await })
+        let supervisor = Arc::clone(&self.supervisor);
+        self.spawn(async move { supervisor.reset(preview).await })
     }
 
     /// Whether this node knows that a restored cluster has taken the archive over. It must then reject writes.
@@ -322,8 +317,8 @@ impl Tier {
 
     /// On the controller: lets a superseded cluster continue as a clone, under a new ID.
     pub fn detach(&self) -> Pending<Result<(), MetadataError>> {
-        let succession = Arc::clone(&self.succession);
-        self.spawn(async move { Ok(succession.detach().await) })
+        let take_over_monitor = Arc::clone(&self.take_over_monitor);
+        self.spawn(async move { Ok(take_over_monitor.detach().await) })
     }
 
     /// On the controller: keeps all leaders from beginning a release.
@@ -338,8 +333,8 @@ impl Tier {
 
     /// On a partition's leader: whether it has released records, or has begun a release.
     pub fn may_have_released(&self, partition: &Arc<Partition>) -> Pending<bool> {
-        let handle = self.uploader(partition);
-        self.spawn(async move { handle?.may_have_released().await })
+        let uploader = self.uploader(partition);
+        self.spawn(async move { uploader?.may_have_released().await })
     }
 
     /// Whether uploads will not free the partition's disk space for now. Only the leader knows that for certain.
@@ -347,24 +342,24 @@ impl Tier {
         let context = &self.resources.context;
         let image = context.metadata();
         let is_expected = image.archive.is_none() && context.options.tier.is_some();
-        let grace = Circumstances::new(&self.resources).grace();
+        let grace_period = UploadTriggers::new(&self.resources).grace_period();
         if !(image.owns_archive() || is_expected)
             || image.is_archive_paused()
-            || self.keeper.failing_for() >= grace
+            || self.supervisor.failing_for() >= grace_period
         {
             return true;
         }
 
-        if is_led_here(partition) {
-            let handle = lock(&self.uploaders).get(&partition.replica()).cloned();
-            return handle.is_some_and(|handle| handle.failing_for(grace) >= grace);
+        if partition.is_leader() {
+            let uploader = lock(&self.uploaders).get(&partition.replica()).cloned();
+            return uploader.is_some_and(|uploader| uploader.failing_for(grace_period) >= grace_period);
         }
         let mut other_nodes = image.brokers.keys().filter(|node| **node != context.node_id());
         other_nodes.any(|node| self.membership.faults_of(*node).contains(&NodeFault::Bucket))
     }
 
     /// Forgets what a pause, a resumption or the removal of the archive has outdated. `known` is that of the last call.
-    fn follow_archive(&self, known: &mut Option<ArchiveInfo>) {
+    fn apply_archive_change(&self, known: &mut Option<ArchiveInfo>) {
         let image = self.resources.context.metadata();
         if *known == image.archive {
             return;
@@ -372,46 +367,46 @@ impl Tier {
 
         let Some(before) = std::mem::replace(known, image.archive.clone()) else { return };
         if image.archive.as_ref().is_some_and(|archive| archive.id == before.id) {
-            self.keeper.forget_checks();
+            self.supervisor.forget_checks();
         } else {
-            self.forget_writers();
+            self.drop_sessions();
             self.report_fault(false);
         }
     }
 
     /// Drops the sessions in which this node has written the archive.
-    fn forget_writers(&self) {
-        self.keeper.forget_checks();
+    fn drop_sessions(&self) {
+        self.supervisor.forget_checks();
         lock(&self.uploaders).clear();
     }
 
     /// Starts the work that is due, and reports whether a problem has outlasted its grace period.
-    fn tick(&self, pressure: &Pressure) {
+    fn tick(&self, low_disks: &LowDisks) {
         let context = &self.resources.context;
         if let Some(store) = &context.replicas.store {
             store.blocks.drop_idle();
             store.indexes.drop_idle();
         }
 
-        for work in self.keeper.due_work().into_iter().chain(self.checkpoints.due_work()) {
+        for work in self.supervisor.due_work().into_iter().chain(self.checkpoints.due_work()) {
             drop(self.spawn(work));
         }
 
         let image = context.metadata();
-        let is_usable = self.keeper.is_usable();
-        let circumstances = Circumstances::new(&self.resources);
-        let grace = circumstances.grace();
-        let mut failing_for = self.keeper.failing_for();
-        for handle in self.current_uploaders() {
-            let is_pressed = pressure.affects(&image, &handle.partition);
-            if let Some(work) = handle.due_work(Circumstances { is_pressed, ..circumstances }, is_usable) {
+        let is_usable = self.supervisor.is_usable();
+        let triggers = UploadTriggers::new(&self.resources);
+        let grace_period = triggers.grace_period();
+        let mut failing_for = self.supervisor.failing_for();
+        for uploader in self.current_uploaders() {
+            let is_disk_low = low_disks.affects(&image, &uploader.partition);
+            if let Some(work) = uploader.due_work(UploadTriggers { is_disk_low, ..triggers }, is_usable) {
                 drop(self.spawn(work));
             }
-            failing_for = failing_for.max(handle.failing_for(grace));
+            failing_for = failing_for.max(uploader.failing_for(grace_period));
         }
 
         // A pause is no fault: the nodes are restarted during it, and each restart waits for a healthy cluster.
-        let is_failing = failing_for >= grace && !image.is_archive_paused();
+        let is_failing = failing_for >= grace_period && !image.is_archive_paused();
         self.report_fault(is_failing || context.is_superseded());
     }
 
@@ -421,32 +416,32 @@ impl Tier {
     }
 
     /// The uploaders of the partitions that this node leads. Creates the missing ones, and drops those of past epochs.
-    fn current_uploaders(&self) -> Vec<Arc<Handle>> {
-        lock(&self.uploaders).retain(|_, handle| {
-            if !is_led_here(&handle.partition) {
-                handle.partition.remote.forget();
+    fn current_uploaders(&self) -> Vec<Arc<PartitionUploader>> {
+        lock(&self.uploaders).retain(|_, uploader| {
+            if !uploader.partition.is_leader() {
+                uploader.partition.remote.forget();
             }
-            handle.is_current()
+            uploader.is_current()
         });
 
         let mut partitions = self.resources.context.replicas.partitions();
-        partitions.retain(|partition| is_led_here(partition) && self.resources.concerns(partition));
+        partitions.retain(|partition| partition.is_leader() && self.resources.needs_uploader(partition));
         partitions.iter().filter_map(|partition| self.uploader(partition).ok()).collect()
     }
 
     /// A leader epoch has only one uploader, whose lock orders the writes.
-    fn uploader(&self, partition: &Arc<Partition>) -> Result<Arc<Handle>, ReplicationError> {
+    fn uploader(&self, partition: &Arc<Partition>) -> Result<Arc<PartitionUploader>, ReplicationError> {
         let mut uploaders = lock(&self.uploaders);
         let epoch = partition.offsets()?.epoch;
-        if let Some(handle) = uploaders.get(&partition.replica())
-            && handle.epoch == epoch
+        if let Some(uploader) = uploaders.get(&partition.replica())
+            && uploader.epoch == epoch
         {
-            return Ok(Arc::clone(handle));
+            return Ok(Arc::clone(uploader));
         }
 
-        let handle = Handle::new(&self.resources, partition, epoch);
-        uploaders.insert(partition.replica(), Arc::clone(&handle));
-        Ok(handle)
+        let uploader = PartitionUploader::new(&self.resources, partition, epoch);
+        uploaders.insert(partition.replica(), Arc::clone(&uploader));
+        Ok(uploader)
     }
 
     /// The work goes on if the result is dropped.

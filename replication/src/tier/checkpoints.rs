@@ -10,7 +10,7 @@
 //! A partition that cannot be uploaded holds the round back, and the last checkpoint stays. `messages` has the requests
 //! to the other nodes, and `answers` what those do.
 
-mod answers;
+mod handlers;
 pub(crate) mod messages;
 
 use std::{
@@ -27,7 +27,9 @@ use tokio::{
 };
 
 use self::messages::{Answer, Request, Step};
-use super::{CheckpointStatus, Pending, TICK, Tier, keeper::Keeper, resources::Resources};
+use super::{
+    CheckpointStatus, Pending, TICK, Tier, archive_supervisor::ArchiveSupervisor, resources::SharedResources,
+};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
@@ -45,25 +47,25 @@ use crate::{
 };
 
 /// After this time, a partition that holds a round back is reported, and fails a flush.
-const HOLDUP_TIMEOUT: Duration = Duration::from_secs(5);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const CONCURRENT_SNAPSHOTS: usize = 8;
 /// The requests share a connection with the heartbeats.
 const PARTITIONS_PER_REQUEST: usize = 1000;
 
-pub(super) struct Checkpoints {
+pub(super) struct Checkpointer {
     tier: Weak<Tier>,
-    resources: Arc<Resources>,
+    resources: Arc<SharedResources>,
     membership: Arc<Membership>,
-    keeper: Arc<Keeper>,
+    supervisor: Arc<ArchiveSupervisor>,
     /// Locked by each round.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    round_lock: Arc<tokio::sync::Mutex<()>>,
     /// Each flush ends the periodic round, which may wait for long, and whose snapshots are too old for it.
     flushes: watch::Sender<()>,
-    view: Mutex<View>,
+    round_status: Mutex<RoundStatus>,
 }
 
-struct View {
+struct RoundStatus {
     /// When the last successful round began, or else this node.
     last_round: Instant,
     last_failure: Option<Instant>,
@@ -79,113 +81,121 @@ struct Round {
     is_flush: bool,
 }
 
-impl Checkpoints {
+impl Checkpointer {
     pub(super) fn new(
         tier: &Weak<Tier>,
-        resources: &Arc<Resources>,
+        resources: &Arc<SharedResources>,
         membership: &Arc<Membership>,
-        keeper: &Arc<Keeper>,
+        supervisor: &Arc<ArchiveSupervisor>,
     ) -> Arc<Self> {
         Arc::new(Self {
             tier: Weak::clone(tier),
             resources: Arc::clone(resources),
             membership: Arc::clone(membership),
-            keeper: Arc::clone(keeper),
-            turn: Arc::default(),
+            supervisor: Arc::clone(supervisor),
+            round_lock: Arc::default(),
             flushes: watch::Sender::new(()),
-            view: Mutex::new(View { last_round: Instant::now(), last_failure: None, holdup: None }),
+            round_status: Mutex::new(RoundStatus {
+                last_round: Instant::now(),
+                last_failure: None,
+                holdup: None,
+            }),
         })
     }
 
     /// `None` unless this node is the controller, and has uploaded the metadata.
     pub(super) fn status(&self) -> Option<CheckpointStatus> {
-        let uploaded = self.keeper.checkpoint_in(self.controller_epoch().ok()?)?;
+        let uploaded = self.supervisor.checkpoint_of_epoch(self.controller_epoch().ok()?)?;
         Some(CheckpointStatus {
             taken_ms: uploaded.checkpoint.map(|checkpoint| checkpoint.taken_ms),
-            holdup: lock(&self.view).holdup.clone(),
+            holdup: lock(&self.round_status).holdup.clone(),
         })
     }
 
     pub(super) fn due_work(self: &Arc<Self>) -> Option<Pending<()>> {
         let taken_ms = self.status()?.taken_ms;
-        if !self.keeper.is_usable() || !self.is_due(taken_ms) {
+        if !self.supervisor.is_usable() || !self.is_due(taken_ms) {
             return None;
         }
 
         let mut flushes = self.flushes.subscribe();
-        let turn = Arc::clone(&self.turn).try_lock_owned().ok()?;
+        let round_lock = Arc::clone(&self.round_lock).try_lock_owned().ok()?;
         let this = Arc::clone(self);
         Some(Box::pin(async move {
-            let _turn = turn;
+            let _round_guard = round_lock;
             let is_flush = false;
             tokio::select! {
                 biased;
                 _ = flushes.changed() => Ok(()),
-                result = this.run(is_flush) => result,
+                result = this.run_round(is_flush) => result,
             }
         }))
     }
 
     fn is_due(&self, taken_ms: Option<i64>) -> bool {
         // A round comes shortly before the partitions' own timers, and restarts them. So it adds no uploads.
-        let period = self.resources.interval().mul_f64(0.9);
-        let view = lock(&self.view);
-        if view.last_failure.is_some_and(|at| at.elapsed() < period.min(HOLDUP_TIMEOUT)) {
+        let period = self.resources.upload_interval().mul_f64(0.9);
+        let round_status = lock(&self.round_status);
+        if round_status.last_failure.is_some_and(|at| at.elapsed() < period.min(BLOCKED_TIMEOUT)) {
             return false;
         }
 
         // The nodes may restart more often than the interval.
         let now_ms = (self.resources.context.options.now)();
         let age_ms = taken_ms.map_or(0, |taken_ms| now_ms.saturating_sub(taken_ms).max(0));
-        view.last_round.elapsed().max(Duration::from_millis(age_ms.cast_unsigned())) >= period
+        round_status.last_round.elapsed().max(Duration::from_millis(age_ms.cast_unsigned())) >= period
     }
 
     /// Takes a checkpoint that has all offsets which were committed before this call.
     pub(super) async fn flush(&self) -> Result<(), ReplicationError> {
-        self.keeper.require_writable().await?;
+        self.supervisor.require_writable().await?;
         self.flushes.send_replace(());
-        let _turn = self.turn.lock().await;
+        let _round_guard = self.round_lock.lock().await;
 
         if self.status().is_none() {
-            self.keeper.flush().await?;
+            self.supervisor.flush().await?;
         }
         let is_flush = true;
-        self.run(is_flush).await
+        self.run_round(is_flush).await
     }
 
     /// Runs a round, and records its result.
-    async fn run(&self, is_flush: bool) -> Result<(), ReplicationError> {
+    async fn run_round(&self, is_flush: bool) -> Result<(), ReplicationError> {
         let begun = Instant::now();
         let round = Round { writer: self.resources.writer(self.controller_epoch()?)?, is_flush };
-        let result = Box::pin(self.renew(round)).await;
+        let result = Box::pin(self.renew_checkpoint(round)).await;
 
-        let mut view = lock(&self.view);
+        let mut round_status = lock(&self.round_status);
         match &result {
-            Ok(obstacle) => *view = View { last_round: begun, last_failure: None, holdup: obstacle.clone() },
+            Ok(obstacle) => {
+                *round_status =
+                    RoundStatus { last_round: begun, last_failure: None, holdup: obstacle.clone() }
+            }
             Err(error) => {
-                view.last_failure = Some(Instant::now());
-                view.holdup = Some(error.to_string());
+                round_status.last_failure = Some(Instant::now());
+                round_status.holdup = Some(error.to_string());
             }
         }
         result.map(drop)
     }
 
     /// Replaces the checkpoint. If the cluster can take none, removes the last one, and returns why.
-    async fn renew(&self, round: Round) -> Result<Option<String>, ReplicationError> {
+    async fn renew_checkpoint(&self, round: Round) -> Result<Option<String>, ReplicationError> {
         let context = &self.resources.context;
         let archive = context.archive()?;
         let epoch = round.writer.epoch;
 
         // Only this controller's own upload keeps an earlier one from deleting the snapshots that are reused.
-        let previous = self.keeper.checkpoint_in(epoch).ok_or(ReplicationError::NotLeader)?.checkpoint;
+        let previous =
+            self.supervisor.checkpoint_of_epoch(epoch).ok_or(ReplicationError::NotLeader)?.checkpoint;
         let mut listed = archive.snapshots().await?;
         let mut reusable = previous.as_ref().map(|previous| previous.snapshots.clone()).unwrap_or_default();
         reusable.retain(|snapshot| listed.contains(&snapshot.name));
 
-        let obstacle = self.obstacle(&context.metadata());
+        let obstacle = self.why_impossible(&context.metadata());
         let checkpoint = match obstacle {
             Some(_) => None,
-            None => Some(Arc::new(self.take(round, &reusable).await?)),
+            None => Some(Arc::new(self.take_checkpoint(round, &reusable).await?)),
         };
 
         // A later controller may be about to list its snapshots.
@@ -195,10 +205,10 @@ impl Checkpoints {
         let unused: Vec<_> = listed.into_iter().map(snapshot_key).collect();
 
         // If only the time is new, the next periodic upload of the metadata will do.
-        let has_news = kept != reusable || checkpoint.is_some() != previous.is_some();
-        self.keeper.set_checkpoint(epoch, checkpoint);
-        if round.is_flush || has_news || !unused.is_empty() {
-            self.keeper.flush().await?;
+        let has_changed = kept != reusable || checkpoint.is_some() != previous.is_some();
+        self.supervisor.set_checkpoint(epoch, checkpoint);
+        if round.is_flush || has_changed || !unused.is_empty() {
+            self.supervisor.flush().await?;
             if self.controller_epoch()? != epoch {
                 return Err(ReplicationError::NotLeader);
             }
@@ -211,27 +221,31 @@ impl Checkpoints {
     }
 
     /// Why the cluster cannot take checkpoints.
-    fn obstacle(&self, image: &MetadataImage) -> Option<String> {
+    fn why_impossible(&self, image: &MetadataImage) -> Option<String> {
         let topic = self.group_topic(image)?;
         if self.is_uploaded(image, topic) { None } else { Some(format!("{} is not uploaded", topic.name)) }
     }
 
-    async fn take(&self, round: Round, reusable: &[Snapshot]) -> Result<Checkpoint, ReplicationError> {
+    async fn take_checkpoint(
+        &self,
+        round: Round,
+        reusable: &[Snapshot],
+    ) -> Result<Checkpoint, ReplicationError> {
         let taken_ms = (self.resources.context.options.now)();
         let image = self.resources.controller_client.confirmed_metadata().await?;
-        let group_partitions = self.group_topic(&image).map(partitions_of).unwrap_or_default();
+        let group_partitions = self.group_topic(&image).map(start_positions).unwrap_or_default();
 
         let mut snapshots = Vec::new();
         let mut changed = Vec::new();
-        for position in self.ends(round, &image, group_partitions).await? {
+        for position in self.high_watermarks(round, &image, group_partitions).await? {
             match reusable.iter().find(|snapshot| snapshot.position == position) {
                 Some(snapshot) => snapshots.push(*snapshot),
                 None => changed.push(position),
             }
         }
         coverage::mark_if("a checkpoint reuses a snapshot", || !snapshots.is_empty());
-        for (position, answer) in self.ask_leaders(round, Step::Snapshot, changed).await? {
-            if let Answer::Stored(name) = answer {
+        for (position, answer) in self.ask_leaders_until_done(round, Step::Snapshot, changed).await? {
+            if let Answer::SnapshotStored(name) = answer {
                 snapshots.push(Snapshot { position, name });
             }
         }
@@ -240,18 +254,18 @@ impl Checkpoints {
         // The results of the work may be in a topic that was created a moment ago.
         let image = self.resources.controller_client.confirmed_metadata().await?;
         let uploaded = image.topics.values().filter(|topic| self.is_uploaded(&image, topic));
-        let partitions = uploaded.flat_map(|topic| partitions_of(topic)).collect();
-        let wanted = self.ends(round, &image, partitions).await?;
+        let partitions = uploaded.flat_map(|topic| start_positions(topic)).collect();
+        let wanted = self.high_watermarks(round, &image, partitions).await?;
         test_hook! {
             if planted::has(Bug::CheckpointBeforeUploads) {
                 return Ok(Checkpoint { taken_ms, ends: Vec::new(), snapshots });
             }
         }
 
-        let reached = self.ask_leaders(round, Step::Upload, wanted).await?;
+        let reached = self.ask_leaders_until_done(round, Step::Upload, wanted).await?;
         let mut ends = Vec::new();
         for (position, answer) in reached {
-            if let Answer::Leads { epoch, offset } = answer {
+            if let Answer::Leader { epoch, offset } = answer {
                 ends.push(Position { epoch, offset, ..position });
             }
         }
@@ -262,7 +276,7 @@ impl Checkpoints {
     ///
     /// A deposed leader would report too little. To confirm its leadership, a partition has to wake from hibernation. That
     /// is not needed if each of its replicas reports that it knows of no later epoch.
-    async fn ends(
+    async fn high_watermarks(
         &self,
         round: Round,
         image: &MetadataImage,
@@ -275,7 +289,7 @@ impl Checkpoints {
             }
         }
         let mut surveyed: BTreeMap<_, Vec<Answer>> = BTreeMap::new();
-        for (position, answer) in self.ask_nodes(round, Step::Survey, by_node).await {
+        for (position, answer) in self.ask_nodes(round, Step::ReportRole, by_node).await {
             surveyed.entry((position.topic, position.partition)).or_default().push(answer);
         }
 
@@ -288,11 +302,11 @@ impl Checkpoints {
                 None => unconfirmed.push(position),
             }
         }
-        answers.extend(self.ask_leaders(round, Step::Confirm, unconfirmed).await?);
+        answers.extend(self.ask_leaders_until_done(round, Step::ConfirmLeadership, unconfirmed).await?);
 
         let mut ends = Vec::new();
         for (position, answer) in answers {
-            if let Answer::Leads { epoch, offset: offset @ 1.. } = answer {
+            if let Answer::Leader { epoch, offset: offset @ 1.. } = answer {
                 ends.push(Position { epoch, offset, ..position });
             }
         }
@@ -303,50 +317,52 @@ impl Checkpoints {
     ///
     /// A periodic round waits as long as this node is the controller: one that started over would never get ahead of
     /// uploads that lag.
-    async fn ask_leaders(
+    async fn ask_leaders_until_done(
         &self,
         round: Round,
         step: Step,
-        mut open: Vec<Position>,
+        mut remaining: Vec<Position>,
     ) -> Result<Vec<(Position, Answer)>, ReplicationError> {
         let mut done = Vec::new();
         let mut pause = RETRY;
         let mut blocked_since = None;
-        while !open.is_empty() {
+        while !remaining.is_empty() {
             let image = self.resources.context.metadata();
             if self.controller_epoch()? != round.writer.epoch || self.status().is_none() {
                 return Err(ReplicationError::NotLeader);
             }
-            if let Some(obstacle) = self.obstacle(&image) {
+            if let Some(obstacle) = self.why_impossible(&image) {
                 return Err(ReplicationError::Bucket(obstacle));
             }
 
             let mut holdup = None;
-            for (position, answer) in self.ask_once(round, step, &image, std::mem::take(&mut open)).await {
+            for (position, answer) in
+                self.ask_leaders_once(round, step, &image, std::mem::take(&mut remaining)).await
+            {
                 match answer {
-                    Answer::Leads { .. } | Answer::Stored(_) => done.push((position, answer)),
-                    Answer::NotUploaded => {}
-                    Answer::Uploading | Answer::Follows { .. } => open.push(position),
+                    Answer::Leader { .. } | Answer::SnapshotStored(_) => done.push((position, answer)),
+                    Answer::UploadsDisabled => {}
+                    Answer::Uploading | Answer::Follower { .. } => remaining.push(position),
                     Answer::Blocked(reason) => {
                         let topic = &image.topics_by_id[&position.topic].name;
                         holdup.get_or_insert_with(|| format!("{topic}-{}: {reason}", position.partition));
-                        open.push(position);
+                        remaining.push(position);
                     }
                 }
             }
 
             match holdup {
                 None => blocked_since = None,
-                Some(_) if blocked_since.get_or_insert_with(Instant::now).elapsed() < HOLDUP_TIMEOUT => {}
+                Some(_) if blocked_since.get_or_insert_with(Instant::now).elapsed() < BLOCKED_TIMEOUT => {}
                 Some(holdup) if round.is_flush => {
                     return Err(ReplicationError::Bucket(format!("the offsets wait for {holdup}")));
                 }
                 Some(holdup) => {
                     coverage::mark("a partition holds a checkpoint back");
-                    lock(&self.view).holdup = Some(format!("the offsets wait for {holdup}"));
+                    lock(&self.round_status).holdup = Some(format!("the offsets wait for {holdup}"));
                 }
             }
-            if !open.is_empty() {
+            if !remaining.is_empty() {
                 sleep(pause).await;
                 pause = TICK.min(2 * pause);
             }
@@ -354,7 +370,7 @@ impl Checkpoints {
         Ok(done)
     }
 
-    async fn ask_once(
+    async fn ask_leaders_once(
         &self,
         round: Round,
         step: Step,
@@ -463,7 +479,7 @@ impl Checkpoints {
     }
 }
 
-fn partitions_of(topic: &TopicInfo) -> Vec<Position> {
+fn start_positions(topic: &TopicInfo) -> Vec<Position> {
     let at_start = |partition| Position { topic: topic.id, partition, epoch: LeaderEpoch::ZERO, offset: 0 };
     topic.indexes().map(at_start).collect()
 }
@@ -474,8 +490,8 @@ fn undisputed_leader(replicas: &[Answer]) -> Option<Answer> {
     let mut latest_term = 0;
     for answer in replicas {
         match answer {
-            Answer::Leads { epoch, .. } if leader.is_none() => leader = Some((epoch.term(), answer)),
-            Answer::Follows { term } => latest_term = latest_term.max(*term),
+            Answer::Leader { epoch, .. } if leader.is_none() => leader = Some((epoch.term(), answer)),
+            Answer::Follower { term } => latest_term = latest_term.max(*term),
             _ => return None,
         }
     }

@@ -18,29 +18,29 @@ use crate::{
 
 const OBJECT_BYTES: Threshold<usize> = Threshold::new("object", 1000..=64 << 20);
 /// Large uploads at once, because a store limits the rate of each connection. Each gets an equal share of the memory.
-const LARGE_UPLOADS: usize = 12;
+const MAX_LARGE_UPLOADS: usize = 12;
 const SMALL_UPLOAD_BYTES: usize = 1 << 20;
 /// Memory is counted in a semaphore's permits, which are acquired as a `u32`.
 const MAX_MEMORY_BYTES: usize = 1 << 30;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-pub(super) struct Resources {
+pub(super) struct SharedResources {
     pub(super) context: Arc<NodeContext>,
     pub(super) controller_client: Arc<ControllerClient>,
     /// See `Writer::token`.
-    token: u64,
+    writer_token: u64,
     memory_bytes: usize,
     memory: Semaphore,
-    last_admitted: Mutex<Admitted>,
+    last_object: Mutex<ThrottledObject>,
 }
 
 /// An object that has passed the throttle. The next one waits until the upload rate has covered its size.
-struct Admitted {
+struct ThrottledObject {
     bytes: f64,
     at: Instant,
 }
 
-impl Resources {
+impl SharedResources {
     pub(super) fn new(context: &Arc<NodeContext>, controller_client: &Arc<ControllerClient>) -> Arc<Self> {
         let options = &context.options;
         let memory_bytes =
@@ -48,19 +48,19 @@ impl Resources {
         Arc::new(Self {
             context: Arc::clone(context),
             controller_client: Arc::clone(controller_client),
-            token: if options.tier.is_some() { (options.entropy)() } else { 0 },
+            writer_token: if options.tier.is_some() { (options.entropy)() } else { 0 },
             memory_bytes,
             memory: Semaphore::new(memory_bytes),
-            last_admitted: Mutex::new(Admitted { bytes: 0.0, at: Instant::now() }),
+            last_object: Mutex::new(ThrottledObject { bytes: 0.0, at: Instant::now() }),
         })
     }
 
-    pub(super) fn interval(&self) -> Duration {
+    pub(super) fn upload_interval(&self) -> Duration {
         self.context.metadata().upload_interval(self.context.node_id())
     }
 
     /// The time by which records leave the bucket and the disk.
-    pub(super) fn expiry_ms(&self) -> i64 {
+    pub(super) fn expiry_now_ms(&self) -> i64 {
         (self.context.options.expiry_now)()
     }
 
@@ -68,7 +68,7 @@ impl Resources {
         let image = self.context.metadata();
         match &image.archive {
             Some(archive) if image.owns_archive() => {
-                Ok(Writer { generation: archive.generation, epoch, token: self.token })
+                Ok(Writer { generation: archive.generation, epoch, token: self.writer_token })
             }
             _ => Err(ReplicationError::Bucket(
                 "this cluster is a clone, and only reads the archive".to_owned(),
@@ -77,7 +77,7 @@ impl Resources {
     }
 
     /// Whether a leader has anything to do with the bucket.
-    pub(super) fn concerns(&self, partition: &Partition) -> bool {
+    pub(super) fn needs_uploader(&self, partition: &Partition) -> bool {
         let group_topic = self.context.options.tier.as_ref().map(|tier| tier.group_topic);
         let remote = partition.log().config().remote;
         let is_eligible = !partition.is_internal() || Some(&**partition.topic()) == group_topic;
@@ -87,7 +87,7 @@ impl Resources {
     }
 
     pub(super) fn object_bytes(&self) -> usize {
-        OBJECT_BYTES.get().min(self.memory_bytes.div_ceil(LARGE_UPLOADS))
+        OBJECT_BYTES.get().min(self.memory_bytes.div_ceil(MAX_LARGE_UPLOADS))
     }
 
     pub(super) fn used_memory(&self) -> usize {
@@ -95,8 +95,8 @@ impl Resources {
     }
 
     /// Waits for the memory and the bandwidth of an object. The memory is reserved until the result is dropped.
-    pub(super) async fn admit(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
-        let min_bytes = if bytes > SMALL_UPLOAD_BYTES { self.memory_bytes / LARGE_UPLOADS } else { 0 };
+    pub(super) async fn reserve_upload(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        let min_bytes = if bytes > SMALL_UPLOAD_BYTES { self.memory_bytes / MAX_LARGE_UPLOADS } else { 0 };
         let reserved = bytes.clamp(min_bytes, self.memory_bytes);
         let memory = self.memory.acquire_many(reserved as u32).await.ok();
 
@@ -109,26 +109,26 @@ impl Resources {
     /// Admits an object, or returns how long to wait first. The pause is at most a second, because the rate can be changed.
     fn throttle(&self, bytes: usize) -> Option<Duration> {
         let rate = self.context.metadata().upload_rate(self.context.node_id());
-        let mut last = lock(&self.last_admitted);
+        let mut last = lock(&self.last_object);
         let excess_bytes = last.bytes - rate * last.at.elapsed().as_secs_f64();
         if excess_bytes > 0.0 {
             return Some(Duration::from_secs_f64((excess_bytes / rate).clamp(0.001, 1.0)));
         }
 
-        *last = Admitted { bytes: bytes as f64, at: Instant::now() };
+        *last = ThrottledObject { bytes: bytes as f64, at: Instant::now() };
         None
     }
 }
 
 /// A failure that has not been followed by a success.
 #[derive(Clone)]
-pub(super) struct Problem {
+pub(super) struct OngoingProblem {
     pub(super) reason: String,
     pub(super) since: Instant,
     last_attempt: Instant,
 }
 
-impl Problem {
+impl OngoingProblem {
     /// Records the result of an attempt, and logs when a problem begins or ends.
     pub(super) fn note(problem: &mut Option<Self>, subject: &str, failure: Option<String>) {
         match (&*problem, &failure) {

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::{
     Pending, Tier,
-    deleted::{CONCURRENT_REQUESTS, DeletedTopics},
+    deleted_topics::{CONCURRENT_REQUESTS, DeletedTopics},
 };
 use crate::{
     ReplicationError, UNCLEAN_EPOCH_STEP,
@@ -36,16 +36,16 @@ impl Tier {
         new: NewTopic,
         accepts_loss: bool,
     ) -> Pending<Result<Arc<TopicInfo>, MetadataError>> {
-        let keeper = Arc::clone(&self.keeper);
+        let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
-            keeper.require_writable().await?;
-            Ok(keeper.deleted.undelete(directory, new, accepts_loss).await)
+            supervisor.require_writable().await?;
+            Ok(supervisor.deleted_topics.undelete(directory, new, accepts_loss).await)
         })
     }
 
     /// Reports that the groups of an undeleted topic are stored.
     pub fn end_undelete_of_groups(&self, topic: Uuid) -> Pending<()> {
-        let controller = Arc::clone(&self.keeper.deleted.controller);
+        let controller = Arc::clone(&self.supervisor.deleted_topics.controller);
         self.spawn(async move {
             controller.advance_undelete(topic, UndeleteStage::Groups, UndeleteStage::Replicas).await
         })
@@ -63,7 +63,7 @@ impl DeletedTopics {
         let archive = &context.archive()?;
         let _claim = self.claim(directory)?;
 
-        let Some(epoch) = self.confirm_unused(directory).await? else {
+        let Some(epoch) = self.confirm_directory_unused(directory).await? else {
             let image = context.metadata();
             let topic = image.topic_in_directory(directory).ok_or(ReplicationError::NotLeader)?;
             let is_repeat = topic.undeleted.is_some() && *topic.name == *new.name;
@@ -84,18 +84,18 @@ impl DeletedTopics {
 
         let fences = stream::iter(description.topic.indexes()).map(|partition| async move {
             let prefix = Prefix { topic: directory, partition };
-            let end = retried(&|| Box::pin(self.fence(archive, prefix, epoch))).await?;
-            retried(&|| Box::pin(self.check_objects(archive, prefix, accepts_loss))).await?;
+            let end = retried(&|| Box::pin(self.fence_manifest(archive, prefix, epoch))).await?;
+            retried(&|| Box::pin(self.check_missing_objects(archive, prefix, accepts_loss))).await?;
             Ok::<_, ReplicationError>(end)
         });
         description.ends = fences.buffered(CONCURRENT_REQUESTS).try_collect().await?;
 
-        self.write(archive, directory, description.encode(), condition).await?;
+        self.put_description(archive, directory, description.encode(), condition).await?;
         self.controller.commit_undelete(&description, new, epoch).await
     }
 
     /// Finds the missing objects of a fenced manifest. Readers would stop at one, and a download would never end.
-    async fn check_objects(
+    async fn check_missing_objects(
         &self,
         archive: &Archive,
         prefix: Prefix,
@@ -126,7 +126,7 @@ impl DeletedTopics {
     }
 
     /// Rewrites a manifest with a later epoch, so that no former leader can change it. Returns where it ends.
-    async fn fence(
+    async fn fence_manifest(
         &self,
         archive: &Archive,
         prefix: Prefix,

@@ -9,16 +9,16 @@
 //! objects, `packing` reads them from the log, and `puts` sends them. `removed` brings deleted records back. `repairs` checks objects, and replaces bad ones. `gaps` finds the
 //! objects that the log must not replace, and `patching` saves what is intact of those.
 
-mod gaps;
+mod early_uploads;
+mod lost_records;
 mod packing;
 mod patching;
 mod puts;
-mod removed;
+mod removed_records;
 mod repairs;
 mod schedule;
 mod session;
 mod uploads;
-mod wanted;
 
 use std::{
     ops::Range,
@@ -29,56 +29,56 @@ use std::{
 use log_store::LeaderEpoch;
 use tokio::{sync::MutexGuard, time::Instant};
 
-pub use self::removed::Removed;
-use self::session::Session;
-pub(super) use self::{schedule::Circumstances, wanted::Progress};
+pub use self::removed_records::Removed;
+use self::session::ManifestSession;
+pub(super) use self::{early_uploads::UploadProgress, schedule::UploadTriggers};
 use super::{
     PartitionStatus, Pending, TierState,
-    resources::{Problem, Resources},
+    resources::{OngoingProblem, SharedResources},
 };
 use crate::{Offsets, Partition, ReplicationError, archive::manifest::LOST_START, lock};
 
 /// How often a command that waits for the session checks that this node still leads.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause before work is repeated that a trim has overtaken.
-const OVERTAKEN_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_AFTER_TRIM: Duration = Duration::from_millis(100);
 
 /// The uploader of one partition in one leader epoch.
-pub(super) struct Handle {
-    resources: Arc<Resources>,
+pub(super) struct PartitionUploader {
+    resources: Arc<SharedResources>,
     pub(super) partition: Arc<Partition>,
     pub(super) epoch: LeaderEpoch,
     /// Locked by each run. `None` until the manifest is loaded, and after a failure.
-    session: Arc<tokio::sync::Mutex<Option<Session>>>,
+    session: Arc<tokio::sync::Mutex<Option<ManifestSession>>>,
     /// Held from before a release asks for the topic's settings until it has ended.
-    releasing: tokio::sync::Mutex<()>,
+    release_lock: tokio::sync::Mutex<()>,
     /// Held by a copy of removed records, so that its repeat waits for it.
-    copying: tokio::sync::Mutex<()>,
-    view: Mutex<View>,
+    copy_lock: tokio::sync::Mutex<()>,
+    status: Mutex<UploadStatus>,
 }
 
 /// What outlives a session, and can be read while one works.
 #[derive(Default)]
-struct View {
-    problem: Option<Problem>,
-    is_conflict: bool,
+struct UploadStatus {
+    problem: Option<OngoingProblem>,
+    has_conflict: bool,
     /// Lost offsets whose objects an upload was about to replace.
     loss: Option<Range<i64>>,
     /// Since when the manifest has lacked records or a trim.
     behind_since: Option<Instant>,
     /// The uploaded bytes of the segment in which the manifest ends.
-    uploaded_in_segment: u64,
+    uploaded_segment_bytes: u64,
     /// The objects below this offset are not merged, because they may have records that the log has lost.
     merge_start: i64,
     /// The offset that a checkpoint waits for.
-    wanted_end: i64,
+    requested_end: i64,
     /// A disk was short of space, and nothing has been released since.
-    is_pressed: bool,
+    is_disk_low: bool,
 }
 
-impl Handle {
+impl PartitionUploader {
     pub(super) fn new(
-        resources: &Arc<Resources>,
+        resources: &Arc<SharedResources>,
         partition: &Arc<Partition>,
         epoch: LeaderEpoch,
     ) -> Arc<Self> {
@@ -87,9 +87,9 @@ impl Handle {
             partition: Arc::clone(partition),
             epoch,
             session: Arc::default(),
-            releasing: tokio::sync::Mutex::default(),
-            copying: tokio::sync::Mutex::default(),
-            view: Mutex::default(),
+            release_lock: tokio::sync::Mutex::default(),
+            copy_lock: tokio::sync::Mutex::default(),
+            status: Mutex::default(),
         })
     }
 
@@ -116,7 +116,7 @@ impl Handle {
     /// lock from now on.
     pub(super) fn due_work(
         self: &Arc<Self>,
-        mut circumstances: Circumstances,
+        mut triggers: UploadTriggers,
         is_archive_usable: bool,
     ) -> Option<Pending<()>> {
         let offsets = self.offsets().ok()?;
@@ -125,57 +125,57 @@ impl Handle {
             manifest.end < offsets.high_watermark || manifest.log_start < offsets.log_start
         });
 
-        let mut view = lock(&self.view);
+        let mut status = lock(&self.status);
         if is_behind {
-            view.behind_since.get_or_insert_with(Instant::now);
+            status.behind_since.get_or_insert_with(Instant::now);
         } else {
-            view.behind_since = None;
+            status.behind_since = None;
         }
-        view.is_pressed |= circumstances.is_pressed;
+        status.is_disk_low |= triggers.is_disk_low;
         if !is_archive_usable
-            || view.problem.as_ref().is_some_and(|problem| !problem.is_retry_due(circumstances.interval))
+            || status.problem.as_ref().is_some_and(|problem| !problem.is_retry_due(triggers.interval))
         {
             return None;
         }
 
         // If a run is under way, the pressure stays in the view for the next one.
         let mut slot = Arc::clone(&self.session).try_lock_owned().ok()?;
-        circumstances.is_pressed = std::mem::take(&mut view.is_pressed);
-        drop(view);
+        triggers.is_disk_low = std::mem::take(&mut status.is_disk_low);
+        drop(status);
 
         // Without a session, there is always work: to load one.
-        slot.take_if(|session| session.is_outdated(circumstances));
+        slot.take_if(|session| session.is_outdated(triggers));
         if let Some(session) = &*slot {
-            let plan = self.plan(session, circumstances).ok()?;
+            let plan = self.plan(session, triggers).ok()?;
             if !plan.has_work() {
                 return None;
             }
         }
 
         let this = Arc::clone(self);
-        Some(Box::pin(async move { this.run(&mut slot, circumstances).await.map(drop) }))
+        Some(Box::pin(async move { this.run(&mut slot, triggers).await.map(drop) }))
     }
 
     pub(super) async fn flush(&self, upto: i64) -> Result<i64, ReplicationError> {
-        if !self.resources.concerns(&self.partition) {
+        if !self.resources.needs_uploader(&self.partition) {
             return Err(ReplicationError::Bucket(format!("{:?} is not uploaded", self.partition)));
         }
 
         self.partition.sync_cached(upto).await;
         let mut slot = self.lock_session().await?;
-        let circumstances = Circumstances { flushed_upto: Some(upto), ..Circumstances::new(&self.resources) };
-        self.run(&mut slot, circumstances).await
+        let triggers = UploadTriggers { flush_offset: Some(upto), ..UploadTriggers::new(&self.resources) };
+        self.run(&mut slot, triggers).await
     }
 
     pub(super) async fn may_have_released(&self) -> Result<bool, ReplicationError> {
         self.partition.confirm_leadership().await?;
-        let is_releasing = self.releasing.try_lock().is_err();
+        let is_releasing = self.release_lock.try_lock().is_err();
         let offsets = self.offsets()?;
         Ok(is_releasing || offsets.log_start < offsets.local_start)
     }
 
     /// A release holds the session until it is committed, so without a majority a command would wait for ever.
-    async fn lock_session(&self) -> Result<MutexGuard<'_, Option<Session>>, ReplicationError> {
+    async fn lock_session(&self) -> Result<MutexGuard<'_, Option<ManifestSession>>, ReplicationError> {
         let mut locked = std::pin::pin!(self.session.lock());
         loop {
             match tokio::time::timeout(LEADERSHIP_CHECK_INTERVAL, &mut locked).await {
@@ -188,37 +188,37 @@ impl Handle {
     /// Does what is due, and records whether it has failed. Returns the uploaded end.
     async fn run(
         &self,
-        slot: &mut Option<Session>,
-        circumstances: Circumstances,
+        slot: &mut Option<ManifestSession>,
+        triggers: UploadTriggers,
     ) -> Result<i64, ReplicationError> {
-        let result = self.work_in_session(slot, circumstances).await;
+        let result = self.run_in_session(slot, triggers).await;
 
         // The failure of a deposed leader is no problem of the bucket.
         self.require_leadership()?;
         let failure = result.as_ref().err().map(ToString::to_string);
-        Problem::note(&mut lock(&self.view).problem, &format!("{:?}", self.partition), failure);
+        OngoingProblem::note(&mut lock(&self.status).problem, &format!("{:?}", self.partition), failure);
         result
     }
 
     /// Loads a session if `slot` has none, and puts it back only after a success.
-    async fn work_in_session(
+    async fn run_in_session(
         &self,
-        slot: &mut Option<Session>,
-        circumstances: Circumstances,
+        slot: &mut Option<ManifestSession>,
+        triggers: UploadTriggers,
     ) -> Result<i64, ReplicationError> {
         let mut session = match slot.take() {
             Some(session) => session,
-            None => self.load().await?,
+            None => self.open_session().await?,
         };
 
         loop {
-            match self.work(&mut session, circumstances).await {
+            match self.run_plan(&mut session, triggers).await {
                 Ok(()) => break,
                 // A trim has overtaken a read of the log.
                 Err(ReplicationError::OffsetOutOfRange { offset, start, .. }) if offset < start => {}
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(OVERTAKEN_PAUSE).await;
+            tokio::time::sleep(RETRY_AFTER_TRIM).await;
         }
 
         let uploaded_end = session.stored.manifest.end;
@@ -249,13 +249,14 @@ impl Handle {
     }
 
     /// For how long uploads or downloads have failed. A blocked compaction gets no grace period.
-    pub(super) fn failing_for(&self, grace: Duration) -> Duration {
+    pub(super) fn failing_for(&self, grace_period: Duration) -> Duration {
         if self.blocked_compaction().is_some() {
-            return grace;
+            return grace_period;
         }
 
-        let downloads = self.partition.remote.failure(read_failure_window(grace)).map(|(_, lasted)| lasted);
-        let uploads = lock(&self.view).problem.as_ref().map(|problem| problem.since.elapsed());
+        let downloads =
+            self.partition.remote.failure(read_failure_window(grace_period)).map(|(_, lasted)| lasted);
+        let uploads = lock(&self.status).problem.as_ref().map(|problem| problem.since.elapsed());
         uploads.max(downloads).unwrap_or_default()
     }
 
@@ -266,7 +267,7 @@ impl Handle {
         let total: u64 = pending.iter().map(|segment| segment.size).sum();
 
         let is_first_begun = pending.first().is_some_and(|segment| segment.base_offset < end);
-        let uploaded = if is_first_begun { lock(&self.view).uploaded_in_segment } else { 0 };
+        let uploaded = if is_first_begun { lock(&self.status).uploaded_segment_bytes } else { 0 };
         total.saturating_sub(uploaded)
     }
 
@@ -289,17 +290,17 @@ impl Handle {
         };
 
         let read_failure = partition.remote.failure(Duration::MAX).map(|(reason, _)| reason);
-        let view = lock(&self.view);
-        let upload_failure = view.problem.as_ref().map(|problem| problem.reason.clone());
+        let status = lock(&self.status);
+        let upload_failure = status.problem.as_ref().map(|problem| problem.reason.clone());
         let problem = upload_failure.or(read_failure).or_else(|| self.blocked_compaction());
         let state = match problem {
-            Some(_) if view.is_conflict => TierState::Conflict,
+            Some(_) if status.has_conflict => TierState::Conflict,
             Some(_) => TierState::Failing,
             None if !uploads => TierState::ReadOnly,
             None if config.stays_local() || partition.is_internal() => TierState::Backup,
             None => TierState::Tiered,
         };
-        let pending_ms = match view.behind_since {
+        let pending_ms = match status.behind_since {
             Some(since) if is_pending => since.elapsed().as_millis() as i64,
             _ => 0,
         };
@@ -323,6 +324,6 @@ impl Handle {
 }
 
 /// A failed download is forgotten if no reader has run into another one for this long.
-fn read_failure_window(grace: Duration) -> Duration {
-    2 * grace + 3 * super::TICK
+fn read_failure_window(grace_period: Duration) -> Duration {
+    2 * grace_period + 3 * super::TICK
 }

@@ -11,14 +11,14 @@ use log_store::LeaderEpoch;
 
 use crate::archive::{Corrupt, checkpoint::Position, get_list, object::Name};
 
-const UNKNOWN: Corrupt = Corrupt("a newer release sent it");
+const UNKNOWN_TAG: Corrupt = Corrupt("a newer release sent it");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// To each replica: report the high watermark as the leader, or else the latest term.
-    Survey = 0,
+    ReportRole = 0,
     /// To the leader: report the high watermark, once a majority has confirmed the leadership.
-    Confirm = 1,
+    ConfirmLeadership = 1,
     /// To the leader of one partition: upload a copy of the log, which reaches at least the position.
     Snapshot = 2,
     /// To the leader: upload the records below the position soon, and report whether the bucket has them.
@@ -35,17 +35,17 @@ pub(crate) struct Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// The high watermark, or after `Step::Upload` the offset that the bucket has reached.
-    Leads {
+    Leader {
         epoch: LeaderEpoch,
         offset: i64,
     },
-    Follows {
+    Follower {
         term: u64,
     },
     /// The snapshot is in the bucket.
-    Stored(Name),
+    SnapshotStored(Name),
     Uploading,
-    NotUploaded,
+    UploadsDisabled,
     /// Why the step cannot be done now.
     Blocked(String),
 }
@@ -63,11 +63,11 @@ impl Request {
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Corrupt> {
         let step = match bytes.try_get_u8()? {
-            0 => Step::Survey,
-            1 => Step::Confirm,
+            0 => Step::ReportRole,
+            1 => Step::ConfirmLeadership,
             2 => Step::Snapshot,
             3 => Step::Upload,
-            _ => return Err(UNKNOWN),
+            _ => return Err(UNKNOWN_TAG),
         };
         Ok(Self { step, name: Name::get(&mut bytes)?, partitions: get_list(&mut bytes, Position::get)? })
     }
@@ -89,21 +89,21 @@ impl Answer {
 
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Leads { epoch, offset } => {
+            Self::Leader { epoch, offset } => {
                 out.put_u8(0);
                 out.put_i32(epoch.get());
                 out.put_i64(*offset);
             }
-            Self::Follows { term } => {
+            Self::Follower { term } => {
                 out.put_u8(1);
                 out.put_u64(*term);
             }
-            Self::Stored(name) => {
+            Self::SnapshotStored(name) => {
                 out.put_u8(2);
                 name.put(out);
             }
             Self::Uploading => out.put_u8(3),
-            Self::NotUploaded => out.put_u8(4),
+            Self::UploadsDisabled => out.put_u8(4),
             Self::Blocked(reason) => {
                 out.put_u8(5);
                 out.put_u32(reason.len() as u32);
@@ -114,16 +114,16 @@ impl Answer {
 
     fn get(bytes: &mut Bytes) -> Result<Self, Corrupt> {
         Ok(match bytes.try_get_u8()? {
-            0 => Self::Leads { epoch: LeaderEpoch::new(bytes.try_get_i32()?), offset: bytes.try_get_i64()? },
-            1 => Self::Follows { term: bytes.try_get_u64()? },
-            2 => Self::Stored(Name::get(bytes)?),
+            0 => Self::Leader { epoch: LeaderEpoch::new(bytes.try_get_i32()?), offset: bytes.try_get_i64()? },
+            1 => Self::Follower { term: bytes.try_get_u64()? },
+            2 => Self::SnapshotStored(Name::get(bytes)?),
             3 => Self::Uploading,
-            4 => Self::NotUploaded,
+            4 => Self::UploadsDisabled,
             5 => {
                 let len = (bytes.try_get_u32()? as usize).min(bytes.len());
                 Self::Blocked(String::from_utf8_lossy(&bytes.split_to(len)).into_owned())
             }
-            _ => return Err(UNKNOWN),
+            _ => return Err(UNKNOWN_TAG),
         })
     }
 }

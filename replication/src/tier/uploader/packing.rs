@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 use bytes::Bytes;
 use log_store::{BatchHeader, LogRead, LogSlice, RecordBatch, Threshold};
 
-use super::Handle;
+use super::PartitionUploader;
 use crate::{
     Partition, ReplicationError, Waiting,
     archive::{
@@ -18,7 +18,7 @@ use crate::{
 const BLOCK_BYTES: Threshold<usize> = Threshold::new("object block", 100..=1 << 20);
 
 #[derive(Default)]
-pub(super) struct Packed {
+pub(super) struct PackedObject {
     pub(super) draft: Draft,
     pub(super) has_holes: bool,
     /// The offsets whose records a repair has lost.
@@ -28,9 +28,9 @@ pub(super) struct Packed {
     pub(super) cut: BTreeMap<i64, CutTransaction>,
 }
 
-impl Handle {
+impl PartitionUploader {
     /// The size of the batches in `range`, or `max_bytes` if they have more.
-    pub(super) async fn measure(
+    pub(super) async fn local_bytes(
         &self,
         range: Range<i64>,
         max_bytes: usize,
@@ -39,7 +39,7 @@ impl Handle {
             return Ok(0);
         }
         let partition = Arc::clone(&self.partition);
-        let read = tasks::spawn_blocking(move || read(&partition, range, max_bytes));
+        let read = tasks::spawn_blocking(move || read_log(&partition, range, max_bytes));
         let read = read.await.map_err(|_| ReplicationError::Stopping)??;
         Ok(if read.is_cut_short { max_bytes } else { read.bytes })
     }
@@ -47,7 +47,7 @@ impl Handle {
     /// `None` if the batch has just been deleted.
     pub(super) async fn header_at(&self, offset: i64) -> Result<Option<BatchHeader>, ReplicationError> {
         let partition = Arc::clone(&self.partition);
-        let bytes = tasks::spawn_blocking(move || load(read(&partition, offset..i64::MAX, 1)?));
+        let bytes = tasks::spawn_blocking(move || copy_to_buffer(read_log(&partition, offset..i64::MAX, 1)?));
         match bytes.await.map_err(|_| ReplicationError::Stopping)? {
             Err(ReplicationError::OffsetOutOfRange { .. }) => Ok(None),
             bytes => Ok(BatchHeader::parse(&bytes?).ok()),
@@ -61,11 +61,11 @@ impl Handle {
         range: Range<i64>,
         known_end: i64,
         cut: BTreeMap<i64, CutTransaction>,
-    ) -> Result<Packed, ReplicationError> {
+    ) -> Result<PackedObject, ReplicationError> {
         let partition = Arc::clone(&self.partition);
         let max_bytes = self.resources.object_bytes();
         let packed = tasks::spawn_blocking(move || {
-            let mut packed = Packed { cut, ..Packed::default() };
+            let mut packed = PackedObject { cut, ..PackedObject::default() };
             let result = packed.fill(&partition, range.clone(), known_end, max_bytes);
 
             // If segments were removed meanwhile, their aborted transactions are missing.
@@ -83,7 +83,7 @@ impl Handle {
     }
 }
 
-impl Packed {
+impl PackedObject {
     fn fill(
         &mut self,
         partition: &Arc<Partition>,
@@ -95,7 +95,7 @@ impl Packed {
         let mut left = max_bytes;
 
         while next < range.end && left > 0 {
-            let read = read(partition, next..range.end, left.min(BLOCK_BYTES.get()))?;
+            let read = read_log(partition, next..range.end, left.min(BLOCK_BYTES.get()))?;
             if read.bytes > left && next > range.start {
                 break;
             }
@@ -108,12 +108,12 @@ impl Packed {
         self.draft.offsets = range.start..next;
         self.draft.last_append_ms = partition.log().appended_ms(next - 1);
         self.draft.aborted = partition.ended_in(range.start..next, Waiting::ForDisk)?.unwrap_or_default();
-        self.note_outcomes(next.max(known_end));
+        self.note_aborted_transactions(next.max(known_end));
         Ok(())
     }
 
     /// Below the last stable offset, a transaction that is open at `end` and not aborted is committed.
-    pub(super) fn note_outcomes(&mut self, end: i64) {
+    pub(super) fn note_aborted_transactions(&mut self, end: i64) {
         for aborted in &self.draft.aborted {
             if aborted.last_offset >= end
                 && let Some(open) = self.cut.get_mut(&aborted.producer_id)
@@ -139,7 +139,7 @@ impl Packed {
                 "the local batch at offset {offset} is corrupt, and is not uploaded"
             ))
         };
-        let mut block = load(read).map_err(|_| report_corrupt(next))?;
+        let mut block = copy_to_buffer(read).map_err(|_| report_corrupt(next))?;
 
         let mut rest = block.clone();
         loop {
@@ -164,7 +164,7 @@ impl Packed {
             }
 
             next = header.next_offset();
-            self.note(&header, known_end);
+            self.note_batch(&header, known_end);
             if rest.is_empty() {
                 break;
             }
@@ -175,7 +175,7 @@ impl Packed {
     }
 
     /// Updates what the manifest needs to know of the batches. `cut` already reflects those below `known_end`.
-    pub(super) fn note(&mut self, header: &BatchHeader, known_end: i64) {
+    pub(super) fn note_batch(&mut self, header: &BatchHeader, known_end: i64) {
         self.has_holes |= has_holes(header);
         self.last_crc = comparable_crc(header);
         if header.next_offset() <= known_end {
@@ -198,7 +198,7 @@ pub(super) fn clip_gap(gap: BatchHeader, offsets: Range<i64>) -> Bytes {
         .to_bytes()
 }
 
-fn read(
+fn read_log(
     partition: &Arc<Partition>,
     range: Range<i64>,
     max_bytes: usize,
@@ -215,7 +215,7 @@ fn read(
 }
 
 /// Copies the slices of a read into one buffer.
-fn load(read: LogRead) -> Result<Bytes, ReplicationError> {
+fn copy_to_buffer(read: LogRead) -> Result<Bytes, ReplicationError> {
     let mut bytes = vec![0; read.bytes];
     let mut filled = 0;
     for slice in read.slices {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use log_store::{LeaderEpoch, RecordBatch};
 
-use super::{Handle, packing::clip_gap};
+use super::{PartitionUploader, packing::clip_gap};
 use crate::{
     ReplicationError,
     archive::{
@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-impl Handle {
+impl PartitionUploader {
     /// Covers the object's offsets from `from` on. Failed requests are an error, and no reason to give up a block.
     pub(super) async fn patch(
         &self,
@@ -44,7 +44,7 @@ impl Handle {
                 Some(bytes) => draft.push(batches_in(&bytes, &part)),
                 None => {
                     let intact = archive.intact_batches(prefix, row, block, part.start).await?;
-                    let losses = self.add_merged(&mut draft, part, intact).await?;
+                    let losses = self.add_local_or_uploaded(&mut draft, part, intact).await?;
                     self.report_losses(row, &losses);
                 }
             }
@@ -56,7 +56,7 @@ impl Handle {
     }
 
     /// Like `add_local`, but takes these batches where the log has lost them.
-    async fn add_merged(
+    async fn add_local_or_uploaded(
         &self,
         draft: &mut Draft,
         range: Range<i64>,

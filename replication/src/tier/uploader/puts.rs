@@ -5,7 +5,7 @@ use std::{pin::pin, time::Duration};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::sync::SemaphorePermit;
 
-use super::{Handle, session::Session};
+use super::{PartitionUploader, session::ManifestSession};
 use crate::{
     ReplicationError,
     archive::{
@@ -17,21 +17,21 @@ use crate::{
 };
 
 /// For an object whose failure would waste the upload of others.
-pub(super) const ATTEMPTS: u32 = 4;
+pub(super) const PUT_ATTEMPTS: u32 = 4;
 
 /// An object that has its name, and is not sent until `request` is awaited.
-pub(super) struct Put<'a> {
+pub(super) struct PreparedPut<'a> {
     pub(super) row: Row,
     request: BoxFuture<'a, Result<(), ReplicationError>>,
 }
 
 /// The objects that are on their way. They make progress only while one of these methods is awaited.
 #[derive(Default)]
-pub(super) struct Puts<'a>(FuturesUnordered<BoxFuture<'a, Result<(), ReplicationError>>>);
+pub(super) struct InFlightPuts<'a>(FuturesUnordered<BoxFuture<'a, Result<(), ReplicationError>>>);
 
-impl<'a> Puts<'a> {
+impl<'a> InFlightPuts<'a> {
     /// `memory` is given back when the object has been sent.
-    pub(super) fn start(&mut self, put: Put<'a>, memory: Option<SemaphorePermit<'a>>) {
+    pub(super) fn start(&mut self, put: PreparedPut<'a>, memory: Option<SemaphorePermit<'a>>) {
         self.0.push(Box::pin(async move {
             let _memory = memory;
             put.request.await
@@ -39,7 +39,10 @@ impl<'a> Puts<'a> {
     }
 
     /// Goes on sending during `work`, which may be waiting for their memory. Fails if an object does.
-    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> Result<T, ReplicationError> {
+    pub(super) async fn send_during<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, ReplicationError> {
         let mut work = pin!(work);
         loop {
             tokio::select! {
@@ -58,34 +61,39 @@ impl<'a> Puts<'a> {
     }
 }
 
-impl Handle {
+impl PartitionUploader {
     /// Uploads an object under a new name. The next commit deletes it, unless that manifest lists it.
     pub(super) async fn put(
         &self,
-        session: &mut Session,
+        session: &mut ManifestSession,
         draft: Draft,
         attempts: u32,
     ) -> Result<Row, ReplicationError> {
-        let Put { row, request } = self.prepare_own(session, draft, attempts);
+        let PreparedPut { row, request } = self.prepare_session_put(session, draft, attempts);
         request.await?;
         Ok(row)
     }
 
-    /// Like `put`, for [`Puts`].
-    pub(super) fn prepare_own(&self, session: &mut Session, draft: Draft, attempts: u32) -> Put<'_> {
+    /// Like `put`, for [`InFlightPuts`].
+    pub(super) fn prepare_session_put(
+        &self,
+        session: &mut ManifestSession,
+        draft: Draft,
+        attempts: u32,
+    ) -> PreparedPut<'_> {
         let name = session.archive.new_name(session.writer());
-        session.unlisted.insert(name);
-        self.prepare(&session.archive, self.partition.prefix(), name, draft, attempts)
+        session.objects_to_delete.insert(name);
+        self.prepare_put(&session.archive, self.partition.prefix(), name, draft, attempts)
     }
 
-    pub(super) fn prepare(
+    pub(super) fn prepare_put(
         &self,
         archive: &Archive,
         prefix: Prefix,
         name: Name,
         draft: Draft,
         attempts: u32,
-    ) -> Put<'_> {
+    ) -> PreparedPut<'_> {
         let (row, parts) = draft.finish(prefix, name);
         let archive = archive.clone();
         let request = Box::pin(async move {
@@ -101,6 +109,6 @@ impl Handle {
                 attempt += 1;
             }
         });
-        Put { row, request }
+        PreparedPut { row, request }
     }
 }

@@ -6,8 +6,8 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{
-    Handle,
-    session::{Inspection, Session},
+    PartitionUploader,
+    session::{CheckedSession, ManifestSession},
 };
 use crate::{
     ReplicationError,
@@ -16,10 +16,10 @@ use crate::{
     tier::{Reset, Verification},
 };
 
-const VERIFY_TIME: Duration = Duration::from_secs(2);
+const MAX_VERIFY_TIME: Duration = Duration::from_secs(2);
 
-impl Handle {
-    /// Checks the objects from offset `from` on for about `VERIFY_TIME`, and uploads bad ones again if it can.
+impl PartitionUploader {
+    /// Checks the objects from offset `from` on for about `MAX_VERIFY_TIME`, and uploads bad ones again if it can.
     pub(in crate::tier) async fn verify(
         &self,
         from: i64,
@@ -27,7 +27,7 @@ impl Handle {
     ) -> Result<Verification, ReplicationError> {
         let mut slot = self.lock_session().await?;
         let begun = Instant::now();
-        let Inspection { mut session, conflict } = self.inspect().await?;
+        let CheckedSession { mut session, conflict } = self.load_and_check().await?;
         let may_write =
             !session.is_clone() && conflict.is_none() && session.archive.require_writable().is_ok();
         let depth = if reads_records { Depth::AllBlocks } else { Depth::LastBlock };
@@ -44,7 +44,7 @@ impl Handle {
         let manifest = Arc::clone(&session.stored.manifest);
         let prefix = self.partition.prefix();
         for rows in manifest.rows_in(from.max(offsets.log_start)..end).chunks(depth.concurrency()) {
-            if found.objects > 0 && begun.elapsed() > VERIFY_TIME {
+            if found.objects > 0 && begun.elapsed() > MAX_VERIFY_TIME {
                 found.next_offset = Some(rows[0].base);
                 break;
             }
@@ -81,7 +81,7 @@ impl Handle {
     pub(in crate::tier) async fn reset(&self, preview: bool) -> Result<Option<Reset>, ReplicationError> {
         let writer = self.resources.writer(self.epoch)?;
         let mut slot = self.lock_session().await?;
-        let Inspection { mut session, conflict } = self.inspect().await?;
+        let CheckedSession { mut session, conflict } = self.load_and_check().await?;
         let Some(mut reason) = conflict else {
             return self.accept_first_loss(&mut slot, session, preview).await;
         };
@@ -144,10 +144,10 @@ impl Handle {
                 session.archive.put_gap(prefix, &mut manifest, gap, writer).await?;
             }
             self.partition.trim_unguarded(manifest.log_start).await?;
-            session.unlisted.extend(names);
-            self.commit(&mut session, manifest).await?;
+            session.objects_to_delete.extend(names);
+            self.commit_manifest(&mut session, manifest).await?;
             tracing::warn!(partition = ?self.partition, ?reset, "the manifest was reset");
-            lock(&self.view).problem = None;
+            lock(&self.status).problem = None;
         }
         Ok(Some(reset))
     }
@@ -156,8 +156,8 @@ impl Handle {
     /// reset, whose preview shows it.
     async fn accept_first_loss(
         &self,
-        slot: &mut Option<Session>,
-        mut session: Session,
+        slot: &mut Option<ManifestSession>,
+        mut session: ManifestSession,
         preview: bool,
     ) -> Result<Option<Reset>, ReplicationError> {
         let offsets = self.offsets()?;
@@ -192,7 +192,7 @@ impl Handle {
             *slot = None;
             let writer = session.writer();
             session.archive.put_gap(prefix, &mut manifest, gap.clone(), writer).await?;
-            self.commit(&mut session, manifest).await?;
+            self.commit_manifest(&mut session, manifest).await?;
             tracing::warn!(partition = ?self.partition, ?reset, "lost objects were replaced by a gap");
         }
         Ok(Some(reset))
@@ -201,7 +201,7 @@ impl Handle {
     /// Checks the objects in `range`, before their records are released.
     pub(super) async fn check_before_release(
         &self,
-        session: &mut Session,
+        session: &mut ManifestSession,
         range: Range<i64>,
     ) -> Result<(), ReplicationError> {
         let manifest = Arc::clone(&session.stored.manifest);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use log_store::{Threshold, config::LogConfig, coverage, retention::retention_start};
 
-use super::{Handle, session::Session};
+use super::{PartitionUploader, session::ManifestSession};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
@@ -13,12 +13,12 @@ use crate::{
     lock,
     metadata::MetadataImage,
     replicas::log_config,
-    tier::resources::Resources,
+    tier::resources::SharedResources,
 };
 
 /// A full disk does not close an active segment below one part in this many of an object.
-const MIN_PRESSED_SHARE: u64 = 64;
-/// See `Handle::releasable_end`.
+const MIN_ACTIVE_SEGMENT_DIVISOR: u64 = 64;
+/// See `PartitionUploader::releasable_end`.
 const OBJECTS_PER_HOUR_OF_DELAY: Threshold<usize> = Threshold::new("objects before a delay", 20..=1000);
 const MAX_DELAY_HOURS: usize = 24;
 const HOUR_MS: i64 = 3_600_000;
@@ -26,35 +26,35 @@ const HOUR_MS: i64 = 3_600_000;
 /// What decides the work that is due, besides the log and the manifest: the time, the node's settings, full disks, and
 /// an operator's flush.
 #[derive(Clone, Copy)]
-pub(crate) struct Circumstances {
+pub(crate) struct UploadTriggers {
     /// The upload interval.
     pub(crate) interval: Duration,
     pub(crate) now_ms: i64,
     /// `remote.log.delete.delay.ms`.
     pub(crate) delete_delay_ms: i64,
     /// Whether a replica's disk is short of space.
-    pub(crate) is_pressed: bool,
+    pub(crate) is_disk_low: bool,
     /// The offset that an operator waits for.
-    pub(crate) flushed_upto: Option<i64>,
+    pub(crate) flush_offset: Option<i64>,
     /// Whether an operator wants the deleted records erased now.
-    pub(crate) purges: bool,
+    pub(crate) is_purge: bool,
 }
 
-impl Circumstances {
-    pub(in crate::tier) fn new(resources: &Resources) -> Self {
+impl UploadTriggers {
+    pub(in crate::tier) fn new(resources: &SharedResources) -> Self {
         let context = &resources.context;
         Self {
-            interval: resources.interval(),
-            now_ms: resources.expiry_ms(),
+            interval: resources.upload_interval(),
+            now_ms: resources.expiry_now_ms(),
             delete_delay_ms: context.metadata().remote_delete_delay_ms(context.node_id()),
-            is_pressed: false,
-            flushed_upto: None,
-            purges: false,
+            is_disk_low: false,
+            flush_offset: None,
+            is_purge: false,
         }
     }
 
     /// A problem fails the health check once it has lasted this long.
-    pub(crate) fn grace(self) -> Duration {
+    pub(crate) fn grace_period(self) -> Duration {
         self.interval.saturating_mul(10).min(Duration::from_secs(30))
     }
 
@@ -69,51 +69,51 @@ impl Circumstances {
 }
 
 #[derive(Default, PartialEq)]
-pub(super) struct Plan {
+pub(super) struct WorkPlan {
     /// Remove all of the partition's records from the bucket.
     discards: bool,
     /// Write the manifest, so that objects can be deleted, or because the topic's retention or cleanup policy has changed.
-    sweeps: bool,
+    rewrites_manifest: bool,
     /// Record the log start offset.
-    trims: bool,
-    upload: Option<Upload>,
+    records_trim: bool,
+    upload: Option<PlannedUpload>,
     /// Release the records below this offset.
     release: Option<i64>,
     /// Remove the deleted records from the first object.
-    cuts: bool,
+    cuts_first_object: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) struct Upload {
+pub(super) struct PlannedUpload {
     /// The log start offset and the last stable offset, as of one moment.
     pub(super) log_start: i64,
     pub(super) stable: i64,
     /// The records below this offset are uploaded even if they do not fill an object.
-    pub(super) due: i64,
-    pub(super) scope: Scope,
+    pub(super) due_end: i64,
+    pub(super) scope: UploadScope,
 }
 
 /// What an upload does with the objects that the manifest already lists.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Scope {
+pub(super) enum UploadScope {
     /// They stay, except that the last small ones may be merged.
     Append,
     /// The log is uploaded from its start, and one write of the manifest replaces them all.
     ReplaceAll,
 }
 
-impl Plan {
+impl WorkPlan {
     pub(super) fn has_work(&self) -> bool {
         *self != Self::default()
     }
 }
 
-impl Handle {
+impl PartitionUploader {
     pub(super) fn plan(
         &self,
-        session: &Session,
-        circumstances: Circumstances,
-    ) -> Result<Plan, ReplicationError> {
+        session: &ManifestSession,
+        triggers: UploadTriggers,
+    ) -> Result<WorkPlan, ReplicationError> {
         let offsets = self.offsets()?;
         let Offsets { log_start, last_stable: stable, .. } = offsets;
         let config = self.partition.log().config();
@@ -123,58 +123,65 @@ impl Handle {
         let is_partial = self.partition.is_internal()
             && self.partition.rewrite_end(log_start).is_some_and(|copy_end| copy_end > stable);
         if session.is_clone() || is_partial {
-            return Ok(Plan::default());
+            return Ok(WorkPlan::default());
         }
 
         // A repair that loses the start of a compacted log must not take it for released.
         let has_become_backup =
             manifest.may_be_released && config.cleanup_policy.compact && log_start == offsets.local_start;
-        let has_unlisted = !session.unlisted.is_empty() || !session.unlisted_pages.is_empty();
+        let has_objects_to_delete =
+            !session.objects_to_delete.is_empty() || !session.pages_to_delete.is_empty();
         let is_outdated = session.stored.exists()
             && !self.partition.is_internal()
-            && manifest.removed.is_outdated(Retention::of(&config), circumstances.passed_ms());
-        let mut plan = Plan { sweeps: has_unlisted || has_become_backup || is_outdated, ..Plan::default() };
+            && manifest.removed.is_outdated(Retention::of(&config), triggers.passed_ms());
+        let mut plan = WorkPlan {
+            rewrites_manifest: has_objects_to_delete || has_become_backup || is_outdated,
+            ..WorkPlan::default()
+        };
         if config.remote.discards() {
             plan.discards = !manifest.rows.is_empty();
             return Ok(plan);
         }
 
-        let is_overdue =
-            self.is_overdue(session, stable, circumstances.interval) || self.is_wanted(manifest.end, stable);
-        plan.trims = manifest.log_start < log_start && (is_overdue || circumstances.flushed_upto.is_some());
-        plan.cuts = manifest.trimmed_ms.is_some_and(|trimmed_ms| circumstances.has_delay_passed(trimmed_ms));
+        let is_overdue = self.is_overdue(session, stable, triggers.interval)
+            || self.needs_early_upload(manifest.end, stable);
+        plan.records_trim = manifest.log_start < log_start && (is_overdue || triggers.flush_offset.is_some());
+        plan.cuts_first_object =
+            manifest.trimmed_ms.is_some_and(|trimmed_ms| triggers.has_delay_passed(trimmed_ms));
         if !config.remote.uploads() {
             return Ok(plan);
         }
 
-        let pressed_end = if circumstances.is_pressed { self.pressed_end(&config, offsets) } else { None };
-        let due = if is_overdue || plan.trims {
+        let low_disk_release_end =
+            if triggers.is_disk_low { self.low_disk_release_end(&config, offsets) } else { None };
+        let due_end = if is_overdue || plan.records_trim {
             stable
         } else {
-            circumstances.flushed_upto.max(pressed_end).unwrap_or(0).min(stable)
+            triggers.flush_offset.max(low_disk_release_end).unwrap_or(0).min(stable)
         };
-        let replaces_all = self.replaces_all_objects(manifest, &config, offsets, circumstances);
+        let replaces_all = self.replaces_all_objects(manifest, &config, offsets, triggers);
         let end = manifest.end.max(log_start);
         let fills_object = || end < stable && self.pending_bytes(end) >= self.resources.object_bytes() as u64;
-        if replaces_all || end < due || fills_object() {
-            let scope = if replaces_all { Scope::ReplaceAll } else { Scope::Append };
-            plan.upload = Some(Upload { log_start, stable, due, scope });
+        if replaces_all || end < due_end || fills_object() {
+            let scope = if replaces_all { UploadScope::ReplaceAll } else { UploadScope::Append };
+            plan.upload = Some(PlannedUpload { log_start, stable, due_end, scope });
         }
 
-        let uploaded = self.releasable_end(manifest, circumstances.now_ms)?;
+        let uploaded = self.releasable_end(manifest, triggers.now_ms)?;
         test_hook! {
             let uploaded = if planted::has(Bug::ReleaseBeforeUpload) { stable } else { uploaded };
         }
-        let release_end = self.expired_end(&config, offsets, uploaded, circumstances.now_ms).max(pressed_end);
+        let release_end =
+            self.local_retention_end(&config, offsets, uploaded, triggers.now_ms).max(low_disk_release_end);
         plan.release = release_end.filter(|end| *end > offsets.local_start);
         Ok(plan)
     }
 
     /// Whether the manifest has lacked records or a trim for a whole upload interval.
-    fn is_overdue(&self, session: &Session, stable: i64, interval: Duration) -> bool {
-        let has_waited = lock(&self.view).behind_since.is_some_and(|since| since.elapsed() >= interval);
-        if let Some(caught_up) = session.caught_up {
-            return has_waited && caught_up.elapsed() >= interval;
+    fn is_overdue(&self, session: &ManifestSession, stable: i64, interval: Duration) -> bool {
+        let has_waited = lock(&self.status).behind_since.is_some_and(|since| since.elapsed() >= interval);
+        if let Some(caught_up_at) = session.caught_up_at {
+            return has_waited && caught_up_at.elapsed() >= interval;
         }
 
         // Leaders may change more often than the interval, so what an earlier one has left is overdue.
@@ -188,7 +195,7 @@ impl Handle {
         manifest: &Manifest,
         config: &LogConfig,
         offsets: Offsets,
-        circumstances: Circumstances,
+        triggers: UploadTriggers,
     ) -> bool {
         let is_all_local = offsets.log_start == offsets.local_start && offsets.last_stable >= manifest.end;
         if !is_all_local {
@@ -200,7 +207,7 @@ impl Handle {
 
         // A topic that is no longer compacted does not wait: it may release its records, and must not get the removed
         // ones back.
-        if config.cleanup_policy.compact && !circumstances.has_delay_passed(manifest.refreshed_ms) {
+        if config.cleanup_policy.compact && !triggers.has_delay_passed(manifest.refreshed_ms) {
             return false;
         }
         let cleaned_upto = self.partition.log().cleaned_upto().min(manifest.end);
@@ -224,7 +231,13 @@ impl Handle {
     }
 
     /// The end of the uploaded segments that are past `local.retention.*`.
-    fn expired_end(&self, config: &LogConfig, offsets: Offsets, uploaded: i64, now_ms: i64) -> Option<i64> {
+    fn local_retention_end(
+        &self,
+        config: &LogConfig,
+        offsets: Offsets,
+        uploaded: i64,
+        now_ms: i64,
+    ) -> Option<i64> {
         if !config.releases() || self.partition.is_internal() || uploaded <= offsets.local_start {
             return None;
         }
@@ -245,7 +258,7 @@ impl Handle {
     }
 
     /// What a full disk releases: the older half of the closed segments, or else the active one.
-    fn pressed_end(&self, config: &LogConfig, offsets: Offsets) -> Option<i64> {
+    fn low_disk_release_end(&self, config: &LogConfig, offsets: Offsets) -> Option<i64> {
         if !config.releases() || self.partition.is_internal() {
             return None;
         }
@@ -259,43 +272,43 @@ impl Handle {
             return Some(middle.end_offset);
         }
 
-        let is_large = active.size >= self.resources.object_bytes() as u64 / MIN_PRESSED_SHARE;
+        let is_large = active.size >= self.resources.object_bytes() as u64 / MIN_ACTIVE_SEGMENT_DIVISOR;
         is_large.then_some(offsets.last_stable)
     }
 
-    pub(super) async fn work(
+    pub(super) async fn run_plan(
         &self,
-        session: &mut Session,
-        circumstances: Circumstances,
+        session: &mut ManifestSession,
+        triggers: UploadTriggers,
     ) -> Result<(), ReplicationError> {
         let log_start = self.offsets()?.log_start;
-        let plan = self.plan(session, circumstances)?;
+        let plan = self.plan(session, triggers)?;
 
-        if plan.sweeps {
-            self.commit(session, Manifest::clone(&session.stored.manifest)).await?;
+        if plan.rewrites_manifest {
+            self.commit_manifest(session, Manifest::clone(&session.stored.manifest)).await?;
         }
         if plan.discards && self.confirmed_config().await?.remote.discards() {
             coverage::mark("a topic stops using the bucket");
             let log_start = self.partition.trim_unguarded(self.offsets()?.local_start).await?;
-            self.commit(session, Manifest::empty_at(log_start)).await?;
+            self.commit_manifest(session, Manifest::empty_at(log_start)).await?;
         }
 
         if let Some(upload) = plan.upload {
-            self.upload(session, upload, circumstances.flushed_upto.is_some()).await?;
-        } else if plan.trims {
+            self.upload(session, upload, triggers.flush_offset.is_some()).await?;
+        } else if plan.records_trim {
             let mut manifest = Manifest::clone(&session.stored.manifest);
             manifest.trim_to(log_start, self.partition.now_ms());
-            self.commit(session, manifest).await?;
-            session.caught_up = Some(tokio::time::Instant::now());
+            self.commit_manifest(session, manifest).await?;
+            session.caught_up_at = Some(tokio::time::Instant::now());
         }
 
         if let Some(local_start) = plan.release {
-            coverage::mark_if("a full disk releases records", || circumstances.is_pressed);
+            coverage::mark_if("a full disk releases records", || triggers.is_disk_low);
             self.release(session, local_start).await?;
         }
-        if circumstances.purges {
+        if triggers.is_purge {
             self.purge_removed(session).await?;
-        } else if plan.cuts {
+        } else if plan.cuts_first_object {
             self.cut_first_object(session).await?;
         }
 
@@ -306,8 +319,8 @@ impl Handle {
     }
 
     /// Releases the uploaded records below `local_start`, if the controller permits it and their objects are intact.
-    async fn release(&self, session: &mut Session, local_start: i64) -> Result<(), ReplicationError> {
-        let _releasing = self.releasing.lock().await;
+    async fn release(&self, session: &mut ManifestSession, local_start: i64) -> Result<(), ReplicationError> {
+        let _releasing = self.release_lock.lock().await;
         let permitted = self.resources.controller_client.metadata_for_release().await;
         // While the controller pauses releases, it gives no metadata. A later run tries again.
         let Some(image) = permitted.map_err(|_| unconfirmed())? else { return Ok(()) };
@@ -323,7 +336,7 @@ impl Handle {
 
         // A release needs a manifest that this leader has written, and that announces it.
         if !session.has_written || !session.stored.manifest.may_be_released {
-            self.commit(session, Manifest::clone(&session.stored.manifest)).await?;
+            self.commit_manifest(session, Manifest::clone(&session.stored.manifest)).await?;
         }
 
         let manifest = &session.stored.manifest;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use log_store::{Threshold, coverage};
 use tokio::time::Instant;
 
-use super::{Circumstances, Handle};
+use super::{PartitionUploader, UploadTriggers};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
@@ -23,11 +23,11 @@ use crate::{
 };
 
 /// A session is renewed after this long. That finds a manifest that has vanished, and objects that have arrived late.
-const MAX_AGE: Threshold<Duration> =
+const MAX_SESSION_AGE: Threshold<Duration> =
     Threshold::new("upload session", Duration::from_secs(2)..=Duration::from_secs(86_400));
 
 /// A manifest that fits the log, and since whose loading no request has failed.
-pub(super) struct Session {
+pub(super) struct ManifestSession {
     pub(super) archive: Archive,
     /// `None` in a clone.
     pub(super) writer: Option<Writer>,
@@ -35,42 +35,42 @@ pub(super) struct Session {
     /// Whether this session has written the manifest. From then on, no earlier leader and no delayed write can change it.
     pub(super) has_written: bool,
     /// The objects to delete after the next write of the manifest, unless that lists them.
-    pub(super) unlisted: BTreeSet<Name>,
+    pub(super) objects_to_delete: BTreeSet<Name>,
     /// The same for pages, which no later manifest lists again.
-    pub(super) unlisted_pages: BTreeSet<Name>,
+    pub(super) pages_to_delete: BTreeSet<Name>,
     /// Reported at the end of a run, so that a bucket which rejects deletes still takes uploads.
     pub(super) failed_delete: Option<ReplicationError>,
     /// When the manifest last got all that was stable.
-    pub(super) caught_up: Option<Instant>,
-    loaded: Instant,
+    pub(super) caught_up_at: Option<Instant>,
+    loaded_at: Instant,
 }
 
 /// A loaded session. It must not upload if it has a conflict.
-pub(super) struct Inspection {
-    pub(super) session: Session,
+pub(super) struct CheckedSession {
+    pub(super) session: ManifestSession,
     /// Why this leader must not continue the manifest.
     pub(super) conflict: Option<String>,
 }
 
-impl Session {
+impl ManifestSession {
     fn new(archive: Archive, writer: Option<Writer>, stored: Stored) -> Self {
         Self {
             archive,
             writer,
             stored,
             has_written: false,
-            unlisted: BTreeSet::new(),
-            unlisted_pages: BTreeSet::new(),
+            objects_to_delete: BTreeSet::new(),
+            pages_to_delete: BTreeSet::new(),
             failed_delete: None,
-            caught_up: None,
-            loaded: Instant::now(),
+            caught_up_at: None,
+            loaded_at: Instant::now(),
         }
     }
 
     /// A clone has to notice what the archive's owner deletes.
-    pub(super) fn is_outdated(&self, circumstances: Circumstances) -> bool {
-        let max_age = if self.is_clone() { circumstances.interval } else { MAX_AGE.get() };
-        self.loaded.elapsed() >= max_age
+    pub(super) fn is_outdated(&self, triggers: UploadTriggers) -> bool {
+        let max_age = if self.is_clone() { triggers.interval } else { MAX_SESSION_AGE.get() };
+        self.loaded_at.elapsed() >= max_age
     }
 
     /// Whether this cluster only reads the archive, which another one owns.
@@ -83,10 +83,10 @@ impl Session {
     }
 }
 
-impl Handle {
+impl PartitionUploader {
     /// Begins a session. Fails if the manifest conflicts with the log.
-    pub(super) async fn load(&self) -> Result<Session, ReplicationError> {
-        let Inspection { mut session, conflict } = self.inspect().await?;
+    pub(super) async fn open_session(&self) -> Result<ManifestSession, ReplicationError> {
+        let CheckedSession { mut session, conflict } = self.load_and_check().await?;
         // If the manifest is lost, the objects can still be read with the one in memory.
         let is_lost = session.stored.manifest.end <= 0 && self.partition.has_released();
         if !is_lost {
@@ -99,7 +99,7 @@ impl Handle {
         self.clear_conflict();
 
         // A clone, a repaired log or the winner of an unclean election has not seen the trim that deleted these records.
-        let deleted_to = self.deleted_end(&session.stored.manifest).await?;
+        let deleted_to = self.safe_trim_offset(&session.stored.manifest).await?;
         if deleted_to > self.offsets()?.log_start {
             self.partition.trim_unguarded(deleted_to).await?;
         }
@@ -113,27 +113,35 @@ impl Handle {
     }
 
     /// Uploads the missing objects again, and notes for deletion those that the manifest does not list.
-    async fn compare_with_listing(&self, session: &mut Session, own: Writer) -> Result<(), ReplicationError> {
+    async fn compare_with_listing(
+        &self,
+        session: &mut ManifestSession,
+        own: Writer,
+    ) -> Result<(), ReplicationError> {
         for key in session.archive.list(&self.partition.prefix().directory()).await?.objects {
-            session.unlisted.extend(Name::parse(&key));
-            session.unlisted_pages.extend(key.strip_prefix(pages::KEY_PREFIX).and_then(Name::parse));
+            session.objects_to_delete.extend(Name::parse(&key));
+            session.pages_to_delete.extend(key.strip_prefix(pages::KEY_PREFIX).and_then(Name::parse));
         }
 
         let manifest = &session.stored.manifest;
-        let missing: Vec<Row> =
-            manifest.rows.iter().filter(|row| !session.unlisted.contains(&row.name)).copied().collect();
+        let missing: Vec<Row> = manifest
+            .rows
+            .iter()
+            .filter(|row| !session.objects_to_delete.contains(&row.name))
+            .copied()
+            .collect();
         for row in manifest.kept_rows() {
-            session.unlisted.remove(&row.name);
+            session.objects_to_delete.remove(&row.name);
         }
         for name in session.stored.page_names() {
-            session.unlisted_pages.remove(&name);
+            session.pages_to_delete.remove(&name);
         }
 
         // A later leader may be about to list its objects.
         let is_own_or_earlier = |name: &Name| (name.generation, name.epoch) <= (own.generation, own.epoch);
-        session.unlisted.retain(is_own_or_earlier);
-        session.unlisted_pages.retain(is_own_or_earlier);
-        coverage::mark_if("an object was uploaded but not listed", || !session.unlisted.is_empty());
+        session.objects_to_delete.retain(is_own_or_earlier);
+        session.pages_to_delete.retain(is_own_or_earlier);
+        coverage::mark_if("an object was uploaded but not listed", || !session.objects_to_delete.is_empty());
 
         for row in missing {
             self.upload_again(session, &row).await?;
@@ -143,19 +151,19 @@ impl Handle {
 
     /// Makes the partition's status report a conflict. Returns the error with which the run fails.
     pub(super) fn note_conflict(&self, reason: &str) -> ReplicationError {
-        lock(&self.view).is_conflict = true;
+        lock(&self.status).has_conflict = true;
         coverage::mark("a manifest conflicts with the log");
         ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'"))
     }
 
     fn clear_conflict(&self) {
-        let mut view = lock(&self.view);
-        view.is_conflict = false;
-        view.loss = None;
+        let mut status = lock(&self.status);
+        status.has_conflict = false;
+        status.loss = None;
     }
 
     /// Loads the manifest, and checks it against the log. A corrupt one counts as empty.
-    pub(super) async fn inspect(&self) -> Result<Inspection, ReplicationError> {
+    pub(super) async fn load_and_check(&self) -> Result<CheckedSession, ReplicationError> {
         let archive = self.partition.archive()?;
         let writer = self.resources.writer(self.epoch).ok();
         let prefix = self.partition.prefix();
@@ -170,13 +178,13 @@ impl Handle {
             (stored, None)
         };
 
-        let session = Session::new(archive, writer, stored);
-        let conflict = if fault.is_some() { fault } else { self.conflict(&session).await? };
-        Ok(Inspection { session, conflict })
+        let session = ManifestSession::new(archive, writer, stored);
+        let conflict = if fault.is_some() { fault } else { self.find_conflict(&session).await? };
+        Ok(CheckedSession { session, conflict })
     }
 
     /// Why the manifest does not fit the log, or must not be replaced by this leader.
-    async fn conflict(&self, session: &Session) -> Result<Option<String>, ReplicationError> {
+    async fn find_conflict(&self, session: &ManifestSession) -> Result<Option<String>, ReplicationError> {
         let Stored { manifest, writer, .. } = &session.stored;
         let offsets = self.offsets()?;
 
@@ -217,7 +225,7 @@ impl Handle {
             return Ok(Some(format!("the bucket and the log have different records at offset {last}")));
         }
 
-        let Some(loss) = lock(&self.view).loss.clone() else { return Ok(None) };
+        let Some(loss) = lock(&self.status).loss.clone() else { return Ok(None) };
         self.conflict_of_loss(session, &loss).await
     }
 
@@ -248,24 +256,24 @@ impl Handle {
     }
 
     /// Replaces the manifest, and then deletes the objects that it neither lists nor keeps for the delay.
-    pub(super) async fn commit(
+    pub(super) async fn commit_manifest(
         &self,
-        session: &mut Session,
+        session: &mut ManifestSession,
         manifest: Manifest,
     ) -> Result<(), ReplicationError> {
-        let mut manifest = self.completed(session, manifest)?;
+        let mut manifest = self.complete_manifest(session, manifest)?;
         manifest.removed = if self.partition.is_internal() {
             Removed::default()
         } else {
-            Removed::after(&session.stored.manifest, manifest.log_start, &self.rules())
+            Removed::after(&session.stored.manifest, manifest.log_start, &self.removal_rules())
         };
-        self.replace(session, manifest).await
+        self.write_manifest(session, manifest).await
     }
 
     /// Adds what the manifest says of the log, and checks it.
-    pub(super) fn completed(
+    pub(super) fn complete_manifest(
         &self,
-        session: &Session,
+        session: &ManifestSession,
         mut manifest: Manifest,
     ) -> Result<Manifest, ReplicationError> {
         manifest.may_be_released = self.partition.log().config().releases()
@@ -289,14 +297,14 @@ impl Handle {
         Ok(manifest)
     }
 
-    pub(super) fn writing(&self, writer: Writer) -> Writing {
+    pub(super) fn write_stamp(&self, writer: Writer) -> Writing {
         Writing { writer, now_ms: self.partition.now_ms() }
     }
 
-    /// The write of `commit`, for a complete manifest.
-    pub(super) async fn replace(
+    /// The write of `commit_manifest`, for a complete manifest.
+    pub(super) async fn write_manifest(
         &self,
-        session: &mut Session,
+        session: &mut ManifestSession,
         manifest: Manifest,
     ) -> Result<(), ReplicationError> {
         let prefix = self.partition.prefix();
@@ -304,21 +312,26 @@ impl Handle {
         test_hook! {
             let before = if planted::has(Bug::ManifestWithoutCondition) { Stored { condition: crate::bucket::Condition::None, ..before } } else { before };
         }
-        let (stored, old_pages) =
-            session.archive.put_manifest(prefix, &before, manifest, self.writing(session.writer())).await?;
+        let (stored, old_pages) = session
+            .archive
+            .put_manifest(prefix, &before, manifest, self.write_stamp(session.writer()))
+            .await?;
 
-        session.unlisted.extend(dropped(&before.manifest.rows, &stored.manifest.rows));
-        session.unlisted.extend(dropped(&before.manifest.removed.rows, &stored.manifest.removed.rows));
+        session.objects_to_delete.extend(dropped_objects(&before.manifest.rows, &stored.manifest.rows));
+        session
+            .objects_to_delete
+            .extend(dropped_objects(&before.manifest.removed.rows, &stored.manifest.removed.rows));
         for row in stored.manifest.kept_rows() {
-            session.unlisted.remove(&row.name);
+            session.objects_to_delete.remove(&row.name);
         }
-        session.unlisted_pages.extend(old_pages);
+        session.pages_to_delete.extend(old_pages);
         session.stored = stored;
         session.has_written = true;
         self.publish(&session.stored.manifest).await?;
 
-        let objects = std::mem::take(&mut session.unlisted).into_iter().map(|name| prefix.object(name));
-        let pages = std::mem::take(&mut session.unlisted_pages).into_iter().map(|name| prefix.page(name));
+        let objects =
+            std::mem::take(&mut session.objects_to_delete).into_iter().map(|name| prefix.object(name));
+        let pages = std::mem::take(&mut session.pages_to_delete).into_iter().map(|name| prefix.page(name));
         let keys: Vec<_> = objects.chain(pages).collect();
         if let Err(error) = session.archive.delete(&keys).await {
             session.failed_delete = Some(error);
@@ -333,8 +346,8 @@ impl Handle {
 
         let segments = self.partition.log().segments();
         if let Some(segment) = segments.iter().rfind(|segment| segment.base_offset < manifest.end) {
-            let rest = self.measure(manifest.end..segment.end_offset, usize::MAX).await;
-            lock(&self.view).uploaded_in_segment =
+            let rest = self.local_bytes(manifest.end..segment.end_offset, usize::MAX).await;
+            lock(&self.status).uploaded_segment_bytes =
                 rest.map_or(0, |rest| segment.size.saturating_sub(rest as u64));
         }
         Ok(())
@@ -342,7 +355,7 @@ impl Handle {
 }
 
 /// The objects of `old` that `new` does not have at the same offset.
-fn dropped(old: &[Row], new: &[Row]) -> Vec<Name> {
+fn dropped_objects(old: &[Row], new: &[Row]) -> Vec<Name> {
     let mut new = new.iter().peekable();
     let mut names = Vec::new();
     for row in old {

@@ -7,11 +7,11 @@ use log_store::{Threshold, coverage};
 use tokio::{sync::SemaphorePermit, time::Instant};
 
 use super::{
-    Handle,
-    packing::Packed,
-    puts::{ATTEMPTS, Puts},
-    schedule::{Scope, Upload},
-    session::Session,
+    PartitionUploader,
+    packing::PackedObject,
+    puts::{InFlightPuts, PUT_ATTEMPTS},
+    schedule::{PlannedUpload, UploadScope},
+    session::ManifestSession,
 };
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
@@ -24,47 +24,47 @@ use crate::{
 /// Small objects are merged at this number, even if they do not fill one.
 const MAX_SMALL_OBJECTS: Threshold<usize> = Threshold::new("small objects", 2..=64);
 /// A long upload pauses after this time, so that its first records can be released.
-const TURN: Duration = Duration::from_secs(10);
+const MAX_UPLOAD_TIME: Duration = Duration::from_secs(10);
 /// With a backlog, further objects are begun for this long, and then the manifest lists them all.
-const ROUND: Duration = Duration::from_secs(2);
+const MANIFEST_WRITE_INTERVAL: Duration = Duration::from_secs(2);
 /// Why a compacted log that has lost its first segments can neither continue its objects nor replace them all.
 const UNKNOWN_TOMBSTONES: &str = "a repair did not find its first segments, and the bucket may lack tombstones that compaction has removed. \
     See manual/operate/repair.md#with-a-bucket";
 
 /// The part of the log that new objects get.
 #[derive(Clone, Copy)]
-struct Extent {
+struct UploadRange {
     from: i64,
-    /// They end at or after this offset, and at or before `limit`.
-    reach: i64,
-    limit: i64,
-    /// Beyond `reach`, only the records below this offset get an object that they do not fill.
-    due: i64,
+    /// They end at or after this offset, and at or before `max_end`.
+    min_end: i64,
+    max_end: i64,
+    /// Beyond `min_end`, only the records below this offset get an object that they do not fill.
+    due_end: i64,
 }
 
 /// An object that is ready to be sent.
-struct Admitted<'a> {
-    packed: Packed,
+struct ReservedObject<'a> {
+    packed: PackedObject,
     memory: Option<SemaphorePermit<'a>>,
 }
 
 /// How the upload of an extent has ended.
-enum Outcome {
+enum UploadOutcome {
     Committed,
     /// Given up: the log has holes, which the caller has rejected.
-    Holes,
+    HolesRejected,
     /// Given up: the log lacks records of the objects to merge. The last such object ends at `loss_end`.
     NotMerged {
         loss_end: i64,
     },
 }
 
-impl Handle {
-    /// Uploads objects until nothing is due. Stops after a `TURN`, unless an operator waits or all objects are replaced.
+impl PartitionUploader {
+    /// Uploads objects until nothing is due. Stops after a `MAX_UPLOAD_TIME`, unless an operator waits or all objects are replaced.
     pub(super) async fn upload(
         &self,
-        session: &mut Session,
-        mut upload: Upload,
+        session: &mut ManifestSession,
+        mut upload: PlannedUpload,
         is_awaited: bool,
     ) -> Result<(), ReplicationError> {
         let _no_compaction = self.partition.remote.lock_cleaning().await;
@@ -77,13 +77,13 @@ impl Handle {
 
         if self.must_repeat_trim(&session.stored.manifest, upload).await? {
             self.partition.trim_unguarded(session.stored.manifest.log_start).await?;
-            upload.scope = Scope::Append;
+            upload.scope = UploadScope::Append;
         }
 
-        while is_awaited || upload.scope == Scope::ReplaceAll || begun.elapsed() < TURN {
+        while is_awaited || upload.scope == UploadScope::ReplaceAll || begun.elapsed() < MAX_UPLOAD_TIME {
             let mut manifest = match upload.scope {
-                Scope::Append => Manifest::clone(&session.stored.manifest),
-                Scope::ReplaceAll => Manifest::empty_at(upload.log_start),
+                UploadScope::Append => Manifest::clone(&session.stored.manifest),
+                UploadScope::ReplaceAll => Manifest::empty_at(upload.log_start),
             };
             manifest.trim_to(upload.log_start, self.partition.now_ms());
             if !self.is_object_due(manifest.end, upload).await? {
@@ -94,28 +94,30 @@ impl Handle {
             // records. It merges none, and can only append records without holes.
             let lacks_first_segments = self.partition.has_lost_start(&manifest);
             let mergeable = if lacks_first_segments { &[] } else { self.small_objects(&manifest)? };
-            let extent = self.next_extent(mergeable, manifest.end, upload).await?;
+            let range = self.next_range(mergeable, manifest.end, upload).await?;
             if manifest.rows.is_empty() {
                 manifest.refreshed_ms = self.partition.now_ms();
                 manifest.compacted_upto = log.cleaned_upto();
             }
 
-            let rejects_holes =
-                lacks_first_segments || (upload.scope == Scope::Append && self.may_be_compacted(extent.from));
-            let outcome = self.rewrite(session, manifest, extent, rejects_holes).await?;
+            let rejects_holes = lacks_first_segments
+                || (upload.scope == UploadScope::Append && self.may_be_compacted(range.from));
+            let outcome = self.upload_range(session, manifest, range, rejects_holes).await?;
             upload.scope = match outcome {
-                Outcome::Committed => Scope::Append,
-                Outcome::NotMerged { loss_end } => {
+                UploadOutcome::Committed => UploadScope::Append,
+                UploadOutcome::NotMerged { loss_end } => {
                     self.stop_merging_below(loss_end);
-                    Scope::Append
+                    UploadScope::Append
                 }
-                Outcome::Holes if lacks_first_segments => {
+                UploadOutcome::HolesRejected if lacks_first_segments => {
                     return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
                 }
                 // A hole may have been the tombstone of an uploaded record, whose object must then go too.
-                Outcome::Holes => Scope::ReplaceAll,
+                UploadOutcome::HolesRejected => UploadScope::ReplaceAll,
             };
-            coverage::mark_if("a compaction overtakes the uploads", || upload.scope == Scope::ReplaceAll);
+            coverage::mark_if("a compaction overtakes the uploads", || {
+                upload.scope == UploadScope::ReplaceAll
+            });
         }
 
         if session.stored.manifest.end >= upload.stable {
@@ -128,8 +130,13 @@ impl Handle {
     ///
     /// A log that starts before its manifest has missed a trim, as the winner of an unclean election may. It normally
     /// replaces all objects, but not if one of them may have records that the log lacks.
-    async fn must_repeat_trim(&self, manifest: &Manifest, upload: Upload) -> Result<bool, ReplicationError> {
-        let has_missed_trim = upload.scope == Scope::ReplaceAll && upload.log_start < manifest.log_start;
+    async fn must_repeat_trim(
+        &self,
+        manifest: &Manifest,
+        upload: PlannedUpload,
+    ) -> Result<bool, ReplicationError> {
+        let has_missed_trim =
+            upload.scope == UploadScope::ReplaceAll && upload.log_start < manifest.log_start;
         if !has_missed_trim {
             return Ok(false);
         }
@@ -147,11 +154,11 @@ impl Handle {
     }
 
     /// Whether a manifest that ends at `end` is to get another object now.
-    async fn is_object_due(&self, end: i64, upload: Upload) -> Result<bool, ReplicationError> {
+    async fn is_object_due(&self, end: i64, upload: PlannedUpload) -> Result<bool, ReplicationError> {
         if end >= upload.stable {
             return Ok(false);
         }
-        if upload.scope == Scope::ReplaceAll || end < upload.due {
+        if upload.scope == UploadScope::ReplaceAll || end < upload.due_end {
             return Ok(true);
         }
         self.fills_object(end, upload.stable).await
@@ -159,7 +166,12 @@ impl Handle {
 
     /// What to upload next. It begins at the first of the `small` objects if it is time to merge them, or else at the
     /// manifest's `end`.
-    async fn next_extent(&self, small: &[Row], end: i64, upload: Upload) -> Result<Extent, ReplicationError> {
+    async fn next_range(
+        &self,
+        small: &[Row],
+        end: i64,
+        upload: PlannedUpload,
+    ) -> Result<UploadRange, ReplicationError> {
         let small_start = small.first().map_or(end, |row| row.base);
         let merges = small.len() >= MAX_SMALL_OBJECTS.get()
             || (small_start < end && self.fills_object(small_start, upload.stable).await?);
@@ -167,38 +179,43 @@ impl Handle {
         let from = if merges { small_start } else { end };
 
         // A part of a compacted log, or of a coordinator's, is no state that the partition has ever had.
-        let is_all_or_nothing = upload.scope == Scope::ReplaceAll || self.partition.is_internal();
-        let reach = if is_all_or_nothing { upload.stable } else { end + 1 };
-        Ok(Extent { from, reach, limit: upload.stable, due: upload.due })
+        let is_all_or_nothing = upload.scope == UploadScope::ReplaceAll || self.partition.is_internal();
+        let min_end = if is_all_or_nothing { upload.stable } else { end + 1 };
+        Ok(UploadRange { from, min_end, max_end: upload.stable, due_end: upload.due_end })
     }
 
     /// Lets the next upload interval count from `begun`, the start of an upload that has caught up.
-    fn restart_interval(&self, session: &mut Session, begun: Instant) {
-        session.caught_up = Some(begun);
+    fn restart_interval(&self, session: &mut ManifestSession, begun: Instant) {
+        session.caught_up_at = Some(begun);
         // Records may have arrived during the upload, so the manifest can be behind again. If not, `due_work` clears this.
-        lock(&self.view).behind_since = Some(begun);
+        lock(&self.status).behind_since = Some(begun);
     }
 
     /// Takes the objects below `offset` out of `small_objects`, for the rest of this leader epoch.
     fn stop_merging_below(&self, offset: i64) {
-        lock(&self.view).merge_start = offset;
+        lock(&self.status).merge_start = offset;
     }
 
     /// Merges the small objects before the first of their records are released, which is the last chance.
     pub(super) async fn merge_below(
         &self,
-        session: &mut Session,
+        session: &mut ManifestSession,
         local_start: i64,
     ) -> Result<(), ReplicationError> {
         let manifest = Arc::clone(&session.stored.manifest);
         while let [first, _, ..] = self.small_objects(&manifest)?
             && first.base < local_start
         {
-            let extent =
-                Extent { from: first.base, reach: manifest.end, limit: manifest.end, due: manifest.end };
-            let rejects_holes = self.may_be_compacted(extent.from);
-            let outcome = self.rewrite(session, Manifest::clone(&manifest), extent, rejects_holes).await?;
-            let Outcome::NotMerged { loss_end } = outcome else { break };
+            let range = UploadRange {
+                from: first.base,
+                min_end: manifest.end,
+                max_end: manifest.end,
+                due_end: manifest.end,
+            };
+            let rejects_holes = self.may_be_compacted(range.from);
+            let outcome =
+                self.upload_range(session, Manifest::clone(&manifest), range, rejects_holes).await?;
+            let UploadOutcome::NotMerged { loss_end } = outcome else { break };
 
             // The next round tries the objects after the loss.
             self.stop_merging_below(loss_end);
@@ -209,7 +226,7 @@ impl Handle {
     /// Replaces a bad object, as far as its records are local. Returns whether it has.
     pub(super) async fn upload_again(
         &self,
-        session: &mut Session,
+        session: &mut ManifestSession,
         row: &Row,
     ) -> Result<bool, ReplicationError> {
         let offsets = self.offsets()?;
@@ -228,8 +245,12 @@ impl Handle {
         if self.may_be_compacted(from) && !self.partition.is_internal() {
             drop(no_compaction);
             let stable = offsets.last_stable;
-            let whole_log =
-                Upload { log_start: offsets.log_start, stable, due: stable, scope: Scope::ReplaceAll };
+            let whole_log = PlannedUpload {
+                log_start: offsets.log_start,
+                stable,
+                due_end: stable,
+                scope: UploadScope::ReplaceAll,
+            };
             let is_awaited = true;
             self.upload(session, whole_log, is_awaited).await?;
             return Ok(true);
@@ -241,7 +262,7 @@ impl Handle {
     /// has: an object that cannot be patched stays. The caller keeps compactions out.
     async fn replace_object(
         &self,
-        session: &mut Session,
+        session: &mut ManifestSession,
         row: &Row,
         position: usize,
         mut from: i64,
@@ -256,7 +277,7 @@ impl Handle {
         // If the log may lack some of its records, what is intact of the object is saved too.
         let must_patch = self.may_be_only_copy(row, from).await?;
         while from < row.end {
-            let _memory = self.resources.admit(row.bytes as usize).await;
+            let _memory = self.resources.reserve_upload(row.bytes as usize).await;
             let draft = if must_patch {
                 let patched = match self.patch(&session.archive, row, from).await {
                     Ok(patched) => patched,
@@ -282,7 +303,7 @@ impl Handle {
         }
 
         manifest.rows.splice(position..=position, rows);
-        self.commit(session, manifest).await?;
+        self.commit_manifest(session, manifest).await?;
         Ok(true)
     }
 
@@ -296,7 +317,10 @@ impl Handle {
     }
 
     /// Replaces the first object by one without the records below the log start offset.
-    pub(super) async fn cut_first_object(&self, session: &mut Session) -> Result<(), ReplicationError> {
+    pub(super) async fn cut_first_object(
+        &self,
+        session: &mut ManifestSession,
+    ) -> Result<(), ReplicationError> {
         let mut manifest = Manifest::clone(&session.stored.manifest);
         if manifest.trimmed_ms.is_none() {
             return Ok(());
@@ -304,7 +328,7 @@ impl Handle {
         let Some(&row) = manifest.rows.first() else { return Ok(()) };
         coverage::mark("deleted records are cut from an object");
 
-        let memory = self.resources.admit(row.bytes as usize).await;
+        let memory = self.resources.reserve_upload(row.bytes as usize).await;
         let draft = session
             .archive
             .download(self.partition.prefix(), &Row { base: manifest.log_start, ..row }, i64::MAX)
@@ -313,26 +337,26 @@ impl Handle {
         manifest.trimmed_ms = None;
         manifest.rows[0] = self.put(session, draft, 1).await?;
         drop(memory);
-        self.commit(session, manifest).await
+        self.commit_manifest(session, manifest).await
     }
 
     /// The small objects at the end of the manifest that the local log can replace.
     pub(super) fn small_objects<'a>(&self, manifest: &'a Manifest) -> Result<&'a [Row], ReplicationError> {
-        let merge_start = lock(&self.view).merge_start;
+        let merge_start = lock(&self.status).merge_start;
         let start = self.offsets()?.local_start.max(self.partition.log().cleaned_upto()).max(merge_start);
-        let is_final = |row: &Row| row.base < start || row.bytes >= self.full_bytes() as u64;
+        let is_final = |row: &Row| row.base < start || row.bytes >= self.small_object_limit() as u64;
         let first_small = manifest.rows.iter().rposition(is_final).map_or(0, |last_final| last_final + 1);
         Ok(&manifest.rows[first_small..])
     }
 
     /// An object of this size is not merged.
-    fn full_bytes(&self) -> usize {
+    fn small_object_limit(&self) -> usize {
         self.resources.object_bytes() / 4 * 3
     }
 
-    async fn fills_object(&self, from: i64, limit: i64) -> Result<bool, ReplicationError> {
+    async fn fills_object(&self, from: i64, max_end: i64) -> Result<bool, ReplicationError> {
         let bytes = self.resources.object_bytes();
-        Ok(self.measure(from..limit, bytes).await? >= bytes)
+        Ok(self.local_bytes(from..max_end, bytes).await? >= bytes)
     }
 
     /// Whether a hole from this offset on may have been the tombstone of an uploaded record. In this leader's own
@@ -354,41 +378,41 @@ impl Handle {
     }
 
     /// Uploads an extent in place of the rows from its start on, and commits the manifest unless holes prevent that.
-    async fn rewrite(
+    async fn upload_range(
         &self,
-        session: &mut Session,
+        session: &mut ManifestSession,
         mut manifest: Manifest,
-        extent: Extent,
+        range: UploadRange,
         rejects_holes: bool,
-    ) -> Result<Outcome, ReplicationError> {
+    ) -> Result<UploadOutcome, ReplicationError> {
         if !session.stored.exists() {
             // Objects without a manifest must mean that it was lost, and not that the first upload is unfinished.
-            self.commit(session, Manifest::default()).await?;
+            self.commit_manifest(session, Manifest::default()).await?;
         }
 
         let known_end = manifest.end;
-        let first_merged = manifest.rows.partition_point(|row| row.base < extent.from);
+        let first_merged = manifest.rows.partition_point(|row| row.base < range.from);
         let merged = manifest.rows.split_off(first_merged);
-        manifest.end = extent.from;
+        manifest.end = range.from;
 
         let begun = Instant::now();
-        let mut puts = Puts::default();
-        while manifest.end < extent.limit {
-            let is_required = manifest.end < extent.reach;
-            if !is_required && begun.elapsed() >= ROUND {
+        let mut puts = InFlightPuts::default();
+        while manifest.end < range.max_end {
+            let is_required = manifest.end < range.min_end;
+            if !is_required && begun.elapsed() >= MANIFEST_WRITE_INTERVAL {
                 break;
             }
 
-            let Admitted { packed, memory } =
-                match puts.during(self.next_object(&manifest, extent, known_end)).await? {
-                    Ok(Some(admitted)) => admitted,
+            let ReservedObject { packed, memory } =
+                match puts.send_during(self.next_object(&manifest, range, known_end)).await? {
+                    Ok(Some(reserved)) => reserved,
                     Err(error) if is_required => return Err(error),
                     // The next round meets the same obstacle, when the objects before it are listed.
                     Ok(None) | Err(_) => break,
                 };
             if packed.has_holes && is_required {
                 let checked = self.check_holes(session, &packed, &merged, rejects_holes);
-                if let Some(outcome) = puts.during(checked).await?? {
+                if let Some(outcome) = puts.send_during(checked).await?? {
                     puts.finish().await?;
                     return Ok(outcome);
                 }
@@ -396,8 +420,9 @@ impl Handle {
                 break;
             }
 
-            let is_alone = manifest.end == extent.from && packed.draft.offsets.end >= extent.limit;
-            let put = self.prepare_own(session, packed.draft, if is_alone { 1 } else { ATTEMPTS });
+            let is_alone = manifest.end == range.from && packed.draft.offsets.end >= range.max_end;
+            let put =
+                self.prepare_session_put(session, packed.draft, if is_alone { 1 } else { PUT_ATTEMPTS });
             manifest.cut = packed.cut;
             manifest.last_crc = packed.last_crc;
             manifest.end = put.row.end;
@@ -406,44 +431,44 @@ impl Handle {
         }
         puts.finish().await?;
 
-        self.commit(session, manifest).await?;
-        Ok(Outcome::Committed)
+        self.commit_manifest(session, manifest).await?;
+        Ok(UploadOutcome::Committed)
     }
 
     /// Waits for the memory of the object at the manifest's end, and fills it. `None` if it is not due yet.
     async fn next_object(
         &self,
         manifest: &Manifest,
-        extent: Extent,
+        range: UploadRange,
         known_end: i64,
-    ) -> Result<Option<Admitted<'_>>, ReplicationError> {
-        let range = manifest.end..extent.limit;
-        let full_bytes = self.resources.object_bytes();
-        let bytes = self.measure(range.clone(), full_bytes).await?;
-        if bytes < full_bytes && manifest.end >= extent.reach.max(extent.due) {
+    ) -> Result<Option<ReservedObject<'_>>, ReplicationError> {
+        let offsets = manifest.end..range.max_end;
+        let object_bytes = self.resources.object_bytes();
+        let bytes = self.local_bytes(offsets.clone(), object_bytes).await?;
+        if bytes < object_bytes && manifest.end >= range.min_end.max(range.due_end) {
             return Ok(None);
         }
 
-        let memory = self.resources.admit(bytes).await;
-        let packed = self.pack(range, known_end, manifest.cut.clone()).await?;
-        Ok(Some(Admitted { packed, memory }))
+        let memory = self.resources.reserve_upload(bytes).await;
+        let packed = self.pack(offsets, known_end, manifest.cut.clone()).await?;
+        Ok(Some(ReservedObject { packed, memory }))
     }
 
     /// Whether the holes of an object end the upload, and how.
     async fn check_holes(
         &self,
-        session: &Session,
-        packed: &Packed,
+        session: &ManifestSession,
+        packed: &PackedObject,
         merged: &[Row],
         rejects_holes: bool,
-    ) -> Result<Option<Outcome>, ReplicationError> {
-        if let Some(loss_end) = self.end_of_loss(merged).await? {
-            return Ok(Some(Outcome::NotMerged { loss_end }));
+    ) -> Result<Option<UploadOutcome>, ReplicationError> {
+        if let Some(loss_end) = self.end_of_last_loss(merged).await? {
+            return Ok(Some(UploadOutcome::NotMerged { loss_end }));
         }
         if rejects_holes {
-            return Ok(Some(Outcome::Holes));
+            return Ok(Some(UploadOutcome::HolesRejected));
         }
-        self.check_losses(session, &packed.losses).await?;
+        self.require_no_uploaded_copy(session, &packed.losses).await?;
         Ok(None)
     }
 }

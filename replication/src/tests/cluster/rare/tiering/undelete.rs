@@ -51,7 +51,7 @@ impl History {
         };
         self.finish_undelete(&new, begun).await;
 
-        // The keeper has time to take the directory for a deleted topic's.
+        // The archive supervisor has time to take the directory for a deleted topic's.
         sleep_ms(3000).await;
         while let Err(error) = self.check_undeleted(at, &new, before).await {
             assert!(begun.elapsed() < Duration::from_secs(120), "seed {seed}: {error}");

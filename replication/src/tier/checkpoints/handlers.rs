@@ -20,15 +20,15 @@ use crate::{
     tasks,
     tier::{
         Pending, Tier,
-        resources::Resources,
-        uploader::{Circumstances, Progress},
+        resources::SharedResources,
+        uploader::{UploadProgress, UploadTriggers},
     },
 };
 
 /// A transaction is acknowledged shortly before its marker is written. A snapshot waits this long for the marker.
-const MARKER_WAIT: Duration = Duration::from_secs(1);
+const TRANSACTION_MARKER_WAIT: Duration = Duration::from_secs(1);
 
-type Answering = BoxFuture<'static, Result<Answer, ReplicationError>>;
+type PendingAnswer = BoxFuture<'static, Result<Answer, ReplicationError>>;
 
 impl Tier {
     /// Handles a `NodeRequest::Checkpoint`.
@@ -39,23 +39,28 @@ impl Tier {
     }
 
     pub(super) fn answer(&self, request: Request) -> Pending<Vec<Answer>> {
-        let circumstances = Circumstances::new(&self.resources);
+        let triggers = UploadTriggers::new(&self.resources);
         let mut answers = Vec::new();
         for position in request.partitions {
-            let answering: Answering =
+            let answer: PendingAnswer =
                 match self.resources.context.partition(position.topic, position.partition) {
                     None => Box::pin(ready(Err(ReplicationError::NotLeader))),
                     Some(partition) => match request.step {
-                        Step::Survey => Box::pin(ready(Ok(survey(&partition)))),
-                        Step::Confirm => Box::pin(confirm(partition)),
-                        Step::Snapshot if !self.keeper.is_usable() => Box::pin(ready(Ok(unusable()))),
-                        Step::Snapshot => {
-                            Box::pin(snapshot(Arc::clone(&self.resources), partition, position, request.name))
+                        Step::ReportRole => Box::pin(ready(Ok(report_role(&partition)))),
+                        Step::ConfirmLeadership => Box::pin(confirm_leadership(partition)),
+                        Step::Snapshot if !self.supervisor.is_usable() => {
+                            Box::pin(ready(Ok(bucket_unusable())))
                         }
-                        Step::Upload => Box::pin(ready(self.upload(&partition, position, circumstances))),
+                        Step::Snapshot => Box::pin(upload_snapshot(
+                            Arc::clone(&self.resources),
+                            partition,
+                            position,
+                            request.name,
+                        )),
+                        Step::Upload => Box::pin(ready(self.upload(&partition, position, triggers))),
                     },
                 };
-            answers.push(answering);
+            answers.push(answer);
         }
 
         self.spawn(async move {
@@ -70,75 +75,75 @@ impl Tier {
         &self,
         partition: &Arc<Partition>,
         position: Position,
-        circumstances: Circumstances,
+        triggers: UploadTriggers,
     ) -> Result<Answer, ReplicationError> {
-        let offsets = offsets_since(partition, position)?;
+        let offsets = leader_offsets(partition, position)?;
         if !partition.log().config().remote.uploads() {
-            return Ok(Answer::NotUploaded);
+            return Ok(Answer::UploadsDisabled);
         }
 
         // An unclean election may have shortened the log.
         let offset = position.offset.min(offsets.high_watermark);
-        let handle = self.uploader(partition)?;
-        match handle.upload_soon(offset)? {
-            Progress::Done => return Ok(Answer::Leads { epoch: offsets.epoch, offset }),
-            Progress::Blocked(reason) => return Ok(Answer::Blocked(reason)),
-            Progress::Due => {}
+        let uploader = self.uploader(partition)?;
+        match uploader.request_upload(offset)? {
+            UploadProgress::Done => return Ok(Answer::Leader { epoch: offsets.epoch, offset }),
+            UploadProgress::Blocked(reason) => return Ok(Answer::Blocked(reason)),
+            UploadProgress::Due => {}
         }
 
-        if !self.keeper.is_usable() {
-            return Ok(unusable());
+        if !self.supervisor.is_usable() {
+            return Ok(bucket_unusable());
         }
         let is_archive_usable = true;
-        if let Some(work) = handle.due_work(circumstances, is_archive_usable) {
+        if let Some(work) = uploader.due_work(triggers, is_archive_usable) {
             drop(self.spawn(work));
         }
         Ok(Answer::Uploading)
     }
 }
 
-fn unusable() -> Answer {
+fn bucket_unusable() -> Answer {
     Answer::Blocked("its leader cannot use the bucket".to_owned())
 }
 
-fn survey(partition: &Partition) -> Answer {
+fn report_role(partition: &Partition) -> Answer {
     let term = partition.vote().map_or(0, |vote| vote.term);
     match partition.offsets() {
-        Ok(offsets) if term <= offsets.epoch.term() => leads(offsets),
-        _ => Answer::Follows { term },
+        Ok(offsets) if term <= offsets.epoch.term() => leader_answer(offsets),
+        _ => Answer::Follower { term },
     }
 }
 
-async fn confirm(partition: Arc<Partition>) -> Result<Answer, ReplicationError> {
+async fn confirm_leadership(partition: Arc<Partition>) -> Result<Answer, ReplicationError> {
     partition.confirm_leadership().await?;
-    Ok(leads(partition.offsets()?))
+    Ok(leader_answer(partition.offsets()?))
 }
 
-fn leads(offsets: Offsets) -> Answer {
-    Answer::Leads { epoch: offsets.epoch, offset: offsets.high_watermark }
+fn leader_answer(offsets: Offsets) -> Answer {
+    Answer::Leader { epoch: offsets.epoch, offset: offsets.high_watermark }
 }
 
 /// Fails unless this replica leads in the position's epoch or a later one.
-fn offsets_since(partition: &Partition, position: Position) -> Result<Offsets, ReplicationError> {
+fn leader_offsets(partition: &Partition, position: Position) -> Result<Offsets, ReplicationError> {
     let offsets = partition.offsets()?;
     if offsets.epoch < position.epoch { Err(ReplicationError::NotLeader) } else { Ok(offsets) }
 }
 
 /// Uploads the committed log. The offsets of a transaction that is still open in it are not restored.
-async fn snapshot(
-    resources: Arc<Resources>,
+async fn upload_snapshot(
+    resources: Arc<SharedResources>,
     partition: Arc<Partition>,
     position: Position,
     name: Name,
 ) -> Result<Answer, ReplicationError> {
-    let deadline = Instant::now() + MARKER_WAIT;
-    while offsets_since(&partition, position)?.last_stable < position.offset && Instant::now() < deadline {
+    let deadline = Instant::now() + TRANSACTION_MARKER_WAIT;
+    while leader_offsets(&partition, position)?.last_stable < position.offset && Instant::now() < deadline {
         sleep(RETRY).await;
     }
 
     let archive = resources.context.archive()?;
-    let _memory = resources.admit(partition.size() as usize).await;
-    let offsets = offsets_since(&partition, position)?;
+    let _memory = resources.reserve_upload(partition.size() as usize).await;
+    let offsets = leader_offsets(&partition, position)?;
     let key = snapshot_key(name);
     let sealed = tasks::spawn_blocking(move || {
         let log = read_log(&partition, offsets.log_start..offsets.high_watermark)?;
@@ -150,7 +155,7 @@ async fn snapshot(
     let sealed = sealed.await.map_err(|_| ReplicationError::Stopping)??;
 
     archive.put(&key, vec![sealed], Condition::None).await?;
-    Ok(Answer::Stored(name))
+    Ok(Answer::SnapshotStored(name))
 }
 
 /// Blocks.
@@ -158,12 +163,12 @@ fn read_log(partition: &Partition, range: Range<i64>) -> Result<Vec<u8>, Replica
     let mut log = Vec::new();
     let mut next = range.start;
     while next < range.end {
-        let known = log.len();
+        let read_start = log.len();
         for slice in partition.read_applied(next, usize::MAX, range.end)? {
             log.extend_from_slice(&slice_bytes(slice)?);
         }
 
-        match headers(&log[known..]).last() {
+        match headers(&log[read_start..]).last() {
             Some(last) if last.next_offset() > next => next = last.next_offset(),
             _ => return Err(ReplicationError::Storage(format!("the batch at offset {next} cannot be read"))),
         }

@@ -13,10 +13,10 @@ use uuid::Uuid;
 
 use super::{
     Pending, TierStatus,
-    deleted::{DeletedTopics, Directories},
-    location::warn_of_other_archive,
-    resources::{Problem, Resources},
-    succession::{SUPERSEDED, Succession},
+    deleted_topics::{DeletedTopics, TopicDirectories},
+    relocation::warn_of_other_archive,
+    resources::{OngoingProblem, SharedResources},
+    take_over::{SUPERSEDED, TakeOverMonitor},
 };
 use crate::{
     ReplicationError, UNCLEAN_EPOCH_STEP,
@@ -36,22 +36,22 @@ use crate::{
 };
 
 /// A take-over tells by the age of the metadata whether the cluster still runs.
-const MAX_PERIOD: Duration = Duration::from_secs(60);
+const MAX_RUN_INTERVAL: Duration = Duration::from_secs(60);
 /// The controller creates the archive soon after the nodes have started. For this long, its absence is no problem.
 const CREATION_GRACE: Duration = Duration::from_secs(5);
 
-pub(super) struct Keeper {
-    resources: Arc<Resources>,
+pub(super) struct ArchiveSupervisor {
+    resources: Arc<SharedResources>,
     controller: Arc<Controller>,
-    succession: Arc<Succession>,
-    pub(super) deleted: Arc<DeletedTopics>,
-    view: Mutex<View>,
+    take_over_monitor: Arc<TakeOverMonitor>,
+    pub(super) deleted_topics: Arc<DeletedTopics>,
+    status: Mutex<SupervisorStatus>,
     /// Locked by each run.
-    written: Arc<tokio::sync::Mutex<Option<Written>>>,
+    uploaded: Arc<tokio::sync::Mutex<Option<UploadedMetadata>>>,
     /// Locked while the objects of deleted topics are removed.
-    deleting: Arc<tokio::sync::Mutex<()>>,
+    erase_lock: Arc<tokio::sync::Mutex<()>>,
     /// What the uploads of the metadata include. The first upload in an epoch takes it from the bucket.
-    checkpoint: Mutex<Option<CurrentCheckpoint>>,
+    current_checkpoint: Mutex<Option<CurrentCheckpoint>>,
 }
 
 #[derive(Clone)]
@@ -63,11 +63,11 @@ pub(super) struct CurrentCheckpoint {
 }
 
 #[derive(Default)]
-struct View {
+struct SupervisorStatus {
     last_run: Option<Instant>,
-    last_check: Option<Check>,
-    problem: Option<Problem>,
-    deletion_problem: Option<Problem>,
+    last_check: Option<MarkerCheck>,
+    problem: Option<OngoingProblem>,
+    deletion_problem: Option<OngoingProblem>,
     uploaded_ms: Option<i64>,
     unknown_directories: Vec<String>,
     /// The deleted topics whose delay had passed at the last upload of the metadata.
@@ -75,37 +75,37 @@ struct View {
 }
 
 #[derive(Clone)]
-struct Check {
+struct MarkerCheck {
     ended: Instant,
     /// `Ok` if it found the marker of this cluster's generation.
     result: Result<(), ReplicationError>,
 }
 
 /// The metadata in the bucket, as this controller last saw it.
-struct Written {
+struct UploadedMetadata {
     epoch: LeaderEpoch,
     condition: Condition,
-    directories: Directories,
+    directories: TopicDirectories,
     checkpoint: Option<Arc<Checkpoint>>,
     /// Why it must not be replaced.
     conflict: Option<String>,
 }
 
-impl Keeper {
+impl ArchiveSupervisor {
     pub(super) fn new(
-        resources: &Arc<Resources>,
+        resources: &Arc<SharedResources>,
         controller: &Arc<Controller>,
-        succession: &Arc<Succession>,
+        take_over_monitor: &Arc<TakeOverMonitor>,
     ) -> Arc<Self> {
         Arc::new(Self {
             resources: Arc::clone(resources),
             controller: Arc::clone(controller),
-            succession: Arc::clone(succession),
-            deleted: DeletedTopics::new(resources, controller),
-            view: Mutex::default(),
-            written: Arc::default(),
-            deleting: Arc::default(),
-            checkpoint: Mutex::default(),
+            take_over_monitor: Arc::clone(take_over_monitor),
+            deleted_topics: DeletedTopics::new(resources, controller),
+            status: Mutex::default(),
+            uploaded: Arc::default(),
+            erase_lock: Arc::default(),
+            current_checkpoint: Mutex::default(),
         })
     }
 
@@ -113,18 +113,20 @@ impl Keeper {
     pub(super) fn is_usable(&self) -> bool {
         !self.resources.context.is_superseded()
             && !self.resources.context.metadata().is_archive_paused()
-            && lock(&self.view).last_check.as_ref().is_some_and(|check| check.result.is_ok())
+            && lock(&self.status).last_check.as_ref().is_some_and(|check| check.result.is_ok())
     }
 
     /// `None` until this node has uploaded the metadata as the controller of `epoch`.
-    pub(super) fn checkpoint_in(&self, epoch: LeaderEpoch) -> Option<CurrentCheckpoint> {
+    pub(super) fn checkpoint_of_epoch(&self, epoch: LeaderEpoch) -> Option<CurrentCheckpoint> {
         let archive = self.resources.context.metadata().archive.as_ref()?.id;
-        lock(&self.checkpoint).clone().filter(|current| current.archive == archive && current.epoch == epoch)
+        lock(&self.current_checkpoint)
+            .clone()
+            .filter(|current| current.archive == archive && current.epoch == epoch)
     }
 
     /// Replaces the checkpoint, for the next uploads of the metadata.
     pub(super) fn set_checkpoint(&self, epoch: LeaderEpoch, checkpoint: Option<Arc<Checkpoint>>) {
-        if let Some(current) = &mut *lock(&self.checkpoint)
+        if let Some(current) = &mut *lock(&self.current_checkpoint)
             && current.epoch == epoch
         {
             current.checkpoint = checkpoint;
@@ -133,16 +135,16 @@ impl Keeper {
 
     /// Makes a new check due.
     pub(super) fn forget_checks(&self) {
-        *lock(&self.view) = View::default();
+        *lock(&self.status) = SupervisorStatus::default();
     }
 
     pub(super) fn failing_for(&self) -> Duration {
         self.problem().map_or(Duration::ZERO, |problem| problem.since.elapsed())
     }
 
-    fn problem(&self) -> Option<Problem> {
-        let view = lock(&self.view);
-        view.problem.clone().or_else(|| view.deletion_problem.clone())
+    fn problem(&self) -> Option<OngoingProblem> {
+        let status = lock(&self.status);
+        status.problem.clone().or_else(|| status.deletion_problem.clone())
     }
 
     pub(super) fn status(&self) -> TierStatus {
@@ -154,39 +156,40 @@ impl Keeper {
             // The last check may have been made during a pause that has ended.
             self.problem().map(|problem| problem.reason).filter(|reason| !reason.ends_with(PAUSED))
         };
-        let view = lock(&self.view);
+        let status = lock(&self.status);
         TierStatus {
             problem,
-            metadata_uploaded_ms: view.uploaded_ms,
-            unknown_directories: view.unknown_directories.clone(),
+            metadata_uploaded_ms: status.uploaded_ms,
+            unknown_directories: status.unknown_directories.clone(),
             ..TierStatus::default()
         }
     }
 
     pub(super) fn due_work(self: &Arc<Self>) -> Vec<Pending<()>> {
-        let period = self.resources.interval().min(MAX_PERIOD);
+        let period = self.resources.upload_interval().min(MAX_RUN_INTERVAL);
         let mut work: Vec<Pending<()>> = Vec::new();
-        let mut view = lock(&self.view);
+        let mut status = lock(&self.status);
 
-        let is_due = match &view.problem {
+        let is_due = match &status.problem {
             Some(problem) => problem.is_retry_due(period),
-            None => view.last_run.is_none_or(|at| at.elapsed() >= period),
+            None => status.last_run.is_none_or(|at| at.elapsed() >= period),
         };
-        if is_due && let Ok(mut written) = Arc::clone(&self.written).try_lock_owned() {
+        if is_due && let Ok(mut uploaded) = Arc::clone(&self.uploaded).try_lock_owned() {
             let this = Arc::clone(self);
-            work.push(Box::pin(async move { this.run(&mut written).await }));
+            work.push(Box::pin(async move { this.run(&mut uploaded).await }));
         }
 
-        let expired = std::mem::take(&mut view.expired);
+        let expired = std::mem::take(&mut status.expired);
         if !expired.is_empty()
-            && let Ok(turn) = Arc::clone(&self.deleting).try_lock_owned()
+            && let Ok(erase_guard) = Arc::clone(&self.erase_lock).try_lock_owned()
         {
             let this = Arc::clone(self);
             work.push(Box::pin(async move {
-                let failure = this.deleted.expire(&expired).await.err().map(|error| error.to_string());
-                drop(turn);
+                let failure =
+                    this.deleted_topics.erase_expired(&expired).await.err().map(|error| error.to_string());
+                drop(erase_guard);
 
-                Problem::note(&mut lock(&this.view).deletion_problem, "deleted topics", failure);
+                OngoingProblem::note(&mut lock(&this.status).deletion_problem, "deleted topics", failure);
                 Ok(())
             }));
         }
@@ -197,13 +200,13 @@ impl Keeper {
     pub(super) async fn require_writable(&self) -> Result<(), ReplicationError> {
         if !self.is_usable() {
             let begun = Instant::now();
-            let _turn = self.written.lock().await;
+            let _run_guard = self.uploaded.lock().await;
 
             // Many partitions are flushed at once. One check serves them all, even if it has hung until its deadline.
-            let last_check = lock(&self.view).last_check.clone();
+            let last_check = lock(&self.status).last_check.clone();
             match last_check {
                 Some(check) if check.ended > begun => check.result?,
-                _ => drop(self.check().await?),
+                _ => drop(self.check_marker().await?),
             }
         }
 
@@ -213,22 +216,22 @@ impl Keeper {
 
     pub(super) async fn flush(&self) -> Result<(), ReplicationError> {
         self.require_writable().await?;
-        let mut written = self.written.lock().await;
-        self.run(&mut written).await?;
+        let mut uploaded = self.uploaded.lock().await;
+        self.run(&mut uploaded).await?;
 
         // A run uploads the metadata only on the controller.
-        if written.is_some() { Ok(()) } else { Err(ReplicationError::NotLeader) }
+        if uploaded.is_some() { Ok(()) } else { Err(ReplicationError::NotLeader) }
     }
 
     pub(super) async fn reset(&self, preview: bool) -> Result<Option<String>, ReplicationError> {
         let context = &self.resources.context;
-        let mut written = self.written.lock().await;
+        let mut uploaded = self.uploaded.lock().await;
         let archive = context.archive()?;
         let writer = self.resources.writer(context.metadata.offsets()?.epoch)?;
 
         let (marker, condition) = archive.get(MARKER).await?;
         let marker = marker.and_then(|bytes| Document::decode(MARKER, &bytes).ok());
-        let mut found = self.load(&archive, writer).await?;
+        let mut found = self.load_metadata(&archive, writer).await?;
         let conflict = found.conflict.take();
         if marker.as_ref().is_some_and(|marker| marker.writer.generation > writer.generation) {
             return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
@@ -253,56 +256,66 @@ impl Keeper {
                 let token = image.archive.as_ref().map_or(0, |info| info.marker_token);
                 archive.put_marker(Marker { writer, token, is_paused: false, condition }).await?;
             }
-            *written = Some(found);
-            self.run(&mut written).await?;
+            *uploaded = Some(found);
+            self.run(&mut uploaded).await?;
         }
         Ok(reason)
     }
 
     /// Does the periodic work, and records whether it has failed.
-    async fn run(&self, written: &mut Option<Written>) -> Result<(), ReplicationError> {
+    async fn run(&self, uploaded: &mut Option<UploadedMetadata>) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
-        let result = self.check_and_upload(written).await;
+        let result = self.check_and_upload(uploaded).await;
 
-        let mut view = lock(&self.view);
+        let mut status = lock(&self.status);
         let awaits_creation =
             context.metadata().archive.is_none() && (context.options.monotonic)() < CREATION_GRACE;
         if !awaits_creation {
-            view.last_run = Some(Instant::now());
-            Problem::note(&mut view.problem, "archive", result.as_ref().err().map(ToString::to_string));
+            status.last_run = Some(Instant::now());
+            OngoingProblem::note(
+                &mut status.problem,
+                "archive",
+                result.as_ref().err().map(ToString::to_string),
+            );
         }
         result
     }
 
-    /// Leaves `written` empty unless this node has uploaded the metadata, because a failed write may still take effect.
-    async fn check_and_upload(&self, written: &mut Option<Written>) -> Result<(), ReplicationError> {
+    /// Leaves `uploaded` empty unless this node has uploaded the metadata, because a failed write may still take effect.
+    async fn check_and_upload(
+        &self,
+        uploaded: &mut Option<UploadedMetadata>,
+    ) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
-        let before = written.take();
-        let archive = self.check().await?;
+        let previous = uploaded.take();
+        let archive = self.check_marker().await?;
 
         // Only the controller has the metadata log's offsets.
         if let Ok(offsets) = context.metadata.offsets()
             && context.metadata().owns_archive()
         {
-            *written = Some(self.upload(&archive, offsets.epoch, before).await?);
+            *uploaded = Some(self.upload_metadata(&archive, offsets.epoch, previous).await?);
         } else {
             // Forget what only the controller reports.
-            let mut view = lock(&self.view);
-            *view =
-                View { last_check: view.last_check.take(), problem: view.problem.take(), ..View::default() };
+            let mut status = lock(&self.status);
+            *status = SupervisorStatus {
+                last_check: status.last_check.take(),
+                problem: status.problem.take(),
+                ..SupervisorStatus::default()
+            };
         }
         Ok(())
     }
 
     /// Reads the archive's marker, and records the result. The controller first creates the archive if there is none.
-    async fn check(&self) -> Result<Archive, ReplicationError> {
+    async fn check_marker(&self) -> Result<Archive, ReplicationError> {
         let context = &self.resources.context;
         let checked = async {
             if context.metadata().archive.is_none() && context.is_metadata_leader() {
-                self.create().await?;
+                self.create_archive().await?;
             }
             let archive = context.archive()?;
-            self.succession.require_no_take_over(&archive).await?;
+            self.take_over_monitor.require_no_take_over(&archive).await?;
             if context.metadata().owns_archive() {
                 archive.require_writable()?;
             }
@@ -310,13 +323,13 @@ impl Keeper {
         }
         .await;
 
-        lock(&self.view).last_check =
-            Some(Check { ended: Instant::now(), result: checked.clone().map(drop) });
+        lock(&self.status).last_check =
+            Some(MarkerCheck { ended: Instant::now(), result: checked.clone().map(drop) });
         checked
     }
 
     /// The marker is written first, so that no node ever misses it in the right bucket.
-    async fn create(&self) -> Result<(), ReplicationError> {
+    async fn create_archive(&self) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
         let Some(store) = context.replicas.store.clone() else { return Ok(()) };
 
@@ -349,12 +362,16 @@ impl Keeper {
     }
 
     /// Reads the metadata in the bucket, and finds out whether `writer` may replace it.
-    async fn load(&self, archive: &Archive, writer: Writer) -> Result<Written, ReplicationError> {
+    async fn load_metadata(
+        &self,
+        archive: &Archive,
+        writer: Writer,
+    ) -> Result<UploadedMetadata, ReplicationError> {
         let (bytes, condition) = archive.get(CLUSTER).await?;
-        let mut found = Written {
+        let mut found = UploadedMetadata {
             epoch: writer.epoch,
             condition,
-            directories: Directories::default(),
+            directories: TopicDirectories::default(),
             checkpoint: None,
             conflict: None,
         };
@@ -377,7 +394,7 @@ impl Keeper {
                     is_same_log && backup.next_offset > self.resources.context.store.advance()?.next_offset;
 
                 found.checkpoint = backup.checkpoint.clone();
-                found.directories = Directories::of_backup(backup, written_ms);
+                found.directories = TopicDirectories::of_backup(backup, written_ms);
                 let reason = "it is newer than the cluster's, as after the start of an old backup";
                 writer.fenced_by(other).or_else(|| is_newer.then(|| reason.to_owned()))
             }
@@ -388,46 +405,48 @@ impl Keeper {
         Ok(found)
     }
 
-    /// Replaces the metadata in the bucket. `before` is the result of the last upload.
-    async fn upload(
+    /// Replaces the metadata in the bucket. `previous` is the result of the last upload.
+    async fn upload_metadata(
         &self,
         archive: &Archive,
         epoch: LeaderEpoch,
-        before: Option<Written>,
-    ) -> Result<Written, ReplicationError> {
+        previous: Option<UploadedMetadata>,
+    ) -> Result<UploadedMetadata, ReplicationError> {
         let context = &self.resources.context;
         let writer = self.resources.writer(epoch)?;
-        let mut written = match before.filter(|before| before.epoch == epoch) {
-            Some(written) => written,
-            None => self.load(archive, writer).await?,
+        let mut uploaded = match previous.filter(|previous| previous.epoch == epoch) {
+            Some(uploaded) => uploaded,
+            None => self.load_metadata(archive, writer).await?,
         };
-        if let Some(reason) = written.conflict {
+        if let Some(reason) = uploaded.conflict {
             return Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")));
         }
 
         // The metadata is read after the checkpoint, so that it has all topics of that.
-        if let Some(current) = self.checkpoint_in(epoch) {
-            written.checkpoint = current.checkpoint;
+        if let Some(current) = self.checkpoint_of_epoch(epoch) {
+            uploaded.checkpoint = current.checkpoint;
         }
         let options = &self.resources.context.options;
         let group_topic = &archive.store.options.group_topic;
-        if written.checkpoint.is_none()
+        if uploaded.checkpoint.is_none()
             && !self.resources.context.metadata().topics.contains_key(&**group_topic)
         {
             // No group has done any work yet. Without this, a restore in the first interval could skip some.
             let taken_ms = (options.now)();
-            written.checkpoint =
+            uploaded.checkpoint =
                 Some(Arc::new(Checkpoint { taken_ms, ends: Vec::new(), snapshots: Vec::new() }));
         }
-        let checkpoint = written.checkpoint.clone();
+        let checkpoint = uploaded.checkpoint.clone();
         let image = context.store.advance()?;
         let written_ms = (context.options.now)();
-        self.deleted.survey(archive, &image, &mut written.directories, written_ms).await?;
+        self.deleted_topics
+            .refresh_directories(archive, &image, &mut uploaded.directories, written_ms)
+            .await?;
 
-        let deleted = written.directories.deleted.clone();
+        let deleted = uploaded.directories.deleted.clone();
         let defaults = defaults_record(context, &image);
         let expired_ms =
-            self.resources.expiry_ms().saturating_sub(image.remote_delete_delay_ms(context.node_id()));
+            self.resources.expiry_now_ms().saturating_sub(image.remote_delete_delay_ms(context.node_id()));
         let redact = archive.store.options.redact_mirror;
         let encoded = tasks::spawn_blocking(move || {
             let mut records: Vec<_> =
@@ -438,23 +457,23 @@ impl Keeper {
         let body = encoded.await.map_err(|_| ReplicationError::Stopping)?;
 
         let document = Document { writer, written_ms, body };
-        written.condition = archive.put_document(CLUSTER, &document, written.condition).await?;
-        if self.checkpoint_in(epoch).is_none() {
-            *lock(&self.checkpoint) = Some(CurrentCheckpoint {
+        uploaded.condition = archive.put_document(CLUSTER, &document, uploaded.condition).await?;
+        if self.checkpoint_of_epoch(epoch).is_none() {
+            *lock(&self.current_checkpoint) = Some(CurrentCheckpoint {
                 archive: archive.id,
                 epoch,
-                checkpoint: written.checkpoint.clone(),
+                checkpoint: uploaded.checkpoint.clone(),
             });
         }
 
-        let mut view = lock(&self.view);
-        view.uploaded_ms = Some(written_ms);
-        view.expired = written.directories.deleted_until(expired_ms);
-        view.unknown_directories.clone_from(&written.directories.unknown);
-        if view.expired.is_empty() {
-            view.deletion_problem = None;
+        let mut status = lock(&self.status);
+        status.uploaded_ms = Some(written_ms);
+        status.expired = uploaded.directories.deleted_no_later_than(expired_ms);
+        status.unknown_directories.clone_from(&uploaded.directories.unknown);
+        if status.expired.is_empty() {
+            status.deletion_problem = None;
         }
-        Ok(written)
+        Ok(uploaded)
     }
 }
 

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{
-    Circumstances, Handle,
-    packing::Packed,
-    puts::{ATTEMPTS, Puts},
-    session::Session,
+    PartitionUploader, UploadTriggers,
+    packing::PackedObject,
+    puts::{InFlightPuts, PUT_ATTEMPTS},
+    session::ManifestSession,
 };
 use crate::{
     Partition, ReplicationError,
@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// A copy writes its manifest this often, so that a repeat loses little.
-const COPY_ROUND: Duration = Duration::from_secs(5);
+const MANIFEST_WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What can be brought back of a partition.
 #[derive(Clone, Debug)]
@@ -42,39 +42,39 @@ pub struct Removed {
 /// These are called on the partition's leader.
 impl Tier {
     pub fn removed(&self, partition: &Arc<Partition>) -> Pending<Option<Removed>> {
-        let handle = self.uploader(partition);
-        self.spawn(async move { handle?.describe_removed().await })
+        let uploader = self.uploader(partition);
+        self.spawn(async move { uploader?.describe_removed().await })
     }
 
     /// Erases all records below the log start offset from the bucket.
     pub fn purge(&self, partition: &Arc<Partition>) -> Pending<()> {
-        let handle = self.uploader(partition);
-        let keeper = Arc::clone(&self.keeper);
+        let uploader = self.uploader(partition);
+        let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
-            keeper.require_writable().await?;
-            handle?.purge().await
+            supervisor.require_writable().await?;
+            uploader?.purge().await
         })
     }
 
     /// Writes the removed records and their manifest to the same partition of another topic's directory, and returns their
     /// offsets. A repeat continues.
     pub fn copy_removed(&self, partition: &Arc<Partition>, directory: Uuid) -> Pending<Range<i64>> {
-        let handle = self.uploader(partition);
-        let keeper = Arc::clone(&self.keeper);
+        let uploader = self.uploader(partition);
+        let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
-            keeper.require_writable().await?;
-            handle?.copy_removed(directory).await
+            supervisor.require_writable().await?;
+            uploader?.copy_removed(directory).await
         })
     }
 }
 
-impl Handle {
-    pub(super) fn rules(&self) -> Rules {
+impl PartitionUploader {
+    pub(super) fn removal_rules(&self) -> Rules {
         Rules {
             retention: Retention::of(&self.partition.log().config()),
             expiry: self.partition.remote.expiry(),
             now_ms: self.partition.now_ms(),
-            passed_ms: Circumstances::new(&self.resources).passed_ms(),
+            passed_ms: UploadTriggers::new(&self.resources).passed_ms(),
         }
     }
 
@@ -85,18 +85,18 @@ impl Handle {
             None => self.partition.archive()?.manifest(self.partition.prefix()).await?.manifest,
         };
         let log_start = self.offsets()?.log_start.max(manifest.log_start);
-        let removed = removed::Removed::after(&manifest, log_start, &self.rules());
+        let removed = removed::Removed::after(&manifest, log_start, &self.removal_rules());
         Ok((manifest, removed))
     }
 
     async fn describe_removed(&self) -> Result<Option<Removed>, ReplicationError> {
         let is_clone = self.resources.writer(self.epoch).is_err();
-        if is_clone || self.partition.is_internal() || !self.resources.concerns(&self.partition) {
+        if is_clone || self.partition.is_internal() || !self.resources.needs_uploader(&self.partition) {
             return Ok(None);
         }
 
         let (_, removed) = self.current_removed().await?;
-        let parts = joined(&removed.rows);
+        let parts = join_adjacent_rows(&removed.rows);
         let (Some(first), Some(last), Some(first_ms)) = (parts.first(), parts.last(), removed.first_ms())
         else {
             return Ok(None);
@@ -104,42 +104,42 @@ impl Handle {
         Ok(Some(Removed {
             offsets: first.base..last.end,
             bytes: parts.iter().map(|row| row.bytes).sum(),
-            expires_ms: first_ms.saturating_add(Circumstances::new(&self.resources).delete_delay_ms),
+            expires_ms: first_ms.saturating_add(UploadTriggers::new(&self.resources).delete_delay_ms),
         }))
     }
 
     async fn purge(&self) -> Result<(), ReplicationError> {
         let mut slot = self.lock_session().await?;
-        let circumstances = Circumstances { purges: true, ..Circumstances::new(&self.resources) };
-        self.run(&mut slot, circumstances).await.map(drop)
+        let triggers = UploadTriggers { is_purge: true, ..UploadTriggers::new(&self.resources) };
+        self.run(&mut slot, triggers).await.map(drop)
     }
 
-    pub(super) async fn purge_removed(&self, session: &mut Session) -> Result<(), ReplicationError> {
+    pub(super) async fn purge_removed(&self, session: &mut ManifestSession) -> Result<(), ReplicationError> {
         if !session.stored.exists() {
             return Ok(());
         }
 
         let mut manifest = Manifest::clone(&session.stored.manifest);
         manifest.trim_to(self.offsets()?.log_start, self.partition.now_ms());
-        let mut manifest = self.completed(session, manifest)?;
-        manifest.removed = removed::Removed::purged(self.rules().retention);
-        self.replace(session, manifest).await?;
+        let mut manifest = self.complete_manifest(session, manifest)?;
+        manifest.removed = removed::Removed::purged(self.removal_rules().retention);
+        self.write_manifest(session, manifest).await?;
         self.cut_first_object(session).await
     }
 
     async fn copy_removed(&self, directory: Uuid) -> Result<Range<i64>, ReplicationError> {
-        let _turn = self.copying.lock().await;
+        let _turn = self.copy_lock.lock().await;
         let writer = self.resources.writer(self.epoch)?;
         let archive = self.partition.archive()?;
         let target = Prefix { topic: directory, ..self.partition.prefix() };
         let (source, removed) = self.current_removed().await?;
-        let parts = joined(&removed.rows);
+        let parts = join_adjacent_rows(&removed.rows);
 
         let mut stored = retried(&|| Box::pin(archive.manifest(target))).await?;
         if !stored.exists() {
             let start = parts.first().map_or(0, |first| first.base);
             let empty = Manifest { may_be_released: source.may_be_released, ..Manifest::empty_at(start) };
-            (stored, _) = archive.put_manifest(target, &stored, empty, self.writing(writer)).await?;
+            (stored, _) = archive.put_manifest(target, &stored, empty, self.write_stamp(writer)).await?;
         }
 
         let removed_end = parts.last().map_or(0, |last| last.end);
@@ -147,8 +147,8 @@ impl Handle {
         while parts.peek().is_some() {
             let mut manifest = Manifest::clone(&stored.manifest);
             let begun = Instant::now();
-            let mut puts = Puts::default();
-            while begun.elapsed() < COPY_ROUND
+            let mut puts = InFlightPuts::default();
+            while begun.elapsed() < MANIFEST_WRITE_INTERVAL
                 && let Some(&part) = parts.peek()
             {
                 if part.end <= manifest.end {
@@ -157,17 +157,18 @@ impl Handle {
                 }
 
                 coverage::mark("removed records are copied");
-                let memory = puts.during(self.resources.admit(part.bytes as usize)).await?;
-                let draft = puts.during(self.draft_from(&archive, part, manifest.end..removed_end)).await??;
-                let draft = continue_with(&mut manifest, draft);
-                let put = self.prepare(&archive, target, archive.new_name(writer), draft, ATTEMPTS);
+                let memory = puts.send_during(self.resources.reserve_upload(part.bytes as usize)).await?;
+                let draft =
+                    puts.send_during(self.draft_from(&archive, part, manifest.end..removed_end)).await??;
+                let draft = extend_manifest(&mut manifest, draft);
+                let put = self.prepare_put(&archive, target, archive.new_name(writer), draft, PUT_ATTEMPTS);
                 manifest.rows.push(put.row);
                 puts.start(put, memory);
             }
             puts.finish().await?;
 
             // An append dissolves no page.
-            (stored, _) = archive.put_manifest(target, &stored, manifest, self.writing(writer)).await?;
+            (stored, _) = archive.put_manifest(target, &stored, manifest, self.write_stamp(writer)).await?;
         }
         Ok(stored.manifest.log_start..stored.manifest.end)
     }
@@ -197,7 +198,7 @@ impl Handle {
 }
 
 /// Joins the adjacent parts of each object.
-fn joined(rows: &[Row]) -> Vec<Row> {
+fn join_adjacent_rows(rows: &[Row]) -> Vec<Row> {
     let mut parts: Vec<Row> = Vec::new();
     for row in rows {
         match parts.last_mut() {
@@ -209,10 +210,11 @@ fn joined(rows: &[Row]) -> Vec<Row> {
 }
 
 /// Moves the manifest's end behind the draft. A log cannot end within a batch, so the draft gets the offsets of its last one.
-fn continue_with(manifest: &mut Manifest, draft: Draft) -> Draft {
-    let mut packed = Packed { draft, cut: std::mem::take(&mut manifest.cut), ..Packed::default() };
+fn extend_manifest(manifest: &mut Manifest, draft: Draft) -> Draft {
+    let mut packed =
+        PackedObject { draft, cut: std::mem::take(&mut manifest.cut), ..PackedObject::default() };
     for header in packed.draft.headers() {
-        packed.note(&header, manifest.end);
+        packed.note_batch(&header, manifest.end);
         packed.draft.offsets.end = packed.draft.offsets.end.max(header.next_offset());
         if manifest.last_epoch().is_none_or(|last| last < header.leader_epoch()) {
             let start_offset = header.base_offset.max(manifest.end);
@@ -221,7 +223,7 @@ fn continue_with(manifest: &mut Manifest, draft: Draft) -> Draft {
     }
 
     manifest.end = packed.draft.offsets.end;
-    packed.note_outcomes(manifest.end);
+    packed.note_aborted_transactions(manifest.end);
     manifest.cut = packed.cut;
     packed.draft
 }

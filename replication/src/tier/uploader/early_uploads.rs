@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::Handle;
+use super::PartitionUploader;
 use crate::{Partition, ReplicationError, lock, tier::Tier};
 
 /// How far an upload that was asked for has got.
-pub(in crate::tier) enum Progress {
+pub(in crate::tier) enum UploadProgress {
     Done,
     /// It runs, or is the next work.
     Due,
@@ -16,43 +16,43 @@ pub(in crate::tier) enum Progress {
 impl Tier {
     /// On the leader: uploads the committed records within about a second of their becoming stable.
     pub fn upload_soon(&self, partition: &Arc<Partition>) {
-        if self.resources.concerns(partition)
-            && let Ok(handle) = self.uploader(partition)
+        if self.resources.needs_uploader(partition)
+            && let Ok(uploader) = self.uploader(partition)
             && let Ok(offsets) = partition.offsets()
         {
-            lock(&handle.view).wanted_end = offsets.high_watermark;
+            lock(&uploader.status).requested_end = offsets.high_watermark;
         }
     }
 }
 
-impl Handle {
+impl PartitionUploader {
     /// Makes the records below `end` due, as soon as they are stable.
-    pub(in crate::tier) fn upload_soon(&self, end: i64) -> Result<Progress, ReplicationError> {
+    pub(in crate::tier) fn request_upload(&self, end: i64) -> Result<UploadProgress, ReplicationError> {
         // With write caching, this is not the last stable offset that an upload may use. That one follows by itself.
         let last_stable = self.partition.offsets()?.last_stable;
         let manifest = self.partition.remote.manifest(self.epoch);
 
-        let mut view = lock(&self.view);
-        view.wanted_end = end;
-        if !view.is_conflict && manifest.is_some_and(|manifest| manifest.end >= end) {
-            return Ok(Progress::Done);
+        let mut status = lock(&self.status);
+        status.requested_end = end;
+        if !status.has_conflict && manifest.is_some_and(|manifest| manifest.end >= end) {
+            return Ok(UploadProgress::Done);
         }
-        if let Some(problem) = &view.problem {
-            return Ok(Progress::Blocked(problem.reason.clone()));
+        if let Some(problem) = &status.problem {
+            return Ok(UploadProgress::Blocked(problem.reason.clone()));
         }
         if last_stable < end {
-            return Ok(Progress::Blocked(format!("a transaction is open at offset {last_stable}")));
+            return Ok(UploadProgress::Blocked(format!("a transaction is open at offset {last_stable}")));
         }
-        Ok(Progress::Due)
+        Ok(UploadProgress::Due)
     }
 
     /// Whether a manifest that ends at `uploaded_end` must catch up now.
-    pub(super) fn is_wanted(&self, uploaded_end: i64, stable: i64) -> bool {
+    pub(super) fn needs_early_upload(&self, uploaded_end: i64, stable: i64) -> bool {
         // A record in the bucket is of no use without its schema.
         if self.partition.log().config().schemas.is_owned {
             return uploaded_end < stable;
         }
-        let wanted_end = lock(&self.view).wanted_end;
-        uploaded_end < wanted_end && wanted_end <= stable
+        let requested_end = lock(&self.status).requested_end;
+        uploaded_end < requested_end && requested_end <= stable
     }
 }

@@ -32,17 +32,17 @@ pub const SUPERSEDED: &str = "a restored cluster has taken the archive over, so 
 /// How long a start waits for the marker.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) struct Succession {
+pub(super) struct TakeOverMonitor {
     context: Arc<NodeContext>,
     membership: Arc<Membership>,
     controller: Arc<Controller>,
     /// Whether the file exists. Locked while it is written or removed.
-    is_stored: tokio::sync::Mutex<bool>,
+    has_file: tokio::sync::Mutex<bool>,
     /// Whether this run has written the new cluster ID into the data directory.
-    has_stored_id: AtomicBool,
+    has_stored_cluster_id: AtomicBool,
 }
 
-impl Succession {
+impl TakeOverMonitor {
     pub(super) fn new(
         context: &Arc<NodeContext>,
         membership: &Arc<Membership>,
@@ -52,8 +52,8 @@ impl Succession {
             context: Arc::clone(context),
             membership: Arc::clone(membership),
             controller: Arc::clone(controller),
-            is_stored: tokio::sync::Mutex::new(context.knows_take_over.load(Ordering::Relaxed)),
-            has_stored_id: AtomicBool::new(false),
+            has_file: tokio::sync::Mutex::new(context.knows_take_over.load(Ordering::Relaxed)),
+            has_stored_cluster_id: AtomicBool::new(false),
         })
     }
 
@@ -85,8 +85,8 @@ impl Succession {
         }
     }
 
-    /// Follows the other nodes and the metadata. `forget_writers` is called before this node acts as part of a clone.
-    pub(super) async fn update(&self, forget_writers: impl FnOnce()) {
+    /// Follows the other nodes and the metadata. `drop_sessions` is called before this node acts as part of a clone.
+    pub(super) async fn update(&self, drop_sessions: impl FnOnce()) {
         let image = self.context.metadata();
         if image.owns_archive() {
             if self.knows_take_over()
@@ -96,10 +96,10 @@ impl Succession {
             }
         } else if image.archive.is_some() {
             if self.knows_take_over() {
-                forget_writers();
+                drop_sessions();
                 self.context.knows_take_over.store(false, Ordering::Relaxed);
             }
-            if let Err(error) = self.store_new_id(&image).await {
+            if let Err(error) = self.store_new_cluster_id(&image).await {
                 tracing::warn!(%error, "failed to store the cluster's new ID; will retry");
             }
         }
@@ -151,10 +151,10 @@ impl Succession {
     /// Makes this node superseded, in memory and then on disk. The next call retries a failed write.
     async fn note_take_over(&self) {
         // The file comes first, so that a node which has reported the take-over still knows of it after a crash.
-        let mut is_stored = self.is_stored.lock().await;
-        if !*is_stored {
-            let written = self.on_disk(write_file).await;
-            *is_stored = written.is_ok();
+        let mut has_file = self.has_file.lock().await;
+        if !*has_file {
+            let written = self.run_blocking(write_take_over_file).await;
+            *has_file = written.is_ok();
             if !self.knows_take_over()
                 && let Err(error) = written
             {
@@ -162,35 +162,35 @@ impl Succession {
             }
         }
 
-        let is_news = !self.context.knows_take_over.swap(true, Ordering::Relaxed);
-        if is_news {
+        let is_first_notice = !self.context.knows_take_over.swap(true, Ordering::Relaxed);
+        if is_first_notice {
             tracing::error!("{SUPERSEDED}");
             self.context.note("a restored cluster has superseded this one", Vec::new());
         }
     }
 
     /// Also removes the file after `alluvium recover --new-cluster`, which stores its ID itself.
-    async fn store_new_id(&self, image: &MetadataImage) -> Result<(), ReplicationError> {
+    async fn store_new_cluster_id(&self, image: &MetadataImage) -> Result<(), ReplicationError> {
         let is_outdated = image.is_detached() && self.context.directory.meta().cluster_id != image.cluster_id;
-        if is_outdated && !self.has_stored_id.load(Ordering::Relaxed) {
+        if is_outdated && !self.has_stored_cluster_id.load(Ordering::Relaxed) {
             if let Some(peer_transport) = &self.context.peer_transport {
                 peer_transport.registry.update_hello(|own| own.cluster.clone_from(&image.cluster_id));
             }
             let id = image.cluster_id.clone();
-            self.on_disk(move |context| context.directory.set_cluster(&id)).await?;
-            self.has_stored_id.store(true, Ordering::Relaxed);
+            self.run_blocking(move |context| context.directory.set_cluster(&id)).await?;
+            self.has_stored_cluster_id.store(true, Ordering::Relaxed);
         }
 
-        let mut is_stored = self.is_stored.lock().await;
-        if *is_stored {
-            self.on_disk(remove_file).await?;
-            *is_stored = false;
+        let mut has_file = self.has_file.lock().await;
+        if *has_file {
+            self.run_blocking(remove_take_over_file).await?;
+            *has_file = false;
         }
         Ok(())
     }
 
     /// Runs `work` on a thread that may block.
-    async fn on_disk(
+    async fn run_blocking(
         &self,
         work: impl FnOnce(&NodeContext) -> Result<(), LogStoreError> + Send + 'static,
     ) -> Result<(), ReplicationError> {
@@ -200,13 +200,13 @@ impl Succession {
     }
 }
 
-fn write_file(context: &NodeContext) -> Result<(), LogStoreError> {
+fn write_take_over_file(context: &NodeContext) -> Result<(), LogStoreError> {
     let path = context.options.data_dir.join(TAKEN_OVER);
     write_file_atomically(&*context.options.disk, &path, b"").map_err(LogStoreError::io("write", &path))
 }
 
 /// This needs no sync: in a cluster with a new ID, the file has no effect.
-fn remove_file(context: &NodeContext) -> Result<(), LogStoreError> {
+fn remove_take_over_file(context: &NodeContext) -> Result<(), LogStoreError> {
     let path = context.options.data_dir.join(TAKEN_OVER);
     match context.options.disk.remove_file(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),

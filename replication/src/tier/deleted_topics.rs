@@ -20,7 +20,7 @@ use log_store::{LeaderEpoch, coverage};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{Pending, Tier, resources::Resources};
+use super::{Pending, Tier, resources::SharedResources};
 use crate::{
     ReplicationError,
     archive::{
@@ -40,40 +40,40 @@ use crate::{
 /// The topics' directories are listed after each change of the metadata, and otherwise this often.
 const LIST_INTERVAL: Duration = Duration::from_secs(3600);
 /// How many descriptions wait in memory for the end of an outage.
-const MAX_UNWRITTEN: usize = 1000;
+const MAX_PENDING_DESCRIPTIONS: usize = 1000;
 /// A topic that still exists this long after its description was not deleted after all.
 const DELETION_TIMEOUT_MS: i64 = 120_000;
 pub(super) const CONCURRENT_REQUESTS: usize = 32;
 
 pub(super) struct DeletedTopics {
-    pub(super) resources: Arc<Resources>,
+    pub(super) resources: Arc<SharedResources>,
     pub(super) controller: Arc<Controller>,
     /// The descriptions that the bucket has not taken yet, by directory.
-    unwritten: Mutex<BTreeMap<Uuid, Description>>,
+    pending_descriptions: Mutex<BTreeMap<Uuid, Description>>,
     /// The directories that this node is erasing or undeleting.
     claimed: Mutex<BTreeSet<Uuid>>,
-    listed: Mutex<Option<Listed>>,
+    last_listing: Mutex<Option<Listing>>,
 }
 
 /// A listing of the topics' directories.
 #[derive(Clone, Copy)]
-struct Listed {
+struct Listing {
     at: Instant,
     metadata_offset: i64,
 }
 
 /// What the controller knew of the directories when it last uploaded the metadata.
 #[derive(Default)]
-pub(super) struct Directories {
+pub(super) struct TopicDirectories {
     pub(super) deleted: Vec<DeletedTopic>,
     pub(super) unknown: Vec<String>,
     /// The metadata of that time. It describes the topics that were deleted without a description.
     image: Arc<MetadataImage>,
     image_ms: i64,
-    is_surveyed: bool,
+    is_listed: bool,
 }
 
-impl Directories {
+impl TopicDirectories {
     pub(super) fn of_backup(backup: ClusterBackup, written_ms: i64) -> Self {
         let mut image = MetadataImage::default();
         for record in backup.records {
@@ -82,18 +82,18 @@ impl Directories {
         Self { deleted: backup.deleted, image: Arc::new(image), image_ms: written_ms, ..Self::default() }
     }
 
-    pub(super) fn deleted_until(&self, time_ms: i64) -> Vec<Uuid> {
+    pub(super) fn deleted_no_later_than(&self, time_ms: i64) -> Vec<Uuid> {
         self.deleted.iter().filter(|topic| topic.since_ms <= time_ms).map(|topic| topic.id).collect()
     }
 }
 
 /// Frees a directory for other work when it is dropped.
-pub(super) struct Claim<'a> {
+pub(super) struct DirectoryClaim<'a> {
     claimed: &'a Mutex<BTreeSet<Uuid>>,
     directory: Uuid,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for DirectoryClaim<'_> {
     fn drop(&mut self) {
         lock(self.claimed).remove(&self.directory);
     }
@@ -103,34 +103,36 @@ impl Drop for Claim<'_> {
 impl Tier {
     /// Stores the description of a topic that is about to be deleted. After a failure, it is stored once the bucket works.
     pub fn describe_deleted(&self, description: Description) -> Pending<()> {
-        let deleted = Arc::clone(&self.keeper.deleted);
+        let deleted = Arc::clone(&self.supervisor.deleted_topics);
         let directory = description.topic.directory();
-        let mut unwritten = lock(&deleted.unwritten);
-        if unwritten.len() < MAX_UNWRITTEN {
-            unwritten.insert(directory, description.clone());
+        let mut pending_descriptions = lock(&deleted.pending_descriptions);
+        if pending_descriptions.len() < MAX_PENDING_DESCRIPTIONS {
+            pending_descriptions.insert(directory, description.clone());
         }
-        drop(unwritten);
+        drop(pending_descriptions);
 
-        self.spawn(async move { deleted.describe(&deleted.resources.context.archive()?, description).await })
+        self.spawn(async move {
+            deleted.store_description(&deleted.resources.context.archive()?, description).await
+        })
     }
 
     /// Whether the bucket responds, and this cluster may write it.
     pub fn probe(&self) -> Pending<()> {
-        let keeper = Arc::clone(&self.keeper);
+        let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
-            keeper.require_writable().await?;
-            keeper.deleted.resources.context.archive()?.marker_generation().await.map(drop)
+            supervisor.require_writable().await?;
+            supervisor.deleted_topics.resources.context.archive()?.marker_generation().await.map(drop)
         })
     }
 
     /// The deleted topics in the bucket, without the state of their groups.
     pub fn deleted_topics(&self) -> Pending<Vec<Description>> {
-        let keeper = Arc::clone(&self.keeper);
+        let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
             // That describes the topics which lack a description.
-            let deleted = &keeper.deleted;
+            let deleted = &supervisor.deleted_topics;
             if !deleted.is_listing_current(&deleted.resources.context.metadata()) {
-                keeper.flush().await?;
+                supervisor.flush().await?;
             }
             deleted.list().await
         })
@@ -147,11 +149,11 @@ impl Tier {
 
     /// Erases a deleted topic now.
     pub fn erase_deleted(&self, directory: Uuid) -> Pending<()> {
-        let keeper = Arc::clone(&self.keeper);
+        let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
-            keeper.require_writable().await?;
-            let _claim = keeper.deleted.claim(directory)?;
-            if !keeper.deleted.erase(directory, i64::MAX).await? {
+            supervisor.require_writable().await?;
+            let _claim = supervisor.deleted_topics.claim(directory)?;
+            if !supervisor.deleted_topics.erase(directory, i64::MAX).await? {
                 return Err(ReplicationError::Bucket("the topic has been undeleted".to_owned()));
             }
             Ok(())
@@ -160,25 +162,25 @@ impl Tier {
 }
 
 impl DeletedTopics {
-    pub(super) fn new(resources: &Arc<Resources>, controller: &Arc<Controller>) -> Arc<Self> {
+    pub(super) fn new(resources: &Arc<SharedResources>, controller: &Arc<Controller>) -> Arc<Self> {
         Arc::new(Self {
             resources: Arc::clone(resources),
             controller: Arc::clone(controller),
-            unwritten: Mutex::default(),
+            pending_descriptions: Mutex::default(),
             claimed: Mutex::default(),
-            listed: Mutex::default(),
+            last_listing: Mutex::default(),
         })
     }
 
-    pub(super) fn claim(&self, directory: Uuid) -> Result<Claim<'_>, ReplicationError> {
+    pub(super) fn claim(&self, directory: Uuid) -> Result<DirectoryClaim<'_>, ReplicationError> {
         if !lock(&self.claimed).insert(directory) {
             return Err(ReplicationError::Bucket("the topic is still being erased or undeleted".to_owned()));
         }
-        Ok(Claim { claimed: &self.claimed, directory })
+        Ok(DirectoryClaim { claimed: &self.claimed, directory })
     }
 
     /// The controller's epoch, if no topic has the directory. A quorum confirms both.
-    pub(super) async fn confirm_unused(
+    pub(super) async fn confirm_directory_unused(
         &self,
         directory: Uuid,
     ) -> Result<Option<LeaderEpoch>, ReplicationError> {
@@ -188,7 +190,7 @@ impl DeletedTopics {
         Ok(context.metadata().topic_in_directory(directory).is_none().then_some(*change_lock))
     }
 
-    pub(super) async fn write(
+    pub(super) async fn put_description(
         &self,
         archive: &Archive,
         directory: Uuid,
@@ -202,7 +204,7 @@ impl DeletedTopics {
     }
 
     /// Stores a description, unless the directory has a later one or is being erased.
-    async fn describe(
+    async fn store_description(
         &self,
         archive: &Archive,
         mut description: Description,
@@ -223,21 +225,21 @@ impl DeletedTopics {
         let is_present = self.resources.context.metadata().topics_by_id.contains_key(&description.topic.id);
         let is_outdated = !is_present && stored.is_some_and(|stored| stored.deleted_ms > deleted_ms);
         if !is_erased && !is_outdated {
-            self.write(archive, directory, description.encode(), condition).await?;
+            self.put_description(archive, directory, description.encode(), condition).await?;
         }
 
-        let mut unwritten = lock(&self.unwritten);
-        if unwritten.get(&directory).is_some_and(|waiting| waiting.deleted_ms == deleted_ms) {
-            unwritten.remove(&directory);
+        let mut pending_descriptions = lock(&self.pending_descriptions);
+        if pending_descriptions.get(&directory).is_some_and(|waiting| waiting.deleted_ms == deleted_ms) {
+            pending_descriptions.remove(&directory);
         }
         Ok(())
     }
 
     fn is_listing_current(&self, image: &MetadataImage) -> bool {
-        let is_current = |listed: Listed| {
-            listed.metadata_offset == image.next_offset && listed.at.elapsed() < LIST_INTERVAL
+        let is_current = |listing: Listing| {
+            listing.metadata_offset == image.next_offset && listing.at.elapsed() < LIST_INTERVAL
         };
-        lock(&self.listed).is_some_and(is_current) && lock(&self.unwritten).is_empty()
+        lock(&self.last_listing).is_some_and(is_current) && lock(&self.pending_descriptions).is_empty()
     }
 
     async fn list(&self) -> Result<Vec<Description>, ReplicationError> {
@@ -261,23 +263,23 @@ impl DeletedTopics {
     }
 
     /// Brings `known` up to date with `image`, which is about to be uploaded, and stores the missing descriptions.
-    pub(super) async fn survey(
+    pub(super) async fn refresh_directories(
         &self,
         archive: &Archive,
         image: &Arc<MetadataImage>,
-        known: &mut Directories,
+        known: &mut TopicDirectories,
         now_ms: i64,
     ) -> Result<(), ReplicationError> {
-        if known.is_surveyed && self.is_listing_current(image) {
+        if known.is_listed && self.is_listing_current(image) {
             return Ok(());
         }
 
         let names = archive.list("").await?.directories;
-        self.write_unwritten(archive, image, &names, now_ms).await?;
+        self.store_pending_descriptions(archive, image, &names, now_ms).await?;
         let used = used_directories(image);
         let since_ms: BTreeMap<Uuid, i64> =
             known.deleted.iter().map(|topic| (topic.id, topic.since_ms)).collect();
-        let former: BTreeMap<Uuid, _> = known
+        let newly_deleted: BTreeMap<Uuid, _> = known
             .image
             .topics_by_id
             .values()
@@ -296,12 +298,12 @@ impl DeletedTopics {
                 continue;
             }
 
-            if let Some(topic) = former.get(&id) {
+            if let Some(topic) = newly_deleted.get(&id) {
                 let description = Description::new(&known.image, topic, now_ms);
-                self.describe_unprepared(archive, description, known.image_ms).await?;
+                self.store_missing_description(archive, description, known.image_ms).await?;
             }
             let is_deleted = since_ms.contains_key(&id)
-                || former.contains_key(&id)
+                || newly_deleted.contains_key(&id)
                 || image.has_deleted(id)
                 || archive.description(id).await?.description.is_some();
             if is_deleted {
@@ -315,21 +317,26 @@ impl DeletedTopics {
         let current = self.resources.context.metadata();
         unknown.retain(|name| !name.parse::<Uuid>().is_ok_and(|id| current.topics_by_id.contains_key(&id)));
 
-        *known =
-            Directories { deleted, unknown, image: Arc::clone(image), image_ms: now_ms, is_surveyed: true };
-        *lock(&self.listed) = Some(Listed { at: Instant::now(), metadata_offset: image.next_offset });
+        *known = TopicDirectories {
+            deleted,
+            unknown,
+            image: Arc::clone(image),
+            image_ms: now_ms,
+            is_listed: true,
+        };
+        *lock(&self.last_listing) = Some(Listing { at: Instant::now(), metadata_offset: image.next_offset });
         Ok(())
     }
 
     /// Forgets those without a directory among `names`. Another controller may have erased it.
-    async fn write_unwritten(
+    async fn store_pending_descriptions(
         &self,
         archive: &Archive,
         image: &MetadataImage,
         names: &[String],
         now_ms: i64,
     ) -> Result<(), ReplicationError> {
-        lock(&self.unwritten).retain(|directory, description| {
+        lock(&self.pending_descriptions).retain(|directory, description| {
             if image.has_deleted(description.topic.id) {
                 names.contains(&directory.to_string())
             } else {
@@ -337,17 +344,17 @@ impl DeletedTopics {
             }
         });
 
-        let mut waiting: Vec<Description> = lock(&self.unwritten).values().cloned().collect();
+        let mut waiting: Vec<Description> = lock(&self.pending_descriptions).values().cloned().collect();
         waiting.retain(|description| image.has_deleted(description.topic.id));
         for description in waiting {
-            self.describe(archive, description).await?;
+            self.store_description(archive, description).await?;
         }
         Ok(())
     }
 
     /// Describes a topic that existed at `existed_ms`, unless its deletion has: an older release does not, and a
     /// controller may be lost during an outage.
-    async fn describe_unprepared(
+    async fn store_missing_description(
         &self,
         archive: &Archive,
         description: Description,
@@ -364,16 +371,16 @@ impl DeletedTopics {
         let stored = archive.description(topic.directory()).await?.description;
         let is_described =
             stored.is_some_and(|stored| stored.topic.id == topic.id || stored.deleted_ms > existed_ms);
-        if is_described { Ok(()) } else { self.describe(archive, description).await }
+        if is_described { Ok(()) } else { self.store_description(archive, description).await }
     }
 
     /// Erases those of the directories whose description is older than the delay, or that have none.
-    pub(super) async fn expire(&self, directories: &[Uuid]) -> Result<(), ReplicationError> {
+    pub(super) async fn erase_expired(&self, directories: &[Uuid]) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
         for &directory in directories {
             let Ok(_claim) = self.claim(directory) else { continue };
             let delay_ms = context.metadata().remote_delete_delay_ms(context.node_id());
-            self.erase(directory, self.resources.expiry_ms().saturating_sub(delay_ms)).await?;
+            self.erase(directory, self.resources.expiry_now_ms().saturating_sub(delay_ms)).await?;
         }
         Ok(())
     }
@@ -382,12 +389,13 @@ impl DeletedTopics {
     async fn erase(&self, directory: Uuid, until_ms: i64) -> Result<bool, ReplicationError> {
         let archive = self.resources.context.archive()?;
         let Found { description, is_erased, condition } = archive.description(directory).await?;
-        if self.confirm_unused(directory).await?.is_none() {
+        if self.confirm_directory_unused(directory).await?.is_none() {
             return Ok(false);
         }
 
         if !is_erased {
-            let waiting_ms = lock(&self.unwritten).get(&directory).map(|waiting| waiting.deleted_ms);
+            let waiting_ms =
+                lock(&self.pending_descriptions).get(&directory).map(|waiting| waiting.deleted_ms);
             let deleted_ms = description.as_ref().map(|stored| stored.deleted_ms).max(waiting_ms);
             if deleted_ms > Some(until_ms) {
                 return Ok(false);
@@ -396,10 +404,10 @@ impl DeletedTopics {
             let erased =
                 description.map(|stored| Description { is_erased: true, groups: Bytes::new(), ..stored });
             let body = erased.map(|erased| erased.encode()).unwrap_or_default();
-            self.write(&archive, directory, body, condition).await?;
+            self.put_description(&archive, directory, body, condition).await?;
         }
-        lock(&self.unwritten).remove(&directory);
-        *lock(&self.listed) = None;
+        lock(&self.pending_descriptions).remove(&directory);
+        *lock(&self.last_listing) = None;
 
         for partition in archive.list(&directory.to_string()).await?.directories {
             let partition = format!("{directory}/{partition}");
@@ -412,7 +420,7 @@ impl DeletedTopics {
         }
         archive.delete(&[description_key(directory)]).await?;
 
-        *lock(&self.listed) = None;
+        *lock(&self.last_listing) = None;
         coverage::mark("a deleted topic leaves the bucket");
         tracing::info!(topic = %directory, "removed a deleted topic from the bucket");
         Ok(true)

@@ -44,11 +44,11 @@ impl Tier {
     /// paused cluster, or one that has moved, from a lost one.
     pub fn mark_paused(&self, is_paused: bool) -> Pending<()> {
         let archive = self.resources.context.archive();
-        let succession = Arc::clone(&self.succession);
+        let take_over_monitor = Arc::clone(&self.take_over_monitor);
         self.spawn(async move {
             let archive = archive?;
             let marker = archive.marker().await?;
-            succession.require_no_take_over(&archive).await?;
+            take_over_monitor.require_no_take_over(&archive).await?;
             if marker.is_paused == is_paused {
                 return Ok(());
             }
@@ -59,7 +59,7 @@ impl Tier {
     /// On the controller, during a pause: writes `token` into the marker in this node's bucket.
     pub fn mark(&self, token: u64) -> Pending<()> {
         let archive = self.resources.context.archive();
-        let succession = Arc::clone(&self.succession);
+        let take_over_monitor = Arc::clone(&self.take_over_monitor);
         self.spawn(async move {
             let archive = archive?;
             let marker = archive.marker().await?;
@@ -67,7 +67,7 @@ impl Tier {
                 return Ok(());
             }
 
-            succession.require_no_take_over(&archive).await?;
+            take_over_monitor.require_no_take_over(&archive).await?;
             let options = &archive.store.options;
             let checked = options.bucket.check().await;
             checked.map_err(|error| {

@@ -8,18 +8,18 @@ use std::ops::Range;
 
 use log_store::BatchHeader;
 
-use super::{Handle, session::Session};
+use super::{PartitionUploader, session::ManifestSession};
 use crate::{
     ReplicationError,
     archive::{manifest::Manifest, object::Row},
     lock,
 };
 
-impl Handle {
+impl PartitionUploader {
     /// Fails if an object with these lost offsets would replace their records.
-    pub(super) async fn check_losses(
+    pub(super) async fn require_no_uploaded_copy(
         &self,
-        session: &Session,
+        session: &ManifestSession,
         losses: &[Range<i64>],
     ) -> Result<(), ReplicationError> {
         // A coordinator has gone on without the lost records, and its next rewrite deletes them.
@@ -28,7 +28,7 @@ impl Handle {
         }
         for loss in losses {
             if let Some(reason) = self.conflict_of_loss(session, loss).await? {
-                lock(&self.view).loss = Some(loss.clone());
+                lock(&self.status).loss = Some(loss.clone());
                 return Err(self.note_conflict(&reason));
             }
         }
@@ -38,7 +38,7 @@ impl Handle {
     /// Describes the conflict if an object still has records of these lost offsets.
     pub(super) async fn conflict_of_loss(
         &self,
-        session: &Session,
+        session: &ManifestSession,
         loss: &Range<i64>,
     ) -> Result<Option<String>, ReplicationError> {
         let manifest = &session.stored.manifest;
@@ -55,9 +55,9 @@ impl Handle {
     }
 
     /// The end of the last of these objects that the log does not have in full.
-    pub(super) async fn end_of_loss(&self, rows: &[Row]) -> Result<Option<i64>, ReplicationError> {
+    pub(super) async fn end_of_last_loss(&self, rows: &[Row]) -> Result<Option<i64>, ReplicationError> {
         for row in rows.iter().rev() {
-            if self.exceeds_log(row).await? {
+            if self.is_larger_than_log(row).await? {
                 return Ok(Some(row.end));
             }
         }
@@ -69,11 +69,11 @@ impl Handle {
         if self.gap_across(row.end).await?.is_some() {
             return Ok(true);
         }
-        if !self.exceeds_log(row).await? {
+        if !self.is_larger_than_log(row).await? {
             return Ok(false);
         }
 
-        let _memory = self.resources.admit(row.bytes as usize).await;
+        let _memory = self.resources.reserve_upload(row.bytes as usize).await;
         while from < row.end {
             let packed = self.pack(from..row.end, row.end, Default::default()).await?;
             if packed.has_holes {
@@ -106,7 +106,7 @@ impl Handle {
     }
 
     /// How far the manifest's log start can be applied to the log without deleting a local record.
-    pub(super) async fn deleted_end(&self, manifest: &Manifest) -> Result<i64, ReplicationError> {
+    pub(super) async fn safe_trim_offset(&self, manifest: &Manifest) -> Result<i64, ReplicationError> {
         let mut start = self.offsets()?.local_start;
         while start < manifest.log_start
             && let Some(loss) = self.header_at(start).await?.filter(BatchHeader::is_loss)
@@ -118,9 +118,9 @@ impl Handle {
 
     /// Whether the object is larger than its part of the log.
     /// This is also true if the object begins before the local start offset, or if the read is cut short.
-    async fn exceeds_log(&self, row: &Row) -> Result<bool, ReplicationError> {
+    async fn is_larger_than_log(&self, row: &Row) -> Result<bool, ReplicationError> {
         let local = row.base.max(self.offsets()?.local_start)..row.end;
-        let bytes = self.measure(local, usize::MAX).await?;
+        let bytes = self.local_bytes(local, usize::MAX).await?;
         let is_cut_short = bytes == usize::MAX;
         Ok(is_cut_short || row.bytes > bytes as u64)
     }

@@ -7,23 +7,25 @@ use tokio::time::Instant;
 use crate::{NodeFault, Partition, context::NodeContext, membership::Membership, metadata::MetadataImage};
 
 /// Long enough for the last release to have freed its space.
-const INTERVAL: Duration = Duration::from_secs(5);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct Pressure {
-    measured: Option<Instant>,
+pub(super) struct LowDisks {
+    last_measured: Option<Instant>,
     /// Empty except just after a measurement, so that each one causes only one release.
     nodes: BTreeSet<i32>,
 }
 
-impl Pressure {
+impl LowDisks {
     pub(super) async fn update(&mut self, context: &NodeContext, membership: &Membership) {
         self.nodes.clear();
-        if self.measured.is_some_and(|at| at.elapsed() < INTERVAL) || membership.disk_stall().is_some() {
+        if self.last_measured.is_some_and(|at| at.elapsed() < MEASURE_INTERVAL)
+            || membership.disk_stall().is_some()
+        {
             return;
         }
 
-        self.measured = Some(Instant::now());
+        self.last_measured = Some(Instant::now());
         let image = context.metadata();
         let without_replicas = image.brokers.keys().map(|node| (*node, Vec::new())).collect();
         let survey = membership.survey(without_replicas).await;
