@@ -18,15 +18,16 @@ pub mod port;
 
 use std::{
     collections::HashMap,
+    fmt::Display,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use alluvium_formats::time::Rfc3339;
-use alluvium_service::{clock::Clock, operations::monitoring::operator::Operator};
+use alluvium_service::{clock::Clock, lock, operations::monitoring::operator::Operator};
 use axum::{
     Router,
     extract::{RawQuery, Request, State},
@@ -57,7 +58,7 @@ pub struct Admin {
     operator: Arc<OnceLock<Operator>>,
     recovery: Arc<Mutex<Option<Progress>>>,
     /// The last tick of each runtime.
-    ticked: Arc<Mutex<HashMap<runtime::Id, Instant>>>,
+    last_ticks: Arc<Mutex<HashMap<runtime::Id, Instant>>>,
     /// Whether all of this broker's replicas have been in sync at some point since startup.
     has_caught_up: Arc<AtomicBool>,
     is_decommissioned: Arc<AtomicBool>,
@@ -70,7 +71,7 @@ impl Admin {
             clock,
             operator: Arc::default(),
             recovery: Arc::default(),
-            ticked: Arc::default(),
+            last_ticks: Arc::default(),
             has_caught_up: Arc::default(),
             is_decommissioned: Arc::default(),
         }
@@ -91,27 +92,27 @@ impl Admin {
     pub async fn tick(self) {
         let runtime = runtime::Handle::current().id();
         loop {
-            self.ticked.lock().unwrap_or_else(PoisonError::into_inner).insert(runtime, self.clock.instant());
+            lock(&self.last_ticks).insert(runtime, self.clock.instant());
             tokio::time::sleep(TICK).await;
         }
     }
 
     /// Whether `Admin::tick` has recently made progress on every runtime that runs it. Also true before the first tick.
     fn is_responsive(&self) -> bool {
-        let ticked = self.ticked.lock().unwrap_or_else(PoisonError::into_inner).values().min().copied();
-        ticked.is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < RUNTIME_STUCK)
+        let oldest_tick = lock(&self.last_ticks).values().min().copied();
+        oldest_tick
+            .is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < RUNTIME_STUCK)
     }
 
     /// Returns a callback that records recovery progress. The broker's node owns the callback, so capturing the broker
     /// would create a reference cycle. The callback therefore captures only the `recovery` field.
     pub fn recovery_observer(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let recovery = Arc::clone(&self.recovery);
-        move |progress| *recovery.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress)
+        move |progress| *lock(&recovery) = Some(progress)
     }
 
-    /// Describes the progress of recovery.
-    fn recovery(&self) -> String {
-        match *self.recovery.lock().unwrap_or_else(PoisonError::into_inner) {
+    fn describe_recovery(&self) -> String {
+        match *lock(&self.recovery) {
             None => "not begun".to_owned(),
             Some(Progress::Reading(bytes)) => format!("read {bytes} bytes of the write-ahead log"),
             Some(Progress::Comparing { done_bytes, total_bytes }) => {
@@ -127,11 +128,28 @@ impl Admin {
         }
     }
 
-    fn state(&self) -> &'static str {
+    fn phase(&self) -> Phase<'_> {
         match self.operator.get() {
-            None => "starting",
-            Some(operator) if operator.broker().stopping.is_set() => "stopping",
-            Some(_) => "ready",
+            None => Phase::Starting,
+            Some(operator) if operator.broker().stopping.is_set() => Phase::Stopping,
+            Some(operator) => Phase::Ready(operator),
+        }
+    }
+}
+
+/// Where the broker is between its start and its exit.
+enum Phase<'a> {
+    Starting,
+    Ready(&'a Operator),
+    Stopping,
+}
+
+impl Phase<'_> {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Ready(_) => "ready",
+            Self::Stopping => "stopping",
         }
     }
 }
@@ -156,127 +174,131 @@ async fn unless_decommissioned(State(admin): State<Admin>, request: Request, nex
     match request.uri().path() {
         "/livez" => "ok\n".into_response(),
         "/metrics" => "# This node was decommissioned.\n".into_response(),
-        "/readyz" => (StatusCode::SERVICE_UNAVAILABLE, "decommissioned\n").into_response(),
+        "/readyz" => unavailable("decommissioned"),
         "/healthz" => health_response(vec![check("broker", false, "decommissioned")]),
         _ => next.run(request).await,
     }
 }
 
-async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
-    match admin.operator.get() {
-        Some(operator) => (
-            StatusCode::OK,
-            [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-            operator.metrics().await,
-        ),
-        None => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            [(header::CONTENT_TYPE, "text/plain; charset=utf-8")],
-            "the broker is starting\n".to_owned(),
-        ),
-    }
+async fn metrics(State(admin): State<Admin>) -> Response {
+    let Some(operator) = admin.operator.get() else {
+        return unavailable("the broker is starting");
+    };
+
+    let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    (content_type, operator.metrics().await).into_response()
 }
 
-async fn live(State(admin): State<Admin>) -> impl IntoResponse {
+async fn live(State(admin): State<Admin>) -> Response {
     let stall = admin.operator.get().and_then(Operator::disk_stall);
     if !admin.is_responsive() {
-        (StatusCode::SERVICE_UNAVAILABLE, "the runtime is stuck\n")
+        unavailable("the runtime is stuck")
     } else if stall.is_some_and(|stall| stall >= DISK_STUCK) {
-        (StatusCode::SERVICE_UNAVAILABLE, "the disk is stalled\n")
+        unavailable("the disk is stalled")
     } else {
-        (StatusCode::OK, "ok\n")
+        "ok\n".into_response()
     }
 }
 
-async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl IntoResponse {
-    let state = admin.state();
-    if state != "ready" {
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("{state}\n"));
-    }
-    if let Some(reason) = admin.operator.get().and_then(Operator::supersession) {
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
+async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> Response {
+    let phase = admin.phase();
+    let Phase::Ready(operator) = phase else { return unavailable(phase.name()) };
+    if let Some(reason) = operator.supersession() {
+        return unavailable(reason);
     }
 
-    let has_param =
-        |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
-    let behind = match admin.operator.get() {
-        Some(operator) if has_param("strict=1") => operator.out_of_sync_partitions(),
+    let has_parameter =
+        |wanted: &str| query.as_deref().is_some_and(|query| query.split('&').any(|pair| pair == wanted));
+    if has_parameter("strict=1") {
+        let behind = operator.out_of_sync_partitions();
+        if behind != 0 {
+            return unavailable(format!(
+                "{behind} partitions of this broker have replicas that are not in sync"
+            ));
+        }
+    } else if has_parameter("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) {
+        if let Err(reason) = operator.confirm_caught_up().await {
+            return unavailable(reason);
+        }
         // After the caught-up check has passed once, it is not evaluated again. If it were, one broker's failure could
         // make this probe fail on all other brokers and take them out of service.
-        Some(operator) if has_param("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
-            if let Err(reason) = operator.confirm_caught_up().await {
-                return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
-            }
-            admin.has_caught_up.store(true, Ordering::Relaxed);
-            0
-        }
-        _ => 0,
-    };
-    match behind {
-        0 => (StatusCode::OK, format!("{state}\n")),
-        behind => {
-            let message = format!("{behind} partitions of this broker have replicas that are not in sync\n");
-            (StatusCode::SERVICE_UNAVAILABLE, message)
-        }
+        admin.has_caught_up.store(true, Ordering::Relaxed);
     }
+
+    "ready\n".into_response()
 }
 
-async fn health(State(admin): State<Admin>) -> impl IntoResponse {
-    let state = admin.state();
+/// Status 503, with one line of text.
+fn unavailable(reason: impl Display) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
+}
+
+async fn health(State(admin): State<Admin>) -> Response {
+    let phase = admin.phase();
     let is_responsive = admin.is_responsive();
     let mut checks = vec![
-        check("broker", state == "ready", state),
+        check("broker", matches!(phase, Phase::Ready(_)), phase.name()),
         check("runtime", is_responsive, if is_responsive { "responsive" } else { "stuck" }),
     ];
+
     if let Some(operator) = admin.operator.get() {
-        checks.extend(operator.health_checks().await.iter().map(|it| check(it.name, it.ok, &it.reason)));
+        let results = operator.health_checks().await;
+        checks.extend(results.iter().map(|result| check(result.name, result.ok, &result.reason)));
     } else {
-        checks.push(check("recovery", false, &admin.recovery()));
+        checks.push(check("recovery", false, &admin.describe_recovery()));
     }
     health_response(checks)
+}
+
+fn check(name: &str, ok: bool, reason: &str) -> Value {
+    json!({ "check": name, "ok": ok, "reason": reason })
 }
 
 fn health_response(checks: Vec<Value>) -> Response {
     let healthy = checks.iter().all(|check| check["ok"] == true);
     let code = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+
     let body = json!({ "healthy": healthy, "checks": checks });
     (code, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
 }
 
 /// One line of JSON for each event, oldest first.
 async fn events(State(admin): State<Admin>) -> impl IntoResponse {
-    let mut rows = Vec::new();
-    if let Some(operator) = admin.operator.get() {
-        let moves = operator.events().into_iter().map(|event| {
-            let row = json!({ "event": event.what, "count": event.count, "partitions": event.partitions });
-            (event.at_ms, row)
-        });
-        rows.extend(moves);
-        let rebalances = operator.rebalances().into_iter().map(|(group, rebalance)| {
-            let event = format!("a group rebalances: {}", rebalance.cause);
-            (
-                rebalance.started_ms,
-                json!({ "event": event, "group": *group, "generation": rebalance.generation }),
-            )
-        });
-        rows.extend(rebalances);
-        for change in operator.changes() {
-            let mut row = json!(audited_change(&change));
-            row["event"] = change.message().into();
-            rows.push((change.at_ms, row));
-        }
+    let mut events = admin.operator.get().map(events_of).unwrap_or_default();
+    events.sort_by_key(|event| event.at_ms);
+
+    let mut lines = String::new();
+    for Event { at_ms, mut fields } in events {
+        fields["time"] = Rfc3339(at_ms).to_string().into();
+        lines += &format!("{fields}\n");
     }
-    rows.sort_by_key(|(at_ms, _)| *at_ms);
-    let mut out = String::new();
-    for (at_ms, mut row) in rows {
-        row["time"] = Rfc3339(at_ms).to_string().into();
-        out += &format!("{row}\n");
-    }
-    ([(header::CONTENT_TYPE, "application/x-ndjson")], out)
+    ([(header::CONTENT_TYPE, "application/x-ndjson")], lines)
 }
 
-fn check(name: &str, ok: bool, reason: &str) -> Value {
-    json!({ "check": name, "ok": ok, "reason": reason })
+struct Event {
+    at_ms: i64,
+    fields: Value,
+}
+
+fn events_of(operator: &Operator) -> Vec<Event> {
+    let mut events = Vec::new();
+    for event in operator.events() {
+        let fields = json!({ "event": event.what, "count": event.count, "partitions": event.partitions });
+        events.push(Event { at_ms: event.at_ms, fields });
+    }
+
+    for (group, rebalance) in operator.rebalances() {
+        let message = format!("a group rebalances: {}", rebalance.cause);
+        let fields = json!({ "event": message, "group": *group, "generation": rebalance.generation });
+        events.push(Event { at_ms: rebalance.started_ms, fields });
+    }
+
+    for change in operator.changes() {
+        let mut fields = json!(audited_change(&change));
+        fields["event"] = change.message().into();
+        events.push(Event { at_ms: change.at_ms, fields });
+    }
+    events
 }
 
 #[cfg(test)]

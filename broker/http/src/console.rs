@@ -16,23 +16,25 @@ use axum::{
     response::{IntoResponse, Response},
 };
 
+/// The content security policy of every response. The page adds the hosts to which it may connect.
 pub(super) const POLICY: &str =
     "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+/// A file of the console, embedded in the binary.
 pub(super) struct File {
     path: &'static str,
-    kind: &'static str,
+    content_type: &'static str,
     text: &'static str,
 }
 
 macro_rules! files {
-    ($($kind:literal: $($name:literal)+;)+) => {
-        &[$($(File { path: concat!("/console/", $name), kind: $kind, text: include_str!(concat!("console/", $name)) }),+),+]
+    ($($content_type:literal: $($name:literal)+;)+) => {
+        &[$($(File { path: concat!("/console/", $name), content_type: $content_type, text: include_str!(concat!("console/", $name)) }),+),+]
     };
 }
 
 const PAGE: File =
-    File { path: "/", kind: "text/html; charset=utf-8", text: include_str!("console/index.html") };
+    File { path: "/", content_type: "text/html; charset=utf-8", text: include_str!("console/index.html") };
 const FILES: &[File] = files! {
     "image/svg+xml": "icon.svg";
     "text/css; charset=utf-8": "style.css";
@@ -46,10 +48,12 @@ const FILES: &[File] = files! {
         "topic.js" "topics.js" "transactions.js" "trend.js" "undelete.js";
 };
 
+/// The file that a request asks for, if it asks for one.
 pub(super) fn file(method: &Method, path: &str) -> Option<&'static File> {
-    [Method::GET, Method::HEAD]
-        .contains(method)
-        .then(|| FILES.iter().chain([&PAGE]).find(|it| it.path == path))?
+    if ![Method::GET, Method::HEAD].contains(method) {
+        return None;
+    }
+    FILES.iter().chain([&PAGE]).find(|file| file.path == path)
 }
 
 impl File {
@@ -63,15 +67,18 @@ impl File {
         authenticator: Option<&Arc<Authenticator>>,
     ) -> Response {
         if !self.is_page() {
-            return ([(CONTENT_TYPE, self.kind)], self.text).into_response();
+            return ([(CONTENT_TYPE, self.content_type)], self.text).into_response();
         }
+
         monitoring::discover_peers(broker).await;
         let peers: String = monitoring::peer_urls(broker).iter().map(|(_, url)| format!(" {url}")).collect();
+
         // A script cannot read the policy, so the page repeats which brokers it allows.
         let attribute = peers.trim_start().replace('&', "&amp;").replace('"', "&quot;");
         let page =
             self.text.replace(r#""brokers" content="""#, &format!(r#""brokers" content="{attribute}""#));
-        let mut response = ([(CONTENT_TYPE, self.kind)], page).into_response();
+        let mut response = ([(CONTENT_TYPE, self.content_type)], page).into_response();
+
         let provider = crate::sign_on::provider_origins(authenticator);
         if let Ok(policy) = HeaderValue::try_from(format!("{POLICY}; connect-src 'self'{peers}{provider}")) {
             response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
@@ -82,11 +89,12 @@ impl File {
 
 /// Whether a page at `origin` is the console of another broker of this cluster.
 pub(super) fn is_peer_origin(broker: &Broker, origin: &str) -> bool {
-    let origin = origin.replace("://localhost:", "://127.0.0.1:");
+    let normalized = |url: &str| url.replace("://localhost:", "://127.0.0.1:");
+    let origin = normalized(origin);
     // A browser omits the scheme's default port from an origin.
-    let with_port = format!("{origin}:{}", if origin.starts_with("https:") { 443 } else { 80 });
-    let mut urls = monitoring::peer_urls(broker)
-        .into_iter()
-        .map(|(_, url)| url.replace("://localhost:", "://127.0.0.1:"));
-    urls.any(|url| url == origin || url == with_port)
+    let default_port = if origin.starts_with("https:") { 443 } else { 80 };
+    let with_port = format!("{origin}:{default_port}");
+
+    let peers = monitoring::peer_urls(broker);
+    peers.iter().map(|(_, url)| normalized(url)).any(|url| url == origin || url == with_port)
 }

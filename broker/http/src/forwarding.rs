@@ -1,8 +1,12 @@
 //! Lists and takes over the routes that forward messages on a user's behalf.
 
+use alluvium_api::{
+    UnknownFields,
+    forwarding::{Route, Routes},
+};
 use alluvium_service::operations::queues::routes::{self as forwarding, RouteFilter, RouteKind};
 use axum::Json;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::{Reply, User, openapi::routes, parameters::Query};
 
@@ -28,51 +32,8 @@ struct RouteParams {
 
 impl From<RouteParams> for RouteFilter {
     fn from(RouteParams { queue, user, kind, suspended }: RouteParams) -> Self {
-        let user = user.map(|it| it.strip_prefix("User:").unwrap_or(&it).to_owned());
+        let user = user.map(|user| user.strip_prefix("User:").unwrap_or(&user).to_owned());
         Self { queue, user, kind, only_suspended: suspended.unwrap_or(false) }
-    }
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Routes {
-    routes: Vec<Route>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub(crate) struct Route {
-    /// `dead-letters`, `binding` or `alternate-exchange`.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    kind: RouteKind,
-    /// The queue whose dead letters it forwards, or that it binds.
-    queue: Option<String>,
-    /// Both ends are named like topics in the ACLs.
-    source: String,
-    destination: String,
-    routing_key: Option<String>,
-    /// The route works while one of them has its permissions.
-    users: Vec<String>,
-    /// The directory groups whose permissions those users rely on. They are those of the users' tokens at the time.
-    groups: Vec<String>,
-    /// Why it forwards nothing, or null.
-    suspended: Option<String>,
-}
-
-impl From<forwarding::Route> for Route {
-    fn from(route: forwarding::Route) -> Self {
-        let forwarding::Route {
-            kind,
-            queue,
-            source,
-            destination,
-            routing_key,
-            users,
-            groups,
-            suspension,
-            ..
-        } = route;
-        Self { kind, queue, source, destination, routing_key, users, groups, suspended: suspension }
     }
 }
 
@@ -81,7 +42,7 @@ impl From<forwarding::Route> for Route {
     responses((status = 200, body = Routes), (status = "default", body = crate::Failure))))]
 async fn list_routes(user: User, Query(query): Query<RouteParams>) -> Reply<Routes> {
     let routes = forwarding::list(&user, query.into()).await?;
-    Ok(Json(Routes { routes: routes.into_iter().map(Route::from).collect() }))
+    Ok(Json(Routes { routes: routes.into_iter().map(route_body).collect() }))
 }
 
 /// Become the user of a queue's or a user's routes, which are returned as they were
@@ -89,5 +50,24 @@ async fn list_routes(user: User, Query(query): Query<RouteParams>) -> Reply<Rout
     responses((status = 200, body = Routes), (status = "default", body = crate::Failure))))]
 async fn take_over_routes(user: User, Query(query): Query<RouteParams>) -> Reply<Routes> {
     let routes = forwarding::take_over(&user, query.into()).await?;
-    Ok(Json(Routes { routes: routes.into_iter().map(Route::from).collect() }))
+    Ok(Json(Routes { routes: routes.into_iter().map(route_body).collect() }))
+}
+
+pub(crate) fn route_body(route: forwarding::Route) -> Route {
+    let kind = match route.kind {
+        RouteKind::DeadLetters => "dead-letters",
+        RouteKind::Binding => "binding",
+        RouteKind::AlternateExchange => "alternate-exchange",
+    };
+    Route {
+        kind: kind.to_owned(),
+        queue: route.queue,
+        source: route.source,
+        destination: route.destination,
+        routing_key: route.routing_key,
+        users: route.users,
+        groups: route.groups,
+        suspended: route.suspension,
+        unknown: UnknownFields::new(),
+    }
 }

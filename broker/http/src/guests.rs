@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 /// Reads a request's body when it is awaited. Returns it with its reservations in the memory budget.
 pub type BodyReader = BoxFuture<'static, Result<(Bytes, Vec<Share>), ServiceError>>;
 
+/// Authenticates a request and responds to it.
 pub type RequestServer = for<'a> fn(
     Parts,
     BodyReader,
@@ -25,11 +26,13 @@ pub type RequestServer = for<'a> fn(
 /// A protocol over HTTP/1.1 that has its own authentication and errors.
 #[derive(Clone, Copy)]
 pub struct RequestGuest {
+    /// Whether a POST request belongs to this protocol.
     pub claims: fn(&Parts) -> bool,
     pub max_body_bytes: usize,
     pub serve: RequestServer,
 }
 
+/// The entry points of the protocols that share the HTTP port.
 #[derive(Clone, Copy)]
 pub struct Guests {
     /// Serves a connection whose client speaks HTTP/2, which this crate does not.

@@ -45,7 +45,7 @@ pub(crate) async fn document() -> impl IntoResponse {
 pub(crate) mod generator {
     use axum::http::StatusCode;
     use utoipa::openapi::{
-        Info, OpenApi, Paths, RefOr,
+        Info, OpenApi, Paths, RefOr, Responses,
         security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme},
     };
 
@@ -64,28 +64,36 @@ pub(crate) mod generator {
             assert!(described[path][method].is_object(), "{method} {path} is described as {described}");
             all.merge(document);
         }
-        // List every authentication scheme as optional, because the listener's settings decide which apply.
-        let mut requirements = vec![SecurityRequirement::default()];
-        for (name, scheme) in [("password", HttpAuthScheme::Basic), ("token", HttpAuthScheme::Bearer)] {
-            let components = all.components.get_or_insert_default();
-            components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
-            requirements.push(SecurityRequirement::new(name, [""; 0]));
-        }
-        all.security = Some(requirements);
-        let paths = all.paths.paths.values_mut();
-        for operation in paths
-            .flat_map(|it| [&mut it.get, &mut it.post, &mut it.put, &mut it.patch, &mut it.delete])
-            .flatten()
-        {
-            operation.tags = None;
-            // OpenAPI requires a description of each response.
-            for (status, response) in &mut operation.responses.responses {
-                if let RefOr::T(response) = response {
-                    let reason = status.parse().ok().and_then(|it: StatusCode| it.canonical_reason());
-                    response.description = reason.unwrap_or("An error").to_owned();
-                }
+
+        add_authentication(&mut all);
+        for path in all.paths.paths.values_mut() {
+            let methods = [&mut path.get, &mut path.post, &mut path.put, &mut path.patch, &mut path.delete];
+            for operation in methods.into_iter().flatten() {
+                operation.tags = None;
+                describe_responses(&mut operation.responses);
             }
         }
         all
+    }
+
+    /// Lists every authentication scheme as optional, because the listener's settings decide which apply.
+    fn add_authentication(document: &mut OpenApi) {
+        let mut requirements = vec![SecurityRequirement::default()];
+        for (name, scheme) in [("password", HttpAuthScheme::Basic), ("token", HttpAuthScheme::Bearer)] {
+            let components = document.components.get_or_insert_default();
+            components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
+            requirements.push(SecurityRequirement::new(name, [""; 0]));
+        }
+        document.security = Some(requirements);
+    }
+
+    /// Describes each response by its status, because OpenAPI requires a description.
+    fn describe_responses(responses: &mut Responses) {
+        for (status, response) in &mut responses.responses {
+            if let RefOr::T(response) = response {
+                let reason = status.parse().ok().and_then(|status: StatusCode| status.canonical_reason());
+                response.description = reason.unwrap_or("An error").to_owned();
+            }
+        }
     }
 }

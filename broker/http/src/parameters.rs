@@ -20,20 +20,24 @@ pub(crate) fn duration_ms(name: &str, text: &str) -> Result<i64, ServiceError> {
     })
 }
 
+/// Like axum's `Query`, with better errors.
 pub(crate) struct Query<T>(pub(crate) T);
 
 impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
-        extract::Query::try_from_uri(&parts.uri).map(|it| Self(it.0)).map_err(|_| {
-            let pairs = extract::Query::<Vec<_>>::try_from_uri(&parts.uri).ok();
-            let reason = pairs.and_then(|it| explain_parameters::<T>(&it.0));
-            ServiceError::invalid(reason.unwrap_or_else(|| "the query is malformed".to_owned())).into()
-        })
+        if let Ok(extract::Query(value)) = extract::Query::try_from_uri(&parts.uri) {
+            return Ok(Self(value));
+        }
+
+        let pairs = extract::Query::<Vec<_>>::try_from_uri(&parts.uri).ok();
+        let reason = pairs.and_then(|extract::Query(pairs)| explain_parameters::<T>(&pairs));
+        Err(ServiceError::invalid(reason.unwrap_or_else(|| "the query is malformed".to_owned())).into())
     }
 }
 
+/// Like axum's `Path`, with better errors.
 pub(crate) struct Path<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T> {
@@ -43,8 +47,11 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
         if let Ok(extract::Path(value)) = extract::Path::from_request_parts(parts, state).await {
             return Ok(Self(value));
         }
-        let reason = RawPathParams::from_request_parts(parts, state).await.ok().and_then(|all| {
-            let pairs: Vec<_> = all.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+
+        let parameters = RawPathParams::from_request_parts(parts, state).await.ok();
+        let reason = parameters.and_then(|parameters| {
+            let pairs: Vec<_> =
+                parameters.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
             explain_parameters::<T>(&pairs)
         });
         Err(ServiceError::invalid(reason.unwrap_or_else(|| "the path is not valid UTF-8".to_owned())).into())

@@ -1,15 +1,14 @@
-//! Producing records over HTTP.
+//! Appends the records of a POST request. The request's Content-Type says how its body becomes records.
 
-use alluvium_formats::{
-    records::json::{JsonReader, ListedRecord, NO_VALUE, ProducedRecord, parse_record},
-    text_input::{TextInput, decode_text},
-};
+pub(crate) mod parsing;
+
+use alluvium_formats::records::json::{NO_VALUE, ProducedRecord};
 use alluvium_protocol::ErrorCode;
-use alluvium_schemas::{Encoders, JsonStyle, wire::Part};
+use alluvium_schemas::{Encoder, Encoders, JsonStyle, wire::Part};
 use alluvium_service::{
     error::ServiceError,
     operations::{
-        append::{AppendedRecords, MAX_RECORDS, WithinQuota, append, single_use_producer_id},
+        append::{AppendedRecords, WithinQuota, append, single_use_producer_id},
         schemas,
         topics::find,
     },
@@ -20,20 +19,25 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{
-    User,
-    body::{bounded, parse},
-    failure::{Cause, status_of},
-    keys::{add_precondition, etag},
-};
-use crate::{admin::pages::text, failure::HttpError};
+use self::parsing::{from_json, from_lines};
 use crate::{
+    User,
+    admin::pages::text,
+    body::{bounded, parse},
+    failure::{Cause, HttpError, status_of},
+    keys::{add_precondition, etag},
     openapi::routes,
     parameters::{Path, Query},
 };
+
+/// The media types of a body that is one JSON document. `curl -d` labels everything as form data.
+const JSON_TYPES: [&str; 4] =
+    ["", "application/json", "application/x-www-form-urlencoded", "application/vnd.kafka.json.v2+json"];
+/// JSON lines have no registered media type.
+const JSON_LINES_SUFFIXES: [&str; 4] = ["ndjson", "jsonl", "jsonlines", "json-lines"];
 
 routes! {
     post "/v1/topics/{topic}/records" => produce,
@@ -50,27 +54,10 @@ struct NewRecords {
     records: Vec<Box<RawValue>>,
 }
 
-/// A request body that is a bare JSON array of records.
-#[derive(Deserialize)]
-#[serde(bound = "")]
-struct RecordArray<T: DeserializeOwned>(#[serde(deserialize_with = "bounded")] Vec<T>);
-
-/// `NewRecords`, if all of them are valid.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ValidRecords {
-    #[serde(deserialize_with = "bounded")]
-    records: Vec<ListedRecord>,
-}
-
-const MAX_HEADERS: usize = 1_000_000;
-/// The shortest JSON of a header: `"":0,`.
-const MIN_HEADER_BYTES: usize = 5;
-
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-struct Defaults {
+struct ProduceParams {
     /// Default key for records that have none.
     key: Option<String>,
     /// Default partition for records that do not specify one.
@@ -84,23 +71,33 @@ struct Defaults {
     key_message: Option<String>,
 }
 
-impl Defaults {
+impl ProduceParams {
     async fn encoders(&self, user: &User, topic: &str) -> Result<Encoders, ServiceError> {
-        let find = async |part: Part, schema: &Option<String>, message: &Option<String>| match schema {
-            Some(wanted) => Ok(Some(
-                schemas::encoder(user, &part.subject_of(topic), wanted, message.as_deref(), JsonStyle::Plain)
-                    .await?,
-            )),
-            None if message.is_some() => {
-                Err(ServiceError::invalid("a message can only be chosen together with a schema"))
-            }
-            None => Ok(None),
-        };
-        Ok(Encoders {
-            key: find(Part::Key, &self.key_schema, &self.key_message).await?,
-            value: find(Part::Value, &self.schema, &self.message).await?,
-        })
+        let key =
+            find_encoder(user, topic, Part::Key, self.key_schema.as_deref(), self.key_message.as_deref())
+                .await?;
+        let value =
+            find_encoder(user, topic, Part::Value, self.schema.as_deref(), self.message.as_deref()).await?;
+        Ok(Encoders { key, value })
     }
+}
+
+async fn find_encoder(
+    user: &User,
+    topic: &str,
+    part: Part,
+    schema: Option<&str>,
+    message: Option<&str>,
+) -> Result<Option<Encoder>, ServiceError> {
+    let Some(schema) = schema else {
+        if message.is_some() {
+            return Err(ServiceError::invalid("a message can only be chosen together with a schema"));
+        }
+        return Ok(None);
+    };
+
+    let encoder = schemas::encoder(user, &part.subject_of(topic), schema, message, JsonStyle::Plain).await?;
+    Ok(Some(encoder))
 }
 
 /// The result of a produce request, with one entry in `offsets` per record, in request order.
@@ -141,26 +138,25 @@ impl Produced {
             .into_iter()
             .map(|(partition, offset)| Placed { partition, offset: offset.ok() })
             .collect();
-        let status = match conflict {
-            Some(_) => StatusCode::PRECONDITION_FAILED,
-            None => error.as_ref().map_or(StatusCode::OK, |it| status_of(it.error)),
+
+        let status = if conflict.is_some() {
+            StatusCode::PRECONDITION_FAILED
+        } else {
+            error.as_ref().map_or(StatusCode::OK, |error| status_of(error.error))
         };
-        (
-            status,
-            Json(Self {
-                offsets,
-                failure: error.into(),
-                actual: conflict.map(|it| it.actual),
-                duplicates,
-                warnings,
-            }),
-        )
+        let actual = conflict.map(|conflict| conflict.actual);
+        (status, Json(Self { offsets, failure: error.into(), actual, duplicates, warnings }))
+    }
+
+    /// The offset that is the key's ETag after a conditional append, whether the condition held or not.
+    fn last_offset(&self) -> Option<i64> {
+        self.actual.or_else(|| self.offsets.iter().filter_map(|placed| placed.offset).max())
     }
 }
 
 /// Append records; responds once a majority of replicas have them on disk
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/topics/{topic}/records",
-    params(Defaults, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not store its records again"),
+    params(ProduceParams, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not store its records again"),
         ("If-Match" = Option<String>, Header, description = "Append only if this is the ETag of the records' key"),
         ("If-None-Match" = Option<String>, Header, description = "With *, append only if the records' key has no record")),
     request_body(content((NewRecords = "application/json"), (String = "application/x-ndjson"), ("application/octet-stream"))),
@@ -168,87 +164,114 @@ impl Produced {
 async fn produce(
     user: User,
     Path(topic): Path<String>,
-    Query(defaults): Query<Defaults>,
+    Query(query): Query<ProduceParams>,
     Extension(within_quota): Extension<WithinQuota>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, HttpError> {
-    let kind = text(&headers, header::CONTENT_TYPE)
-        .split(';')
-        .next()
-        .unwrap_or_default()
-        .trim()
-        .to_ascii_lowercase();
-    let (mut warnings, mut format) = (Vec::new(), None);
-    let mut records = match kind.as_str() {
-        ""
-        | "application/json"
-        | "application/x-www-form-urlencoded"
-        | "application/vnd.kafka.json.v2+json" => from_json(&body)?,
-        lines if ["ndjson", "jsonl", "jsonlines", "json-lines"].iter().any(|end| lines.ends_with(end)) => {
-            from_lines(body.clone())?
-        }
-        form if form.starts_with("multipart/form-data") => {
-            let reason = "the body is a multipart form: send a file with curl --data-binary @FILE, and its own Content-Type";
-            return Err(ServiceError::new(ErrorCode::UnsupportedForMessageFormat, reason).into());
-        }
-        proxy if proxy.starts_with("application/vnd.kafka.") => {
-            return Err(ServiceError::new(
-                ErrorCode::UnsupportedForMessageFormat,
-                format!("{proxy:.100} is for REST Proxy's path /topics/{topic:.250}"),
-            )
-            .into());
-        }
-        // A browser's `fetch` sends any string body as text/plain, so this is probably mislabelled JSON.
-        "text/plain" if parse::<NewRecords>(&body).is_ok() => {
-            return Err(ServiceError::invalid(
-                "the body is a list of records: use Content-Type: application/json, or application/octet-stream to \
-                 store it as one record",
-            ).into());
-        }
-        other => {
-            if ["text/csv", "text/tab-separated-values"].contains(&other) {
-                warnings.push("the whole table is the value of one record; 'alluvium produce --csv' makes a record of each row".to_owned());
-            }
-            if other == "text/plain" && from_json(&body).is_ok_and(|listed| !listed.is_empty()) {
-                warnings.push("the whole list is the value of one record; Content-Type: application/json makes a record of each element".to_owned());
-            }
-            // With an idempotency key, the producer ID is a hash of the request. The same body would yield different
-            // records if sent as JSON, so that request must not count as a retry of this one. A format label in the
-            // hash keeps the two apart.
-            format =
-                body.trim_ascii_start().first().filter(|first| b"{[".contains(first)).map(|_| "one value");
-            vec![ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() }]
-        }
-    };
+    let ParsedBody { mut records, mut warnings, format } = ParsedBody::of(&headers, &body, &topic)?;
     warnings.extend(warnings_of(&records));
-    let encoders = defaults.encoders(&user, &topic).await?;
-    let key = defaults.key.map(Bytes::from);
+
+    let encoders = query.encoders(&user, &topic).await?;
+    let default_key = query.key.map(Bytes::from);
     for record in &mut records {
-        (record.key, record.partition) =
-            (record.key.take().or(key.clone()), record.partition.or(defaults.partition));
+        record.key = record.key.take().or_else(|| default_key.clone());
+        record.partition = record.partition.or(query.partition);
     }
     let mut records = schemas::encode(&user, encoders, records).await?;
+
     let is_conditional = add_precondition(&headers, &mut records)?;
     // The same records under another condition are another request.
-    let condition = if is_conditional {
-        records.first().and_then(|record| str::from_utf8(record.headers.last()?.1.as_ref()?).ok())
-    } else {
-        None
-    };
-    let producer = producer_id(&user, &headers, &body, key.as_deref(), condition.or(format));
+    let condition = if is_conditional { condition_of(&records) } else { None };
+    let producer = producer_id(&user, &headers, &body, default_key.as_deref(), condition.or(format));
+
     // A topic that is created here would have no key index.
-    let topic = find(&user, &topic, !records.is_empty() && !is_conditional).await?;
-    let (status, produced) =
-        Produced::of(append(&user, within_quota, &topic, &records, producer).await?, warnings);
-    let last = produced.actual.or_else(|| produced.offsets.iter().map(|it| it.offset).max().flatten());
-    let tag = if is_conditional { last.map(etag) } else { None };
+    let may_create = !records.is_empty() && !is_conditional;
+    let topic = find(&user, &topic, may_create).await?;
+    let appended = append(&user, within_quota, &topic, &records, producer).await?;
+
+    let (status, produced) = Produced::of(appended, warnings);
+    let tag = if is_conditional { produced.last_offset().map(etag) } else { None };
     Ok((status, tag, produced).into_response())
 }
 
+/// The records in a request's body.
+struct ParsedBody {
+    records: Vec<ProducedRecord>,
+    warnings: Vec<String>,
+    /// For `producer_id`: set if another Content-Type would make other records of the same body.
+    format: Option<&'static str>,
+}
+
+impl ParsedBody {
+    fn of(headers: &HeaderMap, body: &Bytes, topic: &str) -> Result<Self, ServiceError> {
+        let content_type = text(headers, header::CONTENT_TYPE);
+        let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+
+        let records = if JSON_TYPES.contains(&media_type.as_str()) {
+            from_json(body)?
+        } else if JSON_LINES_SUFFIXES.iter().any(|suffix| media_type.ends_with(suffix)) {
+            from_lines(body.clone())?
+        } else {
+            reject_mislabelled(&media_type, body, topic)?;
+            return Ok(Self::one_value(&media_type, body));
+        };
+        Ok(Self { records, warnings: Vec::new(), format: None })
+    }
+
+    /// Makes the whole body the value of one record.
+    fn one_value(media_type: &str, body: &Bytes) -> Self {
+        let mut warnings = Vec::new();
+        if ["text/csv", "text/tab-separated-values"].contains(&media_type) {
+            warnings.push("the whole table is the value of one record; 'alluvium produce --csv' makes a record of each row".to_owned());
+        }
+        if media_type == "text/plain" && from_json(body).is_ok_and(|listed| !listed.is_empty()) {
+            warnings.push("the whole list is the value of one record; Content-Type: application/json makes a record of each element".to_owned());
+        }
+
+        // With an idempotency key, the producer ID is a hash of the request. The same body would yield different
+        // records if sent as JSON, so that request must not count as a retry of this one. A format label in the
+        // hash keeps the two apart.
+        let looks_like_json = matches!(body.trim_ascii_start(), [b'{' | b'[', ..]);
+        let format = looks_like_json.then_some("one value");
+
+        let record = ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() };
+        Self { records: vec![record], warnings, format }
+    }
+}
+
+/// Rejects a body that is almost certainly not meant as the value of one record.
+fn reject_mislabelled(media_type: &str, body: &[u8], topic: &str) -> Result<(), ServiceError> {
+    if media_type.starts_with("multipart/form-data") {
+        let reason = "the body is a multipart form: send a file with curl --data-binary @FILE, and its own Content-Type";
+        return Err(ServiceError::new(ErrorCode::UnsupportedForMessageFormat, reason));
+    }
+
+    if media_type.starts_with("application/vnd.kafka.") {
+        let reason = format!("{media_type:.100} is for REST Proxy's path /topics/{topic:.250}");
+        return Err(ServiceError::new(ErrorCode::UnsupportedForMessageFormat, reason));
+    }
+
+    // A browser's `fetch` sends any string body as text/plain, so this is probably mislabelled JSON.
+    if media_type == "text/plain" && parse::<NewRecords>(body).is_ok() {
+        return Err(ServiceError::invalid(
+            "the body is a list of records: use Content-Type: application/json, or application/octet-stream to \
+             store it as one record",
+        ));
+    }
+    Ok(())
+}
+
+/// The value of the header that `add_precondition` has added to the first record.
+fn condition_of(records: &[ProducedRecord]) -> Option<&str> {
+    let (_, value) = records.first()?.headers.last()?;
+    str::from_utf8(value.as_ref()?).ok()
+}
+
+/// Warns about the first record that has no value.
 pub(super) fn warnings_of(records: &[ProducedRecord]) -> Vec<String> {
     match records.iter().position(|record| record.remark == Some(NO_VALUE)) {
-        Some(at) => vec![format!("records[{at}]: {NO_VALUE}")],
+        Some(index) => vec![format!("records[{index}]: {NO_VALUE}")],
         None => Vec::new(),
     }
 }
@@ -264,87 +287,4 @@ pub(super) fn producer_id(
 ) -> Option<i64> {
     let key = headers.get("idempotency-key").filter(|key| !key.is_empty())?;
     Some(single_use_producer_id(user, key.as_bytes(), [body].into_iter().chain(record_key), format))
-}
-
-pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError> {
-    let is_list = match body.trim_ascii_start().first() {
-        Some(first @ (b'[' | b'{')) => *first == b'[',
-        _ => decode_text(body).is_ok_and(|text| text.trim_start().starts_with('[')),
-    };
-
-    if body.len() <= MAX_HEADERS * MIN_HEADER_BYTES {
-        let valid = if is_list {
-            parse(body).map(|RecordArray(records)| records)
-        } else {
-            parse(body).map(|ValidRecords { records }| records)
-        };
-        if let Ok(records) = valid {
-            return Ok(records.into_iter().map(|ListedRecord(record)| record).collect());
-        }
-    }
-
-    // One record at a time, which takes another pass, but names an invalid one.
-    let listed = if is_list {
-        parse::<RecordArray<Box<RawValue>>>(body)?.0
-    } else {
-        parse::<NewRecords>(body)?.records
-    };
-    let records = listed.into_iter().enumerate().map(|(at, record)| {
-        if !record.get().starts_with('{') {
-            return Err(ServiceError::invalid(format!(
-                "records[{at}] is not an object with 'value' or 'key'"
-            )));
-        }
-        parse_record(record.get().as_bytes())
-            .map_err(|reason| record_parse_error(format_args!("records[{at}]"), &reason))
-    });
-    collect(records)
-}
-
-/// Fails as soon as the records have too many headers, which take ten times more memory than their JSON.
-fn collect(
-    records: impl Iterator<Item = Result<ProducedRecord, ServiceError>>,
-) -> Result<Vec<ProducedRecord>, ServiceError> {
-    let mut all = Vec::with_capacity(records.size_hint().0);
-    let mut headers = 0;
-    for record in records {
-        let record = record?;
-        headers += record.headers.len();
-        if headers > MAX_HEADERS {
-            let reason =
-                format!("records[{}]: the request has more than a million headers: split it", all.len());
-            return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
-        }
-        all.push(record);
-    }
-    Ok(all)
-}
-
-/// Builds the error for a malformed record from its location and the parser's message.
-fn record_parse_error(location: std::fmt::Arguments<'_>, reason: &str) -> ServiceError {
-    ServiceError::invalid(format!("{location}: {reason}"))
-}
-
-pub(super) fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, ServiceError> {
-    let mut text = TextInput::of_bytes("the body".to_owned(), body).map_err(ServiceError::invalid)?;
-    let mut reader = JsonReader::default();
-    let lines = std::iter::from_fn(|| reader.next(&mut text).transpose());
-    collect(lines.take(MAX_RECORDS + 1).map(|line| {
-        line.map(|(_, record)| record)
-            .map_err(|it| record_parse_error(format_args!("line {}", it.number), &it.reason))
-    }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_request_has_at_most_a_million_headers() {
-        let record = |count| {
-            Ok(ProducedRecord { headers: vec![Default::default(); count], ..ProducedRecord::default() })
-        };
-        let error = collect([1_000_000, 1].into_iter().map(record)).map(drop).unwrap_err();
-        assert!(error.reason.starts_with("records[1]: "), "{}", error.reason);
-    }
 }

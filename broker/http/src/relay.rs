@@ -53,6 +53,7 @@ pub fn on(runtimes: Vec<Handle>) -> HttpRelay {
     })
 }
 
+/// Responds to a relayed request. An error becomes a JSON body, as on the HTTP port.
 async fn serve(caller: Caller, request: RelayHttpRequest) -> RelayHttpResponse {
     let target = request.target.clone();
     let response = respond(caller, request).await.into_response();
@@ -83,6 +84,7 @@ async fn respond(mut caller: Caller, relayed: RelayHttpRequest) -> Result<Respon
     Ok(response)
 }
 
+/// Takes the place of `guard::admit`, without its origin check and authentication.
 async fn admit(user: User, request: Request, next: Next) -> Result<Response, HttpError> {
     let (head, body) = request.into_parts();
     let body = UnreadBody::new(body, &head.headers, Arc::clone(&user.connection.buffered));

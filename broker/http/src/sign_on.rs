@@ -8,8 +8,7 @@ use alluvium_service::{access::listener::Authenticator, error::ServiceError};
 use axum::{Json, extract::Request};
 use serde::Serialize;
 
-use super::Reply;
-use crate::openapi::routes;
+use crate::{Reply, openapi::routes};
 
 pub(crate) const PATH: &str = "/v1/login";
 
@@ -61,16 +60,15 @@ fn not_configured() -> ServiceError {
 /// The origins from which the console gets its tokens, each after a space.
 pub(crate) fn provider_origins(authenticator: Option<&Arc<Authenticator>>) -> String {
     let sasl = authenticator.and_then(|authenticator| authenticator.current_sasl());
-    let issuer = sasl.as_ref().and_then(|sasl| sasl.issuer());
-    let Some((issuer, sign_on)) = issuer.and_then(|issuer| Some((issuer, issuer.sign_on()?))) else {
-        return String::new();
-    };
+    let Some(issuer) = sasl.as_ref().and_then(|sasl| sasl.issuer()) else { return String::new() };
+    let Some(sign_on) = issuer.sign_on() else { return String::new() };
 
     let mut urls = vec![sign_on.issuer.clone()];
     if let Some(endpoints) = issuer.known_endpoints() {
         urls.push(endpoints.token);
         urls.extend(endpoints.revocation);
     }
+
     let mut origins: Vec<_> = urls.iter().filter_map(|url| origin_of(url)).collect();
     origins.dedup();
     origins.iter().map(|origin| format!(" {origin}")).collect()

@@ -21,8 +21,11 @@ use tungstenite::protocol::{Role, WebSocketConfig, frame::FrameHeader};
 
 use crate::admin::connection::Buffered;
 
+const READ_BUFFER_BYTES: usize = 4096;
+
 pub(crate) type WebSocket = WebSocketStream<Join<Charged, WriteHalf<TokioIo<Upgraded>>>>;
 
+/// Extracts a valid request to open a WebSocket.
 pub(crate) struct Upgrade {
     handshake: WebSocketUpgrade,
     stream: OnUpgrade,
@@ -32,7 +35,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Upgrade {
     type Rejection = WebSocketUpgradeRejection;
 
     async fn from_request_parts(head: &mut Parts, state: &S) -> Result<Self, Self::Rejection> {
-        // axum gets an upgrade that never happens.
+        // Take the real upgrade out of the request, and leave axum one that never happens.
         let mut stream = hyper::upgrade::on(hyper::Request::new(()));
         if let Some(real) = head.extensions.get_mut::<OnUpgrade>() {
             std::mem::swap(real, &mut stream);
@@ -54,10 +57,11 @@ impl Upgrade {
     {
         let Self { handshake, stream } = self;
         let config = WebSocketConfig::default()
-            .read_buffer_size(4096)
+            .read_buffer_size(READ_BUFFER_BYTES)
             .write_buffer_size(0)
             .max_message_size(Some(max_bytes))
             .max_frame_size(Some(max_bytes));
+
         tokio::spawn(async move {
             let Ok(stream) = stream.await else { return };
             let (reader, writer) = tokio::io::split(TokioIo::new(stream));
@@ -70,6 +74,7 @@ impl Upgrade {
     }
 }
 
+/// The reading half of a WebSocket, which charges each frame when its header arrives.
 pub(crate) struct Charged {
     reader: ReadHalf<TokioIo<Upgraded>>,
     buffered: Arc<Buffered>,
@@ -85,15 +90,20 @@ impl AsyncRead for Charged {
     ) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.reader).poll_read(context, into))?;
+
         let longest = self.frames.longest_in(&into.filled()[before..]);
         // tungstenite rejects a longer frame without allocating it.
-        Poll::Ready(if longest <= self.max_bytes { self.buffered.reserve(longest) } else { Ok(()) })
+        if longest <= self.max_bytes {
+            self.buffered.reserve(longest)?;
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
 /// Finds the frame headers in a stream.
 #[derive(Default)]
 struct Frames {
+    /// The bytes of an incomplete header.
     header: Vec<u8>,
     /// The part of the current payload that has not arrived.
     missing: usize,
@@ -103,10 +113,12 @@ impl Frames {
     /// The longest payload that the stream's next bytes announce.
     fn longest_in(&mut self, mut bytes: &[u8]) -> usize {
         let mut longest = 0;
+        // Skip the rest of the payload, and take the next header one byte at a time.
         while let Some((byte, rest)) = bytes.get(self.missing..).and_then(<[u8]>::split_first) {
             bytes = rest;
             self.header.push(*byte);
             self.missing = 0;
+
             // An invalid header ends the connection when tungstenite reads it.
             let parsed = FrameHeader::parse(&mut Cursor::new(&self.header[..]));
             if let Ok(Some((_, length))) = parsed {
@@ -115,6 +127,7 @@ impl Frames {
                 longest = longest.max(self.missing);
             }
         }
+
         self.missing -= bytes.len();
         longest
     }
@@ -129,7 +142,7 @@ mod tests {
         let stream = b"\x82\x83mask\x82\x7f\xff\x89\x80mask\x82\xfe\x10\0mask\x82\x7e\xff\xff";
         for size in 1..=stream.len() {
             let mut frames = Frames::default();
-            assert_eq!(stream.chunks(size).map(|it| frames.longest_in(it)).max(), Some(4096));
+            assert_eq!(stream.chunks(size).map(|chunk| frames.longest_in(chunk)).max(), Some(4096));
             assert_eq!(frames.missing, 4092);
         }
     }

@@ -5,7 +5,7 @@ use std::{
     io::{self, IoSlice},
     pin::{Pin, pin},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, ready},
@@ -13,7 +13,7 @@ use std::{
 };
 
 pub use alluvium_service::access::port::Stream;
-use alluvium_service::memory::Share;
+use alluvium_service::{lock, memory::Share};
 use axum::response::Response;
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -34,72 +34,81 @@ const HEAD_BYTES: usize = 128 << 10;
 const FREE_BYTES: usize = 16 << 10;
 
 /// Charges a connection's read buffer to the memory budget. The buffer never shrinks, so its peak size is charged.
-pub struct Buffered(Mutex<(usize, Share)>);
+pub struct Buffered(Mutex<ReadBuffer>);
+
+struct ReadBuffer {
+    /// The bytes that have been read from the socket, but not yet consumed.
+    pending_bytes: usize,
+    memory: Share,
+}
 
 impl Buffered {
-    pub fn new(share: Share) -> Arc<Self> {
-        Arc::new(Self(Mutex::new((0, share))))
+    pub fn new(memory: Share) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(ReadBuffer { pending_bytes: 0, memory })))
     }
 
     /// Resets the buffered byte count after request headers, a body chunk or a WebSocket message have been consumed.
     pub fn consumed(&self) {
-        self.lock().0 = 0;
+        lock(&self.0).pending_bytes = 0;
     }
 
     /// Subtracts the size of a consumed WebSocket control frame from the buffered byte count. The count is not reset to
     /// zero, because fragments of an incomplete message may still be buffered.
     pub fn consumed_control_frame(&self, payload: usize) {
         const HEADER_AND_MASK: usize = 6;
-        let buffered = &mut self.lock().0;
-        *buffered = buffered.saturating_sub(HEADER_AND_MASK + payload);
-    }
 
-    fn lock(&self) -> MutexGuard<'_, (usize, Share)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn add(&self, bytes: usize) -> io::Result<()> {
-        let buffered = {
-            let mut state = self.lock();
-            state.0 += bytes;
-            state.0
-        };
-        self.reserve(buffered)
+        let mut buffer = lock(&self.0);
+        buffer.pending_bytes = buffer.pending_bytes.saturating_sub(HEADER_AND_MASK + payload);
     }
 
     /// Charges a buffer of at least `bytes`.
     pub(crate) fn reserve(&self, bytes: usize) -> io::Result<()> {
-        let share = &mut self.lock().1;
-        let more = bytes.saturating_sub(FREE_BYTES + share.bytes());
-        if more == 0 || share.try_grow(more) { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
+        let mut buffer = lock(&self.0);
+        let missing = bytes.saturating_sub(FREE_BYTES + buffer.memory.bytes());
+        if missing > 0 && !buffer.memory.try_grow(missing) {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        Ok(())
+    }
+
+    /// Counts and charges bytes that were just read.
+    fn add(&self, bytes: usize) -> io::Result<()> {
+        let pending_bytes = {
+            let mut buffer = lock(&self.0);
+            buffer.pending_bytes += bytes;
+            buffer.pending_bytes
+        };
+        self.reserve(pending_bytes)
     }
 }
 
-/// A socket whose writes time out.
+/// A socket whose writes time out, and whose reads are charged to `buffered`.
 pub struct Timed {
     stream: Box<dyn Stream>,
     write_timeout: Duration,
-    stalled: Option<Pin<Box<Sleep>>>,
+    /// Runs while a write is pending.
+    stall_timer: Option<Pin<Box<Sleep>>>,
     buffered: Option<Arc<Buffered>>,
 }
 
 impl Timed {
     pub fn new(stream: Box<dyn Stream>, write_timeout: Duration, buffered: Option<Arc<Buffered>>) -> Self {
-        Self { stream, write_timeout, stalled: None, buffered }
+        Self { stream, write_timeout, stall_timer: None, buffered }
     }
 
+    /// Passes on the result of a write, or fails if writes have been pending for too long.
     fn with_write_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
         polled: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if polled.is_ready() {
-            self.stalled = None;
+            self.stall_timer = None;
             return polled;
         }
-        ready!(
-            self.stalled.get_or_insert_with(|| Box::pin(sleep(self.write_timeout))).as_mut().poll(context)
-        );
+
+        let timer = self.stall_timer.get_or_insert_with(|| Box::pin(sleep(self.write_timeout)));
+        ready!(timer.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
@@ -112,7 +121,11 @@ impl AsyncRead for Timed {
     ) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
-        Poll::Ready(self.buffered.as_ref().map_or(Ok(()), |it| it.add(into.filled().len() - before)))
+
+        if let Some(buffered) = &self.buffered {
+            buffered.add(into.filled().len() - before)?;
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -148,7 +161,9 @@ impl AsyncWrite for Timed {
     }
 }
 
-/// Looks at the first bytes without taking them. `None` if the client sends none in time, or before `stop`.
+/// Whether the client begins with the preface of HTTP/2. The bytes stay in the socket.
+///
+/// Returns `None` if the client sends none in time, or before `stop`.
 pub async fn has_http2_preface(stream: &TcpStream, stop: impl Future<Output = ()>) -> Option<bool> {
     let mut start = [0; 3];
     tokio::select! {
@@ -170,12 +185,14 @@ where
         has_request.store(true, Ordering::Relaxed);
         respond(request)
     });
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(HEAD_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection.with_upgrades());
+
     let first_request_timeout = async {
         sleep(FIRST_REQUEST_TIMEOUT).await;
         if has_request.load(Ordering::Relaxed) {

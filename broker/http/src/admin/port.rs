@@ -6,15 +6,19 @@ use std::{collections::VecDeque, sync::Arc};
 use alluvium_security::tls::{HANDSHAKE_TIME, Tls};
 use axum::{
     Router,
-    extract::Request,
+    extract::{Request, State},
     http::StatusCode,
     middleware::{self, Next},
-    response::IntoResponse,
+    response::{IntoResponse, Response},
     serve::Listener,
 };
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinHandle,
+    time::timeout,
+};
 
 use super::{
     connection::{self, Stream, Timed, WRITE_TIMEOUT},
@@ -28,23 +32,16 @@ pub async fn serve(
     origins: OriginPolicy,
     max_connections: usize,
 ) {
-    let (origins, is_plaintext) = (Arc::new(origins), tls.is_none());
-    let router = router.layer(middleware::from_fn(move |request: Request, next: Next| {
-        let checked = if is_plaintext && is_browser_request(request.headers()) {
-            origins.check_host(request.headers())
-        } else {
-            Ok(())
-        };
-        async move {
-            match checked {
-                Ok(()) => next.run(request).await,
-                Err(reason) => (StatusCode::FORBIDDEN, reason + "\n").into_response(),
-            }
-        }
-    }));
+    let router = if tls.is_none() {
+        router.layer(middleware::from_fn_with_state(Arc::new(origins), check_host))
+    } else {
+        router
+    };
+
     let mut open = VecDeque::<JoinHandle<()>>::new();
     loop {
         let (stream, _) = Listener::accept(&mut listener).await;
+
         open.retain(|connection| !connection.is_finished());
         if open.len() >= max_connections
             && let Some(oldest) = open.pop_front()
@@ -53,17 +50,32 @@ pub async fn serve(
             // Wait until the old socket is closed before accepting another, to bound file descriptor use.
             let _ = oldest.await;
         }
-        let (routes, tls) = (TowerToHyperService::new(router.clone()), tls.clone());
-        open.push_back(tokio::spawn(async move {
-            let stream: Box<dyn Stream> = match tls {
-                None => Box::new(stream),
-                Some(tls) => match timeout(HANDSHAKE_TIME, tls.accept(stream)).await {
-                    Ok(Ok(stream)) => Box::new(stream),
-                    _ => return,
-                },
-            };
-            let stream = Timed::new(stream, WRITE_TIMEOUT, None);
-            connection::serve(stream, move |request| routes.call(request), std::future::pending()).await;
-        }));
+
+        open.push_back(tokio::spawn(serve_connection(stream, router.clone(), tls.clone())));
     }
+}
+
+/// Protects a port without TLS against DNS rebinding.
+async fn check_host(State(origins): State<Arc<OriginPolicy>>, request: Request, next: Next) -> Response {
+    if is_browser_request(request.headers())
+        && let Err(reason) = origins.check_host(request.headers())
+    {
+        return (StatusCode::FORBIDDEN, reason + "\n").into_response();
+    }
+
+    next.run(request).await
+}
+
+async fn serve_connection(stream: TcpStream, router: Router, tls: Option<Arc<Tls>>) {
+    let stream: Box<dyn Stream> = match tls {
+        None => Box::new(stream),
+        Some(tls) => match timeout(HANDSHAKE_TIME, tls.accept(stream)).await {
+            Ok(Ok(stream)) => Box::new(stream),
+            _ => return,
+        },
+    };
+
+    let stream = Timed::new(stream, WRITE_TIMEOUT, None);
+    let routes = TowerToHyperService::new(router);
+    connection::serve(stream, move |request| routes.call(request), std::future::pending()).await;
 }

@@ -7,7 +7,7 @@ use proptest::{prelude::*, sample::select};
 
 use super::*;
 use crate::{
-    producing::{from_json, from_lines},
+    producing::parsing::{from_json, from_lines},
     reading::Record,
     settings::Values,
 };
@@ -28,7 +28,7 @@ fn list(item: &str, count: usize) -> String {
 }
 
 fn object(value: &str, count: usize) -> String {
-    format!("{{{}}}", Vec::from_iter((0..count).map(|it| format!(r#""{it:x}":{value}"#))).join(","))
+    format!("{{{}}}", (0..count).map(|key| format!(r#""{key:x}":{value}"#)).collect::<Vec<_>>().join(","))
 }
 
 /// A list has the most spare capacity just above a power of two.
@@ -53,16 +53,16 @@ proptest! {
             ("partition", tree.clone(), false),
         ] {
             let record = format!(r#"{{"value":0,"{field}":{value}}}"#);
-            prop_assert_eq!(assert_fits(list(&record, 1), |it| from_json(it)), is_valid);
-            prop_assert_eq!(assert_fits(record, |it| from_lines(it.clone())), is_valid);
+            prop_assert_eq!(assert_fits(list(&record, 1), |body| from_json(body)), is_valid);
+            prop_assert_eq!(assert_fits(record, |body| from_lines(body.clone())), is_valid);
         }
         for record in [r#"{"key":0}"#, r#"{"key":0,"headers":{"":""}}"#] {
-            assert!(assert_fits(list(record, count), |it| from_json(it)));
-            assert!(assert_fits(format!("{record}\n").repeat(count), |it| from_lines(it.clone())));
+            assert!(assert_fits(list(record, count), |body| from_json(body)));
+            assert!(assert_fits(format!("{record}\n").repeat(count), |body| from_lines(body.clone())));
         }
-        assert!(!assert_fits(list("0", count), |it| from_json(it)));
-        assert!(assert_fits(list(r#""""#, count), |it| parse::<Vec<String>>(it)));
-        assert!(assert_fits(object("0", count), |it| parse::<Values>(it)));
+        assert!(!assert_fits(list("0", count), |body| from_json(body)));
+        assert!(assert_fits(list(r#""""#, count), |body| parse::<Vec<String>>(body)));
+        assert!(assert_fits(object("0", count), |body| parse::<Values>(body)));
 
         let budget = Budget::new(1 << 30);
         let mut parsed = None;
@@ -86,10 +86,10 @@ proptest! {
 fn long_strings_fit_their_charge_also_in_the_wrong_place() {
     for text in ["a".repeat(70_000), "\x7f".repeat(70_000), "a".repeat(70_000) + r"\n", r"\b".repeat(35_000)]
     {
-        assert!(assert_fits(format!(r#"{{"records":[{{"value":"{text}"}}]}}"#), |it| from_json(it)));
-        assert!(assert_fits(format!(r#"[{{"key":["{text}"]}}]"#), |it| from_json(it)));
-        assert!(!assert_fits(format!(r#"{{"records":"{text}"}}"#), |it| from_json(it)));
-        assert!(!assert_fits(format!(r#"[{{"key":0,"headers":"{text}"}}]"#), |it| from_json(it)));
-        assert!(!assert_fits(format!(r#""{text}""#), |it| from_lines(it.clone())));
+        assert!(assert_fits(format!(r#"{{"records":[{{"value":"{text}"}}]}}"#), |body| from_json(body)));
+        assert!(assert_fits(format!(r#"[{{"key":["{text}"]}}]"#), |body| from_json(body)));
+        assert!(!assert_fits(format!(r#"{{"records":"{text}"}}"#), |body| from_json(body)));
+        assert!(!assert_fits(format!(r#"[{{"key":0,"headers":"{text}"}}]"#), |body| from_json(body)));
+        assert!(!assert_fits(format!(r#""{text}""#), |body| from_lines(body.clone())));
     }
 }

@@ -1,30 +1,24 @@
-//! REST Proxy consumer endpoints. A consumer instance exists only on the node that created it, and is visible only to
-//! the user who created it.
+//! REST Proxy's consumer endpoints. A consumer instance exists only on the node that created it.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
-use alluvium_formats::{time, time::Rfc3339};
+use alluvium_formats::time::{self, Rfc3339};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    access::connections::per_user_limit,
     error::ServiceError,
     operations::{
-        groups::{
-            authorize_join, name_error,
-            routed::{Commits, committed},
-        },
+        groups::routed::{Commits, committed},
         read::locate,
         topics::find,
     },
 };
 use axum::{
     Json, Router,
-    extract::{FromRequestParts, State},
-    http::{HeaderMap, StatusCode, Uri, header, request::Parts},
+    http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
     routing::{delete, get, post},
 };
@@ -32,48 +26,26 @@ use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json, value::RawValue};
-use tokio::{sync::OwnedMutexGuard, time::Instant};
-use uuid::Uuid;
 
 use super::{
-    Format, Number,
-    instance::{Instance, Subscription},
+    Number,
+    instance::Subscription,
+    instances::{Instances, LockedInstance, close, create},
 };
 use crate::{
-    Reply, User,
-    admin::pages::text,
+    Reply,
     body::{BODY_BYTES, Sent, parse},
-    failure::HttpError,
-};
-use crate::{
     erased::erased,
-    parameters::{Path, Query},
+    failure::HttpError,
+    parameters::Query,
 };
 
-const MAX_INSTANCES: usize = 10_000;
-/// Approximate memory used by a consumer instance.
-const INSTANCE_BYTES: usize = 2 << 10;
-/// A consumer instance is deleted after this long without a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-const HEARTBEAT: Duration = Duration::from_secs(3);
+const DEFAULT_WAIT_MS: u64 = 1000;
 /// Cap on the poll timeout, because a REST Proxy consumer instance sends no group heartbeats during a poll.
 const MAX_WAIT_MS: u64 = 20_000;
 
-/// Identifies a consumer instance: user, group and instance name.
-type Key = (String, String, String);
-type Shared = Arc<tokio::sync::Mutex<Instance>>;
+/// The return type of handlers whose response has no body.
 type Done = Result<StatusCode, HttpError>;
-
-struct Instances {
-    scheme: &'static str,
-    all: Mutex<HashMap<Key, Shared>>,
-}
-
-impl Instances {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Shared>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 pub(super) fn routes(scheme: &'static str) -> Router {
     let instance_routes = Router::new()
@@ -85,166 +57,53 @@ pub(super) fn routes(scheme: &'static str) -> Router {
         .route("/positions/beginning", post(erased(seek)))
         .route("/positions/end", post(erased(seek)))
         .route("/records", get(erased(records)));
-    let routes = Router::new()
+
+    Router::new()
         .route("/consumers/{group}", post(erased(create)))
-        .nest("/consumers/{group}/instances/{name}", instance_routes);
-    routes.with_state(Arc::new(Instances { scheme, all: Mutex::default() }))
-}
-
-/// Extractor that looks up and locks the consumer instance in the request path.
-struct LockedInstance(OwnedMutexGuard<Instance>, Key);
-
-impl FromRequestParts<Arc<Instances>> for LockedInstance {
-    type Rejection = HttpError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &Arc<Instances>) -> Result<Self, HttpError> {
-        let unknown =
-            || ServiceError::new(ErrorCode::ResourceNotFound, "this node has no such consumer instance");
-        let (user, Path((group, name))) =
-            <(User, Path<_>)>::from_request_parts(parts, state).await.map_err(|_| unknown())?;
-        let key = (user.context.principal.as_str().to_owned(), group, name);
-        let shared = state.lock().get(&key).cloned().ok_or_else(unknown)?;
-        let mut instance = shared.lock_owned().await;
-        (instance.used, instance.caller) = (Instant::now(), user.caller);
-        Ok(Self(instance, key))
-    }
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct New {
-    id: Option<String>,
-    name: Option<String>,
-    format: Option<String>,
-    #[serde(rename = "auto.offset.reset")]
-    reset: Option<String>,
-    #[serde(rename = "auto.commit.enable")]
-    commits: Option<Box<RawValue>>,
-}
-
-async fn create(
-    State(state): State<Arc<Instances>>,
-    user: User,
-    Path(group): Path<String>,
-    uri: Uri,
-    headers: HeaderMap,
-    Sent(new): Sent<New>,
-) -> Reply<Value> {
-    authorize_join(&user, &group)?;
-    let name = new.id.or(new.name).unwrap_or_else(|| format!("rest-consumer-{}", Uuid::new_v4()));
-    if name_error(&name).is_some() {
-        return Err(ServiceError::invalid(
-            "an instance name must consist of 1 to 249 letters, digits, '.', '_' and '-'",
-        )
-        .into());
-    }
-    let reset = match new.reset.map(|it| it.to_ascii_lowercase()).as_deref() {
-        Some("earliest" | "smallest") => "start",
-        Some("latest" | "largest") | None => "end",
-        Some(_) => return Err(ServiceError::invalid("auto.offset.reset must be earliest or latest").into()),
-    };
-    let commits =
-        match new.commits.map(|it| it.get().trim_matches('"').trim().to_ascii_lowercase()).as_deref() {
-            None | Some("true") => true,
-            Some("false") => false,
-            Some(_) => return Err(ServiceError::invalid("auto.commit.enable must be true or false").into()),
-        };
-    let key = (user.context.principal.as_str().to_owned(), group.clone(), name.clone());
-    let is_anonymous = user.context.principal.is_anonymous();
-    let mut memory = user.budget().charge(0);
-    memory.grow(INSTANCE_BYTES + 3 * group.len()).await?;
-    let instance = Instance {
-        caller: user.caller,
-        group,
-        format: Format::named(new.format.as_deref())?,
-        reset,
-        commits,
-        memory: None,
-        subscription: None,
-        member: (Uuid::new_v4().to_string().into(), 0),
-        cursors: BTreeMap::new(),
-        has_uncommitted: false,
-        used: Instant::now(),
-    };
-    let mut all = state.lock();
-    if all.contains_key(&key) {
-        return Err(ServiceError::new(
-            ErrorCode::DuplicateResource,
-            format!("the group already has an instance '{name}'"),
-        )
-        .into());
-    }
-    let max_per_user = per_user_limit(MAX_INSTANCES);
-    if all.len() >= MAX_INSTANCES
-        || !is_anonymous
-            && all.len() >= max_per_user
-            && all.keys().filter(|it| it.0 == key.0).count() >= max_per_user
-    {
-        let reason = format!("a node allows at most {MAX_INSTANCES} instances, and {max_per_user} per user");
-        return Err(ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, reason).into());
-    }
-    let (instance, instances) =
-        (Arc::downgrade(all.entry(key.clone()).or_insert(Arc::new(instance.into()))), Arc::clone(&state));
-    tokio::spawn(async move {
-        let _memory = memory;
-        while let ((), Some(instance)) = (tokio::time::sleep(HEARTBEAT).await, instance.upgrade()) {
-            let mut instance = instance.lock_owned().await;
-            if instance.used.elapsed() > IDLE_TIMEOUT {
-                // Do not auto-commit: the client may have died before processing the last records.
-                instance.commits = false;
-                close(State(instances), LockedInstance(instance, key)).await;
-                return;
-            }
-            // Ignore the error here; the client's next poll will report it.
-            let _ = instance.heartbeat().await;
-        }
-    });
-    let base_uri =
-        format!("{}://{}{}/instances/{name}", state.scheme, text(&headers, header::HOST), uri.path());
-    Ok(Json(json!({"instance_id": name, "base_uri": base_uri})))
-}
-
-async fn close(State(state): State<Arc<Instances>>, instance: LockedInstance) -> StatusCode {
-    state.lock().remove(&instance.1);
-    unsubscribe(instance).await
-}
-
-async fn unsubscribe(LockedInstance(mut instance, _): LockedInstance) -> StatusCode {
-    instance.leave().await;
-    StatusCode::NO_CONTENT
+        .nest("/consumers/{group}/instances/{name}", instance_routes)
+        .with_state(Arc::new(Instances::new(scheme)))
 }
 
 async fn subscribe(
-    LockedInstance(mut instance, _): LockedInstance,
+    LockedInstance { mut instance, .. }: LockedInstance,
     Sent(subscription): Sent<Subscription>,
 ) -> Done {
     let mut memory = instance.caller.budget().charge(0);
     memory.grow(subscription.memory()).await?;
+
     instance.leave().await;
-    (instance.subscription, instance.memory) = (Some(subscription), Some(memory));
-    instance
-        .heartbeat()
-        .await
-        .inspect_err(|_| instance.subscription = None)
-        .map(|()| StatusCode::NO_CONTENT)
-        .map_err(HttpError)
+    instance.subscription = Some(subscription);
+    instance.memory = Some(memory);
+
+    if let Err(error) = instance.heartbeat().await {
+        instance.subscription = None;
+        return Err(error.into());
+    }
+    Ok(StatusCode::NO_CONTENT)
 }
 
-async fn subscription(LockedInstance(instance, _): LockedInstance) -> Json<Value> {
-    Json(json!({"topics": instance.subscription.clone().unwrap_or_default().topics.unwrap_or_default()}))
+async fn subscription(LockedInstance { instance, .. }: LockedInstance) -> Json<Value> {
+    let topics = instance.subscription.as_ref().and_then(|subscription| subscription.topics.as_deref());
+    Json(json!({"topics": topics.unwrap_or_default()}))
 }
 
+async fn unsubscribe(LockedInstance { mut instance, .. }: LockedInstance) -> StatusCode {
+    instance.leave().await;
+    StatusCode::NO_CONTENT
+}
+
+/// The body of every request that names partitions.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Places {
+struct PartitionList {
     #[serde(alias = "offsets")]
-    partitions: Option<Vec<Place>>,
+    partitions: Option<Vec<PartitionEntry>>,
     /// Used only by seek requests.
-    timestamps: Option<Vec<Place>>,
+    timestamps: Option<Vec<PartitionEntry>>,
 }
 
 #[derive(Deserialize)]
-struct Place {
+struct PartitionEntry {
     topic: String,
     partition: Number<i32>,
     offset: Option<Number<i64>>,
@@ -252,114 +111,155 @@ struct Place {
     metadata: Option<String>,
 }
 
-impl Place {
+impl PartitionEntry {
     fn offset(&self) -> Result<i64, ServiceError> {
-        self.offset.map(|it| it.0).filter(|it| (0..i64::MAX).contains(it)).ok_or_else(|| {
-            ServiceError::invalid(format!("{:.250}-{} has no offset", self.topic, self.partition.0))
-        })
+        match self.offset {
+            Some(Number(offset)) if (0..i64::MAX).contains(&offset) => Ok(offset),
+            _ => {
+                Err(ServiceError::invalid(format!("{:.250}-{} has no offset", self.topic, self.partition.0)))
+            }
+        }
+    }
+
+    /// The entry's timestamp or else its offset, in the form that `locate` takes.
+    fn position(&self) -> Result<String, ServiceError> {
+        let Some(timestamp) = &self.timestamp else { return Ok(self.offset()?.to_string()) };
+
+        let timestamp = timestamp.get().trim_matches('"');
+        match timestamp.parse() {
+            Ok(number) => Ok(format!("@{}", Rfc3339(time::Instant::from_number(number).ms))),
+            Err(_) => Ok(format!("@{timestamp}")),
+        }
     }
 }
 
-async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(entries): Sent<Places>) -> Done {
+async fn assign(
+    LockedInstance { mut instance, .. }: LockedInstance,
+    Sent(list): Sent<PartitionList>,
+) -> Done {
     if instance.subscription.is_some() {
-        return Err(ServiceError::new(
-            ErrorCode::NonEmptyGroup,
-            "an instance with a subscription gets its partitions from its group",
-        )
-        .into());
+        let reason = "an instance with a subscription gets its partitions from its group";
+        return Err(ServiceError::new(ErrorCode::NonEmptyGroup, reason).into());
     }
+
     let mut wanted = BTreeSet::new();
-    for entry in entries.partitions.into_iter().flatten() {
+    for entry in list.partitions.into_iter().flatten() {
         let topic = find(&instance.caller, &entry.topic, false).await?;
         wanted.insert(PartitionId::new(topic.id(), topic.check_partition(entry.partition.0)?));
     }
+
     instance.auto_commit().await;
-    instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT).map_err(HttpError)
+    instance.assign(wanted).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
-async fn assignments(LockedInstance(instance, _): LockedInstance) -> Json<Value> {
-    let all = instance.cursors.values().flat_map(|it| {
-        it.positions.keys().map(|index| json!({"topic": **it.topic.name(), "partition": index}))
-    });
-    Json(json!({"partitions": Value::from_iter(all)}))
+async fn assignments(LockedInstance { instance, .. }: LockedInstance) -> Json<Value> {
+    let mut partitions = Vec::new();
+    for cursor in instance.cursors.values() {
+        for index in cursor.positions.keys() {
+            partitions.push(json!({"topic": **cursor.topic.name(), "partition": index}));
+        }
+    }
+    Json(json!({"partitions": partitions}))
 }
 
 /// Commits offsets. The request lists the last processed offsets, so 1 is added to each. A request without a body (as
 /// opposed to an empty list) commits all records fetched so far.
-async fn commit(LockedInstance(mut instance, _): LockedInstance, body: Bytes) -> Reply<Value> {
+async fn commit(LockedInstance { mut instance, .. }: LockedInstance, body: Bytes) -> Reply<Value> {
     if body.trim_ascii().is_empty() {
-        return instance.commit_all().await.map(|()| Json(json!([]))).map_err(HttpError);
+        instance.commit_all().await?;
+        return Ok(Json(json!([])));
     }
-    let entries = parse::<Places>(&body)?.partitions.ok_or_else(|| {
+
+    let entries = parse::<PartitionList>(&body)?.partitions.ok_or_else(|| {
         ServiceError::invalid(
             "the body has no list 'offsets'; a request without a body commits all records that were fetched",
         )
     })?;
+
     let mut by_topic: BTreeMap<_, Commits> = BTreeMap::new();
     for entry in &entries {
         let topic = find(&instance.caller, &entry.topic, false).await?;
         let commit = (entry.offset()? + 1, entry.metadata.as_deref().unwrap_or_default().into());
-        by_topic.entry(&entry.topic).or_default().insert(topic.check_partition(entry.partition.0)?, commit);
+        let partition = topic.check_partition(entry.partition.0)?;
+        by_topic.entry(&entry.topic).or_default().insert(partition, commit);
     }
+
     for (topic, commits) in by_topic {
         instance.commit(topic, commits).await?;
     }
     Ok(Json(json!([])))
 }
 
-async fn offsets(LockedInstance(instance, _): LockedInstance, Sent(entries): Sent<Places>) -> Reply<Value> {
+/// Returns the committed offsets of the requested partitions.
+async fn offsets(
+    LockedInstance { instance, .. }: LockedInstance,
+    Sent(list): Sent<PartitionList>,
+) -> Reply<Value> {
     let stored = committed(&instance.caller, &instance.group).await?;
+
     // Deduplicate the requested partitions. Each result includes commit metadata, so repeating a partition could make
     // the response far larger than the request.
     let requested: BTreeSet<_> =
-        entries.partitions.iter().flatten().map(|entry| (&entry.topic, entry.partition.0)).collect();
+        list.partitions.iter().flatten().map(|entry| (&entry.topic, entry.partition.0)).collect();
     let offsets = requested.into_iter().filter_map(|(topic, partition)| {
         let (offset, metadata) = stored.get(topic)?.get(&partition)?;
         Some(json!({"topic": topic, "partition": partition, "offset": offset, "metadata": &**metadata}))
     });
-    Ok(Json(json!({"offsets": Value::from_iter(offsets)})))
+    Ok(Json(json!({"offsets": offsets.collect::<Value>()})))
 }
 
+/// Moves positions to the beginning, to the end, or to each entry's own target. If one entry fails, none is moved.
 async fn seek(
-    LockedInstance(mut instance, _): LockedInstance,
+    LockedInstance { mut instance, .. }: LockedInstance,
     uri: Uri,
-    Sent(entries): Sent<Places>,
+    Sent(list): Sent<PartitionList>,
 ) -> Done {
     let mut cursors = instance.cursors.clone();
-    for entry in entries.partitions.into_iter().chain(entries.timestamps).flatten() {
+    for entry in list.partitions.into_iter().chain(list.timestamps).flatten() {
         let Number(partition) = entry.partition;
         let cursor = cursors
             .values_mut()
-            .find(|it| **it.topic.name() == entry.topic && it.positions.contains_key(&partition));
-        let cursor = cursor.ok_or_else(|| {
-            ServiceError::invalid(format!("the instance is not assigned {}-{}", entry.topic, partition))
-        })?;
-        let to = match uri.path().rsplit('/').next() {
+            .find(|cursor| **cursor.topic.name() == entry.topic && cursor.positions.contains_key(&partition));
+        let Some(cursor) = cursor else {
+            let reason = format!("the instance is not assigned {}-{partition}", entry.topic);
+            return Err(ServiceError::invalid(reason).into());
+        };
+
+        let target = match uri.path().rsplit('/').next() {
             Some("beginning") => "start".to_owned(),
             Some("end") => "end".to_owned(),
-            _ => match entry.timestamp.as_ref().map(|time| time.get().trim_matches('"')) {
-                Some(time) => match time.parse() {
-                    Ok(number) => format!("@{}", Rfc3339(time::Instant::from_number(number).ms)),
-                    Err(_) => format!("@{time}"),
-                },
-                None => entry.offset()?.to_string(),
-            },
+            _ => entry.position()?,
         };
-        cursor.positions.extend(locate(&instance.caller, &cursor.topic, Some(partition), &to).await?);
+        cursor.positions.extend(locate(&instance.caller, &cursor.topic, Some(partition), &target).await?);
     }
+
     instance.cursors = cursors;
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// A negative value selects the default.
 #[derive(Deserialize)]
-struct Poll {
-    /// For both `timeout` and `max_bytes`, a negative value selects the default.
+struct PollParams {
+    /// In milliseconds.
     timeout: Option<i64>,
     max_bytes: Option<i64>,
 }
 
+impl PollParams {
+    fn wait(&self) -> Duration {
+        let wait_ms = self.timeout.and_then(|ms| u64::try_from(ms).ok()).unwrap_or(DEFAULT_WAIT_MS);
+        Duration::from_millis(wait_ms.min(MAX_WAIT_MS))
+    }
+
+    fn max_bytes(&self) -> usize {
+        let max_bytes = self.max_bytes.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);
+        max_bytes.clamp(1, BODY_BYTES / 2)
+    }
+}
+
 #[derive(Serialize)]
-struct Polled {
+struct PolledRecord {
     topic: String,
     key: Option<Box<RawValue>>,
     value: Option<Box<RawValue>>,
@@ -368,27 +268,21 @@ struct Polled {
 }
 
 async fn records(
-    LockedInstance(mut instance, _): LockedInstance,
-    Query(poll): Query<Poll>,
+    LockedInstance { mut instance, .. }: LockedInstance,
+    Query(query): Query<PollParams>,
 ) -> Result<Response, HttpError> {
-    let (format, wait) = (
-        instance.format,
-        Duration::from_millis(
-            poll.timeout.and_then(|it| u64::try_from(it).ok()).unwrap_or(1000).min(MAX_WAIT_MS),
-        ),
-    );
-    let records = instance
-        .poll(
-            poll.max_bytes
-                .and_then(|it| usize::try_from(it).ok())
-                .unwrap_or(usize::MAX)
-                .clamp(1, BODY_BYTES / 2),
-            wait,
-        )
-        .await?;
-    let records = records.into_iter().map(|it| {
-        let (key, value) = (format.write(it.key), format.write(it.value));
-        Polled { topic: it.topic.to_string(), key, value, partition: it.partition, offset: it.offset }
-    });
-    Ok(([(header::CONTENT_TYPE, format.content_type())], Json(records.collect::<Vec<_>>())).into_response())
+    let format = instance.format;
+    let records = instance.poll(query.max_bytes(), query.wait()).await?;
+
+    let records: Vec<_> = records
+        .into_iter()
+        .map(|record| PolledRecord {
+            topic: record.topic.to_string(),
+            key: format.write(record.key),
+            value: format.write(record.value),
+            partition: record.partition,
+            offset: record.offset,
+        })
+        .collect();
+    Ok(([(header::CONTENT_TYPE, format.content_type())], Json(records)).into_response())
 }

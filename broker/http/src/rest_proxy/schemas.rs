@@ -3,7 +3,7 @@
 use alluvium_formats::records::json::ProducedRecord;
 use alluvium_protocol::ErrorCode;
 use alluvium_schemas::{
-    Encoders, Format, JsonStyle,
+    Encoder, Encoders, Format, JsonStyle,
     registry::{Change, NewSchema, Outcome},
     wire::Part,
 };
@@ -22,58 +22,83 @@ use crate::{
     failure::{Detail, HttpError},
 };
 
+const NO_KEY_SCHEMA: Detail = Detail(1);
+const NO_VALUE_SCHEMA: Detail = Detail(2);
 const MISMATCH: Detail = Detail(3);
 const INVALID_SCHEMA: Detail = Detail(5);
 
-fn unprocessable(detail: Detail, error: ServiceError) -> Box<Response> {
-    let is_content = matches!(error.error, ErrorCode::InvalidRequest | ErrorCode::InvalidRecord);
-    Box::new(if is_content {
-        (StatusCode::UNPROCESSABLE_ENTITY, Extension(detail), HttpError(error)).into_response()
-    } else {
-        HttpError(error).into_response()
-    })
+/// The schema that a request gives for its keys or its values. Without an ID, the text is registered in the topic's subject.
+pub(super) struct GivenSchema {
+    pub(super) text: Option<String>,
+    pub(super) id: Option<i32>,
 }
 
-/// `given` has the schema text and the schema ID for keys and for values. A text is registered in the topic's subject.
+#[derive(Default)]
+pub(super) struct SchemaIds {
+    pub(super) key: Option<i32>,
+    pub(super) value: Option<i32>,
+}
+
+/// Encodes the records, and returns them with the IDs of their schemas. An error is a complete response.
 pub(super) async fn encode(
     user: &User,
     topic: &str,
     format: Format,
-    given: [(Option<String>, Option<i32>); 2],
+    key: GivenSchema,
+    value: GivenSchema,
     records: Vec<ProducedRecord>,
-) -> Result<(Vec<ProducedRecord>, [Option<i32>; 2]), Box<Response>> {
-    let (mut encoders, invalid) =
-        ([None, None], |error: SchemaError| unprocessable(INVALID_SCHEMA, error.into()));
-    for (part, (text, mut id)) in Part::BOTH.into_iter().zip(given) {
-        let subject = part.subject_of(topic);
-        if id.is_none()
-            && let Some(text) = text
-        {
-            let change = Change::Register {
-                subject: subject.clone(),
-                schema: NewSchema { format, text, ..NewSchema::default() },
-            };
-            if let Outcome::Registered { id: new, .. } =
-                schemas::change(user, change).await.map_err(invalid)?
-            {
-                id = Some(new);
-            }
-        }
-        match id {
-            Some(id) => {
-                let encoder =
-                    schemas::encoder(user, &subject, &id.to_string(), None, JsonStyle::Specified).await;
-                encoders[part as usize] = Some(encoder.map_err(invalid)?);
-            }
-            None if records.iter().any(|it| [&it.key, &it.value][part as usize].is_some()) => {
-                let reason =
-                    format!("the request has {0}s, but neither {0}_schema nor {0}_schema_id", part.name());
-                return Err(unprocessable(Detail(1 + part as u32), ServiceError::invalid(reason)));
-            }
-            None => {}
-        }
+) -> Result<(Vec<ProducedRecord>, SchemaIds), Box<Response>> {
+    let invalid = |error: SchemaError| unprocessable(INVALID_SCHEMA, error.into());
+
+    let key = find_encoder(user, Part::Key.subject_of(topic), format, key).await.map_err(invalid)?;
+    if key.is_none() && records.iter().any(|record| record.key.is_some()) {
+        return Err(no_schema(Part::Key, NO_KEY_SCHEMA));
     }
-    let (ids, [key, value]) = (encoders.each_ref().map(|it| it.as_ref().map(|it| it.id)), encoders);
+
+    let value = find_encoder(user, Part::Value.subject_of(topic), format, value).await.map_err(invalid)?;
+    if value.is_none() && records.iter().any(|record| record.value.is_some()) {
+        return Err(no_schema(Part::Value, NO_VALUE_SCHEMA));
+    }
+
+    let ids = SchemaIds {
+        key: key.as_ref().map(|encoder| encoder.id),
+        value: value.as_ref().map(|encoder| encoder.id),
+    };
     let records = schemas::encode(user, Encoders { key, value }, records).await;
     Ok((records.map_err(|error| unprocessable(MISMATCH, error))?, ids))
+}
+
+async fn find_encoder(
+    user: &User,
+    subject: String,
+    format: Format,
+    GivenSchema { text, mut id }: GivenSchema,
+) -> Result<Option<Encoder>, SchemaError> {
+    if id.is_none()
+        && let Some(text) = text
+    {
+        let schema = NewSchema { format, text, ..NewSchema::default() };
+        let outcome = schemas::change(user, Change::Register { subject: subject.clone(), schema }).await?;
+        if let Outcome::Registered { id: registered, .. } = outcome {
+            id = Some(registered);
+        }
+    }
+
+    let Some(id) = id else { return Ok(None) };
+    schemas::encoder(user, &subject, &id.to_string(), None, JsonStyle::Specified).await.map(Some)
+}
+
+fn no_schema(part: Part, detail: Detail) -> Box<Response> {
+    let reason = format!("the request has {0}s, but neither {0}_schema nor {0}_schema_id", part.name());
+    unprocessable(detail, ServiceError::invalid(reason))
+}
+
+/// Status 422 if the request's content is at fault, and otherwise the error's usual status.
+fn unprocessable(detail: Detail, error: ServiceError) -> Box<Response> {
+    let is_bad_content = matches!(error.error, ErrorCode::InvalidRequest | ErrorCode::InvalidRecord);
+    Box::new(if is_bad_content {
+        (StatusCode::UNPROCESSABLE_ENTITY, Extension(detail), HttpError(error)).into_response()
+    } else {
+        HttpError(error).into_response()
+    })
 }
