@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+pub(crate) use alluvium_api::preview::{Edits, PlannedChange as Change};
+use alluvium_api::preview::{LossPreview, PlannedChanges};
 use alluvium_client::{TopicPartition, failure::Failure};
 use hyper::Method;
-use serde::Serialize;
 use serde_json::json;
 
 use crate::{
     Context,
-    connection::http::{Api, Request, items, text},
+    connection::http::{Api, Request},
     terminal::{confirmation::Consent, notice::warn},
 };
 
@@ -18,43 +19,15 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// This keeps a request below the broker's limits.
 const CHANGES_PER_REQUEST: usize = 1000;
 
-/// New values by name. `None` restores the default.
-pub(crate) type Edits = BTreeMap<String, Option<String>>;
-
-/// A change as `POST /v1/preview` takes it.
-#[derive(Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Change {
-    DeleteTopic { topic: String },
-    Trim { topic: String, before: BTreeMap<i32, i64> },
-    TopicSettings { topic: String, settings: Edits },
-    BrokerSettings { node: Option<i32>, settings: Edits },
-    GroupSettings { group: String, settings: Edits },
-    Seek { group: String, topic: String, offsets: BTreeMap<i32, i64> },
-    Purge { group: String, topic: String },
-    DeleteOffsets { group: String, topics: Option<Vec<String>> },
-    DeleteQueue { queue: String },
-    Decommission { node: i32 },
-    Restart { nodes: Vec<i32> },
+/// The changes that delete the records before these offsets.
+pub(crate) fn trims(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<Change> {
+    by_topic(offsets).into_iter().map(|(topic, before)| Change::Trim { topic, before }).collect()
 }
 
-impl Change {
-    pub(crate) fn trims(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<Self> {
-        by_topic(offsets).into_iter().map(|(topic, before)| Self::Trim { topic, before }).collect()
-    }
-
-    pub(crate) fn seeks(group: &str, offsets: &BTreeMap<TopicPartition, i64>) -> Vec<Self> {
-        let seek = |(topic, offsets)| Self::Seek { group: group.to_owned(), topic, offsets };
-        by_topic(offsets).into_iter().map(seek).collect()
-    }
-}
-
-fn by_topic(offsets: &BTreeMap<TopicPartition, i64>) -> BTreeMap<String, BTreeMap<i32, i64>> {
-    let mut topics: BTreeMap<String, BTreeMap<i32, i64>> = BTreeMap::new();
-    for (partition, offset) in offsets {
-        topics.entry(partition.topic.to_string()).or_default().insert(partition.partition, *offset);
-    }
-    topics
+/// The changes that move a group to these offsets.
+pub(crate) fn seeks(group: &str, offsets: &BTreeMap<TopicPartition, i64>) -> Vec<Change> {
+    let seek = |(topic, offsets)| Change::Seek { group: group.to_owned(), topic, offsets };
+    by_topic(offsets).into_iter().map(seek).collect()
 }
 
 pub(crate) fn edits_of(changes: &[(&str, Option<&str>)]) -> Edits {
@@ -92,6 +65,7 @@ pub(crate) async fn losses(context: &Context, changes: &[Change]) -> Option<Vec<
     if changes.is_empty() {
         return Some(Vec::new());
     }
+
     let fetched = fetch(context, changes).await;
     fetched.unwrap_or_else(|failure| Some(vec![format!("the loss is unknown: {}.", failure.message)]))
 }
@@ -101,11 +75,20 @@ async fn fetch(context: &Context, changes: &[Change]) -> Result<Option<Vec<Strin
 
     let mut lines = Vec::new();
     for chunk in changes.chunks(CHANGES_PER_REQUEST) {
-        let mut request =
-            Request::new(Method::POST, "preview".to_owned()).body(json!({"changes": chunk}).to_string());
+        let body = PlannedChanges { changes: chunk.to_vec() };
+        let mut request = Request::new(Method::POST, "preview".to_owned()).body(json!(body).to_string());
         request.timeout = TIMEOUT;
-        let preview = api.call("preview", request).await?;
-        lines.extend(items(&preview["lines"]).iter().map(|line| text(line).to_owned()));
+
+        let preview: LossPreview = api.call_for("preview", request).await?;
+        lines.extend(preview.lines);
     }
     Ok(Some(lines))
+}
+
+fn by_topic(offsets: &BTreeMap<TopicPartition, i64>) -> BTreeMap<String, BTreeMap<i32, i64>> {
+    let mut topics: BTreeMap<String, BTreeMap<i32, i64>> = BTreeMap::new();
+    for (partition, offset) in offsets {
+        topics.entry(partition.topic.to_string()).or_default().insert(partition.partition, *offset);
+    }
+    topics
 }

@@ -37,7 +37,7 @@ use crate::{
     Context,
     commands::{
         group::{described, pause::warn_of_non_members, uncommitted::UncommittedArgs},
-        preview::{self, Change},
+        preview,
         produce::positive_duration,
     },
     interruptible,
@@ -235,7 +235,7 @@ pub(crate) async fn accept_skips(
         1 => "Skip them?".to_owned(),
         partitions => format!("Skip records in {partitions} partitions? --partitions would select some."),
     };
-    preview::accept(context, consent, &Change::seeks(group, &forward), suspected, &question).await
+    preview::accept(context, consent, &preview::seeks(group, &forward), suspected, &question).await
 }
 
 fn seek_report(group: &str, Plan { committed, new }: &Plan, codes: &Codes) -> Report {

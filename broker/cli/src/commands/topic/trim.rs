@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     Context,
-    commands::preview::{self, Change},
+    commands::preview,
     terminal::{
         confirmation::confirm,
         error::CommandError,
@@ -108,7 +108,7 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
         .map(|cut| (cut.partition.clone(), cut.new_start))
         .collect();
 
-    preview::show(context, &Change::trims(&new_starts)).await;
+    preview::show(context, &preview::trims(&new_starts)).await;
     let undo = Undo::before_deletion(context, arguments.purge).await?;
     if !arguments.yes && !arguments.dry_run {
         ask(&cuts, &topics, &undo, arguments.purge).await?;
