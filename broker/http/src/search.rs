@@ -1,5 +1,6 @@
 //! The endpoint that pages through a topic in either direction, and searches it.
 
+use alluvium_api::search::{SearchRequest, TransactionOutcome};
 use alluvium_formats::records::matcher::Matcher;
 use alluvium_service::{
     error::ServiceError,
@@ -9,7 +10,7 @@ use alluvium_service::{
     },
 };
 use axum::Json;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::{
     Reply, User,
@@ -29,42 +30,7 @@ routes! {
     post "/v1/topics/{topic}/search" => search_records,
 }
 
-/// All conditions that are given must hold. Text is compared in any case, unless `match_case` is set.
-#[derive(Default, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(default, deny_unknown_fields)]
-struct SearchRequest {
-    /// Search from old to new. The default is from new to old.
-    forward: bool,
-    /// Where to begin, like `offset` for reading records. A backward search returns the records before it.
-    from: Option<String>,
-    /// Where to stop.
-    until: Option<String>,
-    partition: Option<i32>,
-    /// The most records to return (default 50, at most 500).
-    limit: Option<usize>,
-    /// Text in the key, the value or a header. Escapes in JSON strings are decoded.
-    text: Option<String>,
-    /// The whole key.
-    key: Option<String>,
-    /// `NAME` or `NAME=VALUE`.
-    header: Option<String>,
-    /// Up to 8 further conditions like `header`.
-    headers: Vec<String>,
-    /// A comparison on the JSON value, with `=`, `!=`, `<`, `<=`, `>` or `>=`. Join several with `and` and `or`.
-    #[cfg_attr(feature = "openapi", schema(example = "customer.id = 7"))]
-    field: Option<String>,
-    /// Up to 8 further conditions like `field`.
-    fields: Vec<String>,
-    /// Matches the records that either `text` or `field` would.
-    text_or_field: Option<String>,
-    match_case: bool,
-    /// Match and show keys and values that name a schema as JSON text.
-    decode: bool,
-    /// `read_committed` (the default), or `read_uncommitted` to include the records of open and aborted transactions.
-    isolation: Option<String>,
-}
-
+// The CLI reads this as `alluvium_api::search::SearchPage`.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct SearchPage {
@@ -93,7 +59,8 @@ struct FoundRecord {
     /// Whether only the beginning of the record is here, as for a value over 4 KiB. Read it by its offset for the rest.
     truncated: bool,
     /// `committed`, `aborted`, or `open` if this or an earlier transaction has not ended; null outside transactions.
-    transaction: Option<&'static str>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    transaction: Option<TransactionOutcome>,
 }
 
 /// Page through a topic's records, or search them
@@ -123,7 +90,7 @@ async fn search_records(
         record: (found.record, found.notes).into(),
         bytes: found.bytes,
         truncated: found.is_truncated,
-        transaction: found.transaction.map(outcome_name),
+        transaction: found.transaction.map(transaction_outcome),
     });
     Ok(Json(SearchPage {
         records: records.collect(),
@@ -170,10 +137,10 @@ fn matcher_of(request: &SearchRequest) -> Result<Matcher, String> {
     Ok(matcher)
 }
 
-fn outcome_name(outcome: Outcome) -> &'static str {
+fn transaction_outcome(outcome: Outcome) -> TransactionOutcome {
     match outcome {
-        Outcome::Committed => "committed",
-        Outcome::Aborted => "aborted",
-        Outcome::Open => "open",
+        Outcome::Committed => TransactionOutcome::Committed,
+        Outcome::Aborted => TransactionOutcome::Aborted,
+        Outcome::Open => TransactionOutcome::Open,
     }
 }

@@ -28,6 +28,12 @@ use crate::{
     },
 };
 
+const PROGRESS: &str = "{spinner} searched {human_pos} of {human_len} offsets ({percent}%), {eta} left";
+/// The most records that a broker returns at once.
+const MAX_PAGE_RECORDS: u64 = 500;
+/// A page that looks for first matches is short, because it needs only one record of each partition.
+const FIRST_PAGE_RECORDS: u64 = 20;
+
 #[derive(Args)]
 #[command(
     after_help = "All conditions must hold. Matches are printed oldest first: by timestamp across partitions, and by \
@@ -70,12 +76,6 @@ pub(crate) struct SearchArgs {
     urls: UrlArgs,
 }
 
-const PROGRESS: &str = "{spinner} searched {human_pos} of {human_len} offsets ({percent}%), {eta} left";
-/// The most records that a broker returns at once.
-const MAX_PAGE_RECORDS: u64 = 500;
-/// A page that looks for first matches is short, because it needs only one record of each partition.
-const FIRST_PAGE_RECORDS: u64 = 20;
-
 pub(crate) async fn run(context: &Context, arguments: SearchArgs) -> Result<Exit, CommandError> {
     // The broker builds its own matcher. This one reports a malformed condition before anything is sent.
     arguments.filter.matcher()?;
@@ -112,6 +112,7 @@ pub(crate) async fn run(context: &Context, arguments: SearchArgs) -> Result<Exit
     search.finish(context, ended)
 }
 
+/// Connects, and resolves the range to search.
 async fn open(context: &Context, arguments: &SearchArgs, range: OffsetSpec) -> Result<Pages, Failure> {
     let client = Client::connect(&context.settings).await?;
     let topic: Arc<str> = arguments.topic.as_str().into();
@@ -165,23 +166,23 @@ impl Search<'_> {
     /// Searches each partition up to its first match. The first record of the merged search would not do: a single
     /// record with a late timestamp holds back the rest of its partition there.
     async fn print_first_matches(&mut self) -> Result<(), CommandError> {
-        let mut firsts = Vec::new();
-        let mut matched = BTreeSet::new();
+        let mut first_matches = Vec::new();
+        let mut matched_partitions = BTreeSet::new();
         let mut limit = FIRST_PAGE_RECORDS;
         while !self.pages.is_done() {
             let matches = self.next_matches(limit).await?;
             limit = if matches.is_empty() { MAX_PAGE_RECORDS } else { FIRST_PAGE_RECORDS };
 
             for found in matches {
-                if matched.insert(found.record.partition) {
+                if matched_partitions.insert(found.record.partition) {
                     self.pages.leave(found.record.partition);
-                    firsts.push(found);
+                    first_matches.push(found);
                 }
             }
         }
 
-        firsts.sort_by_key(|found| (found.record.timestamp, found.record.partition));
-        self.print(firsts, if self.arguments.first { 1 } else { u64::MAX }).await
+        first_matches.sort_by_key(|found| (found.record.timestamp, found.record.partition));
+        self.print(first_matches, if self.arguments.first { 1 } else { u64::MAX }).await
     }
 
     async fn next_matches(&mut self, limit: u64) -> Result<Vec<Found>, Failure> {
@@ -212,7 +213,7 @@ impl Search<'_> {
         is_in_time && !is_hidden
     }
 
-    /// Stops once `wanted` records have been printed in all.
+    /// Prints matches, until `wanted` records have been printed in all.
     async fn print(&mut self, matches: Vec<Found>, wanted: u64) -> Result<(), CommandError> {
         if matches.is_empty() {
             return Ok(());
@@ -241,10 +242,11 @@ impl Search<'_> {
         let record = &found.record;
         let place = || format!("{}-{}, offset {}", record.topic, record.partition, record.offset);
 
-        if let Some(state) = found.uncommitted
+        if let Some(outcome) = &found.uncommitted
             && !self.has_noted_transaction
         {
             self.has_noted_transaction = true;
+            let state = outcome.as_str();
             let remedy = "--isolation read_committed leaves out such records";
             self.progress.hidden(|| note(format!("{} is in an {state} transaction; {remedy}", place())));
         }
@@ -257,7 +259,8 @@ impl Search<'_> {
         }
     }
 
-    /// A condition on encoded records finds nothing, which must not pass for their absence.
+    /// Says so if the topic's records seem to be encoded, or cannot be decoded. A condition on such records finds
+    /// nothing, which must not pass for their absence.
     async fn explain_no_match(&self) {
         let Some(sample) = self.pages.sample().await else { return };
         let topic = &self.arguments.topic;
@@ -274,6 +277,7 @@ impl Search<'_> {
         }
     }
 
+    /// Reports why the search is incomplete, if it is, and chooses the exit status.
     fn finish(self, context: &Context, ended: Result<Exit, CommandError>) -> Result<Exit, CommandError> {
         let Self { arguments, pages, sink, progress, .. } = self;
         drop(progress);

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
+use alluvium_api::search::{FoundRecord, Record, Records, SearchPage, SearchRequest, TransactionOutcome};
 use alluvium_client::{
     BACKOFF, Client, TopicPartition,
     failure::{Exit, Failure},
@@ -13,13 +14,14 @@ use alluvium_formats::{
 use alluvium_protocol::ErrorCode;
 use alluvium_schemas::Notes;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::SearchArgs;
 use crate::{
     Context,
-    connection::http::{Api, Request, encoded, items, number, text},
+    connection::http::{Api, Request, encoded},
     terminal::notice::note,
 };
 
@@ -35,22 +37,22 @@ pub(super) struct Found {
     pub(super) is_truncated: bool,
     /// The record is too large for the broker to decompress, so it may or may not match.
     pub(super) is_unexamined: bool,
-    /// `aborted` or `open`, for a record of such a transaction.
-    pub(super) uncommitted: Option<&'static str>,
+    /// `Aborted` or `Open`, for a record of such a transaction.
+    pub(super) uncommitted: Option<TransactionOutcome>,
 }
 
 pub(super) struct Pages {
     api: Api,
     topic: Arc<str>,
     /// The fields that all requests share.
-    conditions: Value,
-    is_backward: bool,
-    decodes: bool,
+    conditions: SearchRequest,
     /// How long to wait for a partition that is unavailable.
     patience: Duration,
     /// The offsets that are left, by partition. No range is empty.
     unsearched: BTreeMap<i32, Range<i64>>,
+    /// The number of offsets in the whole range.
     total: u64,
+    /// How many records were too large to search.
     unexamined: usize,
     /// Why the search is incomplete.
     failures: Vec<Failure>,
@@ -59,25 +61,22 @@ pub(super) struct Pages {
 impl Pages {
     pub(super) fn new(context: &Context, api: Api, arguments: &SearchArgs) -> Self {
         let filter = &arguments.filter;
-        let mut conditions = json!({
-            "key": filter.key,
-            "headers": filter.header,
-            "fields": filter.field,
-            "text": filter.text,
-            "match_case": filter.match_case,
-            "decode": arguments.print.decode,
-            "forward": !arguments.reverse,
-        });
-        if arguments.isolation == "read_uncommitted" {
-            conditions["isolation"] = json!(arguments.isolation);
-        }
+        let conditions = SearchRequest {
+            key: filter.key.clone(),
+            headers: filter.header.clone(),
+            fields: filter.field.clone(),
+            text: filter.text.clone(),
+            match_case: filter.match_case,
+            decode: arguments.print.decode,
+            forward: !arguments.reverse,
+            isolation: (arguments.isolation == "read_uncommitted").then(|| arguments.isolation.clone()),
+            ..SearchRequest::default()
+        };
 
         Self {
             api,
             topic: arguments.topic.as_str().into(),
             conditions,
-            is_backward: arguments.reverse,
-            decodes: arguments.print.decode,
             patience: Duration::from_millis(context.settings.timeout_ms),
             unsearched: BTreeMap::new(),
             total: 0,
@@ -96,7 +95,9 @@ impl Pages {
         let mut watermarks = BTreeMap::new();
         for (partition, response) in client.each_watermarks(partitions).await? {
             match response {
-                Ok(limits) => drop(watermarks.insert(partition, limits)),
+                Ok(offsets) => {
+                    watermarks.insert(partition, offsets);
+                }
                 Err(failure) if failure.exit() == Exit::Denied => return Err(failure),
                 Err(failure) => self.failures.push(failure),
             }
@@ -155,69 +156,27 @@ impl Pages {
     pub(super) async fn next(&mut self, limit: u64) -> Result<Vec<Found>, Failure> {
         let starts = self.cursor(|offsets| offsets.start);
         let ends = self.cursor(|offsets| offsets.end);
-        let (from, until) = if self.is_backward { (ends, starts) } else { (starts, ends) };
-
-        let mut body = self.conditions.clone();
-        body["from"] = from.into();
-        body["until"] = until.into();
-        body["limit"] = limit.into();
+        let (from, until) = if self.conditions.forward { (starts, ends) } else { (ends, starts) };
+        let body = SearchRequest {
+            from: Some(from),
+            until: Some(until),
+            limit: Some(limit as usize),
+            ..self.conditions.clone()
+        };
 
         // A page that lacks a partition is repeated, because that partition's matches would otherwise come out of order.
         let deadline = Instant::now() + self.patience;
-        let mut page = self.request(&body).await?;
-        while !items(&page["unavailable"]).is_empty() && Instant::now() < deadline {
+        let mut page = self.fetch_page(&body).await?;
+        while !page.unavailable.is_empty() && Instant::now() < deadline {
             tokio::time::sleep(BACKOFF).await;
-            page = self.request(&body).await?;
+            page = self.fetch_page(&body).await?;
         }
 
         self.advance(&page)?;
-        items(&page["records"]).iter().map(|record| self.parse(record)).collect()
+        page.records.into_iter().map(|found| self.parse_match(found)).collect()
     }
 
-    /// One offset of each partition, as in `0:12,1:40`.
-    fn cursor(&self, offset_of: fn(&Range<i64>) -> i64) -> String {
-        let pairs =
-            self.unsearched.iter().map(|(partition, offsets)| format!("{partition}:{}", offset_of(offsets)));
-        pairs.collect::<Vec<_>>().join(",")
-    }
-
-    async fn request(&self, body: &Value) -> Result<Value, Failure> {
-        let path = format!("topics/{}/search", encoded(&self.topic));
-        let mut request = Request::new(Method::POST, path).body(body.to_string());
-        request.timeout = PAGE_TIMEOUT;
-        self.api.call(&self.topic, request).await
-    }
-
-    fn advance(&mut self, page: &Value) -> Result<(), Failure> {
-        for pair in text(&page["next"]).split(',') {
-            let Some((partition, offset)) = parse_position(pair) else { return Err(self.malformed()) };
-            let Some(offsets) = self.unsearched.get_mut(&partition) else { continue };
-            if self.is_backward {
-                offsets.end = offset;
-            } else {
-                offsets.start = offset;
-            }
-        }
-        self.unsearched.retain(|_, offsets| !offsets.is_empty());
-
-        for partition in items(&page["unavailable"]) {
-            let partition = number(partition) as i32;
-            if let Some(Range { start, end }) = self.unsearched.remove(&partition) {
-                let item = format!("{}-{partition}", self.topic);
-                let message =
-                    format!("{item} is unavailable: offsets {start} to {} were not searched", end - 1);
-                let failure = Failure::kafka(ErrorCode::LeaderNotAvailable.number(), item, message);
-                self.failures.push(failure.hint("alluvium cluster health"));
-            }
-        }
-
-        // Retention or a truncation may have removed the rest of a range.
-        if page["remaining"] == 0 {
-            self.unsearched.clear();
-        }
-        Ok(())
-    }
-
+    /// Notes that the search is incomplete, because the broker could not examine this record.
     pub(super) fn report_unexamined(&mut self, record: &ConsumedRecord) {
         self.unexamined += 1;
         if self.unexamined > MAX_UNEXAMINED {
@@ -244,17 +203,18 @@ impl Pages {
             .with("offset", Some(preview.record.offset))
             .with("limit", Some(1))
             .with("isolation", Some("read_uncommitted"))
-            .with("decode", Some(self.decodes))
+            .with("decode", Some(self.conditions.decode))
             .waiting(self.patience);
-        let response = self.api.call(&self.topic, request).await?;
+        let response: Records = self.call(request).await?;
 
-        let Some(record) = items(&response["records"]).first() else {
+        let Some(record) = response.records.into_iter().next() else {
             let ConsumedRecord { topic, partition, offset, .. } = &preview.record;
             let item = format!("{topic}-{partition}");
             let message = format!("{item}, offset {offset}: the record matches, but can no longer be read");
             return Err(Failure::kafka(ErrorCode::OffsetNotAvailable.number(), item, message));
         };
-        let whole = self.parse(record)?;
+
+        let whole = self.parse_record(record)?;
         if whole.record.offset != preview.record.offset {
             return Ok(None);
         }
@@ -263,29 +223,80 @@ impl Pages {
 
     /// The topic's newest record, if it can be read.
     pub(super) async fn sample(&self) -> Option<Found> {
-        let page = self.request(&json!({"limit": 1, "decode": self.decodes})).await.ok()?;
-        self.parse(items(&page["records"]).first()?).ok()
+        let body =
+            SearchRequest { limit: Some(1), decode: self.conditions.decode, ..SearchRequest::default() };
+        let page = self.fetch_page(&body).await.ok()?;
+        self.parse_match(page.records.into_iter().next()?).ok()
     }
 
-    fn parse(&self, found: &Value) -> Result<Found, Failure> {
-        let record = parse_record(&self.topic, found).ok_or_else(|| self.malformed())?;
-        let schema_id = |field: &str| found[field].as_i64().map(|id| id as i32);
-        let error = |field: &str| found[field].as_str().map(str::to_owned);
-        let notes = Notes {
-            key_schema_id: schema_id("key_schema_id"),
-            value_schema_id: schema_id("value_schema_id"),
-            key_error: error("key_error"),
-            value_error: error("value_error"),
-        };
+    /// One offset of each partition, as in `0:12,1:40`.
+    fn cursor(&self, offset_of: fn(&Range<i64>) -> i64) -> String {
+        let pairs =
+            self.unsearched.iter().map(|(partition, offsets)| format!("{partition}:{}", offset_of(offsets)));
+        pairs.collect::<Vec<_>>().join(",")
+    }
 
-        let is_truncated = found["truncated"] == true;
+    /// Takes what a page has covered out of the unsearched offsets, and gives up its unavailable partitions.
+    fn advance(&mut self, page: &SearchPage) -> Result<(), Failure> {
+        for pair in page.next.split(',') {
+            let Some((partition, offset)) = parse_position(pair) else { return Err(self.malformed()) };
+            let Some(offsets) = self.unsearched.get_mut(&partition) else { continue };
+            if self.conditions.forward {
+                offsets.start = offset;
+            } else {
+                offsets.end = offset;
+            }
+        }
+        self.unsearched.retain(|_, offsets| !offsets.is_empty());
+
+        for partition in &page.unavailable {
+            if let Some(Range { start, end }) = self.unsearched.remove(partition) {
+                let item = format!("{}-{partition}", self.topic);
+                let message =
+                    format!("{item} is unavailable: offsets {start} to {} were not searched", end - 1);
+                let failure = Failure::kafka(ErrorCode::LeaderNotAvailable.number(), item, message);
+                self.failures.push(failure.hint("alluvium cluster health"));
+            }
+        }
+
+        // Retention or a truncation may have removed the rest of a range.
+        if page.remaining == 0 {
+            self.unsearched.clear();
+        }
+        Ok(())
+    }
+
+    async fn fetch_page(&self, body: &SearchRequest) -> Result<SearchPage, Failure> {
+        let path = format!("topics/{}/search", encoded(&self.topic));
+        let mut request = Request::new(Method::POST, path).body(json!(body).to_string());
+        request.timeout = PAGE_TIMEOUT;
+        self.call(request).await
+    }
+
+    async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, Failure> {
+        let response = self.api.call(&self.topic, request).await?;
+        serde_json::from_value(response).map_err(|_| self.malformed())
+    }
+
+    fn parse_match(&self, found: FoundRecord) -> Result<Found, Failure> {
+        let uncommitted = found
+            .transaction
+            .filter(|outcome| matches!(outcome, TransactionOutcome::Aborted | TransactionOutcome::Open));
         Ok(Found {
-            record,
-            notes,
-            is_truncated,
-            is_unexamined: is_truncated && found["bytes"].is_null(),
-            uncommitted: ["aborted", "open"].into_iter().find(|state| found["transaction"] == *state),
+            is_truncated: found.truncated,
+            is_unexamined: found.truncated && found.bytes.is_none(),
+            uncommitted,
+            ..self.parse_record(found.record)?
         })
+    }
+
+    /// Converts a record that has been read whole.
+    fn parse_record(&self, record: Record) -> Result<Found, Failure> {
+        let consumed = decode_bytes(&self.topic, &record).ok_or_else(|| self.malformed())?;
+
+        let Record { key_schema_id, value_schema_id, key_error, value_error, .. } = record;
+        let notes = Notes { key_schema_id, value_schema_id, key_error, value_error };
+        Ok(Found { record: consumed, notes, is_truncated: false, is_unexamined: false, uncommitted: None })
     }
 
     fn malformed(&self) -> Failure {
@@ -299,19 +310,20 @@ fn parse_position(pair: &str) -> Option<(i32, i64)> {
     Some((partition.parse().ok()?, offset.parse().ok()?))
 }
 
-fn parse_record(topic: &Arc<str>, record: &Value) -> Option<ConsumedRecord> {
+/// Turns the JSON of a record's key, value and headers back into bytes. `None` if one of them is malformed.
+fn decode_bytes(topic: &Arc<str>, record: &Record) -> Option<ConsumedRecord> {
     let mut headers = Vec::new();
-    for header in items(&record["headers"]) {
-        headers.push((json_to_bytes(&header[0])??, json_to_bytes(&header[1])?));
+    for [name, value] in &record.headers {
+        headers.push((json_to_bytes(name)??, json_to_bytes(value)?));
     }
 
     Some(ConsumedRecord {
         topic: Arc::clone(topic),
-        partition: record["partition"].as_i64()?.try_into().ok()?,
-        offset: record["offset"].as_i64()?,
-        timestamp: record["timestamp"].as_i64()?,
-        key: json_to_bytes(&record["key"])?,
-        value: json_to_bytes(&record["value"])?,
+        partition: record.partition,
+        offset: record.offset,
+        timestamp: record.timestamp,
+        key: json_to_bytes(&record.key)?,
+        value: json_to_bytes(&record.value)?,
         headers,
     })
 }
