@@ -1,12 +1,29 @@
-//! Tiered storage: leaders upload committed records, and replicas release their copies.
+//! Tiered storage: leaders upload committed records to a bucket, and replicas then delete their local copies.
 //!
-//! | name | meaning | code |
-//! | --- | --- | --- |
-//! | tier | The feature, and a node's work for it: what to upload, release and delete, and when. | this module |
-//! | bucket | The object store, S3 or a directory. It knows only keys and bytes. | `crate::bucket` |
-//! | archive | One cluster's objects in a bucket: record batches, manifests and the metadata. | `crate::archive` |
-//! | remote | Of a record: in the bucket, whether or not it is also local. Kafka's word, as in the settings. | `Partition::remote`, `log_store::config::RemoteConfig` |
-//! | released | Of a remote record: deleted from the replicas' disks, and so read from the bucket. | `crate::partition::released` |
+//! # Terms
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | bucket | The object store, S3 or a directory. It knows only keys and bytes (`crate::bucket`). |
+//! | archive | One cluster's objects in a bucket: record batches, manifests and the metadata (`crate::archive`). |
+//! | marker | The object that identifies an archive. A node that cannot read it writes nothing. |
+//! | manifest | The list of a partition's objects. Each `Row` has one object's name and offsets. |
+//! | remote | Of a record: in the bucket, whether or not it is also local. Kafka's word, as in the settings. |
+//! | release | To delete the local copies of remote records, which are then read from the bucket. |
+//! | trim | An advance of the log start offset, by retention or by DeleteRecords. |
+//! | delete delay | `remote.log.delete.delay.ms`: how long the bucket keeps deleted topics and trimmed records. |
+//! | removed records | Trimmed records that the bucket keeps for the delete delay. |
+//! | description | What the bucket keeps of a deleted topic besides its records, so that it can be undeleted. |
+//! | hole | An offset without a record, left by compaction, a mirror or a repair. A *gap* is an empty batch. |
+//! | loss | Offsets whose records a repair could not recover. The bucket may have the only copy. |
+//! | conflict | A manifest that does not match the log. Uploads stop until an operator *resets* it. |
+//! | checkpoint | The groups' offsets, as of a time up to which all records are in the bucket. |
+//! | take-over | A restored cluster becomes the archive's owner, and raises its *generation*. |
+//! | superseded | Of a cluster: its archive was taken over, so it rejects writes. |
+//! | clone | A cluster that reads an archive which another cluster owns. |
+//! | run | One pass of an uploader or of the supervisor over the work that is due. |
+//!
+//! # Rules
 //!
 //! ```text
 //!  log start        local start        uploaded end      last stable offset
@@ -16,14 +33,24 @@
 //! 2. A manifest lists only objects that exist. Objects are deleted only after a successful write of a manifest without them.
 //! 3. Only a committed `Trim`, a topic's settings or deletion, and an operator's reset remove offsets from the bucket.
 //!    Missing local state never does, unless a repair has accepted its loss and the log is compacted: its objects must
-//!    be replaced, or deleted keys would stay. What a person may have trimmed by mistake stays for the delay.
+//!    be replaced, or deleted keys would stay. A trim may be a mistake, so its records stay for the delete delay.
 //! 4. No byte from the bucket is served before its CRC is checked, and no fault of it looks like a deleted offset.
 //!
-//! Each partition that this node leads has an `uploader`. `supervisor` checks the archive, and on the controller uploads the
-//! metadata. `resources` is what they share, and `low_disks` finds full disks. Appends never wait for any of them.
-//! `take_over_monitor` handles a take-over by a restored cluster, and `relocation` the move or the removal of the bucket.
-//! `checkpoints` keeps the offsets of groups consistent with the records.
-//! `deleted` keeps deleted topics for `undelete`.
+//! # Modules
+//!
+//! [`Tier`] starts the work that is due at each tick. Appends never wait for any of it.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `uploader` | uploads and releases the records of one partition that this node leads |
+//! | `archive_supervisor` | checks the marker, and on the controller uploads the metadata |
+//! | `checkpoints` | takes the checkpoints, on the controller |
+//! | `deleted_topics`, `undelete` | keep, erase and bring back deleted topics |
+//! | `take_over` | detects a take-over, and turns a superseded cluster into a clone |
+//! | `relocation` | moves the archive to another bucket, or removes it |
+//! | `low_disks` | finds the nodes that are short of disk space |
+//! | `resources` | the memory and bandwidth that uploads share |
+//! | `reports` | the types of statuses and results |
 
 mod archive_supervisor;
 pub(crate) mod checkpoints;
@@ -77,6 +104,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// How often a node without tiered storage looks whether the cluster has enabled it.
 const IDLE_TICK: Duration = Duration::from_secs(5);
 
+/// The result of an operation on the bucket.
 type Pending<T> = BoxFuture<'static, Result<T, ReplicationError>>;
 
 /// A node's part in tiered storage.
@@ -92,7 +120,7 @@ pub struct Tier {
     stopped: watch::Sender<bool>,
 }
 
-/// Runs until the node is dropped.
+/// The node's loop for tiered storage. It runs until the node is stopped or dropped.
 pub(crate) async fn run_uploads(tier: Weak<Tier>) {
     let mut low_disks = LowDisks::default();
     let mut known_archive = None;
@@ -140,7 +168,8 @@ impl Tier {
         })
     }
 
-    /// Rejects a wrong URL. A cluster that has its archive starts even while the bucket is down.
+    /// Fails the node's start if `remote.log.storage.url` is missing or wrong. If it is the archive's own URL, the node
+    /// starts even while the bucket is down.
     pub(crate) async fn check_at_start(&self) -> Result<(), ReplicationError> {
         self.take_over_monitor.check_at_start().await;
 
@@ -175,7 +204,7 @@ impl Tier {
         self.stopped.send_replace(true);
     }
 
-    /// This node's view. It makes no request.
+    /// The status as this node knows it, without a request to the bucket.
     pub fn status(&self) -> TierStatus {
         let context = &self.resources.context;
         let image = context.metadata();
@@ -292,7 +321,7 @@ impl Tier {
         self.spawn(async move { uploader?.verify(from, reads_records).await })
     }
 
-    /// Makes a partition's manifest fit its log and its objects. Returns `None` if it does already.
+    /// Repairs a manifest that conflicts with the log or lists missing objects. Returns `None` if it needs no repair.
     pub fn reset(&self, partition: &Arc<Partition>, preview: bool) -> Pending<Option<Reset>> {
         let uploader = self.uploader(partition);
         let supervisor = Arc::clone(&self.supervisor);
@@ -358,7 +387,8 @@ impl Tier {
         other_nodes.any(|node| self.membership.faults_of(*node).contains(&NodeFault::Bucket))
     }
 
-    /// Forgets what a pause, a resumption or the removal of the archive has outdated. `known` is that of the last call.
+    /// Discards the state that a pause, a resumption or the removal of the archive has made stale. `known` is the
+    /// archive's record as of the previous call.
     fn apply_archive_change(&self, known: &mut Option<ArchiveInfo>) {
         let image = self.resources.context.metadata();
         if *known == image.archive {
@@ -374,7 +404,7 @@ impl Tier {
         }
     }
 
-    /// Drops the sessions in which this node has written the archive.
+    /// Drops the uploaders and the supervisor's status, so that the next write starts from what is in the bucket.
     fn drop_sessions(&self) {
         self.supervisor.forget_checks();
         lock(&self.uploaders).clear();
@@ -429,7 +459,7 @@ impl Tier {
         partitions.iter().filter_map(|partition| self.uploader(partition).ok()).collect()
     }
 
-    /// A leader epoch has only one uploader, whose lock orders the writes.
+    /// The partition's uploader, created if necessary. There is only one per leader epoch, so its lock orders the writes.
     fn uploader(&self, partition: &Arc<Partition>) -> Result<Arc<PartitionUploader>, ReplicationError> {
         let mut uploaders = lock(&self.uploaders);
         let epoch = partition.offsets()?.epoch;
@@ -444,7 +474,7 @@ impl Tier {
         Ok(uploader)
     }
 
-    /// The work goes on if the result is dropped.
+    /// Runs `work` in a task of its own, which continues if the returned future is dropped.
     fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ReplicationError>> + Send + 'static,

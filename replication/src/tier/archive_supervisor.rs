@@ -1,5 +1,5 @@
-//! The work on the archive as a whole. Each node checks that it can reach it. The controller also creates it, uploads
-//! the metadata, and deletes the objects of deleted topics.
+//! Supervises the archive as a whole. Each node periodically checks that it can read the marker. The controller also
+//! creates the archive, uploads the metadata, and erases deleted topics once their delete delay has passed.
 
 use std::{
     sync::{Arc, Mutex},
@@ -35,7 +35,8 @@ use crate::{
     tasks,
 };
 
-/// A take-over tells by the age of the metadata whether the cluster still runs.
+/// The longest time between runs. A restore judges by the age of the uploaded metadata whether this cluster is still
+/// running.
 const MAX_RUN_INTERVAL: Duration = Duration::from_secs(60);
 /// The controller creates the archive soon after the nodes have started. For this long, its absence is no problem.
 const CREATION_GRACE: Duration = Duration::from_secs(5);
@@ -46,11 +47,11 @@ pub(super) struct ArchiveSupervisor {
     take_over_monitor: Arc<TakeOverMonitor>,
     pub(super) deleted_topics: Arc<DeletedTopics>,
     status: Mutex<SupervisorStatus>,
-    /// Locked by each run.
+    /// The result of the last upload of the metadata. Each run holds this lock.
     uploaded: Arc<tokio::sync::Mutex<Option<UploadedMetadata>>>,
     /// Locked while the objects of deleted topics are removed.
     erase_lock: Arc<tokio::sync::Mutex<()>>,
-    /// What the uploads of the metadata include. The first upload in an epoch takes it from the bucket.
+    /// The checkpoint that is uploaded with the metadata. The first upload of an epoch reads it from the bucket.
     current_checkpoint: Mutex<Option<CurrentCheckpoint>>,
 }
 
@@ -87,7 +88,7 @@ struct UploadedMetadata {
     condition: Condition,
     directories: TopicDirectories,
     checkpoint: Option<Arc<Checkpoint>>,
-    /// Why it must not be replaced.
+    /// Why this controller must not replace the metadata in the bucket.
     conflict: Option<String>,
 }
 
@@ -133,7 +134,7 @@ impl ArchiveSupervisor {
         }
     }
 
-    /// Makes a new check due.
+    /// Clears the results of all earlier runs, so that the marker is checked again at once.
     pub(super) fn forget_checks(&self) {
         *lock(&self.status) = SupervisorStatus::default();
     }
@@ -165,6 +166,7 @@ impl ArchiveSupervisor {
         }
     }
 
+    /// Returns the tasks that are due and not running yet: a run, and the erasure of expired topics.
     pub(super) fn due_work(self: &Arc<Self>) -> Vec<Pending<()>> {
         let period = self.resources.upload_interval().min(MAX_RUN_INTERVAL);
         let mut work: Vec<Pending<()>> = Vec::new();
@@ -210,10 +212,11 @@ impl ArchiveSupervisor {
             }
         }
 
-        // Only a clone has no writer, whatever the epoch.
+        // This fails exactly in a clone, so the epoch does not matter.
         self.resources.writer(LeaderEpoch::ZERO).map(drop)
     }
 
+    /// Uploads the metadata now. Fails unless this node is the controller.
     pub(super) async fn flush(&self) -> Result<(), ReplicationError> {
         self.require_writable().await?;
         let mut uploaded = self.uploaded.lock().await;
@@ -223,6 +226,8 @@ impl ArchiveSupervisor {
         if uploaded.is_some() { Ok(()) } else { Err(ReplicationError::NotLeader) }
     }
 
+    /// Replaces a missing marker, or uploaded metadata that conflicts with the cluster's. Returns the reason, or `None`
+    /// if there is nothing to repair.
     pub(super) async fn reset(&self, preview: bool) -> Result<Option<String>, ReplicationError> {
         let context = &self.resources.context;
         let mut uploaded = self.uploaded.lock().await;
@@ -281,7 +286,9 @@ impl ArchiveSupervisor {
         result
     }
 
-    /// Leaves `uploaded` empty unless this node has uploaded the metadata, because a failed write may still take effect.
+    /// Checks the marker, and on the controller uploads the metadata.
+    ///
+    /// `uploaded` is left empty unless the upload succeeds, because a failed write may still take effect.
     async fn check_and_upload(
         &self,
         uploaded: &mut Option<UploadedMetadata>,
@@ -328,7 +335,8 @@ impl ArchiveSupervisor {
         checked
     }
 
-    /// The marker is written first, so that no node ever misses it in the right bucket.
+    /// Creates the archive. The marker is written before the metadata's record is committed, so a node that knows the
+    /// archive always finds the marker in the right bucket.
     async fn create_archive(&self) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
         let Some(store) = context.replicas.store.clone() else { return Ok(()) };
@@ -422,7 +430,7 @@ impl ArchiveSupervisor {
             return Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")));
         }
 
-        // The metadata is read after the checkpoint, so that it has all topics of that.
+        // The checkpoint is read before the metadata, so that the metadata has every topic that the checkpoint names.
         if let Some(current) = self.checkpoint_of_epoch(epoch) {
             uploaded.checkpoint = current.checkpoint;
         }
@@ -483,7 +491,8 @@ fn defaults_record(context: &NodeContext, image: &MetadataImage) -> MetadataReco
     MetadataRecord::BrokerConfigs { broker: Some(context.node_id()), configs }
 }
 
-/// What the bucket gets of a record: no keys, no secrets of mirrors, and no settings of single brokers.
+/// The form in which a metadata record is uploaded: without keys, the secrets of mirrors, and the settings of single
+/// brokers.
 fn archived_form(
     record: MetadataRecord,
     redact: fn(&str, &Bytes) -> Option<Bytes>,

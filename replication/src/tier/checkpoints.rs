@@ -4,11 +4,12 @@
 //! ```text
 //!  snapshot the group topic ─> read all high watermarks ─> upload up to them ─> upload the metadata, with the checkpoint
 //! ```
-//! What a client wrote before it committed an offset is below the high watermarks that are read after the snapshot. So a
-//! restored offset never stands for work whose results are lost. Only this order matters, and no clock.
+//! A client writes its results before it commits an offset, so they are below the high watermarks that are read after the
+//! snapshot. A restored offset therefore never skips work whose results are lost. This depends on the order of the steps,
+//! and not on clocks.
 //!
-//! A partition that cannot be uploaded holds the round back, and the last checkpoint stays. `messages` has the requests
-//! to the other nodes, and `answers` what those do.
+//! A partition that cannot be uploaded blocks the round, and the previous checkpoint stays. `messages` has the
+//! controller's requests, and `handlers` what a node does with them.
 
 mod handlers;
 pub(crate) mod messages;
@@ -50,7 +51,7 @@ use crate::{
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const CONCURRENT_SNAPSHOTS: usize = 8;
-/// The requests share a connection with the heartbeats.
+/// Keeps requests small, because they share a connection with the heartbeats.
 const PARTITIONS_PER_REQUEST: usize = 1000;
 
 pub(super) struct Checkpointer {
@@ -60,13 +61,14 @@ pub(super) struct Checkpointer {
     supervisor: Arc<ArchiveSupervisor>,
     /// Locked by each round.
     round_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Each flush ends the periodic round, which may wait for long, and whose snapshots are too old for it.
+    /// Signals a flush, which cancels the periodic round: that round may wait for long, and its snapshots are too old for
+    /// the flush.
     flushes: watch::Sender<()>,
     round_status: Mutex<RoundStatus>,
 }
 
 struct RoundStatus {
-    /// When the last successful round began, or else this node.
+    /// When the last successful round began. Before the first one, when this node started.
     last_round: Instant,
     last_failure: Option<Instant>,
     /// Why the checkpoint is not renewed.
@@ -140,7 +142,7 @@ impl Checkpointer {
             return false;
         }
 
-        // The nodes may restart more often than the interval.
+        // The checkpoint's own age counts too, because the nodes may restart more often than the interval.
         let now_ms = (self.resources.context.options.now)();
         let age_ms = taken_ms.map_or(0, |taken_ms| now_ms.saturating_sub(taken_ms).max(0));
         round_status.last_round.elapsed().max(Duration::from_millis(age_ms.cast_unsigned())) >= period
@@ -185,7 +187,8 @@ impl Checkpointer {
         let archive = context.archive()?;
         let epoch = round.writer.epoch;
 
-        // Only this controller's own upload keeps an earlier one from deleting the snapshots that are reused.
+        // Snapshots are reused only after this controller has uploaded the metadata. Until then, an earlier controller
+        // could still delete them.
         let previous =
             self.supervisor.checkpoint_of_epoch(epoch).ok_or(ReplicationError::NotLeader)?.checkpoint;
         let mut listed = archive.snapshots().await?;
@@ -198,13 +201,13 @@ impl Checkpointer {
             None => Some(Arc::new(self.take_checkpoint(round, &reusable).await?)),
         };
 
-        // A later controller may be about to list its snapshots.
+        // Delete the snapshots that are not kept, except those of a later controller, which may be about to use them.
         let kept = checkpoint.as_ref().map_or(&[][..], |checkpoint| &checkpoint.snapshots);
         listed.retain(|name| (name.generation, name.epoch) <= (round.writer.generation, epoch));
         listed.retain(|name| kept.iter().all(|snapshot| snapshot.name != *name));
         let unused: Vec<_> = listed.into_iter().map(snapshot_key).collect();
 
-        // If only the time is new, the next periodic upload of the metadata will do.
+        // If only the checkpoint's time has changed, it can wait for the next periodic upload of the metadata.
         let has_changed = kept != reusable || checkpoint.is_some() != previous.is_some();
         self.supervisor.set_checkpoint(epoch, checkpoint);
         if round.is_flush || has_changed || !unused.is_empty() {
@@ -226,6 +229,8 @@ impl Checkpointer {
         if self.is_uploaded(image, topic) { None } else { Some(format!("{} is not uploaded", topic.name)) }
     }
 
+    /// Snapshots the group partitions that have changed, and then waits until every partition is uploaded up to its high
+    /// watermark.
     async fn take_checkpoint(
         &self,
         round: Round,
@@ -251,7 +256,7 @@ impl Checkpointer {
         }
         snapshots.sort_unstable_by_key(|snapshot| snapshot.position.partition);
 
-        // The results of the work may be in a topic that was created a moment ago.
+        // Read the metadata again: a client may have written its results to a topic that was created a moment ago.
         let image = self.resources.controller_client.confirmed_metadata().await?;
         let uploaded = image.topics.values().filter(|topic| self.is_uploaded(&image, topic));
         let partitions = uploaded.flat_map(|topic| start_positions(topic)).collect();
@@ -315,8 +320,8 @@ impl Checkpointer {
 
     /// Repeats a step until each leader has done it. Omits the partitions that are deleted meanwhile, or no longer uploaded.
     ///
-    /// A periodic round waits as long as this node is the controller: one that started over would never get ahead of
-    /// uploads that lag.
+    /// A periodic round waits for as long as this node is the controller. If it started over with newer offsets, lagging
+    /// uploads would never reach them.
     async fn ask_leaders_until_done(
         &self,
         round: Round,
@@ -484,7 +489,7 @@ fn start_positions(topic: &TopicInfo) -> Vec<Position> {
     topic.indexes().map(at_start).collect()
 }
 
-/// The leader's answer to a survey, if all other replicas have answered that they know of no later epoch.
+/// The leader's answer to `Step::ReportRole`, if all other replicas have answered that they know of no later epoch.
 fn undisputed_leader(replicas: &[Answer]) -> Option<Answer> {
     let mut leader = None;
     let mut latest_term = 0;

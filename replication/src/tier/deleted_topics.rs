@@ -1,7 +1,7 @@
 //! The controller's work on the directories of deleted topics: it describes, lists and erases them.
 //!
-//! An erasure and an undelete both begin by replacing the directory's description on a condition, so only one of them
-//! succeeds, even if two nodes take themselves for the controller:
+//! An erasure and an undelete both depend on a conditional write of the directory's description. So only one of them
+//! succeeds, even if two nodes believe that they are the controller:
 //!
 //! ```text
 //!  erase      read it -> confirm that no topic has the directory -> mark it as erased -> delete the objects, and then it
@@ -39,23 +39,23 @@ use crate::{
 
 /// The topics' directories are listed after each change of the metadata, and otherwise this often.
 const LIST_INTERVAL: Duration = Duration::from_secs(3600);
-/// How many descriptions wait in memory for the end of an outage.
+/// How many descriptions are kept in memory while the bucket is unavailable.
 const MAX_PENDING_DESCRIPTIONS: usize = 1000;
-/// A topic that still exists this long after its description was not deleted after all.
+/// If a topic still exists this long after it was described, its deletion has failed.
 const DELETION_TIMEOUT_MS: i64 = 120_000;
 pub(super) const CONCURRENT_REQUESTS: usize = 32;
 
 pub(super) struct DeletedTopics {
     pub(super) resources: Arc<SharedResources>,
     pub(super) controller: Arc<Controller>,
-    /// The descriptions that the bucket has not taken yet, by directory.
+    /// The descriptions that are not stored in the bucket yet, by directory.
     pending_descriptions: Mutex<BTreeMap<Uuid, Description>>,
     /// The directories that this node is erasing or undeleting.
     claimed: Mutex<BTreeSet<Uuid>>,
     last_listing: Mutex<Option<Listing>>,
 }
 
-/// A listing of the topics' directories.
+/// When the topics' directories were listed, and at which offset of the metadata log.
 #[derive(Clone, Copy)]
 struct Listing {
     at: Instant,
@@ -87,7 +87,7 @@ impl TopicDirectories {
     }
 }
 
-/// Frees a directory for other work when it is dropped.
+/// The exclusive right to erase or undelete a directory on this node. Dropping it ends the claim.
 pub(super) struct DirectoryClaim<'a> {
     claimed: &'a Mutex<BTreeSet<Uuid>>,
     directory: Uuid,
@@ -129,7 +129,7 @@ impl Tier {
     pub fn deleted_topics(&self) -> Pending<Vec<Description>> {
         let supervisor = Arc::clone(&self.supervisor);
         self.spawn(async move {
-            // That describes the topics which lack a description.
+            // An upload of the metadata also stores the missing descriptions.
             let deleted = &supervisor.deleted_topics;
             if !deleted.is_listing_current(&deleted.resources.context.metadata()) {
                 supervisor.flush().await?;
@@ -179,7 +179,8 @@ impl DeletedTopics {
         Ok(DirectoryClaim { claimed: &self.claimed, directory })
     }
 
-    /// The controller's epoch, if no topic has the directory. A quorum confirms both.
+    /// Confirms with a quorum that this node is the controller. Returns its epoch, or `None` if a topic uses the
+    /// directory.
     pub(super) async fn confirm_directory_unused(
         &self,
         directory: Uuid,
@@ -213,7 +214,8 @@ impl DeletedTopics {
         let deleted_ms = description.deleted_ms;
         let Found { description: stored, is_erased, condition } = archive.description(directory).await?;
 
-        // A topic that was deleted before its undelete had stored the groups still has them only here.
+        // If the topic was deleted again before its undelete had restored the groups, only the stored description has
+        // them.
         if let Some(stored) = &stored
             && description.topic.undelete_stage() == UndeleteStage::Groups
         {
@@ -328,7 +330,8 @@ impl DeletedTopics {
         Ok(())
     }
 
-    /// Forgets those without a directory among `names`. Another controller may have erased it.
+    /// Stores the pending descriptions of deleted topics. Drops those whose directory is not among `names`, because
+    /// another controller may have erased it.
     async fn store_pending_descriptions(
         &self,
         archive: &Archive,
@@ -352,8 +355,8 @@ impl DeletedTopics {
         Ok(())
     }
 
-    /// Describes a topic that existed at `existed_ms`, unless its deletion has: an older release does not, and a
-    /// controller may be lost during an outage.
+    /// Stores a description for a topic that existed at `existed_ms` and was deleted without one. That happens if an
+    /// older release deleted it, or if the controller was lost while the bucket was unavailable.
     async fn store_missing_description(
         &self,
         archive: &Archive,
@@ -374,7 +377,7 @@ impl DeletedTopics {
         if is_described { Ok(()) } else { self.store_description(archive, description).await }
     }
 
-    /// Erases those of the directories whose description is older than the delay, or that have none.
+    /// Erases each of these directories whose description is older than the delete delay, or missing.
     pub(super) async fn erase_expired(&self, directories: &[Uuid]) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
         for &directory in directories {
@@ -385,7 +388,7 @@ impl DeletedTopics {
         Ok(())
     }
 
-    /// Returns whether it has: the directory stays if a topic has it, or was deleted after `until_ms`.
+    /// Erases a directory, unless a topic uses it or was deleted from it after `until_ms`. Returns whether it was erased.
     async fn erase(&self, directory: Uuid, until_ms: i64) -> Result<bool, ReplicationError> {
         let archive = self.resources.context.archive()?;
         let Found { description, is_erased, condition } = archive.description(directory).await?;

@@ -12,7 +12,8 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct LowDisks {
     last_measured: Option<Instant>,
-    /// Empty except just after a measurement, so that each one causes only one release.
+    /// The nodes that are short of space. It is cleared at the next tick, so that each measurement causes only one
+    /// release.
     nodes: BTreeSet<i32>,
 }
 

@@ -20,7 +20,7 @@ use crate::{
     metadata::{ArchiveInfo, MetadataError, MetadataRecord},
 };
 
-/// A bucket that many clusters share is not searched further for an archive to warn of.
+/// Limits the search of `warn_of_other_archive` in a bucket that many clusters share.
 const MAX_SEARCHED_ARCHIVES: usize = 16;
 
 impl Tier {
@@ -96,7 +96,8 @@ impl Tier {
         .await
     }
 
-    /// Commits what `change` makes of the archive's record. Does nothing if there is no archive, or no difference.
+    /// Applies `change` to the archive's record, and commits the result. Does nothing if there is no archive, or the
+    /// record is unchanged.
     async fn change_archive(
         &self,
         change: impl FnOnce(ArchiveInfo) -> Result<Option<ArchiveInfo>, MetadataError>,
@@ -118,7 +119,8 @@ impl Tier {
     }
 }
 
-/// Before a new archive is created: its cluster may be the empty successor of a lost one, which should be restored instead.
+/// Warns if the bucket already has an archive in use. The cluster that is about to create a second one may be the empty
+/// replacement of a lost cluster, which should be restored instead.
 pub(super) async fn warn_of_other_archive(store: &Arc<Store>) -> Result<(), ReplicationError> {
     for archive in store.archives().await?.iter().take(MAX_SEARCHED_ARCHIVES) {
         // A creation that has failed leaves only a marker.

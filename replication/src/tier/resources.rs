@@ -1,4 +1,5 @@
-//! What a node's uploaders share: memory, bandwidth, an identity, and the way they retry.
+//! What a node's uploaders share: the memory and bandwidth for uploads, the node's identity as a writer, and the backoff
+//! after a failure.
 
 use std::{
     sync::{Arc, Mutex},
@@ -17,7 +18,8 @@ use crate::{
 };
 
 const OBJECT_BYTES: Threshold<usize> = Threshold::new("object", 1000..=64 << 20);
-/// Large uploads at once, because a store limits the rate of each connection. Each gets an equal share of the memory.
+/// How many large objects are uploaded at once, each with an equal share of the memory. Several are needed because a
+/// store limits the rate of each connection.
 const MAX_LARGE_UPLOADS: usize = 12;
 const SMALL_UPLOAD_BYTES: usize = 1 << 20;
 /// Memory is counted in a semaphore's permits, which are acquired as a `u32`.
@@ -59,11 +61,12 @@ impl SharedResources {
         self.context.metadata().upload_interval(self.context.node_id())
     }
 
-    /// The time by which records leave the bucket and the disk.
+    /// The current time on the clock that decides when records expire, in the bucket and on disk.
     pub(super) fn expiry_now_ms(&self) -> i64 {
         (self.context.options.expiry_now)()
     }
 
+    /// The identity with which this node writes to the archive in `epoch`. Fails in a clone.
     pub(super) fn writer(&self, epoch: LeaderEpoch) -> Result<Writer, ReplicationError> {
         let image = self.context.metadata();
         match &image.archive {
@@ -76,7 +79,7 @@ impl SharedResources {
         }
     }
 
-    /// Whether a leader has anything to do with the bucket.
+    /// Whether the partition has records to upload, to read from the bucket, or to discard there.
     pub(super) fn needs_uploader(&self, partition: &Partition) -> bool {
         let group_topic = self.context.options.tier.as_ref().map(|tier| tier.group_topic);
         let remote = partition.log().config().remote;

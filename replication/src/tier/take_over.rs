@@ -1,4 +1,5 @@
-//! What a cluster does once a restored one has taken its archive over. Both then have the same ID.
+//! Detects that a restored cluster has taken the archive over, and handles the consequences. Both clusters then have the
+//! same ID.
 //!
 //! ```text
 //!  owner ── a later generation in the marker, or a peer's heartbeat ──> superseded ── `detach`: a new ID ──> clone
@@ -36,9 +37,9 @@ pub(super) struct TakeOverMonitor {
     context: Arc<NodeContext>,
     membership: Arc<Membership>,
     controller: Arc<Controller>,
-    /// Whether the file exists. Locked while it is written or removed.
+    /// Whether the file `TAKEN_OVER` exists. Locked while it is written or removed.
     has_file: tokio::sync::Mutex<bool>,
-    /// Whether this run has written the new cluster ID into the data directory.
+    /// Whether this process has written the new cluster ID into the data directory.
     has_stored_cluster_id: AtomicBool,
 }
 
@@ -80,12 +81,13 @@ impl TakeOverMonitor {
         } else if self.context.metadata().owns_archive()
             && let Ok(archive) = self.context.archive()
         {
-            // The keeper repeats the check, and reports its failure.
+            // The archive supervisor repeats the check, and reports its failure.
             let _ = tokio::time::timeout(START_TIMEOUT, self.require_no_take_over(&archive)).await;
         }
     }
 
-    /// Follows the other nodes and the metadata. `drop_sessions` is called before this node acts as part of a clone.
+    /// Learns of a take-over from the other nodes, and of a detachment from the metadata. `drop_sessions` is called
+    /// before this node acts as part of a clone.
     pub(super) async fn update(&self, drop_sessions: impl FnOnce()) {
         let image = self.context.metadata();
         if image.owns_archive() {
@@ -169,7 +171,8 @@ impl TakeOverMonitor {
         }
     }
 
-    /// Also removes the file after `alluvium recover --new-cluster`, which stores its ID itself.
+    /// Stores a detached cluster's new ID in the data directory, and removes the file `TAKEN_OVER`. After `alluvium
+    /// recover --new-cluster`, which stores the ID itself, only the file is removed.
     async fn store_new_cluster_id(&self, image: &MetadataImage) -> Result<(), ReplicationError> {
         let is_outdated = image.is_detached() && self.context.directory.meta().cluster_id != image.cluster_id;
         if is_outdated && !self.has_stored_cluster_id.load(Ordering::Relaxed) {

@@ -28,8 +28,9 @@ use crate::{
 const FENCE_EPOCH_STEP: u64 = UNCLEAN_EPOCH_STEP / 2;
 
 impl Tier {
-    /// Creates a topic that continues the deleted one in `directory`. If a topic of this name already does, returns that.
-    /// Missing objects fail it, or with `accepts_loss` become gaps.
+    /// Creates a topic from the deleted one in `directory`. A repeated call with the same name returns that topic.
+    ///
+    /// A missing object fails the undelete, unless `accepts_loss` is set: its offsets then become a gap.
     pub fn undelete(
         &self,
         directory: Uuid,
@@ -94,7 +95,8 @@ impl DeletedTopics {
         self.controller.commit_undelete(&description, new, epoch).await
     }
 
-    /// Finds the missing objects of a fenced manifest. Readers would stop at one, and a download would never end.
+    /// Fails if a fenced manifest lists a missing object, or with `accepts_loss` replaces each by a gap. Readers would
+    /// otherwise stop at that object, and a download would never end.
     async fn check_missing_objects(
         &self,
         archive: &Archive,

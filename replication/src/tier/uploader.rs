@@ -1,13 +1,17 @@
-//! One leader epoch's work on a partition's objects.
+//! Uploads and releases the records of one partition, during one leader epoch.
 //!
 //! ```text
 //!  load the manifest ─> check it against the log ─> upload objects ─> replace the manifest ─> delete unlisted objects
 //!         ^                                                                    └─> release
 //!         └─ after any failure, because a failed write may still take effect
 //! ```
-//! `session` loads and replaces the manifest, and `schedule` decides what is due. `uploads` chooses the offsets of the
-//! objects, `packing` reads them from the log, and `puts` sends them. `removed` brings deleted records back. `repairs` checks objects, and replaces bad ones. `gaps` finds the
-//! objects that the log must not replace, and `patching` saves what is intact of those.
+//! `session` loads and replaces the manifest. `schedule` decides what is due, and `early_uploads` what cannot wait for
+//! the upload interval.
+//!
+//! `uploads` chooses the offsets of new objects, `packing` reads their batches from the log, and `puts` sends them.
+//!
+//! `repairs` verifies objects and resets the manifest. `lost_records` finds the objects that the log must not replace,
+//! and `patching` saves their intact batches. `removed_records` recovers and erases trimmed records.
 
 mod early_uploads;
 mod lost_records;
@@ -40,7 +44,7 @@ use crate::{Offsets, Partition, ReplicationError, archive::manifest::LOST_START,
 
 /// How often a command that waits for the session checks that this node still leads.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause before work is repeated that a trim has overtaken.
+/// The pause before a retry, when a trim has deleted the records that a run was reading.
 const RETRY_AFTER_TRIM: Duration = Duration::from_millis(100);
 
 /// The uploader of one partition in one leader epoch.
@@ -52,17 +56,18 @@ pub(super) struct PartitionUploader {
     session: Arc<tokio::sync::Mutex<Option<ManifestSession>>>,
     /// Held from before a release asks for the topic's settings until it has ended.
     release_lock: tokio::sync::Mutex<()>,
-    /// Held by a copy of removed records, so that its repeat waits for it.
+    /// Held while removed records are copied, so that a repeated request waits for the first.
     copy_lock: tokio::sync::Mutex<()>,
     status: Mutex<UploadStatus>,
 }
 
-/// What outlives a session, and can be read while one works.
+/// The uploader's state that outlives a session. It can be read while a run holds the session's lock.
 #[derive(Default)]
 struct UploadStatus {
     problem: Option<OngoingProblem>,
     has_conflict: bool,
-    /// Lost offsets whose objects an upload was about to replace.
+    /// Offsets that the log has lost, and whose objects an upload was about to replace. They are checked again with each
+    /// new session.
     loss: Option<Range<i64>>,
     /// Since when the manifest has lacked records or a trim.
     behind_since: Option<Instant>,
@@ -70,7 +75,7 @@ struct UploadStatus {
     uploaded_segment_bytes: u64,
     /// The objects below this offset are not merged, because they may have records that the log has lost.
     merge_start: i64,
-    /// The offset that a checkpoint waits for.
+    /// The records below this offset are uploaded without waiting for the upload interval. See `early_uploads`.
     requested_end: i64,
     /// A disk was short of space, and nothing has been released since.
     is_disk_low: bool,
@@ -102,7 +107,7 @@ impl PartitionUploader {
         self.offsets().map(drop)
     }
 
-    /// Fails once this leader epoch is over.
+    /// The partition's offsets, with `last_stable` limited to the synced records. Fails once this leader epoch is over.
     fn offsets(&self) -> Result<Offsets, ReplicationError> {
         let offsets = self.partition.offsets()?;
         if offsets.epoch != self.epoch {
@@ -138,7 +143,7 @@ impl PartitionUploader {
             return None;
         }
 
-        // If a run is under way, the pressure stays in the view for the next one.
+        // If a run is under way, `is_disk_low` stays in the status for the next one.
         let mut slot = Arc::clone(&self.session).try_lock_owned().ok()?;
         triggers.is_disk_low = std::mem::take(&mut status.is_disk_low);
         drop(status);
@@ -174,7 +179,9 @@ impl PartitionUploader {
         Ok(is_releasing || offsets.log_start < offsets.local_start)
     }
 
-    /// A release holds the session until it is committed, so without a majority a command would wait for ever.
+    /// Waits for the session's lock, for as long as a majority confirms this leader.
+    ///
+    /// A release holds the lock until it is committed, so without a majority a command would otherwise wait forever.
     async fn lock_session(&self) -> Result<MutexGuard<'_, Option<ManifestSession>>, ReplicationError> {
         let mut locked = std::pin::pin!(self.session.lock());
         loop {

@@ -1,4 +1,5 @@
-//! A node's part in the controller's round. It keeps no state of the round, so a new leader is simply asked again.
+//! Handles the requests that the controller sends while it takes a checkpoint. A node keeps no state between them, so the
+//! controller can simply repeat a request to a new leader.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -129,7 +130,8 @@ fn leader_offsets(partition: &Partition, position: Position) -> Result<Offsets, 
     if offsets.epoch < position.epoch { Err(ReplicationError::NotLeader) } else { Ok(offsets) }
 }
 
-/// Uploads the committed log. The offsets of a transaction that is still open in it are not restored.
+/// Uploads a copy of a group partition's committed log. A restore ignores the offsets of a transaction that is still open
+/// in it.
 async fn upload_snapshot(
     resources: Arc<SharedResources>,
     partition: Arc<Partition>,
@@ -158,7 +160,7 @@ async fn upload_snapshot(
     Ok(Answer::SnapshotStored(name))
 }
 
-/// Blocks.
+/// Reads the batches in `range` into one buffer. It blocks on the disk.
 fn read_log(partition: &Partition, range: Range<i64>) -> Result<Vec<u8>, ReplicationError> {
     let mut log = Vec::new();
     let mut next = range.start;

@@ -26,9 +26,9 @@ impl Tier {
 }
 
 impl PartitionUploader {
-    /// Makes the records below `end` due, as soon as they are stable.
+    /// Requests an upload of the records below `end` as soon as they are stable, and reports its progress.
     pub(in crate::tier) fn request_upload(&self, end: i64) -> Result<UploadProgress, ReplicationError> {
-        // With write caching, this is not the last stable offset that an upload may use. That one follows by itself.
+        // With write caching, an upload also waits for the sync. That comes by itself, so it does not count as blocked.
         let last_stable = self.partition.offsets()?.last_stable;
         let manifest = self.partition.remote.manifest(self.epoch);
 

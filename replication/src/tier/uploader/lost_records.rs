@@ -1,8 +1,10 @@
 //! Finds the objects with records that the log has lost, because they may be the only copy.
 //!
-//! A repair replaces lost batches by empty ones, as mirrors and compaction make them too. Without compaction, an object
-//! that is larger than its part of the log shows a loss, and stays. A compacted log can only replace all its objects, so
-//! a loss is a conflict. There, only the mark of `BatchHeader::is_loss` shows it.
+//! A repair replaces lost batches by empty ones, but mirrors and compaction write empty batches too. In a log without
+//! compaction, an object that is larger than the same offsets of the log reveals a loss, and is kept.
+//!
+//! A compacted log can only replace all its objects at once, so there a loss is a conflict. Only `BatchHeader::is_loss`
+//! reveals it.
 
 use std::ops::Range;
 
@@ -16,7 +18,7 @@ use crate::{
 };
 
 impl PartitionUploader {
-    /// Fails if an object with these lost offsets would replace their records.
+    /// Fails with a conflict if the bucket still has records of these lost offsets, which the upload would replace.
     pub(super) async fn require_no_uploaded_copy(
         &self,
         session: &ManifestSession,
@@ -84,7 +86,8 @@ impl PartitionUploader {
         Ok(false)
     }
 
-    /// Whether the manifest ends in lost records, whose leader epochs a repair has guessed, and fits the log before them.
+    /// Whether the manifest ends in lost offsets, and matches the log before them. The leader epochs of lost offsets are
+    /// a repair's guess, so they cannot be compared.
     pub(super) async fn fits_before_loss(&self, manifest: &Manifest) -> Result<bool, ReplicationError> {
         let offsets = self.offsets()?;
         let mut end = manifest.end;

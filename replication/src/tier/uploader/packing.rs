@@ -23,7 +23,7 @@ pub(super) struct PackedObject {
     pub(super) has_holes: bool,
     /// The offsets whose records a repair has lost.
     pub(super) losses: Vec<Range<i64>>,
-    /// As in the manifest, for one that ends with this object.
+    /// The values of `Manifest::last_crc` and `Manifest::cut` for a manifest that ends with this object.
     pub(super) last_crc: Option<u32>,
     pub(super) cut: BTreeMap<i64, CutTransaction>,
 }
@@ -44,7 +44,7 @@ impl PartitionUploader {
         Ok(if read.is_cut_short { max_bytes } else { read.bytes })
     }
 
-    /// `None` if the batch has just been deleted.
+    /// The header of the local batch that contains `offset`; `None` if it has just been deleted.
     pub(super) async fn header_at(&self, offset: i64) -> Result<Option<BatchHeader>, ReplicationError> {
         let partition = Arc::clone(&self.partition);
         let bytes = tasks::spawn_blocking(move || copy_to_buffer(read_log(&partition, offset..i64::MAX, 1)?));
@@ -112,7 +112,8 @@ impl PackedObject {
         Ok(())
     }
 
-    /// Below the last stable offset, a transaction that is open at `end` and not aborted is committed.
+    /// Marks the transactions that are open at `end` and abort later. The others commit, because only stable records are
+    /// uploaded.
     pub(super) fn note_aborted_transactions(&mut self, end: i64) {
         for aborted in &self.draft.aborted {
             if aborted.last_offset >= end

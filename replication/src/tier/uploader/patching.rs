@@ -14,7 +14,8 @@ use crate::{
 };
 
 impl PartitionUploader {
-    /// Covers the object's offsets from `from` on. Failed requests are an error, and no reason to give up a block.
+    /// Builds the replacement for the object's offsets from `from` on. A failed request is an error, and does not make a
+    /// block count as corrupt.
     pub(super) async fn patch(
         &self,
         archive: &Archive,
@@ -55,7 +56,7 @@ impl PartitionUploader {
         Ok(draft)
     }
 
-    /// Like `add_local`, but takes these batches where the log has lost them.
+    /// Like `add_local`, but takes the `uploaded` batches where the log has lost their records.
     async fn add_local_or_uploaded(
         &self,
         draft: &mut Draft,

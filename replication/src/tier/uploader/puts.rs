@@ -16,7 +16,7 @@ use crate::{
     bucket::Condition,
 };
 
-/// For an object whose failure would waste the upload of others.
+/// How often an object is sent, if its failure would waste the upload of others.
 pub(super) const PUT_ATTEMPTS: u32 = 4;
 
 /// An object that has its name, and is not sent until `request` is awaited.
@@ -38,7 +38,8 @@ impl<'a> InFlightPuts<'a> {
         }));
     }
 
-    /// Goes on sending during `work`, which may be waiting for their memory. Fails if an object does.
+    /// Awaits `work` and keeps sending meanwhile, because `work` may need the memory of these objects. Fails if an upload
+    /// fails.
     pub(super) async fn send_during<T>(
         &mut self,
         work: impl Future<Output = T>,
@@ -74,7 +75,7 @@ impl PartitionUploader {
         Ok(row)
     }
 
-    /// Like `put`, for [`InFlightPuts`].
+    /// Like `put`, but returns the request unsent, for [`InFlightPuts`].
     pub(super) fn prepare_session_put(
         &self,
         session: &mut ManifestSession,

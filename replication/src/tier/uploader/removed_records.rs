@@ -1,5 +1,6 @@
-//! The records that a trim or a lowered retention has deleted, while the bucket still keeps them: what there is, a copy
-//! from which a topic can be made, and their erasure. `crate::archive::removed` decides which are kept.
+//! Describes, copies and erases *removed records*: those that a trim or a lowered retention has deleted, and that the
+//! bucket keeps for the delete delay. A topic can be made from the copy. `crate::archive::removed` decides which are
+//! kept.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -56,8 +57,8 @@ impl Tier {
         })
     }
 
-    /// Writes the removed records and their manifest to the same partition of another topic's directory, and returns their
-    /// offsets. A repeat continues.
+    /// Copies the removed records, with a manifest, to the same partition in another topic's directory. Returns their
+    /// offsets. A repeated call continues the copy.
     pub fn copy_removed(&self, partition: &Arc<Partition>, directory: Uuid) -> Pending<Range<i64>> {
         let uploader = self.uploader(partition);
         let supervisor = Arc::clone(&self.supervisor);
@@ -78,7 +79,7 @@ impl PartitionUploader {
         }
     }
 
-    /// The manifest, and what it keeps once it has the latest trim.
+    /// The manifest, and its removed records as they will be once it has the latest trim.
     async fn current_removed(&self) -> Result<(Arc<Manifest>, removed::Removed), ReplicationError> {
         let manifest = match self.partition.remote.manifest(self.epoch) {
             Some(manifest) => manifest,
@@ -167,13 +168,14 @@ impl PartitionUploader {
             }
             puts.finish().await?;
 
-            // An append dissolves no page.
+            // An append makes no page of the manifest obsolete, so there is none to delete.
             (stored, _) = archive.put_manifest(target, &stored, manifest, self.write_stamp(writer)).await?;
         }
         Ok(stored.manifest.log_start..stored.manifest.end)
     }
 
-    /// The batches of `part` that are among the offsets `left`, or empty ones up to it if the offsets between were not kept.
+    /// The next object of a copy: the batches of `part` that are among the offsets `left`. If the offsets before `part`
+    /// were not kept, empty batches for those come first, as an object of their own.
     async fn draft_from(
         &self,
         archive: &Archive,
@@ -209,7 +211,8 @@ fn join_adjacent_rows(rows: &[Row]) -> Vec<Row> {
     parts
 }
 
-/// Moves the manifest's end behind the draft. A log cannot end within a batch, so the draft gets the offsets of its last one.
+/// Advances the manifest's end, epochs and open transactions past the draft. A log cannot end within a batch, so the
+/// draft's offsets are extended to the end of its last batch.
 fn extend_manifest(manifest: &mut Manifest, draft: Draft) -> Draft {
     let mut packed =
         PackedObject { draft, cut: std::mem::take(&mut manifest.cut), ..PackedObject::default() };

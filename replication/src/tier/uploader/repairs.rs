@@ -76,8 +76,10 @@ impl PartitionUploader {
         Ok(found)
     }
 
-    /// Keeps the objects with released records, and discards the others. The local log is then uploaded again.
-    /// Without a conflict, turns the first lost objects into a gap.
+    /// Resolves a conflict: keeps the objects with released records, and discards the others. The local log is then
+    /// uploaded again.
+    ///
+    /// If there is no conflict, replaces the first missing objects by a gap.
     pub(in crate::tier) async fn reset(&self, preview: bool) -> Result<Option<Reset>, ReplicationError> {
         let writer = self.resources.writer(self.epoch)?;
         let mut slot = self.lock_session().await?;
@@ -118,7 +120,7 @@ impl PartitionUploader {
         }
         manifest.trim_to(log_start, self.partition.now_ms());
 
-        // The objects with the tombstones would be discarded, and those with their keys kept.
+        // A reset would discard the objects with the tombstones, and keep those with the deleted keys.
         if !listed.may_be_released && self.partition.has_lost_start(&manifest) {
             return Err(would_revive_keys(listed, offsets.local_start));
         }

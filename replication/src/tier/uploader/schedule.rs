@@ -16,7 +16,7 @@ use crate::{
     tier::resources::SharedResources,
 };
 
-/// A full disk does not close an active segment below one part in this many of an object.
+/// A low disk releases the active segment only if it has at least the size of an object, divided by this.
 const MIN_ACTIVE_SEGMENT_DIVISOR: u64 = 64;
 /// See `PartitionUploader::releasable_end`.
 const OBJECTS_PER_HOUR_OF_DELAY: Threshold<usize> = Threshold::new("objects before a delay", 20..=1000);
@@ -58,7 +58,7 @@ impl UploadTriggers {
         self.interval.saturating_mul(10).min(Duration::from_secs(30))
     }
 
-    /// The delay has passed for all that happened up to this time.
+    /// The current time minus the delete delay. The delay has passed for everything up to this time.
     pub(super) fn passed_ms(self) -> i64 {
         self.now_ms.saturating_sub(self.delete_delay_ms)
     }
@@ -109,6 +109,7 @@ impl WorkPlan {
 }
 
 impl PartitionUploader {
+    /// Decides what a run would do now. It makes no request.
     pub(super) fn plan(
         &self,
         session: &ManifestSession,
@@ -126,7 +127,8 @@ impl PartitionUploader {
             return Ok(WorkPlan::default());
         }
 
-        // A repair that loses the start of a compacted log must not take it for released.
+        // Clear `may_be_released`, or a repair that loses the start of this compacted log would take those records for
+        // released.
         let has_become_backup =
             manifest.may_be_released && config.cleanup_policy.compact && log_start == offsets.local_start;
         let has_objects_to_delete =
@@ -214,7 +216,9 @@ impl PartitionUploader {
         cleaned_upto > manifest.compacted_upto.max(offsets.log_start)
     }
 
-    /// Released objects cannot be merged. The more a partition has, the longer its last small ones therefore stay local.
+    /// The offset up to which uploaded records may be released.
+    ///
+    /// Released objects cannot be merged, so the more objects a partition has, the longer its last small ones stay local.
     /// A quiet partition with a short local retention would otherwise get 100,000 objects a year.
     fn releasable_end(&self, manifest: &Manifest, now_ms: i64) -> Result<i64, ReplicationError> {
         let delay_hours = (manifest.rows.len() / OBJECTS_PER_HOUR_OF_DELAY.get()).min(MAX_DELAY_HOURS);
@@ -257,7 +261,7 @@ impl PartitionUploader {
         retention_start(&segments, &local, uploaded, now_ms)
     }
 
-    /// What a full disk releases: the older half of the closed segments, or else the active one.
+    /// The offset up to which a low disk releases records: the older half of the closed segments, or else the active one.
     fn low_disk_release_end(&self, config: &LogConfig, offsets: Offsets) -> Option<i64> {
         if !config.releases() || self.partition.is_internal() {
             return None;
@@ -276,6 +280,7 @@ impl PartitionUploader {
         is_large.then_some(offsets.last_stable)
     }
 
+    /// Makes a plan, and carries it out.
     pub(super) async fn run_plan(
         &self,
         session: &mut ManifestSession,
@@ -352,7 +357,7 @@ impl PartitionUploader {
         Ok(())
     }
 
-    /// A node that is catching up may have settings that no longer hold.
+    /// The topic's settings, as the controller confirms them. A node that is catching up may have stale ones.
     async fn confirmed_config(&self) -> Result<LogConfig, ReplicationError> {
         let image = self.resources.controller_client.confirmed_metadata().await;
         self.config_in(&*image.map_err(|_| unconfirmed())?)

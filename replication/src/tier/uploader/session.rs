@@ -26,7 +26,8 @@ use crate::{
 const MAX_SESSION_AGE: Threshold<Duration> =
     Threshold::new("upload session", Duration::from_secs(2)..=Duration::from_secs(86_400));
 
-/// A manifest that fits the log, and since whose loading no request has failed.
+/// A loaded manifest that matches the log, and the state of this leader's writes to it. A failed request ends the
+/// session.
 pub(super) struct ManifestSession {
     pub(super) archive: Archive,
     /// `None` in a clone.
@@ -36,11 +37,11 @@ pub(super) struct ManifestSession {
     pub(super) has_written: bool,
     /// The objects to delete after the next write of the manifest, unless that lists them.
     pub(super) objects_to_delete: BTreeSet<Name>,
-    /// The same for pages, which no later manifest lists again.
+    /// The manifest's pages to delete after its next write. No later manifest lists them again.
     pub(super) pages_to_delete: BTreeSet<Name>,
     /// Reported at the end of a run, so that a bucket which rejects deletes still takes uploads.
     pub(super) failed_delete: Option<ReplicationError>,
-    /// When the manifest last got all that was stable.
+    /// When the manifest last caught up with the last stable offset.
     pub(super) caught_up_at: Option<Instant>,
     loaded_at: Instant,
 }
@@ -67,7 +68,8 @@ impl ManifestSession {
         }
     }
 
-    /// A clone has to notice what the archive's owner deletes.
+    /// Whether the manifest should be loaded again. A clone does so in each upload interval, to notice what the archive's
+    /// owner deletes.
     pub(super) fn is_outdated(&self, triggers: UploadTriggers) -> bool {
         let max_age = if self.is_clone() { triggers.interval } else { MAX_SESSION_AGE.get() };
         self.loaded_at.elapsed() >= max_age
@@ -137,7 +139,7 @@ impl PartitionUploader {
             session.pages_to_delete.remove(&name);
         }
 
-        // A later leader may be about to list its objects.
+        // Spare the objects of a later leader, which may be about to add them to the manifest.
         let is_own_or_earlier = |name: &Name| (name.generation, name.epoch) <= (own.generation, own.epoch);
         session.objects_to_delete.retain(is_own_or_earlier);
         session.pages_to_delete.retain(is_own_or_earlier);
@@ -270,7 +272,7 @@ impl PartitionUploader {
         self.write_manifest(session, manifest).await
     }
 
-    /// Adds what the manifest says of the log, and checks it.
+    /// Fills in the fields that come from the log, and asserts that the manifest lists all released records.
     pub(super) fn complete_manifest(
         &self,
         session: &ManifestSession,
@@ -301,7 +303,7 @@ impl PartitionUploader {
         Writing { writer, now_ms: self.partition.now_ms() }
     }
 
-    /// The write of `commit_manifest`, for a complete manifest.
+    /// Writes a complete manifest, publishes it to the readers, and deletes the objects and pages that it has dropped.
     pub(super) async fn write_manifest(
         &self,
         session: &mut ManifestSession,

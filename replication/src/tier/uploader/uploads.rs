@@ -25,20 +25,20 @@ use crate::{
 const MAX_SMALL_OBJECTS: Threshold<usize> = Threshold::new("small objects", 2..=64);
 /// A long upload pauses after this time, so that its first records can be released.
 const MAX_UPLOAD_TIME: Duration = Duration::from_secs(10);
-/// With a backlog, further objects are begun for this long, and then the manifest lists them all.
+/// With a backlog, new objects are started for this long, and then one write of the manifest lists them all.
 const MANIFEST_WRITE_INTERVAL: Duration = Duration::from_secs(2);
 /// Why a compacted log that has lost its first segments can neither continue its objects nor replace them all.
 const UNKNOWN_TOMBSTONES: &str = "a repair did not find its first segments, and the bucket may lack tombstones that compaction has removed. \
     See manual/operate/repair.md#with-a-bucket";
 
-/// The part of the log that new objects get.
+/// The part of the log that is uploaded for one write of the manifest.
 #[derive(Clone, Copy)]
 struct UploadRange {
     from: i64,
-    /// They end at or after this offset, and at or before `max_end`.
+    /// The objects end at or after this offset, and at or before `max_end`.
     min_end: i64,
     max_end: i64,
-    /// Beyond `min_end`, only the records below this offset get an object that they do not fill.
+    /// Beyond `min_end`, an object that is not full is uploaded only if it begins below this offset.
     due_end: i64,
 }
 
@@ -48,7 +48,7 @@ struct ReservedObject<'a> {
     memory: Option<SemaphorePermit<'a>>,
 }
 
-/// How the upload of an extent has ended.
+/// How the upload of a range has ended.
 enum UploadOutcome {
     Committed,
     /// Given up: the log has holes, which the caller has rejected.
@@ -60,7 +60,8 @@ enum UploadOutcome {
 }
 
 impl PartitionUploader {
-    /// Uploads objects until nothing is due. Stops after a `MAX_UPLOAD_TIME`, unless an operator waits or all objects are replaced.
+    /// Uploads objects until nothing is due. Stops after `MAX_UPLOAD_TIME`, unless an operator waits or all objects are
+    /// replaced.
     pub(super) async fn upload(
         &self,
         session: &mut ManifestSession,
@@ -71,7 +72,8 @@ impl PartitionUploader {
         let begun = Instant::now();
         let log = self.partition.log();
         if log.cleaned_upto() > upload.stable {
-            // A compaction has ended meanwhile. Its holes stand for records up to there.
+            // A compaction has ended meanwhile. The records that replace those it removed may lie beyond `upload.stable`,
+            // and must be uploaded too.
             upload.stable = self.offsets()?.last_stable;
         }
 
@@ -178,7 +180,7 @@ impl PartitionUploader {
         coverage::mark_if("small objects are merged", || merges);
         let from = if merges { small_start } else { end };
 
-        // A part of a compacted log, or of a coordinator's, is no state that the partition has ever had.
+        // A compacted log, or a coordinator's, is uploaded whole: a part of it is a state that the partition never had.
         let is_all_or_nothing = upload.scope == UploadScope::ReplaceAll || self.partition.is_internal();
         let min_end = if is_all_or_nothing { upload.stable } else { end + 1 };
         Ok(UploadRange { from, min_end, max_end: upload.stable, due_end: upload.due_end })
@@ -223,7 +225,7 @@ impl PartitionUploader {
         Ok(())
     }
 
-    /// Replaces a bad object, as far as its records are local. Returns whether it has.
+    /// Replaces a missing or corrupt object, as far as its records are local. Returns whether it was replaced.
     pub(super) async fn upload_again(
         &self,
         session: &mut ManifestSession,
@@ -367,7 +369,8 @@ impl PartitionUploader {
                 return false;
             }
         }
-        // The cleaner skips a log with released records. Nor could that replace all its objects, as holes would demand.
+        // The cleaner skips a log with released records. Such a log also could not replace all its objects, as a hole
+        // would require.
         if self.partition.has_released() {
             return false;
         }
@@ -377,7 +380,7 @@ impl PartitionUploader {
             || (log.config().cleanup_policy.compact && self.partition.epoch_at(offset) != Some(self.epoch))
     }
 
-    /// Uploads an extent in place of the rows from its start on, and commits the manifest unless holes prevent that.
+    /// Uploads `range` in place of the rows from its start on, and commits the manifest unless holes prevent that.
     async fn upload_range(
         &self,
         session: &mut ManifestSession,
