@@ -1,12 +1,17 @@
 //! Protobuf schemas, as source text or as a `FileDescriptorProto` in base64.
 //!
 //! ```text
-//! text        source text -> descriptor, by protox          descriptor   base64 <-> descriptor
-//! link        descriptors -> pool, by prost-reflect         print        pool -> source text
-//! payload     validates records; `encode` and `json` convert them; `indexes` finds their message
+//! text        source text -> descriptor, by protox
+//! descriptor  base64 <-> descriptor
+//! link        descriptors -> pool, by prost-reflect
+//! print       pool -> source text
+//! payload     the operations on records, which `validate`, `encode` and `json` implement
+//! indexes     finds the message that a record names
+//! compare     checks compatibility
 //! ```
-//! The two libraries reject some files that protoc accepts, and have no limits. `text` and `adapt` rewrite such files for them, and
-//! `cost` counts their work before they start it.
+//!
+//! The two libraries reject some files that protoc accepts, and have no limits. `text` and `adapt` rewrite such files
+//! for them, and `cost` counts their work before they start it.
 
 mod adapt;
 mod builtin;
@@ -23,6 +28,9 @@ mod payload;
 mod print;
 mod text;
 mod tokens;
+mod validate;
+mod visit;
+mod wire_format;
 
 use alluvium_formats::records::json::encode_base64;
 use prost_reflect::{FileDescriptor, MessageDescriptor};
@@ -40,64 +48,54 @@ use crate::{
 };
 
 /// The file name that Confluent's clients give a schema.
-const ROOT: &str = "default";
+const ROOT_FILE: &str = "default";
 
 pub(crate) struct Protobuf {
-    /// Its messages are in the order of their indexes.
+    /// The linked schema. Its messages are in the order of their indexes.
     file: FileDescriptor,
     imports: Imports,
     indexes: Indexes,
     memory: usize,
+    /// Whether the schema was given as a descriptor, and not as source text.
     pub(crate) was_descriptor: bool,
-    /// The text, if it has options that no import defines. The descriptor lacks them.
-    unresolved: Option<String>,
+    /// The source text, if it has options that no import defines. `file` lacks those.
+    text_with_unknown_options: Option<String>,
 }
 
 impl Protobuf {
     pub(crate) fn parse(text: &str, dependencies: &Dependencies, origin: Origin) -> Result<Self, String> {
-        let parse = |mut cost: Cost| Self::parse_counting(without_bom(text), dependencies, &mut cost);
-        // The limits decide whether options are dropped, so a schema within them must be read as it was when it was new.
-        match parse(Cost::default()) {
-            Err(_) if origin == Origin::Stored => parse(Cost::unlimited()),
-            parsed => parsed,
-        }
-    }
+        let text = without_bom(text);
 
-    fn parse_counting(text: &str, dependencies: &Dependencies, cost: &mut Cost) -> Result<Self, String> {
-        // A descriptor is stored as text, so that text decides what it means.
-        let was_descriptor = is_descriptor(text);
-        let printed = if was_descriptor {
-            Some(link(text, dependencies, cost).map(|linked| print::file(&linked.file, &linked.imports))?)
-        } else {
-            None
-        };
-        let text = printed.as_deref().unwrap_or(text);
-        let Linked { file, imports, moves, lacks_options } = link(text, dependencies, cost)?;
-        Ok(Self {
-            indexes: Indexes::new(&file, moves),
-            file,
-            imports,
-            memory: cost.kept(),
-            was_descriptor,
-            unresolved: lacks_options.then(|| text.to_owned()),
-        })
+        // The limits decide whether options are dropped. A stored schema is therefore tried with them first, so that it
+        // is read as it was when it was new.
+        let limited = Self::parse_counting(text, dependencies, &mut Cost::default());
+        if limited.is_err() && origin == Origin::Stored {
+            return Self::parse_counting(text, dependencies, &mut Cost::unlimited());
+        }
+        limited
     }
 
     pub(crate) fn memory(&self) -> usize {
         self.memory
     }
 
+    /// The schema as source text, in a fixed layout.
     pub(crate) fn text(&self) -> String {
         print::file(&self.file, &self.imports)
     }
 
+    /// The text from which the fingerprint is computed.
     pub(crate) fn identity(&self) -> String {
-        self.unresolved.as_deref().map_or_else(|| self.text(), without_layout)
+        match &self.text_with_unknown_options {
+            Some(text) => collapse_whitespace(text),
+            None => self.text(),
+        }
     }
 
+    /// Like `identity`, but equal for spellings that differ only in their message indexes.
     pub(crate) fn identity_without_indexes(&self) -> String {
-        match &self.unresolved {
-            Some(text) => without_layout(normalized(text).as_ref().unwrap_or(text)),
+        match &self.text_with_unknown_options {
+            Some(text) => collapse_whitespace(normalized(text).as_ref().unwrap_or(text)),
             None => print::without_positions(&self.file, &self.imports),
         }
     }
@@ -106,30 +104,57 @@ impl Protobuf {
         print::with_imports(&self.file)
     }
 
+    /// The schema as a descriptor in base64.
     pub(crate) fn serialized(&self) -> String {
         let restored = adapt::restore(&self.file, &self.imports);
         encode_base64(&descriptor::with_options(&restored, &self.file.encode_to_vec()))
     }
+
+    fn parse_counting(text: &str, dependencies: &Dependencies, cost: &mut Cost) -> Result<Self, String> {
+        // A descriptor is stored as text, so it is printed first, and that text decides what it means.
+        let was_descriptor = is_descriptor(text);
+        let printed = if was_descriptor {
+            let linked = link(text, dependencies, cost)?;
+            Some(print::file(&linked.file, &linked.imports))
+        } else {
+            None
+        };
+        let text = printed.as_deref().unwrap_or(text);
+
+        let Linked { file, imports, moves, lacks_custom_options } = link(text, dependencies, cost)?;
+        Ok(Self {
+            indexes: Indexes::new(&file, moves),
+            file,
+            imports,
+            memory: cost.kept_bytes(),
+            was_descriptor,
+            text_with_unknown_options: lacks_custom_options.then(|| text.to_owned()),
+        })
+    }
 }
 
-fn without_layout(text: &str) -> String {
+/// Reads `input` as an encoded descriptor, which a fuzzer would not reach through base64.
+pub(crate) fn fuzz(input: &[u8]) {
+    let descriptor = encode_base64(input);
+    drop(normalized(&descriptor));
+    drop(normalized(&String::from_utf8_lossy(input)));
+
+    if let Ok(schema) = Protobuf::parse(&descriptor, &Vec::new(), Origin::New) {
+        drop(schema.serialized());
+    }
+}
+
+fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The messages of a file, nested ones too.
+/// All messages of a file, level by level.
 fn messages_of(file: &FileDescriptor) -> Vec<MessageDescriptor> {
-    let mut all: Vec<_> = file.messages().collect();
-    let mut at = 0;
-    while let Some(message) = all.get(at).cloned() {
-        all.extend(message.child_messages());
-        at += 1;
+    let mut messages: Vec<_> = file.messages().collect();
+    let mut next = 0;
+    while let Some(message) = messages.get(next).cloned() {
+        messages.extend(message.child_messages());
+        next += 1;
     }
-    all
-}
-
-/// Covers what a fuzzer would not reach through base64.
-pub(crate) fn fuzz(input: &[u8]) {
-    let descriptor = encode_base64(input);
-    drop([normalized(&descriptor), normalized(&String::from_utf8_lossy(input))]);
-    drop(Protobuf::parse(&descriptor, &Vec::new(), Origin::New).map(|it| it.serialized()));
+    messages
 }

@@ -8,212 +8,118 @@
 //! | lets a package that is not imported hide a type | type names with a dot are made absolute |
 //! | follows `import public` too little or exponentially often | `link` lists every visible file as a plain import |
 
-use std::collections::HashSet;
+use std::{collections::HashSet, mem};
 
 use prost_reflect::{
     FileDescriptor, Syntax,
-    prost_types::{
-        DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto, UninterpretedOption,
-    },
+    prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, UninterpretedOption},
 };
+
+use super::visit::{each_enum, each_message, each_options, each_type_name};
 
 /// The imports of a file as it declares them.
 pub(super) struct Imports {
     pub(super) names: Vec<String>,
-    /// Positions in `names`.
+    /// Indexes into `names`.
     pub(super) public: Vec<i32>,
     weak: Vec<i32>,
 }
 
 impl Imports {
+    /// Removes the imports from `file`.
     pub(super) fn take(file: &mut FileDescriptorProto) -> Self {
         Self {
-            names: std::mem::take(&mut file.dependency),
-            public: std::mem::take(&mut file.public_dependency),
-            weak: std::mem::take(&mut file.weak_dependency),
+            names: mem::take(&mut file.dependency),
+            public: mem::take(&mut file.public_dependency),
+            weak: mem::take(&mut file.weak_dependency),
         }
     }
 }
 
-pub(super) fn is_proto3(file: &FileDescriptor) -> bool {
-    file.syntax() == Syntax::Proto3 || file.file_descriptor_proto().source_code_info.is_some()
-}
-
-/// What the compiler derives from a field's name.
-pub(super) fn default_json_name(name: &str) -> String {
-    let mut words = name.split('_');
-    let capitalized =
-        |word: &str| word.get(..1).map_or(word.to_owned(), |first| first.to_ascii_uppercase() + &word[1..]);
-    words.next().map(str::to_owned).into_iter().chain(words.map(capitalized)).collect()
-}
-
-pub(super) fn json_name(field: &FieldDescriptorProto) -> String {
-    match &field.json_name {
-        Some(name) => name.strip_suffix(&format!("\0{}", field.number())).unwrap_or(name).to_owned(),
-        None => default_json_name(field.name()),
-    }
-}
-
-fn join(scope: &str, name: &str) -> String {
-    if scope.is_empty() { name.to_owned() } else { format!("{scope}.{name}") }
-}
-
-/// `a.b.c`, `a.b` and `a`.
-pub(super) fn scopes(name: &str) -> impl Iterator<Item = &str> {
-    std::iter::successors(Some(name), |it| Some(it.rsplit_once('.')?.0))
-}
-
-/// Visits each message with its full name.
-pub(super) fn each_message(
-    file: &mut FileDescriptorProto,
-    visit: &mut dyn FnMut(&str, &mut DescriptorProto),
-) {
-    fn within(
-        name: &mut String,
-        all: &mut [DescriptorProto],
-        visit: &mut dyn FnMut(&str, &mut DescriptorProto),
-    ) {
-        let outer = name.len();
-        for message in all {
-            name.extend([if outer == 0 { "" } else { "." }, message.name()]);
-            visit(name, message);
-            within(name, &mut message.nested_type, visit);
-            name.truncate(outer);
-        }
-    }
-    within(&mut file.package().to_owned(), &mut file.message_type, visit);
-}
-
-pub(super) fn each_enum(
-    file: &mut FileDescriptorProto,
-    visit: &mut dyn FnMut(&str, &mut EnumDescriptorProto),
-) {
-    for enumeration in &mut file.enum_type {
-        visit(file.package.as_deref().unwrap_or_default(), enumeration);
-    }
-    each_message(file, &mut |scope, message| {
-        for enumeration in &mut message.enum_type {
-            visit(scope, enumeration);
-        }
-    });
-}
-
-/// Visits the options of each part that has any, as source text gives them.
-pub(super) fn each_options(
-    file: &mut FileDescriptorProto,
-    visit: &mut dyn FnMut(&mut Vec<UninterpretedOption>),
-) {
-    macro_rules! of {
-        ($($owners:expr),+) => {{$(
-            for owner in $owners {
-                if let Some(options) = &mut owner.options {
-                    visit(&mut options.uninterpreted_option);
-                }
-            }
-        )+}};
-    }
-    of!(
-        file.service.iter_mut().flat_map(|it| &mut it.method),
-        &mut file.service,
-        &mut file.extension,
-        [&mut *file]
-    );
-    each_enum(file, &mut |_, it| of!(&mut it.value, [it]));
-    each_message(file, &mut |_, it| {
-        of!(&mut it.field, &mut it.extension, &mut it.oneof_decl, &mut it.extension_range, [it])
-    });
-}
-
-/// Visits each use of a type's name, with its scope.
-pub(super) fn each_type_name(file: &mut FileDescriptorProto, visit: &mut dyn FnMut(&str, &mut String)) {
-    fn names(fields: &mut [FieldDescriptorProto]) -> impl Iterator<Item = &mut String> {
-        fields.iter_mut().flat_map(|it| it.type_name.iter_mut().chain(&mut it.extendee))
-    }
-    let methods = file.service.iter_mut().flat_map(|it| &mut it.method);
-    for name in methods
-        .flat_map(|it| it.input_type.iter_mut().chain(&mut it.output_type))
-        .chain(names(&mut file.extension))
-    {
-        visit(file.package.as_deref().unwrap_or_default(), name);
-    }
-    each_message(file, &mut |scope, message| {
-        for name in names(&mut message.field).chain(names(&mut message.extension)) {
-            visit(scope, name);
-        }
-    });
-}
-
-/// Other registries accept options that no import defines, and such options do not affect the data. `feature_support` is newer
-/// than the built-in `descriptor.proto`.
+/// Drops the options that the built-in `descriptor.proto` does not define.
+///
+/// Other registries accept options that no import defines, and such options do not affect the data. `feature_support`
+/// is a standard option, but newer than the built-in file.
 pub(super) fn drop_custom_options(file: &mut FileDescriptorProto) {
-    each_options(file, &mut |all| {
-        all.retain(|it| it.name.iter().all(|it| !it.is_extension && it.name_part != "feature_support"))
-    });
+    let is_custom = |option: &UninterpretedOption| {
+        option.name.iter().any(|part| part.is_extension || part.name_part == "feature_support")
+    };
+    each_options(file, &mut |options| options.retain(|option| !is_custom(option)));
 }
 
+/// Resolves each relative type name that has a dot, by finding the innermost scope that has its first component.
+///
 /// `is_imported` tells whether a full name is a package or a type of a visible file.
 pub(super) fn make_names_absolute(file: &mut FileDescriptorProto, is_imported: &dyn Fn(&str) -> bool) {
-    let mut own: HashSet<String> = scopes(file.package()).map(str::to_owned).collect();
-    each_message(file, &mut |name, _| _ = own.insert(name.to_owned()));
-    each_enum(file, &mut |scope, it| _ = own.insert(join(scope, it.name())));
+    let mut declared: HashSet<String> = enclosing_scopes(file.package()).map(str::to_owned).collect();
+    each_message(file, &mut |name, _| _ = declared.insert(name.to_owned()));
+    each_enum(file, &mut |scope, enumeration| _ = declared.insert(qualified(scope, enumeration.name())));
+
     each_type_name(file, &mut |scope, name| {
-        let Some((first, _)) = name.split_once('.').filter(|it| !it.0.is_empty()) else { return };
-        let exists = |name: String| own.contains(&name) || is_imported(&name);
-        if let Some(outer) = scopes(scope).chain([""]).find(|it| exists(join(it, first))) {
-            *name = format!(".{}", join(outer, name));
+        let Some((first, _)) = name.split_once('.') else { return };
+        let is_absolute = first.is_empty();
+        if is_absolute {
+            return;
+        }
+
+        let found = enclosing_scopes(scope).chain([""]).find(|outer| {
+            let full_name = qualified(outer, first);
+            declared.contains(&full_name) || is_imported(&full_name)
+        });
+        if let Some(outer) = found {
+            *name = format!(".{}", qualified(outer, name));
         }
     });
 }
 
+/// Merges reserved ranges that overlap. If none do, they keep their order.
 pub(super) fn merge_reserved_ranges(file: &mut FileDescriptorProto) {
+    // The ranges of messages and of enums have different types.
     macro_rules! merge {
-        ($ranges:expr, $overlaps:path) => {{
+        ($ranges:expr, $is_before_end:path) => {{
             let mut merged = $ranges.clone();
-            merged.sort_by_key(|it| it.start());
-            merged.dedup_by(|next, last| {
-                $overlaps(&next.start(), &last.end()).then(|| last.end = last.end.max(next.end)).is_some()
+            merged.sort_by_key(|range| range.start());
+            merged.dedup_by(|next, previous| {
+                let overlaps = $is_before_end(&next.start(), &previous.end());
+                if overlaps {
+                    previous.end = previous.end.max(next.end);
+                }
+                overlaps
             });
+
             if merged.len() < $ranges.len() {
                 $ranges = merged;
             }
         }};
     }
+
     // Only the ranges of an enum include their end.
-    each_message(file, &mut |_, it| merge!(it.reserved_range, i32::lt));
-    each_enum(file, &mut |_, it| merge!(it.reserved_range, i32::le));
+    each_message(file, &mut |_, message| merge!(message.reserved_range, i32::lt));
+    each_enum(file, &mut |_, enumeration| merge!(enumeration.reserved_range, i32::le));
 }
 
-/// An encoded descriptor does not show the option that allows equal JSON names, so its printed text is checked instead.
+/// Applies the two rewrites for fields with similar names. `is_encoded` tells whether the file came as a descriptor.
 pub(super) fn allow_similar_names(file: &mut FileDescriptorProto, is_encoded: bool) -> Result<(), String> {
     let is_proto3 = file.syntax() == "proto3";
-    let mut has_similar_names = false;
+
+    let mut links_as_proto2 = false;
     each_message(file, &mut |_, message| {
-        let mut options =
-            message.options.iter().flat_map(|it| &it.uninterpreted_option).flat_map(|it| &it.name);
-        let allows_equal = !is_proto3
-            || is_encoded
-            || options.any(|it| it.name_part == "deprecated_legacy_json_field_conflicts");
-        let mut folded = HashSet::new();
-        let mut json_names = HashSet::new();
-        for field in &mut message.field {
-            has_similar_names |=
-                is_proto3 && !folded.insert(field.name().replace('_', "").to_ascii_lowercase());
-            let name = json_name(field);
-            let is_renamed = allows_equal && !json_names.insert(name.clone());
-            field.json_name = Some(if is_renamed { format!("{name}\0{}", field.number()) } else { name });
-        }
+        links_as_proto2 |= is_proto3 && has_similar_field_names(message);
+
+        // An encoded descriptor does not show the option that allows conflicts. Its printed text is checked instead.
+        let allows_conflicts = !is_proto3 || is_encoded || has_legacy_conflicts_option(message);
+        assign_json_names(message, allows_conflicts);
     });
-    file.syntax.take_if(|it| it.is_empty() || has_similar_names);
-    file.source_code_info = has_similar_names.then(Default::default);
-    let mut checked = Ok(());
-    each_enum(file, &mut |_, it| {
-        if has_similar_names && it.value.first().is_some_and(|it| it.number() != 0) {
-            checked = Err(format!("the first value of the proto3 enum '{}' must be 0", it.name()));
-        }
-    });
-    checked
+
+    if links_as_proto2 || file.syntax().is_empty() {
+        file.syntax = None;
+    }
+    file.source_code_info = links_as_proto2.then(Default::default);
+
+    if links_as_proto2 { check_proto3_enums(file) } else { Ok(()) }
 }
 
+/// Undoes the rewrites of the imports, the syntax and the JSON names.
 pub(super) fn restore(file: &FileDescriptor, imports: &Imports) -> FileDescriptorProto {
     let mut restored = FileDescriptorProto {
         dependency: imports.names.clone(),
@@ -223,10 +129,78 @@ pub(super) fn restore(file: &FileDescriptor, imports: &Imports) -> FileDescripto
         source_code_info: None,
         ..file.file_descriptor_proto().clone()
     };
+
     each_message(&mut restored, &mut |_, message| {
         for field in &mut message.field {
             field.json_name = Some(json_name(field));
         }
     });
     restored
+}
+
+/// Whether a file was written in proto3, even if it is linked as proto2.
+pub(super) fn is_proto3(file: &FileDescriptor) -> bool {
+    file.syntax() == Syntax::Proto3 || file.file_descriptor_proto().source_code_info.is_some()
+}
+
+/// A field's JSON name, without the suffix that makes it unique.
+pub(super) fn json_name(field: &FieldDescriptorProto) -> String {
+    match &field.json_name {
+        Some(name) => name.strip_suffix(&format!("\0{}", field.number())).unwrap_or(name).to_owned(),
+        None => default_json_name(field.name()),
+    }
+}
+
+/// The JSON name that the compiler derives from a field's name: `user_name` becomes `userName`.
+pub(super) fn default_json_name(name: &str) -> String {
+    let mut words = name.split('_');
+    let mut json_name = words.next().unwrap_or_default().to_owned();
+    for word in words {
+        let mut chars = word.chars();
+        json_name.extend(chars.next().map(|first| first.to_ascii_uppercase()));
+        json_name.push_str(chars.as_str());
+    }
+    json_name
+}
+
+/// For `a.b.c`, yields `a.b.c`, `a.b` and `a`.
+pub(super) fn enclosing_scopes(name: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(name), |scope| scope.rsplit_once('.').map(|(outer, _)| outer))
+}
+
+fn qualified(scope: &str, name: &str) -> String {
+    if scope.is_empty() { name.to_owned() } else { format!("{scope}.{name}") }
+}
+
+/// Whether two field names differ only in case and underscores.
+fn has_similar_field_names(message: &DescriptorProto) -> bool {
+    let mut seen = HashSet::new();
+    message.field.iter().any(|field| !seen.insert(field.name().replace('_', "").to_ascii_lowercase()))
+}
+
+fn has_legacy_conflicts_option(message: &DescriptorProto) -> bool {
+    let options = message.options.iter().flat_map(|options| &options.uninterpreted_option);
+    let mut name_parts = options.flat_map(|option| &option.name);
+    name_parts.any(|part| part.name_part == "deprecated_legacy_json_field_conflicts")
+}
+
+/// Gives each field an explicit JSON name. If conflicts are allowed, a repeated name gets a suffix.
+fn assign_json_names(message: &mut DescriptorProto, allows_conflicts: bool) {
+    let mut taken = HashSet::new();
+    for field in &mut message.field {
+        let name = json_name(field);
+        let needs_suffix = allows_conflicts && !taken.insert(name.clone());
+        field.json_name = Some(if needs_suffix { format!("{name}\0{}", field.number()) } else { name });
+    }
+}
+
+/// Applies a rule of proto3 that the library skips for a file that is linked as proto2.
+fn check_proto3_enums(file: &mut FileDescriptorProto) -> Result<(), String> {
+    let mut result = Ok(());
+    each_enum(file, &mut |_, enumeration| {
+        if enumeration.value.first().is_some_and(|first| first.number() != 0) {
+            result = Err(format!("the first value of the proto3 enum '{}' must be 0", enumeration.name()));
+        }
+    });
+    result
 }

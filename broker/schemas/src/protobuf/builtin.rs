@@ -1,48 +1,16 @@
-//! The imports that serializers expect every registry to know, besides `google/protobuf`. Only their field names, types and
-//! numbers matter here.
+//! The imports that serializers expect every registry to know, besides those in `google/protobuf`.
+//!
+//! Only their field names, types and numbers matter here, so their text is generated from short lists.
 
 const DAYS: &str = "MONDAY TUESDAY WEDNESDAY THURSDAY FRIDAY SATURDAY SUNDAY";
 const MONTHS: &str = "JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER";
 
-/// A message whose fields are numbered from 1.
-fn message(name: &str, fields: &str) -> String {
-    let fields: String =
-        fields.split(", ").zip(1..).map(|(field, number)| format!("{field} = {number};\n")).collect();
-    format!("message {name} {{\n{fields}}}\n")
-}
-
-fn enumeration(name: &str, unspecified: &str, values: &str) -> String {
-    let values: String =
-        values.split(' ').zip(1..).map(|(value, number)| format!("{value} = {number};\n")).collect();
-    format!("enum {name} {{\n{unspecified}_UNSPECIFIED = 0;\n{values}}}\n")
-}
-
-fn import(name: &str) -> String {
-    format!("import \"google/protobuf/{name}.proto\";\n")
-}
-
+/// The source text of the built-in file at `path`, if there is one.
 pub(super) fn text(path: &str) -> Option<String> {
     let (directory, _) = path.rsplit_once('/')?;
+
     let body = match path.strip_suffix(".proto")? {
-        "confluent/meta" => {
-            let targets = [
-                ("File", "file"),
-                ("Message", "message"),
-                ("Field", "field"),
-                ("Enum", "enum"),
-                ("EnumValue", "enum_value"),
-            ];
-            let options = targets.map(|(on, name)| {
-                format!("extend google.protobuf.{on}Options {{ Meta {name}_meta = 1088; }}\n")
-            });
-            import("descriptor")
-                + &message(
-                    "Meta",
-                    "string doc, map<string,string> params, repeated string tags, repeated Rule rules",
-                )
-                + &message("Rule", "string name, string doc, string expr, string sql")
-                + &options.concat()
-        }
+        "confluent/meta" => confluent_meta(),
         "confluent/type/decimal" => message("Decimal", "bytes value, uint32 precision, int32 scale"),
         "confluent/type/variant" => message("Variant", "bytes metadata, bytes value"),
         "confluent/types/decimal" => "import public \"confluent/type/decimal.proto\";\n".to_owned(),
@@ -54,15 +22,7 @@ pub(super) fn text(path: &str) -> Option<String> {
                 + &message("Color", "float red, float green, float blue, google.protobuf.FloatValue alpha")
         }
         "google/type/date" => message("Date", "int32 year, int32 month, int32 day"),
-        "google/type/datetime" => {
-            let fields =
-                "int32 year, int32 month, int32 day, int32 hours, int32 minutes, int32 seconds, int32 nanos";
-            let offset =
-                "oneof time_offset { google.protobuf.Duration utc_offset = 8; TimeZone time_zone = 9; } }";
-            import("duration")
-                + &message("DateTime", fields).replace('}', offset)
-                + &message("TimeZone", "string id, string version")
-        }
+        "google/type/datetime" => date_time(),
         "google/type/dayofweek" => enumeration("DayOfWeek", "DAY_OF_WEEK", DAYS),
         "google/type/decimal" => message("Decimal", "string value"),
         "google/type/expr" => {
@@ -96,5 +56,54 @@ pub(super) fn text(path: &str) -> Option<String> {
         }
         _ => return None,
     };
+
     Some(format!("syntax = \"proto3\";\npackage {};\n{body}", directory.replace('/', ".")))
+}
+
+/// `confluent/meta.proto`, which defines an option for each kind of part.
+fn confluent_meta() -> String {
+    let fields = "string doc, map<string,string> params, repeated string tags, repeated Rule rules";
+    let mut body = import("descriptor");
+    body += &message("Meta", fields);
+    body += &message("Rule", "string name, string doc, string expr, string sql");
+
+    let targets = [
+        ("File", "file"),
+        ("Message", "message"),
+        ("Field", "field"),
+        ("Enum", "enum"),
+        ("EnumValue", "enum_value"),
+    ];
+    for (target, name) in targets {
+        body += &format!("extend google.protobuf.{target}Options {{ Meta {name}_meta = 1088; }}\n");
+    }
+    body
+}
+
+fn date_time() -> String {
+    let fields = "int32 year, int32 month, int32 day, int32 hours, int32 minutes, int32 seconds, int32 nanos";
+    let oneof_and_brace =
+        "oneof time_offset { google.protobuf.Duration utc_offset = 8; TimeZone time_zone = 9; } }";
+
+    import("duration")
+        + &message("DateTime", fields).replace('}', oneof_and_brace)
+        + &message("TimeZone", "string id, string version")
+}
+
+/// A message whose `fields`, which are separated by commas, are numbered from 1.
+fn message(name: &str, fields: &str) -> String {
+    let fields: String =
+        fields.split(", ").zip(1..).map(|(field, number)| format!("{field} = {number};\n")).collect();
+    format!("message {name} {{\n{fields}}}\n")
+}
+
+/// An enum whose `values`, which are separated by spaces, follow a value `PREFIX_UNSPECIFIED`.
+fn enumeration(name: &str, prefix: &str, values: &str) -> String {
+    let values: String =
+        values.split(' ').zip(1..).map(|(value, number)| format!("{value} = {number};\n")).collect();
+    format!("enum {name} {{\n{prefix}_UNSPECIFIED = 0;\n{values}}}\n")
+}
+
+fn import(name: &str) -> String {
+    format!("import \"google/protobuf/{name}.proto\";\n")
 }

@@ -1,114 +1,107 @@
-//! Counts the memory and the steps that protox and prost-reflect will take, before they take them. The sizes are upper bounds,
-//! which the tests compare with the real allocations. A step is one turn of a search through a list.
+//! Counts the memory and the steps that protox and prost-reflect will take, before they take them.
+//!
+//! The sizes are upper bounds, which the tests compare with the real allocations. A step is one iteration of a search
+//! through a list. For each file, the linker calls `count_file`, `count_import`, `count_linking` and `count_options`.
 
+mod parsing;
 #[cfg(test)]
 mod tests;
 
-use std::sync::MutexGuard;
-
 use prost::Message;
-use prost_reflect::prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto};
+use prost_reflect::prost_types::{
+    DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto, UninterpretedOption,
+};
 
+pub(super) use self::parsing::token_bytes;
 use super::{
-    adapt::{each_enum, each_message, each_options, each_type_name},
     descriptor::largest_options,
-    payload::Walk,
-    tokens::{is_word, tokens},
+    tokens::tokens,
+    validate::Validator,
+    visit::{each_enum, each_message, each_options, each_type_name},
 };
 use crate::{
     limits::{DEPTH, NAME_BYTES, PARTS},
-    work::turn,
+    work::{Turn, turn},
 };
 
-/// For a schema with all its imports.
-const MEMORY: usize = 192 << 20;
-const STEPS: usize = 20_000_000;
+/// The limits for a schema with all its imports.
+const MAX_MEMORY_BYTES: usize = 192 << 20;
+const MAX_STEPS: usize = 20_000_000;
 
-/// What a pool holds for each part, besides names.
+/// The memory that a pool holds for each kind of part, besides its names.
 const FILE_BYTES: usize = 6000;
 const TYPE_BYTES: usize = 1700;
 const FIELD_BYTES: usize = 1000;
 const VALUE_BYTES: usize = 700;
 const RANGE_BYTES: usize = 200;
-/// The errors of one part. prost-reflect collects all before it returns.
+/// The errors of one part. prost-reflect collects all errors before it returns.
 const ERROR_BYTES: usize = 1000;
-/// One of protox's errors, while the list of them grows.
-const SYNTAX_ERROR_BYTES: usize = 400;
 /// A message in an option's value, while that option is interpreted or printed.
 const OPTION_BYTES: usize = 1200;
 
-/// What protox allocates for a token within `depth` brackets: its syntax tree, its descriptor and its source locations.
-pub(super) fn token_bytes(token: &str, depth: usize, is_in_value: bool) -> usize {
-    let locations = |count: usize| count * (300 + 8 * depth);
-    let parsed = match token {
-        // After an error, protox resumes at these words, even within a value.
-        "message" | "enum" | "option" | "import" | "package" | "service" | "extend" => 600,
-        // A number is printed again without its exponent.
-        _ if is_in_value => {
-            100 + if token.parse::<f64>().is_ok() && token.contains(['e', 'E']) { 1000 } else { 0 }
-        }
-        "{" => 2500 + locations(2),
-        "=" => 800 + locations(4),
-        "," | "reserved" | "extensions" | "rpc" => 400 + locations(4),
-        "optional" | "repeated" | "required" | "stream" => locations(1),
-        _ if token.starts_with(|it: char| it.is_ascii_alphanumeric() || it == ';') => 30,
-        _ => 250,
-    };
-    parsed + SYNTAX_ERROR_BYTES * lexical_errors(token)
-}
-
-/// At least the errors that protox collects for a token: for a letter behind a number, or for a stray character.
-fn lexical_errors(token: &str) -> usize {
-    match token.as_bytes() {
-        [b'0'..=b'9' | b'.', ..] => {
-            token.split(|it: char| it.is_ascii_digit() || it == '.').filter(|it| !it.is_empty()).count()
-        }
-        [first, ..] if is_word(*first) || b"\"'(){}[]<>,:;=+-/".contains(first) => 0,
-        _ => token.len(),
-    }
-}
-
+/// The cost of linking one schema so far.
 #[derive(Default)]
 pub(super) struct Cost {
     is_unlimited: bool,
-    kept: usize,
-    /// The most that was in use at once.
-    peak: usize,
-    turn: Option<MutexGuard<'static, ()>>,
-    /// What linking the current file needs besides.
-    linking: usize,
+    /// The memory that the pool keeps.
+    kept_bytes: usize,
+    /// The most memory that was in use at once.
+    peak_bytes: usize,
+    turn: Turn,
+    /// The memory that linking the current file needs temporarily.
+    linking_bytes: usize,
     steps: usize,
     files: usize,
     extensions: usize,
-    /// The maxima in all files so far.
+    maxima: Maxima,
+}
+
+/// The largest values in all files so far. They bound what one operation of the libraries can cost.
+#[derive(Default)]
+struct Maxima {
+    /// The length of a full name.
     name_bytes: usize,
+    /// The number of scopes in which a name is looked up.
     scopes: usize,
+    /// The reserved and extension ranges of a message.
     ranges: usize,
     enum_values: usize,
     /// The steps for setting one field: the other fields of its oneof are cleared, and its default is copied.
-    assignment: usize,
+    assignment_steps: usize,
 }
 
-/// The size of one file.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Size {
-    parts: usize,
-    bytes: usize,
-    type_name: usize,
-}
+impl Maxima {
+    fn note_names<'a>(&mut self, scope: &str, names: impl Iterator<Item = &'a str>) {
+        let longest = names.map(str::len).max().unwrap_or(0);
+        self.name_bytes = self.name_bytes.max(scope.len() + longest);
+        self.scopes = self.scopes.max(2 + scope_depth(scope));
+    }
 
-impl Size {
-    /// Every part stores its full name and its path twice, so long names multiply.
-    fn add(&mut self, count: usize, bytes: usize, scope: &str) {
-        self.parts += count;
-        if count > 0 {
-            self.bytes += count * (bytes + 2 * scope.len() + 16 * depth(scope));
-        }
+    /// The steps for trying a name in each scope.
+    fn lookup_steps(&self) -> usize {
+        self.scopes * (10 + self.name_bytes / 8)
     }
 }
 
-fn depth(scope: &str) -> usize {
-    if scope.len() > NAME_BYTES { 0 } else { 1 + scope.bytes().filter(|it| *it == b'.').count() }
+#[derive(Clone, Copy, Default)]
+pub(super) struct FileSize {
+    parts: usize,
+    bytes: usize,
+    longest_type_name: usize,
+}
+
+impl FileSize {
+    /// Adds `count` parts in `scope`. Each part stores its full name and its path twice, so long names multiply.
+    fn add_parts(&mut self, count: usize, bytes_each: usize, scope: &str) {
+        self.parts += count;
+        if count > 0 {
+            self.bytes += count * (bytes_each + scope_bytes(scope));
+        }
+    }
+
+    fn note_type_name(&mut self, length: usize) {
+        self.longest_type_name = self.longest_type_name.max(length);
+    }
 }
 
 impl Cost {
@@ -117,208 +110,286 @@ impl Cost {
         Self { is_unlimited: true, ..Self::default() }
     }
 
-    pub(super) fn kept(&self) -> usize {
-        self.kept
+    pub(super) fn kept_bytes(&self) -> usize {
+        self.kept_bytes
     }
 
-    /// The pool was dropped.
+    /// Starts counting anew, after the pool was dropped. The peak and the turn remain.
     pub(super) fn restart(&mut self) {
         *self = Self {
             is_unlimited: self.is_unlimited,
-            peak: self.peak,
+            peak_bytes: self.peak_bytes,
             turn: self.turn.take(),
             ..Self::default()
         };
     }
 
-    /// Counts memory that is freed before the next call.
-    pub(super) fn borrow(&mut self, bytes: usize) -> Result<(), String> {
-        if self.kept + bytes > MEMORY && !self.is_unlimited {
+    /// Counts memory that is freed before the next call, and waits for a turn if the total requires one.
+    pub(super) fn count_temporary(&mut self, bytes: usize) -> Result<(), String> {
+        let total_bytes = self.kept_bytes + bytes;
+        if total_bytes > MAX_MEMORY_BYTES && !self.is_unlimited {
             return Err(format!(
                 "it needs more than {} MiB of memory with its imports: split it",
-                MEMORY >> 20
+                MAX_MEMORY_BYTES >> 20
             ));
         }
-        self.peak = self.peak.max(self.kept + bytes);
-        self.turn = self.turn.take().or_else(|| turn(self.peak));
+
+        self.peak_bytes = self.peak_bytes.max(total_bytes);
+        if self.turn.is_none() {
+            self.turn = turn(self.peak_bytes);
+        }
         Ok(())
     }
 
-    fn keep(&mut self, bytes: usize) -> Result<(), String> {
-        self.borrow(bytes).map(|()| self.kept += bytes)
-    }
-
-    fn take(&mut self, steps: usize, cause: &str) -> Result<(), String> {
-        self.steps += steps;
-        if self.steps > STEPS && !self.is_unlimited {
-            Err(format!("it takes too many steps to check its {cause}"))
-        } else {
-            Ok(())
-        }
-    }
-
-    pub(super) fn decode_descriptor(&mut self, bytes: usize, walk: &Walk) -> Result<(), String> {
-        self.borrow(8 * bytes + 100 * walk.values + 1000 * walk.messages)
-    }
-
-    pub(super) fn import(&mut self, name: &str, is_new: bool) -> Result<(), String> {
-        self.keep(if is_new { 150 + 3 * name.len() } else { 0 })?;
-        self.take(40 + name.len() / 8 + if is_new { self.lookup() } else { 0 }, "imports")
-    }
-
-    /// The steps for trying a name in each scope.
-    fn lookup(&self) -> usize {
-        self.scopes * (10 + self.name_bytes / 8)
+    /// Counts the decoding of a descriptor of `bytes`, which `validator` has checked.
+    pub(super) fn count_decoding(&mut self, bytes: usize, validator: &Validator) -> Result<(), String> {
+        self.count_temporary(8 * bytes + 100 * validator.values + 1000 * validator.messages)
     }
 
     /// Counts the parts of a file, before its imports are read.
-    pub(super) fn hold(&mut self, file: &mut FileDescriptorProto) -> Result<Size, String> {
-        let package = file.package();
-        let bytes = FILE_BYTES + 6 * file.encoded_len() + RANGE_BYTES * file.dependency.len();
-        let mut size = Size {
-            parts: 0,
-            bytes: bytes + depth(package) * (RANGE_BYTES + package.len()),
-            type_name: package.len(),
-        };
-        size.add(file.extension.len(), TYPE_BYTES + package.len(), package);
-        self.files += 1;
-        self.extensions += file.extension.len();
-        self.note_names(package, file.extension.iter().map(|it| it.name()));
-        for service in &file.service {
-            size.add(1 + service.method.len(), FIELD_BYTES + 2 * service.name().len(), package);
-            size.type_name = size.type_name.max(package.len() + service.name().len());
-        }
+    pub(super) fn count_file(&mut self, file: &mut FileDescriptorProto) -> Result<FileSize, String> {
+        let mut size = self.count_top_level(file);
         let mut steps = 0;
-        each_message(file, &mut |name, message| steps += self.hold_message(name, message, &mut size));
-        each_enum(file, &mut |scope, it| {
-            size.add(1, TYPE_BYTES, scope);
-            size.add(it.value.len(), VALUE_BYTES, scope);
-            size.add(it.reserved_range.len(), RANGE_BYTES, "");
-            size.bytes += RANGE_BYTES * it.reserved_name.len();
-            size.type_name = size.type_name.max(scope.len() + it.name().len());
-            self.note_names(scope, it.value.iter().map(|it| it.name()).chain([it.name()]));
-            self.enum_values = self.enum_values.max(it.value.len());
-            // The values are sorted by insertion.
-            steps += it.value.len() * (it.reserved_range.len() + it.value.len() / 256);
-        });
-        if size.parts > PARTS || size.type_name > NAME_BYTES {
+        each_message(file, &mut |name, message| steps += self.count_message(name, message, &mut size));
+        each_enum(file, &mut |scope, enumeration| steps += self.count_enum(scope, enumeration, &mut size));
+        if size.parts > PARTS || size.longest_type_name > NAME_BYTES {
             return Err(format!(
                 "a file may have {PARTS} messages, fields and values, and type names of {NAME_BYTES} bytes"
             ));
         }
+
         // Until they are interpreted, options are held as they were parsed.
-        each_options(file, &mut |all| {
-            size.bytes += all.iter().map(|it| 600 + 150 * it.name.len()).sum::<usize>()
+        each_options(file, &mut |options| {
+            size.bytes += options.iter().map(|option| 600 + 150 * option.name.len()).sum::<usize>();
         });
-        self.take(steps, "numbers against their reserved and extension ranges")?;
-        self.keep(size.bytes).map(|()| size)
+
+        self.take_steps(steps, "numbers against their reserved and extension ranges")?;
+        self.count_kept(size.bytes)?;
+        Ok(size)
     }
 
-    /// Returns the steps for checking the numbers of its fields.
-    fn hold_message(&mut self, name: &str, message: &DescriptorProto, size: &mut Size) -> usize {
-        if size.bytes > MEMORY && !self.is_unlimited {
-            return 0;
+    /// Counts a file that an import makes visible. `is_new` is false if an earlier import has done so already.
+    pub(super) fn count_import(&mut self, name: &str, is_new: bool) -> Result<(), String> {
+        let mut bytes = 0;
+        let mut steps = 40 + name.len() / 8;
+        if is_new {
+            bytes += 150 + 3 * name.len();
+            steps += self.maxima.lookup_steps();
         }
-        size.add(1, TYPE_BYTES, name);
-        size.add(message.field.len(), FIELD_BYTES, name);
-        size.add(message.extension.len(), TYPE_BYTES + name.len(), name);
-        size.add(message.reserved_range.len(), RANGE_BYTES, "");
-        size.bytes += RANGE_BYTES * (message.reserved_name.len() + message.extension_range.len());
-        size.bytes += message.oneof_decl.len() * (VALUE_BYTES + 2 * name.len() + 16 * depth(name));
-        size.type_name = size.type_name.max(name.len());
-        self.note_names(name, message.field.iter().chain(&message.extension).map(|it| it.name()));
-        self.extensions += message.extension.len();
-        let alternatives =
-            message.field.iter().filter(|it| it.oneof_index.is_some() && !it.proto3_optional());
-        self.assignment = self.assignment.max(4 * alternatives.count());
-        let ranges = message.reserved_range.len() + message.extension_range.len();
-        self.ranges = self.ranges.max(ranges);
-        message.field.len() * ranges
+
+        self.count_kept(bytes)?;
+        self.take_steps(steps, "imports")
     }
 
-    fn note_names<'a>(&mut self, scope: &str, names: impl Iterator<Item = &'a str>) {
-        self.name_bytes = self.name_bytes.max(scope.len() + names.map(str::len).max().unwrap_or(0));
-        self.scopes = self.scopes.max(2 + depth(scope));
-    }
-
-    /// Counts what depends on the imports of a file.
-    pub(super) fn link(&mut self, file: &mut FileDescriptorProto, size: Size) -> Result<(), String> {
-        let mut names = 0;
-        // After an error, each package is searched in all files.
-        let mut lookups = depth(file.package()) * self.files;
+    /// Counts the work that depends on the imports of a file.
+    pub(super) fn count_linking(
+        &mut self,
+        file: &mut FileDescriptorProto,
+        size: FileSize,
+    ) -> Result<(), String> {
+        // After an error, each package is searched for in all files.
+        let mut lookup_steps = scope_depth(file.package()) * self.files;
+        let mut type_names = 0;
         each_type_name(file, &mut |scope, name| {
-            names += 1;
-            lookups += if name.starts_with('.') {
-                0
-            } else {
-                (2 + depth(scope)) * (10 + (scope.len() + name.len()) / 8)
-            };
+            type_names += 1;
+            if !name.starts_with('.') {
+                lookup_steps += (2 + scope_depth(scope)) * (10 + (scope.len() + name.len()) / 8);
+            }
         });
-        self.take(lookups, "type names in their scopes")?;
-        let mut searches = 0;
-        let mut count = |it: &FieldDescriptorProto| {
-            searches += it.extendee.as_ref().map_or(0, |_| self.ranges);
-            searches +=
-                it.type_name.as_ref().and(it.default_value.as_ref()).map_or(0, |_| 2 * self.enum_values);
-            self.assignment = self.assignment.max(it.default_value().len() / 256);
-        };
+        self.take_steps(lookup_steps, "type names in their scopes")?;
+
+        let mut field_steps = 0;
         for extension in &file.extension {
-            count(extension);
+            field_steps += self.count_field(extension);
         }
         each_message(file, &mut |_, message| {
             for field in message.field.iter().chain(&message.extension) {
-                count(field);
+                field_steps += self.count_field(field);
             }
         });
-        self.take(searches, "extensions and defaults")?;
-        self.keep(names * 4 * self.name_bytes.min(NAME_BYTES))?;
-        self.linking = size.bytes + size.parts * (ERROR_BYTES + 6 * file.name().len());
-        self.borrow(self.linking)
+        self.take_steps(field_steps, "extensions and defaults")?;
+
+        self.count_kept(type_names * 4 * self.maxima.name_bytes.min(NAME_BYTES))?;
+        self.linking_bytes = size.bytes + size.parts * (ERROR_BYTES + 6 * file.name().len());
+        self.count_temporary(self.linking_bytes)
     }
 
-    pub(super) fn interpret_options(
+    /// Counts the interpretation of a file's options. `encoded` is the file's encoding, if it came as a descriptor.
+    pub(super) fn count_options(
         &mut self,
         file: &mut FileDescriptorProto,
         encoded: Option<&[u8]>,
     ) -> Result<(), String> {
-        let mut values = encoded.map_or(0, |it| it.len().saturating_sub(file.encoded_len()) / 2);
-        let mut largest = encoded.map_or(0, |it| largest_options(it) / 2);
-        let mut lookups = 0;
-        let mut deepest = 0;
-        each_options(file, &mut |all| {
-            let before = values;
-            for option in all {
-                let mut depth = option.name.len();
-                values += depth;
-                deepest = deepest.max(depth);
-                lookups += option
-                    .name
-                    .iter()
-                    .filter(|it| it.is_extension)
-                    .map(|it| 1 + it.name_part.len() / 64)
-                    .sum::<usize>();
-                for token in tokens(option.aggregate_value()) {
-                    depth = (depth + usize::from(matches!(token.text, "{" | "<")))
-                        .saturating_sub(matches!(token.text, "}" | ">").into());
-                    deepest = deepest.max(depth);
-                    values += usize::from(matches!(token.text, "{" | "<" | ":" | "," | "["));
-                }
-            }
-            largest = largest.max(values - before);
-        });
-        if deepest >= DEPTH - 1 {
+        let mut options = OptionCounts::default();
+        if let Some(encoded) = encoded {
+            // Decoding has dropped the custom options, each of whose values takes two bytes or more.
+            options.values = encoded.len().saturating_sub(file.encoded_len()) / 2;
+            options.most_values_per_part = largest_options(encoded) / 2;
+        }
+        each_options(file, &mut |of_part| options.add_part(of_part));
+        if options.depth >= DEPTH - 1 {
             return Err(format!("an option is nested more than {DEPTH} levels deep"));
         }
-        self.take(
-            lookups * self.lookup() + values * (self.extensions + self.assignment + 4 * deepest),
+
+        let steps_per_value = self.extensions + self.maxima.assignment_steps + 4 * options.depth;
+        self.take_steps(
+            options.lookups * self.maxima.lookup_steps() + options.values * steps_per_value,
             "options",
         )?;
-        // Printing names each value's field, and an error its file.
-        self.borrow(
-            self.linking
-                + largest * OPTION_BYTES
-                + values * 6 * self.name_bytes
-                + lookups * 3 * file.name().len(),
-        )
+
+        // Printing names the field of each value, and an error names its file.
+        let name_bytes =
+            options.values * 6 * self.maxima.name_bytes + options.lookups * 3 * file.name().len();
+        self.count_temporary(self.linking_bytes + options.most_values_per_part * OPTION_BYTES + name_bytes)
     }
+
+    /// Counts the file itself, and its top-level extensions and services.
+    fn count_top_level(&mut self, file: &FileDescriptorProto) -> FileSize {
+        let package = file.package();
+        let file_bytes = FILE_BYTES + 6 * file.encoded_len() + RANGE_BYTES * file.dependency.len();
+        let package_bytes = scope_depth(package) * (RANGE_BYTES + package.len());
+        let mut size =
+            FileSize { parts: 0, bytes: file_bytes + package_bytes, longest_type_name: package.len() };
+        self.files += 1;
+
+        size.add_parts(file.extension.len(), TYPE_BYTES + package.len(), package);
+        self.extensions += file.extension.len();
+        self.maxima.note_names(package, file.extension.iter().map(|extension| extension.name()));
+
+        for service in &file.service {
+            size.add_parts(1 + service.method.len(), FIELD_BYTES + 2 * service.name().len(), package);
+            size.note_type_name(package.len() + service.name().len());
+        }
+        size
+    }
+
+    /// Adds a message to `size`, and returns the steps for checking the numbers of its fields.
+    fn count_message(&mut self, name: &str, message: &DescriptorProto, size: &mut FileSize) -> usize {
+        // The file will be rejected anyway.
+        if size.bytes > MAX_MEMORY_BYTES && !self.is_unlimited {
+            return 0;
+        }
+
+        size.add_parts(1, TYPE_BYTES, name);
+        size.add_parts(message.field.len(), FIELD_BYTES, name);
+        size.add_parts(message.extension.len(), TYPE_BYTES + name.len(), name);
+        size.add_parts(message.reserved_range.len(), RANGE_BYTES, "");
+        size.bytes += RANGE_BYTES * (message.reserved_name.len() + message.extension_range.len());
+        size.bytes += message.oneof_decl.len() * (VALUE_BYTES + scope_bytes(name));
+        size.note_type_name(name.len());
+
+        self.extensions += message.extension.len();
+        self.maxima
+            .note_names(name, message.field.iter().chain(&message.extension).map(|field| field.name()));
+
+        let in_oneofs =
+            message.field.iter().filter(|field| field.oneof_index.is_some() && !field.proto3_optional());
+        self.maxima.assignment_steps = self.maxima.assignment_steps.max(4 * in_oneofs.count());
+
+        let ranges = message.reserved_range.len() + message.extension_range.len();
+        self.maxima.ranges = self.maxima.ranges.max(ranges);
+        message.field.len() * ranges
+    }
+
+    /// Adds an enum to `size`, and returns the steps for checking and sorting its values.
+    fn count_enum(&mut self, scope: &str, enumeration: &EnumDescriptorProto, size: &mut FileSize) -> usize {
+        let values = enumeration.value.len();
+        size.add_parts(1, TYPE_BYTES, scope);
+        size.add_parts(values, VALUE_BYTES, scope);
+        size.add_parts(enumeration.reserved_range.len(), RANGE_BYTES, "");
+        size.bytes += RANGE_BYTES * enumeration.reserved_name.len();
+        size.note_type_name(scope.len() + enumeration.name().len());
+
+        let value_names = enumeration.value.iter().map(|value| value.name());
+        self.maxima.note_names(scope, value_names.chain([enumeration.name()]));
+        self.maxima.enum_values = self.maxima.enum_values.max(values);
+
+        // The library uses an insertion sort.
+        values * (enumeration.reserved_range.len() + values / 256)
+    }
+
+    /// Returns the steps for checking an extension's number against the ranges, and for finding an enum's default.
+    fn count_field(&mut self, field: &FieldDescriptorProto) -> usize {
+        self.maxima.assignment_steps = self.maxima.assignment_steps.max(field.default_value().len() / 256);
+
+        let mut steps = 0;
+        if field.extendee.is_some() {
+            steps += self.maxima.ranges;
+        }
+        if field.type_name.is_some() && field.default_value.is_some() {
+            steps += 2 * self.maxima.enum_values;
+        }
+        steps
+    }
+
+    fn count_kept(&mut self, bytes: usize) -> Result<(), String> {
+        self.count_temporary(bytes)?;
+        self.kept_bytes += bytes;
+        Ok(())
+    }
+
+    /// Counts the steps for checking `what`.
+    fn take_steps(&mut self, steps: usize, what: &str) -> Result<(), String> {
+        self.steps += steps;
+        if self.steps > MAX_STEPS && !self.is_unlimited {
+            return Err(format!("it takes too many steps to check its {what}"));
+        }
+        Ok(())
+    }
+}
+
+/// The size of all options in a file.
+#[derive(Default)]
+struct OptionCounts {
+    values: usize,
+    most_values_per_part: usize,
+    /// The lookups of extensions by name. A long name counts as several.
+    lookups: usize,
+    /// The deepest nesting of an option's name and value.
+    depth: usize,
+}
+
+impl OptionCounts {
+    fn add_part(&mut self, options: &[UninterpretedOption]) {
+        let values_before = self.values;
+        for option in options {
+            self.add_option(option);
+        }
+        self.most_values_per_part = self.most_values_per_part.max(self.values - values_before);
+    }
+
+    fn add_option(&mut self, option: &UninterpretedOption) {
+        let extension_names = option.name.iter().filter(|part| part.is_extension);
+        self.lookups += extension_names.map(|part| 1 + part.name_part.len() / 64).sum::<usize>();
+
+        let mut depth = option.name.len();
+        self.values += depth;
+        self.depth = self.depth.max(depth);
+
+        for token in tokens(option.aggregate_value()) {
+            match token.text {
+                "{" | "<" => {
+                    depth += 1;
+                    self.values += 1;
+                    self.depth = self.depth.max(depth);
+                }
+                "}" | ">" => depth = depth.saturating_sub(1),
+                ":" | "," | "[" => self.values += 1,
+                _ => {}
+            }
+        }
+    }
+}
+
+/// The memory that its scope adds to each part.
+fn scope_bytes(scope: &str) -> usize {
+    2 * scope.len() + 16 * scope_depth(scope)
+}
+
+/// The number of components in a full name. A name that is too long will be rejected, so it is not scanned.
+fn scope_depth(scope: &str) -> usize {
+    if scope.len() > NAME_BYTES {
+        return 0;
+    }
+    1 + scope.bytes().filter(|byte| *byte == b'.').count()
 }

@@ -1,4 +1,6 @@
-//! Encoded descriptors. A decoded `FileDescriptorProto` lacks the custom options, so those are copied between encodings.
+//! Decodes and encodes descriptors.
+//!
+//! A decoded `FileDescriptorProto` lacks the custom options. To keep those, some functions here work on the encoding.
 
 use std::collections::HashMap;
 
@@ -12,38 +14,47 @@ use prost_reflect::{
 use super::{
     cost::Cost,
     mapping::well_known,
-    payload::{Entry, Walk, entries, put_sized},
+    validate::Validator,
+    wire_format::{entries, put_sized},
 };
 use crate::source::without_bom;
 
-const FILE: &str = "google.protobuf.FileDescriptorProto";
+const FILE_DESCRIPTOR: &str = "google.protobuf.FileDescriptorProto";
+
 /// Field numbers in `descriptor.proto`.
 pub(super) const MESSAGE_TYPE: u32 = 4;
 pub(super) const NESTED_TYPE: u32 = 3;
 const SOURCE_CODE_INFO: u32 = 9;
 
-pub(super) fn bytes_of(text: &str) -> Option<Vec<u8>> {
-    decode_base64(without_bom(text).trim()).filter(|it| !it.is_empty())
-}
-
 /// Whether a Protobuf schema is a descriptor in base64, and not source text.
 pub fn is_descriptor(text: &str) -> bool {
-    bytes_of(text).is_some()
+    from_base64(text).is_some()
 }
 
+/// The encoded descriptor in a schema's text. `None` if the schema is source text.
+pub(super) fn from_base64(text: &str) -> Option<Vec<u8>> {
+    decode_base64(without_bom(text).trim()).filter(|bytes| !bytes.is_empty())
+}
+
+/// Decodes a descriptor without its source information, after counting the memory that this takes.
 pub(super) fn decode(bytes: &[u8], cost: &mut Cost) -> Result<FileDescriptorProto, String> {
     let malformed = |reason: String| format!("it is neither source text nor a descriptor: {reason}");
-    let mut bare = Vec::new();
+
+    let mut stripped = Vec::new();
     for entry in entries(bytes) {
-        let entry = entry.map_err(|it| malformed(it.into()))?;
+        let entry = entry.map_err(|mismatch| malformed(mismatch.into()))?;
         if entry.number != SOURCE_CODE_INFO {
-            entry.put(&mut bare);
+            entry.put(&mut stripped);
         }
     }
-    let mut walk = Walk::new(bare.len());
-    walk.message(Some(&well_known(FILE)), &mut &bare[..], None, 0).map_err(|it| malformed(it.into()))?;
-    cost.decode_descriptor(bytes.len(), &walk)?;
-    let file = FileDescriptorProto::decode(&bare[..]).map_err(|it| malformed(it.to_string()))?;
+
+    let mut validator = Validator::new(stripped.len());
+    validator
+        .check(&well_known(FILE_DESCRIPTOR), &stripped, 0)
+        .map_err(|mismatch| malformed(mismatch.into()))?;
+    cost.count_decoding(bytes.len(), &validator)?;
+
+    let file = FileDescriptorProto::decode(&stripped[..]).map_err(|error| malformed(error.to_string()))?;
     match file.syntax() {
         "" | "proto2" | "proto3" => Ok(file),
         syntax => Err(format!("the descriptor has the syntax '{syntax:.50}': expected proto2 or proto3")),
@@ -52,66 +63,85 @@ pub(super) fn decode(bytes: &[u8], cost: &mut Cost) -> Result<FileDescriptorProt
 
 /// Encodes `file` with the options of `original`, which has the same parts in the same order.
 pub(super) fn with_options(file: &FileDescriptorProto, original: &[u8]) -> Vec<u8> {
-    graft(&well_known(FILE), &file.encode_to_vec(), original)
+    replace_options(&well_known(FILE_DESCRIPTOR), &file.encode_to_vec(), original)
 }
 
-fn graft(kind: &MessageDescriptor, part: &[u8], original: &[u8]) -> Vec<u8> {
-    let originals = |number: u32| entries(original).flatten().filter(move |it| it.number == number);
-    let options = kind.get_field_by_name("options").map_or(0, |it| it.number());
-    let mut lists = HashMap::new();
+/// The size of the largest options of any one part, in a descriptor that `decode` has accepted.
+pub(super) fn largest_options(file: &[u8]) -> usize {
+    largest_options_in(&well_known(FILE_DESCRIPTOR), file)
+}
+
+/// Moves the entries of maps behind the other nested messages. `bytes` is the encoding that `file` was decoded from.
+pub(super) fn with_map_entries_last(file: &FileDescriptorProto, bytes: &[u8]) -> Vec<u8> {
+    move_map_entries(bytes, MESSAGE_TYPE, &file.message_type)
+}
+
+/// Copies `part`, which is an encoded `part_type`, with the options of `original` in it and in all its nested parts.
+fn replace_options(part_type: &MessageDescriptor, part: &[u8], original: &[u8]) -> Vec<u8> {
+    let original_entries =
+        |number: u32| entries(original).flatten().filter(move |entry| entry.number == number);
+    let options_number = part_type.get_field_by_name("options").map_or(0, |field| field.number());
+
     let mut out = Vec::new();
-    for entry in entries(part).flatten().filter(|it| it.number != options) {
-        match kind.get_field(entry.number).filter(|it| it.is_list()).map(|it| it.kind()) {
-            Some(Kind::Message(nested)) => {
-                let twin = lists.entry(entry.number).or_insert_with(|| originals(entry.number)).next();
-                put_sized(
-                    entry.number,
-                    &graft(&nested, entry.bytes, twin.map_or(&[], |it| it.bytes)),
-                    &mut out,
-                );
-            }
-            _ => entry.put(&mut out),
+    // For each list of nested parts, the original's parts that have not been paired yet.
+    let mut unpaired = HashMap::new();
+    for entry in entries(part).flatten() {
+        if entry.number == options_number {
+            continue;
+        }
+
+        if let Some(field) = part_type.get_field(entry.number)
+            && field.is_list()
+            && let Kind::Message(nested_type) = field.kind()
+        {
+            let originals = unpaired.entry(entry.number).or_insert_with(|| original_entries(entry.number));
+            let nested_original = originals.next().map(|paired| paired.bytes).unwrap_or_default();
+            put_sized(entry.number, &replace_options(&nested_type, entry.bytes, nested_original), &mut out);
+        } else {
+            entry.put(&mut out);
         }
     }
-    for entry in originals(options) {
-        entry.put(&mut out);
+
+    for options in original_entries(options_number) {
+        options.put(&mut out);
     }
     out
 }
 
-/// The size of the largest options of any part, in a descriptor that `decode` has accepted.
-pub(super) fn largest_options(file: &[u8]) -> usize {
-    fn within(kind: &MessageDescriptor, part: &[u8]) -> usize {
-        let mut own = 0;
-        let mut nested = 0;
-        for entry in entries(part).flatten() {
-            match kind.get_field(entry.number) {
-                Some(field) if field.name() == "options" => own += entry.bytes.len(),
-                Some(field) if let Kind::Message(kind) = field.kind() => {
-                    nested = nested.max(within(&kind, entry.bytes))
-                }
-                _ => {}
-            }
+fn largest_options_in(part_type: &MessageDescriptor, part: &[u8]) -> usize {
+    let mut own_bytes = 0_usize;
+    let mut largest_nested = 0_usize;
+    for entry in entries(part).flatten() {
+        let Some(field) = part_type.get_field(entry.number) else { continue };
+
+        if field.name() == "options" {
+            own_bytes += entry.bytes.len();
+        } else if let Kind::Message(nested_type) = field.kind() {
+            largest_nested = largest_nested.max(largest_options_in(&nested_type, entry.bytes));
         }
-        own.max(nested)
     }
-    within(&well_known(FILE), file)
+    own_bytes.max(largest_nested)
 }
 
-/// Moves the entries of maps behind the other nested messages, in a descriptor that `decode` has accepted.
-pub(super) fn with_entries_last(file: &FileDescriptorProto, bytes: &[u8]) -> Vec<u8> {
-    fn reorder(bytes: &[u8], list: u32, messages: &[DescriptorProto]) -> Vec<u8> {
-        let mut out = Vec::new();
-        let mut last = Vec::new();
-        let mut messages = messages.iter();
-        for entry @ Entry { number, bytes, .. } in entries(bytes).flatten() {
-            match (number == list).then(|| messages.next()).flatten() {
-                Some(it) if it.options.as_ref().is_some_and(|it| it.map_entry()) => entry.put(&mut last),
-                Some(it) => put_sized(list, &reorder(bytes, NESTED_TYPE, &it.nested_type), &mut out),
-                None => entry.put(&mut out),
+/// Reorders an encoded file or message, whose field `list_number` holds `messages`.
+fn move_map_entries(part: &[u8], list_number: u32, messages: &[DescriptorProto]) -> Vec<u8> {
+    let mut out = Vec::new();
+    let mut map_entries = Vec::new();
+    let mut messages = messages.iter();
+    for entry in entries(part).flatten() {
+        let message = if entry.number == list_number { messages.next() } else { None };
+        match message {
+            None => entry.put(&mut out),
+            Some(message) if is_map_entry(message) => entry.put(&mut map_entries),
+            Some(message) => {
+                let reordered = move_map_entries(entry.bytes, NESTED_TYPE, &message.nested_type);
+                put_sized(list_number, &reordered, &mut out);
             }
         }
-        [out, last].concat()
     }
-    reorder(bytes, MESSAGE_TYPE, &file.message_type)
+    [out, map_entries].concat()
+}
+
+fn is_map_entry(message: &DescriptorProto) -> bool {
+    message.options.as_ref().is_some_and(|options| options.map_entry())
 }

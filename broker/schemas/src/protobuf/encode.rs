@@ -1,5 +1,7 @@
-//! Encodes a message from Protobuf's JSON mapping. prost-reflect would drop the sign of -0.0, and pass floats and some integers
-//! through a double.
+//! Converts Protobuf's JSON mapping to the wire format.
+//!
+//! prost-reflect could do this too, but it would drop the sign of -0.0, and pass floats and some integers through a
+//! double.
 
 use std::{borrow::Cow, collections::HashSet, str::FromStr};
 
@@ -9,194 +11,254 @@ use prost::{Message, encoding::encode_varint};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
 
 use super::{
-    mapping::{Field, Form, is_null, well_known},
-    payload::{EIGHT_BYTES, Entry, FOUR_BYTES, SIZED, put_sized},
+    mapping::{
+        ANY_TYPE_URL, ANY_VALUE, Field, JsonForm, MapFields, WRAPPED_VALUE, is_null_value, well_known,
+    },
+    wire_format::{EIGHT_BYTES, Entry, FOUR_BYTES, SIZED, put_sized},
 };
 use crate::{
     limits::{DEPTH, Mismatch},
     tree::{Counted, Digits, Object, Value},
+    varint::to_zigzag,
     work::checkpoint,
 };
 
-type Encoded = Result<Vec<u8>, Mismatch>;
-
-/// Of a field mask, which prost-reflect decodes.
+/// The most paths in a field mask, which prost-reflect converts.
 const MAX_PATHS: usize = 10_000;
 
-/// At least what parsing and encoding `bytes` of JSON allocate.
-pub(super) fn memory(json: &Counted<'_>, bytes: usize) -> usize {
-    json.memory() + 100 * json.values + 8 * bytes + 250 * bytes.min(MAX_PATHS)
+type Encoded = Result<Vec<u8>, Mismatch>;
+
+/// An upper bound on what parsing and encoding allocate, for JSON of this size.
+pub(super) fn memory(json: &Counted<'_>, json_bytes: usize) -> usize {
+    let field_mask_bytes = 250 * json_bytes.min(MAX_PATHS);
+    json.memory() + 100 * json.values + 8 * json_bytes + field_mask_bytes
 }
 
-fn expected(what: &str, json: &Value) -> Mismatch {
-    Mismatch::new(format!("expected {what}, found {}", json.brief()))
-}
-
-fn object(json: &Value) -> Result<&Object, Mismatch> {
-    json.as_object().ok_or_else(|| expected("an object", json))
-}
-
-fn string(json: &Value) -> Result<&str, Mismatch> {
-    json.as_str().ok_or_else(|| expected("a string", json))
-}
-
-pub(super) fn message(kind: &MessageDescriptor, json: &Value, depth: usize) -> Encoded {
+pub(super) fn message(descriptor: &MessageDescriptor, json: &Value, depth: usize) -> Encoded {
     if depth > DEPTH {
         return Err(Mismatch::too_deep());
     }
-    let number = match (Form::of(kind), json) {
-        (Form::Fields, _) => return fields(kind, object(json)?, depth + 1),
-        (Form::Any, _) => return any(kind, object(json)?, depth + 1),
-        (Form::Text, _) => return from_text(kind, string(json)?),
-        (Form::Wrapper, _) | (Form::Value, Value::Null) => 1,
-        (Form::Value, Value::Number(_)) => 2,
-        (Form::Value, Value::String(_)) => 3,
-        (Form::Value, Value::Bool(_)) => 4,
-        (Form::Value, Value::Object(_)) => 5,
-        (Form::Value, Value::Array(_)) => 6,
+
+    let number = match JsonForm::of(descriptor) {
+        JsonForm::Fields => return fields(descriptor, expect_object(json)?, depth + 1),
+        JsonForm::Any => return any(descriptor, expect_object(json)?, depth + 1),
+        JsonForm::Text => return from_text(descriptor, expect_string(json)?),
+        JsonForm::Wrapper => WRAPPED_VALUE,
+        JsonForm::Value => value_field_number(json),
     };
-    let only = kind.get_field(number).ok_or_else(|| expected(kind.full_name(), json))?;
+
+    // The JSON is the value of one field.
+    let field = descriptor.get_field(number).ok_or_else(|| expected(descriptor.full_name(), json))?;
     let mut out = Vec::new();
-    put_field(&Field::of(&only), json, depth + 1, &mut out).map(|()| out)
+    put_field(&Field::of(&field), json, depth + 1, &mut out)?;
+    Ok(out)
 }
 
-fn from_text(kind: &MessageDescriptor, text: &str) -> Encoded {
+/// The number of the field in which `google.protobuf.Value` holds this type of JSON.
+fn value_field_number(json: &Value) -> u32 {
+    match json {
+        Value::Null => 1,
+        Value::Number(_) => 2,
+        Value::String(_) => 3,
+        Value::Bool(_) => 4,
+        Value::Object(_) => 5,
+        Value::Array(_) => 6,
+    }
+}
+
+/// Encodes a duration, a field mask or a timestamp.
+fn from_text(descriptor: &MessageDescriptor, text: &str) -> Encoded {
     if text.split(',').count() > MAX_PATHS {
         return Err(Mismatch::new(format!("it has more than {MAX_PATHS} paths")));
     }
-    let parsed = DynamicMessage::deserialize(well_known(kind.full_name()), serde_json::Value::from(text));
-    Ok(parsed.map_err(|it| Mismatch::new(format!("{:.300}", it.to_string())))?.encode_to_vec())
+
+    match DynamicMessage::deserialize(well_known(descriptor.full_name()), serde_json::Value::from(text)) {
+        Ok(parsed) => Ok(parsed.encode_to_vec()),
+        Err(error) => Err(Mismatch::new(format!("{:.300}", error.to_string()))),
+    }
 }
 
-/// Decoding writes a field's own name, so that wins over another field's JSON name.
-fn find(kind: &MessageDescriptor, name: &str) -> Option<Field> {
-    let declared = kind.get_field_by_name(name).or_else(|| kind.get_field_by_json_name(name));
-    declared.as_ref().map(Field::of).or_else(|| {
-        let extension =
-            kind.parent_pool().get_extension_by_name(name.strip_prefix('[')?.strip_suffix(']')?)?;
-        (extension.containing_message() == *kind).then(|| Field::of_extension(&extension))
-    })
+/// An entry of a JSON object, with the field that its key names.
+struct GivenField<'a> {
+    field: Field,
+    key: &'a str,
+    value: &'a Value,
 }
 
-fn fields(kind: &MessageDescriptor, json: &Object, depth: usize) -> Encoded {
-    let mut given = Vec::with_capacity(json.len().min(kind.fields().len()));
-    for (name, value) in json.iter() {
-        let field = find(kind, name)
-            .ok_or_else(|| Mismatch::new(format!("unrecognized field name '{name:.100}'")))?;
-        let has_null = is_null(&field.kind) || field.kind.as_message().map(Form::of) == Some(Form::Value);
-        if !value.is_null() || has_null && !field.is_repeated {
-            given.push((field, name, value));
+/// Encodes the fields of an object, in the order of their numbers.
+fn fields(descriptor: &MessageDescriptor, object: &Object, depth: usize) -> Encoded {
+    let mut given = Vec::with_capacity(object.len().min(descriptor.fields().len()));
+    for (key, value) in object.iter() {
+        let Some(field) = find_field(descriptor, key) else {
+            return Err(Mismatch::new(format!("unrecognized field name '{key:.100}'")));
+        };
+        if !value.is_null() || has_null_as_value(&field) {
+            given.push(GivenField { field, key, value });
         }
     }
-    given.sort_unstable_by_key(|it| it.0.number);
-    let mut oneofs = HashSet::new();
+    given.sort_unstable_by_key(|entry| entry.field.number);
+
+    let mut set_oneofs = HashSet::new();
     let mut out = Vec::new();
-    for spellings in given.chunk_by(|left, right| left.0.number == right.0.number) {
-        let (field, name, value) = &spellings[0];
-        if let Some((_, other, _)) = spellings[1..].iter().find(|it| it.2 != *value) {
-            return Err(Mismatch::new(format!("the field has another value as '{other:.100}'")).within(name));
+    // An object can have a field under both its name and its JSON name.
+    for spellings in given.chunk_by(|left, right| left.field.number == right.field.number) {
+        let GivenField { field, key, value } = &spellings[0];
+        if let Some(other) = spellings[1..].iter().find(|other| other.value != *value) {
+            return Err(
+                Mismatch::new(format!("the field has another value as '{:.100}'", other.key)).within(key)
+            );
         }
-        if field.oneof.is_some_and(|it| !oneofs.insert(it)) {
-            return Err(Mismatch::new("another field of its oneof is set too").within(name));
+        if let Some(oneof) = field.oneof
+            && !set_oneofs.insert(oneof)
+        {
+            return Err(Mismatch::new("another field of its oneof is set too").within(key));
         }
-        put_field(field, value, depth, &mut out).map_err(|it| it.within(name))?;
+
+        put_field(field, value, depth, &mut out).map_err(|mismatch| mismatch.within(key))?;
     }
     Ok(out)
 }
 
-fn any(any: &MessageDescriptor, json: &Object, depth: usize) -> Encoded {
-    if json.iter().all(|(name, value)| matches!(name, "@type" | "value") && value.as_str() == Some("")) {
+/// Finds a field by its name or its JSON name, or an extension by its full name in brackets.
+fn find_field(descriptor: &MessageDescriptor, key: &str) -> Option<Field> {
+    // Decoding writes a field's own name, so that wins over another field's JSON name.
+    if let Some(field) = descriptor.get_field_by_name(key).or_else(|| descriptor.get_field_by_json_name(key))
+    {
+        return Some(Field::of(&field));
+    }
+
+    let full_name = key.strip_prefix('[')?.strip_suffix(']')?;
+    let extension = descriptor.parent_pool().get_extension_by_name(full_name)?;
+    (extension.containing_message() == *descriptor).then(|| Field::of_extension(&extension))
+}
+
+/// Whether `null` is a value of the field. For other fields, it means that they are not set.
+fn has_null_as_value(field: &Field) -> bool {
+    let is_any_value = field.kind.as_message().map(JsonForm::of) == Some(JsonForm::Value);
+    !field.is_repeated && (is_any_value || is_null_value(&field.kind))
+}
+
+/// Encodes a `google.protobuf.Any`.
+fn any(descriptor: &MessageDescriptor, object: &Object, depth: usize) -> Encoded {
+    let is_empty =
+        object.iter().all(|(key, value)| matches!(key, "@type" | "value") && value.as_str() == Some(""));
+    if is_empty {
         return Ok(Vec::new());
     }
-    let url = string(json.get("@type").unwrap_or(&Value::Null)).map_err(|it| it.within("@type"))?;
-    let kind = url.rsplit_once('/').and_then(|(_, name)| any.parent_pool().get_message_by_name(name));
-    let kind = kind
-        .ok_or_else(|| Mismatch::new(format!("the schema has no message for the type URL '{url:.200}'")))?;
-    let only_value = if json.len() == 2 { json.get("value") } else { None };
-    let payload = match (Form::of(&kind), only_value) {
-        (Form::Fields, Some(value)) if kind.full_name() == "google.protobuf.Empty" => {
-            message(&kind, value, depth)
+
+    let url = expect_string(object.get("@type").unwrap_or(&Value::Null))
+        .map_err(|mismatch| mismatch.within("@type"))?;
+    let packed =
+        url.rsplit_once('/').and_then(|(_, name)| descriptor.parent_pool().get_message_by_name(name));
+    let Some(packed) = packed else {
+        return Err(Mismatch::new(format!("the schema has no message for the type URL '{url:.200}'")));
+    };
+
+    // An ordinary message has its fields beside `@type`, and a well-known type has its JSON in `value`.
+    let only_value = if object.len() == 2 { object.get("value") } else { None };
+    let payload = match (JsonForm::of(&packed), only_value) {
+        (JsonForm::Fields, Some(value)) if packed.full_name() == "google.protobuf.Empty" => {
+            message(&packed, value, depth)?
         }
-        (Form::Fields, _) => fields(&kind, &json.without(&["@type"]), depth + 1),
-        (_, Some(value)) => message(&kind, value, depth).map_err(|it| it.within("value")),
-        (_, None) => Err(Mismatch::new("expected exactly the fields '@type' and 'value'")),
-    }?;
+        (JsonForm::Fields, _) => fields(&packed, &object.without(&["@type"]), depth + 1)?,
+        (_, Some(value)) => message(&packed, value, depth).map_err(|mismatch| mismatch.within("value"))?,
+        (_, None) => return Err(Mismatch::new("expected exactly the fields '@type' and 'value'")),
+    };
+
     let mut out = Vec::new();
-    put_sized(1, url.as_bytes(), &mut out);
+    put_sized(ANY_TYPE_URL, url.as_bytes(), &mut out);
     if !payload.is_empty() {
-        put_sized(2, &payload, &mut out);
+        put_sized(ANY_VALUE, &payload, &mut out);
     }
     Ok(out)
 }
 
+/// Writes all entries of a field.
 fn put_field(field: &Field, json: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Mismatch> {
-    let Field { number, wire_type, .. } = *field;
     if !field.is_repeated {
-        let bytes = &value(field, json, depth)?;
-        if field.has_presence || bytes.iter().any(|it| *it != 0 || wire_type == SIZED) {
-            Entry { number, wire_type, bytes }.put(out);
-        }
-        return Ok(());
+        return put_single(field, json, depth, out);
     }
-    if let Some(pair) = field.map() {
-        return object(json)?.iter().try_for_each(|(key, json)| {
-            map_entry(&pair, key, json, depth)
-                .map(|it| put_sized(number, &it, out))
-                .map_err(|it| it.within(key))
-        });
-    }
-    let mut packed = Vec::new();
-    for (at, item) in json.as_array().ok_or_else(|| expected("an array", json))?.iter().enumerate() {
-        let bytes = &value(field, item, depth).map_err(|it| it.within(at))?;
-        if field.is_packed {
-            packed.extend(bytes);
-        } else {
-            Entry { number, wire_type, bytes }.put(out);
-        }
-    }
-    if !packed.is_empty() {
-        put_sized(number, &packed, out);
+    let Some(map_fields) = field.map_fields() else { return put_list(field, json, depth, out) };
+
+    for (key, value) in expect_object(json)?.iter() {
+        let entry = map_entry(&map_fields, key, value, depth).map_err(|mismatch| mismatch.within(key))?;
+        put_sized(field.number, &entry, out);
     }
     Ok(())
 }
 
-fn map_entry([keys, values]: &[Field; 2], key: &str, json: &Value, depth: usize) -> Encoded {
-    let key = match key.parse::<bool>() {
-        Ok(flag) if keys.kind == Kind::Bool => Value::Bool(flag),
-        _ => key.into(),
-    };
-    let mut out = Vec::new();
-    put_field(keys, &key, depth, &mut out)?;
-    put_field(values, json, depth + 1, &mut out).map(|()| out)
+fn put_single(field: &Field, json: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Mismatch> {
+    let bytes = single_value(field, json, depth)?;
+
+    let is_default =
+        if field.wire_type == SIZED { bytes.is_empty() } else { bytes.iter().all(|byte| *byte == 0) };
+    if field.has_presence || !is_default {
+        Entry { number: field.number, wire_type: field.wire_type, bytes: &bytes }.put(out);
+    }
+    Ok(())
 }
 
-/// One value, without its tag and length.
-fn value(field: &Field, json: &Value, depth: usize) -> Encoded {
+fn put_list(field: &Field, json: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Mismatch> {
+    let items = json.as_array().ok_or_else(|| expected("an array", json))?;
+
+    let mut packed: Vec<u8> = Vec::new();
+    for (index, item) in items.iter().enumerate() {
+        let bytes = single_value(field, item, depth).map_err(|mismatch| mismatch.within(index))?;
+        if field.is_packed {
+            packed.extend_from_slice(&bytes);
+        } else {
+            Entry { number: field.number, wire_type: field.wire_type, bytes: &bytes }.put(out);
+        }
+    }
+
+    if !packed.is_empty() {
+        put_sized(field.number, &packed, out);
+    }
+    Ok(())
+}
+
+fn map_entry(fields: &MapFields, key: &str, value: &Value, depth: usize) -> Encoded {
+    // A number may be in quotes anyway, but a boolean may not.
+    let key = match key.parse::<bool>() {
+        Ok(flag) if fields.key.kind == Kind::Bool => Value::Bool(flag),
+        _ => key.into(),
+    };
+
+    let mut out = Vec::new();
+    put_field(&fields.key, &key, depth, &mut out)?;
+    put_field(&fields.value, value, depth + 1, &mut out)?;
+    Ok(out)
+}
+
+/// Encodes one value, without its tag and its length.
+fn single_value(field: &Field, json: &Value, depth: usize) -> Encoded {
     checkpoint();
-    let zigzag = |it: i64| ((it << 1) ^ (it >> 63)).cast_unsigned();
-    let extend = |it: i32| i64::from(it).cast_unsigned();
+
+    let sign_extend = |number: i32| i64::from(number).cast_unsigned();
     let bits = match &field.kind {
-        Kind::Message(kind) => return message(kind, json, depth),
-        Kind::String => return Ok(string(json)?.into()),
+        Kind::Message(descriptor) => return message(descriptor, json, depth),
+        Kind::String => return Ok(expect_string(json)?.into()),
         Kind::Bytes => {
-            let standard = string(json)?.replace('-', "+").replace('_', "/");
+            // The URL-safe alphabet is accepted too.
+            let standard = expect_string(json)?.replace('-', "+").replace('_', "/");
             return decode_base64(&standard).ok_or_else(|| expected("base64", json));
         }
         Kind::Bool => json.as_bool().map(u64::from),
-        Kind::Float => float::<f32>(json).map(|it| it.to_bits().into()),
-        Kind::Double => float(json).map(f64::to_bits),
-        kind if is_null(kind) && json.is_null() => Some(0),
-        Kind::Enum(it) if let Some(name) = json.as_str() => {
-            it.get_value_by_name(name).map(|it| extend(it.number()))
+        Kind::Float => float::<f32>(json).map(|number| u64::from(number.to_bits())),
+        Kind::Double => float::<f64>(json).map(f64::to_bits),
+        kind if is_null_value(kind) && json.is_null() => Some(0),
+        Kind::Enum(enumeration) if let Some(name) = json.as_str() => {
+            enumeration.get_value_by_name(name).map(|value| sign_extend(value.number()))
         }
-        Kind::Enum(_) | Kind::Int32 | Kind::Sfixed32 => integer(json).map(extend),
-        Kind::Int64 | Kind::Sfixed64 => integer(json).map(i64::cast_unsigned),
+        Kind::Enum(_) | Kind::Int32 | Kind::Sfixed32 => integer::<i32>(json).map(sign_extend),
+        Kind::Int64 | Kind::Sfixed64 => integer::<i64>(json).map(i64::cast_unsigned),
         Kind::Uint32 | Kind::Fixed32 => integer::<u32>(json).map(u64::from),
-        Kind::Uint64 | Kind::Fixed64 => integer(json),
-        Kind::Sint32 => integer::<i32>(json).map(|it| zigzag(it.into())),
-        Kind::Sint64 => integer(json).map(zigzag),
+        Kind::Uint64 | Kind::Fixed64 => integer::<u64>(json),
+        Kind::Sint32 => integer::<i32>(json).map(|number| to_zigzag(number.into())),
+        Kind::Sint64 => integer::<i64>(json).map(to_zigzag),
     };
     let bits = bits.ok_or_else(|| expected(&format!("a value of {:?}", field.kind), json))?;
+
     let mut out = Vec::new();
     match field.wire_type {
         FOUR_BYTES => out.put_u32_le(bits as u32),
@@ -206,26 +268,47 @@ fn value(field: &Field, json: &Value, depth: usize) -> Encoded {
     Ok(out)
 }
 
-/// Any number may be in quotes.
-fn number_text(json: &Value) -> Option<Cow<'_, str>> {
-    json.as_number().map(|it| it.text()).or(json.as_str().map(Cow::from))
-}
-
-/// The nearest value. A number that is too large does not become infinite.
+/// Converts to the nearest float. A number that is too large is rejected, so only its name gives an infinity.
 fn float<T: FromStr + Into<f64> + Copy>(json: &Value) -> Option<T> {
     let text = number_text(json)?;
-    text.parse()
-        .ok()
-        .filter(|it: &T| (*it).into().is_finite() || !text.contains(|it: char| it.is_ascii_digit()))
+    let float: T = text.parse().ok()?;
+
+    let double: f64 = float.into();
+    let is_valid = double.is_finite() || !text.contains(|char: char| char.is_ascii_digit());
+    is_valid.then_some(float)
 }
 
-/// The exact value, also of `1.0` and `1e18`.
+/// Converts a whole number exactly, even if it is written as `1.0` or `1e18`.
 fn integer<T: TryFrom<i128>>(json: &Value) -> Option<T> {
     let text = number_text(json)?;
-    let exact = text.parse().ok().or_else(|| {
-        let Digits { is_negative, digits, power } = Digits::parse(&text)?;
-        let digits: i128 = format!("{}0{digits}", if is_negative { "-" } else { "" }).parse().ok()?;
-        digits.checked_mul(10_i128.checked_pow(power.try_into().ok()?)?)
-    });
-    exact?.try_into().ok()
+    if let Ok(plain) = text.parse::<i128>() {
+        return plain.try_into().ok();
+    }
+
+    // Zero has no digits, hence the leading 0.
+    let Digits { is_negative, digits, power } = Digits::parse(&text)?;
+    let sign = if is_negative { "-" } else { "" };
+    let significand: i128 = format!("{sign}0{digits}").parse().ok()?;
+    let factor = 10_i128.checked_pow(power.try_into().ok()?)?;
+    significand.checked_mul(factor)?.try_into().ok()
+}
+
+/// The text of a number, which may be in quotes.
+fn number_text(json: &Value) -> Option<Cow<'_, str>> {
+    match json.as_number() {
+        Some(number) => Some(number.text()),
+        None => json.as_str().map(Cow::from),
+    }
+}
+
+fn expect_object(json: &Value) -> Result<&Object, Mismatch> {
+    json.as_object().ok_or_else(|| expected("an object", json))
+}
+
+fn expect_string(json: &Value) -> Result<&str, Mismatch> {
+    json.as_str().ok_or_else(|| expected("a string", json))
+}
+
+fn expected(what: &str, json: &Value) -> Mismatch {
+    Mismatch::new(format!("expected {what}, found {}", json.brief()))
 }

@@ -1,123 +1,85 @@
-//! A record names its message by a position on each level. As in Confluent's serializers, the positions count the messages that the
-//! stored text declares. Those that a `map` or a `group` implies come after them, whereas protoc puts them where their field is.
+//! Message indexes, by which a record names its message: one position for each level of nesting.
 //!
-//! A client that sends protoc's descriptor counts in that. Its text therefore declares the entry of a map, or a placeholder for a
-//! group, wherever a later message's position depends on it.
+//! As in Confluent's serializers, the positions count the messages that the stored text *declares*. Those that a `map`
+//! or a `group` *implies* come after them, whereas protoc puts them where their field is.
+//!
+//! A client that sends protoc's descriptor counts the positions in that descriptor. The text that is stored for it
+//! therefore declares the entry of a map, or a placeholder for a group, wherever a later message's position depends on
+//! it.
+
+mod moves;
+mod normalize;
 
 use std::collections::{BTreeMap, HashSet};
 
-use alluvium_formats::records::json::encode_base64;
-use prost_reflect::{
-    FileDescriptor, MessageDescriptor,
-    prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, field_descriptor_proto::Type},
-};
+use prost_reflect::{FileDescriptor, MessageDescriptor};
 
+pub(super) use self::moves::Moves;
+pub use self::normalize::normalized;
 use super::{
-    Protobuf, ROOT,
-    cost::Cost,
-    descriptor::{self, MESSAGE_TYPE, NESTED_TYPE},
+    Protobuf,
+    descriptor::{MESSAGE_TYPE, NESTED_TYPE},
     mapping::Field,
     messages_of,
-    payload::GROUP,
-    tokens::{Token, tokens},
+    wire_format::GROUP,
 };
-use crate::{
-    limits::{DEPTH, SCHEMA_BYTES},
-    varint::{put_zigzag, take_zigzag},
-};
+use crate::varint::{put_zigzag, take_zigzag};
 
 /// Follows a group's name in the name of its placeholder.
-pub(super) const PLACEHOLDER: &str = "__Position";
+pub(super) const PLACEHOLDER_SUFFIX: &str = "__Position";
+/// The short encoding of the indexes `[0]`, as a count of 0.
+pub(super) const FIRST_MESSAGE: &[u8] = &[0];
 /// protox allows 31 levels of messages, and a map in the last.
-const LEVELS: usize = 32;
+const MAX_LEVELS: usize = 32;
+/// An error lists at most this many messages.
+const MAX_SHOWN_MESSAGES: usize = 10;
 
-/// The positions that protoc gives each message, by its indexes, where the two differ.
-#[derive(Default)]
-pub(super) struct Moves(BTreeMap<Vec<i32>, Vec<i32>>);
+impl Protobuf {
+    /// Returns the encoded indexes of the message with this full or short name, or else of the first message.
+    pub(crate) fn indexes_of(&self, name: Option<&str>) -> Result<Vec<u8>, String> {
+        // An implied message may have ceded its indexes to a moved one.
+        let mut messages = messages_of(&self.file);
+        messages
+            .retain(|message| self.indexes.messages.get(&indexes_in_path(message.path())) == Some(message));
 
-impl Moves {
-    /// Puts the messages of parsed source text into the order of their indexes.
-    pub(super) fn arrange(file: &mut FileDescriptorProto) -> Self {
-        let mut moves = Self::default();
-        moves.arrange_level(&mut file.message_type, [&file.extension, &[]], &[], &[]);
-        moves
+        let found = match name {
+            Some(name) => find_message(&messages, name),
+            None => messages.first(),
+        };
+        let Some(message) = found else {
+            let declared = messages.iter().filter(|message| !message.is_map_entry());
+            let names: Vec<_> = declared.take(MAX_SHOWN_MESSAGES).map(MessageDescriptor::full_name).collect();
+            return Err(format!(
+                "the schema has no message '{:.100}'; it has: {}",
+                name.unwrap_or_default(),
+                names.join(", ")
+            ));
+        };
+
+        Ok(encode_indexes(&indexes_in_path(message.path())))
     }
 
-    fn arrange_level(
-        &mut self,
-        all: &mut Vec<DescriptorProto>,
-        fields: [&[FieldDescriptorProto]; 2],
-        new: &[i32],
-        old: &[i32],
-    ) {
-        // Before linking, a field that names its type has no kind yet.
-        let implying =
-            fields.into_iter().flatten().filter(|it| matches!(it.r#type(), Type::Group | Type::Message));
-        let implied: HashSet<&str> = implying.map(|field| field.type_name()).collect();
-        let mut placeholders = BTreeMap::new();
-        let mut order = Vec::with_capacity(all.len());
-        for (message, at) in all.drain(..).zip(0..) {
-            match message.name().strip_suffix(PLACEHOLDER).and_then(|it| implied.get(it)) {
-                Some(group) if message.field.is_empty() => _ = placeholders.insert(*group, at),
-                _ => order.push((message, at)),
-            }
-        }
-        order.sort_by_cached_key(|(it, at)| {
-            placeholders.get(it.name()).map_or((implied.contains(it.name()), *at), |at| (false, *at))
-        });
-        for ((mut message, at), index) in order.into_iter().zip(0..) {
-            let new = [new, &[index]].concat();
-            let old = [old, &[at]].concat();
-            self.arrange_level(&mut message.nested_type, [&message.field, &message.extension], &new, &old);
-            self.0.extend((new != old).then_some((new, old)));
-            all.push(message);
-        }
+    /// Whether a declared message is beside an implied one, so that the indexes depend on the schema's spelling.
+    pub(crate) fn has_mixed_level(&self) -> bool {
+        self.indexes.has_mixed_level
     }
 
-    /// Where a path of the arranged descriptor was in the parsed one.
-    pub(super) fn source_path(&self, path: &[i32]) -> Vec<i32> {
-        let mut path = path.to_vec();
-        let old = self.0.get(&positions(&path)).into_iter().flatten();
-        for (position, old) in path.iter_mut().skip(1).step_by(2).zip(old) {
-            *position = *old;
-        }
-        path
+    /// The message that these encoded indexes name.
+    pub(super) fn message_at(&self, mut indexes: &[u8]) -> Option<MessageDescriptor> {
+        self.take_message_indexes(&mut indexes)
     }
-}
 
-/// The indexes of the innermost message in a path, which alternates between a field number of the descriptor and a position.
-fn positions(path: &[i32]) -> Vec<i32> {
-    let lists = [MESSAGE_TYPE].into_iter().chain(std::iter::repeat(NESTED_TYPE));
-    let levels = path.as_chunks().0.iter().zip(lists);
-    levels
-        .map_while(|([number, position], list)| (number.cast_unsigned() == list).then_some(*position))
-        .collect()
-}
+    /// Takes encoded indexes, which are a count and then the positions, and returns their message.
+    pub(super) fn take_message_indexes(&self, rest: &mut &[u8]) -> Option<MessageDescriptor> {
+        let count = usize::try_from(take_zigzag(rest)?).ok()?;
+        let mut positions = [0; MAX_LEVELS];
+        for position in positions.get_mut(..count)? {
+            *position = take_zigzag(rest)?.try_into().ok()?;
+        }
 
-/// The full names of the messages that a file's maps and groups imply.
-pub(super) fn implied_messages(file: &FileDescriptor) -> HashSet<String> {
-    let mut implied = HashSet::new();
-    let mut add = |field: Field, owner: Option<&MessageDescriptor>| {
-        if let Some(message) = field.kind.as_message()
-            && (field.wire_type == GROUP || field.map().is_some())
-            && message.parent_message().as_ref() == owner
-            && message.parent_file() == *file
-        {
-            implied.insert(message.full_name().to_owned());
-        }
-    };
-    for extension in file.extensions() {
-        add(Field::of_extension(&extension), None);
+        // A count of 0 stands for the one position 0.
+        self.indexes.messages.get(&positions[..count.max(1)]).cloned()
     }
-    for message in messages_of(file) {
-        for field in message.fields() {
-            add(Field::of(&field), Some(&message));
-        }
-        for extension in message.child_extensions() {
-            add(Field::of_extension(&extension), Some(&message));
-        }
-    }
-    implied
 }
 
 pub(super) struct Indexes {
@@ -126,124 +88,106 @@ pub(super) struct Indexes {
 }
 
 impl Indexes {
-    pub(super) fn new(file: &FileDescriptor, Moves(moves): Moves) -> Self {
+    pub(super) fn new(file: &FileDescriptor, moves: Moves) -> Self {
         let implied = implied_messages(file);
-        let is_implied = |it: &MessageDescriptor| implied.contains(it.full_name());
+        let is_implied = |message: &MessageDescriptor| implied.contains(message.full_name());
+
         let mut messages: BTreeMap<_, _> =
-            messages_of(file).into_iter().map(|message| (positions(message.path()), message)).collect();
-        let [with_implied, with_declared] = [true, false].map(|wanted| {
-            let all = messages.iter().filter(|it| is_implied(it.1) == wanted);
-            all.map(|(indexes, _)| &indexes[..indexes.len() - 1]).collect::<HashSet<_>>()
-        });
-        let has_mixed_level = !with_implied.is_disjoint(&with_declared);
-        let moved = moves.into_iter().map(|(new, old)| (messages[&new].clone(), old));
-        let moved: Vec<_> = moved.filter(|(message, _)| !message.is_map_entry()).collect();
-        // Records with protoc's positions stay readable wherever Confluent's reading finds no message.
-        for (message, old) in moved {
-            if messages.get(&old).is_none_or(is_implied) {
-                messages.insert(old, message);
+            messages_of(file).into_iter().map(|message| (indexes_in_path(message.path()), message)).collect();
+        let has_mixed_level = has_mixed_level(&messages, &implied);
+
+        let mut moved = Vec::new();
+        for (indexes, old_indexes) in moves.old_indexes {
+            let message = &messages[&indexes];
+            if !message.is_map_entry() {
+                moved.push((message.clone(), old_indexes));
             }
         }
+
+        // Records with protoc's positions stay readable, unless those are the indexes of a declared message.
+        for (message, old_indexes) in moved {
+            if messages.get(&old_indexes).is_none_or(is_implied) {
+                messages.insert(old_indexes, message);
+            }
+        }
+
         Self { messages, has_mixed_level }
     }
 }
 
-impl Protobuf {
-    /// Reads the message indexes: their count, then a position for each level. A count of 0 means the first message.
-    pub(super) fn select(&self, indexes: &mut &[u8]) -> Option<MessageDescriptor> {
-        let count = usize::try_from(take_zigzag(indexes)?).ok()?;
-        let mut positions = [0; LEVELS];
-        for position in positions.get_mut(..count)? {
-            *position = take_zigzag(indexes)?.try_into().ok()?;
+/// The full names of the messages that a file's maps and groups imply.
+pub(super) fn implied_messages(file: &FileDescriptor) -> HashSet<String> {
+    let mut implied = HashSet::new();
+    let mut add_implied_by = |field: Field, scope: Option<&MessageDescriptor>| {
+        if let Some(message) = field.kind.as_message()
+            && (field.wire_type == GROUP || field.map_fields().is_some())
+            && message.parent_message().as_ref() == scope
+            && message.parent_file() == *file
+        {
+            implied.insert(message.full_name().to_owned());
         }
-        self.indexes.messages.get(&positions[..count.max(1)]).cloned()
-    }
+    };
 
-    pub(crate) fn indexes_of(&self, name: Option<&str>) -> Result<Vec<u8>, String> {
-        let mut all = messages_of(&self.file);
-        all.retain(|it| self.indexes.messages.get(&positions(it.path())) == Some(it));
-        let named = |name: &str| {
-            all.iter()
-                .find(|it| it.full_name() == name.trim_start_matches('.'))
-                .or(all.iter().find(|it| it.name() == name))
-        };
-        let message = name.map_or(all.first(), named).ok_or_else(|| {
-            let names: Vec<_> = all
-                .iter()
-                .filter(|message| !message.is_map_entry())
-                .take(10)
-                .map(MessageDescriptor::full_name)
-                .collect();
-            format!(
-                "the schema has no message '{:.100}'; it has: {}",
-                name.unwrap_or_default(),
-                names.join(", ")
-            )
-        })?;
-        let mut out = Vec::new();
-        match &positions(message.path())[..] {
-            [0] => out.push(0),
-            all => {
-                put_zigzag((all.len() as i32).into(), &mut out);
-                for index in all {
-                    put_zigzag((*index).into(), &mut out);
-                }
-            }
+    for extension in file.extensions() {
+        add_implied_by(Field::of_extension(&extension), None);
+    }
+    for message in messages_of(file) {
+        for field in message.fields() {
+            add_implied_by(Field::of(&field), Some(&message));
         }
-        Ok(out)
+        for extension in message.child_extensions() {
+            add_implied_by(Field::of_extension(&extension), Some(&message));
+        }
     }
-
-    /// Whether a declared message stands beside an implied one, so that the indexes depend on the schema's spelling.
-    pub(crate) fn has_mixed_level(&self) -> bool {
-        self.indexes.has_mixed_level
-    }
+    implied
 }
 
-/// A Protobuf schema as `normalize=true` asks for it, or `None` if it stays as it is. Java's serializer then skips the entries
-/// of maps when it counts, so they move behind the other messages. Clients that send protoc's descriptor, which has its file's
-/// name, count them regardless.
-pub fn normalized(text: &str) -> Option<String> {
-    if text.len() > SCHEMA_BYTES {
-        return None;
+/// Whether an implied and a declared message have the same parent.
+fn has_mixed_level(messages: &BTreeMap<Vec<i32>, MessageDescriptor>, implied: &HashSet<String>) -> bool {
+    let mut parents_of_implied = HashSet::new();
+    let mut parents_of_declared = HashSet::new();
+    for (indexes, message) in messages {
+        let parent = &indexes[..indexes.len() - 1];
+        if implied.contains(message.full_name()) {
+            parents_of_implied.insert(parent);
+        } else {
+            parents_of_declared.insert(parent);
+        }
     }
-    let Some(bytes) = descriptor::bytes_of(text) else { return text_with_entries_last(text) };
-    let mut cost = Cost::default();
-    let file = descriptor::decode(&bytes, &mut cost).ok().filter(|it| it.name() == ROOT)?;
-    Some(encode_base64(&descriptor::with_entries_last(&file, &bytes)))
+
+    !parents_of_implied.is_disjoint(&parents_of_declared)
 }
 
-fn text_with_entries_last(text: &str) -> Option<String> {
-    #[derive(Default)]
-    struct Block {
-        /// Where its statement begins in the output.
-        start: usize,
-        is_entry: bool,
-        entries: String,
+/// The indexes of the innermost message in a descriptor's path, which alternates between field numbers and positions.
+fn indexes_in_path(path: &[i32]) -> Vec<i32> {
+    let (pairs, _) = path.as_chunks::<2>();
+
+    let mut indexes = Vec::new();
+    for [field_number, position] in pairs {
+        let message_list = if indexes.is_empty() { MESSAGE_TYPE } else { NESTED_TYPE };
+        if field_number.cast_unsigned() != message_list {
+            break;
+        }
+        indexes.push(*position);
     }
-    let mut out = String::new();
-    let mut open = Vec::<Block>::new();
-    let mut recent = [Token::default(); 4];
-    let mut statement = 0;
-    for token in tokens(text) {
-        if token.text == "}" {
-            out.push_str(&open.last()?.entries);
-        }
-        out.push_str(&text[recent[3].end()..token.end()]);
-        recent = [recent[1], recent[2], recent[3], token];
-        match recent.map(|it| it.text) {
-            [.., "{"] if open.len() == DEPTH => return None,
-            [.., "{"] => open.push(Block { start: statement, ..Block::default() }),
-            ["option", "map_entry", "=", "true"] => open.last_mut()?.is_entry = true,
-            [.., "}"] => {
-                if let Block { is_entry: true, start, .. } = open.pop()? {
-                    open.last_mut()?.entries.push_str(out.drain(start..).as_str());
-                }
-            }
-            _ => {}
-        }
-        if matches!(token.text, "{" | "}" | ";") {
-            statement = out.len();
-        }
+    indexes
+}
+
+fn encode_indexes(indexes: &[i32]) -> Vec<u8> {
+    if matches!(indexes, [0]) {
+        return FIRST_MESSAGE.to_vec();
     }
-    open.is_empty().then(|| out + &text[recent[3].end()..])
+
+    let mut out = Vec::new();
+    put_zigzag(indexes.len() as i64, &mut out);
+    for index in indexes {
+        put_zigzag(i64::from(*index), &mut out);
+    }
+    out
+}
+
+/// Finds a message by its full name, or else by its short name.
+fn find_message<'a>(messages: &'a [MessageDescriptor], name: &str) -> Option<&'a MessageDescriptor> {
+    let by_full_name = messages.iter().find(|message| message.full_name() == name.trim_start_matches('.'));
+    by_full_name.or_else(|| messages.iter().find(|message| message.name() == name))
 }

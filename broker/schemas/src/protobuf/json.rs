@@ -1,10 +1,11 @@
-//! Writes a message in Protobuf's JSON mapping, straight from the wire format. prost-reflect's decoded messages take hundreds of
-//! bytes for each value, and its serializer changes NaN and -0.0 in wrappers.
+//! Converts the wire format to Protobuf's JSON mapping, without building the message.
+//!
+//! prost-reflect could do this too, but its decoded messages take hundreds of bytes for each value, and its serializer
+//! changes NaN and -0.0 in wrappers.
 
 use std::{
     collections::{BTreeMap, HashMap},
     io,
-    sync::MutexGuard,
 };
 
 use alluvium_formats::records::json::encode_base64;
@@ -13,36 +14,368 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
 use serde::Serialize;
 
 use super::{
-    mapping::{Field, Form, is_null, well_known},
-    payload::{EIGHT_BYTES, Entry, FOUR_BYTES, GROUP, SIZED, VARINT, Walk, entries, take},
+    mapping::{
+        ANY_TYPE_URL, ANY_VALUE, Field, JsonForm, MAP_KEY, MAP_VALUE, MapFields, WRAPPED_VALUE,
+        is_null_value, well_known,
+    },
+    validate::Validator,
+    wire_format::{EIGHT_BYTES, Entry, FOUR_BYTES, GROUP, SIZED, VARINT, entries, take_value},
 };
 use crate::{
-    limits::{DEPTH, Mismatch, SMALL_WORK_BYTES, max_json_bytes},
+    limits::{DEPTH, Mismatch, max_json_bytes},
     varint::take_varint,
-    work::turn,
+    work::{Turn, ensure_turn},
 };
 
 const MAX_VALUES: usize = 1 << 18;
 
+pub(super) fn write(descriptor: &MessageDescriptor, payload: &[u8]) -> Result<Vec<u8>, Mismatch> {
+    let mut writer = Writer {
+        validator: Validator::new(payload.len()),
+        payload_bytes: payload.len(),
+        turn: None,
+        out: Vec::new(),
+    };
+
+    let whole = writer.validate(descriptor, payload, 0)?;
+    writer.message(descriptor, &[whole], 0)?;
+    Ok(writer.out)
+}
+
+/// An upper bound on what `write` allocates, until it has added one more value to `output_bytes` of JSON.
+pub(super) fn memory(payload_bytes: usize, values: usize, output_bytes: usize) -> usize {
+    3 * output_bytes + 20 * payload_bytes + 250 * values
+}
+
+/// Writes one record.
+///
+/// A field can occur several times in a message. The methods therefore take all its `occurrences`: those of a message
+/// are merged, and of a scalar the last counts.
 struct Writer {
-    /// Shared by the whole record, with the contents of each `Any` and extension.
-    walk: Walk,
-    bytes: usize,
-    turn: Option<MutexGuard<'static, ()>>,
+    /// Shared by the whole record, including the contents of each `Any` and each extension.
+    validator: Validator,
+    payload_bytes: usize,
+    turn: Turn,
     out: Vec<u8>,
 }
 
-/// At least what `write` allocates for a payload of `bytes`, until it has put one more value behind `output` bytes.
-pub(super) fn memory(bytes: usize, values: usize, output: usize) -> usize {
-    3 * output + 20 * bytes + 250 * values
+impl Writer {
+    fn message(
+        &mut self,
+        descriptor: &MessageDescriptor,
+        occurrences: &[Entry<'_>],
+        depth: usize,
+    ) -> Result<(), Mismatch> {
+        if depth > DEPTH {
+            return Err(Mismatch::too_deep());
+        }
+        let sorted = self.sorted_entries(descriptor, occurrences)?;
+
+        let form = JsonForm::of(descriptor);
+        let only_field = match form {
+            JsonForm::Fields | JsonForm::Any => {
+                self.out.push(b'{');
+                if form == JsonForm::Any {
+                    self.any(descriptor, &sorted, depth + 1)?;
+                } else {
+                    self.fields(descriptor, &sorted, depth + 1)?;
+                }
+                self.out.push(b'}');
+                return Ok(());
+            }
+            JsonForm::Text => return self.text_message(descriptor, &sorted),
+            JsonForm::Wrapper => descriptor.get_field(WRAPPED_VALUE),
+            JsonForm::Value => sorted.iter().find_map(|entry| descriptor.get_field(entry.number)),
+        };
+
+        let Some(field) = only_field.as_ref().map(Field::of) else { return self.put_null() };
+        self.field(&field, entries_of(&sorted, field.number), depth + 1)?;
+
+        // NaN and the infinities are written as strings, which a `Value` would read back as text.
+        if form == JsonForm::Value && field.kind == Kind::Double && self.out.ends_with(b"\"") {
+            return Err(Mismatch::new("the number of a google.protobuf.Value is not finite"));
+        }
+        Ok(())
+    }
+
+    /// Writes a duration, a field mask or a timestamp.
+    fn text_message(&mut self, descriptor: &MessageDescriptor, sorted: &[Entry<'_>]) -> Result<(), Mismatch> {
+        let standard = well_known(descriptor.full_name());
+        let mut known_fields = Vec::new();
+        for entry in sorted {
+            if standard.get_field(entry.number).is_some() {
+                entry.put(&mut known_fields);
+            }
+        }
+
+        let message = DynamicMessage::decode(standard, &known_fields[..])
+            .map_err(|error| Mismatch::new(error.to_string()))?;
+        self.put(message)
+    }
+
+    /// Writes the fields and extensions of a message, without braces.
+    fn fields(
+        &mut self,
+        descriptor: &MessageDescriptor,
+        sorted: &[Entry<'_>],
+        depth: usize,
+    ) -> Result<(), Mismatch> {
+        for declared in descriptor.fields() {
+            let field = Field::of(&declared);
+            let occurrences = entries_of(sorted, field.number);
+
+            // Default values are included, so that a search for `count = 0` finds them.
+            if !field.has_presence || !occurrences.is_empty() {
+                self.put_key(declared.name())?;
+                self.field(&field, occurrences, depth)
+                    .map_err(|mismatch| mismatch.within(declared.name()))?;
+            }
+        }
+
+        for occurrences in sorted.chunk_by(|left, right| left.number == right.number) {
+            let number = occurrences[0].number;
+            if descriptor.get_field(number).is_some() {
+                continue;
+            }
+
+            self.validator.take_steps(descriptor.extensions().len() / 16)?;
+            let Some(extension) = descriptor.get_extension(number) else { continue };
+            self.put_key(extension.json_name())?;
+            self.extension(&Field::of_extension(&extension), occurrences, depth)
+                .map_err(|mismatch| mismatch.within(extension.json_name()))?;
+        }
+        Ok(())
+    }
+
+    /// Validates and writes an extension. The validation of its message has skipped it as an unknown field.
+    fn extension(&mut self, field: &Field, occurrences: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
+        for entry in occurrences {
+            let is_packed = entry.wire_type == SIZED && field.is_repeated && field.wire_type != GROUP;
+            if entry.wire_type != field.wire_type && !is_packed {
+                let reason = format!("it has the wire type {}, not {}", entry.wire_type, field.wire_type);
+                return Err(Mismatch::new(reason));
+            }
+            if let Some(descriptor) = field.kind.as_message() {
+                self.validate(descriptor, entry.bytes, depth)?;
+            }
+        }
+
+        self.field(field, occurrences, depth)
+    }
+
+    /// Writes a `google.protobuf.Any`, without braces. If the schema lacks the packed type, its value is in base64.
+    fn any(
+        &mut self,
+        descriptor: &MessageDescriptor,
+        sorted: &[Entry<'_>],
+        depth: usize,
+    ) -> Result<(), Mismatch> {
+        let url = utf8(last_value(entries_of(sorted, ANY_TYPE_URL)))?;
+        let payload = last_value(entries_of(sorted, ANY_VALUE));
+        self.put_key("@type")?;
+        self.put(url)?;
+
+        let type_name = url.rsplit('/').next().unwrap_or_default();
+        let Some(packed_type) = descriptor.parent_pool().get_message_by_name(type_name) else {
+            self.put_key("value")?;
+            return self.put(encode_base64(payload));
+        };
+
+        let packed = [self.validate(&packed_type, payload, depth)?];
+        if JsonForm::of(&packed_type) == JsonForm::Fields {
+            let packed_entries = self.sorted_entries(&packed_type, &packed)?;
+            self.fields(&packed_type, &packed_entries, depth + 1)
+        } else {
+            self.put_key("value")?;
+            self.message(&packed_type, &packed, depth)
+        }
+    }
+
+    fn field(&mut self, field: &Field, occurrences: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
+        if !field.is_repeated {
+            return self.single_value(field, occurrences, depth);
+        }
+
+        match (field.kind.as_message(), field.map_fields()) {
+            (Some(entry_type), Some(map_fields)) => self.map(entry_type, &map_fields, occurrences, depth),
+            _ => self.list(field, occurrences, depth),
+        }
+    }
+
+    fn list(&mut self, field: &Field, occurrences: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
+        self.out.push(b'[');
+        for entry in occurrences {
+            if entry.wire_type == field.wire_type {
+                self.put_separator();
+                self.single_value(field, &[*entry], depth)?;
+                continue;
+            }
+
+            let mut packed = entry.bytes;
+            while !packed.is_empty() {
+                self.put_separator();
+                let item = Entry { bytes: take_value(&mut packed, field.wire_type)?, ..*entry };
+                self.single_value(field, &[item], depth)?;
+            }
+        }
+        self.out.push(b']');
+        Ok(())
+    }
+
+    /// Writes a map in the order of its keys. If a key is repeated, its last entry counts.
+    fn map(
+        &mut self,
+        entry_type: &MessageDescriptor,
+        fields: &MapFields,
+        occurrences: &[Entry<'_>],
+        depth: usize,
+    ) -> Result<(), Mismatch> {
+        // A key is a number or a string, and the other half of the pair is the same for all keys.
+        let mut by_key = BTreeMap::new();
+        for entry in occurrences {
+            let key_bytes = last_value(entries_of(&self.sorted_entries(entry_type, &[*entry])?, MAP_KEY));
+            let string_key: &[u8] = if fields.key.kind == Kind::String { key_bytes } else { &[] };
+            by_key.insert((numeric_value(&fields.key, key_bytes), string_key), entry);
+        }
+
+        self.out.push(b'{');
+        for ((number_key, string_key), entry) in by_key {
+            match fields.key.kind {
+                Kind::String => self.put_key(utf8(string_key)?)?,
+                Kind::Bool => self.put_key(&(number_key != 0).to_string())?,
+                _ => self.put_key(&number_key.to_string())?,
+            }
+
+            let key_and_value = self.sorted_entries(entry_type, &[*entry])?;
+            self.single_value(&fields.value, entries_of(&key_and_value, MAP_VALUE), depth)?;
+        }
+        self.out.push(b'}');
+        Ok(())
+    }
+
+    /// Writes one value, which is the default if there are no occurrences.
+    fn single_value(
+        &mut self,
+        field: &Field,
+        occurrences: &[Entry<'_>],
+        depth: usize,
+    ) -> Result<(), Mismatch> {
+        let bytes = last_value(occurrences);
+        let number = numeric_value(field, bytes);
+
+        match &field.kind {
+            Kind::Message(descriptor) => self.message(descriptor, occurrences, depth),
+            Kind::String => self.put(utf8(bytes)?),
+            Kind::Bytes => self.put(encode_base64(bytes)),
+            Kind::Bool => self.put(number != 0),
+            Kind::Float => self.put_float(f32::from_bits(number as u32)),
+            Kind::Double => self.put_float(f64::from_bits(number as u64)),
+            // The JSON mapping has 64-bit integers in quotes.
+            Kind::Int64 | Kind::Uint64 | Kind::Sint64 | Kind::Fixed64 | Kind::Sfixed64 => {
+                self.put(number.to_string())
+            }
+            kind if is_null_value(kind) => self.put_null(),
+            Kind::Enum(enumeration) if let Some(known) = enumeration.get_value(number as i32) => {
+                self.put(known.name())
+            }
+            _ => self.put(number),
+        }
+    }
+
+    /// Validates a message, and returns it as an entry.
+    fn validate<'a>(
+        &mut self,
+        descriptor: &MessageDescriptor,
+        bytes: &'a [u8],
+        depth: usize,
+    ) -> Result<Entry<'a>, Mismatch> {
+        self.validator.check(descriptor, bytes, depth)?;
+        if self.validator.values > MAX_VALUES {
+            return Err(Mismatch::new(format!("it has more than {MAX_VALUES} values")));
+        }
+
+        self.count_memory();
+        Ok(Entry { number: 0, wire_type: SIZED, bytes })
+    }
+
+    /// Merges the occurrences of a message, and returns their entries sorted by field number.
+    fn sorted_entries<'a>(
+        &mut self,
+        descriptor: &MessageDescriptor,
+        occurrences: &[Entry<'a>],
+    ) -> Result<Vec<Entry<'a>>, Mismatch> {
+        let mut merged = occurrences
+            .iter()
+            .flat_map(|occurrence| entries(occurrence.bytes))
+            .collect::<Result<Vec<_>, _>>()?;
+
+        // A group has no length, so finding its end has meant reading it.
+        let groups = merged.iter().filter(|entry| entry.wire_type == GROUP);
+        let group_bytes: usize = groups.map(|group| group.bytes.len()).sum();
+        self.validator.take_steps(1 + descriptor.fields().len() / 16 + group_bytes / 4)?;
+
+        if descriptor.oneofs().len() > 0 && merged.len() > 1 {
+            drop_cleared_oneof_fields(descriptor, &mut merged);
+        }
+        merged.sort_by_key(|entry| entry.number);
+        Ok(merged)
+    }
+
+    /// Takes a turn once the record needs one. Few records become as large as they could, so most never wait.
+    fn count_memory(&mut self) {
+        let bytes = memory(self.payload_bytes, self.validator.values, self.out.len());
+        ensure_turn(&mut self.turn, bytes);
+    }
+
+    fn put(&mut self, value: impl Serialize) -> Result<(), Mismatch> {
+        self.count_memory();
+
+        let max_bytes = max_json_bytes(self.payload_bytes);
+        match serde_json::to_writer(LimitedOutput { out: &mut self.out, max_bytes }, &value) {
+            Ok(()) => Ok(()),
+            Err(error) if error.is_io() => Err(Mismatch::too_large_as_json(max_bytes)),
+            Err(error) => Err(Mismatch::new(format!("{:.300}", error.to_string()))),
+        }
+    }
+
+    fn put_null(&mut self) -> Result<(), Mismatch> {
+        self.put(())
+    }
+
+    fn put_float(&mut self, number: impl Serialize + Into<f64> + Copy) -> Result<(), Mismatch> {
+        match number.into() {
+            f64::INFINITY => self.put("Infinity"),
+            f64::NEG_INFINITY => self.put("-Infinity"),
+            double if double.is_nan() => self.put("NaN"),
+            _ => self.put(number),
+        }
+    }
+
+    fn put_key(&mut self, name: &str) -> Result<(), Mismatch> {
+        self.put_separator();
+        self.put(name)?;
+        self.out.push(b':');
+        Ok(())
+    }
+
+    /// Writes a comma, unless an object or an array has just begun.
+    fn put_separator(&mut self) {
+        if !matches!(self.out.last(), Some(b'{' | b'[')) {
+            self.out.push(b',');
+        }
+    }
 }
 
-/// Fails instead of growing beyond its limit.
-struct Limited<'a>(&'a mut Vec<u8>, usize);
+/// An output that fails instead of growing beyond `max_bytes`.
+struct LimitedOutput<'a> {
+    out: &'a mut Vec<u8>,
+    max_bytes: usize,
+}
 
-impl io::Write for Limited<'_> {
+impl io::Write for LimitedOutput<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0.len() + bytes.len() > self.1 { Ok(0) } else { self.0.write(bytes) }
+        // Writing nothing makes `write_all` fail.
+        if self.out.len() + bytes.len() > self.max_bytes { Ok(0) } else { self.out.write(bytes) }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -50,29 +383,44 @@ impl io::Write for Limited<'_> {
     }
 }
 
-pub(super) fn write(kind: &MessageDescriptor, payload: &[u8]) -> Result<Vec<u8>, Mismatch> {
-    let mut writer =
-        Writer { walk: Walk::new(payload.len()), bytes: payload.len(), turn: None, out: Vec::new() };
-    let whole = writer.check(kind, payload, 0)?;
-    writer.message(kind, &[whole], 0).map(|()| writer.out)
+/// Drops each entry of a oneof that is followed by a different field of that oneof, which clears it.
+fn drop_cleared_oneof_fields(descriptor: &MessageDescriptor, entries: &mut Vec<Entry<'_>>) {
+    // Going backwards, this has each oneof's last field, and `None` once a different field has been passed.
+    let mut set_fields = HashMap::new();
+
+    entries.reverse();
+    entries.retain(|entry| {
+        let oneof =
+            descriptor.get_field(entry.number).and_then(|field| field.field_descriptor_proto().oneof_index);
+        let Some(oneof) = oneof else { return true };
+
+        let set_field = set_fields.entry(oneof).or_insert(Some(entry.number));
+        if *set_field != Some(entry.number) {
+            *set_field = None;
+        }
+        set_field.is_some()
+    });
+    entries.reverse();
 }
 
-/// The entries of one field, out of sorted ones.
-fn numbered<'a, 'b>(all: &'b [Entry<'a>], number: u32) -> &'b [Entry<'a>] {
-    &all[all.partition_point(|it| it.number < number)..all.partition_point(|it| it.number <= number)]
+/// The occurrences of one field, among entries that are sorted by number.
+fn entries_of<'a, 'b>(sorted: &'b [Entry<'a>], number: u32) -> &'b [Entry<'a>] {
+    let start = sorted.partition_point(|entry| entry.number < number);
+    let end = sorted.partition_point(|entry| entry.number <= number);
+    &sorted[start..end]
 }
 
-/// Of several values for a scalar, the last counts.
-fn last<'a>(values: &[Entry<'a>]) -> &'a [u8] {
-    values.last().map_or(&[], |it| it.bytes)
+/// The bytes of a scalar's last occurrence. Empty if there is none.
+fn last_value<'a>(occurrences: &[Entry<'a>]) -> &'a [u8] {
+    occurrences.last().map_or(&[], |entry| entry.bytes)
 }
 
-fn text(bytes: &[u8]) -> Result<&str, Mismatch> {
+fn utf8(bytes: &[u8]) -> Result<&str, Mismatch> {
     str::from_utf8(bytes).map_err(|_| Mismatch::new("the string is not UTF-8"))
 }
 
-/// The value of an integer, an enum or a boolean, or the bits of a floating-point number. No bytes stand for the default.
-fn integer(field: &Field, mut bytes: &[u8]) -> i128 {
+/// The value of an integer, an enum or a boolean, or the bits of a float. Empty `bytes` stand for the default.
+fn numeric_value(field: &Field, mut bytes: &[u8]) -> i128 {
     let bits = match field.wire_type {
         VARINT => take_varint(&mut bytes),
         FOUR_BYTES => bytes.try_get_u32_le().ok().map(u64::from),
@@ -80,258 +428,17 @@ fn integer(field: &Field, mut bytes: &[u8]) -> i128 {
         _ => None,
     };
     let Some(bits) = bits else {
-        return field.kind.as_enum().map_or(0, |it| it.default_value().number().into());
+        return field.kind.as_enum().map_or(0, |enumeration| enumeration.default_value().number().into());
     };
-    let zigzag = |bits: u64| i128::from(bits >> 1) ^ -i128::from(bits & 1);
+
+    let from_zigzag = |bits: u64| i128::from(bits >> 1) ^ -i128::from(bits & 1);
     match field.kind {
         Kind::Int32 | Kind::Sfixed32 | Kind::Enum(_) => (bits as i32).into(),
         Kind::Int64 | Kind::Sfixed64 => bits.cast_signed().into(),
         Kind::Uint32 => (bits as u32).into(),
-        Kind::Sint32 => zigzag((bits as u32).into()),
-        Kind::Sint64 => zigzag(bits),
+        Kind::Sint32 => from_zigzag((bits as u32).into()),
+        Kind::Sint64 => from_zigzag(bits),
         Kind::Bool => (bits != 0).into(),
         _ => bits.into(),
-    }
-}
-
-impl Writer {
-    /// Few records become as large as they could, so only those wait for their turn.
-    fn count_memory(&mut self) {
-        let memory = memory(self.bytes, self.walk.values, self.out.len());
-        if memory > SMALL_WORK_BYTES && self.turn.is_none() {
-            self.turn = turn(memory);
-        }
-    }
-
-    fn check<'a>(
-        &mut self,
-        kind: &MessageDescriptor,
-        bytes: &'a [u8],
-        depth: usize,
-    ) -> Result<Entry<'a>, Mismatch> {
-        self.walk.message(Some(kind), &mut &bytes[..], None, depth)?;
-        if self.walk.values > MAX_VALUES {
-            return Err(Mismatch::new(format!("it has more than {MAX_VALUES} values")));
-        }
-        self.count_memory();
-        Ok(Entry { number: 0, wire_type: SIZED, bytes })
-    }
-
-    /// The entries of a message by number. A message that occurs several times is merged, and a field of a oneof clears the others.
-    fn read<'a>(
-        &mut self,
-        kind: &MessageDescriptor,
-        parts: &[Entry<'a>],
-    ) -> Result<Vec<Entry<'a>>, Mismatch> {
-        let mut all = parts.iter().flat_map(|it| entries(it.bytes)).collect::<Result<Vec<_>, _>>()?;
-        let searched: usize = all.iter().filter(|it| it.wire_type == GROUP).map(|it| it.bytes.len()).sum();
-        self.walk.spend(1 + kind.fields().len() / 16 + searched / 4)?;
-        if kind.oneofs().len() > 0 && all.len() > 1 {
-            let mut chosen = HashMap::new();
-            all.reverse();
-            all.retain(|entry| {
-                let oneof =
-                    kind.get_field(entry.number).and_then(|it| it.field_descriptor_proto().oneof_index);
-                oneof.is_none_or(|oneof| {
-                    let number = chosen.entry(oneof).or_insert(Some(entry.number));
-                    number.take_if(|it| *it != entry.number);
-                    number.is_some()
-                })
-            });
-            all.reverse();
-        }
-        all.sort_by_key(|it| it.number);
-        Ok(all)
-    }
-
-    fn put(&mut self, value: impl Serialize) -> Result<(), Mismatch> {
-        self.count_memory();
-        let limit = max_json_bytes(self.bytes);
-        serde_json::to_writer(Limited(&mut self.out, limit), &value).map_err(|error| {
-            if error.is_io() {
-                Mismatch::too_large_as_json(limit)
-            } else {
-                Mismatch::new(format!("{:.300}", error.to_string()))
-            }
-        })
-    }
-
-    fn separate(&mut self) {
-        if !matches!(self.out.last(), Some(b'{' | b'[')) {
-            self.out.push(b',');
-        }
-    }
-
-    fn key(&mut self, name: &str) -> Result<(), Mismatch> {
-        self.separate();
-        self.put(name).map(|()| self.out.push(b':'))
-    }
-
-    fn message(
-        &mut self,
-        kind: &MessageDescriptor,
-        parts: &[Entry<'_>],
-        depth: usize,
-    ) -> Result<(), Mismatch> {
-        if depth > DEPTH {
-            return Err(Mismatch::too_deep());
-        }
-        let all = self.read(kind, parts)?;
-        let only = match Form::of(kind) {
-            Form::Wrapper => kind.get_field(1),
-            Form::Value => all.iter().find_map(|it| kind.get_field(it.number)),
-            Form::Text => {
-                let kind = well_known(kind.full_name());
-                let mut known = Vec::new();
-                for entry in &all {
-                    if kind.get_field(entry.number).is_some() {
-                        entry.put(&mut known);
-                    }
-                }
-                return self.put(
-                    DynamicMessage::decode(kind, &known[..]).map_err(|it| Mismatch::new(it.to_string()))?,
-                );
-            }
-            form @ (Form::Any | Form::Fields) => {
-                self.out.push(b'{');
-                let write = if form == Form::Any { Self::any } else { Self::fields };
-                return write(self, kind, &all, depth + 1).map(|()| self.out.push(b'}'));
-            }
-        };
-        let Some(field) = only.as_ref().map(Field::of) else { return self.put(()) };
-        self.field(&field, numbered(&all, field.number), depth + 1)?;
-        if Form::of(kind) == Form::Value && field.kind == Kind::Double && self.out.ends_with(b"\"") {
-            return Err(Mismatch::new("the number of a google.protobuf.Value is not finite"));
-        }
-        Ok(())
-    }
-
-    /// Includes default values, so that a search for `count = 0` finds them.
-    fn fields(&mut self, kind: &MessageDescriptor, all: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
-        for declared in kind.fields() {
-            let field = Field::of(&declared);
-            let values = numbered(all, field.number);
-            if !field.has_presence || !values.is_empty() {
-                self.key(declared.name())?;
-                self.field(&field, values, depth).map_err(|it| it.within(declared.name()))?;
-            }
-        }
-        let by_number = all.chunk_by(|left, right| left.number == right.number);
-        for values in by_number.filter(|it| kind.get_field(it[0].number).is_none()) {
-            self.walk.spend(kind.extensions().len() / 16)?;
-            let Some(extension) = kind.get_extension(values[0].number) else { continue };
-            let field = Field::of_extension(&extension);
-            self.key(extension.json_name())?;
-            self.extension(&field, values, depth).map_err(|it| it.within(extension.json_name()))?;
-        }
-        Ok(())
-    }
-
-    /// Validation takes extensions for unknown fields.
-    fn extension(&mut self, field: &Field, values: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
-        for Entry { wire_type, bytes, .. } in values {
-            if *wire_type != field.wire_type
-                && !(*wire_type == SIZED && field.is_repeated && field.wire_type != GROUP)
-            {
-                return Err(Mismatch::new(format!(
-                    "it has the wire type {wire_type}, not {}",
-                    field.wire_type
-                )));
-            }
-            field.kind.as_message().map(|it| self.check(it, bytes, depth)).transpose()?;
-        }
-        self.field(field, values, depth)
-    }
-
-    fn any(&mut self, any: &MessageDescriptor, all: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
-        let url = text(last(numbered(all, 1)))?;
-        let payload = last(numbered(all, 2));
-        self.key("@type").and_then(|()| self.put(url))?;
-        let Some(kind) = any.parent_pool().get_message_by_name(url.rsplit('/').next().unwrap_or_default())
-        else {
-            return self.key("value").and_then(|()| self.put(encode_base64(payload)));
-        };
-        let packed = [self.check(&kind, payload, depth)?];
-        match Form::of(&kind) {
-            Form::Fields => self.read(&kind, &packed).and_then(|all| self.fields(&kind, &all, depth + 1)),
-            _ => self.key("value").and_then(|()| self.message(&kind, &packed, depth)),
-        }
-    }
-
-    fn field(&mut self, field: &Field, values: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
-        if !field.is_repeated {
-            return self.value(field, values, depth);
-        }
-        if let Some((entry, pair)) = field.kind.as_message().zip(field.map()) {
-            return self.map(entry, &pair, values, depth);
-        }
-        self.out.push(b'[');
-        for value in values {
-            let mut rest = value.bytes;
-            if value.wire_type == field.wire_type {
-                self.separate();
-                self.value(field, &[*value], depth)?;
-                continue;
-            }
-            while !rest.is_empty() {
-                self.separate();
-                self.value(field, &[Entry { bytes: take(&mut rest, field.wire_type)?, ..*value }], depth)?;
-            }
-        }
-        self.out.push(b']');
-        Ok(())
-    }
-
-    fn map(
-        &mut self,
-        kind: &MessageDescriptor,
-        [key, value]: &[Field; 2],
-        all: &[Entry<'_>],
-        depth: usize,
-    ) -> Result<(), Mismatch> {
-        let mut sorted = BTreeMap::new();
-        for entry in all {
-            let bytes = last(numbered(&self.read(kind, &[*entry])?, 1));
-            sorted.insert((integer(key, bytes), if key.kind == Kind::String { bytes } else { &[] }), entry);
-        }
-        self.out.push(b'{');
-        for ((number, bytes), entry) in sorted {
-            match key.kind {
-                Kind::String => self.key(text(bytes)?),
-                Kind::Bool => self.key(&(number != 0).to_string()),
-                _ => self.key(&number.to_string()),
-            }?;
-            let pair = self.read(kind, &[*entry])?;
-            self.value(value, numbered(&pair, 2), depth)?;
-        }
-        self.out.push(b'}');
-        Ok(())
-    }
-
-    fn value(&mut self, field: &Field, values: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
-        let number = integer(field, last(values));
-        match &field.kind {
-            Kind::Message(kind) => self.message(kind, values, depth),
-            Kind::String => self.put(text(last(values))?),
-            Kind::Bytes => self.put(encode_base64(last(values))),
-            Kind::Bool => self.put(number != 0),
-            Kind::Float => self.float(f32::from_bits(number as u32)),
-            Kind::Double => self.float(f64::from_bits(number as u64)),
-            Kind::Int64 | Kind::Uint64 | Kind::Sint64 | Kind::Fixed64 | Kind::Sfixed64 => {
-                self.put(number.to_string())
-            }
-            kind if is_null(kind) => self.put(()),
-            Kind::Enum(it) if let Some(known) = it.get_value(number as i32) => self.put(known.name()),
-            _ => self.put(number),
-        }
-    }
-
-    fn float(&mut self, number: impl Serialize + Into<f64> + Copy) -> Result<(), Mismatch> {
-        match number.into() {
-            f64::INFINITY => self.put("Infinity"),
-            f64::NEG_INFINITY => self.put("-Infinity"),
-            it if it.is_nan() => self.put("NaN"),
-            _ => self.put(number),
-        }
     }
 }

@@ -1,7 +1,7 @@
-//! What the wire format and the JSON mapping need to know about a field or an extension.
+//! What the wire format and the JSON mapping need to know about fields and well-known types.
 
 use prost_reflect::{
-    ExtensionDescriptor, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
+    DescriptorPool, ExtensionDescriptor, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
     prost_types::{
         FieldDescriptorProto,
         field_descriptor_proto::{Label, Type},
@@ -10,21 +10,34 @@ use prost_reflect::{
 
 use super::{
     adapt::is_proto3,
-    payload::{GROUP, SIZED},
+    wire_format::{GROUP, SIZED, is_packable},
 };
 
-pub(super) const MAX_NUMBER: u32 = (1 << 29) - 1;
+/// The field numbers of a map's entry, of `google.protobuf.Any` and of the wrapper types.
+pub(super) const MAP_KEY: u32 = 1;
+pub(super) const MAP_VALUE: u32 = 2;
+pub(super) const ANY_TYPE_URL: u32 = 1;
+pub(super) const ANY_VALUE: u32 = 2;
+pub(super) const WRAPPED_VALUE: u32 = 1;
 
+/// A field or an extension. Its properties follow the file's original syntax, which `adapt` may have rewritten.
 pub(super) struct Field {
     pub(super) number: u32,
     pub(super) kind: Kind,
-    /// That of a single value.
+    /// The wire type of a single value.
     pub(super) wire_type: u64,
     pub(super) is_repeated: bool,
     pub(super) is_packed: bool,
-    /// Whether a default value differs from none.
+    /// Whether a field with the default value differs from one that is not set.
     pub(super) has_presence: bool,
+    /// The index of the oneof that the field is in.
     pub(super) oneof: Option<i32>,
+}
+
+/// The two fields of a map's entry.
+pub(super) struct MapFields {
+    pub(super) key: Field,
+    pub(super) value: Field,
 }
 
 impl Field {
@@ -36,53 +49,66 @@ impl Field {
         Self::new(extension.field_descriptor_proto(), extension.kind(), &extension.parent_file())
     }
 
+    /// The fields of the entry, if this is a valid map. Any message can claim to be a map's entry.
+    pub(super) fn map_fields(&self) -> Option<MapFields> {
+        let entry = self.kind.as_message()?;
+        if !self.is_repeated || !entry.is_map_entry() {
+            return None;
+        }
+        let key = Self::of(&entry.get_field(MAP_KEY)?);
+        let value = Self::of(&entry.get_field(MAP_VALUE)?);
+
+        let is_plain = |field: &Self| !field.is_repeated && field.wire_type != GROUP;
+        let is_valid = self.wire_type == SIZED
+            && entry.fields().len() == 2
+            && is_plain(&key)
+            && is_plain(&value)
+            && !matches!(
+                key.kind,
+                Kind::Message(_) | Kind::Enum(_) | Kind::Bytes | Kind::Float | Kind::Double
+            );
+        is_valid.then_some(MapFields { key, value })
+    }
+
     fn new(proto: &FieldDescriptorProto, kind: Kind, file: &FileDescriptor) -> Self {
         let is_message = kind.as_message().is_some();
-        let wire_type =
-            if is_message && proto.r#type() == Type::Group { GROUP } else { kind.wire_type() as u64 };
-        let is_repeated = proto.label() == Label::Repeated;
+        let is_group = is_message && proto.r#type() == Type::Group;
+        let wire_type = if is_group { GROUP } else { kind.wire_type() as u64 };
+
         let is_proto3 = is_proto3(file);
-        let packs = proto.options.as_ref().and_then(|it| it.packed).unwrap_or(is_proto3);
-        let is_tracked = is_message || !is_proto3 || proto.oneof_index.is_some() || proto.extendee.is_some();
+        let is_repeated = proto.label() == Label::Repeated;
+        let asks_for_packing = proto.options.as_ref().and_then(|options| options.packed).unwrap_or(is_proto3);
+        let tracks_presence =
+            is_message || !is_proto3 || proto.oneof_index.is_some() || proto.extendee.is_some();
+
         Self {
             number: proto.number().cast_unsigned(),
             kind,
             wire_type,
             is_repeated,
-            is_packed: is_repeated && packs && ![SIZED, GROUP].contains(&wire_type),
-            has_presence: is_tracked && !is_repeated,
+            is_packed: is_repeated && asks_for_packing && is_packable(wire_type),
+            has_presence: tracks_presence && !is_repeated,
             oneof: proto.oneof_index,
         }
-    }
-
-    /// The key and the value, if this is a map. Any message can claim to be a map's entry.
-    pub(super) fn map(&self) -> Option<[Self; 2]> {
-        let entry = self.kind.as_message().filter(|it| self.is_repeated && it.is_map_entry())?;
-        let pair = [Self::of(&entry.get_field(1)?), Self::of(&entry.get_field(2)?)];
-        let is_key = !matches!(
-            pair[0].kind,
-            Kind::Message(_) | Kind::Enum(_) | Kind::Bytes | Kind::Float | Kind::Double
-        );
-        let is_plain =
-            self.wire_type == SIZED && pair.iter().all(|it| !it.is_repeated && it.wire_type != GROUP);
-        (is_key && is_plain && entry.fields().len() == 2).then_some(pair)
     }
 }
 
 /// How a message looks as JSON.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Form {
+pub(super) enum JsonForm {
+    /// An object with its fields.
     Fields,
+    /// An object with `@type` and the contents of the packed message.
     Any,
-    /// The value of its field 1.
+    /// The value of its only field.
     Wrapper,
-    /// The value of the field that is set.
+    /// The value of the field that is set, for `google.protobuf.Value`.
     Value,
     /// A string, which prost-reflect converts.
     Text,
 }
 
-impl Form {
+impl JsonForm {
     pub(super) fn of(message: &MessageDescriptor) -> Self {
         match message.full_name().strip_prefix("google.protobuf.").unwrap_or_default() {
             "Any" => Self::Any,
@@ -95,11 +121,12 @@ impl Form {
     }
 }
 
-/// A schema may have its own definition of a well-known type.
+/// The library's definition of a well-known type. A schema may have a different one under the same name.
 pub(super) fn well_known(name: &str) -> MessageDescriptor {
-    prost_reflect::DescriptorPool::global().get_message_by_name(name).expect("the type is built in")
+    DescriptorPool::global().get_message_by_name(name).expect("the type is built in")
 }
 
-pub(super) fn is_null(kind: &Kind) -> bool {
-    kind.as_enum().is_some_and(|it| it.full_name() == "google.protobuf.NullValue")
+/// Whether this is the enum whose only value is `null` in JSON.
+pub(super) fn is_null_value(kind: &Kind) -> bool {
+    kind.as_enum().is_some_and(|enumeration| enumeration.full_name() == "google.protobuf.NullValue")
 }

@@ -1,210 +1,411 @@
-//! Prints a descriptor as source text that compiles to the same descriptor. Nested messages keep their order, because records
-//! name them by position; see `indexes`.
+//! Prints a descriptor as source text that compiles to the same descriptor.
+//!
+//! Nested messages keep their order, because records name them by position (see `indexes`). Fingerprints are computed
+//! from this text, so its layout must not change.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+mod literals;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    ops::Range,
+};
 
 use prost_reflect::{
     DynamicMessage, EnumDescriptor, ExtensionDescriptor, FieldDescriptor, FileDescriptor, Kind,
-    MessageDescriptor, Value,
+    MessageDescriptor, ServiceDescriptor,
     prost_types::{
         FieldDescriptorProto,
         field_descriptor_proto::{Label, Type},
     },
 };
 
+use self::literals::option_values;
+pub(super) use self::literals::quoted;
 use super::{
     adapt::{Imports, default_json_name, is_proto3, json_name},
-    indexes::{PLACEHOLDER, implied_messages},
-    mapping::{Field, MAX_NUMBER},
-    payload::GROUP,
+    indexes::{PLACEHOLDER_SUFFIX, implied_messages},
+    mapping::Field,
+    wire_format::{GROUP, MAX_FIELD_NUMBER},
 };
 
-#[derive(Default)]
-struct Printer {
-    out: String,
-    depth: usize,
-    /// Whether to leave out options and extensions, which need imports.
-    is_bare: bool,
-    /// Whether to leave out the declarations that only keep the message indexes.
-    omits_positions: bool,
-    is_proto3: bool,
-    /// The full names of the messages that a field is yet to imply.
-    implied: HashSet<String>,
-}
-
 pub(super) fn file(file: &FileDescriptor, imports: &Imports) -> String {
-    print_file(Printer::default(), file, imports)
+    Printer::new(Detail::Complete).whole_file(file, imports)
 }
 
+/// Like `file`, without the declarations that serve only to keep the message indexes.
 pub(super) fn without_positions(file: &FileDescriptor, imports: &Imports) -> String {
-    print_file(Printer { omits_positions: true, ..Printer::default() }, file, imports)
+    Printer::new(Detail::WithoutPositions).whole_file(file, imports)
 }
 
-fn print_file(mut printer: Printer, file: &FileDescriptor, imports: &Imports) -> String {
-    printer.syntax(file);
-    if !file.package_name().is_empty() {
-        printer.line(format!("package {};", file.package_name()));
-    }
-    let public: HashSet<i32> = imports.public.iter().copied().collect();
-    // Descriptors from different compilers list imports in different orders.
-    let sorted: BTreeSet<_> = imports.names.iter().zip(0..).collect();
-    for (name, at) in sorted {
-        printer.line(format!(
-            "import {}{};",
-            if public.contains(&at) { "public " } else { "" },
-            quoted(name.as_bytes())
-        ));
-    }
-    printer.statements(&file.options());
-    printer.types(file);
-    printer.extensions(file.extensions());
-    for service in file.services() {
-        printer.block(format!("service {}", service.name()), |printer| {
-            printer.statements(&service.options());
-            for method in service.methods() {
-                let [input, output] = [
-                    (method.is_client_streaming(), method.input()),
-                    (method.is_server_streaming(), method.output()),
-                ]
-                .map(|(streams, it)| {
-                    format!("({}.{})", if streams { "stream " } else { "" }, it.full_name())
-                });
-                printer.block(format!("rpc {}{input} returns {output}", method.name()), |it| {
-                    it.statements(&method.options())
-                });
-            }
-        });
-    }
-    printer.out
-}
-
-/// One file with the types of all imports. A package becomes a message, so that full names stay valid. AsyncAPI's tools find the
-/// first message by a comment.
+/// Prints one file with the types of `root` and of all its imports, apart from those in `google/protobuf`.
 pub(super) fn with_imports(root: &FileDescriptor) -> String {
-    let (mut packages, mut imports) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    let mut standard_imports = BTreeSet::new();
+    let mut packages = Packages::new();
     for file in root.parent_pool().files() {
         if file.name().starts_with("google/protobuf/") {
-            imports.insert(file.name().to_owned());
+            standard_imports.insert(file.name().to_owned());
         } else {
-            let package: Vec<_> = file.package_name().split_terminator('.').map(str::to_owned).collect();
+            let package = file.package_name().split_terminator('.').map(str::to_owned).collect();
             packages.entry(package).or_default().push(file);
         }
     }
-    let mut printer = Printer { is_bare: true, omits_positions: true, ..Printer::default() };
+    // Only options and extensions need this file.
+    standard_imports.remove("google/protobuf/descriptor.proto");
+
+    let mut printer = Printer::new(Detail::TypesOnly);
     printer.syntax(root);
-    let is_one_package = packages.len() == 1;
-    if is_one_package && !root.package_name().is_empty() {
-        printer.line(format!("package {};", root.package_name()));
+    if packages.len() == 1 {
+        printer.package(root);
     }
-    imports.remove("google/protobuf/descriptor.proto");
-    for name in &imports {
+    for name in &standard_imports {
         printer.line(format!("import \"{name}\";"));
     }
-    let mut open: &[String] = &[];
-    for (package, files) in &packages {
-        let package = if is_one_package { &[] } else { &package[..] };
-        let shared = open.iter().zip(package).take_while(|(left, right)| left == right).count();
-        for _ in shared..open.len() {
-            printer.close();
-        }
-        for name in &package[shared..] {
-            printer.open(format!("message {name}"));
-        }
-        open = package;
-        for file in files.iter().rev() {
-            if file == root {
-                printer.line("// @RootNode");
-            }
-            printer.types(file);
-        }
-    }
-    for _ in open {
-        printer.close();
-    }
+    printer.packages(&packages, root);
     printer.out
 }
 
-pub(super) fn quoted(bytes: &[u8]) -> String {
-    let escaped = |char: char| match char {
-        '"' | '\\' => format!("\\{char}"),
-        _ if char.is_ascii_control() => format!("\\{:03o}", u32::from(char)),
-        _ => char.to_string(),
-    };
-    let chunks = bytes.utf8_chunks().flat_map(|it| {
-        it.valid().chars().map(escaped).chain(it.invalid().iter().map(|it| format!("\\{it:03o}")))
-    });
-    format!("\"{}\"", chunks.collect::<String>())
+/// Files by the components of their package's name.
+type Packages = BTreeMap<Vec<String>, Vec<FileDescriptor>>;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Detail {
+    Complete,
+    /// Without the declarations that serve only to keep the message indexes.
+    WithoutPositions,
+    /// Also without custom options and extensions, which need imports.
+    TypesOnly,
 }
 
-/// A value in the text format, with maps in a fixed order.
-fn literal(value: &Value, kind: &Kind) -> String {
-    match (value, kind) {
-        (Value::EnumNumber(number), Kind::Enum(it)) => {
-            it.get_value(*number).map_or(number.to_string(), |it| it.name().to_owned())
-        }
-        (Value::String(text), _) => quoted(text.as_bytes()),
-        (Value::Bytes(bytes), _) => quoted(bytes),
-        (Value::Message(message), _) => {
-            let fields =
-                entries(message, ['[', ']']).into_iter().map(|(name, value)| format!("{name}: {value} "));
-            format!("{{ {}}}", fields.collect::<String>())
-        }
-        (other, _) => other.to_string().replace("NaN", "nan"),
-    }
+/// A message that needs a declaration of its own.
+struct Declaration {
+    message: MessageDescriptor,
+    /// Whether a group defines the message, so that the declaration only holds its position.
+    is_placeholder: bool,
 }
 
-/// Each value of each field that is set. The name of an extension gets `brackets`.
-fn entries(message: &DynamicMessage, [open, close]: [char; 2]) -> Vec<(String, String)> {
-    let fields = message.fields().map(|(it, value)| (it.name().to_owned(), it.kind(), value));
-    let extensions = message
-        .extensions()
-        .map(|(it, value)| (format!("{open}{}{close}", it.full_name()), it.kind(), value));
-    let mut all = Vec::new();
-    for (name, kind, value) in fields.chain(extensions) {
-        let values = match (value, &kind) {
-            (Value::List(list), _) => list.iter().map(|it| literal(it, &kind)).collect(),
-            (Value::Map(map), Kind::Message(entry)) => {
-                let (keys, values) =
-                    (entry.map_entry_key_field().kind(), entry.map_entry_value_field().kind());
-                let pairs = map.iter().map(|(key, it)| {
-                    format!(
-                        "{{ key: {} value: {} }}",
-                        literal(&key.clone().into(), &keys),
-                        literal(it, &values)
-                    )
-                });
-                let sorted: BTreeSet<_> = pairs.collect();
-                sorted.into_iter().collect()
-            }
-            _ => vec![literal(value, &kind)],
-        };
-        all.extend(values.into_iter().map(|it| (name.clone(), it)));
-    }
-    all
-}
-
-fn type_name(kind: &Kind) -> String {
-    match kind {
-        Kind::Message(it) => format!(".{}", it.full_name()),
-        Kind::Enum(it) => format!(".{}", it.full_name()),
-        scalar => format!("{scalar:?}"),
-    }
-}
-
-fn range(first: i64, last: i64, max: i64) -> String {
-    match last {
-        _ if last == first => first.to_string(),
-        _ if last >= max => format!("{first} to max"),
-        _ => format!("{first} to {last}"),
-    }
+struct Printer {
+    detail: Detail,
+    out: String,
+    /// The number of open blocks.
+    depth: usize,
+    /// The syntax of the file whose types are being printed.
+    is_proto3: bool,
+    /// The full names of the messages that a map or a group will imply when it is printed.
+    implied: HashSet<String>,
 }
 
 impl Printer {
-    fn line(&mut self, text: impl AsRef<str>) {
-        self.out.extend(["  ".repeat(self.depth).as_str(), text.as_ref(), "\n"]);
+    fn new(detail: Detail) -> Self {
+        Self { detail, out: String::new(), depth: 0, is_proto3: false, implied: HashSet::new() }
     }
 
-    fn open(&mut self, head: String) {
+    fn whole_file(mut self, file: &FileDescriptor, imports: &Imports) -> String {
+        self.syntax(file);
+        self.package(file);
+        self.imports(imports);
+        self.option_statements(&file.options());
+        self.types(file);
+        self.extensions(file.extensions());
+        for service in file.services() {
+            self.service(&service);
+        }
+        self.out
+    }
+
+    fn syntax(&mut self, file: &FileDescriptor) {
+        let version = if is_proto3(file) { 3 } else { 2 };
+        self.line(format!("syntax = \"proto{version}\";"));
+    }
+
+    fn package(&mut self, file: &FileDescriptor) {
+        if !file.package_name().is_empty() {
+            self.line(format!("package {};", file.package_name()));
+        }
+    }
+
+    fn imports(&mut self, imports: &Imports) {
+        let public: HashSet<i32> = imports.public.iter().copied().collect();
+
+        // Descriptors from different compilers list imports in different orders.
+        let sorted: BTreeSet<_> = imports.names.iter().zip(0_i32..).collect();
+        for (name, index) in sorted {
+            let modifier = if public.contains(&index) { "public " } else { "" };
+            self.line(format!("import {modifier}{};", quoted(name.as_bytes())));
+        }
+    }
+
+    /// Prints the types of all packages. If there are several, each becomes a message, so that full names stay valid.
+    fn packages(&mut self, packages: &Packages, root: &FileDescriptor) {
+        let mut open_package: &[String] = &[];
+        for (package, files) in packages {
+            let package: &[String] = if packages.len() == 1 { &[] } else { &package[..] };
+            let shared = open_package.iter().zip(package).take_while(|(left, right)| left == right).count();
+            for _ in shared..open_package.len() {
+                self.close_block();
+            }
+            for name in &package[shared..] {
+                self.open_block(format!("message {name}"));
+            }
+            open_package = package;
+
+            for file in files.iter().rev() {
+                // AsyncAPI's tools find the first message by this comment.
+                if file == root {
+                    self.line("// @RootNode");
+                }
+                self.types(file);
+            }
+        }
+
+        for _ in open_package {
+            self.close_block();
+        }
+    }
+
+    /// Prints the messages and enums of a file.
+    fn types(&mut self, file: &FileDescriptor) {
+        self.is_proto3 = is_proto3(file);
+        self.implied = implied_messages(file);
+
+        for declaration in self.declarations(file.messages(), file.extensions()) {
+            self.declare(declaration);
+        }
+        for enumeration in file.enums() {
+            self.enumeration(&enumeration);
+        }
+    }
+
+    /// Chooses which `messages` of one level are declared. `extensions` are those on the same level.
+    fn declarations(
+        &mut self,
+        messages: impl Iterator<Item = MessageDescriptor>,
+        extensions: impl Iterator<Item = ExtensionDescriptor>,
+    ) -> Vec<Declaration> {
+        // An extension that is left out cannot imply its group.
+        if self.detail == Detail::TypesOnly {
+            for omitted in extensions.filter(ExtensionDescriptor::is_group) {
+                self.implied.remove(type_name(&omitted.kind()).trim_start_matches('.'));
+            }
+        }
+
+        let mut declarations: Vec<_> = messages
+            .map(|message| Declaration {
+                is_placeholder: self.implied.contains(message.full_name()),
+                message,
+            })
+            .collect();
+
+        // An implied message needs a declaration only if the position of a later message depends on it.
+        let last_declared = declarations.iter().rposition(|declaration| !declaration.is_placeholder);
+        declarations.truncate(last_declared.map_or(0, |index| index + 1));
+        if self.detail != Detail::Complete {
+            declarations.retain(|declaration| !declaration.is_placeholder);
+        }
+
+        // The entry of a map is declared in full instead, and its field is printed as a list of entries.
+        for declaration in &mut declarations {
+            if declaration.message.is_map_entry() {
+                self.implied.remove(declaration.message.full_name());
+                declaration.is_placeholder = false;
+            }
+        }
+        declarations
+    }
+
+    fn declare(&mut self, declaration: Declaration) {
+        let Declaration { message, is_placeholder } = declaration;
+        if is_placeholder {
+            self.line(format!("message {}{PLACEHOLDER_SUFFIX} {{}}", message.name()));
+        } else {
+            self.message_block(format!("message {}", message.name()), &message);
+        }
+    }
+
+    /// Prints the definition of a message or a group, which begins with `head`.
+    fn message_block(&mut self, head: String, message: &MessageDescriptor) {
+        self.open_block(head);
+        self.option_statements(&message.options());
+
+        // If it precedes the maps and groups, a nested message has the same position for protoc and for older nodes.
+        let mut nested = self.declarations(message.child_messages(), message.child_extensions());
+        if message.child_messages().any(|child| self.implied.contains(child.full_name())) {
+            for declaration in nested.drain(..) {
+                self.declare(declaration);
+            }
+        }
+
+        self.fields(message);
+        for declaration in nested {
+            self.declare(declaration);
+        }
+        for enumeration in message.child_enums() {
+            self.enumeration(&enumeration);
+        }
+
+        for numbers in message.reserved_ranges() {
+            self.line(format!("reserved {};", field_number_range(numbers)));
+        }
+        self.reserved_names(message.reserved_names());
+
+        if self.detail != Detail::TypesOnly {
+            for numbers in message.extension_ranges() {
+                self.line(format!("extensions {};", field_number_range(numbers)));
+            }
+            self.extensions(message.child_extensions());
+        }
+        self.close_block();
+    }
+
+    /// Prints the fields in the order of their declaration. A whole oneof takes the place of its first field.
+    fn fields(&mut self, message: &MessageDescriptor) {
+        let mut printed_oneofs = HashSet::new();
+        for proto in &message.descriptor_proto().field {
+            let Some(field) = message.get_field(proto.number().cast_unsigned()) else { continue };
+
+            let oneof = if proto.proto3_optional() { None } else { field.containing_oneof() };
+            let Some(oneof) = oneof else {
+                self.message_field(&field, message);
+                continue;
+            };
+
+            if printed_oneofs.insert(proto.oneof_index) {
+                self.open_block(format!("oneof {}", oneof.name()));
+                self.option_statements(&oneof.options());
+                for member in oneof.fields() {
+                    self.message_field(&member, message);
+                }
+                self.close_block();
+            }
+        }
+    }
+
+    fn message_field(&mut self, field: &FieldDescriptor, message: &MessageDescriptor) {
+        self.field(&Field::of(field), field.field_descriptor_proto(), &field.options(), Some(message));
+    }
+
+    fn extensions(&mut self, extensions: impl Iterator<Item = ExtensionDescriptor>) {
+        for extension in extensions {
+            self.open_block(format!("extend .{}", extension.containing_message().full_name()));
+            self.field(
+                &Field::of_extension(&extension),
+                extension.field_descriptor_proto(),
+                &extension.options(),
+                extension.parent_message().as_ref(),
+            );
+            self.close_block();
+        }
+    }
+
+    /// Prints a field or an extension. `scope` is the message in which it is declared.
+    fn field(
+        &mut self,
+        field: &Field,
+        proto: &FieldDescriptorProto,
+        options: &DynamicMessage,
+        scope: Option<&MessageDescriptor>,
+    ) {
+        let label = self.label(proto);
+        let options = self.bracketed_options(pseudo_options(proto), options);
+        let number = field.number;
+
+        // A map or a group implies a message in its own scope.
+        let sibling = field.kind.as_message().filter(|message| message.parent_message().as_ref() == scope);
+        if let Some(group) = sibling
+            && field.wire_type == GROUP
+            && self.implied.remove(group.full_name())
+        {
+            self.message_block(format!("{label}group {} = {number}{options}", group.name()), group);
+            return;
+        }
+
+        let is_implied = sibling.is_some_and(|message| self.implied.contains(message.full_name()));
+        let field_type = if is_implied && let Some(map) = field.map_fields() {
+            format!("map<{}, {}>", type_name(&map.key.kind), type_name(&map.value.kind))
+        } else {
+            format!("{label}{}", type_name(&field.kind))
+        };
+        self.line(format!("{field_type} {} = {number}{options};", proto.name()));
+    }
+
+    fn label(&self, proto: &FieldDescriptorProto) -> &'static str {
+        let is_in_declared_oneof = proto.oneof_index.is_some() && !proto.proto3_optional();
+        if is_in_declared_oneof {
+            return "";
+        }
+
+        match proto.label() {
+            Label::Repeated => "repeated ",
+            Label::Required => "required ",
+            Label::Optional if !self.is_proto3 || proto.proto3_optional() => "optional ",
+            Label::Optional => "",
+        }
+    }
+
+    fn enumeration(&mut self, enumeration: &EnumDescriptor) {
+        self.open_block(format!("enum {}", enumeration.name()));
+        self.option_statements(&enumeration.options());
+
+        // The descriptor has the values in the order of their declaration.
+        for proto in &enumeration.enum_descriptor_proto().value {
+            let Some(value) = enumeration.get_value_by_name(proto.name()) else { continue };
+            let options = self.bracketed_options(Vec::new(), &value.options());
+            self.line(format!("{} = {}{options};", value.name(), value.number()));
+        }
+
+        for numbers in enumeration.reserved_ranges() {
+            let range =
+                number_range(i64::from(*numbers.start()), i64::from(*numbers.end()), i64::from(i32::MAX));
+            self.line(format!("reserved {range};"));
+        }
+        self.reserved_names(enumeration.reserved_names());
+        self.close_block();
+    }
+
+    fn reserved_names<'a>(&mut self, names: impl Iterator<Item = &'a str>) {
+        for name in names {
+            self.line(format!("reserved {};", quoted(name.as_bytes())));
+        }
+    }
+
+    fn service(&mut self, service: &ServiceDescriptor) {
+        self.open_block(format!("service {}", service.name()));
+        self.option_statements(&service.options());
+
+        for method in service.methods() {
+            let input = rpc_type(&method.input(), method.is_client_streaming());
+            let output = rpc_type(&method.output(), method.is_server_streaming());
+            self.open_block(format!("rpc {}{input} returns {output}", method.name()));
+            self.option_statements(&method.options());
+            self.close_block();
+        }
+        self.close_block();
+    }
+
+    fn option_statements(&mut self, options: &DynamicMessage) {
+        for assignment in self.option_assignments(options) {
+            self.line(format!("option {assignment};"));
+        }
+    }
+
+    /// Formats `assignments`, followed by `options`, as the list behind a field or an enum value.
+    fn bracketed_options(&self, mut assignments: Vec<String>, options: &DynamicMessage) -> String {
+        assignments.extend(self.option_assignments(options));
+        if assignments.is_empty() { String::new() } else { format!(" [{}]", assignments.join(", ")) }
+    }
+
+    /// Formats each option that is set as `NAME = VALUE`.
+    fn option_assignments(&self, options: &DynamicMessage) -> Vec<String> {
+        let is_printed = |name: &str| {
+            let is_custom = name.starts_with('(');
+            if is_custom { self.detail != Detail::TypesOnly } else { name != "uninterpreted_option" }
+        };
+
+        let printed = option_values(options).into_iter().filter(|(name, _)| is_printed(name));
+        printed.map(|(name, value)| format!("{name} = {value}")).collect()
+    }
+
+    fn open_block(&mut self, head: String) {
+        // A blank line precedes each top-level block, but must not separate one from its comment.
         if self.depth == 0 && !self.out.ends_with("@RootNode\n") {
             self.out.push('\n');
         }
@@ -212,210 +413,60 @@ impl Printer {
         self.depth += 1;
     }
 
-    fn close(&mut self) {
+    fn close_block(&mut self) {
         self.depth -= 1;
         self.line("}");
     }
 
-    fn block(&mut self, head: String, body: impl FnOnce(&mut Self)) {
-        self.open(head);
-        body(self);
-        self.close();
+    fn line(&mut self, text: impl AsRef<str>) {
+        self.out.extend(["  ".repeat(self.depth).as_str(), text.as_ref(), "\n"]);
     }
+}
 
-    fn syntax(&mut self, file: &FileDescriptor) {
-        self.line(format!("syntax = \"proto{}\";", if is_proto3(file) { 3 } else { 2 }));
-    }
+/// A field's `default` and `json_name`, which are written like options.
+fn pseudo_options(proto: &FieldDescriptorProto) -> Vec<String> {
+    let mut assignments = Vec::new();
 
-    fn options(&self, options: &DynamicMessage) -> Vec<String> {
-        let all =
-            entries(options, ['(', ')']).into_iter().filter(|it| !self.is_bare || !it.0.starts_with('('));
-        all.filter(|it| it.0 != "uninterpreted_option")
-            .map(|(name, value)| format!("{name} = {value}"))
-            .collect()
-    }
-
-    fn statements(&mut self, options: &DynamicMessage) {
-        for option in self.options(options) {
-            self.line(format!("option {option};"));
-        }
-    }
-
-    fn bracketed(&self, mut first: Vec<String>, options: &DynamicMessage) -> String {
-        first.extend(self.options(options));
-        if first.is_empty() { String::new() } else { format!(" [{}]", first.join(", ")) }
-    }
-
-    fn types(&mut self, file: &FileDescriptor) {
-        self.is_proto3 = is_proto3(file);
-        self.implied = implied_messages(file);
-        for message in self.declared(file.messages(), file.extensions()) {
-            self.declare(message);
-        }
-        for enumeration in file.enums() {
-            self.enumeration(&enumeration);
-        }
-    }
-
-    /// The messages of one level that need a declaration, and whether that is a placeholder.
-    fn declared(
-        &mut self,
-        all: impl Iterator<Item = MessageDescriptor>,
-        extensions: impl Iterator<Item = ExtensionDescriptor>,
-    ) -> Vec<(MessageDescriptor, bool)> {
-        for omitted in extensions.filter(|it| self.is_bare && it.is_group()) {
-            self.implied.remove(type_name(&omitted.kind()).trim_start_matches('.'));
-        }
-        let mut all: Vec<_> =
-            all.map(|message| (message.clone(), self.implied.contains(message.full_name()))).collect();
-        all.truncate(all.iter().rposition(|it| !it.1).map_or(0, |last| last + 1));
-        all.retain(|it| !(self.omits_positions && it.1));
-        for (entry, is_placeholder) in all.iter_mut().filter(|it| it.0.is_map_entry()) {
-            self.implied.remove(entry.full_name());
-            *is_placeholder = false;
-        }
-        all
-    }
-
-    fn declare(&mut self, (message, is_placeholder): (MessageDescriptor, bool)) {
-        if is_placeholder {
-            self.line(format!("message {}{PLACEHOLDER} {{}}", message.name()));
-        } else {
-            self.block(format!("message {}", message.name()), |this| this.body(&message));
-        }
-    }
-
-    fn body(&mut self, message: &MessageDescriptor) {
-        self.statements(&message.options());
-        let mut declared = self.declared(message.child_messages(), message.child_extensions());
-        // Before the maps and groups, a message has the same position for protoc and for older nodes.
-        if message.child_messages().any(|it| self.implied.contains(it.full_name())) {
-            for nested in declared.drain(..) {
-                self.declare(nested);
-            }
-        }
-        let print = |this: &mut Self, it: FieldDescriptor| {
-            this.field(&Field::of(&it), it.field_descriptor_proto(), &it.options(), Some(message))
-        };
-        let mut oneofs = HashSet::new();
-        for proto in &message.descriptor_proto().field {
-            let Some(field) = message.get_field(proto.number().cast_unsigned()) else { continue };
-            let oneof = if proto.proto3_optional() { None } else { field.containing_oneof() };
-            match oneof {
-                Some(_) if !oneofs.insert(proto.oneof_index) => {}
-                Some(oneof) => self.block(format!("oneof {}", oneof.name()), |this| {
-                    this.statements(&oneof.options());
-                    for member in oneof.fields() {
-                        print(this, member);
-                    }
-                }),
-                None => print(self, field),
-            }
-        }
-        for nested in declared {
-            self.declare(nested);
-        }
-        for enumeration in message.child_enums() {
-            self.enumeration(&enumeration);
-        }
-        let numbers =
-            |it: std::ops::Range<u32>| range(it.start.into(), i64::from(it.end) - 1, MAX_NUMBER.into());
-        for reserved in message.reserved_ranges() {
-            self.line(format!("reserved {};", numbers(reserved)));
-        }
-        for name in message.reserved_names() {
-            self.line(format!("reserved {};", quoted(name.as_bytes())));
-        }
-        if !self.is_bare {
-            for extensions in message.extension_ranges() {
-                self.line(format!("extensions {};", numbers(extensions)));
-            }
-            self.extensions(message.child_extensions());
-        }
-    }
-
-    /// The label and the options of a field.
-    fn attributes(&self, proto: &FieldDescriptorProto, options: &DynamicMessage) -> (&'static str, String) {
-        let label = match proto.label() {
-            _ if proto.oneof_index.is_some() && !proto.proto3_optional() => "",
-            Label::Repeated => "repeated ",
-            Label::Required => "required ",
-            Label::Optional if !self.is_proto3 || proto.proto3_optional() => "optional ",
-            Label::Optional => "",
-        };
-        let default = proto.default_value.as_ref().map(|it| match proto.r#type() {
-            Type::String => format!("default = {}", quoted(it.as_bytes())),
-            Type::Bytes => format!("default = \"{it}\""),
-            _ => format!("default = {it}"),
+    if let Some(default) = &proto.default_value {
+        assignments.push(match proto.r#type() {
+            Type::String => format!("default = {}", quoted(default.as_bytes())),
+            // A descriptor has the default of `bytes` escaped already.
+            Type::Bytes => format!("default = \"{default}\""),
+            _ => format!("default = {default}"),
         });
-        let json = Some(json_name(proto))
-            .filter(|it| proto.extendee.is_none() && *it != default_json_name(proto.name()));
-        let json = json.map(|it| format!("json_name = {}", quoted(it.as_bytes())));
-        (label, self.bracketed(default.into_iter().chain(json).collect(), options))
     }
 
-    fn field(
-        &mut self,
-        field: &Field,
-        proto: &FieldDescriptorProto,
-        options: &DynamicMessage,
-        owner: Option<&MessageDescriptor>,
-    ) {
-        let (label, options) = self.attributes(proto, options);
-        let number = field.number;
-        let nested = field.kind.as_message().filter(|it| it.parent_message().as_ref() == owner);
-        let kind = match nested {
-            Some(group) if field.wire_type == GROUP && self.implied.remove(group.full_name()) => {
-                return self.block(format!("{label}group {} = {number}{options}", group.name()), |this| {
-                    this.body(group)
-                });
-            }
-            Some(entry)
-                if self.implied.contains(entry.full_name())
-                    && let Some(pair) = field.map() =>
-            {
-                format!("map<{}>", pair.map(|it| type_name(&it.kind)).join(", "))
-            }
-            _ => format!("{label}{}", type_name(&field.kind)),
-        };
-        self.line(format!("{kind} {} = {number}{options};", proto.name()));
+    let json_name = json_name(proto);
+    if proto.extendee.is_none() && json_name != default_json_name(proto.name()) {
+        assignments.push(format!("json_name = {}", quoted(json_name.as_bytes())));
     }
+    assignments
+}
 
-    fn extensions(&mut self, all: impl Iterator<Item = ExtensionDescriptor>) {
-        for it in all {
-            self.block(format!("extend .{}", it.containing_message().full_name()), |this| {
-                this.field(
-                    &Field::of_extension(&it),
-                    it.field_descriptor_proto(),
-                    &it.options(),
-                    it.parent_message().as_ref(),
-                )
-            });
-        }
+fn type_name(kind: &Kind) -> String {
+    match kind {
+        Kind::Message(message) => format!(".{}", message.full_name()),
+        Kind::Enum(enumeration) => format!(".{}", enumeration.full_name()),
+        scalar => format!("{scalar:?}"),
     }
+}
 
-    fn enumeration(&mut self, it: &EnumDescriptor) {
-        self.block(format!("enum {}", it.name()), |this| {
-            this.statements(&it.options());
-            for value in
-                it.enum_descriptor_proto().value.iter().filter_map(|value| it.get_value_by_name(value.name()))
-            {
-                this.line(format!(
-                    "{} = {}{};",
-                    value.name(),
-                    value.number(),
-                    this.bracketed(Vec::new(), &value.options())
-                ));
-            }
-            for reserved in it.reserved_ranges() {
-                this.line(format!(
-                    "reserved {};",
-                    range((*reserved.start()).into(), (*reserved.end()).into(), i32::MAX.into())
-                ));
-            }
-            for name in it.reserved_names() {
-                this.line(format!("reserved {};", quoted(name.as_bytes())));
-            }
-        });
+fn rpc_type(message: &MessageDescriptor, is_stream: bool) -> String {
+    let modifier = if is_stream { "stream " } else { "" };
+    format!("({modifier}.{})", message.full_name())
+}
+
+fn field_number_range(numbers: Range<u32>) -> String {
+    number_range(i64::from(numbers.start), i64::from(numbers.end) - 1, i64::from(MAX_FIELD_NUMBER))
+}
+
+/// Formats an inclusive range. `max` is the number for which the word `max` stands.
+fn number_range(first: i64, last: i64, max: i64) -> String {
+    if last == first {
+        first.to_string()
+    } else if last >= max {
+        format!("{first} to max")
+    } else {
+        format!("{first} to {last}")
     }
 }

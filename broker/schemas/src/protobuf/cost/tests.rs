@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::Cost;
 use crate::{
     limits::Origin,
-    protobuf::{Protobuf, encode, json, payload::put_sized},
+    protobuf::{Protobuf, encode, json, wire_format::put_sized},
     tree::{Counted, LEVELS},
     wire::{Framed, SchemaKey},
 };
@@ -60,8 +60,8 @@ const OPTIONS: &str = "import 'google/protobuf/descriptor.proto'; message O { re
     extend google.protobuf.FileOptions { optional O o = 5000; }";
 
 fn repeated(shape: &str, count: usize) -> String {
-    let parts = Vec::from_iter(shape.split('|'));
-    let middle = String::from_iter((1..=count).map(|it| parts[1].replace('@', &it.to_string())));
+    let parts: Vec<_> = shape.split('|').collect();
+    let middle: String = (1..=count).map(|number| parts[1].replace('@', &number.to_string())).collect();
     [parts[0], &middle, parts[2]].concat()
 }
 
@@ -73,9 +73,10 @@ fn check_schema(text: &str) -> Option<String> {
         parsed = Protobuf::parse_counting(text, &Vec::new(), &mut cost).ok();
         drop(parsed.as_ref().map(Protobuf::identity));
     });
-    let kept = parsed.map_or(0, |it| it.memory());
-    let report = format!("peak {} of {}, kept {} of {kept}", real.bytes_max, cost.peak, real.bytes_current);
-    (real.bytes_max > cost.peak as u64 || real.bytes_current > kept as i64).then_some(report)
+    let kept = parsed.map_or(0, |schema| schema.memory());
+    let report =
+        format!("peak {} of {}, kept {} of {kept}", real.bytes_max, cost.peak_bytes, real.bytes_current);
+    (real.bytes_max > cost.peak_bytes as u64 || real.bytes_current > kept as i64).then_some(report)
 }
 
 fn sized(number: u32, bytes: &[u8]) -> Vec<u8> {
@@ -104,16 +105,16 @@ proptest! {
             let open = format!("message {} {{", "N".repeat(name)).repeat(depth);
             for shape in SHAPES {
                 let text = format!("syntax='proto3';{open}message M{{{}}}{}", repeated(shape, count), "}".repeat(depth));
-                excess.extend(check_schema(&text).map(|it| format!("{count} of {shape} at depth {depth}: {it}")));
+                excess.extend(check_schema(&text).map(|report| format!("{count} of {shape} at depth {depth}: {report}")));
             }
         }
         for shape in ["option(o)={|o{p{}}|};", "option(o)={n:[1|,1|]};", "|option(o).o={n:1};|"] {
-            excess.extend(check_schema(&format!("{OPTIONS}{}", repeated(shape, 10 * count))).map(|it| format!("{shape}: {it}")));
+            excess.extend(check_schema(&format!("{OPTIONS}{}", repeated(shape, 10 * count))).map(|report| format!("{shape}: {report}")));
         }
         for number in 2..=10 {
             let empty = sized(number, &[]).repeat(count);
             for file in [sized(4, &empty), empty] {
-                excess.extend(check_schema(&encode_base64(&file)).map(|it| format!("descriptor {:?}: {it}", &file[..6])));
+                excess.extend(check_schema(&encode_base64(&file)).map(|report| format!("descriptor {:?}: {report}", &file[..6])));
             }
         }
         prop_assert!(excess.is_empty(), "{excess:#?}");
