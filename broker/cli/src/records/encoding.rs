@@ -2,7 +2,7 @@
 
 use encoding_rs::Encoding;
 
-/// Takes the labels of the WHATWG Encoding Standard, and the spellings of Python and Windows.
+/// Finds an encoding by name. Takes the labels of the WHATWG Encoding Standard, and the spellings of Python and Windows.
 pub(crate) fn parse_label(text: &str) -> Result<&'static Encoding, &'static str> {
     let label = text.to_ascii_lowercase().replace('_', "-");
     let label = match label.as_str() {
@@ -14,8 +14,9 @@ pub(crate) fn parse_label(text: &str) -> Result<&'static Encoding, &'static str>
         "utf-8-sig" => "utf-8",
         other => other,
     };
+
     [text, label, &label.replace('-', "")]
         .into_iter()
-        .find_map(|it| Encoding::for_label_no_replacement(it.as_bytes()))
+        .find_map(|spelling| Encoding::for_label_no_replacement(spelling.as_bytes()))
         .ok_or("expected an encoding such as utf-8, utf-16le, windows-1252, windows-1251, shift_jis, gbk, big5 or euc-kr")
 }

@@ -19,14 +19,10 @@
 //! with all bits set means null. The longest field is therefore 254 bytes with an 8-bit length, and 65,534 bytes with a
 //! 16-bit length.
 
-use std::io::{self, BufRead, Read};
+mod reader;
+mod writer;
 
-use alluvium_formats::{
-    records::json::{ConsumedRecord, ProducedRecord, encode_base64},
-    text_input::{InputError, TextInput},
-    time::{Instant, Rfc3339, TIME_FORMS},
-};
-use bytes::Bytes;
+pub(crate) use self::reader::{RecordReader, UNSPLIT_LINES};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Field {
@@ -40,6 +36,20 @@ enum Field {
     KeyLength,
     ValueLength,
     HeaderCount,
+}
+
+impl Field {
+    /// The field's format specifier, for parse error messages.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Topic => "%t",
+            Self::Key => "%k",
+            Self::Value => "%v",
+            Self::Partition => "%p",
+            Self::Timestamp => "%d",
+            _ => "a number",
+        }
+    }
 }
 
 /// A field's encoding.
@@ -118,107 +128,6 @@ impl RecordFormat {
     pub(crate) fn with_null(self, null: Option<&str>) -> Self {
         Self { null: null.map(|text| text.as_bytes().to_vec()), ..self }
     }
-
-    /// Appends the record to `out`.
-    pub(crate) fn write(&self, record: &ConsumedRecord, out: &mut Vec<u8>) {
-        let null = self.null.as_deref().unwrap_or_default();
-        for piece in &self.pieces {
-            match piece {
-                Piece::Literal(literal) => out.extend_from_slice(literal),
-                Piece::Field(field, style) => write_field(record, *field, *style, null, out),
-                Piece::Headers(None) => {
-                    for (index, (name, value)) in record.headers.iter().enumerate() {
-                        if index > 0 {
-                            out.push(b',');
-                        }
-                        out.extend_from_slice(name);
-                        out.push(b'=');
-                        out.extend_from_slice(value.as_deref().unwrap_or(null));
-                    }
-                }
-                Piece::Headers(Some(pieces)) => {
-                    let format = Self { pieces: pieces.clone(), null: self.null.clone() };
-                    for (name, value) in &record.headers {
-                        let header = ConsumedRecord {
-                            key: Some(name.clone()),
-                            value: value.clone(),
-                            headers: Vec::new(),
-                            ..record.clone()
-                        };
-                        format.write(&header, out);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Creates a parser for input in this format.
-    ///
-    /// Fails if the format is output-only, e.g. it has adjacent fields with no delimiter, or a broker-assigned field
-    /// such as the offset.
-    pub(crate) fn reader(&self) -> Result<RecordReader, String> {
-        for (index, piece) in self.pieces.iter().enumerate() {
-            let next = self.pieces.get(index + 1);
-            match piece {
-                Piece::Field(Field::Offset, _) => {
-                    return Err("%o cannot be read: the broker assigns it".to_owned());
-                }
-                Piece::Headers(_) | Piece::Field(Field::HeaderCount, _) => {
-                    return Err("headers cannot be read by a format; use --jsonl or -H".to_owned());
-                }
-                Piece::Field(field @ (Field::Topic | Field::Key | Field::Value), style) => {
-                    let length = match field {
-                        Field::Topic => Field::TopicLength,
-                        Field::Key => Field::KeyLength,
-                        _ => Field::ValueLength,
-                    };
-                    if *style != Style::Plain {
-                        return Err("text fields take no modifier in braces when reading".to_owned());
-                    }
-                    let sized = self.pieces[..index]
-                        .iter()
-                        .any(|piece| matches!(piece, Piece::Field(field, _) if *field == length));
-                    if !sized && matches!(next, Some(Piece::Field(..))) {
-                        return Err("a variable-length field needs a delimiter after it".to_owned());
-                    }
-                }
-                Piece::Field(_, Style::Plain | Style::Milliseconds | Style::Seconds | Style::Rfc3339)
-                    if matches!(next, Some(Piece::Field(..)) | None) =>
-                {
-                    return Err("a decimal number needs a delimiter after it".to_owned());
-                }
-                Piece::Field(_, Style::HexDigits(_)) => {
-                    return Err("only decimal and binary numbers can be read".to_owned());
-                }
-                Piece::Field(..) | Piece::Literal(_) => {}
-            }
-        }
-        if !self.pieces.iter().any(|piece| matches!(piece, Piece::Field(Field::Value | Field::Key, _))) {
-            return Err("neither %v nor %k is in the format".to_owned());
-        }
-        Ok(RecordReader {
-            pieces: self.pieces.clone(),
-            null: self.null.clone(),
-            framing: self.framing(),
-            line: Vec::new(),
-            records: 0,
-        })
-    }
-
-    fn framing(&self) -> Framing {
-        let literals = self.pieces.iter().filter_map(|piece| match piece {
-            Piece::Literal(literal) => Some(literal),
-            _ => None,
-        });
-        let ends = literals.flatten().filter(|byte| **byte == b'\n').count();
-        let last = matches!(self.pieces.last(), Some(Piece::Literal(literal)) if literal.ends_with(b"\n"));
-        match (ends, last) {
-            _ if self.pieces.iter().any(Piece::is_binary) => Framing::Bytes,
-            (0, _) => Framing::Bytes,
-            (1, true) => Framing::Lines,
-            _ => Framing::Text,
-        }
-    }
 }
 
 type Characters<'a> = std::iter::Peekable<std::str::Chars<'a>>;
@@ -249,6 +158,7 @@ fn parse_braces(characters: &mut Characters<'_>) -> Result<Option<String>, Strin
         return Ok(None);
     }
     characters.next();
+
     let mut depth = 1;
     let mut inner = String::new();
     for character in characters.by_ref() {
@@ -286,8 +196,17 @@ fn parse_piece(specifier: char, braces: Option<&str>) -> Result<Piece, String> {
         }
         other => return Err(format!("unknown field '%{other}' (%t %k %v %h %p %o %d %T %K %V %H)")),
     };
-    let Some(style) = braces else { return Ok(Piece::Field(field, Style::Plain)) };
-    let text = matches!(field, Field::Topic | Field::Key | Field::Value);
+
+    let style = match braces {
+        Some(modifier) => parse_style(specifier, field, modifier)?,
+        None => Style::Plain,
+    };
+    Ok(Piece::Field(field, style))
+}
+
+/// Parses the modifier in the braces after a field.
+fn parse_style(specifier: char, field: Field, style: &str) -> Result<Style, String> {
+    let is_text = matches!(field, Field::Topic | Field::Key | Field::Value);
     let width = |prefix: &str| match style.strip_prefix(prefix) {
         Some("8") => Some(1),
         Some("16") => Some(2),
@@ -295,433 +214,29 @@ fn parse_piece(specifier: char, braces: Option<&str>) -> Result<Piece, String> {
         Some("64") => Some(8),
         _ => None,
     };
+
     let parsed = match style {
-        "hex" if text => Some(Style::Hex),
-        "base64" if text => Some(Style::Base64),
-        "ascii" if !text => Some(Style::Plain),
+        "hex" if is_text => Some(Style::Hex),
+        "base64" if is_text => Some(Style::Base64),
+        "ascii" if !is_text => Some(Style::Plain),
         "ms" if field == Field::Timestamp => Some(Style::Milliseconds),
         "s" if field == Field::Timestamp => Some(Style::Seconds),
         "rfc3339" if field == Field::Timestamp => Some(Style::Rfc3339),
-        _ if text => None,
+        _ if is_text => None,
         _ => width("big")
             .map(Style::Big)
             .or_else(|| width("little").map(Style::Little))
             .or_else(|| width("hex").map(Style::HexDigits)),
     };
-    parsed.map(|style| Piece::Field(field, style)).ok_or_else(|| {
-        let choices = match (text, field) {
-            (true, _) => "hex, base64",
-            (false, Field::Timestamp) => "ms, s, rfc3339, big64, little64, hex64",
-            (false, _) => "ascii, big8 to big64, little8 to little64, hex8 to hex64",
+
+    parsed.ok_or_else(|| {
+        let choices = match field {
+            _ if is_text => "hex, base64",
+            Field::Timestamp => "ms, s, rfc3339, big64, little64, hex64",
+            _ => "ascii, big8 to big64, little8 to little64, hex8 to hex64",
         };
         format!("%{specifier} cannot be written as '{style}' ({choices})")
     })
-}
-
-fn write_field(record: &ConsumedRecord, field: Field, style: Style, null: &[u8], out: &mut Vec<u8>) {
-    let text = |bytes: Option<&Bytes>, out: &mut Vec<u8>| match bytes {
-        Some(bytes) => write_text(bytes, style, out),
-        None => out.extend_from_slice(null),
-    };
-    let length =
-        |bytes: Option<&Bytes>| bytes.map_or(-1, |bytes| i64::try_from(bytes.len()).unwrap_or(i64::MAX));
-    let number = match field {
-        Field::Topic => return write_text(record.topic.as_bytes(), style, out),
-        Field::Key => return text(record.key.as_ref(), out),
-        Field::Value => return text(record.value.as_ref(), out),
-        Field::Partition => i64::from(record.partition),
-        Field::Offset => record.offset,
-        Field::Timestamp => record.timestamp,
-        Field::TopicLength => i64::try_from(record.topic.len()).unwrap_or(i64::MAX),
-        Field::KeyLength => length(record.key.as_ref()),
-        Field::ValueLength => length(record.value.as_ref()),
-        Field::HeaderCount => i64::try_from(record.headers.len()).unwrap_or(i64::MAX),
-    };
-    let big_endian = number.to_be_bytes();
-    match style {
-        Style::Big(width) => out.extend_from_slice(&big_endian[8 - width..]),
-        Style::Little(width) => out.extend(big_endian[8 - width..].iter().rev()),
-        Style::HexDigits(width) => write_text(&big_endian[8 - width..], Style::Hex, out),
-        Style::Seconds => out.extend_from_slice(number.div_euclid(1_000).to_string().as_bytes()),
-        Style::Rfc3339 => out.extend_from_slice(Rfc3339(number).to_string().as_bytes()),
-        Style::Plain | Style::Milliseconds | Style::Hex | Style::Base64 => {
-            out.extend_from_slice(number.to_string().as_bytes())
-        }
-    }
-}
-
-fn write_text(bytes: &[u8], style: Style, out: &mut Vec<u8>) {
-    match style {
-        Style::Hex => out.extend(bytes.iter().flat_map(|byte| format!("{byte:02x}").into_bytes())),
-        Style::Base64 => out.extend_from_slice(encode_base64(bytes).as_bytes()),
-        _ => out.extend_from_slice(bytes),
-    }
-}
-
-/// Maximum value of a length field in the input.
-const MAX_FIELD_BYTES: u64 = 100 << 20;
-
-/// How the input is split into records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Framing {
-    /// Each line is a record.
-    Lines,
-    /// Text input whose records span several lines.
-    Text,
-    /// The input is read as raw bytes, without text conversion. Used if the format has binary fields, has length
-    /// fields, or contains no newline.
-    Bytes,
-}
-
-pub(crate) const UNSPLIT_LINES: &str =
-    "all remaining lines become one record; to make a record of each line, end the format with \\n";
-
-/// Parses input into records according to a `RecordFormat`.
-#[derive(Debug)]
-pub(crate) struct RecordReader {
-    pieces: Vec<Piece>,
-    null: Option<Vec<u8>>,
-    framing: Framing,
-    line: Vec<u8>,
-    /// Number of records started; used instead of line numbers with `Framing::Bytes`.
-    records: u64,
-}
-
-impl RecordReader {
-    pub(crate) fn is_binary(&self) -> bool {
-        self.pieces.iter().any(Piece::is_binary)
-    }
-
-    /// The unit of the positions that `next` returns, for error messages.
-    pub(crate) fn unit(&self) -> &'static str {
-        if self.framing == Framing::Bytes { "record" } else { "line" }
-    }
-
-    /// The next record and its number, or `None` at the end of the input. The last record may lack its closing delimiter.
-    ///
-    /// Fails on a read error, or if a record is truncated or does not match the format. Line-based input can continue
-    /// after a bad line.
-    pub(crate) fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
-        if self.framing == Framing::Lines {
-            return self.next_line(text);
-        }
-        self.records += 1;
-        let (number, read) = match self.framing {
-            Framing::Bytes => (self.records, self.next_piecewise(text.bytes())),
-            _ => {
-                let number = text.number() + 1;
-                text.piece().map_err(|reason| InputError { number, reason, hint: None, last: true })?;
-                (number, self.next_piecewise(text))
-            }
-        };
-        match read {
-            Ok(record) => Ok(record.map(|record| (number, record))),
-            Err(reason) => Err(InputError { number, reason, hint: None, last: true }),
-        }
-    }
-
-    fn next_line(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
-        let mut line = std::mem::take(&mut self.line);
-        loop {
-            if !text.next_line(&mut line).map_err(|reason| text.read_error(reason))? {
-                return Ok(None);
-            }
-            let number = text.number();
-            let read = match self.parse_line(&line, || text.piece().is_ok_and(<[u8]>::is_empty)) {
-                // Skip a blank line that does not match the format.
-                Err(_) if line.trim_ascii().is_empty() => continue,
-                Err(reason) => Err(InputError { number, reason, hint: None, last: false }),
-                Ok(record) => Ok(Some((number, record))),
-            };
-            self.line = line;
-            return read;
-        }
-    }
-
-    /// Parses one line, given without its terminator.
-    fn parse_line(&self, line: &[u8], is_last: impl FnOnce() -> bool) -> Result<ProducedRecord, String> {
-        let Some((Piece::Literal(end), pieces)) = self.pieces.split_last() else {
-            return Err("the format has no end of line".to_owned());
-        };
-        let end = end.strip_suffix(b"\n").unwrap_or(end);
-        let end = end.strip_suffix(b"\r").unwrap_or(end);
-        let mut rest = match line.strip_suffix(end) {
-            Some(rest) => rest,
-            None if is_last() => line,
-            None => {
-                return Err(format!(
-                    "the line does not end in '{}', as the format requires",
-                    end.escape_ascii()
-                ));
-            }
-        };
-        let mut record = ProducedRecord::default();
-        let mut pieces = pieces.iter().peekable();
-        while let Some(piece) = pieces.next() {
-            match piece {
-                Piece::Literal(literal) => {
-                    rest = rest.strip_prefix(literal.as_slice()).ok_or_else(|| {
-                        format!(
-                            "the line does not begin with '{}', as the format requires",
-                            literal.escape_ascii()
-                        )
-                    })?;
-                }
-                Piece::Headers(_) => return Err("headers cannot be read by a format".to_owned()),
-                Piece::Field(field, style) => {
-                    let text = match pieces.next_if(|next| matches!(next, Piece::Literal(_))) {
-                        Some(Piece::Literal(delimiter)) => {
-                            let at = find(rest, delimiter).ok_or_else(|| {
-                                format!(
-                                    "there is no '{}' in the line, which the format requires after {}",
-                                    delimiter.escape_ascii(),
-                                    field.name()
-                                )
-                            })?;
-                            let text = &rest[..at];
-                            rest = &rest[at + delimiter.len()..];
-                            text
-                        }
-                        _ => std::mem::take(&mut rest),
-                    };
-                    self.set(&mut record, *field, *style, text)?;
-                }
-            }
-        }
-        Ok(record)
-    }
-
-    /// Stores a field that was read as text.
-    fn set(
-        &self,
-        record: &mut ProducedRecord,
-        field: Field,
-        style: Style,
-        text: &[u8],
-    ) -> Result<(), String> {
-        let bytes = |empty_is_null: bool| {
-            let null = match &self.null {
-                Some(null) => text == null,
-                None => empty_is_null && text.is_empty(),
-            };
-            (!null).then(|| Bytes::copy_from_slice(text))
-        };
-        match field {
-            Field::Topic => {}
-            Field::Key => record.key = bytes(true),
-            Field::Value => record.value = bytes(false),
-            Field::Timestamp => {
-                let time = parse_time(text, style).ok_or_else(|| {
-                    format!("'{}' is not a valid time; use {TIME_FORMS}", text.escape_ascii())
-                })?;
-                record.timestamp = Some(time.ms);
-                record.remark = time.remark;
-            }
-            _ => {
-                let number = parse_number(text).and_then(|number| i32::try_from(number).ok());
-                let partition = number.filter(|number| *number >= 0);
-                record.partition = Some(
-                    partition.ok_or_else(|| format!("'{}' is not a valid partition", text.escape_ascii()))?,
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Parses the next record field by field, for formats that are not one record per line.
-    fn next_piecewise(&self, input: &mut dyn BufRead) -> Result<Option<ProducedRecord>, String> {
-        let read_error = |error: io::Error| format!("cannot be read: {error}");
-        if input.fill_buf().map_err(read_error)?.is_empty() {
-            return Ok(None);
-        }
-        let mut record = ProducedRecord::default();
-        let mut lengths: [Option<i64>; 3] = [None; 3];
-        let mut index = 0;
-        while index < self.pieces.len() {
-            let delimiter = match self.pieces.get(index + 1) {
-                Some(Piece::Literal(literal)) => Some(literal.as_slice()),
-                _ => None,
-            };
-            match &self.pieces[index] {
-                Piece::Literal(literal) => {
-                    let mut found = vec![0; literal.len()];
-                    input.read_exact(&mut found).map_err(|_| "ends inside a record".to_owned())?;
-                    if &found != literal {
-                        return Err(format!(
-                            "found '{}' where the format expects '{}'",
-                            found.escape_ascii(),
-                            literal.escape_ascii()
-                        ));
-                    }
-                }
-                Piece::Headers(_) => return Err("headers cannot be read by a format".to_owned()),
-                Piece::Field(field, Style::Big(width) | Style::Little(width)) => {
-                    let little = matches!(self.pieces[index], Piece::Field(_, Style::Little(_)));
-                    let number = read_binary(input, *width, little)?;
-                    match field {
-                        Field::TopicLength => lengths[0] = Some(binary_length(number, *width)),
-                        Field::KeyLength => lengths[1] = Some(binary_length(number, *width)),
-                        Field::ValueLength => lengths[2] = Some(binary_length(number, *width)),
-                        Field::Timestamp => record.timestamp = Some(number),
-                        _ => {
-                            record.partition = Some(
-                                i32::try_from(number)
-                                    .map_err(|_| format!("{number} is not a valid partition"))?,
-                            );
-                        }
-                    }
-                }
-                Piece::Field(field, style) => {
-                    let length = match field {
-                        Field::Topic => lengths[0],
-                        Field::Key => lengths[1],
-                        Field::Value => lengths[2],
-                        _ => None,
-                    };
-                    if let Some(length) = length {
-                        let bytes = read_sized(input, length)?.map(Bytes::from);
-                        match field {
-                            Field::Key => record.key = bytes,
-                            Field::Value => record.value = bytes,
-                            _ => {}
-                        }
-                        index += 1;
-                        continue;
-                    }
-                    let last = index + 2 >= self.pieces.len();
-                    let Delimited { mut text, is_rest_of_input } =
-                        read_delimited(input, delimiter).map_err(read_error)?;
-                    if is_rest_of_input && !last {
-                        return Err("ends inside a record".to_owned());
-                    }
-                    if is_rest_of_input && self.framing == Framing::Bytes && has_several_lines(&text) {
-                        record.remark = Some(UNSPLIT_LINES);
-                    }
-                    if self.framing == Framing::Text
-                        && delimiter.is_some_and(|literal| literal.starts_with(b"\n"))
-                    {
-                        text.truncate(text.strip_suffix(b"\r").unwrap_or(&text).len());
-                    }
-                    index += usize::from(delimiter.is_some());
-                    let slot = match field {
-                        Field::TopicLength => 0,
-                        Field::KeyLength => 1,
-                        Field::ValueLength => 2,
-                        _ => 3,
-                    };
-                    match lengths.get_mut(slot) {
-                        None => self.set(&mut record, *field, *style, &text)?,
-                        Some(length) => {
-                            let number = parse_number(&text);
-                            *length =
-                                Some(number.ok_or_else(|| {
-                                    format!("'{}' is not a valid length", text.escape_ascii())
-                                })?);
-                        }
-                    }
-                }
-            }
-            index += 1;
-        }
-        Ok(Some(record))
-    }
-}
-
-impl Field {
-    /// The field's format specifier, for parse error messages.
-    fn name(self) -> &'static str {
-        match self {
-            Self::Topic => "%t",
-            Self::Key => "%k",
-            Self::Value => "%v",
-            Self::Partition => "%p",
-            Self::Timestamp => "%d",
-            _ => "a number",
-        }
-    }
-}
-
-fn find(text: &[u8], delimiter: &[u8]) -> Option<usize> {
-    match delimiter {
-        [byte] => text.iter().position(|other| other == byte),
-        _ => text.windows(delimiter.len()).position(|window| window == delimiter),
-    }
-}
-
-fn parse_number(text: &[u8]) -> Option<i64> {
-    std::str::from_utf8(text).ok()?.trim().parse().ok()
-}
-
-/// Parses a timestamp field. Without `{ms}` or `{s}`, a number's unit is inferred from its digit count; small numbers
-/// are milliseconds.
-fn parse_time(text: &[u8], style: Style) -> Option<Instant> {
-    match (style, parse_number(text)) {
-        (Style::Milliseconds, number) => number.map(Instant::exact),
-        (Style::Seconds, number) => number?.checked_mul(1_000).map(Instant::exact),
-        (_, Some(number)) => Some(Instant::from_number(number)),
-        (_, None) => Instant::parse(std::str::from_utf8(text).ok()?),
-    }
-}
-
-/// A field that was read up to its delimiter.
-struct Delimited {
-    text: Vec<u8>,
-    /// Whether the input ended before a delimiter did.
-    is_rest_of_input: bool,
-}
-
-/// Reads up to and consumes `delimiter`, or reads to EOF if `delimiter` is `None`.
-fn read_delimited(input: &mut dyn BufRead, delimiter: Option<&[u8]>) -> io::Result<Delimited> {
-    let mut text = Vec::new();
-    let Some((&end, delimiter)) = delimiter.and_then(|delimiter| Some((delimiter.last()?, delimiter))) else {
-        input.read_to_end(&mut text)?;
-        return Ok(Delimited { text, is_rest_of_input: true });
-    };
-    loop {
-        if input.read_until(end, &mut text)? == 0 {
-            return Ok(Delimited { text, is_rest_of_input: true });
-        }
-        if text.ends_with(delimiter) {
-            text.truncate(text.len() - delimiter.len());
-            return Ok(Delimited { text, is_rest_of_input: false });
-        }
-    }
-}
-
-/// Binary data has no lines, even if it contains the byte of a line feed.
-fn has_several_lines(text: &[u8]) -> bool {
-    !text.contains(&0) && text.trim_ascii_end().contains(&b'\n')
-}
-
-/// Reads a field of `length` bytes. A negative length means null.
-fn read_sized(input: &mut dyn BufRead, length: i64) -> Result<Option<Vec<u8>>, String> {
-    let Ok(length) = u64::try_from(length) else { return Ok(None) };
-    if length > MAX_FIELD_BYTES {
-        return Err(format!("a length of {length} bytes is more than {MAX_FIELD_BYTES}"));
-    }
-    let mut text = Vec::new();
-    input.take(length).read_to_end(&mut text).map_err(|error| format!("cannot be read: {error}"))?;
-    if u64::try_from(text.len()) != Ok(length) {
-        return Err("ends inside a record".to_owned());
-    }
-    Ok(Some(text))
-}
-
-/// Reinterprets a signed integer of `width` bytes as a length. 8-bit and 16-bit lengths are unsigned, except that all
-/// ones (-1) means null. Wider lengths stay signed, because no valid length is large enough to set their top bit.
-fn binary_length(number: i64, width: usize) -> i64 {
-    if number < -1 && width <= 2 { number + (1 << (8 * width)) } else { number }
-}
-
-fn read_binary(input: &mut dyn BufRead, width: usize, little: bool) -> Result<i64, String> {
-    let mut bytes = vec![0; width];
-    input.read_exact(&mut bytes).map_err(|_| "ends inside a record".to_owned())?;
-    if little {
-        bytes.reverse();
-    }
-    // Sign-extend from the most significant byte.
-    let negative = bytes[0] >= 0x80;
-    Ok(bytes.iter().fold(if negative { -1 } else { 0 }, |number, byte| number << 8 | i64::from(*byte)))
 }
 
 #[cfg(test)]
@@ -729,6 +244,12 @@ mod tests {
     use std::io::Cursor;
 
     use proptest::{collection::vec, option, prelude::*};
+
+    use alluvium_formats::{
+        records::json::{ConsumedRecord, ProducedRecord},
+        text_input::{InputError, TextInput},
+    };
+    use bytes::Bytes;
 
     use super::*;
 

@@ -1,9 +1,13 @@
 //! Prints records for `consume` and `search`: as rows, as JSON lines, or in the user's format.
 
-use std::io::{self, Write};
+use std::{
+    borrow::Cow,
+    io::{self, IsTerminal, Write},
+};
 
 use alluvium_client::failure::Failure;
 use alluvium_formats::{
+    printable,
     records::json::{ConsumedRecord, to_json},
     time::Rfc3339,
 };
@@ -80,6 +84,7 @@ impl PrintArgs {
 
 /// The output format for records, with its buffer.
 pub(crate) enum Sink<'a> {
+    /// The flag says whether keys and values are printed in hexadecimal.
     Rows(RowStream<'a>, bool),
     Format(RecordFormat, Vec<u8>),
     Jsonl(Vec<u8>),
@@ -87,36 +92,15 @@ pub(crate) enum Sink<'a> {
 
 impl Sink<'_> {
     pub(crate) fn record(&mut self, record: &ConsumedRecord, notes: &Notes) -> Result<(), CommandError> {
-        let to_json = |record| {
-            let mut row = to_json(record);
-            if *notes != Notes::default()
-                && let (Value::Object(row), Value::Object(notes)) = (&mut row, json!(notes))
-            {
-                row.extend(notes);
-            }
-            row
-        };
         match self {
-            Sink::Rows(rows, hex) => {
-                let human = rows.is_table();
-                let mut row = to_json(record);
-                if human && record.timestamp >= 0 {
-                    row["timestamp"] = Value::from(Rfc3339(record.timestamp).to_string());
+            Sink::Rows(rows, is_hex) => {
+                let mut row = annotated_json(record, notes);
+                if *is_hex {
+                    row["key"] = Value::from(record.key.as_deref().map(hex));
+                    row["value"] = Value::from(record.value.as_deref().map(hex));
                 }
-                if *hex {
-                    let digits = |bytes: Option<&[u8]>| {
-                        bytes.map(|bytes| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
-                    };
-                    row["key"] = Value::from(digits(record.key.as_deref()));
-                    row["value"] = Value::from(digits(record.value.as_deref()));
-                }
-                // Show an empty string as `""` to distinguish it from null, which tables show as a dash.
-                if human {
-                    for field in ["key", "value"] {
-                        if row[field] == "" {
-                            row[field] = Value::from("\"\"");
-                        }
-                    }
+                if rows.is_table() {
+                    make_readable(&mut row, record);
                 }
                 rows.row(&row)
             }
@@ -125,7 +109,7 @@ impl Sink<'_> {
                 Ok(())
             }
             Sink::Jsonl(out) => {
-                serde_json::to_writer(&mut *out, &to_json(record)).map_err(io::Error::from)?;
+                serde_json::to_writer(&mut *out, &annotated_json(record, notes)).map_err(io::Error::from)?;
                 out.push(b'\n');
                 Ok(())
             }
@@ -137,24 +121,10 @@ impl Sink<'_> {
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), CommandError> {
-        let shown = if matches!(self, Sink::Jsonl(_)) {
-            alluvium_formats::printable::json
-        } else {
-            alluvium_formats::printable::lines
-        };
         match self {
             Sink::Rows(rows, _) => rows.flush(),
-            Sink::Format(_, out) | Sink::Jsonl(out) => {
-                let mut stdout = io::stdout().lock();
-                if io::IsTerminal::is_terminal(&stdout) {
-                    stdout.write_all(shown(&String::from_utf8_lossy(out)).as_bytes())?;
-                } else {
-                    stdout.write_all(out)?;
-                }
-                stdout.flush()?;
-                out.clear();
-                Ok(())
-            }
+            Sink::Format(_, buffer) => print_buffer(buffer, printable::lines),
+            Sink::Jsonl(buffer) => print_buffer(buffer, printable::json),
         }
     }
 }
@@ -162,5 +132,48 @@ impl Sink<'_> {
 /// The schema that a record names. Binary integers also begin with a zero byte, but their ID would be 0.
 pub(crate) fn schema_of(record: &ConsumedRecord) -> Option<SchemaKey> {
     let named = Part::BOTH.into_iter().filter_map(|part| Parts::from(record).framed(part)?.ok());
-    named.map(|it| it.key).rfind(|it| *it != SchemaKey::Id(0))
+    named.map(|framed| framed.key).rfind(|key| *key != SchemaKey::Id(0))
+}
+
+/// A record as JSON, with the notes on its decoding.
+fn annotated_json(record: &ConsumedRecord, notes: &Notes) -> Value {
+    let mut row = to_json(record);
+    if *notes != Notes::default()
+        && let (Value::Object(row), Value::Object(notes)) = (&mut row, json!(notes))
+    {
+        row.extend(notes);
+    }
+    row
+}
+
+/// Adapts a record's row to a table that people read.
+fn make_readable(row: &mut Value, record: &ConsumedRecord) {
+    if record.timestamp >= 0 {
+        row["timestamp"] = Value::from(Rfc3339(record.timestamp).to_string());
+    }
+
+    // Show an empty string as `""` to distinguish it from null, which tables show as a dash.
+    for field in ["key", "value"] {
+        if row[field] == "" {
+            row[field] = Value::from("\"\"");
+        }
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Prints and clears `buffer`. On a terminal, `escape` makes its control characters harmless.
+fn print_buffer(buffer: &mut Vec<u8>, escape: fn(&str) -> Cow<'_, str>) -> Result<(), CommandError> {
+    let mut stdout = io::stdout().lock();
+    if stdout.is_terminal() {
+        stdout.write_all(escape(&String::from_utf8_lossy(buffer)).as_bytes())?;
+    } else {
+        stdout.write_all(buffer)?;
+    }
+    stdout.flush()?;
+
+    buffer.clear();
+    Ok(())
 }

@@ -112,18 +112,27 @@ struct Row {
     value: Option<Bytes>,
 }
 
+/// Approximate memory of a row that was read ahead.
 fn memory_of(row: &Result<Row, InputError>) -> usize {
-    let cell = |it: &Option<String>| 40 + it.as_ref().map_or(0, String::len);
-    100 + match row {
-        Ok(row) => row.cells.iter().map(cell).sum::<usize>() + row.value.as_ref().map_or(0, Bytes::len),
-        Err(error) => error.reason.len(),
+    const ROW_BYTES: usize = 100;
+    const CELL_BYTES: usize = 40;
+
+    match row {
+        Ok(row) => {
+            let cells: usize =
+                row.cells.iter().map(|cell| CELL_BYTES + cell.as_ref().map_or(0, String::len)).sum();
+            ROW_BYTES + cells + row.value.as_ref().map_or(0, Bytes::len)
+        }
+        Err(error) => ROW_BYTES + error.reason.len(),
     }
 }
 
+/// An error after which the next row can be read.
 fn row_error(number: u64, reason: String) -> InputError {
     InputError { number, reason, hint: None, last: false }
 }
 
+/// An error that ends the input.
 fn fatal_error(number: u64, reason: String) -> InputError {
     InputError { last: true, ..row_error(number, reason) }
 }
@@ -134,10 +143,12 @@ enum Source {
     Ended,
 }
 
+/// Reads a record from each row.
 pub(crate) struct TableReader {
     source: Source,
     columns: Columns,
     context: Context,
+    /// The rows that were read to settle an ambiguous cell.
     ahead: VecDeque<Result<Row, InputError>>,
     ahead_bytes: usize,
 }
@@ -151,21 +162,23 @@ impl TableReader {
         } else if let Some(csv) = Csv::start(text, options, &mut notes)? {
             usual_mark = Mark::usual_with(csv.separator());
             let columns = Columns::of_header(&csv.header, options, &mut notes);
-            (Source::Csv(Box::new(csv)), columns.map_err(|it| fatal_error(1, it))?)
+            (Source::Csv(Box::new(csv)), columns.map_err(|reason| fatal_error(1, reason))?)
         } else {
             (Source::Ended, Columns::default())
         };
+
         if options.arguments.describes_times() && !columns.has_times() && !matches!(source, Source::Ended) {
             notes.warn("times", || NO_TIMES.to_owned());
         }
+
         let context = Context::new(options.arguments.clone(), usual_mark, notes);
         Ok(Self { source, columns, context, ahead: VecDeque::new(), ahead_bytes: 0 })
     }
 
     /// The next record and the line on which it begins; `None` at the end.
     pub(crate) fn next(&mut self) -> Result<Option<(u64, ProducedRecord)>, InputError> {
-        let queued = self.ahead.pop_front().inspect(|it| self.ahead_bytes -= memory_of(it));
-        let Some(row) = queued.or_else(|| self.read()).transpose()? else { return Ok(None) };
+        let Some(row) = self.next_row().transpose()? else { return Ok(None) };
+
         self.context.can_read_ahead = true;
         loop {
             self.context.notes.line = row.line;
@@ -180,15 +193,22 @@ impl TableReader {
         }
     }
 
+    fn next_row(&mut self) -> Option<Result<Row, InputError>> {
+        let Some(row) = self.ahead.pop_front() else { return self.read() };
+        self.ahead_bytes -= memory_of(&row);
+        Some(row)
+    }
+
     /// Reads until a row shows a convention that its column had not shown. Returns false if no more can be read.
     fn read_ahead(&mut self) -> bool {
         while self.ahead_bytes < READ_AHEAD_BYTES
             && let Some(row) = self.read()
         {
-            let is_news = row.as_ref().is_ok_and(|row| self.columns.observe(row, &mut self.context));
+            let shows_new_convention =
+                row.as_ref().is_ok_and(|row| self.columns.observe(row, &mut self.context));
             self.ahead_bytes += memory_of(&row);
             self.ahead.push_back(row);
-            if is_news {
+            if shows_new_convention {
                 return true;
             }
         }
@@ -215,12 +235,15 @@ fn schema_of(format: Format, text: &str) -> Result<Arc<Schema>, String> {
 
 /// Reads `TABLE \0 SCHEMA` as CSV and as JSON objects.
 pub(crate) fn fuzz(input: &[u8]) {
-    let mut parts = input.splitn(2, |it| *it == 0);
+    let mut parts = input.splitn(2, |byte| *byte == 0);
     let table = parts.next().unwrap_or_default();
     let text = || TextInput::new(String::new(), Box::new(Cursor::new(table.to_vec())));
+
     let schema = parts.next().map(String::from_utf8_lossy);
-    let schema = schema.and_then(|text| Format::ALL.into_iter().find_map(|it| schema_of(it, &text).ok()));
-    let encoder = schema.and_then(|it| Encoder::new(1, it, None, JsonStyle::Plain).ok());
+    let schema =
+        schema.and_then(|text| Format::ALL.into_iter().find_map(|format| schema_of(format, &text).ok()));
+    let encoder = schema.and_then(|schema| Encoder::new(1, schema, None, JsonStyle::Plain).ok());
+
     for csv in [true, false] {
         let column = Some("1".to_owned());
         let arguments =

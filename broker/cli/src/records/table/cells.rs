@@ -8,7 +8,7 @@ use serde_json::{Value, value::RawValue};
 
 use super::{
     Notes, TableArgs,
-    convention::{Convention, Evidence, Reading},
+    convention::{Convention, Evidence, FirstUse, Reading},
     dates::{Order, Written, has_points},
     numbers::{Mark, Number},
 };
@@ -48,43 +48,45 @@ impl Context {
 
 /// Converts the cells of one column.
 pub(super) struct Converter {
+    /// The column's position in a row.
     pub(super) at: usize,
     /// Such as `column 'id'`.
     label: String,
-    of: FieldType,
+    field_type: FieldType,
     marks: Evidence<Mark>,
     /// Of dates without and with points, which follow different customs.
     orders: [Evidence<Order>; 2],
 }
 
 impl Converter {
-    pub(super) fn new(at: usize, label: String, mut of: FieldType) -> Self {
+    pub(super) fn new(at: usize, label: String, mut field_type: FieldType) -> Self {
         // The branch that changes a cell least comes first.
-        of.branches.sort_by_key(|it| match it.kind {
-            Kind::Text | Kind::NonEmptyText if it.wrapper.is_none() => 0,
+        field_type.branches.sort_by_key(|branch| match branch.kind {
+            Kind::Text | Kind::NonEmptyText if branch.wrapper.is_none() => 0,
             Kind::Enum(_) => 1,
             Kind::Integer(_) => 2,
             Kind::Double | Kind::Decimal => 3,
             Kind::Boolean => 5,
             _ => 4,
         });
-        Self { at, label, of, marks: Evidence::default(), orders: Default::default() }
+        Self { at, label, field_type, marks: Evidence::default(), orders: Default::default() }
     }
 
     pub(super) fn has_dates(&self) -> bool {
-        self.of.branches.iter().any(|it| temporal::has_date(&it.kind))
+        self.field_type.branches.iter().any(|branch| temporal::has_date(&branch.kind))
     }
 
     /// Records the convention that a cell shows, without converting it. Returns whether that is new for the column.
     pub(super) fn observe(&mut self, text: &str, line: u64, context: &mut Context) -> bool {
         if self.has_dates()
-            && let Reading::Only(order, _) = Reading::of(|it| Written::parse(text.trim(), it))
+            && let Reading::Only(order, _) = Reading::of(|order| Written::parse(text.trim(), order))
         {
             context.orders.add(order, line);
             return self.orders[usize::from(has_points(text))].add(order, line);
         }
-        if self.of.branches.iter().any(|it| numeric::is_numeric(&it.kind))
-            && let Reading::Only(mark, _) = Reading::of(|it| Number::parse(text.trim(), it))
+
+        if self.field_type.branches.iter().any(|branch| numeric::is_numeric(&branch.kind))
+            && let Reading::Only(mark, _) = Reading::of(|mark| Number::parse(text.trim(), mark))
         {
             context.marks.add(mark, line);
             return self.marks.add(mark, line);
@@ -99,9 +101,9 @@ impl Converter {
         context: &mut Context,
     ) -> Result<Option<String>, CellError> {
         let mut cell = self.cell(text.unwrap_or_default(), context);
-        let of = cell.of;
+        let field_type = cell.field_type;
         if let Some(text) = text {
-            for branch in &of.branches {
+            for branch in &field_type.branches {
                 match (cell.convert(text, &branch.kind)?, &branch.wrapper) {
                     (Some(json), Some(key)) => return Ok(Some(format!("{{{}:{json}}}", quoted(key)))),
                     (Some(json), None) => return Ok(Some(json)),
@@ -109,9 +111,11 @@ impl Converter {
                 }
             }
         }
-        match of.presence {
+
+        // No branch takes the text. An empty cell may still stand for a missing value.
+        match field_type.presence {
             _ if !cell.text.is_empty() => Err(cell.mismatch()),
-            _ if of.is_nullable => Ok(Some("null".to_owned())),
+            _ if field_type.is_nullable => Ok(Some("null".to_owned())),
             Presence::Optional => Ok(None),
             Presence::Defaulted => {
                 cell.note("default", || "so the field gets its default value".to_owned());
@@ -137,8 +141,8 @@ impl Converter {
     }
 
     fn cell<'a>(&'a mut self, text: &'a str, context: &'a mut Context) -> Cell<'a> {
-        let Self { at, label, of, marks, orders } = self;
-        Cell { text: text.trim(), at: *at, label, of, marks, orders, context }
+        let Self { at, label, field_type, marks, orders } = self;
+        Cell { text: text.trim(), at: *at, label, field_type, marks, orders, context }
     }
 }
 
@@ -148,7 +152,7 @@ struct Cell<'a> {
     text: &'a str,
     at: usize,
     label: &'a str,
-    of: &'a FieldType,
+    field_type: &'a FieldType,
     marks: &'a mut Evidence<Mark>,
     orders: &'a mut [Evidence<Order>; 2],
     context: &'a mut Context,
@@ -165,9 +169,11 @@ enum Fallback<C> {
 }
 
 impl Cell<'_> {
+    /// The cell's JSON as a value of `kind`.
     fn convert(&mut self, untrimmed: &str, kind: &Kind) -> Converted {
         let text = self.text;
-        let is_any = |words: [&str; 5]| words.iter().any(|it| it.eq_ignore_ascii_case(text));
+        let is_any = |words: [&str; 5]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
+
         Ok(match kind {
             Kind::Text => Some(quoted(untrimmed)),
             Kind::NonEmptyText => (!untrimmed.is_empty()).then(|| quoted(untrimmed)),
@@ -175,12 +181,8 @@ impl Cell<'_> {
             _ if text.is_empty() => None,
             Kind::Boolean if is_any(["true", "t", "yes", "y", "1"]) => Some("true".to_owned()),
             Kind::Boolean => is_any(["false", "f", "no", "n", "0"]).then(|| "false".to_owned()),
-            Kind::UuidBytes => text
-                .parse::<uuid::Uuid>()
-                .ok()
-                .map(|uuid| quoted(&uuid.into_bytes().into_iter().map(char::from).collect::<String>())),
-            Kind::Nested => (text.starts_with(['[', '{']) && serde_json::from_str::<&RawValue>(text).is_ok())
-                .then(|| text.to_owned()),
+            Kind::UuidBytes => uuid_bytes(text),
+            Kind::Nested => is_nested_json(text).then(|| text.to_owned()),
             _ if numeric::is_numeric(kind) => self.numeric(kind)?,
             _ => self.temporal(kind)?,
         })
@@ -196,13 +198,16 @@ impl Cell<'_> {
         let line = self.context.notes.line;
         let [column, file] = evidence(self);
         let applied = column.applied;
+
         match Reading::of(&read) {
             Reading::Invalid => Ok(None),
             Reading::Same(value) => Ok(Some(value)),
             Reading::Only(shown, value) => {
                 column.add(shown, line);
                 file.add(shown, line);
-                let Some((other, earlier)) = applied.filter(|it| it.0 != shown) else {
+                let Some(FirstUse { convention: other, line: earlier }) =
+                    applied.filter(|applied| applied.convention != shown)
+                else {
                     return Ok(Some(value));
                 };
                 Err(self.invalid(&format!(
@@ -213,22 +218,29 @@ impl Cell<'_> {
                 )))
             }
             Reading::Ambiguous => {
-                if let Some((convention, _)) = applied {
+                if let Some(FirstUse { convention, .. }) = applied {
                     return Ok(read(convention));
                 }
+
                 let shown = column.shown.clone();
                 let chosen = self.choose(&shown, fallback)?;
-                evidence(self)[0].applied = Some((chosen, line));
+                let [column, _] = evidence(self);
+                column.applied = Some(FirstUse { convention: chosen, line });
                 Ok(read(chosen))
             }
         }
     }
 
-    fn choose<C: Convention>(&mut self, shown: &[(C, u64)], fallback: Fallback<C>) -> Result<C, CellError> {
+    /// Chooses the convention for the first ambiguous cell of a column, and tells the user unless it is the standard.
+    fn choose<C: Convention>(
+        &mut self,
+        shown: &[FirstUse<C>],
+        fallback: Fallback<C>,
+    ) -> Result<C, CellError> {
         let (chosen, reason) = match (shown, fallback) {
             ([], Fallback::Standard(standard)) => return Ok(standard),
-            ([(only, _)], Fallback::Standard(standard)) if *only == standard => return Ok(standard),
-            ([(only, line)], _) => (*only, format!("as in line {line}")),
+            ([only], Fallback::Standard(standard)) if only.convention == standard => return Ok(standard),
+            ([only], _) => (only.convention, format!("as in line {}", only.line)),
             ([], Fallback::ReadAhead(_)) if self.context.can_read_ahead => {
                 // A pipe may not deliver more rows for a long time.
                 self.note("ahead", || {
@@ -239,7 +251,7 @@ impl Cell<'_> {
             ([], Fallback::Customary(guess) | Fallback::ReadAhead(Some(guess))) => {
                 (guess, "as a guess".to_owned())
             }
-            ([(_, one), (_, other)], _) => {
+            ([FirstUse { line: one, .. }, FirstUse { line: other, .. }], _) => {
                 return Err(self.invalid(&format!(
                     "which is ambiguous, and lines {one} and {other} disagree; use {}",
                     C::FLAGS
@@ -247,6 +259,7 @@ impl Cell<'_> {
             }
             _ => return Err(self.invalid(&format!("which is ambiguous; use {}", C::FLAGS))),
         };
+
         self.note(C::FLAGS, || {
             format!("which is read with {}, {reason}; {} states it", chosen.describe(), C::FLAGS)
         });
@@ -261,9 +274,11 @@ impl Cell<'_> {
         CellError::Invalid(sentence(self.label, self.text, clause))
     }
 
+    /// The error for a cell that is no value of its field's type.
     fn mismatch(&self) -> CellError {
         const NULLS: [&str; 8] = ["NA", "N/A", "#N/A", "NULL", "None", "NaN", "\\N", "-"];
-        let kinds: Vec<_> = self.of.branches.iter().map(|branch| self.expected(&branch.kind)).collect();
+        let kinds: Vec<_> =
+            self.field_type.branches.iter().map(|branch| self.expected(&branch.kind)).collect();
         let expected = kinds.join(" or ");
         let reason = if expected.is_empty() {
             "but its field's type cannot be filled from text".to_owned()
@@ -275,6 +290,7 @@ impl Cell<'_> {
         self.invalid(&reason)
     }
 
+    /// Describes the values of `kind`, for an error.
     fn expected(&self, kind: &Kind) -> String {
         let arguments = &self.context.arguments;
         match kind {
@@ -312,9 +328,20 @@ pub(super) fn quoted(text: &str) -> String {
     Value::from(text).to_string()
 }
 
+/// A UUID as a JSON string with one character for each byte.
+fn uuid_bytes(text: &str) -> Option<String> {
+    let uuid: uuid::Uuid = text.parse().ok()?;
+    let characters: String = uuid.into_bytes().into_iter().map(char::from).collect();
+    Some(quoted(&characters))
+}
+
+fn is_nested_json(text: &str) -> bool {
+    text.starts_with(['[', '{']) && serde_json::from_str::<&RawValue>(text).is_ok()
+}
+
 /// The symbol that is equal to the text, or the only one that differs in case.
 fn symbol<'a>(text: &str, symbols: &'a [String]) -> Option<&'a str> {
-    let exact = |text: &str| symbols.iter().find(|it| *it == text);
+    let exact = |text: &str| symbols.iter().find(|symbol| *symbol == text);
     if let Some(found) = exact(text).or_else(|| exact(text.trim())) {
         return Some(found);
     }

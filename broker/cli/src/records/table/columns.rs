@@ -11,6 +11,7 @@ use super::{
     Notes, Options, Row,
     cells::{CellError, Context, Converter, quoted},
     csv::Header,
+    objects::{KEY_CELL, TIMESTAMP_CELL},
 };
 
 #[derive(Default)]
@@ -21,7 +22,7 @@ pub(super) struct Columns {
 }
 
 struct Field {
-    /// A JSON string.
+    /// The field's name, as a JSON string.
     name: String,
     /// Whether the column is after the last one with a name. Spreadsheets leave such columns empty.
     is_trailing: bool,
@@ -29,9 +30,11 @@ struct Field {
 }
 
 enum Key {
+    /// The text of the cell at this position.
     Text(usize),
     /// The column is also an integer field of the value, and the key is that number.
     Field(Converter),
+    /// The cell is converted for the key's schema.
     Typed(Converter),
 }
 
@@ -40,11 +43,13 @@ impl Columns {
         let arguments = &options.arguments;
         Self {
             fields: Vec::new(),
-            key: arguments.key_column.as_ref().map(|it| Key::new(0, it, format!("field '{it}'"), options)),
-            timestamp: arguments
-                .timestamp_column
+            key: arguments
+                .key_column
                 .as_ref()
-                .map(|it| Converter::new(1, format!("field '{it}'"), only(Kind::TimestampText))),
+                .map(|name| Key::new(KEY_CELL, name, format!("field '{name}'"), options)),
+            timestamp: arguments.timestamp_column.as_ref().map(|name| {
+                Converter::new(TIMESTAMP_CELL, format!("field '{name}'"), only(Kind::TimestampText))
+            }),
         }
     }
 
@@ -52,16 +57,21 @@ impl Columns {
         let arguments = &options.arguments;
         let names = &header.names;
         let label = |at: usize| format!("column '{:.100}'", names[at]);
-        let key = arguments.key_column.as_ref().map(|it| position(it, names)).transpose()?;
-        let timestamp = arguments.timestamp_column.as_ref().map(|it| position(it, names)).transpose()?;
+        let key = arguments.key_column.as_ref().map(|name| position(name, names)).transpose()?;
+        let timestamp = arguments.timestamp_column.as_ref().map(|name| position(name, names)).transpose()?;
         let skipped: Vec<_> =
-            arguments.skip_columns.iter().map(|it| position(it, names)).collect::<Result<_, _>>()?;
-        let mut schema = options.encoders.value.as_ref().map(|it| SchemaFields::new(it, names));
+            arguments.skip_columns.iter().map(|name| position(name, names)).collect::<Result<_, _>>()?;
+
+        let mut schema = options.encoders.value.as_ref().map(|encoder| SchemaFields::new(encoder, names));
         let mut fields = Vec::new();
         let mut integer_key = None;
-        for (at, name) in names.iter().enumerate().filter(|it| !skipped.contains(&it.0)) {
+        for (at, name) in names.iter().enumerate() {
+            if skipped.contains(&at) {
+                continue;
+            }
+
             let is_trailing = at >= header.named;
-            let (field, of) = match schema.as_mut().map(|it| it.take(name)) {
+            let (field, field_type) = match schema.as_mut().map(|schema| schema.take(name)) {
                 Some(Ok(found)) => found,
                 Some(Err(_)) if [key, timestamp].contains(&Some(at)) => continue,
                 Some(Err(reason)) if !is_trailing => {
@@ -69,8 +79,9 @@ impl Columns {
                 }
                 _ => (name.clone(), only(Kind::Text)),
             };
+
             if key == Some(at)
-                && let [Branch { kind: kind @ Kind::Integer(_), .. }] = &of.branches[..]
+                && let [Branch { kind: kind @ Kind::Integer(_), .. }] = &field_type.branches[..]
             {
                 integer_key = Some(only(kind.clone()));
             }
@@ -80,9 +91,10 @@ impl Columns {
             fields.push(Field {
                 name: quoted(&field),
                 is_trailing,
-                converter: Converter::new(at, label(at), of),
+                converter: Converter::new(at, label(at), field_type),
             });
         }
+
         let key = key.map(|at| match integer_key {
             Some(integer) if options.encoders.key.is_none() => {
                 Key::Field(Converter::new(at, label(at), integer))
@@ -98,31 +110,34 @@ impl Columns {
 
     pub(super) fn has_times(&self) -> bool {
         self.timestamp.is_some()
-            || self.fields.iter().any(|it| it.converter.has_dates())
-            || matches!(&self.key, Some(Key::Typed(it)) if it.has_dates())
+            || self.fields.iter().any(|field| field.converter.has_dates())
+            || matches!(&self.key, Some(Key::Typed(key)) if key.has_dates())
     }
 
     /// Records the conventions that a row shows. Returns whether any is new for its column.
     pub(super) fn observe(&mut self, row: &Row, context: &mut Context) -> bool {
-        let key = if let Some(Key::Typed(it) | Key::Field(it)) = &mut self.key { Some(it) } else { None };
-        let mut is_news = false;
-        for converter in
-            self.fields.iter_mut().map(|it| &mut it.converter).chain(key).chain(&mut self.timestamp)
-        {
-            is_news |=
-                row.cells[converter.at].as_ref().is_some_and(|it| converter.observe(it, row.line, context));
+        let key = match &mut self.key {
+            Some(Key::Typed(converter) | Key::Field(converter)) => Some(converter),
+            _ => None,
+        };
+        let fields = self.fields.iter_mut().map(|field| &mut field.converter);
+
+        let mut shows_new_convention = false;
+        for converter in fields.chain(key).chain(&mut self.timestamp) {
+            if let Some(text) = &row.cells[converter.at] {
+                shows_new_convention |= converter.observe(text, row.line, context);
+            }
         }
-        is_news
+        shows_new_convention
     }
 
     pub(super) fn record(&mut self, row: &Row, context: &mut Context) -> Result<ProducedRecord, CellError> {
-        let filled = |at: usize| row.cells[at].as_deref().filter(|it| !it.is_empty());
+        let filled = |at: usize| row.cells[at].as_deref().filter(|text| !text.is_empty());
         let key = match &mut self.key {
-            Some(Key::Field(column)) if filled(column.at).is_some() => {
+            Some(Key::Field(column) | Key::Typed(column)) if filled(column.at).is_some() => {
                 column.json(filled(column.at), context)?
             }
             Some(Key::Text(at)) => filled(*at).map(str::to_owned),
-            Some(Key::Typed(it)) if filled(it.at).is_some() => it.json(filled(it.at), context)?,
             _ => None,
         };
         let timestamp = match &mut self.timestamp {
@@ -145,7 +160,7 @@ impl Columns {
         let mut object = String::from("{");
         for Field { name, is_trailing, converter } in &mut self.fields {
             let text = row.cells[converter.at].as_deref();
-            if *is_trailing && text.is_none_or(|it| it.trim().is_empty()) {
+            if *is_trailing && text.is_none_or(|text| text.trim().is_empty()) {
                 continue;
             }
             if let Some(json) = converter.json(text, context)? {
@@ -158,30 +173,36 @@ impl Columns {
 }
 
 impl Key {
-    /// With a key schema, the cell is the whole key, or the value of the key's only field or of the field with its name.
     fn new(at: usize, name: &str, label: String, options: &Options) -> Self {
-        let typed = options.encoders.key.as_ref().and_then(|encoder| {
-            let mut whole = encoder.field_type(None)?;
-            // The encoder reads these itself, as JSON or as a string.
-            if whole
-                .branches
-                .iter()
-                .any(|it| matches!(it.kind, Kind::Text | Kind::NonEmptyText | Kind::Enum(_)))
-            {
-                return None;
-            }
-            let fields = encoder.field_names();
-            if let Some(field) =
-                similar(name, &fields).or((fields.len() == 1).then_some(0)).map(|it| &fields[it])
-            {
-                let inner =
-                    encoder.field_type(Some(field))?.branches.into_iter().filter(|it| it.wrapper.is_none());
-                whole.branches.extend(inner.map(|it| Branch { wrapper: Some(field.clone()), ..it }));
-            }
-            Some(whole)
-        });
-        typed.map_or(Self::Text(at), |it| Self::Typed(Converter::new(at, label, it)))
+        match options.encoders.key.as_ref().and_then(|encoder| key_type(encoder, name)) {
+            Some(field_type) => Self::Typed(Converter::new(at, label, field_type)),
+            None => Self::Text(at),
+        }
     }
+}
+
+/// The type of the key's column, or `None` if its text needs no conversion.
+///
+/// A cell is the whole key, or the value of the key's only field or of the field with the column's name.
+fn key_type(encoder: &Encoder, column: &str) -> Option<FieldType> {
+    let mut whole = encoder.field_type(None)?;
+    // The encoder reads these itself, as JSON or as a string.
+    let is_text = |branch: &Branch| matches!(branch.kind, Kind::Text | Kind::NonEmptyText | Kind::Enum(_));
+    if whole.branches.iter().any(is_text) {
+        return None;
+    }
+
+    let fields = encoder.field_names();
+    let only_field = (fields.len() == 1).then_some(0);
+    if let Some(index) = similar(column, &fields).or(only_field) {
+        let field = &fields[index];
+        for branch in encoder.field_type(Some(field))?.branches {
+            if branch.wrapper.is_none() {
+                whole.branches.push(Branch { wrapper: Some(field.clone()), ..branch });
+            }
+        }
+    }
+    Some(whole)
 }
 
 /// Finds the field for each column.
@@ -198,30 +219,35 @@ impl<'a> SchemaFields<'a> {
         let declared = encoder.field_names();
         let unfilled: Vec<_> = declared.iter().filter(|name| !columns.contains(name)).cloned().collect();
         let is_required = |name: &String| {
-            encoder.field_type(Some(name)).is_some_and(|it| it.presence == Presence::Required)
+            encoder.field_type(Some(name)).is_some_and(|field_type| field_type.presence == Presence::Required)
         };
         Self { encoder, declared, lacks_required: unfilled.iter().any(is_required), unfilled }
     }
 
+    /// Finds a column's field, and returns its name and type.
+    ///
     /// A JSON Schema may allow any name. A column then keeps its own, unless the record would be invalid.
     fn take(&mut self, column: &str) -> Result<(String, FieldType), String> {
-        let is_declared = self.declared.iter().any(|it| it == column);
+        let is_declared = self.declared.iter().any(|name| name == column);
         let may_rename =
             !is_declared && (self.lacks_required || self.encoder.field_type(Some(column)).is_none());
-        let name = match may_rename.then(|| similar(column, &self.unfilled)).flatten() {
+        let renamed = if may_rename { similar(column, &self.unfilled) } else { None };
+        let name = match renamed {
             Some(at) => self.unfilled.remove(at),
             None => column.to_owned(),
         };
-        let of = self.encoder.field_type(Some(&name)).ok_or_else(|| {
+
+        let field_type = self.encoder.field_type(Some(&name)).ok_or_else(|| {
             format!(
                 "the header names '{column:.100}', which is no field of the schema ({})",
                 suggestion(column, "schema", &self.declared)
             )
         })?;
-        Ok((name, of))
+        Ok((name, field_type))
     }
 }
 
+/// A nullable type with one branch.
 fn only(kind: Kind) -> FieldType {
     FieldType { branches: vec![kind.into()], is_nullable: true, presence: Presence::Required }
 }
@@ -229,7 +255,7 @@ fn only(kind: Kind) -> FieldType {
 /// The position of `wanted`, or of the only name that differs from it as `Order ID` does from `order_id`.
 fn similar(wanted: &str, names: &[String]) -> Option<usize> {
     let folded = |name: &str| name.to_lowercase().replace([' ', '_', '-'], "");
-    names.iter().position(|it| it == wanted).or_else(|| {
+    names.iter().position(|name| name == wanted).or_else(|| {
         let wanted = folded(wanted);
         let mut all = (0..names.len()).filter(|at| folded(&names[*at]) == wanted);
         let first = all.next()?;
@@ -240,7 +266,7 @@ fn similar(wanted: &str, names: &[String]) -> Option<usize> {
 /// Finds the column that a flag names or numbers.
 fn position(wanted: &str, names: &[String]) -> Result<usize, String> {
     similar(wanted, names)
-        .or_else(|| wanted.parse::<usize>().ok()?.checked_sub(1).filter(|it| *it < names.len()))
+        .or_else(|| wanted.parse::<usize>().ok()?.checked_sub(1).filter(|at| *at < names.len()))
         .ok_or_else(|| format!("no column is named '{wanted}'; {}", suggestion(wanted, "header", names)))
 }
 

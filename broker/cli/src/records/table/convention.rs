@@ -32,10 +32,17 @@ impl<C: Convention, T: PartialEq> Reading<C, T> {
 
 /// What the cells so far have shown.
 pub(super) struct Evidence<C> {
-    /// Each convention, with the first line that showed it.
-    pub(super) shown: Vec<(C, u64)>,
-    /// The convention by which an ambiguous cell was read, and the first such line.
-    pub(super) applied: Option<(C, u64)>,
+    /// The conventions that unambiguous cells have shown.
+    pub(super) shown: Vec<FirstUse<C>>,
+    /// The convention by which an ambiguous cell was read.
+    pub(super) applied: Option<FirstUse<C>>,
+}
+
+/// A convention, and the first line that used it.
+#[derive(Clone, Copy)]
+pub(super) struct FirstUse<C> {
+    pub(super) convention: C,
+    pub(super) line: u64,
 }
 
 impl<C> Default for Evidence<C> {
@@ -47,16 +54,17 @@ impl<C> Default for Evidence<C> {
 impl<C: Convention> Evidence<C> {
     /// Returns whether the convention is new.
     pub(super) fn add(&mut self, convention: C, line: u64) -> bool {
-        let is_new = self.shown.iter().all(|it| it.0 != convention);
+        let is_new = self.shown.iter().all(|shown| shown.convention != convention);
         if is_new {
-            self.shown.push((convention, line));
+            self.shown.push(FirstUse { convention, line });
         }
         is_new
     }
 
+    /// The convention, if the cells have shown exactly one.
     pub(super) fn unanimous(&self) -> Option<C> {
         match self.shown[..] {
-            [(convention, ..)] => Some(convention),
+            [only] => Some(only.convention),
             _ => None,
         }
     }

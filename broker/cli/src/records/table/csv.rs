@@ -12,6 +12,7 @@ use super::{Notes, Options, Row, fatal_error, numbers, row_error, rows::Rows, wi
 /// Candidate separators in tie-break order. Tab is first because column names are more likely to contain commas than
 /// tabs.
 const SEPARATORS: [u8; 4] = *b"\t;,|";
+const JSON_STARTS: [&[u8]; 6] = [b"{\"", b"[{", b"[\n", b"{\n", b"[\r", b"{\r"];
 const MAX_HEADER_BYTES: usize = 1 << 20;
 const MAX_TITLE_ROWS: u64 = 20;
 const ONE_COLUMN: &str = "the header has one column, but this row has a separator: is the first line a title, or --separator wrong?";
@@ -32,8 +33,11 @@ pub(super) struct Header {
     pub(super) named: usize,
 }
 
-/// A row's line and cells.
-type Cells = (u64, Vec<String>);
+/// A row as the file has it.
+struct Cells {
+    line: u64,
+    cells: Vec<String>,
+}
 
 pub(super) struct Csv {
     text: Chain<Cursor<Vec<u8>>, TextInput>,
@@ -51,7 +55,7 @@ pub(super) struct Csv {
 }
 
 impl Csv {
-    /// `None` if the input has no row.
+    /// Finds the separator and reads the header. Returns `None` if the input has no row.
     pub(super) fn start(
         mut text: TextInput,
         options: &Options,
@@ -59,40 +63,26 @@ impl Csv {
     ) -> Result<Option<Self>, InputError> {
         let arguments = &options.arguments;
         let mut first = first_row(&mut text)?;
-        if [&b"{\""[..], b"[{", b"[\n", b"{\n", b"[\r", b"{\r"]
-            .iter()
-            .any(|it| first.trim_ascii_start().starts_with(it))
-        {
+        if JSON_STARTS.iter().any(|start| first.trim_ascii_start().starts_with(start)) {
             return Err(fatal_error(1, "the input looks like JSON; use --jsonl".to_owned()));
         }
-        // Excel declares the separator in a leading `sep=;` line.
-        let declared =
-            first.trim_ascii_start().strip_prefix(b"sep=").filter(|it| it.len() == 2).map(|it| it[0]);
+
+        let declared = declared_separator(&first);
         if declared.is_some() {
-            first.retain(|it| b"\r\n".contains(it));
+            // The line break stays, so that the lines keep their numbers.
+            first.retain(|byte| b"\r\n".contains(byte));
             first.extend(first_row(&mut text)?);
         }
+
         let has_header = !arguments.no_header && arguments.columns.is_empty();
         let samples = sample_rows(&mut first, &mut text, options)?;
-        let stated = arguments.separator.or(declared);
-        let [separator, later] =
-            samples.each_ref().map(|it| stated.unwrap_or_else(|| separator_of(it, has_header)));
-        if separator != later {
-            let [one, other] = [separator, later].map(u8::escape_ascii);
-            return Err(fatal_error(
-                1,
-                format!("the separator may be '{one}' or '{other}'; name it with --separator"),
-            ));
-        }
-        let is_ambiguous = |row: &Vec<u8>| SEPARATORS.iter().filter(|it| row.contains(it)).count() > 1;
-        let may_be_titles = !arguments.columns.is_empty() && options.from_line > MAX_TITLE_ROWS;
-        if stated.is_none() && !has_header && (may_be_titles || samples.iter().any(is_ambiguous)) {
-            notes.note("separator", None, || {
-                format!("'{}' is taken as the separator; --separator names another", separator.escape_ascii())
-            });
-        }
+        let separator = match arguments.separator.or(declared) {
+            Some(stated) => stated,
+            None => detect_separator(&samples, has_header, options, notes)?,
+        };
         let spaced =
-            samples.iter().filter_map(|it| is_spaced(it, separator)).reduce(|one, other| one && other);
+            samples.iter().filter_map(|row| is_spaced(row, separator)).reduce(|one, other| one && other);
+
         let mut csv = Self {
             text: Cursor::new(first).chain(text),
             widths: Widths::default(),
@@ -104,14 +94,17 @@ impl Csv {
             follows_header: has_header,
             possible_header: None,
         };
-        let Some((line, cells)) = csv.cells(notes)? else { return Ok(None) };
+
+        let Some(Cells { line, cells }) = csv.cells(notes)? else { return Ok(None) };
         if has_header {
             check_header(&cells, notes);
             csv.header = Header::new(&cells, notes);
         } else {
-            csv.header =
-                Header::new(&given_names(options, cells.len()).map_err(|it| fatal_error(1, it))?, notes);
-            csv.unread = Some(Ok((line, cells)));
+            csv.header = Header::new(
+                &given_names(options, cells.len()).map_err(|reason| fatal_error(1, reason))?,
+                notes,
+            );
+            csv.unread = Some(Ok(Cells { line, cells }));
         }
         Ok(Some(csv))
     }
@@ -122,49 +115,53 @@ impl Csv {
 
     pub(super) fn next(&mut self, notes: &mut Notes) -> Result<Option<Row>, InputError> {
         let row = self.unread.take().or_else(|| self.cells(notes).transpose());
-        let Some((line, mut cells)) = row.transpose()? else { return Ok(None) };
+        let Some(Cells { line, mut cells }) = row.transpose()? else { return Ok(None) };
         if self.widths.is_unsettled(&cells, &self.header, self.separator()) {
             self.unread = self.cells(notes).transpose();
-            if let Some(Ok((_, following))) = &self.unread {
-                self.widths.observe(following);
+            if let Some(Ok(following)) = &self.unread {
+                self.widths.observe(&following.cells);
             }
         }
+
         notes.line = line;
         // A warning is given once, so a row that is not sent must not take it.
         let mut unsent = (line < self.from_line).then(|| Notes::to(|_, _| {}));
         self.widths
             .check(&cells, &self.header, self.separator(), unsent.as_mut().unwrap_or(&mut *notes))
-            .map_err(|it| row_error(line, it))?;
+            .map_err(|reason| row_error(line, reason))?;
         self.widths.observe(&cells);
-        if self.header.names.len() == 1 && cells[0].bytes().any(|it| SEPARATORS.contains(&it)) {
+
+        if self.header.names.len() == 1 && cells[0].bytes().any(|byte| SEPARATORS.contains(&byte)) {
             notes.note("one column", None, || ONE_COLUMN.to_owned());
         }
         self.check_second_header(line, &cells, notes);
+
         cells.resize(self.header.names.len(), String::new());
-        let cells = cells.into_iter().map(|it| (Some(&it) != self.null.as_ref()).then_some(it)).collect();
+        let cells =
+            cells.into_iter().map(|cell| (Some(&cell) != self.null.as_ref()).then_some(cell)).collect();
         Ok(Some(Row { line, cells, value: None }))
     }
 
-    /// Skips blank rows, which spreadsheets export as a line of separators.
+    /// Reads the next row. Skips blank rows, which spreadsheets export as a line of separators.
     fn cells(&mut self, notes: &mut Notes) -> Result<Option<Cells>, InputError> {
         loop {
             let row = self.rows.next(&mut self.text);
             let line = self.rows.line;
             notes.line = line;
-            let Some(cells) = row.map_err(|it| fatal_error(line, it.to_string()))? else {
+            let Some(cells) = row.map_err(|error| fatal_error(line, error.to_string()))? else {
                 return Ok(None);
             };
-            if cells.iter().any(|it| !it.trim_ascii().is_empty()) {
+            if cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
                 let cells: Result<Vec<String>, _> = cells.into_iter().map(String::from_utf8).collect();
                 let cells = cells.map_err(|error| fatal_error(line, error.to_string()))?;
-                return Ok(Some((line, cells)));
+                return Ok(Some(Cells { line, cells }));
             }
         }
     }
 
-    /// A second header row has no numbers, and has text above a number or below a gap in the first.
+    /// Warns about a second header row. Such a row has no numbers, and has text above a number or below a gap in the first.
     fn check_second_header(&mut self, line: u64, cells: &[String], notes: &mut Notes) {
-        if let Some((earlier, above)) = self.possible_header.take() {
+        if let Some(Cells { line: earlier, cells: above }) = self.possible_header.take() {
             let is_label = |(at, (label, cell)): (usize, (&String, &String))| {
                 let is_gap = at > 0 && self.header.names.get(at) == Some(&numbered(at));
                 !label.trim().is_empty()
@@ -178,18 +175,19 @@ impl Csv {
                 });
             }
         }
+
         if std::mem::take(&mut self.follows_header)
             && line >= self.from_line
-            && !cells.iter().any(|it| numbers::is_number(it))
+            && !cells.iter().any(|cell| numbers::is_number(cell))
         {
-            self.possible_header = Some((line, cells.to_vec()));
+            self.possible_header = Some(Cells { line, cells: cells.to_vec() });
         }
     }
 }
 
 impl Header {
     fn new(cells: &[String], notes: &mut Notes) -> Self {
-        let written: HashSet<&str> = cells.iter().map(|it| it.trim()).collect();
+        let written: HashSet<&str> = cells.iter().map(|cell| cell.trim()).collect();
         let mut counts = HashMap::new();
         let name = |(at, cell): (usize, &String)| {
             let base = if cell.trim().is_empty() { numbered(at) } else { cell.trim().to_owned() };
@@ -207,7 +205,7 @@ impl Header {
         };
         Self {
             names: cells.iter().enumerate().map(name).collect(),
-            named: cells.iter().rposition(|it| !it.trim().is_empty()).map_or(0, |it| it + 1),
+            named: cells.iter().rposition(|cell| !cell.trim().is_empty()).map_or(0, |last| last + 1),
         }
     }
 }
@@ -218,25 +216,27 @@ fn numbered(at: usize) -> String {
 
 /// The names for a file without a header, whose first row has `width` cells.
 fn given_names(options: &Options, width: usize) -> Result<Vec<String>, String> {
-    match &options.encoders.value {
-        _ if !options.arguments.columns.is_empty() => Ok(options.arguments.columns.clone()),
-        None => Ok((0..width).map(numbered).collect()),
-        Some(encoder) => {
-            Some(encoder.field_names()).filter(|it| encoder.has_field_order() && !it.is_empty()).ok_or_else(
-                || "the schema gives its fields no order; name the columns with --columns".to_owned(),
-            )
-        }
+    if !options.arguments.columns.is_empty() {
+        return Ok(options.arguments.columns.clone());
     }
+    let Some(encoder) = &options.encoders.value else { return Ok((0..width).map(numbered).collect()) };
+
+    let names = encoder.field_names();
+    if names.is_empty() || !encoder.has_field_order() {
+        return Err("the schema gives its fields no order; name the columns with --columns".to_owned());
+    }
+    Ok(names)
 }
 
+/// Warns if the header looks like data or a title.
 fn check_header(cells: &[String], notes: &mut Notes) {
     const TAKEN: &str = "the first line is taken as the header, although";
-    if let Some(number) = cells.iter().find(|it| numbers::is_number(it)) {
+    if let Some(number) = cells.iter().find(|cell| numbers::is_number(cell)) {
         notes.warn("header", || {
             format!("{TAKEN} '{number:.40}' is a number; use --no-header or --columns if it is data")
         });
     }
-    if cells.len() > 1 && cells[1..].iter().all(|it| it.trim().is_empty()) {
+    if cells.len() > 1 && cells[1..].iter().all(|cell| cell.trim().is_empty()) {
         notes.warn("header", || {
             format!("{TAKEN} it names only '{:.40}'; tail -n +2 FILE skips a title line", cells[0])
         });
@@ -254,6 +254,7 @@ fn first_row(text: &mut TextInput) -> Result<Vec<u8>, InputError> {
             let ended_lines = row.iter().filter(|byte| **byte == b'\n').count() as u64;
             fatal_error(first_line + ended_lines, error.to_string())
         })?;
+
         // The quote in `5" disk` opens nothing.
         is_quoted ^= byte == b'"' && (is_quoted || !row.last().is_some_and(u8::is_ascii_alphanumeric));
         row.push(byte);
@@ -284,20 +285,56 @@ fn sample_rows(
             read.extend(row);
         }
     }
+
     let fits = |row: &&Vec<u8>| {
         let mut separators = SEPARATORS.into_iter().chain(options.arguments.separator);
-        separators.any(|separator| row.split(|it| *it == separator).count() >= columns)
+        separators.any(|separator| row.split(|byte| *byte == separator).count() >= columns)
     };
     Ok([rows.iter().find(fits), rows.iter().rfind(fits)]
-        .map(|it| it.unwrap_or(&rows[rows.len() - 1]).clone()))
+        .map(|row| row.unwrap_or(&rows[rows.len() - 1]).clone()))
+}
+
+/// The separator that Excel declares in a leading line such as `sep=;`.
+fn declared_separator(first_row: &[u8]) -> Option<u8> {
+    match first_row.trim_ascii_start().strip_prefix(b"sep=")? {
+        [separator, _line_break] => Some(*separator),
+        _ => None,
+    }
+}
+
+/// Finds the separator in the rows from `sample_rows`, which must agree. A doubtful choice gets a note.
+fn detect_separator(
+    samples: &[Vec<u8>; 2],
+    has_header: bool,
+    options: &Options,
+    notes: &mut Notes,
+) -> Result<u8, InputError> {
+    let [separator, later] = samples.each_ref().map(|row| separator_of(row, has_header));
+    if separator != later {
+        let [one, other] = [separator, later].map(u8::escape_ascii);
+        let reason = format!("the separator may be '{one}' or '{other}'; name it with --separator");
+        return Err(fatal_error(1, reason));
+    }
+
+    let is_ambiguous =
+        |row: &Vec<u8>| SEPARATORS.iter().filter(|candidate| row.contains(candidate)).count() > 1;
+    let may_be_titles = !options.arguments.columns.is_empty() && options.from_line > MAX_TITLE_ROWS;
+    if !has_header && (may_be_titles || samples.iter().any(is_ambiguous)) {
+        notes.note("separator", None, || {
+            format!("'{}' is taken as the separator; --separator names another", separator.escape_ascii())
+        });
+    }
+    Ok(separator)
 }
 
 /// Picks the separator that occurs most often in a row's text outside quotes. In data, commas between digits count last.
 fn separator_of(bare: &[u8], is_header: bool) -> u8 {
-    let in_numbers = bare.windows(3).filter(|it| matches!(it, [b'0'..=b'9', b',', b'0'..=b'9'])).count();
+    let in_numbers =
+        bare.windows(3).filter(|bytes| matches!(bytes, [b'0'..=b'9', b',', b'0'..=b'9'])).count();
     let rank = |separator: &u8| {
-        let count = bare.iter().filter(|it| *it == separator).count();
-        (if *separator == b',' && !is_header { count - in_numbers } else { count }, count > 0)
+        let count = bare.iter().filter(|byte| *byte == separator).count();
+        let outside_numbers = if *separator == b',' && !is_header { count - in_numbers } else { count };
+        (outside_numbers, count > 0)
     };
     SEPARATORS.into_iter().rev().max_by_key(rank).unwrap_or(b',')
 }
@@ -305,6 +342,7 @@ fn separator_of(bare: &[u8], is_header: bool) -> u8 {
 /// Whether a space follows every separator, as in `id, name`. `None` if only the first cell has text.
 fn is_spaced(bare: &[u8], separator: u8) -> Option<bool> {
     let mut later =
-        bare.split(|it| *it == separator).skip(1).filter(|it| !it.trim_ascii().is_empty()).peekable();
-    later.peek().is_some().then(|| later.all(|it| it.starts_with(b" ")))
+        bare.split(|byte| *byte == separator).skip(1).filter(|cell| !cell.trim_ascii().is_empty()).peekable();
+    later.peek()?;
+    Some(later.all(|cell| cell.starts_with(b" ")))
 }

@@ -44,7 +44,9 @@ impl DateFormat {
         match text.to_ascii_lowercase().as_str() {
             "dmy" => Ok(Self::Order(Order::DayFirst)),
             "mdy" => Ok(Self::Order(Order::MonthFirst)),
-            _ if strtime::format(text, &sample).is_ok_and(|it| Written::by_pattern(&it, text).is_some()) => {
+            _ if strtime::format(text, &sample)
+                .is_ok_and(|sample| Written::by_pattern(&sample, text).is_some()) =>
+            {
                 Ok(Self::Pattern(text.to_owned()))
             }
             _ => Err(
@@ -55,7 +57,7 @@ impl DateFormat {
 }
 
 pub(super) fn parse_zone(text: &str) -> Result<TimeZone, String> {
-    offset(text).map_or_else(|| time_zone::find(text), |it| Ok(TimeZone::fixed(it)))
+    offset(text).map_or_else(|| time_zone::find(text), |offset| Ok(TimeZone::fixed(offset)))
 }
 
 /// A date and time as a cell states it.
@@ -81,28 +83,32 @@ impl Written {
             DateFormat::Pattern(pattern) => Self::by_pattern(text, pattern),
         });
         let is_iso = text.find('-') == Some(4)
-            && !formats.iter().any(|it| matches!(it, DateFormat::Pattern(it) if it.starts_with("%Y-%d")));
+            && !formats
+                .iter()
+                .any(|format| matches!(format, DateFormat::Pattern(pattern) if pattern.starts_with("%Y-%d")));
         if stated.is_none() && is_iso { Self::parse(text, Order::DayFirst) } else { stated }
     }
 
-    /// A time may follow a pattern that has only a date.
+    /// Reads the text by a strptime pattern. A time may follow a pattern that has only a date.
     fn by_pattern(text: &str, pattern: &str) -> Option<Self> {
         let (parsed, length) = BrokenDownTime::parse_prefix(pattern, text).ok()?;
         let rest = text.get(length..)?;
         // `%Y` would take `24` as the year 24.
-        if parsed.year().is_some_and(|it| it < 1000 && !text.contains(&format!("{it:04}"))) {
+        if parsed.year().is_some_and(|year| year < 1000 && !text.contains(&format!("{year:04}"))) {
             return None;
         }
+
         let (civil, offset) = match (parsed.timestamp(), parsed.iana_time_zone()) {
             (Some(instant), _) => (Offset::UTC.to_datetime(instant), Some(Offset::UTC)),
             (None, Some(_)) => {
-                parsed.to_zoned_datetime().ok().map(|it| (it.datetime(), Some(it.offset())))?
+                parsed.to_zoned_datetime().ok().map(|zoned| (zoned.datetime(), Some(zoned.offset())))?
             }
             (None, None) => (parsed.to_datetime().ok()?, parsed.offset()),
         };
         if rest.is_empty() {
             return Some(Self { civil, offset, has_short_year: false });
         }
+
         let clock = rest.strip_prefix([' ', 'T'])?;
         if parsed.hour().is_some() || offset.is_some() {
             return None;
@@ -110,6 +116,7 @@ impl Written {
         Self::on(civil.date(), clock.trim_start())
     }
 
+    /// Adds a time of day to a date. An empty `time` is midnight.
     fn on(date: Date, time: &str) -> Option<Self> {
         let (time, offset) = if time.is_empty() { (Time::midnight(), None) } else { clock(time)? };
         Some(Self { civil: date.to_datetime(time), offset, has_short_year: false })
@@ -121,12 +128,15 @@ pub(super) fn has_points(text: &str) -> bool {
     split_at_clock(text).0.contains('.')
 }
 
+/// Splits a text into its date and its time of day, which may be empty.
 fn split_at_clock(text: &str) -> (&str, &str) {
     let Some((before, _)) = text.split_once(':') else { return (text, "") };
-    let (day, rest) = text.split_at(before.trim_end_matches(|it: char| it.is_ascii_digit()).len());
+    let (day, rest) =
+        text.split_at(before.trim_end_matches(|character: char| character.is_ascii_digit()).len());
     (day.strip_suffix(['T', 't']).unwrap_or(day), rest)
 }
 
+/// A number of one or two digits.
 fn number(text: &str) -> Option<i8> {
     if are_digits(text) && text.len() <= 2 { text.parse().ok() } else { None }
 }
@@ -134,14 +144,14 @@ fn number(text: &str) -> Option<i8> {
 /// The position of an English name or its abbreviation, from 1.
 fn position_in(names: &str, word: &str) -> Option<i8> {
     let is_meant = |name: &str| {
-        word.len() >= 3 && name.get(..word.len()).is_some_and(|it| it.eq_ignore_ascii_case(word))
+        word.len() >= 3 && name.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
     };
-    names.split(' ').zip(1..).find(|it| is_meant(it.0)).map(|it| it.1)
+    names.split(' ').zip(1..).find(|(name, _)| is_meant(name)).map(|(_, position)| position)
 }
 
 /// The date, and whether its year has two digits.
 fn date(text: &str, order: Order) -> Option<(Date, bool)> {
-    let words = text.split([' ', ',', '.', '/', '-']).filter(|it| !it.is_empty());
+    let words = text.split([' ', ',', '.', '/', '-']).filter(|word| !word.is_empty());
     let words: Vec<_> = words.skip_while(|word| position_in(WEEKDAYS, word).is_some()).take(4).collect();
     let (year, month, day) = match words[..] {
         _ if text.starts_with('-') => return None,
@@ -154,6 +164,7 @@ fn date(text: &str, order: Order) -> Option<(Date, bool)> {
         [month, day, year] => (year, month, day),
         _ => return None,
     };
+
     if !are_digits(year) {
         return None;
     }
@@ -164,16 +175,20 @@ fn date(text: &str, order: Order) -> Option<(Date, bool)> {
         (2, year) => 2000 + year,
         _ => return None,
     };
+
     let month = number(month).or_else(|| position_in(MONTHS, month))?;
     Some((Date::new(full_year, month, number(day)?).ok()?, year.len() == 2))
 }
 
 /// Reads `H:MM[:SS[.fraction]]`, and the `am` or `pm` and the offset that may follow.
 pub(super) fn clock(text: &str) -> Option<(Time, Option<Offset>)> {
-    let end = text.find(|it: char| !it.is_ascii_digit() && !":.,".contains(it)).unwrap_or(text.len());
+    let end = text
+        .find(|character: char| !character.is_ascii_digit() && !":.,".contains(character))
+        .unwrap_or(text.len());
     let mut parts = text[..end].splitn(3, ':');
     let mut hour = number(parts.next()?)?;
     let minute = number(parts.next()?)?;
+
     let seconds = parts.next().unwrap_or("0");
     let (second, fraction) = seconds.split_once(['.', ',']).unwrap_or((seconds, "0"));
     if !are_digits(fraction) {
@@ -181,21 +196,23 @@ pub(super) fn clock(text: &str) -> Option<(Time, Option<Offset>)> {
     }
     let nanosecond = format!("{fraction:0<9.9}").parse().ok()?;
     // Times since 1970 do not count leap seconds.
-    let second = number(second).filter(|it| *it <= 60)?.min(59);
+    let second = number(second).filter(|second| *second <= 60)?.min(59);
+
     let suffix = text[end..].to_ascii_lowercase();
     let mut rest = suffix.trim_start();
     let halves = [("am", 0), ("a.m.", 0), ("pm", 12), ("p.m.", 12)];
-    if let Some((name, start)) = halves.into_iter().find(|it| rest.starts_with(it.0) && hour <= 12) {
+    if let Some((name, start)) = halves.into_iter().find(|(name, _)| rest.starts_with(name) && hour <= 12) {
         hour = hour % 12 + start;
         rest = rest[name.len()..].trim_start();
     }
+
     let offset = if rest.is_empty() { None } else { Some(offset(rest)?) };
     Some((Time::new(hour, minute, second, nanosecond).ok()?, offset))
 }
 
 fn offset(text: &str) -> Option<Offset> {
-    if ["Z", "UTC", "GMT"].iter().any(|it| text.eq_ignore_ascii_case(it)) {
+    if ["Z", "UTC", "GMT"].iter().any(|name| text.eq_ignore_ascii_case(name)) {
         return Some(Offset::UTC);
     }
-    ["%:::z", "%z"].into_iter().find_map(|it| strtime::parse(it, text).ok()?.offset())
+    ["%:::z", "%z"].into_iter().find_map(|pattern| strtime::parse(pattern, text).ok()?.offset())
 }

@@ -4,8 +4,12 @@ use std::collections::HashSet;
 
 use crate::terminal::notice::{note, warn};
 
-/// Takes whether a message is a warning, and the message.
-type Sink = Box<dyn FnMut(bool, String)>;
+pub(super) enum Severity {
+    Note,
+    Warning,
+}
+
+type Sink = Box<dyn FnMut(Severity, String)>;
 
 pub(crate) struct Notes {
     /// The line that messages name.
@@ -17,13 +21,16 @@ pub(crate) struct Notes {
 
 impl Notes {
     pub(crate) fn to_stderr(input: String) -> Self {
-        Self::to(move |is_warning, message| {
-            let print = if is_warning { warn } else { note };
+        Self::to(move |severity, message| {
+            let print = match severity {
+                Severity::Note => note,
+                Severity::Warning => warn,
+            };
             print(format!("{input}, {message}"));
         })
     }
 
-    pub(super) fn to(sink: impl FnMut(bool, String) + 'static) -> Self {
+    pub(super) fn to(sink: impl FnMut(Severity, String) + 'static) -> Self {
         Self { line: 1, told: HashSet::new(), sink: Box::new(sink) }
     }
 
@@ -34,13 +41,13 @@ impl Notes {
         message: impl FnOnce() -> String,
     ) {
         if self.told.insert((subject, column)) {
-            (self.sink)(false, format!("line {}: {}", self.line, message()));
+            (self.sink)(Severity::Note, format!("line {}: {}", self.line, message()));
         }
     }
 
     pub(super) fn warn(&mut self, subject: &'static str, message: impl FnOnce() -> String) {
         if self.told.insert((subject, None)) {
-            (self.sink)(true, format!("line {}: {}", self.line, message()));
+            (self.sink)(Severity::Warning, format!("line {}: {}", self.line, message()));
         }
     }
 }

@@ -45,6 +45,15 @@ impl Mark {
     pub(crate) fn thousands(self) -> char {
         if self == Self::Point { ',' } else { '.' }
     }
+
+    fn decimal(self) -> char {
+        if self == Self::Point { '.' } else { ',' }
+    }
+
+    /// Whether `separator` can group the digits of a number that has this decimal separator.
+    fn groups_with(self, separator: char) -> bool {
+        separator == self.thousands() || GROUPING.contains(&separator)
+    }
 }
 
 /// `digits` times ten to the power of `exponent`.
@@ -63,21 +72,23 @@ impl Number {
             None => ("", text.strip_prefix('+').unwrap_or(text)),
         };
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-        let exponent: i64 = exponent.parse().ok().filter(|it| (-MAX_EXPONENT..=MAX_EXPONENT).contains(it))?;
-        let (whole, fraction) =
-            mantissa.split_once(if mark == Mark::Point { '.' } else { ',' }).unwrap_or((mantissa, ""));
-        let digits = match whole.chars().find(|it| !it.is_ascii_digit()) {
+        let exponent: i64 =
+            exponent.parse().ok().filter(|exponent| (-MAX_EXPONENT..=MAX_EXPONENT).contains(exponent))?;
+
+        let (whole, fraction) = mantissa.split_once(mark.decimal()).unwrap_or((mantissa, ""));
+        let has_exponent = mantissa != text;
+        let mut digits = match whole.chars().find(|character| !character.is_ascii_digit()) {
             None => whole.to_owned(),
-            Some(it) if (it == mark.thousands() || GROUPING.contains(&it)) && mantissa == text => {
-                ungrouped(whole, it)?
-            }
+            Some(separator) if mark.groups_with(separator) && !has_exponent => ungrouped(whole, separator)?,
             Some(_) => return None,
-        } + fraction;
-        are_digits(&digits).then(|| Self {
-            sign,
-            digits: digits.trim_start_matches('0').to_owned(),
-            exponent: exponent - fraction.len() as i64,
-        })
+        };
+        digits += fraction;
+        if !are_digits(&digits) {
+            return None;
+        }
+
+        let digits = digits.trim_start_matches('0').to_owned();
+        Some(Self { sign, digits, exponent: exponent - fraction.len() as i64 })
     }
 
     /// The number in JSON, without an exponent.
@@ -120,20 +131,25 @@ impl Number {
 }
 
 pub(crate) fn are_digits(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit())
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Joins groups of three digits, or India's groups of two and a last one of three.
 fn ungrouped(text: &str, separator: char) -> Option<String> {
     let groups: Vec<_> = text.split(separator).collect();
     let [first, middle @ .., last] = &groups[..] else { return None };
-    let have = |size: usize| (1..=size).contains(&first.len()) && middle.iter().all(|it| it.len() == size);
-    (last.len() == 3 && !first.starts_with('0') && (have(3) || separator == ',' && have(2)))
-        .then(|| groups.concat())
+    if last.len() != 3 || first.starts_with('0') {
+        return None;
+    }
+
+    let has_groups_of =
+        |size: usize| (1..=size).contains(&first.len()) && middle.iter().all(|group| group.len() == size);
+    let is_grouped = has_groups_of(3) || (separator == ',' && has_groups_of(2));
+    is_grouped.then(|| groups.concat())
 }
 
 pub(super) fn is_number(text: &str) -> bool {
-    Mark::BOTH.into_iter().any(|it| Number::parse(text.trim(), it).is_some())
+    Mark::BOTH.into_iter().any(|mark| Number::parse(text.trim(), mark).is_some())
 }
 
 /// Whether two neighbouring cells could be one number with a comma.

@@ -19,6 +19,7 @@ pub(crate) struct Rows {
     /// The line on which the last row began.
     pub(super) line: u64,
     next_line: u64,
+    /// Whether the last byte was a carriage return, so that a line feed begins no further line.
     follows_return: bool,
     /// The last cell as the file has it.
     written: Vec<u8>,
@@ -43,6 +44,7 @@ impl Rows {
         if !self.find_row(text)? {
             return Ok(None);
         }
+
         let mut cells = Vec::new();
         let mut room = MAX_ROW_BYTES;
         while cells.len() < MAX_CELLS {
@@ -51,10 +53,11 @@ impl Rows {
                 text.consume(1);
                 is_indented = true;
             }
+
             let (cell, is_last) = self.read_cell(text, &mut room)?;
             cells.push(self.checked(cell, is_indented).map_err(io::Error::other)?);
             if is_last {
-                self.next_line += 1 + cells.iter().flatten().filter(|it| **it == b'\n').count() as u64;
+                self.next_line += 1 + cells.iter().flatten().filter(|byte| **byte == b'\n').count() as u64;
                 return Ok(Some(cells));
             }
         }
@@ -89,6 +92,7 @@ impl Rows {
             cell.extend_from_slice(&output[..length]);
             text.consume(read);
             *room = room.checked_sub(read).ok_or_else(|| io::Error::other(TOO_LONG))?;
+
             match result {
                 ReadFieldResult::InputEmpty | ReadFieldResult::OutputFull => {}
                 ReadFieldResult::End => return Ok((cell, true)),
@@ -101,22 +105,25 @@ impl Rows {
         }
     }
 
+    /// Checks the quotes of the cell that was just read, and returns its text.
     fn checked(&self, mut cell: Vec<u8>, is_indented: bool) -> Result<Vec<u8>, &'static str> {
         let Some(mut rest) = self.written.strip_prefix(b"\"") else { return Ok(cell) };
         let after_quotes = loop {
-            rest = rest.splitn(2, |it| *it == b'"').nth(1).ok_or(UNCLOSED)?;
+            rest = rest.splitn(2, |byte| *byte == b'"').nth(1).ok_or(UNCLOSED)?;
             match rest.strip_prefix(b"\"") {
                 Some(after_doubled) => rest = after_doubled,
                 None => break rest,
             }
         };
-        if after_quotes.iter().all(|it| self.skips_spaces && *it == b' ') {
+
+        if after_quotes.iter().all(|byte| self.skips_spaces && *byte == b' ') {
             cell.truncate(cell.len() - after_quotes.len());
             return Ok(cell);
         }
+
         // Most programs write TSV without quoting, so the quotes in `"Heroes" (live)` are text.
         let is_text = (self.separator == b'\t' || is_indented)
-            && !cell.iter().any(|it| [self.separator, b'\r', b'\n'].contains(it));
-        is_text.then(|| self.written.clone()).ok_or(STRAY)
+            && !cell.iter().any(|byte| [self.separator, b'\r', b'\n'].contains(byte));
+        if is_text { Ok(self.written.clone()) } else { Err(STRAY) }
     }
 }

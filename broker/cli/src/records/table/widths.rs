@@ -18,7 +18,7 @@ impl Widths {
     pub(super) fn observe(&mut self, cells: &[String]) {
         self.has_numbers.resize(self.has_numbers.len().max(cells.len()), false);
         for (seen, cell) in self.has_numbers.iter_mut().zip(cells) {
-            *seen = *seen || cell.ends_with(|it: char| it.is_ascii_digit()) && numbers::is_number(cell);
+            *seen = *seen || (cell.ends_with(|last: char| last.is_ascii_digit()) && numbers::is_number(cell));
         }
     }
 
@@ -29,6 +29,7 @@ impl Widths {
             && cuts(cells, separator).next().is_some()
     }
 
+    /// Rejects a row whose cells do not fit the header, and warns about one that may not.
     pub(super) fn check(
         &self,
         cells: &[String],
@@ -37,11 +38,12 @@ impl Widths {
         notes: &mut Notes,
     ) -> Result<(), String> {
         let Header { names, named } = header;
-        let has_text_from = |at: usize| cells.iter().skip(at).any(|it| !it.trim().is_empty());
+        let has_text_from = |at: usize| cells.iter().skip(at).any(|cell| !cell.trim().is_empty());
         let counts = || format!("the row has {} cells, and the header {named}", cells.len());
         let is_wide = cells.len() > names.len();
         let is_shifted = self.is_shifted(cells, separator);
-        if has_text_from(names.len()) || is_wide && is_shifted {
+
+        if has_text_from(names.len()) || (is_wide && is_shifted) {
             let reason = if cells.iter().any(|cell| cell.starts_with(" \"")) {
                 format!("{}; a quote counts only right after the separator", counts())
             } else if cuts(cells, separator).next().is_some() {
@@ -51,6 +53,7 @@ impl Widths {
             };
             return Err(reason);
         }
+
         if (is_wide || is_shifted || has_text_from(*named))
             && let Some(at) = cuts(cells, separator).last()
         {
@@ -58,6 +61,7 @@ impl Widths {
                 format!("'{:.40},{:.40}' is taken as two cells; {CUT_NUMBER}", cells[at - 1], cells[at])
             });
         }
+
         if cells.len() < *named {
             notes.warn("short", || {
                 format!("{}; here and below, missing cells at the end are taken as empty", counts())
@@ -79,7 +83,7 @@ impl Widths {
 fn cuts(cells: &[String], separator: u8) -> impl Iterator<Item = usize> {
     (1..cells.len()).filter(move |at| {
         separator == b','
-            && !cells[at - 1..=*at].iter().any(|it| it.contains(','))
+            && !cells[at - 1..=*at].iter().any(|cell| cell.contains(','))
             && numbers::may_be_cut(&cells[at - 1], &cells[*at])
     })
 }

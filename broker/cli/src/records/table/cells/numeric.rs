@@ -1,4 +1,4 @@
-//! Cells of numeric fields.
+//! Converts the cells of numeric fields.
 
 use alluvium_formats::records::json::encode_base64;
 use alluvium_schemas::fields::Kind;
@@ -19,14 +19,17 @@ impl Cell<'_> {
     pub(super) fn numeric(&mut self, kind: &Kind) -> Converted {
         let is_float = matches!(kind, Kind::Float | Kind::Double);
         let Some(number) = self.number()? else {
-            return Ok(if is_float { special(self.text).map(quoted) } else { None });
+            return Ok(if is_float { non_finite(self.text).map(quoted) } else { None });
         };
+
         Ok(match kind {
             _ if is_float => return self.float(&number, kind),
             Kind::Integer(_) if number.may_be_rounded() && !self.takes_fractions() => {
                 return Err(self.invalid("which a spreadsheet may have rounded; write all its digits"));
             }
-            Kind::Integer(range) => number.whole().filter(|it| range.contains(it)).map(|it| it.to_string()),
+            Kind::Integer(range) => {
+                number.whole().filter(|whole| range.contains(whole)).map(|whole| whole.to_string())
+            }
             Kind::DecimalText => Some(quoted(&number.plain())),
             Kind::DecimalMessage => Some(
                 decimal_message(&number.plain())
@@ -37,7 +40,7 @@ impl Cell<'_> {
     }
 
     fn takes_fractions(&self) -> bool {
-        self.of.branches.iter().any(|it| has_fraction(&it.kind))
+        self.field_type.branches.iter().any(|branch| has_fraction(&branch.kind))
     }
 
     fn number(&mut self) -> Converted<Number> {
@@ -46,19 +49,33 @@ impl Cell<'_> {
         if stated.is_some() || !text.contains(['.', ',']) {
             return Ok(Number::parse(text, stated.unwrap_or(Mark::Point)));
         }
+
+        let fallback = self.fallback_mark();
+        self.settle(
+            |cell| [&mut *cell.marks, &mut cell.context.marks],
+            fallback,
+            |mark| Number::parse(text, mark),
+        )
+    }
+
+    /// How to read this number if it is ambiguous, and its column has shown no decimal separator.
+    fn fallback_mark(&self) -> Fallback<Mark> {
         let usual = self.context.usual_mark;
-        let elsewhere = self.context.marks.unanimous();
-        let fallback = match (self.takes_fractions(), text.contains('.'), elsewhere) {
-            (false, ..) => {
-                Fallback::ReadAhead(elsewhere.or(text.contains(usual.thousands()).then_some(usual)))
-            }
-            (true, false, _) => Fallback::ReadAhead(elsewhere),
+        let in_file = self.context.marks.unanimous();
+
+        if !self.takes_fractions() {
+            let guess = self.text.contains(usual.thousands()).then_some(usual);
+            Fallback::ReadAhead(in_file.or(guess))
+        } else if !self.text.contains('.') {
+            Fallback::ReadAhead(in_file)
+        } else if in_file == Some(Mark::Comma) {
             // Coordinates such as 52.520 often keep their point beside prices with a decimal comma.
-            (true, true, Some(Mark::Comma)) => Fallback::ReadAhead(None),
-            (true, true, _) if usual == Mark::Comma => Fallback::ReadAhead(Some(Mark::Point)),
-            (true, true, _) => Fallback::Standard(Mark::Point),
-        };
-        self.settle(|it| [&mut *it.marks, &mut it.context.marks], fallback, |it| Number::parse(text, it))
+            Fallback::ReadAhead(None)
+        } else if usual == Mark::Comma {
+            Fallback::ReadAhead(Some(Mark::Point))
+        } else {
+            Fallback::Standard(Mark::Point)
+        }
     }
 
     fn float(&mut self, number: &Number, kind: &Kind) -> Converted {
@@ -67,10 +84,13 @@ impl Cell<'_> {
             Kind::Float => ("float", plain.parse::<f32>().map(f64::from)),
             _ => ("double", plain.parse::<f64>()),
         };
-        let Some(nearest) = nearest.ok().filter(|it| it.is_finite() && (*it == 0.0) == number.is_zero())
+
+        let Some(nearest) =
+            nearest.ok().filter(|nearest| nearest.is_finite() && (*nearest == 0.0) == number.is_zero())
         else {
             return Err(self.invalid(&format!("which is outside the range of a {name}")));
         };
+
         if !number.is_kept_by(nearest) {
             self.note("rounded", || format!("which a {name} rounds to {nearest:?}"));
         }
@@ -78,7 +98,8 @@ impl Cell<'_> {
     }
 }
 
-fn special(text: &str) -> Option<&'static str> {
+/// The JSON name of a float that is not finite.
+fn non_finite(text: &str) -> Option<&'static str> {
     match text.to_ascii_lowercase().trim_start_matches('+') {
         "nan" | "-nan" => Some("NaN"),
         "inf" | "infinity" => Some("Infinity"),
@@ -87,14 +108,14 @@ fn special(text: &str) -> Option<&'static str> {
     }
 }
 
-/// The unscaled value is in two's complement, in as few bytes as possible.
+/// A decimal as a Protobuf message. The unscaled value is in two's complement, in as few bytes as possible.
 fn decimal_message(plain: &str) -> Option<String> {
     let unscaled: i128 = plain.replace('.', "").parse().ok()?;
     let sign_bits = unscaled.leading_zeros().max(unscaled.leading_ones()) as usize;
     let message = json!({
         "value": encode_base64(&unscaled.to_be_bytes()[(sign_bits - 1) / 8..]),
         "precision": unscaled.unsigned_abs().to_string().len(),
-        "scale": plain.split_once('.').map_or(0, |it| it.1.len()),
+        "scale": plain.split_once('.').map_or(0, |(_, fraction)| fraction.len()),
     });
     Some(message.to_string())
 }

@@ -1,5 +1,7 @@
-//! Cells of date and time fields, and of the timestamp column. Times are counted in nanoseconds, because jiff's `Timestamp`
+//! Converts the cells of date and time fields, and of the timestamp column. Times are counted in nanoseconds, because jiff's `Timestamp`
 //! ends before 9999-12-31, which databases use for "never".
+
+use std::ops::Range;
 
 use alluvium_formats::time::{Instant, Rfc3339, UTC_ASSUMED};
 use alluvium_schemas::fields::Kind;
@@ -18,6 +20,8 @@ use crate::records::table::{
 const MILLISECOND: i128 = 1_000_000;
 const SECOND: i128 = 1000 * MILLISECOND;
 const DAY: i128 = 86_400 * SECOND;
+/// The valid counts since 1970. The limit keeps the impossible date 20240231 from being taken as a count of days.
+const YEARS_1_TO_9999: Range<i128> = -719_162 * DAY..2_932_897 * DAY;
 
 pub(super) fn has_date(kind: &Kind) -> bool {
     matches!(
@@ -37,20 +41,21 @@ fn since_epoch(civil: DateTime) -> i128 {
 impl Cell<'_> {
     pub(super) fn timestamp_ms(&mut self) -> Converted<i64> {
         let arguments = &self.context.arguments;
-        let standard =
-            Instant::parse(self.text).filter(|it| !it.utc_assumed() || !arguments.describes_times());
+        let standard = Instant::parse(self.text)
+            .filter(|instant| !instant.utc_assumed() || !arguments.describes_times());
         if (standard.is_none() || !arguments.date_format.is_empty())
             && let Some(written) = self.written()?
         {
             return Ok(i64::try_from(self.instant(&written)?.div_euclid(MILLISECOND)).ok());
         }
-        Ok(standard.map(|it| self.announced(it)))
+        Ok(standard.map(|instant| self.announced(instant)))
     }
 
     pub(super) fn temporal(&mut self, kind: &Kind) -> Converted {
         if !has_date(kind) {
             return Ok(self.time_of_day(kind));
         }
+
         let Some(written) = self.written()? else { return Ok(self.counted(kind)) };
         let civil = written.civil;
         Ok(Some(match kind {
@@ -100,10 +105,13 @@ impl Cell<'_> {
             },
             _ => return None,
         };
+
         let nanos = i128::from(count) * unit_ns;
-        // Up to the year 9999, so that the impossible date 20240231 is no count of days.
-        let range = if has_date(kind) { -719_162 * DAY..2_932_897 * DAY } else { 0..DAY };
-        range.contains(&nanos).then_some(())?;
+        let range = if has_date(kind) { YEARS_1_TO_9999 } else { 0..DAY };
+        if !range.contains(&nanos) {
+            return None;
+        }
+
         self.note("count", || {
             let shown = Rfc3339(nanos.div_euclid(MILLISECOND) as i64).to_string();
             if has_date(kind) {
@@ -115,6 +123,7 @@ impl Cell<'_> {
         Some(if *kind == Kind::TimestampText { rfc3339(nanos) } else { count.to_string() })
     }
 
+    /// Parses the date and time by `--date-format`, or else by the column's convention.
     fn written(&mut self) -> Converted<Written> {
         let text = self.text;
         let formats = &self.context.arguments.date_format;
@@ -126,16 +135,21 @@ impl Cell<'_> {
                 Fallback::ReadAhead(self.context.orders.unanimous())
             };
             self.settle(
-                |it| [&mut it.orders[usize::from(dates::has_points(it.text))], &mut it.context.orders],
+                |cell| {
+                    [&mut cell.orders[usize::from(dates::has_points(cell.text))], &mut cell.context.orders]
+                },
                 fallback,
-                |it| Written::parse(text, it),
+                |order| Written::parse(text, order),
             )?
         } else {
             Written::by_formats(text, formats)
         };
-        if let Some(it) = written.as_ref().filter(|it| it.has_short_year || is_detected && are_digits(text)) {
+
+        if let Some(written) = &written
+            && (written.has_short_year || (is_detected && are_digits(text)))
+        {
             self.note("year", || {
-                format!("which is read as {}; --date-format names another form", it.civil.date())
+                format!("which is read as {}; --date-format names another form", written.civil.date())
             });
         }
         Ok(written)
@@ -143,29 +157,36 @@ impl Cell<'_> {
 
     /// Nanoseconds since 1970.
     fn instant(&mut self, written: &Written) -> Result<i128, CellError> {
-        let zone = self.context.arguments.time_zone.as_ref();
-        let offset = match (written.offset, zone.map(|it| it.to_ambiguous_timestamp(written.civil).offset()))
-        {
-            (Some(offset), _) | (None, Some(AmbiguousOffset::Unambiguous { offset, .. })) => offset,
-            (None, Some(AmbiguousOffset::Fold { before, .. })) => {
-                self.note("fold", || {
-                    "which occurs twice when the clocks go back; the earlier time is used".to_owned()
-                });
-                before
-            }
-            // Where the clocks go forward at midnight, the day still has a start.
-            (None, Some(AmbiguousOffset::Gap { before, .. })) if written.civil.time() == Time::midnight() => {
-                before
-            }
-            (None, Some(_)) => return Err(self.invalid("which --time-zone skips when the clocks go forward")),
-            (None, None) => {
-                self.remark(UTC_ASSUMED);
-                Offset::UTC
-            }
+        let offset = match written.offset {
+            Some(offset) => offset,
+            None => self.zone_offset(written.civil)?,
         };
         Ok(since_epoch(written.civil) - i128::from(offset.seconds()) * SECOND)
     }
 
+    /// The offset of `--time-zone` at a local time, or else UTC.
+    fn zone_offset(&mut self, civil: DateTime) -> Result<Offset, CellError> {
+        let Some(zone) = &self.context.arguments.time_zone else {
+            self.remark(UTC_ASSUMED);
+            return Ok(Offset::UTC);
+        };
+
+        let offset = zone.to_ambiguous_timestamp(civil).offset();
+        match offset {
+            AmbiguousOffset::Unambiguous { offset, .. } => Ok(offset),
+            AmbiguousOffset::Fold { before, .. } => {
+                self.note("fold", || {
+                    "which occurs twice when the clocks go back; the earlier time is used".to_owned()
+                });
+                Ok(before)
+            }
+            // Where the clocks go forward at midnight, the day still has a start.
+            AmbiguousOffset::Gap { before, .. } if civil.time() == Time::midnight() => Ok(before),
+            _ => Err(self.invalid("which --time-zone skips when the clocks go forward")),
+        }
+    }
+
+    /// A count of the field's unit, with a note if that loses precision.
     fn in_units(&mut self, nanos: i128, unit_ns: i128) -> String {
         if nanos % unit_ns != 0 {
             self.note("precision", || {
