@@ -1,19 +1,23 @@
 //! `alluvium cluster`: cluster status, broker administration and replica placement.
 
+mod balance;
 mod capacity;
 mod compare;
 mod config;
 mod decommission;
 mod definitions;
+mod features;
+mod health;
+mod info;
 mod maintenance;
 pub(crate) mod moves;
-mod nodes;
+mod node_state;
 mod probe;
+mod quorum;
 mod recover;
 pub(crate) mod redundancy;
 mod release;
 mod restart;
-mod status;
 mod top;
 
 use std::{
@@ -25,6 +29,7 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
+use alluvium_formats::time::parse_duration;
 use alluvium_protocol::{
     ErrorCode,
     messages::metadata::{MetadataPartition, MetadataResponse},
@@ -39,7 +44,7 @@ pub(crate) enum ClusterCommand {
     /// Show the cluster ID, and the state and free disk space of each broker
     Info,
     /// Check the cluster, and whether it survives a lost broker or rack; exits with status 6 if a check fails
-    Health(status::HealthArgs),
+    Health(health::HealthArgs),
     /// Show how close each broker is to its limits, now and with a broker or a rack lost
     Capacity(UrlArgs),
     /// Measure the busiest users, clients, topics and partitions, and the traffic between racks
@@ -64,11 +69,11 @@ pub(crate) enum ClusterCommand {
     /// Show replica moves in progress, and those that wait for disk space
     Moves,
     /// Enable, disable or pause automatic replica balancing
-    Balance(nodes::BalanceArgs),
+    Balance(balance::BalanceArgs),
     /// Show the voters and observers of the metadata quorum
     Quorum,
     /// Show feature levels, or raise one when all brokers run the new version
-    Features(nodes::FeaturesArgs),
+    Features(features::FeaturesArgs),
     /// Print the topics, settings, ACLs, quotas, user names, queues and exchanges as TOML; also works with Kafka
     Export(definitions::Scope),
     /// Preview how the cluster differs from an exported file, and make the changes
@@ -105,8 +110,8 @@ impl ClusterCommand {
 
 pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<Exit, CommandError> {
     match command {
-        ClusterCommand::Info => status::info(context).await,
-        ClusterCommand::Health(arguments) => status::health(context, &arguments).await,
+        ClusterCommand::Info => info::run(context).await,
+        ClusterCommand::Health(arguments) => health::run(context, &arguments).await,
         ClusterCommand::Capacity(urls) => capacity::run(context, &urls).await,
         ClusterCommand::Top(arguments) => top::run(context, &arguments).await,
         ClusterCommand::Restart(arguments) => restart::run(context, &arguments).await,
@@ -118,50 +123,73 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
         ClusterCommand::Release(arguments) => release::run(context, &arguments).await,
         ClusterCommand::Recover(arguments) => recover::run(context, &arguments).await,
         ClusterCommand::Moves => moves::list(context).await,
-        ClusterCommand::Balance(arguments) => nodes::balance(context, &arguments).await,
+        ClusterCommand::Balance(arguments) => balance::run(context, &arguments).await,
         ClusterCommand::Export(scope) => definitions::export(context, &scope).await,
         ClusterCommand::Apply(arguments) => definitions::apply(context, &arguments).await,
         ClusterCommand::Compare(arguments) => compare::run(context, &arguments).await,
-        ClusterCommand::Quorum => nodes::quorum(context).await,
-        ClusterCommand::Features(arguments) => nodes::features(context, &arguments).await,
+        ClusterCommand::Quorum => quorum::run(context).await,
+        ClusterCommand::Features(arguments) => features::run(context, &arguments).await,
     }
 }
 
 /// Base polling interval for `--watch` and `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Parses the value of `--max-wait`.
+fn parse_max_wait(text: &str) -> Result<Duration, &'static str> {
+    let millis = parse_duration(text).ok_or("expected a number with a unit: 90s, 10m")?;
+    Ok(Duration::from_millis(millis.unsigned_abs()))
+}
+
 /// Resolves `TOPIC[:PARTITION]` arguments to partition indexes, grouped by topic.
-fn selected(
-    response: &MetadataResponse,
+fn select_partitions(
+    metadata: &MetadataResponse,
     arguments: &[String],
 ) -> Result<BTreeMap<String, BTreeSet<i32>>, Failure> {
     let mut selected: BTreeMap<String, BTreeSet<i32>> = BTreeMap::new();
     for text in arguments {
-        let (name, index) =
-            text.split_once(':').map_or((&**text, None), |(name, index)| (name, Some(index.parse::<i32>())));
-        let index = index
-            .transpose()
-            .map_err(|_| Failure::usage(text, format!("'{text}' is not TOPIC or TOPIC:PARTITION")))?;
-        let topic = response.topics.iter().filter(|it| it.name.as_deref() == Some(name));
-        let indexes = topic.flat_map(|it| &it.partitions).map(|it| it.partition_index);
-        let indexes: Vec<i32> = indexes.filter(|it| index.is_none_or(|index| index == *it)).collect();
+        let (name, wanted_index) = parse_selector(text)?;
+
+        let indexes: Vec<i32> = metadata
+            .topics
+            .iter()
+            .filter(|topic| topic.name.as_deref() == Some(name))
+            .flat_map(|topic| &topic.partitions)
+            .map(|partition| partition.partition_index)
+            .filter(|index| wanted_index.is_none_or(|wanted| wanted == *index))
+            .collect();
         if indexes.is_empty() {
-            return Err(kafka_failure(
-                ErrorCode::UnknownTopicOrPartition.number(),
-                text,
-                &format!("'{text}'"),
-                None,
-            ));
+            let code = ErrorCode::UnknownTopicOrPartition.number();
+            return Err(kafka_failure(code, text, &format!("'{text}'"), None));
         }
+
         selected.entry(name.to_owned()).or_default().extend(indexes);
     }
     Ok(selected)
 }
 
+/// Splits `TOPIC[:PARTITION]` into the topic's name and the partition's index.
+fn parse_selector(text: &str) -> Result<(&str, Option<i32>), Failure> {
+    let Some((name, index)) = text.split_once(':') else { return Ok((text, None)) };
+    match index.parse() {
+        Ok(index) => Ok((name, Some(index))),
+        Err(_) => Err(Failure::usage(text, format!("'{text}' is not TOPIC or TOPIC:PARTITION"))),
+    }
+}
+
 /// Iterates over all partitions, each with its `topic-index` name.
-fn partitions(response: &MetadataResponse) -> impl Iterator<Item = (String, &MetadataPartition)> {
-    response.topics.iter().flat_map(|topic| {
+fn partitions(metadata: &MetadataResponse) -> impl Iterator<Item = (String, &MetadataPartition)> {
+    metadata.topics.iter().flat_map(|topic| {
         let name = topic.name.as_deref().unwrap_or_default();
-        topic.partitions.iter().map(move |it| (format!("{name}-{}", it.partition_index), it))
+        topic
+            .partitions
+            .iter()
+            .map(move |partition| (format!("{name}-{}", partition.partition_index), partition))
     })
+}
+
+/// The number of partitions that `broker` leads.
+fn count_leaders(metadata: &MetadataResponse, broker: i32) -> usize {
+    let partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
+    partitions.filter(|partition| partition.leader_id == broker).count()
 }

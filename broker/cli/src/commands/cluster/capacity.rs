@@ -1,9 +1,9 @@
-//! `alluvium cluster capacity`.
+//! `alluvium cluster capacity`: shows how close each broker is to its limits.
 
+use alluvium_api::operations::ClusterCapacity;
 use alluvium_client::failure::Exit;
 use hyper::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     Context,
@@ -28,22 +28,16 @@ const COLUMNS: [Column; 10] = [
     Column::left("PART", "part"),
 ];
 
-#[derive(Deserialize)]
-struct Capacity {
-    resources: Vec<Value>,
-    outlook: Vec<String>,
-    silent_nodes: Vec<i32>,
-}
-
 pub(super) async fn run(context: &Context, urls: &UrlArgs) -> Result<Exit, CommandError> {
     let api = Api::connect(context, urls).await?;
-    let capacity: Capacity =
-        api.call_for("capacity", Request::new(Method::GET, "cluster/capacity".to_owned())).await?;
+    let request = Request::new(Method::GET, "cluster/capacity".to_owned());
+    let capacity: ClusterCapacity = api.call_for("capacity", request).await?;
 
     let mut report = Report::new("cluster capacity", &COLUMNS);
-    for row in capacity.resources {
-        report.row(row);
+    for resource in capacity.resources {
+        report.row(json!(resource));
     }
+
     let mut outlook = Report::new("outlook", &[Column::left("OUTLOOK", "text")]);
     for text in capacity.outlook {
         outlook.row(json!({"text": text}));

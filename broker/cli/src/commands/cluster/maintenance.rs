@@ -12,8 +12,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    nodes::{STATE, is_in_state},
-    partitions,
+    count_leaders,
+    node_state::{NODE_STATE, NodeState, is_in_state},
 };
 use crate::{
     Context,
@@ -71,7 +71,7 @@ pub(super) async fn run(context: &Context, arguments: &MaintenanceArgs) -> Resul
     let broker = arguments.broker;
 
     // To the controller, ending maintenance and cancelling a decommission are the same request.
-    if is_in_state(&client, broker, "decommissioning").await? {
+    if is_in_state(&client, broker, NodeState::Decommissioning).await? {
         let item = format!("broker {broker}");
         let message = format!("{item} is being decommissioned");
         let failure = Failure::kafka(ErrorCode::InvalidRequest.number(), &item, message);
@@ -91,29 +91,31 @@ pub(super) async fn run(context: &Context, arguments: &MaintenanceArgs) -> Resul
             "maintenance"
         }
         Switch::Off => {
-            client.set_on_broker(Some(broker), STATE, None).await?;
+            client.set_on_broker(Some(broker), NODE_STATE, None).await?;
             "serves"
         }
     };
 
     let metadata = client.metadata(None).await?;
-    let leads = partitions(&metadata).filter(|(_, partition)| partition.leader_id == broker).count();
     let columns = [
         Column::right("BROKER", "broker"),
         Column::left("STATE", "state").labels(&[("serves", "active")]),
         Column::right("LEADERS", "leads").in_csv("leads"),
     ];
     let mut report = Report::new("cluster maintenance", &columns);
-    report.row(json!({ "broker": broker, "state": state, "leads": leads }));
+    report.row(json!({ "broker": broker, "state": state, "leads": count_leaders(&metadata, broker) }));
     report.print(&context.terminal)
 }
 
+/// Puts the broker into maintenance once that is safe. With `--dry-run`, it only checks.
 async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failure> {
     let broker = arguments.broker;
+    let maintenance = Some(NodeState::Maintenance.setting());
     let mut progress = Progress { noticed: Instant::now() };
 
     // An unknown broker or a missing permission must not cause a wait.
-    client.alter_brokers(Some(broker), &[(STATE, Some("maintenance"))], true).await?;
+    let validate_only = true;
+    client.alter_brokers(Some(broker), &[(NODE_STATE, maintenance)], validate_only).await?;
 
     // The state changes only after this wait. Otherwise, the commands for two brokers would wait for each other.
     let mut before = steady_readiness(client, broker).await?;
@@ -132,8 +134,8 @@ async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failu
         return Ok(());
     }
 
-    let was_in_maintenance = is_in_state(client, broker, "maintenance").await?;
-    client.set_on_broker(Some(broker), STATE, Some("maintenance")).await?;
+    let was_in_maintenance = is_in_state(client, broker, NodeState::Maintenance).await?;
+    client.set_on_broker(Some(broker), NODE_STATE, maintenance).await?;
 
     loop {
         let now = readiness(client, broker).await?;
@@ -143,7 +145,7 @@ async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failu
         let has_rival = !now.others.is_subset(&before.others);
         if is_unsafe && (has_rival || now.is_permanent) {
             if !was_in_maintenance {
-                client.set_on_broker(Some(broker), STATE, None).await?;
+                client.set_on_broker(Some(broker), NODE_STATE, None).await?;
             }
             return Err(unsafe_to_stop(broker, &now, "its state is as before"));
         }
@@ -193,7 +195,7 @@ async fn readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
 
     let mut others = BTreeSet::new();
     for other in &cluster.brokers {
-        if other.broker_id != broker && other.state.ends_with("maintenance") {
+        if other.broker_id != broker && NodeState::Maintenance.applies_to(other) {
             others.insert(other.broker_id);
         }
     }

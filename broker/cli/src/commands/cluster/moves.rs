@@ -1,4 +1,5 @@
-//! `alluvium cluster reassign` and `moves`.
+//! `alluvium cluster reassign` and `moves`: starts or cancels the reassignment of partitions, and lists those in
+//! progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +40,7 @@ pub(crate) struct ReassignArgs {
 }
 
 pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Result<Exit, CommandError> {
-    let moves = arguments.moves.iter().map(|text| parse(text)).collect::<Result<Vec<_>, _>>()?;
+    let moves = arguments.moves.iter().map(|text| parse_move(text)).collect::<Result<Vec<_>, _>>()?;
     let wanted: BTreeMap<i32, Option<Vec<i32>>> = moves.iter().cloned().collect();
     let client = Client::connect(&context.settings).await?;
     let topic = &arguments.topic;
@@ -96,7 +97,7 @@ async fn report_dry_run(
     };
 
     for (partition, replicas) in wanted {
-        if let Err(failure) = super::selected(&metadata, &[format!("{topic}:{partition}")]) {
+        if let Err(failure) = super::select_partitions(&metadata, &[format!("{topic}:{partition}")]) {
             report.fail(failure);
             continue;
         }
@@ -148,7 +149,7 @@ async fn lost_redundancy(
 }
 
 /// Parses `PARTITION:BROKERS`, such as `0:1,2,3`.
-fn parse(text: &str) -> Result<(i32, Option<Vec<i32>>), Failure> {
+fn parse_move(text: &str) -> Result<(i32, Option<Vec<i32>>), Failure> {
     let invalid = || {
         Failure::usage(text, format!("'{text}' is not PARTITION:BROKERS"))
             .hint("0:1,2,3, or 0: to cancel a reassignment")

@@ -51,13 +51,13 @@ pub(super) async fn run(context: &Context, arguments: &ProbeArgs) -> Result<Exit
     report.print(&context.terminal)
 }
 
-/// Returns the address that answered.
+/// Connects to `--brokers`, and returns those addresses.
 async fn ask_brokers(context: &Context) -> Result<String, Failure> {
     Client::connect(&context.settings).await?.any_broker().await?;
     Ok(context.settings.brokers.join(","))
 }
 
-/// Returns the address that answered.
+/// Checks the admin port of process `pid`, or else its first listener. Returns the address that answered.
 async fn ask_configured_port(context: &Context, pid: u32) -> Result<String, String> {
     let config = configuration(context, pid)?;
     let timeout = Duration::from_millis(context.settings.timeout_ms);

@@ -5,7 +5,7 @@ use alluvium_protocol::messages::alter_partition_reassignments::RELEASE;
 use clap::Args;
 use serde_json::json;
 
-use super::selected;
+use super::select_partitions;
 use crate::{
     Context,
     terminal::{
@@ -29,20 +29,20 @@ pub(super) async fn run(context: &Context, arguments: &ReleaseArgs) -> Result<Ex
         Column::left("RESULT", "result"),
     ];
     let mut report = Report::new("cluster release", &columns);
-    for (topic, indexes) in selected(&client.metadata(None).await?, &arguments.partitions)? {
+
+    let metadata = client.metadata(None).await?;
+    for (topic, indexes) in select_partitions(&metadata, &arguments.partitions)? {
         // Send an empty replica list rather than null. A broker that does not support `RELEASE` rejects an empty list,
         // but would treat null as a request to cancel a reassignment.
         let moves: Vec<_> = indexes.into_iter().map(|index| (index, Some(Vec::new()))).collect();
+
         for (partition, code, message) in client.reassign(&topic, &moves, RELEASE).await? {
-            let item = format!("{topic}-{partition}");
-            match code {
-                0 => report.row(json!({ "topic": topic, "partition": partition, "result": "released" })),
-                _ => report.fail(kafka_failure(
-                    code,
-                    &item,
-                    &format!("{item} is not released"),
-                    message.as_deref(),
-                )),
+            if code == 0 {
+                report.row(json!({ "topic": topic, "partition": partition, "result": "released" }));
+            } else {
+                let item = format!("{topic}-{partition}");
+                let what = format!("{item} is not released");
+                report.fail(kafka_failure(code, &item, &what, message.as_deref()));
             }
         }
     }

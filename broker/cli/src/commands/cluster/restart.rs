@@ -1,7 +1,9 @@
-//! `alluvium cluster restart`. The brokers decide when each may stop, and when it is back.
+//! `alluvium cluster restart`: restarts the brokers one at a time. The brokers decide when each may stop, and when it
+//! is back.
 
 use std::time::Duration;
 
+use alluvium_api::operations::{RestartProgress, RestartRequest, RestartState};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -9,7 +11,6 @@ use alluvium_client::{
 use alluvium_protocol::ErrorCode;
 use clap::Args;
 use hyper::Method;
-use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -39,22 +40,12 @@ pub(crate) struct RestartArgs {
     #[arg(long)]
     force: bool,
     /// Give up if one broker takes longer than this
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = super::status::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = super::parse_max_wait)]
     max_wait: Duration,
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
     urls: UrlArgs,
-}
-
-#[derive(Deserialize)]
-struct Progress {
-    state: String,
-    reason: Option<String>,
-    run: Option<String>,
-    version: Option<String>,
-    installed: Option<String>,
-    outdated: Vec<String>,
 }
 
 pub(super) async fn run(context: &Context, arguments: &RestartArgs) -> Result<Exit, CommandError> {
@@ -85,7 +76,12 @@ pub(super) async fn run(context: &Context, arguments: &RestartArgs) -> Result<Ex
         for (node, before) in checked {
             let result =
                 before.reason.map_or("would restart".to_owned(), |reason| format!("would wait: {reason}"));
-            report.row(json!({"broker": node, "before": before.version, "after": before.installed, "result": result}));
+            report.row(json!({
+                "broker": node,
+                "before": before.version,
+                "after": before.installed,
+                "result": result,
+            }));
         }
         return report.print(&context.terminal);
     }
@@ -106,7 +102,7 @@ pub(super) async fn run(context: &Context, arguments: &RestartArgs) -> Result<Ex
     report.print(&context.terminal)
 }
 
-/// The controller comes last, so that its role moves only once.
+/// All brokers, in the order of their restart. The controller comes last, so that its role moves only once.
 async fn all_nodes(context: &Context) -> Result<Vec<i32>, Failure> {
     let cluster = Client::connect(&context.settings).await?.cluster_health().await?.unwrap_or_default();
     let mut nodes: Vec<i32> = cluster.brokers.iter().map(|broker| broker.broker_id).collect();
@@ -120,11 +116,14 @@ struct Restarter<'a> {
 }
 
 impl Restarter<'_> {
-    async fn step(&self, node: i32, run: Option<&str>) -> Result<Progress, Failure> {
-        let body = json!({"run": run, "force": self.arguments.force});
+    /// Sends one restart request. Without `run`, the broker is only checked. With the `run` of that check, it restarts
+    /// once, however often the request is repeated.
+    async fn step(&self, node: i32, run: Option<&str>) -> Result<RestartProgress, Failure> {
+        let body = json!(RestartRequest { run: run.map(str::to_owned), force: self.arguments.force });
         let mut request =
             Request::new(Method::POST, format!("brokers/{node}/restart")).body(body.to_string());
         request.timeout = REQUEST_TIMEOUT;
+
         self.api.call_for(&format!("broker {node}"), request).await.map_err(|failure| {
             if failure.error_code() == Some(ErrorCode::PolicyViolation) {
                 Failure::local(Exit::Unhealthy, "RESTART_STOPPED", failure.item, failure.message)
@@ -134,8 +133,8 @@ impl Restarter<'_> {
         })
     }
 
-    /// Stops at the first failure.
-    async fn restart_each(&self, brokers: Vec<(i32, Progress)>, result: &str, report: &mut Report) {
+    /// Restarts the brokers in order, and stops at the first failure.
+    async fn restart_each(&self, brokers: Vec<(i32, RestartProgress)>, result: &str, report: &mut Report) {
         for (position, (node, before)) in brokers.iter().enumerate() {
             match self.restart(*node, before.run.as_deref()).await {
                 Ok(after) => {
@@ -155,15 +154,15 @@ impl Restarter<'_> {
         }
     }
 
-    /// Returns the broker's new version.
+    /// Restarts one broker, waits until it is back, and returns its new version.
     async fn restart(&self, node: i32, run: Option<&str>) -> Result<Option<String>, Failure> {
         note(format!("restarting broker {node}"));
         let begun = Instant::now();
         let mut noticed = begun;
         loop {
             let obstacle = match self.step(node, run).await {
-                Ok(progress) if progress.state == "restarted" => return Ok(progress.version),
-                Ok(progress) => progress.reason.unwrap_or(progress.state),
+                Ok(progress) if progress.state == RestartState::Restarted => return Ok(progress.version),
+                Ok(progress) => progress.reason.unwrap_or_else(|| progress.state.as_str().to_owned()),
                 // This may be the only broker that the command can reach.
                 Err(failure) if failure.exit() == Exit::Unreachable => failure.message,
                 Err(failure) => return Err(failure),

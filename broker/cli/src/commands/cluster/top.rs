@@ -1,13 +1,14 @@
-//! `alluvium cluster top`.
+//! `alluvium cluster top`: shows the busiest users, clients, topics and partitions, and the traffic between racks.
 
 use std::time::Duration;
 
+use alluvium_api::operations::{ClusterTop, FrequentKey, TopEntry};
 use alluvium_client::failure::Exit;
 use alluvium_service::operations::monitoring::top::KINDS;
 use clap::Args;
 use hyper::Method;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use crate::{
     Context,
@@ -59,35 +60,18 @@ const RACK_COLUMNS: [Column; 4] = [
     Column::right("UNKNOWN-B/S", "unknown"),
 ];
 
-#[derive(Deserialize)]
-struct Top {
-    rows: Vec<Row>,
-    racks: Vec<Value>,
-    silent_nodes: Vec<i32>,
-    truncated: bool,
-}
-
-#[derive(Deserialize, Serialize)]
+#[derive(Serialize)]
 struct Row {
     #[serde(flatten)]
-    figures: Map<String, Value>,
-    topics: Vec<String>,
-    keys: Vec<Key>,
-    #[serde(skip_deserializing)]
+    entry: TopEntry,
+    /// The entry's topics and keys, for one cell of the table.
     detail: String,
-}
-
-#[derive(Deserialize, Serialize)]
-struct Key {
-    key: String,
-    percent: u32,
 }
 
 pub(super) async fn run(context: &Context, arguments: &TopArgs) -> Result<Exit, CommandError> {
     let api = Api::connect(context, &arguments.urls).await?;
     loop {
-        let request = Request::new(Method::GET, "cluster/top".to_owned());
-        let mut request = request
+        let mut request = Request::new(Method::GET, "cluster/top".to_owned())
             .with("by", arguments.by.as_ref())
             .with("limit", arguments.limit)
             .with("seconds", arguments.seconds);
@@ -100,16 +84,19 @@ pub(super) async fn run(context: &Context, arguments: &TopArgs) -> Result<Exit, 
     }
 }
 
-fn print(context: &Context, top: Top) -> Result<Exit, CommandError> {
+fn print(context: &Context, top: ClusterTop) -> Result<Exit, CommandError> {
     let mut report = Report::new("cluster top", &COLUMNS);
-    for mut row in top.rows {
-        let keys = row.keys.iter().map(|Key { key, percent }| format!("{key} ({percent} %)"));
-        row.detail = row.topics.iter().cloned().chain(keys).collect::<Vec<_>>().join(", ");
-        report.row(json!(row));
+    for entry in top.rows {
+        let mut details = entry.topics.clone();
+        for FrequentKey { key, percent } in &entry.keys {
+            details.push(format!("{key} ({percent} %)"));
+        }
+        report.row(json!(Row { entry, detail: details.join(", ") }));
     }
+
     let mut racks = Report::new("racks", &RACK_COLUMNS);
-    for row in top.racks {
-        racks.row(row);
+    for traffic in top.racks {
+        racks.row(json!(traffic));
     }
     report.section(racks);
 
