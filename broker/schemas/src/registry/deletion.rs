@@ -1,15 +1,32 @@
-//! Soft and permanent deletion. After a soft deletion the ID still works, so records stay readable.
+//! Deletes versions, in two steps.
+//!
+//! After a soft deletion, the ID still works, so records stay readable. Only a soft-deleted version can be deleted
+//! permanently.
 
 use std::collections::BTreeSet;
 
 use serde_json::json;
 
 use super::{
-    Code, Decision, Image, Outcome, RegistryError, SchemaValue, Version, Wanted,
+    Code, Decision, Image, Mode, Outcome, Record, RegistryError, SchemaValue, Version, Wanted,
     record::{Key, KeyType, UsedId},
 };
 
+/// The versions that one request deletes.
+struct Deletion<'a> {
+    subject: &'a str,
+    numbers: BTreeSet<i32>,
+    is_permanent: bool,
+}
+
+impl Deletion<'_> {
+    fn includes(&self, version: &Version) -> bool {
+        *version.subject == *self.subject && self.numbers.contains(&version.number)
+    }
+}
+
 impl Image {
+    /// Deletes the version `number`, or else all versions. Those above `last` are spared.
     pub(super) fn delete(
         &self,
         subject: &str,
@@ -19,91 +36,117 @@ impl Image {
     ) -> Result<Decision, RegistryError> {
         self.require_subject(subject, true)?;
         self.require_writable(Some(subject))?;
-        let (mut versions, what) = match number {
-            Some(number) => (
-                vec![self.version(subject, Wanted::Number(number), true)?],
-                format!("Version {number} of subject '{subject}'"),
-            ),
-            None => (self.versions(subject, true).collect(), format!("Subject '{subject}'")),
+
+        let mut versions = match number {
+            Some(number) => vec![self.version(subject, Wanted::Number(number), true)?],
+            None => self.versions(subject, true).collect(),
         };
-        versions.retain(|it| last.is_none_or(|last| it.number <= last));
-        if versions.is_empty() {
-            return Err(Code::SUBJECT_NOT_FOUND.because(format!("{what} not found.")));
+        versions.retain(|version| last.is_none_or(|last| version.number <= last));
+        let Some(highest) = versions.last().map(|version| version.number) else {
+            return Err(Code::SUBJECT_NOT_FOUND.because(format!("{} not found.", describe(subject, number))));
+        };
+
+        let are_all_soft_deleted = versions.iter().all(|version| version.is_deleted);
+        if is_permanent && !are_all_soft_deleted {
+            return Err(not_soft_deleted(subject, number));
         }
-        let pick = |of_version, of_subject| if number.is_some() { of_version } else { of_subject };
-        match (is_permanent, versions.iter().all(|it| it.is_deleted)) {
-            (false, true) => {
-                let reason = format!("{what} was soft deleted. Set permanent=true to delete it permanently.");
-                return Err(Code::because(
-                    pick(Code::VERSION_SOFT_DELETED, Code::SUBJECT_SOFT_DELETED),
-                    reason,
-                ));
-            }
-            (true, false) => {
-                let reason = format!("{what} must be soft deleted before it is deleted permanently.");
-                return Err(
-                    pick(Code::VERSION_NOT_SOFT_DELETED, Code::SUBJECT_NOT_SOFT_DELETED).because(reason)
-                );
-            }
-            _ => {}
+        if !is_permanent && are_all_soft_deleted {
+            return Err(already_soft_deleted(subject, number));
         }
-        let last = versions.last().map_or(0, |it| it.number);
-        versions.retain(|it| it.is_deleted == is_permanent);
-        let numbers: BTreeSet<_> = versions.iter().map(|version| version.number).collect();
-        let goes = |it: &Version| *it.subject == *subject && numbers.contains(&it.number);
+        if !is_permanent {
+            versions.retain(|version| !version.is_deleted);
+        }
+
+        let numbers = versions.iter().map(|version| version.number).collect();
+        let deletion = Deletion { subject, numbers, is_permanent };
         for version in &versions {
-            // A soft-deleted schema still decodes records, so it needs its references.
-            if let Some(user) =
-                self.referrers(version).find(|it| !goes(it) && (is_permanent || !it.is_deleted))
-            {
-                let (number, id) = (version.number, user.entry.id);
+            self.require_unreferenced(version, &deletion)?;
+        }
+
+        let mut records = if is_permanent {
+            self.permanent_deletion_records(&versions, &deletion)
+        } else if number.is_some() {
+            vec![SchemaValue { deleted: true, ..versions[0].value() }.record()]
+        } else {
+            let key = Key::new(KeyType::DeleteSubject, Some(subject));
+            vec![key.record(&json!({"subject": subject, "version": highest}))]
+        };
+        if self.versions(subject, is_permanent).all(|version| deletion.includes(version)) {
+            records.extend(self.empty_subject_records(&deletion));
+        }
+
+        Ok(Decision { records, outcome: Outcome::Deleted(deletion.numbers.into_iter().collect()) })
+    }
+
+    /// Fails if a version that remains after the deletion references `version`.
+    fn require_unreferenced(&self, version: &Version, deletion: &Deletion<'_>) -> Result<(), RegistryError> {
+        for referrer in self.referrers(version) {
+            // A soft-deleted schema still decodes records, so its references cannot be deleted permanently.
+            let needs_reference = deletion.is_permanent || !referrer.is_deleted;
+            if needs_reference && !deletion.includes(referrer) {
                 return Err(Code::REFERENCED.because(format!(
-                    "Schema {id} references version {number} of subject '{subject}': delete it first."
+                    "Schema {} references version {} of subject '{}': delete it first.",
+                    referrer.entry.id, version.number, deletion.subject
                 )));
             }
         }
+        Ok(())
+    }
+
+    fn permanent_deletion_records(&self, versions: &[&Version], deletion: &Deletion<'_>) -> Vec<Record> {
         let mut records = Vec::new();
-        if is_permanent {
-            for version in &versions {
-                let entry = &version.entry;
-                if self.uses(entry.id).all(goes) {
-                    records.push(
-                        UsedId {
-                            id: entry.id,
-                            guid: Some(entry.guid),
-                            fingerprint: entry.fingerprint.clone(),
-                        }
-                        .record(),
-                    );
-                }
-                records.extend(self.tombstones(&Key::of_version(subject, version.number)));
+        for version in versions {
+            // Retire an ID that no version has afterwards, so that it is never given to another schema.
+            let entry = &version.entry;
+            if self.uses(entry.id).all(|user| deletion.includes(user)) {
+                let retired =
+                    UsedId { id: entry.id, guid: Some(entry.guid), fingerprint: entry.fingerprint.clone() };
+                records.push(retired.record());
             }
-        } else if number.is_some() {
-            records.push(SchemaValue { deleted: true, ..versions[0].value() }.record());
-        } else {
-            records.push(
-                Key::new(KeyType::DeleteSubject, Some(subject))
-                    .with(&json!({"subject": subject, "version": last})),
-            );
+
+            records.extend(self.tombstones(&Key::of_version(deletion.subject, version.number)));
         }
-        // A subject's settings go with its last version.
-        if self.versions(subject, is_permanent).all(goes) {
-            records.extend(
-                is_permanent
-                    .then(|| self.tombstones(&Key::new(KeyType::DeleteSubject, Some(subject))))
-                    .into_iter()
-                    .flatten(),
-            );
-            let settings = [
-                self.own_config(Some(subject)).map(|_| KeyType::Config),
-                self.own_mode(Some(subject)).map(|_| KeyType::Mode),
-            ];
-            if is_permanent || self.mode(Some(subject)) != super::Mode::Import {
-                for key_type in settings.into_iter().flatten() {
-                    records.extend(self.tombstones(&Key::new(key_type, Some(subject))));
-                }
-            }
+        records
+    }
+
+    /// The further records for a subject that loses its last version. Its settings are deleted with it.
+    fn empty_subject_records(&self, deletion: &Deletion<'_>) -> Vec<Record> {
+        let subject = Some(deletion.subject);
+
+        let mut records = Vec::new();
+        if deletion.is_permanent {
+            records.extend(self.tombstones(&Key::new(KeyType::DeleteSubject, subject)));
+        } else if self.mode(subject) == Mode::Import {
+            // In IMPORT mode, the settings outlast a soft deletion.
+            return records;
         }
-        Ok(Decision { records, outcome: Outcome::Deleted(numbers.into_iter().collect()) })
+
+        if self.own_config(subject).is_some() {
+            records.extend(self.tombstones(&Key::new(KeyType::Config, subject)));
+        }
+        if self.own_mode(subject).is_some() {
+            records.extend(self.tombstones(&Key::new(KeyType::Mode, subject)));
+        }
+        records
+    }
+}
+
+fn already_soft_deleted(subject: &str, number: Option<i32>) -> RegistryError {
+    let code = if number.is_some() { Code::VERSION_SOFT_DELETED } else { Code::SUBJECT_SOFT_DELETED };
+    let target = describe(subject, number);
+    code.because(format!("{target} was soft deleted. Set permanent=true to delete it permanently."))
+}
+
+fn not_soft_deleted(subject: &str, number: Option<i32>) -> RegistryError {
+    let code = if number.is_some() { Code::VERSION_NOT_SOFT_DELETED } else { Code::SUBJECT_NOT_SOFT_DELETED };
+    let target = describe(subject, number);
+    code.because(format!("{target} must be soft deleted before it is deleted permanently."))
+}
+
+/// Names a version or a subject, at the start of a message.
+fn describe(subject: &str, number: Option<i32>) -> String {
+    match number {
+        Some(number) => format!("Version {number} of subject '{subject}'"),
+        None => format!("Subject '{subject}'"),
     }
 }

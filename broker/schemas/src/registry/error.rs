@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The API's error codes. The first three digits are the HTTP status.
+/// An error code of the API. The first three digits are the HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Code(pub u32);
 
@@ -27,9 +27,12 @@ impl Code {
     pub const TOO_LARGE: Self = Self(42209);
 
     pub fn status(self) -> u16 {
-        (if self.0 < 1000 { self.0 } else { self.0 / 100 }) as u16
+        let Self(code) = self;
+        let status = if code < 1000 { code } else { code / 100 };
+        status as u16
     }
 
+    /// Creates an error with this code.
     pub fn because(self, message: impl Into<String>) -> RegistryError {
         RegistryError { code: self, message: message.into(), lacks_memory: false }
     }
@@ -39,7 +42,7 @@ impl Code {
 pub struct RegistryError {
     pub code: Code,
     pub message: String,
-    /// Whether the registry, or a topic's share of it, is full. Only the node that has decided so knows this.
+    /// Whether the registry, or a topic's share of it, is full. It is not sent to other nodes.
     #[serde(skip)]
     pub lacks_memory: bool,
 }

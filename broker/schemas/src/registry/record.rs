@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::Attachment;
 use crate::{Format, Reference, Source, schema::INDEXED_PREFIX};
 
-/// A null value deletes its key.
+/// A record of the schemas topic. A null value deletes its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub key: Bytes,
@@ -44,6 +44,7 @@ impl Key {
         Self { version: Some(version), ..Self::new(KeyType::Schema, Some(subject)) }
     }
 
+    /// The key as Alluvium spells it. `magic` is the version of the key's format, which is 1 only for schemas.
     pub(super) fn to_bytes(&self) -> Bytes {
         #[derive(Serialize)]
         struct WithMagic<'a> {
@@ -51,20 +52,13 @@ impl Key {
             key: &'a Key,
             magic: u8,
         }
+
         to_json(&WithMagic { key: self, magic: (self.keytype == KeyType::Schema).into() })
     }
 
-    pub(super) fn with(&self, value: &impl Serialize) -> Record {
+    pub(super) fn record(&self, value: &impl Serialize) -> Record {
         Record { key: self.to_bytes(), value: Some(to_json(value)) }
     }
-}
-
-fn to_json(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("these types have a JSON form").into()
-}
-
-fn or_default<'a, D: Deserializer<'a>, T: Deserialize<'a> + Default>(value: D) -> Result<T, D::Error> {
-    Ok(Option::deserialize(value)?.unwrap_or_default())
 }
 
 /// A version of a subject, as a record holds it and the API returns it.
@@ -75,16 +69,16 @@ pub struct SchemaValue {
     pub version: i32,
     pub id: i32,
     pub guid: Option<Uuid>,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "default_if_null")]
     pub schema_type: Format,
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "default_if_null", skip_serializing_if = "Vec::is_empty")]
     pub references: Vec<Reference>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metadata: Option<Attachment>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule_set: Option<Attachment>,
     pub schema: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "default_if_null")]
     pub deleted: bool,
     #[serde(skip_serializing_if = "Option::is_none", alias = "indexedFingerprint")]
     pub fingerprint: Option<String>,
@@ -97,41 +91,57 @@ impl SchemaValue {
         struct Stored {
             #[serde(flatten)]
             value: SchemaValue,
-            /// Older nodes cannot compare it. They find no `fingerprint`, and compute their own.
+            /// A fingerprint that older nodes cannot compare. They find no `fingerprint`, and compute their own.
             #[serde(skip_serializing_if = "Option::is_none")]
             indexed_fingerprint: Option<String>,
         }
+
         let mut value = self.clone();
-        let indexed_fingerprint = value.fingerprint.take_if(|it| it.starts_with(INDEXED_PREFIX));
-        Key::of_version(&self.subject, self.version).with(&Stored { value, indexed_fingerprint })
+        let indexed_fingerprint =
+            value.fingerprint.take_if(|fingerprint| fingerprint.starts_with(INDEXED_PREFIX));
+        Key::of_version(&self.subject, self.version).record(&Stored { value, indexed_fingerprint })
     }
 }
 
-/// The MD5 digest of the text, the references, the metadata and the rules.
-pub(super) fn guid_of(source: &Source, extras: [&Option<Attachment>; 2]) -> Uuid {
-    let mut hash = md5::Context::new();
-    hash.consume(&source.text);
-    for Reference { name, subject, version } in &source.references {
-        hash.consume([name.as_bytes(), subject.as_bytes(), &version.to_be_bytes()].concat());
-    }
-    for extra in extras.into_iter().flatten() {
-        hash.consume(extra.text());
-    }
-    Uuid::from_bytes(hash.finalize().0)
-}
-
-/// The value of a NOOP record: no new schema gets this ID or a lower one. With a GUID, the ID belonged to that schema.
+/// The value of a NOOP record, which keeps new schemas from getting this ID or a lower one.
 #[derive(Serialize, Deserialize)]
 pub(super) struct UsedId {
     pub(super) id: i32,
+    /// The GUID of the schema that had the ID. `None` if the ID was skipped.
     pub(super) guid: Option<Uuid>,
     pub(super) fingerprint: Option<String>,
 }
 
 impl UsedId {
     pub(super) fn record(&self) -> Record {
-        let name =
-            self.guid.map_or("alluvium.used.ids".to_owned(), |_| format!("alluvium.used.id.{}", self.id));
-        Key::new(KeyType::Noop, Some(&name)).with(self)
+        // Each retired ID has a key of its own, so that compaction keeps them all.
+        let subject = if self.guid.is_some() {
+            format!("alluvium.used.id.{}", self.id)
+        } else {
+            "alluvium.used.ids".to_owned()
+        };
+        Key::new(KeyType::Noop, Some(&subject)).record(self)
     }
+}
+
+/// Derives a schema's GUID: the MD5 digest of its text, its references, its metadata and its rules.
+pub(super) fn guid_of(source: &Source, attachments: [&Option<Attachment>; 2]) -> Uuid {
+    let mut hash = md5::Context::new();
+    hash.consume(&source.text);
+    for Reference { name, subject, version } in &source.references {
+        hash.consume([name.as_bytes(), subject.as_bytes(), &version.to_be_bytes()].concat());
+    }
+    for attachment in attachments.into_iter().flatten() {
+        hash.consume(attachment.text());
+    }
+
+    Uuid::from_bytes(hash.finalize().0)
+}
+
+fn to_json(value: &impl Serialize) -> Bytes {
+    serde_json::to_vec(value).expect("these types have a JSON form").into()
+}
+
+fn default_if_null<'a, D: Deserializer<'a>, T: Deserialize<'a> + Default>(value: D) -> Result<T, D::Error> {
+    Ok(Option::deserialize(value)?.unwrap_or_default())
 }

@@ -1,133 +1,26 @@
-//! Registers, looks up and checks schemas.
+//! Registers a schema as a version of a subject, and looks up the version that has a schema.
+//!
+//! `candidate` prepares the schema of a request, and compares it with stored ones. `checks` applies the subject's
+//! compatibility level, and `spelling` handles a Protobuf schema that differs only in its message indexes.
 
+mod candidate;
+mod checks;
 mod spelling;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
+use uuid::Uuid;
+
+use self::candidate::{Candidate, Unparsable, invalid_schema};
 pub use self::spelling::Spelling;
 use super::{
-    Attachment, Code, Decision, Entry, Image, Mode, NewSchema, Outcome, RegistryError, SchemaValue, Version,
-    Wanted, capacity::memory_of_version, record::guid_of,
+    Code, Decision, Entry, Image, Mode, NewSchema, Outcome, RegistryError, SchemaValue, Version,
+    capacity::memory_of_version, image::RetiredSchema, is_in_context,
 };
-use crate::{
-    Format, Problem, Schema, Source, Stopwatch,
-    compatibility::MAX_PROBLEMS,
-    limits::{NAME_BYTES, REFERENCES, SCHEMA_BYTES},
-    schema::INDEXED_PREFIX,
-    source::without_bom,
-    tree,
-    wire::SchemaKey,
-};
-
-/// The size of a schema's metadata and rules.
-const EXTRA_BYTES: usize = 64 << 10;
-/// For comparing a schema with all versions of its subject.
-const TIME_LIMIT: Duration = Duration::from_secs(5);
-
-/// A schema from a request, as it would be stored.
-struct Candidate {
-    source: Source,
-    /// `None` if a forced import cannot be parsed.
-    schema: Option<Schema>,
-    fingerprint: Option<String>,
-    metadata: Option<Attachment>,
-    rule_set: Option<Attachment>,
-    /// Whether the request has metadata and rules. Empty ones stand for none, but are not inherited.
-    is_given: [bool; 2],
-}
-
-/// A fingerprint has numbers only as doubles, but a JSON Schema validates with all their digits.
-fn long_numbers(source: &Source) -> Option<Vec<tree::Number>> {
-    let text = (source.format == Format::Json).then(|| without_bom(&source.text))?;
-    Some(tree::parse(text).ok()?.long_numbers())
-}
-
-impl Candidate {
-    /// Metadata and rules that the request leaves out match any.
-    fn has_attachments_of(&self, entry: &Entry) -> bool {
-        (!self.is_given[0] || self.metadata == entry.metadata)
-            && (!self.is_given[1] || self.rule_set == entry.rule_set)
-    }
-
-    /// Whether a stored fingerprint was computed in the same way as this schema's.
-    fn is_comparable(&self, stored: &str) -> bool {
-        stored.starts_with(INDEXED_PREFIX)
-            || !self.fingerprint.as_ref().is_some_and(|it| it.starts_with(INDEXED_PREFIX))
-    }
-}
-
-fn invalid(format: Format, reason: &str) -> RegistryError {
-    Code::INVALID_SCHEMA.because(format!("Invalid {} schema: {reason}", format.name()))
-}
+use crate::wire::SchemaKey;
 
 impl Image {
-    fn candidate(&self, new: &NewSchema, is_forced: bool) -> Result<Candidate, RegistryError> {
-        let extras = [&new.metadata, &new.rule_set];
-        if new.text.len() > SCHEMA_BYTES || extras.into_iter().flatten().any(|it| it.len() > EXTRA_BYTES) {
-            let reason = format!(
-                "a schema may have {} MiB, and its metadata and rules {} KiB each",
-                SCHEMA_BYTES >> 20,
-                EXTRA_BYTES >> 10
-            );
-            return Err(Code::TOO_LARGE.because(reason));
-        }
-        if new.references.len() > REFERENCES || new.references.iter().any(|it| it.name.len() > NAME_BYTES) {
-            return Err(invalid(
-                new.format,
-                &format!("it may have {REFERENCES} references, with names of up to {NAME_BYTES} bytes"),
-            ));
-        }
-        let mut source =
-            Source { format: new.format, text: new.text.clone(), references: new.references.clone() };
-        for reference in &mut source.references {
-            let wanted =
-                if reference.version == -1 { Wanted::Latest } else { Wanted::Number(reference.version) };
-            let found = self.version(&reference.subject, wanted, wanted != Wanted::Latest);
-            reference.version =
-                found.map_err(|_| invalid(new.format, &format!("{reference} does not exist")))?.number;
-        }
-        let schema = match self.parse_new(source.clone()) {
-            Err(_) if is_forced => None,
-            parsed => Some(parsed.map_err(|reason| invalid(new.format, &reason))?),
-        };
-        source.text = schema.as_ref().map_or(source.text, Schema::stored_text);
-        if source.text.len() > 4 * SCHEMA_BYTES {
-            return Err(Code::TOO_LARGE
-                .because(format!("the descriptor has more than {} MiB as text", (4 * SCHEMA_BYTES) >> 20)));
-        }
-        let attachment = |name: &str, json: &Option<String>| {
-            let parsed = json.as_deref().map_or(Ok(None), Attachment::requested);
-            parsed.map_err(|reason| Code::INVALID_SCHEMA.because(format!("Invalid {name}: {reason}")))
-        };
-        let metadata = attachment("metadata", &new.metadata)?;
-        let rule_set = attachment("ruleSet", &new.rule_set)?;
-        Ok(Candidate {
-            fingerprint: schema.as_ref().map(Schema::fingerprint),
-            source,
-            schema,
-            metadata,
-            rule_set,
-            is_given: extras.map(Option::is_some),
-        })
-    }
-
-    /// An entry's fingerprint, for comparing with the candidate's. A request compares all versions, so each is parsed at most once.
-    fn fingerprint_of<'a>(&self, entry: &'a Entry, candidate: &Candidate) -> Option<&'a str> {
-        let stored = entry.fingerprint.as_deref().filter(|it| candidate.is_comparable(it));
-        if stored.is_none() && entry.computed_fingerprint.get().is_none() {
-            _ = entry.computed_fingerprint.set(self.parse(entry).ok()?.fingerprint().into());
-        }
-        stored.or(entry.computed_fingerprint.get().map(|it| &**it))
-    }
-
-    fn matches(&self, candidate: &Candidate, entry: &Entry) -> bool {
-        candidate.has_attachments_of(entry)
-            && (candidate.source == *entry.source
-                || candidate.fingerprint.is_some()
-                    && candidate.fingerprint.as_deref() == self.fingerprint_of(entry, candidate)
-                    && long_numbers(&candidate.source) == long_numbers(&entry.source))
-    }
-
+    /// Finds the latest version of `subject` that has the schema `new`.
     pub fn look_up(
         &self,
         subject: &str,
@@ -135,210 +28,95 @@ impl Image {
         with_deleted: bool,
     ) -> Result<&Version, RegistryError> {
         self.require_subject(subject, with_deleted)?;
-        let candidate = self.candidate(new, true)?;
-        let found = self.versions(subject, with_deleted).rfind(|it| self.matches(&candidate, &it.entry));
-        if found.is_none() && candidate.schema.is_none() {
-            self.candidate(new, false)?;
-        }
-        found.ok_or_else(|| {
-            Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'."))
-        })
-    }
 
-    /// The problems that `new` has with one version, or with those that the subject's level names.
-    pub fn check(
-        &self,
-        subject: &str,
-        new: &NewSchema,
-        with: Option<Wanted>,
-    ) -> Result<Vec<String>, RegistryError> {
-        let candidate = self.candidate(new, false)?;
-        let only = match with {
-            // Every schema is compatible with an empty subject.
-            Some(Wanted::Latest) => self.versions(subject, false).next_back(),
-            Some(number) => Some(
-                self.version(subject, number, false)
-                    .map_err(|it| Code::VERSION_NOT_FOUND.because(it.message))?,
-            ),
-            None => None,
-        };
-        Ok(self.problems(subject, &candidate, only))
-    }
+        // A forced import may have stored a schema that cannot be parsed.
+        let candidate = self.candidate(new, Unparsable::Allow)?;
+        let found =
+            self.versions(subject, with_deleted).rfind(|version| self.matches(&candidate, &version.entry));
+        if let Some(version) = found {
+            return Ok(version);
+        }
 
-    fn problems(&self, subject: &str, candidate: &Candidate, only: Option<&Version>) -> Vec<String> {
-        let config = self.config(Some(subject));
-        let started = Stopwatch::start();
-        let mut found = Vec::new();
-        let level = config.level();
-        let Some(new) = &candidate.schema else { return found };
-        if !level.is_backward && !level.is_forward {
-            return found;
-        }
-        let group = |metadata: &Option<Attachment>| {
-            let name = config.group()?;
-            metadata.as_ref()?.properties().get(name).cloned()
-        };
-        let own_group = group(&candidate.metadata);
-        let earlier = self.versions(subject, false).rev().filter(|it| match only {
-            Some(only) => it.number == only.number,
-            None => own_group.is_none() || own_group == group(&it.entry.metadata),
-        });
-        for version in earlier.take(if level.is_transitive { usize::MAX } else { 1 }) {
-            let number = version.number;
-            if found.len() >= MAX_PROBLEMS || started.elapsed() > TIME_LIMIT {
-                found.extend(
-                    found.is_empty().then(|| format!("version {number}: {}", Problem::too_complex())),
-                );
-                break;
-            }
-            let old = match self.parse(&version.entry) {
-                Ok(old) => old,
-                Err(reason) => {
-                    found.push(format!(
-                        "version {number}: {reason}; delete that version, or use the level NONE"
-                    ));
-                    continue;
-                }
-            };
-            let directions =
-                [(level.is_backward, new, &*old, "writer"), (level.is_forward, &*old, new, "reader")];
-            for (_, reader, writer, role) in directions.into_iter().filter(|it| it.0) {
-                found.extend(
-                    reader
-                        .problems_reading(writer, config.policy())
-                        .iter()
-                        .map(|it| format!("with version {number} as the {role}: {it}")),
-                );
-            }
-        }
-        found
+        self.require_parsed(&candidate, new)?;
+        Err(Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'.")))
     }
 
     pub(super) fn register(&self, subject: &str, new: &NewSchema) -> Result<Decision, RegistryError> {
         let is_import = self.mode(Some(subject)) == Mode::Import;
-        let mut candidate = self.candidate(new, true)?;
-        let is_wanted = |it: &&Version| {
-            new.id.is_none_or(|id| id == it.entry.id) && new.version.is_none_or(|number| number == it.number)
+        let mut candidate = self.candidate(new, Unparsable::Allow)?;
+        let has_requested_numbers = |version: &&Version| {
+            new.id.is_none_or(|id| id == version.entry.id)
+                && new.version.is_none_or(|number| number == version.number)
         };
-        let mut existing = self.versions(subject, is_import && new.version.is_some()).filter(is_wanted);
-        // Serializers register on every start, so this succeeds in any mode.
-        if let Some(it) = existing.rfind(|it| self.matches(&candidate, &it.entry)) {
-            return Ok(Decision {
-                records: Vec::new(),
-                outcome: Outcome::Registered { id: it.entry.id, version: it.number },
-            });
+
+        // Serializers register on every start, so registering an existing version succeeds in any mode.
+        let with_deleted = is_import && new.version.is_some();
+        let mut versions = self.versions(subject, with_deleted).filter(has_requested_numbers);
+        if let Some(existing) = versions.rfind(|version| self.matches(&candidate, &version.entry)) {
+            let outcome = Outcome::Registered { id: existing.entry.id, version: existing.number };
+            return Ok(Decision { records: Vec::new(), outcome });
         }
-        if !is_import
-            && new.id.is_none()
-            && let Some(spelling) = self.spelling(&candidate, self.versions(subject, false).filter(is_wanted))
-        {
-            return self.register_spelling(spelling, new, candidate);
+
+        if !is_import && new.id.is_none() {
+            let live_versions = self.versions(subject, false).filter(has_requested_numbers);
+            if let Some(spelling) = self.find_spelling(&candidate, live_versions) {
+                return self.register_spelling(spelling, new, candidate);
+            }
         }
-        if candidate.schema.is_none() && !(is_import && new.is_forced) {
-            self.candidate(new, false)?;
+
+        let is_forced_import = is_import && new.is_forced;
+        if !is_forced_import {
+            self.require_parsed(&candidate, new)?;
         }
         self.require_writable(Some(subject))?;
-        if super::is_in_context(subject) {
-            return Err(Code::INVALID_SUBJECT
-                .because(format!("'{subject}' names a context, and only the default context exists")));
+        if is_in_context(subject) {
+            let reason = format!("'{subject}' names a context, and only the default context exists");
+            return Err(Code::INVALID_SUBJECT.because(reason));
         }
-        let version = new.version.map_or_else(|| self.next_version(subject), Ok)?;
-        let known = match (is_import, new.id) {
-            (true, Some(id)) => self.check_import(subject, version, id, new, &candidate)?,
-            (false, None) if version == self.next_version(subject)? => {
-                self.check_next(subject, &mut candidate)?
-            }
-            (true, None) => {
-                return Err(Code::NOT_PERMITTED
-                    .because(format!("subject '{subject}' is in IMPORT mode, so a schema needs an id")));
-            }
-            (false, _) => {
-                return Err(Code::NOT_PERMITTED.because(format!(
-                    "subject '{subject}' is not in IMPORT mode, so the registry chooses the id and version"
-                )));
-            }
+
+        let number = match new.version {
+            Some(number) => number,
+            None => self.next_version(subject)?,
         };
-        let value = self.new_version(subject, version, new, candidate, known)?;
-        Ok(Decision { outcome: Outcome::Registered { id: value.id, version }, records: vec![value.record()] })
-    }
+        let known = if is_import {
+            self.check_import(subject, number, new, &candidate)?
+        } else {
+            self.check_next_version(subject, number, new, &mut candidate)?
+        };
 
-    fn next_version(&self, subject: &str) -> Result<i32, RegistryError> {
-        let next = self.versions(subject, true).next_back().map_or(Some(1), |it| it.number.checked_add(1));
-        next.ok_or_else(|| Code::NOT_PERMITTED.because("all version numbers are used"))
-    }
-
-    /// `known` is the entry that has this schema already.
-    fn new_version(
-        &self,
-        subject: &str,
-        version: i32,
-        new: &NewSchema,
-        candidate: Candidate,
-        known: Option<Arc<Entry>>,
-    ) -> Result<SchemaValue, RegistryError> {
-        let is_import = self.mode(Some(subject)) == Mode::Import;
-        let Candidate { source, fingerprint, metadata, rule_set, .. } = candidate;
-        let bytes = memory_of_version(subject, &source, [&metadata, &rule_set]);
-        self.require_room(bytes)?;
-        if !is_import {
-            self.require_room_in_topic(subject, bytes)?;
-        }
-        Ok(match known {
-            Some(entry) => {
-                Version { subject: subject.into(), number: version, entry, is_deleted: false }.value()
-            }
-            None => {
-                let guid = match new.guid {
-                    Some(guid) if is_import => guid,
-                    _ => guid_of(&source, [&metadata, &rule_set]),
-                };
-                let is_guid_usable = self.entries(SchemaKey::Guid(guid)).all(|entry| {
-                    *entry.source == source || entry.fingerprint == fingerprint && fingerprint.is_some()
-                });
-                // One text can be a schema in two formats, and MD5 has collisions.
-                let guid = if is_guid_usable { guid } else { uuid::Uuid::new_v4() };
-                let (id, Source { format, text, references }) =
-                    (new.id.map_or_else(|| self.next_id(0), Ok)?, source);
-                let subject = subject.to_owned();
-                SchemaValue {
-                    subject,
-                    version,
-                    id,
-                    guid: Some(guid),
-                    schema_type: format,
-                    references,
-                    metadata,
-                    rule_set,
-                    schema: text,
-                    deleted: false,
-                    fingerprint,
-                }
-            }
+        let value = self.new_version(subject, number, new, candidate, known)?;
+        Ok(Decision {
+            records: vec![value.record()],
+            outcome: Outcome::Registered { id: value.id, version: number },
         })
     }
 
-    /// Checks the next version of a subject. Returns the entry that has this schema already.
-    fn check_next(
+    /// Checks a registration outside IMPORT mode. Returns the entry that has this schema already, if any.
+    fn check_next_version(
         &self,
         subject: &str,
+        number: i32,
+        new: &NewSchema,
         candidate: &mut Candidate,
     ) -> Result<Option<Arc<Entry>>, RegistryError> {
-        let references = &candidate.source.references;
-        if let Some(deleted) =
-            references.iter().find(|it| self.stored(&it.subject, it.version).is_some_and(|it| it.is_deleted))
-        {
-            return Err(invalid(candidate.source.format, &format!("{deleted} is deleted")));
+        if new.id.is_some() || number != self.next_version(subject)? {
+            return Err(Code::NOT_PERMITTED.because(format!(
+                "subject '{subject}' is not in IMPORT mode, so the registry chooses the id and version"
+            )));
         }
+
+        for reference in &candidate.source.references {
+            let referenced = self.stored_version(&reference.subject, reference.version);
+            if referenced.is_some_and(|version| version.is_deleted) {
+                return Err(invalid_schema(candidate.source.format, &format!("{reference} is deleted")));
+            }
+        }
+
         if let Some(latest) = self.versions(subject, false).next_back() {
-            let [is_metadata_given, is_rule_set_given] = candidate.is_given;
-            if candidate.metadata.is_none() && !is_metadata_given {
-                candidate.metadata = latest.entry.metadata.clone();
-            }
-            if candidate.rule_set.is_none() && !is_rule_set_given {
-                candidate.rule_set = latest.entry.rule_set.clone();
-            }
+            candidate.inherit_attachments(&latest.entry);
         }
-        let problems = self.problems(subject, candidate, None);
+
+        let problems = self.compatibility_problems(subject, candidate, None);
         if !problems.is_empty() {
             let level = self.config(Some(subject)).level().name;
             return Err(Code::INCOMPATIBLE.because(format!(
@@ -346,52 +124,132 @@ impl Image {
                 problems.join("\n")
             )));
         }
+
         Ok(self.known_entry(subject, candidate))
     }
 
-    fn known_entry(&self, subject: &str, candidate: &Candidate) -> Option<Arc<Entry>> {
-        let guid = guid_of(&candidate.source, [&candidate.metadata, &candidate.rule_set]);
-        let mut similar = (self.versions(subject, true).map(|it| &it.entry))
-            .chain(candidate.fingerprint.iter().flat_map(|it| self.with_fingerprint(it)))
-            .chain(self.entries(SchemaKey::Guid(guid)));
-        similar
-            .find(|it| {
-                it.metadata == candidate.metadata
-                    && it.rule_set == candidate.rule_set
-                    && self.matches(candidate, it)
-            })
-            .cloned()
-    }
-
-    /// Returns the entry that has the ID already.
+    /// Checks a registration in IMPORT mode. Returns the entry that has the requested ID already, if any.
     fn check_import(
         &self,
         subject: &str,
-        version: i32,
-        id: i32,
+        number: i32,
         new: &NewSchema,
         candidate: &Candidate,
     ) -> Result<Option<Arc<Entry>>, RegistryError> {
-        let known = self.entries(SchemaKey::Id(id)).next();
-        let was_this = |(guid, fingerprint): &(uuid::Uuid, Option<String>)| match fingerprint {
-            Some(stored) if candidate.is_comparable(stored) => *fingerprint == candidate.fingerprint,
-            _ => {
-                new.guid == Some(*guid)
-                    || *guid == guid_of(&candidate.source, [&candidate.metadata, &candidate.rule_set])
-            }
+        let Some(id) = new.id else {
+            let reason = format!("subject '{subject}' is in IMPORT mode, so a schema needs an id");
+            return Err(Code::NOT_PERMITTED.because(reason));
         };
-        let reason = if let Some(taken) = self.stored(subject, version) {
-            format!(
-                "version {version} of subject '{subject}' is already schema {}, which differs",
+
+        if let Some(taken) = self.stored_version(subject, number) {
+            return Err(Code::NOT_PERMITTED.because(format!(
+                "version {number} of subject '{subject}' is already schema {}, which differs",
                 taken.entry.id
-            )
-        } else if known.is_some_and(|it| !self.matches(candidate, it)) {
-            format!("the id {id} belongs to a different schema")
-        } else if known.is_none() && self.retired.get(&id).is_some_and(|it| !was_this(it)) {
-            format!("the id {id} belonged to a different schema, and records may still carry it")
-        } else {
-            return Ok(known.cloned());
+            )));
+        }
+
+        if let Some(known) = self.entries(SchemaKey::Id(id)).next() {
+            if !self.matches(candidate, known) {
+                return Err(Code::NOT_PERMITTED.because(format!("the id {id} belongs to a different schema")));
+            }
+            return Ok(Some(Arc::clone(known)));
+        }
+
+        if let Some(retired) = self.retired_ids.get(&id)
+            && !is_retired_schema(candidate, new, retired)
+        {
+            let reason =
+                format!("the id {id} belonged to a different schema, and records may still carry it");
+            return Err(Code::NOT_PERMITTED.because(reason));
+        }
+        Ok(None)
+    }
+
+    /// Finds an entry, in any subject, that has the candidate's schema and attachments. The new version shares its ID.
+    fn known_entry(&self, subject: &str, candidate: &Candidate) -> Option<Arc<Entry>> {
+        let in_subject = self.versions(subject, true).map(|version| &version.entry);
+        let by_fingerprint =
+            candidate.fingerprint.iter().flat_map(|fingerprint| self.entries_with_fingerprint(fingerprint));
+        let by_guid = self.entries(SchemaKey::Guid(candidate.derived_guid()));
+
+        let known = in_subject.chain(by_fingerprint).chain(by_guid).find(|entry| {
+            entry.metadata == candidate.metadata
+                && entry.rule_set == candidate.rule_set
+                && self.matches(candidate, entry)
+        });
+        known.cloned()
+    }
+
+    /// Builds the value of a new version, if there is room for it. `known` is the entry that has this schema already.
+    fn new_version(
+        &self,
+        subject: &str,
+        number: i32,
+        new: &NewSchema,
+        candidate: Candidate,
+        known: Option<Arc<Entry>>,
+    ) -> Result<SchemaValue, RegistryError> {
+        let is_import = self.mode(Some(subject)) == Mode::Import;
+        let bytes = memory_of_version(subject, &candidate.source, candidate.attachments());
+        self.require_room(bytes)?;
+        if !is_import {
+            self.require_room_in_topic(subject, bytes)?;
+        }
+
+        if let Some(entry) = known {
+            return Ok(Version { subject: subject.into(), number, entry, is_deleted: false }.value());
+        }
+
+        let imported_guid = if is_import { new.guid } else { None };
+        let guid = self.choose_guid(&candidate, imported_guid);
+        let id = match new.id {
+            Some(id) => id,
+            None => self.next_id(0)?,
         };
-        Err(Code::NOT_PERMITTED.because(reason))
+
+        let Candidate { source, fingerprint, metadata, rule_set, .. } = candidate;
+        Ok(SchemaValue {
+            subject: subject.to_owned(),
+            version: number,
+            id,
+            guid: Some(guid),
+            schema_type: source.format,
+            references: source.references,
+            metadata,
+            rule_set,
+            schema: source.text,
+            deleted: false,
+            fingerprint,
+        })
+    }
+
+    /// Returns the imported or else the derived GUID, or a random one if a different schema has that.
+    fn choose_guid(&self, candidate: &Candidate, imported: Option<Uuid>) -> Uuid {
+        let guid = imported.unwrap_or_else(|| candidate.derived_guid());
+
+        // One text can be a schema in two formats, and MD5 has collisions.
+        let is_usable = self.entries(SchemaKey::Guid(guid)).all(|entry| {
+            *entry.source == candidate.source
+                || (candidate.fingerprint.is_some() && entry.fingerprint == candidate.fingerprint)
+        });
+        if is_usable { guid } else { Uuid::new_v4() }
+    }
+
+    fn next_version(&self, subject: &str) -> Result<i32, RegistryError> {
+        let Some(highest) = self.versions(subject, true).next_back() else { return Ok(1) };
+        highest
+            .number
+            .checked_add(1)
+            .ok_or_else(|| Code::NOT_PERMITTED.because("all version numbers are used"))
+    }
+}
+
+/// Whether an import brings back the schema that a retired ID had.
+fn is_retired_schema(candidate: &Candidate, new: &NewSchema, retired: &RetiredSchema) -> bool {
+    match &retired.fingerprint {
+        Some(fingerprint) if candidate.is_comparable(fingerprint) => {
+            retired.fingerprint == candidate.fingerprint
+        }
+        _ => new.guid == Some(retired.guid) || retired.guid == candidate.derived_guid(),
     }
 }

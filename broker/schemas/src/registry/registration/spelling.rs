@@ -1,10 +1,12 @@
-//! A Protobuf file and its generated code can be one schema with different message indexes. Such a spelling of a version needs
-//! an ID of its own, but must not become the subject's latest version. It is stored as a soft-deleted version, whose ID older
-//! nodes and other registries serve too.
+//! Registers a *spelling*: a Protobuf schema that differs from a version only in its message indexes.
+//!
+//! A Protobuf file and its generated code can differ in that way. A spelling needs an ID of its own, but must not
+//! become the subject's latest version. It is therefore stored as a soft-deleted version, whose ID older nodes and
+//! other registries serve too.
 
 use std::sync::Arc;
 
-use super::Candidate;
+use super::candidate::{Candidate, Unparsable};
 use crate::{
     registry::{Decision, Entry, Image, NewSchema, Outcome, RegistryError, SchemaValue, Version},
     schema::without_indexes,
@@ -13,61 +15,74 @@ use crate::{
 pub struct Spelling {
     /// The version that differs only in its message indexes.
     pub original: Version,
-    /// `None` until the spelling is registered.
+    /// The spelling's own schema. `None` until it is registered.
     pub entry: Option<Arc<Entry>>,
 }
 
 impl Spelling {
-    /// The original's number, which references use, with the spelling's ID if it has one.
+    /// The version to report. It has the original's number, which references use, and the spelling's ID if there is one.
     pub fn version(self) -> Version {
         Version { entry: self.entry.unwrap_or(self.original.entry), ..self.original }
     }
 }
 
 impl Image {
-    /// For a schema that no live version of the subject matches exactly.
+    /// Finds the version of which `new` is a spelling. It is meant for a schema that no live version matches exactly.
     pub fn look_up_spelling(&self, subject: &str, new: &NewSchema, with_deleted: bool) -> Option<Spelling> {
-        let candidate = self.candidate(new, false).ok()?;
-        let find = |with_deleted| self.spelling(&candidate, self.versions(subject, with_deleted));
-        find(false).or_else(|| with_deleted.then(|| find(true))?)
+        let candidate = self.candidate(new, Unparsable::Reject).ok()?;
+
+        let of_live_version = self.find_spelling(&candidate, self.versions(subject, false));
+        if of_live_version.is_some() || !with_deleted {
+            return of_live_version;
+        }
+        self.find_spelling(&candidate, self.versions(subject, true))
     }
 
-    pub(super) fn spelling<'a>(
+    /// Finds the last of `versions` of which the candidate is a spelling.
+    pub(super) fn find_spelling<'a>(
         &self,
         candidate: &Candidate,
         mut versions: impl DoubleEndedIterator<Item = &'a Version>,
     ) -> Option<Spelling> {
-        let wanted = without_indexes(candidate.fingerprint.as_deref()?)?;
-        let original = versions.rfind(|it| {
-            candidate.has_attachments_of(&it.entry)
-                && self.fingerprint_of(&it.entry, candidate).and_then(without_indexes) == Some(wanted)
+        let shared_fingerprint = without_indexes(candidate.fingerprint.as_deref()?)?;
+        let original = versions.rfind(|version| {
+            candidate.has_attachments_of(&version.entry)
+                && self.comparable_fingerprint(&version.entry, candidate).and_then(without_indexes)
+                    == Some(shared_fingerprint)
         })?;
-        let entry = self.versions(&original.subject, true).map(|it| &it.entry).find(|it| {
-            it.metadata == original.entry.metadata
-                && it.rule_set == original.entry.rule_set
-                && self.matches(candidate, it)
+
+        let mut entries = self.versions(&original.subject, true).map(|version| &version.entry);
+        let registered = entries.find(|entry| {
+            entry.metadata == original.entry.metadata
+                && entry.rule_set == original.entry.rule_set
+                && self.matches(candidate, entry)
         });
-        Some(Spelling { original: original.clone(), entry: entry.cloned() })
+        Some(Spelling { original: original.clone(), entry: registered.cloned() })
     }
 
+    /// Stores a spelling, unless it is stored already. The outcome has its ID, and the original's number.
     pub(super) fn register_spelling(
         &self,
-        Spelling { original, entry }: Spelling,
+        spelling: Spelling,
         new: &NewSchema,
         mut candidate: Candidate,
     ) -> Result<Decision, RegistryError> {
-        let outcome = |id| Outcome::Registered { id, version: original.number };
+        let Spelling { original, entry } = spelling;
         if let Some(entry) = entry {
-            return Ok(Decision { records: Vec::new(), outcome: outcome(entry.id) });
+            let outcome = Outcome::Registered { id: entry.id, version: original.number };
+            return Ok(Decision { records: Vec::new(), outcome });
         }
+
         let subject = &*original.subject;
         self.require_writable(Some(subject))?;
+
         candidate.metadata = original.entry.metadata.clone();
         candidate.rule_set = original.entry.rule_set.clone();
         let known = self.known_entry(subject, &candidate);
         let value = self.new_version(subject, self.next_version(subject)?, new, candidate, known)?;
+
         Ok(Decision {
-            outcome: outcome(value.id),
+            outcome: Outcome::Registered { id: value.id, version: original.number },
             records: vec![SchemaValue { deleted: true, ..value }.record()],
         })
     }
