@@ -1,7 +1,8 @@
-//! `alluvium acl`: manages ACLs. `acl check` runs the broker's authorizer locally, on the ACLs and settings that a
-//! broker reports.
+//! `alluvium acl`: creates, lists and deletes ACLs.
 
+mod check;
 pub(crate) mod lockout;
+mod parse;
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -18,22 +19,21 @@ use alluvium_protocol::{
         describe_acls::DescribeAclsRequest,
     },
 };
-use alluvium_security::{
-    authorizer::{Authorizer, CLUSTER, Requester},
-    groups::{DirectoryGroups, GROUP},
-    lockout::Change,
-};
+use alluvium_security::lockout::Change;
 use alluvium_service::operations::security::{AclBinding, AclFilter};
 use clap::{Args, Subcommand};
-use replication::metadata::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission, ResourceType};
-use serde_json::{Value, json};
+use replication::metadata::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission};
+use serde::Serialize;
+use serde_json::json;
 
+pub(crate) use self::parse::parse_enum_name;
+use self::{check::CheckArgs, parse::Resource};
 use crate::{
     Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,
-        notice::{note, warn},
+        notice::warn,
         output::{Column, Report},
     },
 };
@@ -55,7 +55,7 @@ pub(crate) enum AclCommand {
     /// List the ACLs
     List {
         /// List only the ACLs of this user, or of Group:NAME
-        #[arg(value_parser = principal)]
+        #[arg(value_parser = parse::principal)]
         user: Option<Arc<str>>,
     },
     /// Delete ACLs; takes the same arguments as `acl create`
@@ -72,90 +72,21 @@ pub(crate) enum AclCommand {
 #[derive(Args)]
 pub(crate) struct Rules {
     /// User name, * for all users, or Group:NAME for a directory group
-    #[arg(value_parser = principal)]
+    #[arg(value_parser = parse::principal)]
     user: Arc<str>,
     /// Comma-separated operations: read, write, create, delete, alter, describe, describe-configs, alter-configs, all,
     /// ..
-    #[arg(value_parser = operations)]
+    #[arg(value_parser = parse::operations)]
     operations: Arc<[Operation]>,
     /// topic:NAME, group:NAME, transactional-id:NAME or cluster; NAME* matches by prefix
-    #[arg(required = true, value_name = "RESOURCE", value_parser = resource)]
-    resources: Vec<(ResourceType, String)>,
+    #[arg(required = true, value_name = "RESOURCE", value_parser = parse::resource)]
+    resources: Vec<Resource>,
     /// Deny instead of allow; a deny ACL overrides all allow ACLs
     #[arg(long)]
     deny: bool,
     /// Apply only to clients that connect from this address
     #[arg(long, value_name = "IP")]
     from_host: Option<IpAddr>,
-}
-
-#[derive(Args)]
-pub(crate) struct CheckArgs {
-    /// User name
-    #[arg(value_parser = principal)]
-    user: Arc<str>,
-    /// read, write, create, delete, alter, describe, ..
-    #[arg(value_parser = operation)]
-    operation: Operation,
-    /// topic:NAME, group:NAME, transactional-id:NAME or cluster
-    #[arg(value_parser = resource)]
-    resource: (ResourceType, String),
-    /// Client address; if omitted, only ACLs for all hosts apply
-    #[arg(long, value_name = "IP")]
-    from_host: Option<IpAddr>,
-    /// The directory groups in the user's token
-    #[arg(long, value_name = "GROUP,..", value_delimiter = ',')]
-    member_of: Vec<String>,
-}
-
-fn principal(text: &str) -> Result<Arc<str>, String> {
-    match text.strip_prefix(GROUP) {
-        Some("") => return Err("the group's name is empty".to_owned()),
-        Some("*") => return Err("there is no Group:*; use * for all users".to_owned()),
-        Some(_) => return Ok(text.into()),
-        None if text.to_ascii_lowercase().starts_with("group:") => {
-            return Err(format!(
-                "write a directory group as Group:NAME, and a user of this name as User:{text}"
-            ));
-        }
-        None => {}
-    }
-    match text.strip_prefix("User:").unwrap_or(text) {
-        "" => Err("the user name is empty".to_owned()),
-        name => Ok(format!("User:{name}").into()),
-    }
-}
-
-/// Looks up a value by name, ignoring case, `-` and `_`: `describe-configs`, `DescribeConfigs`, `DESCRIBE_CONFIGS`.
-pub(crate) fn parse_enum_name<T: Copy>(
-    text: &str,
-    values: &[T],
-    name: fn(T) -> &'static str,
-) -> Result<T, String> {
-    let plain = |text: &str| text.trim().replace(['-', '_'], "").to_ascii_lowercase();
-    let found = values.iter().copied().find(|value| plain(name(*value)) == plain(text));
-    found.ok_or_else(|| {
-        format!("'{text}' is not one of {}", values.iter().copied().map(name).collect::<Vec<_>>().join(", "))
-    })
-}
-
-fn operation(text: &str) -> Result<Operation, String> {
-    parse_enum_name(text, Operation::VALUES, Operation::name)
-}
-
-fn operations(text: &str) -> Result<Arc<[Operation]>, String> {
-    text.split(',').map(operation).collect()
-}
-
-/// Parses `TYPE:NAME` or `cluster`. The type defaults to `topic`.
-fn resource(text: &str) -> Result<(ResourceType, String), String> {
-    let alone = if text.eq_ignore_ascii_case("cluster") { (text, CLUSTER) } else { ("topic", text) };
-    match text.split_once(':').unwrap_or(alone) {
-        (_, "") => Err("the resource name is empty".to_owned()),
-        (kind, name) => {
-            Ok((parse_enum_name(kind, ResourceType::VALUES, ResourceType::name)?, name.to_owned()))
-        }
-    }
 }
 
 impl AclCommand {
@@ -170,23 +101,34 @@ impl AclCommand {
 }
 
 impl Rules {
+    /// One ACL for each resource and operation.
     fn acls(&self) -> Vec<Acl> {
-        let acls = self.resources.iter().flat_map(|(resource_type, name)| {
-            let prefix = name.strip_suffix('*').filter(|prefix| !prefix.is_empty());
-            self.operations.iter().map(move |operation| Acl {
-                resource_type: *resource_type,
-                pattern: if prefix.is_some() { Pattern::Prefixed } else { Pattern::Literal },
-                name: prefix.unwrap_or(name).into(),
-                principal: Arc::clone(&self.user),
-                host: self.from_host.map_or(EVERY.into(), |host| host.to_string().into()),
-                operation: *operation,
-                permission: if self.deny { Permission::Deny } else { Permission::Allow },
-            })
-        });
-        acls.collect()
+        let permission = if self.deny { Permission::Deny } else { Permission::Allow };
+
+        let mut acls = Vec::new();
+        for Resource { resource_type, name } in &self.resources {
+            // A lone `*` is Kafka's literal name for every resource.
+            let (pattern, name) = match name.strip_suffix('*') {
+                Some(prefix) if !prefix.is_empty() => (Pattern::Prefixed, prefix),
+                _ => (Pattern::Literal, name.as_str()),
+            };
+            for &operation in self.operations.iter() {
+                acls.push(Acl {
+                    resource_type: *resource_type,
+                    pattern,
+                    name: name.into(),
+                    principal: Arc::clone(&self.user),
+                    host: self.from_host.map_or(EVERY.into(), |host| host.to_string().into()),
+                    operation,
+                    permission,
+                });
+            }
+        }
+        acls
     }
 }
 
+/// The last column is only for the commands that change ACLs.
 const COLUMNS: [Column; 8] = [
     Column::left("PERMISSION", "permission"),
     Column::left("PRINCIPAL", "principal"),
@@ -198,78 +140,15 @@ const COLUMNS: [Column; 8] = [
     Column::left("RESULT", "result"),
 ];
 
-fn row(acl: &Acl) -> Value {
-    json!({
-        "permission": acl.permission.name(), "principal": *acl.principal, "operation": acl.operation.name(),
-        "resource_type": acl.resource_type.name(), "name": *acl.name, "pattern": acl.pattern.name(), "host": *acl.host,
-    })
-}
-
 pub(crate) async fn run(context: &Context, command: AclCommand) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    let mut report = Report::new(command.name(), &COLUMNS);
-    let (acls, errors, result): (_, Vec<_>, _) = match &command {
-        AclCommand::Check(arguments) => return check(context, &client, arguments).await,
-        AclCommand::List { user } => {
-            let mut report = Report::new(command.name(), &COLUMNS[..7]);
-            let is_wanted = |acl: &&Acl| user.as_ref().is_none_or(|user| acl.principal == *user);
-            for acl in all(&client).await?.iter().filter(is_wanted) {
-                report.row(row(acl));
-            }
-            return report.print(&context.terminal);
-        }
-        AclCommand::Create { rules, consent } => {
-            let acls = rules.acls();
-            let changes: Vec<_> = acls.iter().cloned().map(Change::AddAcl).collect();
-            let lockouts = lockout::preview(&context.settings, &client, &changes).await;
-
-            let mut errors = vec![(0, None); acls.len()];
-            if consent.accepts_loss(&lockouts, lockout::QUESTION).await? {
-                let creations = acls.iter().map(|acl| AclCreation::from(&AclBinding::from(acl))).collect();
-                let results = client.request_admin(&CreateAclsRequest { creations }).await?.results;
-                errors =
-                    results.into_iter().map(|result| (result.error_code, result.error_message)).collect();
-            }
-            (acls, errors, if consent.is_dry_run() { "would be created" } else { "created" })
-        }
-        AclCommand::Delete { rules, consent } => {
-            let known = all(&client).await?;
-            let (acls, unknown): (Vec<_>, Vec<_>) =
-                rules.acls().into_iter().partition(|acl| known.iter().any(|it| it == acl));
-            for acl in unknown {
-                let failure = Failure::local(
-                    Exit::NotFound,
-                    "ACL_NOT_FOUND",
-                    acl.to_string(),
-                    format!("there is no ACL '{acl}'"),
-                );
-                report.fail(failure.hint("alluvium acl list"));
-            }
-
-            let changes: Vec<_> = acls.iter().cloned().map(Change::RemoveAcl).collect();
-            for line in lockout::preview(&context.settings, &client, &changes).await {
-                warn(line);
-            }
-
-            let mut errors = vec![(0, None); acls.len()];
-            if consent.confirm_deletion(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
-                let results = client
-                    .request_admin(&DeleteAclsRequest { filters: acls.iter().map(exact_filter).collect() })
-                    .await?
-                    .filter_results;
-                errors = results.into_iter().map(|it| (it.error_code, it.error_message)).collect();
-            }
-            (acls, errors, consent.result())
-        }
+    let name = command.name();
+    let report = match &command {
+        AclCommand::Check(arguments) => return check::run(context, &client, arguments).await,
+        AclCommand::List { user } => list(&client, name, user.as_deref()).await?,
+        AclCommand::Create { rules, consent } => create(context, &client, name, rules, consent).await?,
+        AclCommand::Delete { rules, consent } => delete(context, &client, name, rules, consent).await?,
     };
-    for (acl, (code, message)) in acls.iter().zip(errors) {
-        let mut row = row(acl);
-        row["result"] = result.into();
-        match succeeded(code, &acl.to_string(), message.as_deref()) {
-            Ok(()) => report.row(row),
-            Err(failure) => report.fail(failure),
-        }
-    }
     report.print(&context.terminal)
 }
 
@@ -289,20 +168,13 @@ pub(crate) fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
 
 /// The ACLs, or none on a broker that has no authorizer.
 pub(crate) async fn all_if_enabled(client: &Client) -> Result<Acls, Failure> {
-    match all(client).await {
+    match all_acls(client).await {
         Err(failure) if failure.error_code() == Some(ErrorCode::SecurityDisabled) => Ok(Acls::default()),
         acls => acls,
     }
 }
 
-async fn all(client: &Client) -> Result<Acls, Failure> {
-    let mut acls = Acls::default();
-    for acl in bindings(client).await?.iter().flat_map(AclBinding::parse) {
-        acls.add(acl);
-    }
-    Ok(acls)
-}
-
+/// All ACLs as the protocol has them, including those that this version cannot parse.
 pub(crate) async fn bindings(client: &Client) -> Result<Vec<AclBinding>, Failure> {
     let filter = DescribeAclsRequest {
         resource_type_filter: AclFilter::ANY,
@@ -311,60 +183,144 @@ pub(crate) async fn bindings(client: &Client) -> Result<Vec<AclBinding>, Failure
         permission_type: AclFilter::ANY,
         ..Default::default()
     };
+
     let response = client.request(&filter).await?;
     succeeded(response.error_code, "ACLs", response.error_message.as_deref())?;
-    let mut acls = Vec::new();
+
+    let mut bindings = Vec::new();
     for resource in response.resources {
-        let named = resource.acls.into_iter().map(|acl| AclBinding {
-            resource_type: resource.resource_type,
-            resource_name: resource.resource_name.clone(),
-            pattern_type: resource.pattern_type,
-            principal: acl.principal,
-            host: acl.host,
-            operation: acl.operation,
-            permission_type: acl.permission_type,
-        });
-        acls.extend(named);
+        for acl in resource.acls {
+            bindings.push(AclBinding {
+                resource_type: resource.resource_type,
+                resource_name: resource.resource_name.clone(),
+                pattern_type: resource.pattern_type,
+                principal: acl.principal,
+                host: acl.host,
+                operation: acl.operation,
+                permission_type: acl.permission_type,
+            });
+        }
+    }
+    Ok(bindings)
+}
+
+async fn all_acls(client: &Client) -> Result<Acls, Failure> {
+    let mut acls = Acls::default();
+    for acl in bindings(client).await?.iter().flat_map(AclBinding::parse) {
+        acls.add(acl);
     }
     Ok(acls)
 }
 
-/// An authorizer with the settings that a broker reports.
-async fn authorizer(client: &Client) -> Result<Authorizer, Failure> {
-    let node = client.metadata(Some(&[])).await?.brokers.first().map_or(-1, |broker| broker.node_id);
-    let settings = client.settings_of_broker(node).await?;
-    let setting =
-        |start: &str| settings.lines().find_map(|line| line.strip_prefix(start)).unwrap_or_default();
-
-    Authorizer::new(setting("super.users="), setting("allow.everyone.if.no.acl.found=") == "true")
-        .map_err(|reason| Failure::local(Exit::Failed, "MALFORMED_ANSWER", "super.users", reason))
+async fn list(client: &Client, command: &'static str, user: Option<&str>) -> Result<Report, Failure> {
+    let mut report = Report::new(command, &COLUMNS[..COLUMNS.len() - 1]);
+    for acl in all_acls(client).await?.iter() {
+        if user.is_none_or(|user| *acl.principal == *user) {
+            report.row(json!(Row::new(acl, None)));
+        }
+    }
+    Ok(report)
 }
 
-async fn check(context: &Context, client: &Client, arguments: &CheckArgs) -> Result<Exit, CommandError> {
-    let CheckArgs { user, operation, resource: (resource_type, name), from_host, member_of } = arguments;
-    let groups = DirectoryGroups::new(member_of.iter().map(|name| name.strip_prefix(GROUP).unwrap_or(name)));
-    let acls = all(client).await?;
-    let authorizer = authorizer(client).await?;
-    let decision = authorizer.decide(
-        &acls,
-        Requester { principal: user, groups: &groups, host: *from_host },
-        *operation,
-        (*resource_type, name),
-    );
-    let mut principals = acls.covering(*resource_type, name).flat_map(|acls| acls.keys());
-    if groups.is_empty()
-        && !user.starts_with(GROUP)
-        && principals.any(|principal| principal.starts_with(GROUP))
-    {
-        note(
-            "directory groups have ACLs on this resource too: pass the user's with --member-of, as `alluvium whoami` shows them",
-        );
+async fn create(
+    context: &Context,
+    client: &Client,
+    command: &'static str,
+    rules: &Rules,
+    consent: &Consent,
+) -> Result<Report, CommandError> {
+    let mut report = Report::new(command, &COLUMNS);
+    let acls = rules.acls();
+    let result = if consent.is_dry_run() { "would be created" } else { "created" };
+
+    let changes: Vec<_> = acls.iter().cloned().map(Change::AddAcl).collect();
+    let lockouts = lockout::preview(&context.settings, client, &changes).await;
+    if !consent.accepts_loss(&lockouts, lockout::QUESTION).await? {
+        for acl in &acls {
+            report.row(json!(Row::new(acl, Some(result))));
+        }
+        return Ok(report);
     }
 
-    let (result, exit) =
-        if decision.allows() { ("allowed", Exit::Success) } else { ("denied", Exit::Denied) };
-    let mut report =
-        Report::new("acl check", &[Column::left("RESULT", "result"), Column::left("RULE", "rule")]);
-    report.row(json!({"result": result, "rule": decision.to_string()}));
-    report.print(&context.terminal).map(|_| exit)
+    let creations = acls.iter().map(|acl| AclCreation::from(&AclBinding::from(acl))).collect();
+    let response = client.request_admin(&CreateAclsRequest { creations }).await?;
+    for (acl, created) in acls.iter().zip(response.results) {
+        match succeeded(created.error_code, &acl.to_string(), created.error_message.as_deref()) {
+            Ok(()) => report.row(json!(Row::new(acl, Some(result)))),
+            Err(failure) => report.fail(failure),
+        }
+    }
+    Ok(report)
+}
+
+async fn delete(
+    context: &Context,
+    client: &Client,
+    command: &'static str,
+    rules: &Rules,
+    consent: &Consent,
+) -> Result<Report, CommandError> {
+    let mut report = Report::new(command, &COLUMNS);
+    let existing = all_acls(client).await?;
+    let result = consent.result();
+
+    let mut acls = Vec::new();
+    for acl in rules.acls() {
+        if existing.iter().any(|known| *known == acl) {
+            acls.push(acl);
+        } else {
+            let message = format!("there is no ACL '{acl}'");
+            let failure = Failure::local(Exit::NotFound, "ACL_NOT_FOUND", acl.to_string(), message);
+            report.fail(failure.hint("alluvium acl list"));
+        }
+    }
+
+    let changes: Vec<_> = acls.iter().cloned().map(Change::RemoveAcl).collect();
+    for line in lockout::preview(&context.settings, client, &changes).await {
+        warn(line);
+    }
+    if !consent.confirm_deletion(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
+        for acl in &acls {
+            report.row(json!(Row::new(acl, Some(result))));
+        }
+        return Ok(report);
+    }
+
+    let filters = acls.iter().map(exact_filter).collect();
+    let response = client.request_admin(&DeleteAclsRequest { filters }).await?;
+    for (acl, deleted) in acls.iter().zip(response.filter_results) {
+        match succeeded(deleted.error_code, &acl.to_string(), deleted.error_message.as_deref()) {
+            Ok(()) => report.row(json!(Row::new(acl, Some(result)))),
+            Err(failure) => report.fail(failure),
+        }
+    }
+    Ok(report)
+}
+
+#[derive(Serialize)]
+struct Row<'a> {
+    permission: &'static str,
+    principal: &'a str,
+    operation: &'static str,
+    resource_type: &'static str,
+    name: &'a str,
+    pattern: &'static str,
+    host: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    result: Option<&'static str>,
+}
+
+impl<'a> Row<'a> {
+    fn new(acl: &'a Acl, result: Option<&'static str>) -> Self {
+        Self {
+            permission: acl.permission.name(),
+            principal: &acl.principal,
+            operation: acl.operation.name(),
+            resource_type: acl.resource_type.name(),
+            name: &acl.name,
+            pattern: acl.pattern.name(),
+            host: &acl.host,
+            result,
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use alluvium_client::{
-    Client,
+    Client, Options,
     connection::{Connection, ConnectionError},
     failure::{Exit, Failure},
 };
@@ -142,30 +142,18 @@ pub(crate) struct VersionsArgs {
 pub(crate) async fn run(context: &Context, command: ApiCommand) -> Result<Exit, CommandError> {
     let ApiCommand::Versions(arguments) = command;
     let mut apis = match &arguments.broker {
-        Some(broker) => {
-            let address = match parse_brokers(broker).as_deref() {
-                Ok([address]) => address.clone(),
-                _ => return Err(Failure::usage(broker, format!("'{broker}' is not HOST:PORT")).into()),
-            };
-            let timeout = Duration::from_millis(context.settings.timeout_ms);
-            Connection::open(&address, &(&context.settings).into(), timeout)
-                .await
-                .map_err(ConnectionError::into_failure)?
-                .api_versions()
-                .to_vec()
-        }
+        Some(broker) => connect_to(context, broker).await?.api_versions().to_vec(),
         None => Client::connect(&context.settings).await?.any_broker().await?.api_versions().to_vec(),
     };
     apis.sort_by_key(|api| api.api_key);
-    let mut report = Report::new(
-        "api versions",
-        &[
-            Column::right("KEY", "key"),
-            Column::left("API", "api"),
-            Column::right("MIN", "min"),
-            Column::right("MAX", "max"),
-        ],
-    );
+
+    let columns = [
+        Column::right("KEY", "key"),
+        Column::left("API", "api"),
+        Column::right("MIN", "min"),
+        Column::right("MAX", "max"),
+    ];
+    let mut report = Report::new("api versions", &columns);
     for api in apis {
         let name = usize::try_from(api.api_key).ok().and_then(|key| NAMES.get(key));
         report.row(json!({
@@ -176,4 +164,15 @@ pub(crate) async fn run(context: &Context, command: ApiCommand) -> Result<Exit, 
         }));
     }
     report.print(&context.terminal)
+}
+
+async fn connect_to(context: &Context, broker: &str) -> Result<Connection, Failure> {
+    let addresses = parse_brokers(broker);
+    let Ok([address]) = addresses.as_deref() else {
+        return Err(Failure::usage(broker, format!("'{broker}' is not HOST:PORT")));
+    };
+
+    let options = Options::from(&context.settings);
+    let timeout = Duration::from_millis(context.settings.timeout_ms);
+    Connection::open(address, &options, timeout).await.map_err(ConnectionError::into_failure)
 }

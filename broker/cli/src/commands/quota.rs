@@ -1,6 +1,10 @@
 //! `alluvium quota`: manages per-broker quotas for users, client IDs and IP addresses.
 
-use alluvium_client::{Client, connection::succeeded, failure::Exit};
+use alluvium_client::{
+    Client,
+    connection::succeeded,
+    failure::{Exit, Failure},
+};
 use alluvium_protocol::{
     Str,
     messages::{
@@ -19,11 +23,20 @@ use crate::{
         error::CommandError,
         notice::note,
         output::{Column, Report},
+        units::plain_value,
     },
 };
 
 /// Denotes the default entity, whose quota applies to every name without its own.
 const DEFAULT: &str = "*";
+
+const COLUMNS: [Column; 5] = [
+    Column::left("USER", "user"),
+    Column::left("CLIENT-ID", "client_id"),
+    Column::left("IP", "ip"),
+    Column::left("QUOTA", "quota"),
+    Column::right("VALUE", "value"),
+];
 
 #[derive(Subcommand)]
 #[command(
@@ -37,7 +50,7 @@ pub(crate) enum QuotaCommand {
         #[command(flatten)]
         entity: Entity,
         /// Quotas with their values
-        #[arg(required = true, value_name = "QUOTA=NUMBER", value_parser = with_value)]
+        #[arg(required = true, value_name = "QUOTA=NUMBER", value_parser = parse_quota)]
         quotas: Vec<OpData>,
         #[command(flatten)]
         consent: Consent,
@@ -70,13 +83,6 @@ pub(crate) struct Entity {
     for_ip: Option<String>,
 }
 
-fn with_value(text: &str) -> Result<OpData, String> {
-    let (key, value) = text.split_once('=').ok_or("expected QUOTA=NUMBER")?;
-    let number = crate::terminal::units::plain_value(key.trim(), value.trim().trim_end_matches("/s"))?;
-    let value = number.parse().map_err(|_| format!("'{value}' is not a number"))?;
-    Ok(OpData { key: Str::from(key.trim()), value, remove: false })
-}
-
 impl QuotaCommand {
     pub(crate) fn name(&self) -> &'static str {
         match self {
@@ -87,58 +93,65 @@ impl QuotaCommand {
     }
 }
 
-fn row(entity: &[EntityData], quota: &str, value: Option<f64>) -> Value {
-    let name = |kind: &str| {
-        Some(entity.iter().find(|part| &*part.entity_type == kind)?.entity_name.as_deref().unwrap_or(DEFAULT))
-    };
-    let value =
-        value.map(|value| if value == value as i64 as f64 { json!(value as i64) } else { json!(value) });
-    json!({"user": name("user"), "client_id": name("client-id"), "ip": name("ip"), "quota": quota, "value": value})
+impl Entity {
+    /// The entity as the protocol has it, where the default has no name.
+    fn into_parts(self) -> Vec<EntityData> {
+        let mut parts = Vec::new();
+        for (entity_type, name) in
+            [("user", self.for_user), ("client-id", self.for_client), ("ip", self.for_ip)]
+        {
+            let Some(name) = name else { continue };
+            let entity_name = if name == DEFAULT { None } else { Some(Str::from(name)) };
+            parts.push(EntityData { entity_type: entity_type.into(), entity_name });
+        }
+        parts
+    }
 }
 
 pub(crate) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    let columns = [
-        Column::left("USER", "user"),
-        Column::left("CLIENT-ID", "client_id"),
-        Column::left("IP", "ip"),
-        Column::left("QUOTA", "quota"),
-        Column::right("VALUE", "value"),
-    ];
-    let mut report = Report::new(command.name(), &columns);
-    let (Entity { for_user, for_client, for_ip }, ops, consent) = match command {
-        QuotaCommand::Set { entity, quotas, consent } => (entity, quotas, consent),
-        QuotaCommand::Unset { entity, quotas, consent } => (
-            entity,
-            quotas.into_iter().map(|key| OpData { key: key.into(), value: 0.0, remove: true }).collect(),
-            consent,
-        ),
-        QuotaCommand::List => {
-            let response = client.request(&DescribeClientQuotasRequest::default()).await?;
-            succeeded(response.error_code, "quotas", response.error_message.as_deref())?;
-            for entry in response.entries.iter().flatten() {
-                for quota in &entry.values {
-                    report.row(row(&entry.entity, &quota.key, Some(quota.value)));
-                }
-            }
-            return report.print(&context.terminal);
+    let mut report = Report::new(command.name(), &COLUMNS);
+
+    match command {
+        QuotaCommand::Set { entity, quotas, consent } => {
+            let alteration = QuotaAlteration { entity: entity.into_parts(), ops: quotas };
+            alter(context, &client, alteration, &consent, &mut report).await?;
         }
-    };
-    let parts = [("user", for_user), ("client-id", for_client), ("ip", for_ip)].into_iter().filter_map(
-        |(kind, name)| {
-            Some(EntityData {
-                entity_type: kind.into(),
-                entity_name: Some(name?).filter(|name| name != DEFAULT).map(Str::from),
-            })
-        },
-    );
-    let entity: Vec<_> = parts.collect();
-    for op in &ops {
-        report.row(row(&entity, &op.key, (!op.remove).then_some(op.value)));
+        QuotaCommand::Unset { entity, quotas, consent } => {
+            let removals = quotas.into_iter().map(|key| OpData { key: key.into(), value: 0.0, remove: true });
+            let alteration = QuotaAlteration { entity: entity.into_parts(), ops: removals.collect() };
+            alter(context, &client, alteration, &consent, &mut report).await?;
+        }
+        QuotaCommand::List => list(&client, &mut report).await?,
+    }
+    report.print(&context.terminal)
+}
+
+async fn list(client: &Client, report: &mut Report) -> Result<(), Failure> {
+    let response = client.request(&DescribeClientQuotasRequest::default()).await?;
+    succeeded(response.error_code, "quotas", response.error_message.as_deref())?;
+
+    for entry in response.entries.iter().flatten() {
+        for quota in &entry.values {
+            report.row(row(&entry.entity, &quota.key, Some(quota.value)));
+        }
+    }
+    Ok(())
+}
+
+async fn alter(
+    context: &Context,
+    client: &Client,
+    alteration: QuotaAlteration,
+    consent: &Consent,
+    report: &mut Report,
+) -> Result<(), CommandError> {
+    for operation in &alteration.ops {
+        let value = (!operation.remove).then_some(operation.value);
+        report.row(row(&alteration.entity, &operation.key, value));
     }
 
-    let alteration = QuotaAlteration { entity, ops };
-    let lockouts = lockout::preview(&context.settings, &client, &lockout::quota_changes(&alteration)).await;
+    let lockouts = lockout::preview(&context.settings, client, &lockout::quota_changes(&alteration)).await;
     let validate_only = !consent.accepts_loss(&lockouts, lockout::QUESTION).await?;
 
     let request = AlterClientQuotasRequest { entries: vec![alteration], validate_only };
@@ -148,5 +161,33 @@ pub(crate) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit
     if validate_only {
         note("nothing was changed");
     }
-    report.print(&context.terminal)
+    Ok(())
+}
+
+fn row(entity: &[EntityData], quota: &str, value: Option<f64>) -> Value {
+    let name_of = |entity_type: &str| {
+        let part = entity.iter().find(|part| &*part.entity_type == entity_type)?;
+        Some(part.entity_name.as_deref().unwrap_or(DEFAULT))
+    };
+    json!({
+        "user": name_of("user"),
+        "client_id": name_of("client-id"),
+        "ip": name_of("ip"),
+        "quota": quota,
+        "value": value.map(json_number),
+    })
+}
+
+/// Converts a rate to JSON, without a fraction if it is whole.
+fn json_number(value: f64) -> Value {
+    let whole = value as i64;
+    if value == whole as f64 { json!(whole) } else { json!(value) }
+}
+
+/// Parses `QUOTA=NUMBER`. The number may have a unit, as in `1MiB/s`.
+fn parse_quota(text: &str) -> Result<OpData, String> {
+    let (key, value) = text.split_once('=').ok_or("expected QUOTA=NUMBER")?;
+    let number = plain_value(key.trim(), value.trim().trim_end_matches("/s"))?;
+    let value = number.parse().map_err(|_| format!("'{value}' is not a number"))?;
+    Ok(OpData { key: Str::from(key.trim()), value, remove: false })
 }

@@ -10,7 +10,8 @@ use alluvium_protocol::messages::{
 use alluvium_security::lockout::{Administrator, Change, Rules};
 use replication::metadata::access::{Entity, Part, Quota};
 
-use crate::{commands::acl, connection::settings::Settings};
+use super::{all_acls, check::authorizer};
+use crate::connection::settings::Settings;
 
 pub(crate) const QUESTION: &str = "Continue, although access may be lost?";
 
@@ -32,11 +33,11 @@ pub(crate) async fn preview(settings: &Settings, client: &Client, changes: &[Cha
         rules.users = response.results.iter().map(|result| result.user.to_string()).collect();
     }
     if (changes_acls || changes_users)
-        && let Ok(acls) = acl::all(client).await
+        && let Ok(acls) = all_acls(client).await
     {
         rules.acls = acls;
         // Whoever may not read the brokers' settings is not a super user.
-        rules.authorizer = Some(acl::authorizer(client).await.unwrap_or_default());
+        rules.authorizer = Some(authorizer(client).await.unwrap_or_default());
     }
 
     let lockouts = rules.lockouts(&administrator(settings), changes);
@@ -73,7 +74,8 @@ pub(crate) fn entity(parts: &[EntityData]) -> Entity {
     Entity { user: part("user"), client: part("client-id"), ip: part("ip") }
 }
 
-/// Leaves out the quotas with an unknown name, which the broker rejects.
+/// The changes that an AlterClientQuotas entry makes. Leaves out the quotas with an unknown name, which the broker
+/// rejects.
 pub(crate) fn quota_changes(alteration: &QuotaAlteration) -> Vec<Change> {
     let mut changes = Vec::new();
     for operation in &alteration.ops {
