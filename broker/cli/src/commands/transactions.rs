@@ -108,19 +108,24 @@ async fn list(client: &Client, command: &'static str, arguments: &ListArgs) -> R
         Column::right("COORDINATOR", "coordinator"),
     ];
     let mut report = Report::new(command, &columns);
+
     let state_filters = if arguments.unfinished { OPEN.map(Str::from_static).into() } else { Vec::new() };
     let request = ListTransactionsRequest { state_filters, ..Default::default() };
     let (responses, failures) =
-        client.request_all_brokers(&request, "transactions", |it| it.error_code).await?;
+        client.request_all_brokers(&request, "transactions", |response| response.error_code).await?;
     for failure in failures {
         report.fail(failure);
     }
-    let listed = responses.iter().flat_map(|(node, response)| {
-        response.transaction_states.iter().map(move |it| (&*it.transactional_id, (it, node)))
-    });
-    let by_id: BTreeMap<_, _> = listed.collect();
+
+    let mut by_id = BTreeMap::new();
+    for (node, response) in &responses {
+        for transaction in &response.transaction_states {
+            by_id.insert(&*transaction.transactional_id, (transaction, node));
+        }
+    }
+
     for (id, (transaction, node)) in by_id {
-        if arguments.ids.is_empty() || arguments.ids.iter().any(|text| matches_pattern(text, id)) {
+        if arguments.ids.is_empty() || arguments.ids.iter().any(|pattern| matches_pattern(pattern, id)) {
             report.row(json!({
                 "transactional_id": id,
                 "state": &*transaction.transaction_state,
@@ -130,42 +135,6 @@ async fn list(client: &Client, command: &'static str, arguments: &ListArgs) -> R
         }
     }
     Ok(report)
-}
-
-async fn description(client: &Client, id: &str) -> Result<TransactionDescription, Failure> {
-    let request = DescribeTransactionsRequest { transactional_ids: vec![Str::from(id)] };
-    let response = client.request_txn_coordinator(id, &request, |it| {
-        it.transaction_states.first().map_or(ErrorCode::UnknownServerError.number(), |first| first.error_code)
-    });
-    Ok(response.await?.transaction_states.swap_remove(0))
-}
-
-/// Describes each distinct transactional ID. Errors are added to `report`.
-async fn descriptions(client: &Client, ids: &[String], report: &mut Report) -> Vec<TransactionDescription> {
-    // Skip the lookup if the transaction state topic does not exist: FindCoordinator would create it and irreversibly
-    // raise a feature level.
-    let is_unused = client.metadata(Some(&[TRANSACTION_STATE.into()])).await.is_ok_and(|metadata| {
-        metadata.topics.iter().any(|it| it.error_code == ErrorCode::UnknownTopicOrPartition.number())
-    });
-    let mut described = Vec::new();
-    let distinct_ids: BTreeSet<_> = ids.iter().collect();
-    for id in distinct_ids {
-        if is_unused {
-            let code = ErrorCode::TransactionalIdNotFound.number();
-            report.fail(kafka_failure(code, id, &format!("transactional id '{id}'"), None));
-            continue;
-        }
-        match description(client, id).await {
-            Ok(transaction) => described.push(transaction),
-            Err(failure) => report.fail(failure),
-        }
-    }
-    described
-}
-
-fn partitions(transaction: &TransactionDescription) -> Vec<String> {
-    let topics = transaction.topics.iter();
-    topics.flat_map(|it| it.partitions.iter().map(|index| format!("{}-{index}", it.topic))).collect()
 }
 
 async fn describe(context: &Context, client: &Client, command: &'static str, ids: &[String]) -> Report {
@@ -179,37 +148,22 @@ async fn describe(context: &Context, client: &Client, command: &'static str, ids
         Column::left("PARTITIONS", "partitions"),
     ];
     let mut report = Report::new(command, &columns);
-    for transaction in descriptions(client, ids, &mut report).await {
+
+    for transaction in describe_each(client, ids, &mut report).await {
         let is_open = OPEN.contains(&&*transaction.transaction_state);
-        let begun_ms = Some(transaction.transaction_start_time_ms).filter(|ms| is_open && *ms >= 0);
+        let start_ms = transaction.transaction_start_time_ms;
+        let open_ms = (is_open && start_ms >= 0).then(|| (context.clock.now_ms() - start_ms).max(0));
         report.row(json!({
             "transactional_id": &*transaction.transactional_id,
             "state": &*transaction.transaction_state,
             "producer_id": transaction.producer_id,
             "producer_epoch": transaction.producer_epoch,
-            "open_ms": begun_ms.map(|ms| (context.clock.now_ms() - ms).max(0)),
+            "open_ms": open_ms,
             "timeout_ms": transaction.transaction_timeout_ms,
-            "partitions": partitions(&transaction),
+            "partitions": partition_names(&transaction),
         }));
     }
     report
-}
-
-/// Aborts a transaction by fencing its producer with InitProducerId. Returns false if the transaction has ended since
-/// `shown` was fetched, e.g. during the confirmation prompt.
-async fn fence(client: &Client, shown: &TransactionDescription) -> Result<bool, Failure> {
-    let id = &shown.transactional_id;
-    let now = description(client, id).await?;
-    if *now.transaction_state != *ONGOING || now.transaction_start_time_ms != shown.transaction_start_time_ms
-    {
-        return Ok(false);
-    }
-    let request = InitProducerIdRequest {
-        transactional_id: Some(id.clone()),
-        transaction_timeout_ms: now.transaction_timeout_ms,
-        ..Default::default()
-    };
-    client.request_txn_coordinator(id, &request, |it| it.error_code).await.map(|_| true)
 }
 
 async fn abort(client: &Client, command: &'static str, arguments: &AbortArgs) -> Result<Report, Failure> {
@@ -220,13 +174,17 @@ async fn abort(client: &Client, command: &'static str, arguments: &AbortArgs) ->
         Column::left("RESULT", "result"),
     ];
     let mut report = Report::new(command, &columns);
-    let described = descriptions(client, &arguments.ids, &mut report).await;
-    let is_ongoing = |it: &&TransactionDescription| *it.transaction_state == *ONGOING;
-    let ongoing = described.iter().filter(is_ongoing);
-    let ongoing = ongoing.map(|it| format!("{}, in {}", it.transactional_id, partitions(it).join(", ")));
-    let should_apply = arguments.consent.allows("Abort", ongoing.collect(), "transaction").await?;
-    for transaction in &described {
-        let result = if !is_ongoing(&transaction) {
+    let transactions = describe_each(client, &arguments.ids, &mut report).await;
+
+    let mut preview = Vec::new();
+    for transaction in transactions.iter().filter(|transaction| is_ongoing(transaction)) {
+        let partitions = partition_names(transaction).join(", ");
+        preview.push(format!("{}, in {partitions}", transaction.transactional_id));
+    }
+    let should_apply = arguments.consent.allows("Abort", preview, "transaction").await?;
+
+    for transaction in &transactions {
+        let result = if !is_ongoing(transaction) {
             "not ongoing"
         } else if !should_apply {
             "would be aborted"
@@ -243,9 +201,78 @@ async fn abort(client: &Client, command: &'static str, arguments: &AbortArgs) ->
         report.row(json!({
             "transactional_id": &*transaction.transactional_id,
             "producer_id": transaction.producer_id,
-            "partitions": partitions(transaction),
+            "partitions": partition_names(transaction),
             "result": result,
         }));
     }
     Ok(report)
+}
+
+/// Aborts a transaction by fencing its producer with InitProducerId. Returns false if the transaction has ended since
+/// `shown` was fetched, e.g. during the confirmation prompt.
+async fn fence(client: &Client, shown: &TransactionDescription) -> Result<bool, Failure> {
+    let id = &shown.transactional_id;
+    let current = describe_one(client, id).await?;
+    if !is_ongoing(&current) || current.transaction_start_time_ms != shown.transaction_start_time_ms {
+        return Ok(false);
+    }
+
+    let request = InitProducerIdRequest {
+        transactional_id: Some(id.clone()),
+        transaction_timeout_ms: current.transaction_timeout_ms,
+        ..Default::default()
+    };
+    client.request_txn_coordinator(id, &request, |response| response.error_code).await?;
+    Ok(true)
+}
+
+/// Describes each distinct transactional ID. Errors are added to `report`.
+async fn describe_each(client: &Client, ids: &[String], report: &mut Report) -> Vec<TransactionDescription> {
+    // Skip the lookup if the transaction state topic does not exist: FindCoordinator would create it and irreversibly
+    // raise a feature level.
+    let is_unused = lacks_state_topic(client).await;
+
+    let mut transactions = Vec::new();
+    let distinct_ids: BTreeSet<_> = ids.iter().collect();
+    for id in distinct_ids {
+        if is_unused {
+            let code = ErrorCode::TransactionalIdNotFound.number();
+            report.fail(kafka_failure(code, id, &format!("transactional id '{id}'"), None));
+            continue;
+        }
+
+        match describe_one(client, id).await {
+            Ok(transaction) => transactions.push(transaction),
+            Err(failure) => report.fail(failure),
+        }
+    }
+    transactions
+}
+
+async fn lacks_state_topic(client: &Client) -> bool {
+    let Ok(metadata) = client.metadata(Some(&[TRANSACTION_STATE.into()])).await else { return false };
+    metadata.topics.iter().any(|topic| topic.error_code == ErrorCode::UnknownTopicOrPartition.number())
+}
+
+async fn describe_one(client: &Client, id: &str) -> Result<TransactionDescription, Failure> {
+    let request = DescribeTransactionsRequest { transactional_ids: vec![Str::from(id)] };
+    let response =
+        client.request_txn_coordinator(id, &request, |response| match response.transaction_states.first() {
+            Some(transaction) => transaction.error_code,
+            None => ErrorCode::UnknownServerError.number(),
+        });
+    Ok(response.await?.transaction_states.swap_remove(0))
+}
+
+fn is_ongoing(transaction: &TransactionDescription) -> bool {
+    *transaction.transaction_state == *ONGOING
+}
+
+/// The `topic-index` names of the partitions in a transaction.
+fn partition_names(transaction: &TransactionDescription) -> Vec<String> {
+    let mut names = Vec::new();
+    for topic in &transaction.topics {
+        names.extend(topic.partitions.iter().map(|index| format!("{}-{index}", topic.topic)));
+    }
+    names
 }
