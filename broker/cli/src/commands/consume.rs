@@ -1,5 +1,6 @@
 //! `alluvium consume`: prints records from an offset or time range, or as a member of a group.
 
+mod group;
 mod shared;
 
 use std::{
@@ -9,11 +10,9 @@ use std::{
 };
 
 use alluvium_client::{
-    BACKOFF, Client, TopicPartition,
-    connection::kafka_failure,
-    consumer::{FetchOptions, Fetched, Fetcher, TIMEOUT},
+    Client, TopicPartition,
+    consumer::{FetchOptions, Fetched, Fetcher},
     failure::{Exit, Failure, exit_of},
-    group_member::GroupMember,
     position::Position,
 };
 use alluvium_formats::{
@@ -26,6 +25,7 @@ use alluvium_schemas::Notes;
 use clap::Args;
 use tokio::time::Instant;
 
+use self::group::Membership;
 use crate::{
     Context,
     commands::{schema::codecs::Decoding, topic::resolve_topics},
@@ -34,8 +34,8 @@ use crate::{
     records::record_output::{PrintArgs, Sink, schema_of},
     terminal::{
         error::CommandError,
-        notice::{note, waiting_for, warn},
-        output::{Terminal, count_of},
+        notice::{note, warn},
+        output::Terminal,
     },
 };
 
@@ -95,12 +95,13 @@ pub(crate) struct ConsumeArgs {
     isolation: String,
 }
 
-/// How often a group's progress is committed.
-const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The log start offset and the end offset of each partition.
+type Watermarks = BTreeMap<TopicPartition, (i64, i64)>;
 
 pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exit, CommandError> {
     let spec = spec_of(context, &arguments)?;
     let format = arguments.print.format()?;
+
     let client = Client::connect(&context.settings).await?;
     let (mut names, missing) = resolve_topics(&client, &arguments.topics).await?;
     if let Some(failure) = missing.into_iter().next() {
@@ -108,70 +109,51 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     }
     names.sort();
     let partitions = select_partitions(&client, &names, &arguments.partitions).await?;
+
     let mut watermarks = BTreeMap::new();
     let mut offline = Vec::new();
     for (partition, response) in client.each_watermarks(&partitions).await? {
         match response {
-            Ok(limits) => drop(watermarks.insert(partition, limits)),
+            Ok(limits) => {
+                watermarks.insert(partition, limits);
+            }
             Err(failure) => offline.push((partition, failure)),
         }
     }
-    if let (true, Some((_, failure))) = (watermarks.is_empty(), offline.first()) {
+    if watermarks.is_empty()
+        && let Some((_, failure)) = offline.first()
+    {
         return Err(failure.clone().into());
     }
-    let mut starts = client.resolve(spec.from, &watermarks).await?;
-    let times = match &arguments.group {
-        None => spec.times(),
-        // A committed offset marks all earlier records as consumed. A group must therefore read a contiguous range, and
-        // cannot filter by timestamp.
-        Some(_) => (None, None),
-    };
-    let mut stops = match (spec.to, arguments.exit, times) {
-        (None, false, _) => None,
-        // Timestamps may be out of order, so scan to the end of the log for records in the time range.
-        (_, _, (_, Some(_))) => Some(client.resolve(Bound::End, &watermarks).await?),
-        (to, _, _) => Some(client.resolve(to.unwrap_or(Bound::End), &watermarks).await?),
-    };
-    for (partition, (log_start, log_end)) in &watermarks {
-        if let Some(start) = starts.get_mut(partition) {
-            *start = (*start).clamp(*log_start, *log_end);
-        }
-        // A bounded read never goes past the partition's current end offset.
-        if let Some(stop) = stops.as_mut().and_then(|stops| stops.get_mut(partition)) {
-            *stop = (*stop).min(*log_end);
+
+    // A committed offset marks all earlier records as consumed. A group must therefore read a contiguous range, and
+    // cannot filter by timestamp.
+    let is_group = arguments.group.is_some();
+    let times = if is_group { TimeRange::default() } else { TimeRange::of(&spec) };
+    let starts = start_offsets(&client, spec.from, &watermarks).await?;
+    let stops = stop_offsets(&client, &spec, arguments.exit, times, &watermarks).await?;
+    let is_bounded = stops.is_some();
+    if let Bound::Offset(offset) = spec.from {
+        note_deleted_records(offset, &watermarks);
+        if is_bounded || !is_group {
+            require_offset_reached(offset, &names, &watermarks)?;
         }
     }
-    if let Bound::Offset(offset) = spec.from
-        && let Some((partition, (start, _))) = watermarks.iter().find(|(_, (start, _))| offset < *start)
-    {
-        note(format!("{partition} begins at offset {start}: earlier records have been deleted"));
-    }
-    if let Bound::Offset(offset) = spec.from
-        && (stops.is_some() || arguments.group.is_none())
-        && watermarks.values().all(|(_, end)| offset > *end)
-    {
-        let name = names.join(", ");
-        let message = format!("no partition of {name} has reached offset {offset} yet");
-        let hint = match timestamp_hint(offset) {
-            Some(time) => format!("-o {time}"),
-            None => "alluvium topic offsets TOPIC".to_owned(),
-        };
-        return Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint).into());
-    }
+
     let decoding =
         if arguments.print.decode { Some(Decoding::connect(context, &arguments.urls).await?) } else { None };
     let topic_width = names.iter().map(|name| name.len()).max().unwrap_or(0);
     let sink = arguments.print.open("consume", format, topic_width, &context.terminal)?;
     let mut reading = ConsumeState {
-        holds_rows: sink.is_table() && stops.is_some() && times.1.is_none() && arguments.group.is_none(),
+        holds_rows: sink.is_table() && is_bounded && times.until.is_none() && !is_group,
         may_suggest_decoding: !arguments.print.decode
             && !arguments.print.hex
             && (sink.is_table() || context.terminal.stdout_is_terminal),
         sink,
         decoding,
         terminal: &context.terminal,
-        from_offset: match (spec.from, &arguments.group) {
-            (Bound::Offset(offset), None) => offset,
+        from_offset: match spec.from {
+            Bound::Offset(offset) if !is_group => offset,
             _ => 0,
         },
         times,
@@ -185,37 +167,30 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     for (partition, failure) in offline {
         reading.skip_offline(&partition, failure);
     }
+
+    if let Some(group) = &arguments.share_group {
+        return shared::consume(&client, group, &names, &arguments, reading).await;
+    }
+
+    // If records are about to arrive, a table's header waits for their widths.
+    let has_backlog =
+        watermarks.iter().any(|(partition, (_, end))| starts.get(partition).is_some_and(|start| start < end));
+    let delays_header = reading.sink.is_table() && has_backlog && (is_bounded || !is_group);
+    if !delays_header {
+        reading.sink.flush()?;
+    }
+
     let options = FetchOptions {
         read_committed: arguments.isolation == "read_committed",
         skip_unavailable: true,
         follow_truncation: true,
         ..Default::default()
     };
-    if let Some(group) = &arguments.share_group {
-        return shared::consume(&client, group, &names, &arguments, reading).await;
-    }
-    // If records are about to arrive, a table's header waits for their widths.
-    let has_backlog =
-        watermarks.iter().any(|(partition, (_, end))| starts.get(partition).is_some_and(|it| it < end));
-    if !(reading.sink.is_table() && has_backlog && (arguments.group.is_none() || reading.stops.is_some())) {
-        reading.sink.flush()?;
-    }
     match &arguments.group {
         None => consume_partitions(client, reading, starts, options).await,
         Some(group) => {
-            let membership = Membership {
-                member: GroupMember::new(Arc::clone(&client), group, names),
-                client,
-                group,
-                starts,
-                options,
-                commits: !arguments.no_commit,
-                committed: BTreeMap::new(),
-                printed: BTreeMap::new(),
-                unreachable_since: None,
-                ignores_offset: arguments.offset.is_some(),
-            };
-            consume_group(membership, reading).await
+            let membership = Membership::new(client, group, names, starts, options, &arguments);
+            group::consume(membership, reading).await
         }
     }
 }
@@ -227,7 +202,7 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
         _ => return Ok(OffsetSpec { from: Bound::Start, to: None }),
     };
     let spec = parse_range(context, text)?;
-    if arguments.group.is_some() && spec.times().1.is_some() {
+    if arguments.group.is_some() && TimeRange::of(&spec).until.is_some() {
         note(format!(
             "--offset {text}: a group reads a contiguous offset range, from the first record in the time range up to \
              the first one after it"
@@ -269,6 +244,86 @@ pub(crate) async fn select_partitions(
     Ok(partitions)
 }
 
+/// Resolves the start of the range to an offset within each partition's log.
+async fn start_offsets(
+    client: &Client,
+    from: Bound,
+    watermarks: &Watermarks,
+) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
+    let mut starts = client.resolve(from, watermarks).await?;
+    for (partition, &(log_start, log_end)) in watermarks {
+        if let Some(start) = starts.get_mut(partition) {
+            *start = (*start).clamp(log_start, log_end);
+        }
+    }
+    Ok(starts)
+}
+
+/// The exclusive stop offset of each partition, or `None` for an unbounded read.
+async fn stop_offsets(
+    client: &Client,
+    spec: &OffsetSpec,
+    exits_at_end: bool,
+    times: TimeRange,
+    watermarks: &Watermarks,
+) -> Result<Option<BTreeMap<TopicPartition, i64>>, Failure> {
+    if spec.to.is_none() && !exits_at_end {
+        return Ok(None);
+    }
+
+    // Timestamps may be out of order, so a time range is read to the end of the log.
+    let bound = if times.until.is_some() { Bound::End } else { spec.to.unwrap_or(Bound::End) };
+    let mut stops = client.resolve(bound, watermarks).await?;
+
+    // A bounded read never goes past the partition's current end offset.
+    for (partition, &(_, log_end)) in watermarks {
+        if let Some(stop) = stops.get_mut(partition) {
+            *stop = (*stop).min(log_end);
+        }
+    }
+    Ok(Some(stops))
+}
+
+fn note_deleted_records(offset: i64, watermarks: &Watermarks) {
+    if let Some((partition, (start, _))) = watermarks.iter().find(|(_, (start, _))| offset < *start) {
+        note(format!("{partition} begins at offset {start}: earlier records have been deleted"));
+    }
+}
+
+/// Fails if `offset` is beyond the end of every partition.
+fn require_offset_reached(offset: i64, topics: &[Arc<str>], watermarks: &Watermarks) -> Result<(), Failure> {
+    if watermarks.values().any(|(_, end)| offset <= *end) {
+        return Ok(());
+    }
+
+    let name = topics.join(", ");
+    let message = format!("no partition of {name} has reached offset {offset} yet");
+    let hint = match timestamp_hint(offset) {
+        Some(time) => format!("-o {time}"),
+        None => "alluvium topic offsets TOPIC".to_owned(),
+    };
+    Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint))
+}
+
+/// A filter on timestamps, in milliseconds.
+#[derive(Clone, Copy, Default)]
+struct TimeRange {
+    from: Option<i64>,
+    /// Exclusive.
+    until: Option<i64>,
+}
+
+impl TimeRange {
+    fn of(spec: &OffsetSpec) -> Self {
+        let (from, until) = spec.times();
+        Self { from, until }
+    }
+
+    fn contains(self, timestamp: i64) -> bool {
+        self.from.is_none_or(|from| timestamp >= from) && self.until.is_none_or(|until| timestamp < until)
+    }
+}
+
 /// The output sink, limits and progress of a `consume` run.
 struct ConsumeState<'a> {
     sink: Sink<'a>,
@@ -280,8 +335,7 @@ struct ConsumeState<'a> {
     /// The lowest offset to output. If the requested start offset is beyond a partition's end, fetching starts at that
     /// end instead. Fetches may then return records below this offset, and those records are skipped.
     from_offset: i64,
-    /// Timestamp filter: (inclusive start, exclusive end).
-    times: (Option<i64>, Option<i64>),
+    times: TimeRange,
     /// When the last record was printed; `None` once the user has been told that the scan is still running.
     silent_since: Option<Instant>,
     /// Records left before the `--num` limit.
@@ -319,7 +373,8 @@ impl ConsumeState<'_> {
                 record.topic
             ));
         }
-        match self.decoding.as_mut().map(|it| it.decode(record)) {
+
+        match self.decoding.as_mut().map(|decoding| decoding.decode(record)) {
             Some((decoded, notes)) => self.sink.record(&decoded, &notes),
             None => self.sink.record(record, &Notes::default()),
         }
@@ -339,6 +394,7 @@ impl ConsumeState<'_> {
             self.rewind(&fetched.partition, fetched.position_at(fetched.next_offset));
             return Ok(());
         }
+
         let stop = self.stop_of(&fetched.partition);
         for record in &fetched.records {
             if self.left == Some(0) || stop.is_some_and(|stop| record.offset >= stop) {
@@ -354,13 +410,15 @@ impl ConsumeState<'_> {
                 *left -= 1;
             }
         }
+
         if self.left != Some(0) {
             let reached = stop.map_or(fetched.next_offset, |stop| fetched.next_offset.min(stop));
             if self.positions.get(&fetched.partition).is_none_or(|position| position.offset < reached) {
                 self.positions.insert(fetched.partition.clone(), fetched.position_at(reached));
             }
         }
-        if self.times.1.is_some()
+
+        if self.times.until.is_some()
             && self.silent_since.is_some_and(|since| since.elapsed() >= SCAN_NOTICE_DELAY)
             && !self.is_done()
         {
@@ -385,10 +443,7 @@ impl ConsumeState<'_> {
     }
 
     fn wants(&self, record: &ConsumedRecord) -> bool {
-        let (from, to) = self.times;
-        record.offset >= self.from_offset
-            && from.is_none_or(|from| record.timestamp >= from)
-            && to.is_none_or(|to| record.timestamp < to)
+        record.offset >= self.from_offset && self.times.contains(record.timestamp)
     }
 
     /// Reports an offline partition and continues with the others. A read that has stop offsets does not wait for the
@@ -398,6 +453,7 @@ impl ConsumeState<'_> {
         if !self.offline.insert(partition.clone()) {
             return;
         }
+
         let message = format!("{}; continuing with the other partitions", failure.message);
         let failure = failure.with_message(message);
         match (&self.stops, &mut self.sink) {
@@ -462,6 +518,7 @@ async fn consume_partitions(
     if reading.is_done() {
         return reading.finish(Exit::Success);
     }
+
     let mut fetcher = Fetcher::resume(client, reading.open(), options);
     let mut interrupt = std::pin::pin!(interrupted());
     loop {
@@ -481,218 +538,5 @@ async fn consume_partitions(
             },
             () = &mut interrupt => return reading.finish(Exit::Interrupted),
         }
-    }
-}
-
-/// Consumes as a group member. On exit, including errors and interrupts, commits the printed records and leaves the
-/// group.
-async fn consume_group(
-    mut membership: Membership<'_>,
-    mut reading: ConsumeState<'_>,
-) -> Result<Exit, CommandError> {
-    let ended = tokio::select! {
-        ended = membership.read(&mut reading) => ended,
-        () = interrupted() => Ok(Exit::Interrupted),
-    };
-    let committed = match ended {
-        // Do not commit: the last records may not have reached the process reading stdout.
-        Err(CommandError::OutputClosed | CommandError::Output(_)) => Ok(true),
-        _ => membership.commit(&reading.positions).await,
-    };
-    let group = membership.group;
-    membership.member.leave().await;
-    match (ended, committed) {
-        (Ok(exit), Ok(true)) => reading.finish(exit),
-        (Ok(_), Ok(false)) => {
-            let what = format!("group '{group}': the last records were not committed");
-            reading.fail(kafka_failure(ErrorCode::RebalanceInProgress.number(), group, &what, None))
-        }
-        (Err(CommandError::Failure(failure)), _) | (Ok(_), Err(failure)) => reading.fail(failure),
-        (Err(error), _) => Err(error),
-    }
-}
-
-/// Group membership and per-partition offsets for `consume --group`.
-struct Membership<'a> {
-    client: Arc<Client>,
-    group: &'a str,
-    member: GroupMember,
-    /// Start offsets for partitions without a committed offset.
-    starts: BTreeMap<TopicPartition, i64>,
-    options: FetchOptions,
-    /// False with `--no-commit`.
-    commits: bool,
-    /// The group's committed offsets, as last seen by this member.
-    committed: BTreeMap<TopicPartition, i64>,
-    /// The offset after the last printed record of each partition; without `commits`, also of those no longer owned.
-    printed: BTreeMap<TopicPartition, Position>,
-    /// Start of the current outage, if no broker is reachable.
-    unreachable_since: Option<Instant>,
-    /// True if `--offset` was given and the user has not yet been warned that committed offsets override it.
-    ignores_offset: bool,
-}
-
-/// The start offset of each readable partition, and the errors of offline partitions.
-type StartPositions = (BTreeMap<TopicPartition, Position>, Vec<(TopicPartition, Failure)>);
-
-impl Membership<'_> {
-    /// Joins the group and consumes, rejoining after each rebalance, until all requested records are printed.
-    /// Cancel-safe.
-    async fn read(&mut self, reading: &mut ConsumeState<'_>) -> Result<Exit, CommandError> {
-        loop {
-            let others = format!(
-                "group '{}': other members are rejoining, or the coordinator is unavailable",
-                self.group
-            );
-            let owned = waiting_for(others, self.member.join()).await?;
-            // A partition that returns later begins at its committed offset, which a seek may have moved back.
-            if self.commits {
-                let kept: BTreeSet<_> = owned.iter().collect();
-                self.printed.retain(|partition, _| kept.contains(partition));
-            }
-
-            let offline;
-            (reading.positions, offline) = loop {
-                let placed = self.start_positions(&owned).await;
-                match self.tolerate_outage(placed)? {
-                    Some(placed) => break placed,
-                    None => tokio::time::sleep(BACKOFF).await,
-                }
-            };
-            for (partition, failure) in offline {
-                reading.skip_offline(&partition, failure);
-            }
-            if reading.is_done() || self.read_owned(reading).await? {
-                return Ok(Exit::Success);
-            }
-            let committed = self.commit(&reading.positions).await;
-            self.tolerate_outage(committed)?;
-            self.printed.append(&mut reading.positions.clone());
-        }
-    }
-
-    /// Turns unreachable-broker errors into `Ok(None)` for up to `TIMEOUT`, long enough for a broker to restart.
-    fn tolerate_outage<T>(&mut self, response: Result<T, Failure>) -> Result<Option<T>, Failure> {
-        match response {
-            Ok(response) => {
-                self.unreachable_since = None;
-                Ok(Some(response))
-            }
-            Err(failure) if failure.exit() == Exit::Unreachable => {
-                let since = *self.unreachable_since.get_or_insert_with(Instant::now);
-                if since.elapsed() < TIMEOUT { Ok(None) } else { Err(failure) }
-            }
-            Err(failure) => Err(failure),
-        }
-    }
-
-    /// Chooses each partition's start offset. A partition resumes after its last printed or committed record, whichever
-    /// is later. If there is no such record, `--offset` sets the start.
-    async fn start_positions(&mut self, owned: &[TopicPartition]) -> Result<StartPositions, Failure> {
-        // This waits for leaders. Only with one can the coordinator tell whether an offset is beyond a loss of records.
-        let watermarks = self.client.each_watermarks(owned).await?;
-        self.committed = self.client.committed(self.group).await?;
-        let (mut positions, mut offline) = (BTreeMap::new(), Vec::new());
-        let mut resumed = 0;
-        for (partition, limits) in watermarks {
-            let (start, end) = match limits {
-                Ok(limits) => limits,
-                Err(failure) if failure.exit() == Exit::Failed => {
-                    offline.push((partition, failure));
-                    continue;
-                }
-                Err(failure) => return Err(failure),
-            };
-            let known = self.last_position(&partition, end);
-            let fresh = self.starts.get(&partition).copied().unwrap_or(start).clamp(start, end);
-            let position = match known {
-                Some(known) if (start..=end).contains(&known.offset) => {
-                    resumed += usize::from(known.offset != fresh);
-                    known
-                }
-                Some(Position { offset: known, .. }) => {
-                    let group = self.group;
-                    // The records that have outlasted the deleted ones are unread too.
-                    let fresh = if known < start { start } else { fresh };
-                    warn(format!(
-                        "group '{group}' is at offset {known} of {partition}, outside the range {start} to {end}: resetting to {fresh}"
-                    ));
-                    Position::at(fresh)
-                }
-                None => Position::at(fresh),
-            };
-            positions.insert(partition, position);
-        }
-        if resumed > 0 && std::mem::replace(&mut self.ignores_offset, false) {
-            let group = self.group;
-            warn(format!(
-                "group '{group}' resumes from its committed offsets in {}; -o is for partitions without a commit. To \
-                 move it: alluvium group seek {group} --to PLACE",
-                count_of(resumed, "partition")
-            ));
-        }
-        self.ignores_offset = false;
-        Ok((positions, offline))
-    }
-
-    /// The later of the printed and the committed position, in a log that ends at `log_end`.
-    fn last_position(&self, partition: &TopicPartition, log_end: i64) -> Option<Position> {
-        let printed = self.printed.get(partition).copied();
-        let Some(&committed) = self.committed.get(partition) else { return printed };
-
-        // If printed records are lost, the broker has lowered the committed offset.
-        match printed {
-            Some(printed) if (committed..=log_end).contains(&printed.offset) => Some(printed),
-            _ => Some(Position::at(committed)),
-        }
-    }
-
-    /// Consumes the assigned partitions. Returns `true` when done, or `false` if the member must rejoin.
-    async fn read_owned(&mut self, reading: &mut ConsumeState<'_>) -> Result<bool, CommandError> {
-        let mut fetcher = Fetcher::resume(Arc::clone(&self.client), reading.open(), self.options);
-        let mut next_commit = Instant::now() + COMMIT_INTERVAL;
-        loop {
-            tokio::select! {
-                Some(fetched) = fetcher.next() => {
-                    let fetched = fetched?;
-                    if fetched.is_truncated {
-                        // The broker may have lowered the offset, so even the same one must be committed again.
-                        self.committed.remove(&fetched.partition);
-                    }
-                    reading.take(&fetched).await?;
-                    if reading.is_done() {
-                        return Ok(true);
-                    }
-                }
-                rejoin_needed = self.member.rejoin_needed() => {
-                    rejoin_needed?;
-                    return Ok(false);
-                }
-                () = tokio::time::sleep_until(next_commit) => {
-                    let committed = self.commit(&reading.positions).await;
-                    self.tolerate_outage(committed)?;
-                    next_commit = Instant::now() + COMMIT_INTERVAL;
-                }
-            }
-        }
-    }
-
-    /// Commits the positions that changed since the last commit. Returns `false` if the group has rebalanced without
-    /// this member.
-    async fn commit(&mut self, positions: &BTreeMap<TopicPartition, Position>) -> Result<bool, Failure> {
-        if !self.commits {
-            return Ok(true);
-        }
-        let changes: BTreeMap<TopicPartition, Position> = positions
-            .iter()
-            .filter(|(partition, position)| self.committed.get(*partition) != Some(&position.offset))
-            .map(|(partition, position)| (partition.clone(), *position))
-            .collect();
-        let taken = self.member.commit_positions(&changes).await?;
-        if taken {
-            self.committed
-                .extend(changes.into_iter().map(|(partition, position)| (partition, position.offset)));
-        }
-        Ok(taken)
     }
 }
