@@ -45,6 +45,19 @@ const MAX_RECORDS: u64 = 500;
 /// In DescribeConfigs, the source of a value that is set on the group.
 const GROUP_SOURCE: i8 = 8;
 
+/// The wait that is allowed for the response to a fetch, or to the last heartbeat.
+const RESPONSE_WAIT: Duration = WAIT.saturating_mul(10);
+/// The member epoch with which a heartbeat leaves the group.
+const LEAVE_EPOCH: i32 = -1;
+/// The acquire mode in which a fetch acquires at most `max_records`.
+const RECORD_LIMIT_MODE: i8 = 1;
+
+// Kafka's acknowledge types. A gap is an offset with no record.
+const GAP: i8 = 0;
+const ACCEPT: i8 = 1;
+const RELEASE: i8 = 2;
+const REJECT: i8 = 3;
+
 /// A share session with one broker. Closing the connection ends the session and releases its acquired records.
 struct Session {
     connection: Arc<Connection>,
@@ -60,7 +73,7 @@ struct Member<'a> {
     assigned: BTreeSet<(Uuid, i32)>,
     names: HashMap<Uuid, Arc<str>>,
     sessions: Vec<Session>,
-    /// Acknowledge type sent for each record: 1 = accept, 2 = release, 3 = reject.
+    /// Acknowledge type sent for each record.
     ack_type: i8,
     has_unconfirmed_acks: bool,
     /// Whether a broker may have records that the last poll did not return, e.g. because of throttling.
@@ -78,6 +91,7 @@ pub(super) async fn consume(
     if client.share_group_offsets(group, false).await.is_ok_and(|queues| queues.is_empty()) {
         prepare_new_group(client, group, &topics[0]).await;
     }
+
     let heartbeat = ShareGroupHeartbeatRequest {
         group_id: group.into(),
         member_id: log_store::data_directory::kafka_uuid(Uuid::new_v4()).into(),
@@ -93,22 +107,25 @@ pub(super) async fn consume(
         names: HashMap::new(),
         sessions: Vec::new(),
         ack_type: if arguments.reject {
-            3
+            REJECT
         } else if arguments.release {
-            2
+            RELEASE
         } else {
-            1
+            ACCEPT
         },
         has_unconfirmed_acks: false,
         may_have_more: false,
     };
+
     let ended = tokio::select! {
         ended = member.read(&mut reading, arguments.exit) => ended,
         () = interrupted() => Ok(Exit::Interrupted),
     };
-    member.heartbeat.member_epoch = -1;
+
+    member.heartbeat.member_epoch = LEAVE_EPOCH;
     // Leave the group. If this fails, the member's session times out instead.
-    let _ = tokio::time::timeout(10 * WAIT, member.send_heartbeat()).await;
+    let _ = tokio::time::timeout(RESPONSE_WAIT, member.send_heartbeat()).await;
+
     match ended {
         Ok(exit) => reading.finish(exit),
         Err(CommandError::Failure(failure)) => reading.fail(failure),
@@ -149,12 +166,14 @@ impl Member<'_> {
         reading: &mut ConsumeState<'_>,
         ends_when_empty: bool,
     ) -> Result<Exit, CommandError> {
-        let (mut wait, mut last_response) = (Duration::ZERO, Instant::now());
+        let mut wait = Duration::ZERO;
+        let mut last_response = Instant::now();
         while reading.left != Some(0) {
             match self.poll_brokers(reading, wait).await {
                 Ok(0) if ends_when_empty && wait == WAIT && !self.may_have_more => break,
                 Ok(count) => {
-                    (wait, last_response) = (if count == 0 { WAIT } else { Duration::ZERO }, Instant::now())
+                    wait = if count == 0 { WAIT } else { Duration::ZERO };
+                    last_response = Instant::now();
                 }
                 Err(CommandError::Failure(failure))
                     if is_recoverable(&failure) && last_response.elapsed() < TIMEOUT =>
@@ -185,9 +204,12 @@ impl Member<'_> {
         if self.assigned.is_empty() {
             tokio::time::sleep(WAIT).await;
         }
+
         let mut sessions =
             if self.sessions.is_empty() { self.connect().await? } else { std::mem::take(&mut self.sessions) };
-        let (mut count, wait) = (0, wait / sessions.len().max(1) as u32);
+        let wait = wait / sessions.len().max(1) as u32;
+
+        let mut count = 0;
         self.may_have_more = sessions.is_empty();
         for session in &mut sessions {
             count += self.take(session, reading, wait).await?;
@@ -200,23 +222,26 @@ impl Member<'_> {
         let group = &*self.heartbeat.group_id;
         let response = self
             .client
-            .request_coordinator(group, &self.heartbeat, |it| {
-                if is_retriable(it.error_code) { it.error_code } else { 0 }
+            .request_coordinator(group, &self.heartbeat, |response| {
+                if is_retriable(response.error_code) { response.error_code } else { 0 }
             })
             .await?;
         self.heartbeat.member_epoch = response.member_epoch;
         succeeded(response.error_code, &format!("group '{group}'"), response.error_message.as_deref())?;
+
         self.next_heartbeat =
             Instant::now() + Duration::from_millis(response.heartbeat_interval_ms.unsigned_abs().into());
         let assigned = response
             .assignment
-            .map(|it| it.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
+            .map(|assignment| assignment.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
         if let Some(assigned) = assigned.filter(|assigned| *assigned != self.assigned) {
-            (self.assigned, self.sessions) = (assigned, Vec::new());
+            self.assigned = assigned;
+            self.sessions.clear();
         }
         Ok(())
     }
 
+    /// Opens a session with each leader of the assigned partitions.
     async fn connect(&mut self) -> Result<Vec<Session>, Failure> {
         let mut by_leader: BTreeMap<i32, Vec<_>> = BTreeMap::new();
         for topic in self.client.metadata(Some(self.topics)).await?.topics {
@@ -228,18 +253,18 @@ impl Member<'_> {
             }
             self.names.insert(topic.topic_id, topic.name.as_deref().unwrap_or_default().into());
         }
+
         let mut sessions = Vec::new();
         for (leader, partitions) in by_leader {
-            succeeded(
-                if leader < 0 { ErrorCode::LeaderNotAvailable.number() } else { 0 },
-                "a partition",
-                None,
-            )?;
+            if leader < 0 {
+                succeeded(ErrorCode::LeaderNotAvailable.number(), "a partition", None)?;
+            }
+
             let wanted =
                 |partition_index| FetchPartition { partition_index, acknowledgement_batches: Vec::new() };
-            let topic = |it: TopicPartitions| FetchTopic {
-                topic_id: it.topic_id,
-                partitions: it.partitions.into_iter().map(wanted).collect(),
+            let topic = |assigned: TopicPartitions| FetchTopic {
+                topic_id: assigned.topic_id,
+                partitions: assigned.partitions.into_iter().map(wanted).collect(),
             };
             let connection = self.client.open_dedicated(self.client.node(leader).await?.address()).await?;
             sessions.push(Session {
@@ -251,6 +276,7 @@ impl Member<'_> {
         Ok(sessions)
     }
 
+    /// Fetches once, prints the records and acknowledges them. Returns the number of acquired offsets.
     async fn take(
         &mut self,
         session: &mut Session,
@@ -266,62 +292,80 @@ impl Member<'_> {
             min_bytes: 1,
             max_records,
             batch_size: max_records,
-            share_acquire_mode: 1,
+            share_acquire_mode: RECORD_LIMIT_MODE,
             topics: std::mem::take(&mut session.topics),
             ..Default::default()
         };
+
         let sent_at = Instant::now();
         let response = session
             .connection
-            .request_with_wait(&request, 10 * WAIT)
+            .request_with_wait(&request, RESPONSE_WAIT)
             .await
             .map_err(ConnectionError::into_failure)?;
         // More records may follow if the response was throttled or slow. A response that takes `CATCH_UP_TIMEOUT` means
         // that the broker is still scanning past delayed records.
         self.may_have_more |= response.throttle_time_ms > 0 || sent_at.elapsed() >= CATCH_UP_TIMEOUT;
+
         let item = format!("group '{}'", self.heartbeat.group_id);
         succeeded(response.error_code, &item, response.error_message.as_deref())?;
         session.epoch += 1;
-        let (mut topics, mut fetched, mut count) = (Vec::new(), Ok(()), 0);
+
+        // A partition's error is returned only after the records of the others are acknowledged.
+        let mut outcome = Ok(());
+        let mut acknowledgements = Vec::new();
+        let mut count = 0;
         for topic in response.responses {
             let mut partitions = Vec::new();
-            for response in topic.partitions {
-                fetched =
-                    fetched.and(succeeded(response.error_code, &item, response.error_message.as_deref()));
-                if !response.acquired_records.is_empty() {
-                    count += response
-                        .acquired_records
-                        .iter()
-                        .map(|it| (it.first_offset..=it.last_offset).count())
-                        .sum::<usize>();
-                    partitions.push(self.print(topic.topic_id, response, reading).await?);
+            for partition in topic.partitions {
+                outcome =
+                    outcome.and(succeeded(partition.error_code, &item, partition.error_message.as_deref()));
+                if partition.acquired_records.is_empty() {
+                    continue;
                 }
+
+                for range in &partition.acquired_records {
+                    count += (range.first_offset..=range.last_offset).count();
+                }
+                partitions.push(self.print(topic.topic_id, partition, reading).await?);
             }
-            topics.push(FetchTopic { topic_id: topic.topic_id, partitions });
+            acknowledgements.push(FetchTopic { topic_id: topic.topic_id, partitions });
         }
         reading.sink.flush()?;
+
         wait_for_throttle(response.throttle_time_ms).await;
         if count > 0 {
-            self.has_unconfirmed_acks = true;
-            let ShareFetchRequest { group_id, member_id, .. } = request;
-            let request = ShareAcknowledgeRequest {
-                group_id,
-                member_id,
-                share_session_epoch: session.epoch,
-                topics,
-                is_renew_ack: false,
-            };
-            let response =
-                session.connection.request(&request).await.map_err(ConnectionError::into_failure)?;
-            succeeded(response.error_code, &item, response.error_message.as_deref())?;
-            response
-                .responses
-                .iter()
-                .flat_map(|topic| &topic.partitions)
-                .try_for_each(|it| succeeded(it.error_code, &item, it.error_message.as_deref()))?;
-            (session.epoch, self.has_unconfirmed_acks) = (session.epoch + 1, false);
+            self.acknowledge(session, acknowledgements, &item).await?;
         }
-        Ok(fetched.map(|()| count)?)
+        outcome?;
+        Ok(count)
+    }
+
+    /// Sends the acknowledgements in `topics`. `item` names the group in a failure.
+    async fn acknowledge(
+        &mut self,
+        session: &mut Session,
+        topics: Vec<FetchTopic>,
+        item: &str,
+    ) -> Result<(), Failure> {
+        let request = ShareAcknowledgeRequest {
+            group_id: Some(self.heartbeat.group_id.clone()),
+            member_id: Some(self.heartbeat.member_id.clone()),
+            share_session_epoch: session.epoch,
+            topics,
+            is_renew_ack: false,
+        };
+
+        self.has_unconfirmed_acks = true;
+        let response = session.connection.request(&request).await.map_err(ConnectionError::into_failure)?;
+        succeeded(response.error_code, item, response.error_message.as_deref())?;
+        for partition in response.responses.iter().flat_map(|topic| &topic.partitions) {
+            succeeded(partition.error_code, item, partition.error_message.as_deref())?;
+        }
+
+        session.epoch += 1;
+        self.has_unconfirmed_acks = false;
+        Ok(())
     }
 
     /// Prints a partition's acquired records and returns the acknowledgements to send for them.
@@ -334,7 +378,7 @@ impl Member<'_> {
         let PartitionData { partition_index, records, acquired_records: ranges, .. } = response;
         let name = self.names.get(&topic).cloned().unwrap_or_default();
         let is_acquired =
-            |offset| ranges.iter().any(|it| (it.first_offset..=it.last_offset).contains(&offset));
+            |offset| ranges.iter().any(|range| (range.first_offset..=range.last_offset).contains(&offset));
         let corrupt = |reason| {
             Failure::local(
                 Exit::Failed,
@@ -344,16 +388,20 @@ impl Member<'_> {
             )
         };
         let records = pick(records.into_bytes(), &name, partition_index, is_acquired).map_err(corrupt)?;
+
         reading.prepare(&records).await?;
-        records.iter().try_for_each(|it| reading.print(it))?;
+        for record in &records {
+            reading.print(record)?;
+        }
         reading.left = reading.left.map(|left| left.saturating_sub(records.len() as u64));
-        // Acknowledge type 0 marks a gap: an offset with no record.
-        let ack_type =
-            |offset| records.binary_search_by_key(&offset, |it| it.offset).map_or(0, |_| self.ack_type);
-        let batches = ranges.iter().map(|it| AcknowledgementBatch {
-            first_offset: it.first_offset,
-            last_offset: it.last_offset,
-            acknowledge_types: (it.first_offset..=it.last_offset).map(ack_type).collect(),
+
+        let ack_type = |offset| {
+            records.binary_search_by_key(&offset, |record| record.offset).map_or(GAP, |_| self.ack_type)
+        };
+        let batches = ranges.iter().map(|range| AcknowledgementBatch {
+            first_offset: range.first_offset,
+            last_offset: range.last_offset,
+            acknowledge_types: (range.first_offset..=range.last_offset).map(ack_type).collect(),
         });
         Ok(FetchPartition { partition_index, acknowledgement_batches: batches.collect() })
     }
