@@ -128,63 +128,16 @@ pub(crate) fn positive_duration(text: &str) -> Result<Duration, &'static str> {
 }
 
 pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exit, CommandError> {
-    let mut headers = Vec::new();
-    for pair in &arguments.header {
-        let (name, value) = pair.split_once('=').ok_or_else(|| {
-            Failure::usage("--header", format!("--header {pair}: not NAME=VALUE")).hint("-H source=shop")
-        })?;
-        headers.push((Bytes::from(name.to_owned()), Some(Bytes::from(value.to_owned()))));
-    }
-    let mut reader = match (&arguments.format, arguments.jsonl) {
-        _ if arguments.table.is_table() => Reader::Table(Box::new(table::Options {
-            arguments: arguments.table.clone(),
-            null: arguments.null.clone(),
-            from_line: arguments.from_line,
-            ..Default::default()
-        })),
-        (_, true) => Reader::Json(JsonReader::default()),
-        (format, false) => {
-            let format = format.as_deref().unwrap_or("%v\\n");
-            let reader = RecordFormat::parse(format)
-                .and_then(|format| format.with_null(arguments.null.as_deref()).reader());
-            Reader::Format(
-                reader
-                    .map_err(|reason| Failure::usage("--format", format!("--format {format}: {reason}")))?,
-            )
-        }
-    };
-    if arguments.encoding.is_some() && matches!(&reader, Reader::Format(it) if it.is_binary()) {
-        return Err(Failure::usage(
-            "--encoding",
-            "--encoding cannot convert a --format with lengths or binary numbers",
-        )
-        .into());
-    }
-    if arguments.table.describes_times() && !arguments.table.is_table() {
-        warn(table::NO_TIMES);
-    }
-    if let Some(name) =
-        arguments.values.iter().find(|value| value.contains('.') && std::path::Path::new(value).is_file())
-    {
-        warn(format!(
-            "'{name}' is sent as a value, although a file has this name; -F {name} sends its contents"
-        ));
-    }
+    let headers = parse_headers(&arguments)?;
+    let mut reader = choose_reader(&arguments)?;
+    warn_of_likely_mistakes(&arguments);
+
     let from_arguments = !arguments.values.is_empty() || arguments.tombstone;
     let opened = if from_arguments { None } else { Some(open_input(&arguments)?) };
-    let usual = ProducerOptions::default();
-    let delivery_timeout = arguments.delivery_timeout.unwrap_or(usual.delivery_timeout);
-    let options =
-        ProducerOptions { acks: arguments.acks, codec: arguments.compression, delivery_timeout, ..usual };
-    let options = if from_arguments {
-        options
-    } else {
-        // Streamed input benefits from larger batches, and per-record latency does not matter.
-        ProducerOptions { batch_bytes: 64 << 10, linger: Duration::from_millis(5), ..options }
-    };
     if arguments.tx.is_some() && arguments.acks != -1 {
         return Err(Failure::usage("--tx", "--tx needs --acks all").into());
     }
+
     let encoders = arguments.schemas.encoders(context, &arguments.topic).await?;
     if let Reader::Table(options) = &mut reader {
         options.encoders = encoders.clone();
@@ -200,30 +153,34 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         record.headers.extend(headers.iter().cloned());
         encoders.encode(&mut record).map(|()| record)
     };
+
     let values = arguments
         .values
         .iter()
-        .map(|it| Some(Bytes::from(it.clone())))
+        .map(|value| Some(Bytes::from(value.clone())))
         .chain(arguments.tombstone.then_some(None));
     let given = values.zip(1..).map(|(value, number)| {
         complete(ProducedRecord { value, ..Default::default() })
             .map_err(|reason| Failure::usage("VALUE", format!("value {number}: {reason}; nothing was sent")))
     });
     let given: Vec<_> = with_stack(|| given.collect::<Result<_, _>>())?;
+
     let client = Client::connect(&context.settings).await?;
     let transaction = match &arguments.tx {
         Some(id) => Some(Transaction::begin(&client, id).await?),
         None => None,
     };
-    let options = ProducerOptions { transaction: transaction.clone(), ..options };
+    let options =
+        ProducerOptions { transaction: transaction.clone(), ..producer_options(&arguments, from_arguments) };
     let made =
         Producer::new(Arc::clone(&client), &arguments.topic, options, context.clock.timestamps()).await;
     let (producer, deliveries) = match made {
         Err(failure) if failure.error_code() == Some(ErrorCode::UnknownTopicOrPartition) => {
-            return Err(missing(&client, &arguments.topic, failure).await.into());
+            return Err(with_topic_hint(&client, &arguments.topic, failure).await.into());
         }
         made => made?,
     };
+
     let produced = match opened {
         None => produce_values(context, &arguments, producer, deliveries, given).await,
         Some(text) => {
@@ -234,6 +191,7 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
             produce_stream(context, &arguments, producer, deliveries, input).await
         }
     };
+
     if let Some(transaction) = transaction {
         let is_whole = matches!(produced, Ok(Exit::Success));
         transaction.end(&client, is_whole).await?;
@@ -244,8 +202,72 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
     produced
 }
 
+fn parse_headers(arguments: &ProduceArgs) -> Result<Vec<(Bytes, Option<Bytes>)>, Failure> {
+    let mut headers = Vec::new();
+    for pair in &arguments.header {
+        let (name, value) = pair.split_once('=').ok_or_else(|| {
+            Failure::usage("--header", format!("--header {pair}: not NAME=VALUE")).hint("-H source=shop")
+        })?;
+        headers.push((Bytes::from(name.to_owned()), Some(Bytes::from(value.to_owned()))));
+    }
+    Ok(headers)
+}
+
+/// The parser that the flags select for the input.
+fn choose_reader(arguments: &ProduceArgs) -> Result<Reader, Failure> {
+    if arguments.table.is_table() {
+        return Ok(Reader::Table(Box::new(table::Options {
+            arguments: arguments.table.clone(),
+            null: arguments.null.clone(),
+            from_line: arguments.from_line,
+            ..Default::default()
+        })));
+    }
+    if arguments.jsonl {
+        return Ok(Reader::Json(JsonReader::default()));
+    }
+
+    let format = arguments.format.as_deref().unwrap_or("%v\\n");
+    let reader = RecordFormat::parse(format)
+        .and_then(|format| format.with_null(arguments.null.as_deref()).reader())
+        .map_err(|reason| Failure::usage("--format", format!("--format {format}: {reason}")))?;
+    if arguments.encoding.is_some() && reader.is_binary() {
+        let message = "--encoding cannot convert a --format with lengths or binary numbers";
+        return Err(Failure::usage("--encoding", message));
+    }
+    Ok(Reader::Format(reader))
+}
+
+fn warn_of_likely_mistakes(arguments: &ProduceArgs) {
+    if arguments.table.describes_times() && !arguments.table.is_table() {
+        warn(table::NO_TIMES);
+    }
+    if let Some(name) =
+        arguments.values.iter().find(|value| value.contains('.') && std::path::Path::new(value).is_file())
+    {
+        warn(format!(
+            "'{name}' is sent as a value, although a file has this name; -F {name} sends its contents"
+        ));
+    }
+}
+
+fn producer_options(arguments: &ProduceArgs, from_arguments: bool) -> ProducerOptions {
+    let mut options =
+        ProducerOptions { acks: arguments.acks, codec: arguments.compression, ..Default::default() };
+    if let Some(timeout) = arguments.delivery_timeout {
+        options.delivery_timeout = timeout;
+    }
+
+    // Streamed input benefits from larger batches, and per-record latency does not matter.
+    if !from_arguments {
+        options.batch_bytes = 64 << 10;
+        options.linger = Duration::from_millis(5);
+    }
+    options
+}
+
 /// Adds a hint to an unknown-topic error: a similar existing name, if any, and the command that creates the topic.
-async fn missing(client: &Client, topic: &str, failure: Failure) -> Failure {
+async fn with_topic_hint(client: &Client, topic: &str, failure: Failure) -> Failure {
     let topics = client.metadata(None).await.map(|metadata| metadata.topics).unwrap_or_default();
     let similar = closest(topic, topics.iter().filter_map(|topic| topic.name.as_deref()));
     let create = format!("alluvium topic create {topic}");
@@ -283,6 +305,7 @@ async fn produce_values(
             Column::right("LATENCY-MS", "latency_ms"),
         ],
     );
+
     let mut interrupt = std::pin::pin!(interrupted());
     let began = Instant::now();
     // Send one record at a time, so that the reported latency excludes client-side queueing.
@@ -300,6 +323,7 @@ async fn produce_values(
                 return Ok(Exit::Interrupted);
             }
         };
+
         let Some(delivery) = delivery else { break };
         match delivery.result {
             Ok(offset) => report.row(json!({
