@@ -43,7 +43,6 @@ use alluvium_service::{
     limits::Limits,
     metrics::{self, Metrics},
     operations::{
-        mirrors::host::Host,
         monitoring::{operator::Operator, restart, shutdown},
         tier::FinalFlush,
     },
@@ -409,7 +408,7 @@ async fn serve(
 
     let operator = Operator::new(&broker, &node);
     threads.admin.runtime.spawn(operator.monitor(urls.console.clone()));
-    let mirror_thread = start_mirrors(&broker, &node)?;
+    let mirror_thread = start_mirrors(&broker)?;
     if fault_switch::FILE.get().is_some() {
         tokio::spawn(fault_switch::watch(Arc::downgrade(&node)));
     }
@@ -506,9 +505,9 @@ fn check_secure(own: &Config, node: &Node) -> anyhow::Result<()> {
     }
 }
 
-fn start_mirrors(broker: &Arc<Broker>, node: &Arc<Node>) -> anyhow::Result<RuntimeThread> {
+fn start_mirrors(broker: &Arc<Broker>) -> anyhow::Result<RuntimeThread> {
     let thread = RuntimeThread::start("mirror", READER_NICE).context("could not start the mirror thread")?;
-    alluvium_mirror::start(Host::new(broker, node), &thread.runtime);
+    alluvium_service::operations::mirrors::start_copying(broker, &thread.runtime);
     Ok(thread)
 }
 

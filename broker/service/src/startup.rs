@@ -6,47 +6,47 @@ mod peer_tls;
 use std::sync::Arc;
 
 use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
-use replication::TierOptions;
-
-pub use self::{bucket_choice::bucket_choice, peer_tls::peer_encryption};
-pub use crate::{
+pub use alluvium_service_core::{
     admin::first_user::{AdminSetup, check_secure_is_not_omitted, report_lockout},
     cluster_settings::state_settings,
     fitness::{report_listener_error, start_checks},
 };
-use crate::{
-    broker::Broker,
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
     coordinators,
     limits::Limits,
     memory::pools::{Pool, Pools},
 };
+use replication::TierOptions;
+
+pub use self::{bucket_choice::bucket_choice, peer_tls::peer_encryption};
 
 /// Lower modules come first.
 const MODULES: &[fn(&mut Broker)] = &[
-    crate::access::register,
-    crate::clients::register,
-    crate::admission::register,
-    crate::coordinators::register,
-    crate::cluster_settings::register,
-    crate::fitness::register,
-    crate::topics::register,
-    crate::keys::register,
-    crate::schemas::register,
-    crate::read::survivors::register,
-    crate::groups::register,
-    crate::transactions::register,
-    crate::append::register,
-    crate::admin::register,
-    crate::queues::register,
-    crate::mirrors::register,
-    crate::tier::register,
-    crate::undelete::register,
-    crate::jobs::register,
-    crate::amqp::register,
-    crate::sqs::register,
-    crate::mqtt::register,
-    crate::monitoring::register,
-    crate::preview::register,
+    alluvium_service_core::access::register,
+    alluvium_service_core::clients::register,
+    alluvium_service_core::admission::register,
+    alluvium_service_core::coordinators::register,
+    alluvium_service_core::cluster_settings::register,
+    alluvium_service_core::fitness::register,
+    alluvium_service_core::topics::register,
+    alluvium_service_core::keys::register,
+    alluvium_service_core::schemas::register,
+    alluvium_service_core::read::survivors::register,
+    alluvium_service_core::groups::register,
+    alluvium_service_core::transactions::register,
+    alluvium_service_core::append::register,
+    alluvium_service_core::admin::register,
+    alluvium_service_queues::queues::register,
+    alluvium_service_mirrors::register,
+    alluvium_service_operator::tier::register,
+    alluvium_service_operator::undelete::register,
+    alluvium_service_queues::jobs::register,
+    alluvium_service_amqp::register,
+    alluvium_service_sqs::register,
+    alluvium_service_mqtt::register,
+    alluvium_service_operator::monitoring::register,
+    alluvium_service_operator::preview::register,
 ];
 
 /// `None` without `remote.log.storage.url`. The bucket is not contacted yet.
@@ -62,7 +62,7 @@ pub fn tier_options(config: &Config, limits: &Limits) -> Result<Option<TierOptio
         cache_bytes: pools.limit(Pool::RemoteCache),
         upload_bytes: pools.limit(Pool::RemoteUploads),
         group_topic: CONSUMER_OFFSETS,
-        redact_mirror: crate::mirrors::api::redact_mirror,
+        redact_mirror: alluvium_service_mirrors::api::redact_mirror,
     }))
 }
 

@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex};
 
 use alluvium_config::Config;
+use alluvium_service_core::{limits::Limits, lock};
 use replication::{
     BucketChoice, TierOptions,
     metadata::{Configs, MetadataImage},
 };
 
 use super::tier_options;
-use crate::{limits::Limits, lock};
 
 pub fn bucket_choice(own: &Config, limits: &Limits) -> Arc<dyn BucketChoice> {
     Arc::new(Choice { own: own.clone(), limits: *limits, adopted: Mutex::default() })

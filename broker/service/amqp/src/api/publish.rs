@@ -1,0 +1,214 @@
+//! Publishes messages.
+
+use std::sync::Arc;
+
+use alluvium_formats::amqp::{message::Message, table::Value};
+use alluvium_service_core::{
+    access::{byte_rate, caps::bytes::Reservation},
+    append::{Durability, batcher::Ticket},
+    broker::BrokerInternals,
+    error::ServiceError,
+    memory::Share,
+    schemas::validation::check_records,
+};
+use alluvium_service_queues::queues::drops::{self, DropReason};
+use futures_util::FutureExt;
+use replication::metadata::access::Quota;
+
+use super::{
+    AmqpError,
+    ReplyCode::{AccessRefused, PreconditionFailed},
+    Session,
+    access::{Operation, require_exchange, require_not_denied, require_queue, require_user},
+};
+use crate::{
+    Amqp,
+    arguments::{DELAYED, MAX_TTL_MS},
+    authors::HopState,
+    caps,
+    changes::not_found,
+    copies::{self, Demand, Marks},
+    replies,
+    routing::{Routed, behind_blocked_routes, route},
+    topology::{Name, Queue, Topology},
+};
+
+/// A message on its way into its queues.
+pub struct Publication {
+    pub is_routed: bool,
+    /// The queues that get no copy, if the message has met a suspended route.
+    missed: Option<Vec<Arc<Queue>>>,
+    tickets: Vec<Ticket>,
+    _copies: Option<Share>,
+    /// False if a queue gets no copy, because its route is blocked or its creator has reached its cap.
+    is_admitted: bool,
+    _reservations: Vec<Reservation>,
+}
+
+impl Publication {
+    /// Whether every copy is committed, or `None` while one is open. `Ok(false)` means that a queue has not taken it.
+    pub fn result(&self) -> Option<Result<bool, ServiceError>> {
+        let mut results = self.tickets.iter().map(Ticket::result);
+        results.try_fold(Ok(self.is_admitted), |all, one| {
+            let one = one?;
+            Some(all.and_then(|all: bool| Ok(one? && all)))
+        })
+    }
+
+    /// Waits until there is a result, or a copy has to wait for disk space. Returns true in the second case. Cancel-safe.
+    pub async fn is_blocked(&self) -> bool {
+        for ticket in &self.tickets {
+            if ticket.is_blocked().await {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Waits until there is a result. Cancel-safe.
+    pub async fn wait(&self) {
+        for ticket in &self.tickets {
+            let _ = ticket.wait().await;
+        }
+    }
+}
+
+impl Session {
+    /// Checks a message without publishing it.
+    pub async fn check_message(&self, message: &Message) -> Result<(), AmqpError> {
+        self.check_in(&*self.topology().await?, &self.name(&message.exchange), message)
+    }
+
+    /// Call this for a finished publication whose publisher gets no nack. Counts it as a drop of each queue that was full.
+    pub fn count_overflows(&self, publication: &Publication) {
+        for ticket in publication.tickets.iter().filter(|ticket| matches!(ticket.result(), Some(Ok(false)))) {
+            drops::report_missed(&self.caller.broker, ticket.topic_id, DropReason::MaxLength);
+        }
+    }
+
+    /// Call this for a message whose publisher gets neither a nack nor a return. Fails if the message has met a suspended
+    /// route, and counts it as a drop of each queue behind that.
+    pub fn require_forwarded(&self, publication: &Publication) -> Result<(), AmqpError> {
+        let Some(missed) = &publication.missed else { return Ok(()) };
+
+        for queue in missed {
+            drops::report_missed(&self.caller.broker, queue.storage.topic_id, DropReason::RouteSuspended);
+        }
+        Err(AccessRefused.because(
+            "the message was not forwarded by a suspended route, whose user was deleted or lacks a permission: \
+             see 'alluvium queue routes --suspended'",
+        ))
+    }
+
+    /// `name` is the message's exchange.
+    fn check_in(&self, topology: &Topology, name: &Name, message: &Message) -> Result<(), AmqpError> {
+        require_user(&self.caller)?;
+        if !name.name.is_empty() {
+            require_exchange(&self.caller, Operation::Write, name)?;
+            if topology.exchange(name).ok_or_else(|| not_found("exchange", name))?.is_internal {
+                return Err(AccessRefused.because(format!("cannot publish to internal exchange {name}")));
+            }
+        }
+        let principal = &self.caller.context.principal;
+        if let Some(claimed) = message
+            .properties
+            .user_id
+            .as_ref()
+            .filter(|it| !principal.is_anonymous() && *it != principal.name())
+        {
+            let (claimed, user) = (String::from_utf8_lossy(claimed), principal.name());
+            let reason = format!("user_id property set to '{claimed}' but authenticated user was '{user}'");
+            return Err(PreconditionFailed.because(reason));
+        }
+        let is_invalid =
+            |name: &&str| message.properties.header(name).is_some_and(|it| !matches!(it, Value::Array(_)));
+        if let Some(name) = ["CC", "BCC"].into_iter().find(is_invalid) {
+            return Err(
+                PreconditionFailed.because(format!("invalid message: the header {name} must be an array"))
+            );
+        }
+        copies::expiration_ms(message).map(drop)
+    }
+
+    /// Routes a message and queues its copies, in the order of these calls. Removes its header `BCC`. `bytes` is its size,
+    /// which counts against the quota once for each copy.
+    pub async fn publish(&self, message: &mut Message, bytes: usize) -> Result<Publication, AmqpError> {
+        let (broker, topology, name) =
+            (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
+        self.check_in(&topology, &name, message)?;
+        let Routed { mut queues, bindings, state } = route(broker, &topology, &name, message, &[]);
+        let missed = (state == HopState::Blocked)
+            .then(|| behind_blocked_routes(broker, &topology, &name, message, &queues));
+        if let Some(headers) = &mut message.properties.headers {
+            headers.remove("BCC");
+        }
+        byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
+        let mut is_routed = !queues.is_empty();
+        if name.name.is_empty() {
+            // Whoever knows the name of a server-named queue or a reply address may publish to it.
+            for queue in &queues {
+                match queue.declaration.creator {
+                    Some(_) => require_not_denied(&self.caller, Operation::Write, &queue.name)?,
+                    None => require_queue(&self.caller, Operation::Write, &queue.name, None)?,
+                }
+            }
+            if let Some(address) = replies::parse_address(&message.routing_key) {
+                require_not_denied(&self.caller, Operation::Write, &self.name(replies::REPLY_QUEUE))?;
+                is_routed |= replies::send(broker, address, message).boxed().await;
+            }
+        }
+        for queue in &queues {
+            let topic = broker.partitions().topic_by_id(queue.storage.topic_id);
+            if let Some(topic) = topic.filter(|it| it.config.schemas.validates_any()) {
+                let checked = check_records(&self.caller, &topic, &[message.to_record()]).boxed().await;
+                checked.map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
+            }
+        }
+        let routed = queues.len();
+        let reservations = if name.name.is_empty() && caps::apply_to(&self.caller, &queues) {
+            self.holdings.admit_message(&self.caller, &mut queues, bytes).boxed().await
+        } else {
+            Vec::new()
+        };
+        let is_admitted = queues.len() == routed && state != HopState::Blocked;
+        let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);
+        let delay = if is_delayed { message.properties.header("x-delay") } else { None };
+        let delay_ms = delay.and_then(|it| it.as_integer().or_else(|| it.as_str()?.parse().ok()));
+        let copies = match (queues.len() > 1).then(|| Demand::of(&broker.budget, message, queues.len())) {
+            None => None,
+            Some(Demand::Usual(bytes)) => Some(self.caller.budget().charge(bytes)),
+            Some(Demand::Large(bytes)) => Some(self.caller.budget().reserve(bytes).boxed().await?),
+            Some(Demand::TooLarge(_)) => {
+                let reason = format!(
+                    "the message has too many headers to be copied to {} queues (queued.max.request.bytes)",
+                    queues.len()
+                );
+                return Err(PreconditionFailed.because(reason));
+            }
+        };
+        let tickets = copies::append(
+            broker,
+            &topology,
+            &queues,
+            message,
+            Marks { delay_ms: delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS), own_deaths: 0 },
+            Durability::OfTopic,
+        )?;
+        if is_routed { &broker.state::<Amqp>().routed } else { &broker.state::<Amqp>().unroutable }.inc();
+        broker.state::<Amqp>().exchange_rates.count([&name]);
+        if state != HopState::Open {
+            broker.state::<Amqp>().suspended.inc();
+        }
+        if !bindings.is_empty() {
+            broker.state::<Amqp>().binding_rates.count(bindings);
+        }
+        Ok(Publication {
+            is_routed,
+            missed,
+            tickets,
+            _copies: copies,
+            is_admitted,
+            _reservations: reservations,
+        })
+    }
+}

@@ -1,0 +1,210 @@
+//! Each user's caps on server-named queues, on the messages that are published to them, and on consumers.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex, Weak},
+};
+
+use alluvium_security::log_limit::LineLimit;
+use alluvium_service_core::{
+    access::{
+        AccessCheck,
+        caps::{
+            self, CachedStanding, Standing,
+            bytes::{Measurement, Meters, Reservation},
+            slots::{Slot, Slots},
+        },
+    },
+    broker::{Broker, BrokerInternals},
+    caller::Caller,
+    lock,
+};
+use alluvium_service_queues::queues::disk_use;
+use replication::metadata::access::acl::{Operation, ResourceType};
+use uuid::Uuid;
+
+use super::{
+    Amqp,
+    error::{AmqpError, ReplyCode::PreconditionFailed},
+    known_topology,
+    topology::{Destination, Name, Queue, Topology},
+};
+
+const QUEUES: Cap = Cap { what: "server-named queues", unauthorized: 100, authorized: 5_000 };
+const CONSUMERS: Cap = Cap { what: "consumers on this node", unauthorized: 500, authorized: 10_000 };
+/// What each connection of an authorized user may have in any case, so that any number of devices can share a login.
+const PER_CONNECTION: usize = 8;
+/// A queue's replica takes about a seventh of this, outside the memory pools.
+const NODE_BYTES_PER_QUEUE: usize = 512 << 10;
+/// What a message takes on disk besides its frames, if it has a batch of its own.
+const RECORD_BYTES: usize = 128;
+
+struct Cap {
+    what: &'static str,
+    unauthorized: usize,
+    authorized: usize,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    declaring: Slots,
+    consumers: Slots,
+    meters: Meters,
+    /// The topics of the server-named queues that this node has published to without an ACL.
+    addressed: Mutex<Addressed>,
+}
+
+#[derive(Default)]
+struct Addressed {
+    topics: HashSet<Uuid>,
+    sweep_at: usize,
+}
+
+/// What one connection holds.
+#[derive(Default)]
+pub(super) struct Holdings {
+    standing: CachedStanding,
+    consumers: Slots,
+    /// Up to `PER_CONNECTION` of its server-named queues. The slot lives while one is being declared.
+    queues: Mutex<Vec<(Name, Weak<Slot>)>>,
+}
+
+impl Holdings {
+    /// Keep the result for as long as the consumer.
+    pub(super) fn admit_consumer(&self, caller: &Caller) -> Result<[Slot; 2], AmqpError> {
+        let user = caller.context.principal.as_str();
+        let of_user = caller.broker.state::<Amqp>().caps.consumers.take(user);
+        let own = self.consumers.take(user);
+        self.check(caller, &CONSUMERS, of_user.earlier, || own.earlier < PER_CONNECTION)?;
+        Ok([of_user, own])
+    }
+
+    /// Keep the result until the server-named queue is declared.
+    pub(super) fn admit_queue(&self, caller: &Caller, name: &Name) -> Result<Option<Arc<Slot>>, AmqpError> {
+        if is_granted(caller, Operation::Create, name) {
+            return Ok(None);
+        }
+        let user = caller.context.principal.as_str();
+        let slot = Arc::new(caller.broker.state::<Amqp>().caps.declaring.take(user));
+        let topology = known_topology(&caller.broker);
+        let mut own = lock(&self.queues);
+        own.retain(|(name, slot)| slot.strong_count() > 0 || topology.queues.contains_key(name));
+        let has_few = own.len() < PER_CONNECTION;
+        let half_of_node = (caller.broker.limits.partitions() / 2) as usize;
+        let by_memory = caller.broker.pools.total() / NODE_BYTES_PER_QUEUE;
+        let cap = Cap { authorized: QUEUES.authorized.min(half_of_node).min(by_memory), ..QUEUES };
+        let held = slot.earlier + topology.by_creator.get(user).map_or(0, |it| it.len());
+        // A client could otherwise leave a few more behind with each new connection.
+        let is_unused =
+            |it: &&Queue| it.declaration.owner.is_none() && topology.consumer_count(&it.name) == 0;
+        let is_exempt = || has_few && created_by(&topology, user).filter(is_unused).count() < cap.authorized;
+        self.check(caller, &cap, held, is_exempt)?;
+        own.extend(has_few.then(|| (name.clone(), Arc::downgrade(&slot))));
+        Ok(Some(slot))
+    }
+
+    fn check(
+        &self,
+        caller: &Caller,
+        cap: &Cap,
+        held: usize,
+        is_exempt: impl Fn() -> bool,
+    ) -> Result<(), AmqpError> {
+        if held < cap.unauthorized {
+            return Ok(());
+        }
+        let (max, missing) = match self.standing.of(caller) {
+            Standing::Unauthorized => (cap.unauthorized, "READ or WRITE on a topic"),
+            Standing::Authorized if held >= cap.authorized && !is_exempt() => {
+                (cap.authorized, "CREATE on the cluster")
+            }
+            _ => return Ok(()),
+        };
+        let user = caller.context.principal.name();
+        Err(PreconditionFailed
+            .because(format!("user '{user}' has its maximum of {max} {}: more need {missing}", cap.what)))
+    }
+
+    /// For a message to the default exchange. Removes the server-named queues whose creator has no room for it. Keep the
+    /// result until the message is stored.
+    pub(super) async fn admit_message(
+        &self,
+        caller: &Caller,
+        queues: &mut Vec<Arc<Queue>>,
+        bytes: usize,
+    ) -> Vec<Reservation> {
+        static LINES: LineLimit = LineLimit::new(1);
+        let broker = &caller.broker;
+        let state = &broker.state::<Amqp>().caps;
+        let mut reservations = Vec::new();
+        for queue in std::mem::take(queues) {
+            if let Some(creator) = &queue.declaration.creator
+                && !is_granted(caller, Operation::Write, &queue.name)
+            {
+                lock(&state.addressed).add(broker, queue.storage.topic_id);
+                let measure = |cap| measure(Arc::clone(broker), creator.clone(), cap);
+                match state
+                    .meters
+                    .reserve(caller, &self.standing, creator, bytes + RECORD_BYTES, measure)
+                    .await
+                {
+                    Ok(reservation) => reservations.extend(reservation),
+                    Err(error) => {
+                        if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
+                            tracing::warn!(
+                                queue = queue.storage.topic,
+                                suppressed,
+                                "rejected a message for a server-named queue: {}",
+                                error.reason
+                            );
+                        }
+                        continue;
+                    }
+                }
+            }
+            queues.push(queue);
+        }
+        reservations
+    }
+}
+
+/// Whether `admit_message` has anything to check.
+pub(super) fn apply_to(caller: &Caller, queues: &[Arc<Queue>]) -> bool {
+    caps::are_enforced(caller) && queues.iter().any(|it| it.declaration.creator.is_some())
+}
+
+/// The name has no virtual host, because a client could choose one that begins with its own prefix.
+fn is_granted(caller: &Caller, operation: Operation, queue: &Name) -> bool {
+    AccessCheck::new(&caller.broker, &caller.context)
+        .is_allowed(operation, (ResourceType::Topic, &queue.name))
+}
+
+fn created_by<'a>(topology: &'a Topology, user: &str) -> impl Iterator<Item = &'a Queue> + use<'a> {
+    let names = topology.by_creator.get(user).into_iter().flatten();
+    names.filter_map(|name| topology.queues.get(name).map(|it| &**it))
+}
+
+impl Addressed {
+    fn add(&mut self, broker: &Broker, topic: Uuid) {
+        if self.topics.insert(topic) && self.topics.len() >= self.sweep_at {
+            self.topics.retain(|it| broker.partitions().topic_by_id(*it).is_some());
+            self.sweep_at = 2 * self.topics.len() + 64;
+        }
+    }
+}
+
+/// Leaves out the queues that only their bindings fill. ACLs govern those, and a slow subscriber must not stop replies.
+fn measure(broker: Arc<Broker>, creator: String, cap: u64) -> Measurement {
+    let topology = known_topology(&broker);
+    let counts = |it: &&Queue| {
+        !topology.inbound.contains_key(&Destination::Queue(it.name.clone()))
+            || lock(&broker.state::<Amqp>().caps.addressed).topics.contains(&it.storage.topic_id)
+    };
+    let topics: Vec<_> =
+        created_by(&topology, &creator).filter(counts).map(|queue| queue.storage.topic_id).collect();
+    Box::pin(async move {
+        let bytes = disk_use::measure(&broker, &topics, false).await;
+        // From a quarter of the cap on, acknowledged messages are deleted ahead of retention.
+        Some(if bytes > cap / 4 { disk_use::measure(&broker, &topics, true).await } else { bytes })
+    })
+}

@@ -1,0 +1,101 @@
+//! Tells a subscriber's own bindings from those that others depend on.
+//!
+//! A suspended binding makes publishers keep their messages, which its queue would otherwise miss unnoticed. But if it serves only
+//! the user who has lost the permission, it must not hold anybody up. In doubt, others depend on it.
+
+use std::sync::Arc;
+
+use alluvium_security::groups::GROUP;
+use alluvium_service_core::{
+    access::{AccessCheck, CLUSTER, author::Author},
+    broker::{Broker, BrokerInternals},
+    caller::Caller,
+};
+use replication::metadata::access::acl::{
+    Acl, Acls, EVERY,
+    Operation::{All, Create, Read},
+    Permission,
+    ResourceType::{self, Group, Topic},
+};
+
+use super::{
+    api::access::{exchange_resource, is_creator, resource_of},
+    authors::Hop,
+    topology::{Binding, Destination, Queue, Topology},
+};
+
+/// Whether the caller binds for itself. The answer is stored, because the ACLs that it follows from may be revoked.
+pub(super) fn is_subscriber(caller: &Caller, topology: &Topology, binding: &Binding) -> bool {
+    if let Some(queue) = private_queue(topology, &binding.destination) {
+        return queue.declaration.owner.is_some() || is_creator(caller, queue);
+    }
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    !access.is_allowed(Create, CLUSTER)
+        && !access.is_allowed(Create, (Topic, &exchange_resource(&binding.source)))
+        && is_named_reader(caller, &binding.destination)
+}
+
+/// Whether the messages of a route are meant for nobody but its authors.
+pub(super) fn serves_only(broker: &Broker, topology: &Topology, hop: &Hop, authors: &[Author]) -> bool {
+    let Hop::Binding(binding) = hop else { return false };
+    if !authors.iter().all(|it| it.is_subscriber) {
+        return false;
+    }
+    let is_other = |name: &str| authors.iter().all(|it| it.name != name);
+    let is_unshared =
+        |to: &Destination| private_queue(topology, to).is_some() || !has_reader(broker, to, is_other);
+    let Destination::Exchange(name) = &binding.destination else { return is_unshared(&binding.destination) };
+    // Some frameworks put an exchange in front of each queue.
+    let mut onward = topology.outbound.get(name).into_iter().flat_map(|it| it.values().flatten());
+    topology.exchanges.get(name).is_none_or(|it| it.alternate().is_none())
+        && onward.all(|next| {
+            let binders = topology.authors.get(&Hop::Binding(Arc::clone(next)));
+            binders.is_some_and(|it| !it.all.iter().any(|it| is_other(&it.name)))
+                && matches!(next.destination, Destination::Queue(_))
+                && is_unshared(&next.destination)
+        })
+}
+
+/// An exclusive or server-named queue.
+fn private_queue<'a>(topology: &'a Topology, destination: &Destination) -> Option<&'a Queue> {
+    let Destination::Queue(name) = destination else { return None };
+    let queue: &Queue = topology.queues.get(name)?;
+    (queue.declaration.owner.is_some() || queue.declaration.creator.is_some()).then_some(queue)
+}
+
+/// Whether an ACL for the destination's name, or for a prefix of it, lets the caller read it.
+fn is_named_reader(caller: &Caller, destination: &Destination) -> bool {
+    let image = caller.broker.node().metadata();
+    let acls = read_acls(&image.access.acls, Topic, &resource_of(destination));
+    let context = &caller.context;
+    let is_own =
+        |acl: &Acl| &*acl.principal == context.principal.as_str() || context.groups.contains(&acl.principal);
+    acls.iter().any(|acl| &*acl.name != EVERY && is_own(acl))
+}
+
+/// Whether the ACLs suggest that such a user consumes the queue. One who may read every topic also needs the queue's group, which
+/// a mirror lacks. ALL on every topic marks an administrator, unless an ACL names that group.
+fn has_reader(broker: &Broker, queue: &Destination, is_wanted: impl Fn(&str) -> bool) -> bool {
+    let image = broker.node().metadata();
+    let name = resource_of(queue);
+    let on_topic = read_acls(&image.access.acls, Topic, &name);
+    let on_group = read_acls(&image.access.acls, Group, &name);
+    // A directory group may have any user.
+    let is_for = |acl: &Acl| {
+        acl.principal.starts_with(GROUP) || acl.principal.strip_prefix("User:").is_some_and(&is_wanted)
+    };
+    let is_for_all = |acl: &Acl| acl.principal.strip_prefix("User:") == Some(EVERY);
+    let is_worker = |topic: &Acl, group: &Acl| {
+        is_for(group)
+            && (topic.principal == group.principal || is_for_all(topic) || is_for_all(group))
+            && (topic.operation == Read || &*group.name != EVERY)
+    };
+    on_topic.iter().any(|topic| {
+        is_for(topic) && (&*topic.name != EVERY || on_group.iter().any(|it| is_worker(topic, it)))
+    })
+}
+
+fn read_acls<'a>(acls: &'a Acls, kind: ResourceType, name: &str) -> Vec<&'a Acl> {
+    let covering = acls.covering(kind, name).flat_map(|it| it.values().flatten());
+    covering.filter(|it| it.permission == Permission::Allow && matches!(it.operation, All | Read)).collect()
+}

@@ -1,0 +1,98 @@
+//! Enforces `deletion.protection` for records and settings. The controller itself refuses to delete a protected topic.
+//!
+//! A legacy request that replaces all of a topic's settings keeps the protection, even if it omits it. A protected
+//! topic cannot opt in to the disk target, and a storage cap does not delete its acknowledged messages early.
+
+use std::time::Duration;
+
+use alluvium_protocol::ErrorCode;
+use log_store::config::LogConfig;
+use replication::metadata::{Configs, MetadataError};
+use uuid::Uuid;
+
+use crate::{broker::Broker, caller::Caller, error::ServiceError};
+
+/// How long a cluster without protected topics waits for its controller.
+const BRIEF_WAIT: Duration = Duration::from_secs(2);
+
+/// Catches up with the controller, and returns whether the local metadata tells which topics are protected. While there is
+/// none, requests do not depend on a controller.
+pub async fn is_known(broker: &Broker) -> bool {
+    let is_unused = || broker.node.metadata().topics.values().all(|it| it.require_unprotected().is_ok());
+    let confirmed = broker.node.confirmed_metadata();
+    if is_unused() {
+        matches!(tokio::time::timeout(BRIEF_WAIT, confirmed).await, Ok(Ok(_))) || is_unused()
+    } else {
+        confirmed.await.is_ok()
+    }
+}
+
+/// Fails if a topic is protected, also if this node has not heard of that yet.
+pub async fn confirm_unprotected(caller: &Caller, topic: Uuid) -> Result<(), ServiceError> {
+    if !is_known(&caller.broker).await {
+        caller.confirm_metadata().await?;
+    }
+    let image = caller.broker.node.metadata();
+    Ok(image.topics_by_id.get(&topic).map_or(Ok(()), |it| it.require_unprotected())?)
+}
+
+/// Rejects the `next` settings of a topic if it stays protected, and would keep fewer records.
+pub fn check_topic(
+    broker: &Broker,
+    name: &str,
+    current: &Configs,
+    next: &Configs,
+) -> Result<(), ServiceError> {
+    let image = broker.node.metadata();
+    image.brokers.keys().try_for_each(|node| {
+        let defaults = super::tiering::log_defaults(broker, &image, *node);
+        compare(name, (current, &defaults), (next, &defaults))
+    })
+}
+
+/// Rejects the `next` settings of one broker or of all, if a protected topic that inherits them would keep fewer records.
+pub(super) fn check_defaults(
+    broker: &Broker,
+    scope: Option<i32>,
+    next: &Configs,
+) -> Result<(), ServiceError> {
+    let image = broker.node.metadata();
+    let changed = image.with_broker_configs(scope, next.clone());
+    for node in image.brokers.keys() {
+        let [before, after] =
+            [&*image, &changed].map(|it| it.log_defaults(*node, &broker.config().log_defaults));
+        if before == after {
+            continue;
+        }
+        for topic in image.topics.values().filter(|it| it.require_unprotected().is_err()) {
+            compare(&topic.name, (&topic.configs, &before), (&topic.configs, &after)).map_err(|it| {
+                ServiceError::new(it.error, format!("{}, or give it its own value", it.reason))
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Compares two pairs of a topic's settings and their defaults.
+fn compare(
+    name: &str,
+    before: (&Configs, &LogConfig),
+    after: (&Configs, &LogConfig),
+) -> Result<(), ServiceError> {
+    let configs = [before, after].map(|(own, defaults)| LogConfig::from_settings(own, defaults));
+    let [Ok(before), Ok(after)] = configs else { return Ok(()) };
+    if !before.is_protected || !after.is_protected {
+        return Ok(());
+    }
+
+    match after.keeps_less_than(&before) {
+        Some(setting) => Err(ServiceError::new(
+            ErrorCode::PolicyViolation,
+            format!(
+                "this change of {setting} could delete records, but {}",
+                MetadataError::Protected(name.to_owned())
+            ),
+        )),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,159 @@
+//! The entries of a key index, and the log reads that produce and resolve them.
+
+use std::{
+    hash::Hasher,
+    ops::{ControlFlow, Range},
+    sync::Arc,
+};
+
+use alluvium_formats::records::{self, bounded};
+use log_store::batch::record::Record;
+use replication::{Isolation, Partition};
+use siphasher::sip128::{Hasher128, SipHasher13};
+use uuid::Uuid;
+
+use super::{
+    checks::ID,
+    lifecycle::{INITIAL, KeyState, Lifecycle},
+};
+use crate::{
+    error::ServiceError,
+    partitions::local_log::{self, READ_BYTES, corrupt},
+};
+
+/// What an entry finds. Hashes have 128 bits, so a match is not confirmed by reading the record.
+#[derive(Clone, Copy)]
+pub enum Term<'a> {
+    Key(&'a [u8]),
+    /// The value of an `alluvium-id` header.
+    Id(&'a [u8]),
+    /// The events that carry the partition's totals.
+    Totals,
+    /// The last offset of each empty batch, if the keys have a lifecycle. Its records were lost.
+    Gap,
+}
+
+impl Term<'_> {
+    /// Stored in key files, so it must not change.
+    pub fn hash(self, topic: Uuid) -> u128 {
+        let (kind, bytes) = match self {
+            Self::Key(key) => (0, key),
+            Self::Id(id) => (1, id),
+            Self::Totals => (2, &[][..]),
+            Self::Gap => (3, &[][..]),
+        };
+        let mut hasher = SipHasher13::new_with_key(topic.as_bytes());
+        hasher.write(&[kind]);
+        hasher.write(bytes);
+        hasher.finish128().as_u128()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Entry {
+    pub(crate) hash: u128,
+    pub offset: i64,
+    /// The state that the record gives its key.
+    pub state: KeyState,
+}
+
+impl Entry {
+    pub(super) fn new(hash: u128, offset: i64) -> Self {
+        Self { hash, offset, state: INITIAL }
+    }
+}
+
+/// The value of a record's last header of this name.
+pub fn header<'a>(record: &Record<'a>, wanted: &[u8]) -> Option<&'a [u8]> {
+    record.headers.filter(|(name, _)| *name == wanted).last().map(|(_, value)| value.unwrap_or_default())
+}
+
+/// Reads the entries of a range of committed offsets, on any replica. Blocks.
+pub(super) fn scan(
+    partition: &Arc<Partition>,
+    lifecycle: Option<&dyn Lifecycle>,
+    range: Range<i64>,
+) -> Result<Vec<Entry>, ServiceError> {
+    let topic = partition.topic_id();
+    let mut entries = Vec::new();
+    for_each(partition, range, |scanned| match scanned {
+        Scanned::Record(record) => {
+            let state = lifecycle.map_or(INITIAL, |it| it.state_of(&record));
+            let totals = lifecycle.and_then(|it| header(&record, it.totals_header()));
+            let terms = [header(&record, ID).map(Term::Id), totals.map(|_| Term::Totals)];
+            let terms = terms.into_iter().flatten().chain(record.key.map(Term::Key));
+            entries.extend(terms.map(|it| Entry { hash: it.hash(topic), offset: record.offset, state }));
+        }
+        Scanned::Gap { last_offset } => {
+            entries.extend(lifecycle.map(|_| Entry::new(Term::Gap.hash(topic), last_offset)));
+        }
+    })?;
+    Ok(entries)
+}
+
+pub(super) enum Scanned<'a> {
+    Record(Record<'a>),
+    /// An empty batch.
+    Gap {
+        last_offset: i64,
+    },
+}
+
+/// Visits a range of committed offsets in order, on any replica. Blocks.
+pub(super) fn for_each(
+    partition: &Arc<Partition>,
+    range: Range<i64>,
+    mut visit: impl FnMut(Scanned<'_>),
+) -> Result<(), ServiceError> {
+    let mut offset = range.start;
+    while offset < range.end {
+        let corrupt = |reason: String| {
+            partition.check_read(offset, READ_BYTES);
+            corrupt(format!("offset {offset}: {reason}"))
+        };
+        let bytes = records::joined(&partition.read_applied(offset, READ_BYTES, range.end)?);
+        let batches = bytes.map_err(|it| it.to_string()).and_then(|it| records::batches(it, Vec::new()));
+        let batches = batches.map_err(corrupt)?;
+        for (batch, _) in batches.iter().filter(|(_, is_visible)| *is_visible) {
+            let last_offset = batch.next_offset() - 1;
+            if batch.record_count() == 0 && (offset..range.end).contains(&last_offset) {
+                visit(Scanned::Gap { last_offset });
+            }
+            let visited = bounded::for_each(batch, |record| {
+                if let Some(record) = record.ok().filter(|it| (offset..range.end).contains(&it.offset)) {
+                    visit(Scanned::Record(record));
+                }
+                ControlFlow::Continue(())
+            });
+            visited.map_err(corrupt)?;
+        }
+        let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
+        offset = next.ok_or_else(|| corrupt("nothing can be read".to_owned()))?;
+    }
+    Ok(())
+}
+
+/// Visits the records at `offsets`, which must be sorted, on the leader. Skips those that have been deleted. Blocks.
+pub fn visit(
+    partition: &Arc<Partition>,
+    mut offsets: &[i64],
+    mut visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
+) -> Result<(), ServiceError> {
+    let mut flow = ControlFlow::Continue(());
+    while flow.is_continue()
+        && let Some(first) = offsets.first()
+    {
+        let (batches, next) = local_log::read(partition, *first, 1, Isolation::ReadUncommitted)?;
+        for batch in &batches {
+            let visited = bounded::for_each(batch, |record| {
+                if let Some(record) = record.ok().filter(|it| offsets.binary_search(&it.offset).is_ok()) {
+                    flow = flow.continue_value().map_or(flow, |()| visit(record));
+                }
+                flow
+            });
+            visited.map_err(corrupt)?;
+        }
+        offsets = &offsets[offsets.partition_point(|it| *it < next)..];
+    }
+    Ok(())
+}

@@ -1,0 +1,177 @@
+//! For topics whose keys go through states. The index stores a state with each entry, and a feature gives it a meaning.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
+use log_store::batch::record::Record;
+use replication::{Isolation, Partition};
+
+use super::{
+    checks::Check,
+    entry::{Entry, Term, header, visit},
+    index::IndexedPartition,
+    recount::unfinished,
+};
+use crate::{
+    broker::{Broker, BrokerInternals},
+    error::ServiceError,
+    partitions::{
+        Topic,
+        local_log::{self, corrupt, run_blocking},
+    },
+};
+
+/// Below `STATES`. Key files store it.
+pub type KeyState = u8;
+
+pub(super) const STATES: usize = 8;
+
+/// The state that a client's record gives its key. Only the broker's events give others.
+pub(crate) const INITIAL: KeyState = 0;
+
+pub trait Lifecycle: Sync {
+    fn applies_to(&self, topic: &Topic) -> bool;
+
+    fn state_of(&self, record: &Record<'_>) -> KeyState;
+
+    fn is_event(&self, record: &Record<'_>) -> bool;
+
+    fn is_final(&self, state: KeyState) -> bool;
+
+    /// Validates a header of a client's record that the index does not know, and adds its conditions to `check`.
+    fn check_header(&self, name: &[u8], value: &[u8], check: &mut Check) -> Result<(), String>;
+
+    fn check_key(&self, key: Option<&[u8]>) -> Result<(), String>;
+
+    /// Why a record is rejected whose key is in use.
+    fn key_exists(&self) -> &'static str;
+
+    /// The header in which the last event of each batch carries the partition's totals.
+    fn totals_header(&self) -> &'static [u8];
+
+    fn encode_totals(&self, totals: &Totals) -> Bytes;
+
+    fn decode_totals(&self, value: &[u8]) -> Option<Totals>;
+}
+
+pub(crate) fn lifecycle_of(broker: &Broker, topic: &Topic) -> Option<&'static dyn Lifecycle> {
+    broker.extensions::<dyn Lifecycle>().iter().copied().find(|it| it.applies_to(topic))
+}
+
+/// The running totals of a partition.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    pub events: u64,
+    /// The keys in each state, and 0 for `INITIAL`.
+    pub by_state: [u64; STATES],
+    /// A checksum of the gaps that the log had when it was last counted; 0 for none.
+    pub gaps: u64,
+}
+
+impl Totals {
+    /// The totals of a log that ends at `end`. If its gaps have changed since the last event, reads the whole log.
+    pub(super) async fn load(
+        indexed: &Arc<IndexedPartition>,
+        lifecycle: &'static dyn Lifecycle,
+        end: i64,
+    ) -> Result<Self, ServiceError> {
+        let stored = Self::read(indexed, lifecycle).await?;
+        let gap_ends = indexed.range(indexed.hash(Term::Gap), 0, usize::MAX).await?;
+        let gaps =
+            gap_ends.iter().fold(0_u64, |sum, it| sum.wrapping_mul(31).wrapping_add(it.unsigned_abs() + 1));
+        if gaps == stored.gaps {
+            return Ok(stored);
+        }
+        let log = indexed.offsets()?.log_start..end;
+        let keys = match run_blocking(&indexed.partition, move |it| unfinished(it, lifecycle, log)).await {
+            // A corrupt batch must not stop the other keys.
+            Err(error) if error.error == ErrorCode::KafkaStorageError => return Ok(stored),
+            keys => keys?,
+        };
+        Ok(Self { gaps, ..stored }.with_unfinished(lifecycle, end, keys.iter().map(|it| it.state)))
+    }
+
+    /// Replaces the counts of the states that are not final. The offsets that remain count as events.
+    fn with_unfinished(
+        mut self,
+        lifecycle: &dyn Lifecycle,
+        end: i64,
+        states: impl Iterator<Item = KeyState>,
+    ) -> Self {
+        for state in 0..STATES as KeyState {
+            if !lifecycle.is_final(state) {
+                self.by_state[usize::from(state)] = 0;
+            }
+        }
+        for state in states {
+            self.by_state[usize::from(state)] += 1;
+        }
+
+        self.events = end.unsigned_abs().saturating_sub(self.by_state.iter().sum());
+        self.by_state[usize::from(INITIAL)] = 0;
+        self
+    }
+
+    /// Reads them from the last event. Without one, the deleted offsets and a lost start count as no keys.
+    async fn read(
+        indexed: &Arc<IndexedPartition>,
+        lifecycle: &'static dyn Lifecycle,
+    ) -> Result<Self, ServiceError> {
+        let mut totals = None;
+        if let Some(Entry { offset, .. }) = indexed.last(&[indexed.hash(Term::Totals)]).await?[0] {
+            let read = run_blocking(&indexed.partition, move |partition| {
+                let mut found = None;
+                visit(partition, &[offset], |record| {
+                    found = Some(
+                        header(&record, lifecycle.totals_header()).and_then(|it| lifecycle.decode_totals(it)),
+                    );
+                    ControlFlow::Break(())
+                })?;
+                found
+                    .map(|it| it.ok_or_else(|| corrupt(format!("invalid totals at offset {offset}"))))
+                    .transpose()
+            });
+            totals = read.await?;
+        }
+        if let Some(totals) = totals {
+            return Ok(totals);
+        }
+        let start = run_blocking(&indexed.partition, first_kept_offset).await?;
+        Ok(Self { events: start.unsigned_abs(), ..Self::default() })
+    }
+
+    /// Counts an event.
+    pub(super) fn add(&mut self, from: KeyState, to: KeyState) {
+        self.events += 1;
+        self.by_state[usize::from(from)] = self.by_state[usize::from(from)].saturating_sub(1);
+        self.by_state[usize::from(to)] += u64::from(to != INITIAL);
+    }
+
+    /// The keys in a state, in a log that ends at `end`. Each offset that is not an event began in `INITIAL`.
+    pub fn count(&self, state: KeyState, end: i64) -> u64 {
+        match state {
+            INITIAL => end.unsigned_abs().saturating_sub(self.events + self.by_state.iter().sum::<u64>()),
+            _ => self.by_state[usize::from(state)],
+        }
+    }
+
+    pub(super) fn unfinished(&self, lifecycle: &dyn Lifecycle, end: i64) -> u64 {
+        (0..STATES as KeyState).filter(|it| !lifecycle.is_final(*it)).map(|it| self.count(it, end)).sum()
+    }
+}
+
+/// The first offset that is neither deleted nor lost in a repair. Blocks.
+fn first_kept_offset(partition: &Arc<Partition>) -> Result<i64, ServiceError> {
+    let offsets = partition.offsets()?;
+    let mut start = offsets.log_start;
+    while start < offsets.high_watermark {
+        match local_log::read(partition, start, 1, Isolation::ReadUncommitted) {
+            Ok((batches, next)) if batches.iter().all(|it| it.header().is_loss()) => start = next,
+            // A corrupt batch must not stop the other keys.
+            Err(error) if error.error != ErrorCode::KafkaStorageError => return Err(error),
+            _ => break,
+        }
+    }
+    Ok(start)
+}

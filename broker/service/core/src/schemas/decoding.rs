@@ -1,0 +1,151 @@
+//! Decodes the records that a client reads, with the schemas that this client may see.
+
+use std::{
+    collections::BTreeSet,
+    ops::{ControlFlow, Range},
+    time::{Duration, Instant},
+};
+
+use alluvium_formats::records::{bounded, json::ConsumedRecord};
+use alluvium_schemas::{Decoder, JsonStyle, Notes, wire::SchemaKey};
+use bytes::Bytes;
+use log_store::{RecordBatch, batch::record::Record};
+
+use super::{Schemas, api::Registry, threads::Work};
+use crate::{
+    broker::BrokerInternals, caller::Caller, error::ServiceError, memory::Share,
+    partitions::local_log::corrupt,
+};
+
+/// The different schemas that one batch can use.
+const MAX_SCHEMAS: usize = 1000;
+/// The schemas that a reader keeps between batches. Larger ones stay only in the cache, which can evict them.
+const KEPT_BYTES: usize = 64 << 10;
+const RESPONSE_TIME: Duration = Duration::from_secs(2);
+
+/// Calls `step` with each record of a batch in `offsets`: as it is stored, as the client sees it, and its notes. Runs
+/// on another thread, until `step` breaks or the time is up. Returns `state`, and the offset at which the time was up.
+///
+/// Fails, so that the read is retried, if the registry is needed but unavailable.
+pub(crate) async fn fold<S: Send + 'static>(
+    caller: &Caller,
+    kept: &mut Decoder,
+    (batch, offsets, time): (&RecordBatch, Range<i64>, Duration),
+    mut state: S,
+    step: impl Fn(&mut S, Record<'_>, Record<'_>, Notes) -> ControlFlow<()> + Send + 'static,
+) -> Result<(S, Option<i64>), ServiceError> {
+    let mut decoder = kept.clone();
+    let mut keys = BTreeSet::new();
+    bounded::for_each(batch, |record| {
+        keys.extend(
+            record
+                .into_iter()
+                .filter(|it| offsets.contains(&it.offset))
+                .flat_map(|it| decoder.missing(it.into())),
+        );
+        if keys.len() < MAX_SCHEMAS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })
+    .map_err(corrupt)?;
+    let _memory = look_up(caller, &mut decoder, keys).await?;
+    if decoder.memory() <= KEPT_BYTES {
+        kept.clone_from(&decoder);
+    } else {
+        kept.clear();
+    }
+    let batch = batch.clone();
+    let decode = move || {
+        let (started, mut is_first, mut stopped_at) = (Instant::now(), true, None);
+        let read = bounded::for_each(&batch, |stored| {
+            let Some(stored) = stored.ok().filter(|it| offsets.contains(&it.offset)) else {
+                return ControlFlow::Continue(());
+            };
+            if !std::mem::take(&mut is_first) && started.elapsed() > time {
+                stopped_at = Some(stored.offset);
+                return ControlFlow::Break(());
+            }
+            let ([key, value], notes) = decoder.decode(stored.into());
+            let decoded = Record {
+                key: key.as_deref().or(stored.key),
+                value: value.as_deref().or(stored.value),
+                ..stored
+            };
+            step(&mut state, stored, decoded, notes)
+        });
+        read.map(|()| (state, stopped_at)).map_err(corrupt)
+    };
+    caller
+        .broker
+        .state::<Schemas>()
+        .threads
+        .run(Work::Decoding, &caller.context.user_or_address(), decode)
+        .await?
+}
+
+/// Charges the schemas to the user while the result is held.
+async fn look_up(
+    caller: &Caller,
+    decoder: &mut Decoder,
+    keys: BTreeSet<SchemaKey>,
+) -> Result<Share, ServiceError> {
+    let mut memory = caller.budget().charge(0);
+    let mut registry = Registry::known(caller);
+    if keys.iter().any(|key| registry.entry(*key).is_err()) {
+        registry = Registry::current(caller).await?;
+    }
+    for key in keys {
+        let found = match registry.entry(key) {
+            _ if decoder.is_full() => break,
+            Ok(entry) => registry.parse(&entry).await?.map(|schema| (entry.id, schema)),
+            Err(_) => Err(format!("{key} is not registered, or not visible to this user")),
+        };
+        memory.charge(found.as_ref().map_or(0, |it| it.1.memory()));
+        decoder.insert(key, found);
+    }
+    Ok(memory)
+}
+
+/// Decodes records that have been read already. What cannot be decoded stays as it is, with the reason.
+pub async fn decode(caller: &Caller, records: Vec<&mut ConsumedRecord>) -> Vec<Notes> {
+    if records.is_empty() {
+        return Vec::new();
+    }
+    let mut decoder = Decoder::new(JsonStyle::Plain);
+    let copies: Vec<_> = records.iter().map(|record| (**record).clone()).collect();
+    let keys: BTreeSet<_> = copies.iter().flat_map(|record| decoder.missing(record.into())).collect();
+    let decoded = async {
+        let _memory = look_up(caller, &mut decoder, keys.into_iter().take(MAX_SCHEMAS).collect()).await?;
+        let decode = move || {
+            let (started, mut bytes, mut decoded) = (Instant::now(), 0, Vec::new());
+            for mut record in copies {
+                let notes = decoder.replace(&mut record);
+                bytes += [&record.key, &record.value].into_iter().flatten().map(Bytes::len).sum::<usize>();
+                decoded.push((record, notes));
+                if bytes > bounded::MAX_RECORD_BYTES || started.elapsed() > RESPONSE_TIME {
+                    break;
+                }
+            }
+            decoded
+        };
+        caller
+            .broker
+            .state::<Schemas>()
+            .threads
+            .run(Work::Decoding, &caller.context.user_or_address(), decode)
+            .await
+    };
+    let (mut decoded, reason) = match decoded.await {
+        Ok(decoded) => (
+            decoded.into_iter(),
+            "the response is too large to decode further: ask for fewer records".to_owned(),
+        ),
+        Err(error) => (Vec::new().into_iter(), error.reason),
+    };
+    let replace = |record: &mut ConsumedRecord| {
+        let Some((new, notes)) = decoded.next() else {
+            return Notes { value_error: Some(reason.clone()), ..Notes::default() };
+        };
+        *record = new;
+        notes
+    };
+    records.into_iter().map(replace).collect()
+}

@@ -1,0 +1,184 @@
+//! Hands each mirrored partition that this node leads to the session of its leader at the source.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use alluvium_client::lock;
+use alluvium_protocol::ErrorCode;
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::{sync::mpsc, time::Instant};
+
+use crate::{
+    api::{Divergence, MirroredTopic, PartitionId, Severity, replica::Replica},
+    copying::{
+        Context, TICK, Task,
+        follower::{self, End, Follower},
+        session,
+        source::{Source, Unavailable, explain},
+        throttle::Throttle,
+    },
+};
+
+/// The pause after an error doubles up to this.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// The same for a lasting failure. A retry may fetch a batch that is too large again.
+const MAX_FAILED_BACKOFF: Duration = Duration::from_secs(10);
+/// How many logs are read at once to find their last records.
+const CONCURRENT_OPENS: usize = 16;
+const NO_EPOCH: i32 = -1;
+
+/// A partition in one local leader epoch.
+struct Slot {
+    shared: Arc<Shared>,
+    replica: Replica,
+    retry: Mutex<Retry>,
+}
+
+#[derive(Default)]
+struct Retry {
+    failures: u32,
+    at: Option<Instant>,
+}
+
+/// The right to copy a partition. When it is dropped, the copier places the partition again.
+pub(crate) struct Lease(Arc<Slot>);
+
+impl Lease {
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.0.replica
+    }
+
+    pub(crate) fn source(&self) -> &Source {
+        &self.0.shared.source
+    }
+
+    /// The offset at which the mirror's start position lets the copy begin.
+    pub(crate) fn start_offset(&self, topic: &MirroredTopic) -> Option<i64> {
+        let Context { host, name, .. } = &*self.0.shared.context;
+        host.mirror(name)?.start_offset(topic.name(), self.replica().id().index)
+    }
+
+    pub(crate) fn succeed(&self) {
+        lock(&self.0.retry).failures = 0;
+    }
+
+    pub(crate) fn fail(self, severity: Severity, reason: String) {
+        let mut retry = lock(&self.0.retry);
+        let limit = if severity == Severity::Retrying { MAX_BACKOFF } else { MAX_FAILED_BACKOFF };
+        retry.at = Some(Instant::now() + (TICK / 2 * (1 << retry.failures.min(10))).min(limit));
+        retry.failures += 1;
+        let replica = self.replica();
+        if replica.progress().fail(severity, reason.clone()) && severity != Severity::Retrying {
+            tracing::warn!(topic = %replica.topic(), partition = replica.id().index, "the partition is not being mirrored: {reason}");
+        }
+    }
+}
+
+/// What the sessions of one mirror share.
+pub(crate) struct Shared {
+    pub(crate) context: Arc<Context>,
+    pub(crate) source: Source,
+    pub(crate) throttle: Throttle,
+}
+
+struct Copier {
+    shared: Arc<Shared>,
+    slots: HashMap<PartitionId, Arc<Slot>>,
+    /// By the address of the source's broker.
+    sessions: HashMap<String, (mpsc::UnboundedSender<Follower>, Task)>,
+}
+
+pub(crate) async fn run(context: Arc<Context>) {
+    let throttle = Throttle::new(context.settings.max_bytes_per_second);
+    let shared = Arc::new(Shared { source: context.source(), throttle, context });
+    let mut copier = Copier { shared, slots: HashMap::new(), sessions: HashMap::new() };
+    loop {
+        copier.follow_leadership().await;
+        copier.place().await;
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+impl Copier {
+    async fn follow_leadership(&mut self) {
+        let Context { host, name, .. } = &*self.shared.context;
+        let mirror = host.mirror(name);
+        self.slots.retain(|partition, slot| {
+            let topic = mirror.as_ref().and_then(|it| it.topics.get(slot.replica.topic()));
+            slot.replica.is_current() && topic.is_some_and(|it| it.divergence(partition.index).is_none())
+        });
+        self.sessions.retain(|_, (sender, _)| !sender.is_closed());
+        let slots = &self.slots;
+        // Without a controller, the next attempt follows.
+        let opened = host.open_replicas(name, &|id| slots.contains_key(&id)).await.unwrap_or_default();
+        for replica in opened {
+            let slot = Slot { shared: Arc::clone(&self.shared), replica, retry: Mutex::default() };
+            self.slots.insert(slot.replica.id(), Arc::new(slot));
+        }
+    }
+
+    async fn place(&mut self) {
+        let now = Instant::now();
+        let idle = self
+            .slots
+            .values()
+            .filter(|it| Arc::strong_count(it) == 1 && lock(&it.retry).at.is_none_or(|at| at <= now));
+        let leases: Vec<_> = idle.map(|follower| Lease(Arc::clone(follower))).collect();
+        let shared = Arc::clone(&self.shared);
+        let Some(mirror) = shared.context.host.mirror(&shared.context.name) else { return };
+        if leases.is_empty() {
+            return;
+        }
+
+        let names: BTreeSet<_> = leases.iter().map(|lease| &**lease.replica().topic()).collect();
+        let cluster = match shared.source.metadata(Some(names.into_iter().collect()), false).await {
+            Ok(cluster) => cluster,
+            Err(reason) => {
+                for lease in leases {
+                    lease.fail(Severity::Retrying, reason.clone());
+                }
+                return;
+            }
+        };
+        let mut openings = Vec::new();
+        for lease in leases {
+            let PartitionId { topic_id: id, index } = lease.replica().id();
+            let Some(topic) = mirror.topics.get(lease.replica().topic()).filter(|it| it.id() == id).cloned()
+            else {
+                continue;
+            };
+            match cluster.leader(topic.name(), topic.source_id, index) {
+                Ok(leader) => {
+                    let address = leader.address.to_owned();
+                    let source_id = cluster.topics[topic.name()].id;
+                    openings.push(
+                        Follower::open(lease, topic, source_id, leader.epoch)
+                            .map(|it| Some((address, it?)))
+                            .boxed(),
+                    );
+                }
+                Err(Unavailable::Recreated) => {
+                    follower::conclude(lease, topic, NO_EPOCH, End::Diverged(Divergence::Recreated))
+                }
+                Err(Unavailable::Error(code)) if code == ErrorCode::UnknownTopicOrPartition.number() => {
+                    let remedy =
+                        "if it was deleted on purpose, delete it here too; to keep the copy, fail it over";
+                    lease.fail(Severity::Failed, format!("{}: {remedy}", explain(code)));
+                }
+                Err(Unavailable::Error(code)) => follower::conclude(lease, topic, NO_EPOCH, End::of(code)),
+            }
+        }
+        let opened: Vec<_> = stream::iter(openings).buffer_unordered(CONCURRENT_OPENS).collect().await;
+        for (address, follower) in opened.into_iter().flatten() {
+            let (sender, _) = self.sessions.entry(address).or_insert_with_key(|address| {
+                let (sender, incoming) = mpsc::unbounded_channel();
+                (sender, Task::spawn(session::run(Arc::clone(&shared), address.clone(), incoming).boxed()))
+            });
+            // If the session has just ended, the partition is placed again.
+            let _ = sender.send(follower);
+        }
+    }
+}

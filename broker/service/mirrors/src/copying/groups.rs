@@ -1,0 +1,259 @@
+//! Reads the source's groups and their offsets. Each broker lists the groups that it coordinates.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+use alluvium_client::connection::{Connection, ConnectionError};
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::{
+        describe_cluster::DescribeClusterRequest,
+        describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup},
+        list_groups::ListGroupsRequest,
+        offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
+    },
+};
+use futures_util::future::join_all;
+use replication::metadata::access::acl::Operation;
+
+use crate::{
+    api::{GroupKind, Settings},
+    copying::{
+        source::{Cluster, Key, Source, explain},
+        survey::denies,
+    },
+};
+
+const GROUPS_PER_REQUEST: usize = 200;
+/// Patterns that match this name were not written for particular groups.
+const ANY_GROUP: &str = "any-group";
+
+pub(crate) struct Group {
+    pub(crate) id: Str,
+    pub(crate) kind: GroupKind,
+    pub(crate) is_streams: bool,
+    /// Whether it had members before its offsets were read.
+    pub(crate) is_active: bool,
+    /// Whether its consumers assign partitions themselves, so that only their commits show that they run.
+    pub(crate) is_simple: bool,
+    /// With their metadata strings.
+    pub(crate) offsets: Vec<(Key, i64, Str)>,
+    /// By topic, how far it is behind the mirror's start position. `offsets` then has that position.
+    pub(crate) behind_start: HashMap<Arc<str>, i64>,
+    /// A share group's numbers of unfinished records, where the source reports them.
+    pub(crate) unfinished: HashMap<Key, i64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Groups {
+    pub(crate) all: Vec<Group>,
+    /// Why groups or offsets may be missing.
+    pub(crate) problem: Option<String>,
+    /// The groups that are listed, but whose offsets may be missing.
+    pub(crate) unread: HashSet<String>,
+    pub(crate) has_silent_broker: bool,
+}
+
+impl Groups {
+    fn check(&mut self, group: &str, code: i16) -> bool {
+        // A group can be deleted after it was listed.
+        if code != 0 && code != ErrorCode::GroupIdNotFound.number() {
+            self.unread.insert(group.to_owned());
+            self.problem.get_or_insert_with(|| {
+                format!("the offsets of group '{group}' cannot be read: {}", explain(code))
+            });
+        }
+        code == 0
+    }
+
+    /// Adds one partition's result to the group at a position in `all`.
+    fn add(&mut self, at: usize, key: Key, code: i16, offset: i64, metadata: Option<Str>) {
+        // A group may have offsets of topics that the mirror's user cannot see.
+        let is_hidden = code == ErrorCode::TopicAuthorizationFailed.number()
+            || code == ErrorCode::UnknownTopicOrPartition.number();
+        if !is_hidden && self.check(&self.all[at].id.clone(), code) && offset >= 0 {
+            self.all[at].offsets.push((key, offset, metadata.unwrap_or_default()));
+        }
+    }
+}
+
+/// The groups that match the settings. A broker that fails does not affect the groups of the others.
+pub(crate) async fn read(source: &Source, cluster: &Cluster, settings: &Settings) -> Groups {
+    let reads = cluster.brokers.values().map(|address| async move {
+        let connection = source.connection(address).await?;
+        read_broker(source, &connection, settings).await.map_err(|error| source.failed(&connection, error))
+    });
+    let reads: Vec<_> = reads.collect();
+    let mut groups = Groups::default();
+    for read in join_all(reads).await {
+        match read {
+            Ok(read) => {
+                groups.all.extend(read.all);
+                groups.unread.extend(read.unread);
+                groups.problem = groups.problem.or(read.problem);
+            }
+            Err(reason) => {
+                groups.has_silent_broker = true;
+                groups.problem.get_or_insert(reason);
+            }
+        }
+    }
+
+    let wants_all = settings.groups.contains(ANY_GROUP);
+    if groups.all.is_empty() && groups.problem.is_none() && wants_all && may_hide_groups(source).await {
+        let problem = "the source lists no group, and its user lacks DESCRIBE on the cluster: grant that and DESCRIBE on the \
+                       groups, or set groups.exclude=.*";
+        groups.problem = Some(problem.to_owned());
+    }
+    groups
+}
+
+/// Without DESCRIBE on the cluster, a broker leaves out the groups that the user may not describe, and reports no error.
+pub(crate) async fn may_hide_groups(source: &Source) -> bool {
+    let Ok(connection) = source.any_broker().await else { return false };
+    let request =
+        DescribeClusterRequest { include_cluster_authorized_operations: true, ..Default::default() };
+    let response = connection.request(&request).await;
+    response.is_ok_and(|response| denies(response.cluster_authorized_operations, Operation::Describe))
+}
+
+async fn read_broker(
+    source: &Source,
+    connection: &Connection,
+    settings: &Settings,
+) -> Result<Groups, ConnectionError> {
+    let listed = connection.request(&ListGroupsRequest::default()).await?;
+    let problem = (listed.error_code != 0).then(|| {
+        format!("{} does not list all groups: {}", connection.address(), explain(listed.error_code))
+    });
+    let wanted = listed.groups.into_iter().filter(|it| settings.groups.contains(&it.group_id));
+    let all = wanted.map(|it| Group {
+        kind: if &*it.protocol_type == "share" { GroupKind::Share } else { GroupKind::Consumer },
+        is_streams: &*it.protocol_type == "streams",
+        is_active: !["Empty", "Dead"].iter().any(|state| it.group_state.eq_ignore_ascii_case(state)),
+        is_simple: it.protocol_type.is_empty(),
+        id: it.group_id,
+        offsets: Vec::new(),
+        behind_start: HashMap::new(),
+        unfinished: HashMap::new(),
+    });
+    let mut groups = Groups { all: all.collect(), problem, ..Groups::default() };
+    let (shares, consumers): (Vec<_>, Vec<_>) =
+        (0..groups.all.len()).partition(|at| groups.all[*at].kind == GroupKind::Share);
+    for positions in consumers.chunks(GROUPS_PER_REQUEST) {
+        match connection.common_version::<OffsetFetchRequest>(7..=9)? {
+            7 => fetch_one_by_one(source, connection, positions, &mut groups).await?,
+            _ => fetch_together(connection, positions, &mut groups).await?,
+        }
+    }
+    // Kafka 4.0's preview of share groups cannot describe their offsets.
+    let can_describe = connection.common_version::<DescribeShareGroupOffsetsRequest>(0..=1).is_ok();
+    if can_describe {
+        for positions in shares.chunks(GROUPS_PER_REQUEST) {
+            fetch_start_offsets(connection, positions, &mut groups).await?;
+        }
+    }
+    Ok(groups)
+}
+
+fn position(groups: &Groups, positions: &[usize], id: &Str) -> Option<usize> {
+    positions.iter().copied().find(|at| groups.all[*at].id == *id)
+}
+
+async fn fetch_together(
+    connection: &Connection,
+    positions: &[usize],
+    groups: &mut Groups,
+) -> Result<(), ConnectionError> {
+    let group = |at: &usize| OffsetFetchRequestGroup {
+        group_id: groups.all[*at].id.clone(),
+        topics: None,
+        ..Default::default()
+    };
+    let request = OffsetFetchRequest { groups: positions.iter().map(group).collect(), ..Default::default() };
+    for group in connection.request(&request).await?.groups {
+        let Some(at) = position(groups, positions, &group.group_id) else { continue };
+        if !groups.check(&group.group_id, group.error_code) {
+            continue;
+        }
+        for topic in group.topics {
+            let name = Arc::<str>::from(&*topic.name);
+            for it in topic.partitions {
+                groups.add(
+                    at,
+                    (Arc::clone(&name), it.partition_index),
+                    it.error_code,
+                    it.committed_offset,
+                    it.metadata,
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// For Kafka 2.8. The requests are pipelined.
+async fn fetch_one_by_one(
+    source: &Source,
+    connection: &Connection,
+    positions: &[usize],
+    groups: &mut Groups,
+) -> Result<(), ConnectionError> {
+    let request = |at: &usize| OffsetFetchRequest {
+        group_id: groups.all[*at].id.clone(),
+        topics: None,
+        ..Default::default()
+    };
+    let pending: Vec<_> =
+        positions.iter().map(|at| (*at, connection.submit_in(&request(at), 7..=7))).collect();
+    for (at, pending) in pending {
+        let response = pending?.unless_idle_for(source.timeout()).await?;
+        if !groups.check(&groups.all[at].id.clone(), response.error_code) {
+            continue;
+        }
+        for topic in response.topics {
+            let name = Arc::<str>::from(&*topic.name);
+            for it in topic.partitions {
+                groups.add(
+                    at,
+                    (Arc::clone(&name), it.partition_index),
+                    it.error_code,
+                    it.committed_offset,
+                    it.metadata,
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn fetch_start_offsets(
+    connection: &Connection,
+    positions: &[usize],
+    groups: &mut Groups,
+) -> Result<(), ConnectionError> {
+    let group = |at: &usize| RequestGroup { group_id: groups.all[*at].id.clone(), topics: None };
+    let request = DescribeShareGroupOffsetsRequest {
+        groups: positions.iter().map(group).collect(),
+        with_counts: false,
+    };
+    for group in connection.request(&request).await?.groups {
+        let Some(at) = position(groups, positions, &group.group_id) else { continue };
+        if !groups.check(&group.group_id, group.error_code) {
+            continue;
+        }
+        for topic in group.topics {
+            let name = Arc::<str>::from(&*topic.topic_name);
+            for it in topic.partitions {
+                let key = (Arc::clone(&name), it.partition_index);
+                if it.lag >= 0 {
+                    groups.all[at].unfinished.insert(key.clone(), it.lag);
+                }
+                groups.add(at, key, it.error_code, it.start_offset, None);
+            }
+        }
+    }
+    Ok(())
+}

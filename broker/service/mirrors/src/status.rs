@@ -1,0 +1,126 @@
+//! Builds the status of mirrors on the controller, from the metadata, the leaders and the supervisor.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
+    lock,
+};
+use consumer_groups::assigned::PartitionId;
+use log_store::config::MirrorState;
+
+use super::{
+    Mirrors, group_notes,
+    progress::{self, PartitionProgress, SourceReport},
+    report::{MirrorStatus, PartitionProblem, Severity, TopicState, TopicStatus},
+    settings,
+    view::{self, Mirror, MirroredTopic},
+};
+
+/// As in the alert `AlluviumMirrorOffsetsStale`.
+const STALE_AFTER: Duration = Duration::from_secs(300);
+
+pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
+    let progress = if mirror.topics.is_empty() {
+        HashMap::new()
+    } else {
+        progress::gather(broker, &mirror.name, &[]).await
+    };
+    let report = lock(&broker.state::<Mirrors>().reports).get(&mirror.name).cloned().unwrap_or_default();
+    let now_ms = broker.clock.now_ms();
+    let mut topics: Vec<_> =
+        mirror.topics.values().map(|topic| mirrored(topic, &progress, &report, now_ms)).collect();
+    topics.extend(mirror.stopped.iter().map(|(name, stopped)| {
+        TopicStatus {
+            name: name.clone(),
+            state: TopicState::Stopped,
+            partitions: stopped.ends.len(),
+            lag: report.later_writes.get(name).copied().filter(|_| !mirror.excludes(name)),
+            behind_ms: None,
+            missed: stopped.missed,
+            open_transactions: 0,
+            note: report
+                .unchecked
+                .get(name)
+                .filter(|_| !mirror.is_paused() && !mirror.excludes(name))
+                .map(|reason| format!("it cannot be checked for late writes: {reason}")),
+            problems: Vec::new(),
+            ends: None,
+        }
+    }));
+    super::returns::add_to_status(&broker.node().metadata(), mirror, &mut topics);
+    topics.sort_by(|one, next| one.name.cmp(&next.name));
+    let is_held_up = report.offsets_problem.is_some() && mirror.copied().next().is_some();
+    let mut skipped = report.skipped;
+    skipped.retain(|name, _| mirror.wants(name));
+    super::reverse::explain_skipped(broker, mirror, &mut skipped);
+    MirrorStatus {
+        name: mirror.name.clone(),
+        settings: settings::shown(&mirror.stored.settings),
+        source_cluster_id: mirror.source_cluster_id().to_owned(),
+        is_paused: mirror.is_paused(),
+        adds_topics: mirror.adds_topics(),
+        source_error: mirror.settings.clone().err().or(report.error),
+        offsets_age_ms: report.offsets_read.map(|it| it.elapsed().as_millis() as i64),
+        are_offsets_stale: is_held_up
+            && report.offsets_read.or(report.since).is_some_and(|it| it.elapsed() > STALE_AFTER),
+        offsets_problem: if mirror.copied().next().is_some() { report.offsets_problem } else { None },
+        groups: report.groups,
+        topics,
+        skipped,
+        uncopied_groups: Vec::new(),
+        groups_ahead: Vec::new(),
+        definition_problems: Vec::new(),
+    }
+}
+
+/// Fills in what the controller does not send, because each node has it in its metadata.
+pub(super) fn add_stored(broker: &Broker, status: &mut MirrorStatus) {
+    let view = view::current(broker);
+    let Some(mirror) = view.mirrors.get(&status.name) else { return };
+    let noted = group_notes::current(broker, mirror);
+    status.uncopied_groups = noted.uncopied;
+    status.groups_ahead = noted.ahead;
+    for topic in &mut status.topics {
+        topic.ends = mirror.stopped.get(&topic.name).map(|stopped| stopped.ends.clone());
+    }
+}
+
+fn mirrored(
+    topic: &MirroredTopic,
+    progress: &HashMap<PartitionId, PartitionProgress>,
+    report: &SourceReport,
+    now_ms: i64,
+) -> TopicStatus {
+    let partitions = || topic.indexes().map(|index| progress.get(&PartitionId::new(topic.id(), index)));
+    let stored_behind_ms = topic.caught_up_ms().map(|it| (now_ms - it).max(0));
+    let behind_ms = partitions().map(|it| it.and_then(|it| it.behind_ms).or(stored_behind_ms));
+    let problems = topic.indexes().zip(partitions()).filter_map(|(partition, progress)| {
+        let (severity, reason) = match (progress, topic.divergence(partition)) {
+            (None, None) => (Severity::Retrying, "the partition has no leader in this cluster".to_owned()),
+            (None, Some(reason)) => (Severity::Diverged, reason.to_owned()),
+            (Some(progress), _) if topic.state.is_copying() => progress.problem.clone()?,
+            (Some(_), _) => return None,
+        };
+        Some(PartitionProblem { partition, severity, reason })
+    });
+    let (state, note) = match topic.state {
+        MirrorState::Mirroring => {
+            (TopicState::Mirroring, topic.stored.note.as_ref().or(report.notes.get(&**topic.name())))
+        }
+        MirrorState::Promoting => (TopicState::Promoting, report.promotions.get(&topic.stored.promotion_ms)),
+        MirrorState::Stopping => (TopicState::Stopping, None),
+    };
+    TopicStatus {
+        name: topic.name().to_string(),
+        state,
+        partitions: topic.indexes().len(),
+        lag: partitions().map(|it| Some((it?.source_end? - it?.high_watermark).max(0))).sum(),
+        behind_ms: behind_ms.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max()),
+        missed: topic.missed(),
+        open_transactions: partitions().flatten().map(|it| it.open_transactions).sum(),
+        note: note.cloned(),
+        problems: problems.collect(),
+        ends: None,
+    }
+}

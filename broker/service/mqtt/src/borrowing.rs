@@ -1,0 +1,58 @@
+//! Stored state can exceed its pool: a larger node may have accepted it, offline sessions are not counted, and other
+//! protocols can write retained messages. It then borrows what the other pools do not use, and is unloaded when they do.
+//! New subscriptions borrow less (`broker::lending`), and are unloaded in the same way.
+
+use std::{sync::Weak, time::Duration};
+
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
+    memory::pools::Pool,
+};
+
+use super::Mqtt;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How much more can be borrowed, or, if negative, has to be returned. It takes the locks of all pools.
+pub(super) fn balance(broker: &Broker) -> isize {
+    let unused = broker.memory_usage().map(|(pool, used)| {
+        let unused = broker.pools.limit(pool).cast_signed() - used.cast_signed();
+        match pool {
+            // It fills faster than memory can be returned.
+            Pool::Requests => 0,
+            Pool::MqttSubscriptions | Pool::MqttShared | Pool::MqttRetained => unused,
+            _ => unused.max(0),
+        }
+    });
+    unused.fold(0, isize::saturating_add)
+}
+
+/// By how much the connected sessions exceed `mqtt_subscriptions` and `mqtt_shared`.
+pub(super) fn of_sessions(broker: &Broker) -> [usize; 2] {
+    let mqtt = broker.state::<Mqtt>();
+    [(Pool::MqttSubscriptions, mqtt.hub.bytes()), (Pool::MqttShared, mqtt.member_budget.used())]
+        .map(|(pool, used)| used.saturating_sub(broker.pools.limit(pool)))
+}
+
+/// Disconnects sessions first, because persistent ones miss nothing meanwhile.
+pub(super) async fn reclaim(broker: Weak<Broker>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let Some(broker) = broker.upgrade() else { return };
+        let mqtt = broker.state::<Mqtt>();
+        let by_sessions: usize = of_sessions(&broker).iter().sum();
+        if by_sessions == 0 && mqtt.retained.bytes() <= broker.pools.limit(Pool::MqttRetained) {
+            continue;
+        }
+        let due = balance(&broker).min(0).unsigned_abs();
+        let sessions = mqtt.connections.evict_borrowers(due.min(by_sessions));
+        let retained = mqtt.retained.unload(&broker, due.saturating_sub(by_sessions));
+        if sessions + retained > 0 {
+            tracing::warn!(
+                sessions,
+                retained,
+                "unloaded MQTT state that exceeds its memory pools: raise node.memory.bytes"
+            );
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! This node's index of the retained messages. It is loaded on first use, and catches up when it is needed.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use alluvium_formats::mqtt::{self, Message};
+use alluvium_service_core::{
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    lock,
+    memory::pools::{Pool, mqtt_state_bytes},
+};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::{
+    borrowing,
+    logs::{Entry, Log, Query},
+    rejection::reject,
+};
+
+/// An index that is older is loaded again, because compaction may have removed tombstones that it has not seen.
+const MAX_AGE: Duration = Duration::from_secs(600);
+/// How old the index may be when it admits a message.
+const ADMISSION_AGE: Duration = Duration::from_millis(250);
+/// How many subjects a search looks at while it holds the lock.
+const SEARCH_STEP: usize = 1024;
+
+#[derive(Default)]
+struct Index {
+    topic: Uuid,
+    next: i64,
+    by_subject: BTreeMap<String, Arc<Entry>>,
+    bytes: usize,
+    /// Whether messages are missing because no memory could be borrowed for them.
+    is_partial: bool,
+    /// When expired messages were last removed.
+    swept: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(crate) struct Retained {
+    index: Mutex<Index>,
+    /// Held while reading. It has the time at which the last successful read began.
+    reading: tokio::sync::Mutex<Option<Instant>>,
+    /// The bytes that this node has admitted since a read last began.
+    unread_bytes: AtomicUsize,
+}
+
+/// The result of one step of a search.
+pub(crate) enum Found {
+    Message(Arc<Entry>),
+    /// Nothing matches up to this subject.
+    NothingUpTo(String),
+    End,
+}
+
+fn size_of_entry(message: &Message) -> usize {
+    message.size() + message.subject.len() + 128
+}
+
+/// The sizes that the index may always have, and with borrowed memory.
+fn limits(broker: &Broker) -> (usize, usize) {
+    let setting = mqtt_state_bytes(&broker.config(), broker.pools.total());
+    let pool = broker.pools.limit(Pool::MqttRetained);
+    let ceiling = setting.saturating_mul(2);
+    (if pool < setting { pool } else { ceiling }, ceiling)
+}
+
+impl Index {
+    fn remove(&mut self, subject: &str) {
+        self.bytes -= self.by_subject.remove(subject).map_or(0, |it| size_of_entry(&it.message));
+    }
+
+    /// Replaces `entry` with this index's copy, so that a second index takes little memory.
+    fn share(&self, entry: &mut Arc<Entry>) {
+        if let Some(own) = self.by_subject.get(&entry.message.subject).filter(|it| **it == *entry) {
+            *entry = Arc::clone(own);
+        }
+    }
+
+    /// Removes the expired messages, at most once a second.
+    fn sweep(&mut self, now_ms: i64) {
+        if self.swept.is_none_or(|it| it.elapsed() >= Duration::from_secs(1)) {
+            let expired = self.by_subject.extract_if(.., |_, it| it.expiry_at(now_ms) == Some(0));
+            self.bytes -= expired.map(|(_, it)| size_of_entry(&it.message)).sum::<usize>();
+            self.swept = Some(Instant::now());
+        }
+    }
+
+    /// Returns false if there is no room. Publishers are rejected at half of `max_bytes`, but Kafka producers are not.
+    fn apply(&mut self, entry: Arc<Entry>, max_bytes: usize, now_ms: i64) -> bool {
+        self.remove(&entry.message.subject);
+        if self.bytes > max_bytes / 2 {
+            self.sweep(now_ms);
+        }
+        let (is_kept, bytes) = (
+            !entry.message.payload.is_empty() && entry.expiry_at(now_ms) != Some(0),
+            size_of_entry(&entry.message),
+        );
+        let fits = self.bytes + bytes <= max_bytes;
+        if is_kept && fits {
+            self.bytes += bytes;
+            self.by_subject.insert(entry.message.subject.clone(), entry);
+        }
+        fits || !is_kept
+    }
+}
+
+impl Retained {
+    pub(super) fn bytes(&self) -> usize {
+        lock(&self.index).bytes
+    }
+
+    /// Returns up to `bytes` of borrowed memory by forgetting the newest messages. Returns their number.
+    pub(super) fn unload(&self, broker: &Broker, bytes: usize) -> usize {
+        let mut index = lock(&self.index);
+        let target = index.bytes.saturating_sub(bytes).max(limits(broker).0);
+        if index.bytes <= target {
+            return 0;
+        }
+        let mut entries: Vec<_> = index.by_subject.values().cloned().collect();
+        entries.sort_unstable_by_key(|it| it.offset);
+        let before = entries.len();
+        while index.bytes > target
+            && let Some(newest) = entries.pop()
+        {
+            index.remove(&newest.message.subject);
+        }
+        index.is_partial = true;
+        before - entries.len()
+    }
+
+    /// Reads every message that was acknowledged `tolerance` before the call. Concurrent calls share a read.
+    pub(crate) async fn catch_up(
+        &self,
+        broker: &Arc<Broker>,
+        tolerance: Duration,
+    ) -> Result<(), ServiceError> {
+        let (asked, mut read) = (Instant::now(), self.reading.lock().await);
+        if read.is_some_and(|begun| begun + tolerance >= asked) {
+            return Ok(());
+        }
+        self.unread_bytes.store(0, Ordering::Relaxed);
+        let (begun, topic) = (Instant::now(), Log::Retained.open(broker).await?.id());
+        let (floor, ceiling) = limits(broker);
+        let is_partial = lock(&self.index).is_partial;
+        let has_room_again = is_partial && borrowing::balance(broker) >= floor.cast_signed();
+        let is_current = !has_room_again
+            && read.is_some_and(|it| it.elapsed() < MAX_AGE)
+            && lock(&self.index).topic == topic;
+        // Subscriptions that are being served keep the old index until the new one is complete.
+        let mut fresh = (!is_current).then(|| Index { topic, ..Index::default() });
+        let mut skipped = 0;
+        for round in 0.. {
+            let from = fresh.as_ref().map_or_else(|| lock(&self.index).next, |it| it.next);
+            let chunk = Query { topic, from, max_bytes: 1 << 20, confirms: round == 0, ..Query::default() }
+                .read(broker)
+                .await?;
+            if chunk.next < from {
+                fresh = Some(Index { topic, ..Index::default() });
+                continue;
+            }
+            let mut entries: Vec<_> = chunk.records.into_iter().filter_map(Entry::of).collect();
+            let added: usize = entries.iter().map(|it| size_of_entry(&it.message)).sum();
+            let loaded = self.bytes();
+            let exceeds_floor =
+                added > 0 && fresh.as_ref().map_or(loaded, |index| index.bytes) + added > floor;
+            let max_bytes = if exceeds_floor {
+                loaded.saturating_add_signed(borrowing::balance(broker)).clamp(floor, ceiling)
+            } else {
+                ceiling
+            };
+            let now_ms = broker.clock.now_ms();
+            let mut current = lock(&self.index);
+            if fresh.is_some() {
+                for entry in &mut entries {
+                    current.share(entry);
+                }
+            }
+            let index = fresh.as_mut().unwrap_or(&mut current);
+            let missing =
+                entries.into_iter().filter(|it| !index.apply(Arc::clone(it), max_bytes, now_ms)).count();
+            index.is_partial |= missing > 0 && max_bytes < ceiling;
+            skipped += missing;
+            index.next = chunk.next;
+            if chunk.next >= chunk.end {
+                break;
+            }
+        }
+        if let Some(fresh) = fresh {
+            *lock(&self.index) = fresh;
+        }
+        if skipped > 0 {
+            tracing::warn!(
+                skipped,
+                "retained MQTT messages are not served, because they exceed twice mqtt.max.state.bytes, or what node.memory.bytes leaves"
+            );
+        }
+        *read = Some(begun);
+        Ok(())
+    }
+
+    /// Fails if the message would make the retained ones exceed their limit.
+    pub(crate) async fn check_room(&self, caller: &Caller, message: &Message) -> Result<(), ServiceError> {
+        let broker = &caller.broker;
+        let limit = broker.pools.limit(Pool::MqttRetained);
+        // A fast publisher would otherwise pass the limit between two reads.
+        let is_outdated = self.unread_bytes.load(Ordering::Relaxed) > limit / 8;
+        self.catch_up(broker, if is_outdated { Duration::ZERO } else { ADMISSION_AGE }).await?;
+
+        let mut index = lock(&self.index);
+        if index.bytes + size_of_entry(message) > limit {
+            index.sweep(broker.clock.now_ms());
+        }
+        let (old, new) = (
+            index.by_subject.get(&message.subject).map_or(0, |it| size_of_entry(&it.message)),
+            size_of_entry(message),
+        );
+        let fits = message.payload.is_empty() || new <= old || index.bytes + new - old <= limit;
+        if !fits {
+            return Err(reject(
+                broker,
+                Pool::MqttRetained,
+                &caller.context.user_or_address(),
+                "the retained messages exceed mqtt.max.state.bytes (or its default for node.memory.bytes)",
+            ));
+        }
+        self.unread_bytes.fetch_add(new, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Looks for the first subject after `after` that matches.
+    pub(crate) fn search(&self, filter: &str, after: &str) -> Found {
+        let prefix = filter.split(['+', '#']).next().unwrap_or_default().trim_end_matches('/');
+        let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let is_candidate = |subject: &str| {
+            if mqtt::is_subject(filter) { subject <= filter } else { subject.starts_with(prefix) }
+        };
+        let index = lock(&self.index);
+        let candidates = index
+            .by_subject
+            .range::<str, _>((start, Bound::Unbounded))
+            .take_while(|(it, _)| is_candidate(it));
+        for (at, (subject, entry)) in candidates.enumerate() {
+            if mqtt::matches(filter, subject) {
+                return Found::Message(Arc::clone(entry));
+            }
+            if at == SEARCH_STEP {
+                return Found::NothingUpTo(subject.clone());
+            }
+        }
+        Found::End
+    }
+}

@@ -1,0 +1,130 @@
+//! What only one node knows: its disk, its replicas, its traffic and the groups that it coordinates.
+//!
+//! A report holds about 15,000 groups, those with the largest lag first.
+
+use std::{cmp::Reverse, collections::HashMap, ops::Range, path::Path, sync::Arc};
+
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
+    groups::Groups,
+    lock,
+    tasks::blocking::run_cancellable,
+};
+use consumer_groups::request::{ListGroups, ListedGroup, Request, Response};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Monitor, history::Traffic};
+
+/// The approximate size up to which a report lists groups, those with the largest lag first.
+const MAX_GROUP_BYTES: usize = 2 << 20;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) disk: Option<Disk>,
+    pub(crate) replicas: HashMap<Uuid, Vec<Replica>>,
+    pub(crate) traffic: Vec<(Uuid, Traffic)>,
+    pub(crate) groups: Vec<Group>,
+    /// Whether `groups` is incomplete, because there are too many or a coordinator is loading.
+    pub(crate) omits_groups: bool,
+    /// The node IDs of the metadata voters, if this node is the controller.
+    pub(crate) voters: Option<Vec<i32>>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Disk {
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+}
+
+impl Disk {
+    /// The file system that holds `dir`.
+    pub(super) fn of(dir: &Path) -> Option<Self> {
+        let stats = rustix::fs::statvfs(dir).ok()?;
+        Some(Self {
+            total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+            free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+        })
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Replica {
+    pub(crate) partition: i32,
+    pub(crate) bytes: u64,
+    /// From the log start offset to the high watermark, if the replica is the leader.
+    pub(crate) offsets: Option<Range<i64>>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Group {
+    pub(crate) id: String,
+    pub(crate) kind: String,
+    pub(crate) state: String,
+    pub(crate) members: usize,
+    pub(crate) lags: Vec<TopicLag>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct TopicLag {
+    pub(crate) topic: Uuid,
+    pub(crate) lag: i64,
+    pub(crate) behind_ms: i64,
+    /// Whether `lag` omits a partition that is offline.
+    pub(crate) is_partial: bool,
+}
+
+/// Returns `None` if the broker is shutting down.
+pub(super) async fn local(broker: &Arc<Broker>) -> Option<Report> {
+    let (mut listed, mut is_complete) = (Vec::new(), true);
+    for response in
+        broker.state::<Groups>().submit_to_all(broker, Request::ListGroups(ListGroups::default())).await
+    {
+        match response {
+            Ok(Response::ListGroups(groups)) => listed.extend(groups),
+            _ => is_complete = false,
+        }
+    }
+    let broker = Arc::clone(broker);
+    run_cancellable(move || collect(&broker, &listed, is_complete)).await
+}
+
+fn collect(broker: &Broker, listed: &[ListedGroup], is_complete: bool) -> Report {
+    let latest = lock(&broker.state::<Monitor>().latest).clone();
+    let mut replicas: HashMap<Uuid, Vec<Replica>> = HashMap::new();
+    for (topic, partition, replica) in broker.node().partitions() {
+        let offsets = replica.offsets().ok().map(|it| it.log_start..it.high_watermark);
+        replicas.entry(topic.id).or_default().push(Replica { partition, bytes: replica.size(), offsets });
+    }
+    let members: HashMap<_, _> = broker.state::<Groups>().members(broker).into_iter().collect();
+    let lags = |group: &ListedGroup| latest.lags.get(&group.group_id).map_or(&[][..], Vec::as_slice);
+    let mut sorted: Vec<_> = listed.iter().collect();
+    let mut bytes = 0;
+    sorted.sort_by_cached_key(|it| Reverse(lags(it).iter().map(|it| it.lag).fold(0, i64::saturating_add)));
+    let fitting = sorted.into_iter().take_while(|it| {
+        bytes += size_of::<Group>() + it.group_id.len() + size_of_val(lags(it));
+        bytes <= MAX_GROUP_BYTES
+    });
+    let groups: Vec<_> = fitting
+        .map(|group| Group {
+            id: group.group_id.to_string(),
+            kind: group.kind.into(),
+            state: group.state.name().into(),
+            members: members.get(&group.group_id).copied().unwrap_or(0),
+            lags: lags(group).to_vec(),
+        })
+        .collect();
+    // A query of a stalled disk could block forever.
+    let disk = broker.node().disk_stall().is_none().then(|| Disk::of(&broker.config().data_dir));
+    Report {
+        disk: disk.flatten(),
+        replicas,
+        traffic: latest.traffic.to_vec(),
+        omits_groups: !is_complete || groups.len() < listed.len(),
+        groups,
+        voters: broker
+            .node()
+            .quorum()
+            .map(|it| it.replicas.iter().filter(|it| it.votes).map(|it| it.node).collect()),
+    }
+}

@@ -1,0 +1,196 @@
+//! The current status of the whole cluster, assembled from the metadata and the nodes' reports.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
+    error::ServiceError,
+    partitions::Topic,
+    rpc::{Call, routing::RouteTarget},
+    tasks::blocking::run_cancellable,
+};
+use consumer_groups::assigned::PartitionId;
+use futures_util::future::{join_all, join4};
+use replication::{Assessment, PartitionName, metadata::MetadataImage};
+use tokio::time::{Instant, timeout};
+use uuid::Uuid;
+
+use super::{
+    Monitor,
+    calls::{PullReport, versions},
+    history::Traffic,
+    report::{self, Report},
+};
+use crate::tier::status::remote_sizes;
+
+/// Requests share a snapshot for this long, so its cost does not grow with the number of open consoles.
+const MAX_AGE: Duration = Duration::from_secs(1);
+/// The cost of a snapshot grows with the number of partitions. So does its lifetime, while the cluster is healthy.
+const AGE_PER_PARTITION: Duration = Duration::from_micros(1500);
+const MAX_HEALTHY_AGE: Duration = Duration::from_secs(20);
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
+const REMOTE_SIZES_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) struct Snapshot {
+    taken: Instant,
+    leaders_version: u64,
+    pub(crate) image: Arc<MetadataImage>,
+    pub(crate) assessment: Assessment,
+    /// The reports of the nodes that responded.
+    pub(crate) reports: BTreeMap<i32, Report>,
+    pub(crate) versions: BTreeMap<i32, String>,
+    /// Sorted by name.
+    pub(crate) topics: Vec<Arc<TopicStatus>>,
+}
+
+impl Snapshot {
+    fn max_age(&self, broker: &Broker) -> Duration {
+        let brokers = &self.image.brokers;
+        let is_steady = self.assessment.is_healthy()
+            && self.leaders_version == broker.node().leaders_version()
+            && brokers.keys().all(|it| self.reports.contains_key(it) && broker.node().is_alive(*it));
+        let partitions = self.topics.iter().map(|it| it.partitions.len() as u32).sum::<u32>();
+        (AGE_PER_PARTITION * partitions).clamp(MAX_AGE, if is_steady { MAX_HEALTHY_AGE } else { MAX_AGE })
+    }
+}
+
+pub struct TopicStatus {
+    pub topic: Arc<Topic>,
+    pub traffic: Traffic,
+    pub partitions: Vec<PartitionStatus>,
+}
+
+#[derive(Default)]
+pub struct PartitionStatus {
+    pub leader: Option<i32>,
+    pub replicas: Vec<ReplicaStatus>,
+    /// From the log start offset to the high watermark. `None` if the leader does not report.
+    pub offsets: Option<Range<i64>>,
+    /// The size in the bucket. `None` if the partition does not use one, or its leader does not report.
+    pub remote_bytes: Option<u64>,
+    pub is_offline: bool,
+    pub is_under_replicated: bool,
+    /// How many more replicas may fail before `acks=all` writes stop. Negative if they have stopped.
+    pub spare_replicas: i32,
+}
+
+impl PartitionStatus {
+    /// The size of the largest replica that reports.
+    pub fn bytes(&self) -> Option<u64> {
+        self.replicas.iter().filter_map(|it| it.bytes).max()
+    }
+}
+
+pub struct ReplicaStatus {
+    pub node: i32,
+    pub is_in_sync: bool,
+    /// Whether a reassignment adds or removes this replica.
+    pub is_adding: bool,
+    pub is_removing: bool,
+    pub bytes: Option<u64>,
+}
+
+pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, ServiceError> {
+    let arrived = Instant::now();
+    let mut cached = broker.state::<Monitor>().snapshot.lock().await;
+    let is_fresh = |it: &&Arc<Snapshot>| {
+        it.taken >= arrived
+            || arrived - it.taken < it.max_age(broker) && Arc::ptr_eq(&it.image, &broker.node().metadata())
+    };
+    if let Some(snapshot) = cached.as_ref().filter(is_fresh) {
+        return Ok(Arc::clone(snapshot));
+    }
+    let remote = broker.live_peers().into_iter().map(|node| async move {
+        Some((node, PullReport.send(broker, RouteTarget::Node(node)).await.ok()?))
+    });
+    let local = timeout(LOCAL_TIMEOUT, report::local(broker));
+    let in_bucket = remote_sizes(broker, REMOTE_SIZES_TIMEOUT);
+    let (local, remote, versions, in_bucket) =
+        join4(local, join_all(remote), versions(broker), in_bucket).await;
+    let local = local.ok().flatten().map(|report| (broker.node_id, report));
+    let (shared, reports) = (Arc::clone(broker), remote.into_iter().flatten().chain(local).collect());
+    let snapshot = run_cancellable(move || assemble(&shared, reports, versions, &in_bucket)).await;
+    Ok(Arc::clone(cached.insert(Arc::new(snapshot.ok_or(ErrorCode::BrokerNotAvailable)?))))
+}
+
+fn assemble(
+    broker: &Broker,
+    mut reports: BTreeMap<i32, Report>,
+    versions: BTreeMap<i32, String>,
+    in_bucket: &HashMap<PartitionId, u64>,
+) -> Snapshot {
+    let leaders_version = broker.node().leaders_version();
+    let (image, assessment) = (broker.node().metadata(), broker.node().assess());
+    let set = |names: &[PartitionName]| names.iter().cloned().collect::<HashSet<_>>();
+    let (offline, under_replicated) = (set(&assessment.offline), set(&assessment.under_replicated));
+    let mut traffic: HashMap<Uuid, Traffic> = HashMap::new();
+    for (topic, rates) in reports.values().flat_map(|it| &it.traffic) {
+        *traffic.entry(*topic).or_default() += *rates;
+    }
+    let mut topics = broker.partitions().topics();
+    topics.sort_unstable_by(|a, b| a.name().cmp(b.name()));
+    let topics = topics.into_iter().map(|topic| {
+        let mut partitions: Vec<_> = (0..topic.partition_count() as i32)
+            .map(|index| {
+                let name = (Arc::clone(topic.name()), index);
+                PartitionStatus {
+                    remote_bytes: in_bucket.get(&PartitionId::new(topic.id(), index)).copied(),
+                    is_offline: offline.contains(&name),
+                    is_under_replicated: under_replicated.contains(&name),
+                    ..placement(broker, &topic, index, &assessment.down_nodes)
+                }
+            })
+            .collect();
+        for (node, report) in &mut reports {
+            for reported in report.replicas.remove(&topic.id()).unwrap_or_default() {
+                let Some(partition) = partitions.get_mut(reported.partition as usize) else { continue };
+                if let Some(replica) = partition.replicas.iter_mut().find(|it| it.node == *node) {
+                    replica.bytes = Some(reported.bytes);
+                }
+                if partition.leader == Some(*node) {
+                    partition.offsets = reported.offsets;
+                }
+            }
+        }
+        let traffic = traffic.get(&topic.id()).copied().unwrap_or_default();
+        Arc::new(TopicStatus { topic, traffic, partitions })
+    });
+    Snapshot {
+        topics: topics.collect(),
+        taken: Instant::now(),
+        leaders_version,
+        image,
+        assessment,
+        reports,
+        versions,
+    }
+}
+
+fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[i32]) -> PartitionStatus {
+    let leader = broker.node().leader(&topic.info, index).filter(|it| !down.contains(&it.node));
+    let (adding, removing) = topic.info.moving(index);
+    let replicas: Vec<_> = topic.info.partitions[index as usize]
+        .iter()
+        .map(|node| ReplicaStatus {
+            node: *node,
+            is_in_sync: leader.as_ref().is_some_and(|leader| leader.in_sync.contains(node))
+                && !down.contains(node),
+            is_adding: adding.contains(node),
+            is_removing: removing.contains(node),
+            bytes: None,
+        })
+        .collect();
+    let in_sync = replicas.iter().filter(|it| it.is_in_sync).count();
+    PartitionStatus {
+        leader: leader.map(|it| it.node),
+        spare_replicas: in_sync as i32 - topic.required_in_sync(index).needed as i32,
+        replicas,
+        ..PartitionStatus::default()
+    }
+}

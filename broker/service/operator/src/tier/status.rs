@@ -1,0 +1,217 @@
+//! Joins the nodes' reports into the cluster's status. `NodeReport` and `Storage` travel between nodes, so their fields may
+//! not change.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
+    error::ServiceError,
+    partitions::Topic,
+    rpc::{Call, CallId, routing::RouteTarget},
+};
+use consumer_groups::assigned::PartitionId;
+use futures_util::future::join_all;
+use replication::tier::{self, TierState};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::{
+    bucket_url,
+    checkpoints::{self, Checkpoint},
+    is_uploaded,
+};
+
+pub(super) const NO_ARCHIVE: &str = "nothing is uploaded yet: the controller needs the bucket, every node must support \
+     tier.version, and feature levels must not be held";
+pub(super) const NO_LEADER: &str = "the partition has no leader";
+
+#[derive(Default)]
+pub struct Status {
+    /// `None` if the cluster has no bucket.
+    pub url: Option<String>,
+    pub archive: Option<Uuid>,
+    pub is_read_only: bool,
+    pub metadata_uploaded_ms: Option<i64>,
+    pub checkpoint: Checkpoint,
+    pub unknown_directories: Vec<String>,
+    /// By node: why it cannot use the bucket.
+    pub problems: BTreeMap<i32, String>,
+    /// By node: why it did not report.
+    pub silent_nodes: BTreeMap<i32, String>,
+    pub partitions: Vec<PartitionStatus>,
+}
+
+pub struct PartitionStatus {
+    pub topic: Arc<str>,
+    pub partition: i32,
+    pub leader: Option<i32>,
+    /// The leader's report, or why there is none.
+    pub storage: Result<Storage, String>,
+}
+
+/// See [`tier::PartitionStatus`].
+#[derive(Serialize, Deserialize)]
+pub struct Storage {
+    pub state: String,
+    pub problem: Option<String>,
+    pub log_start: i64,
+    pub local_start: i64,
+    pub uploaded_end: Option<i64>,
+    pub high_watermark: i64,
+    pub objects: u64,
+    pub remote_bytes: u64,
+    pub local_bytes: u64,
+    pub pending_bytes: u64,
+    pub pending_ms: i64,
+}
+
+pub(crate) fn state_name(state: TierState) -> &'static str {
+    match state {
+        TierState::Tiered => "tiered",
+        TierState::Backup => "backup",
+        TierState::ReadOnly => "read-only",
+        TierState::Failing => "failing",
+        TierState::Conflict => "conflict",
+    }
+}
+
+impl From<tier::PartitionStatus> for Storage {
+    fn from(it: tier::PartitionStatus) -> Self {
+        Self {
+            state: state_name(it.state).to_owned(),
+            problem: it.problem,
+            log_start: it.log_start,
+            local_start: it.local_start,
+            uploaded_end: it.uploaded_end,
+            high_watermark: it.high_watermark,
+            objects: it.objects,
+            remote_bytes: it.remote_bytes,
+            local_bytes: it.local_bytes,
+            pending_bytes: it.pending_bytes,
+            pending_ms: it.pending_ms,
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct NodeReport {
+    problem: Option<String>,
+    metadata_uploaded_ms: Option<i64>,
+    unknown_directories: Vec<String>,
+    partitions: Vec<(Uuid, i32, Storage)>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct PullTierStatus {
+    /// Sorted.
+    topics: Vec<Uuid>,
+}
+
+impl Call for PullTierStatus {
+    type Response = NodeReport;
+    const ID: CallId = CallId::Plain(90);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(3));
+    const HAS_LARGE_RESPONSE: bool = true;
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<NodeReport, ServiceError> {
+        let status = broker.node().tier().status();
+        let partitions = status.partitions.into_iter().filter_map(|it| {
+            let topic = broker.partitions().topic(&it.topic)?.id();
+            self.topics.binary_search(&topic).is_ok().then(|| (topic, it.partition, it.into()))
+        });
+        Ok(NodeReport {
+            problem: status.problem,
+            metadata_uploaded_ms: status.metadata_uploaded_ms,
+            unknown_directories: status.unknown_directories,
+            partitions: partitions.collect(),
+        })
+    }
+}
+
+async fn pull(broker: &Arc<Broker>, node: i32, topics: &[Uuid]) -> Result<NodeReport, ServiceError> {
+    if node != broker.node_id && !broker.node().is_alive(node) {
+        return Err(ServiceError::new(ErrorCode::NetworkException, "it is down"));
+    }
+    PullTierStatus { topics: topics.to_vec() }.send(broker, RouteTarget::Node(node)).await
+}
+
+/// The size in the bucket of each partition whose leader reports it within `limit`.
+pub(crate) async fn remote_sizes(broker: &Arc<Broker>, limit: Duration) -> HashMap<PartitionId, u64> {
+    let image = broker.node().metadata();
+    let mut sizes = HashMap::new();
+    if image.archive.is_none() {
+        return sizes;
+    }
+
+    let mut topics: Vec<Uuid> = image.topics_by_id.keys().copied().collect();
+    topics.sort_unstable();
+    let mut pulls = Vec::new();
+    for node in image.brokers.keys() {
+        pulls.push(timeout(limit, pull(broker, *node, &topics)));
+    }
+
+    for report in join_all(pulls).await {
+        let Ok(Ok(report)) = report else { continue };
+        for (topic, index, storage) in report.partitions {
+            if storage.uploaded_end.is_some() {
+                sizes.insert(PartitionId::new(topic, index), storage.remote_bytes);
+            }
+        }
+    }
+    sizes
+}
+
+pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Status {
+    let image = broker.node().metadata();
+    let mut status = Status {
+        url: bucket_url(broker),
+        archive: image.archive.as_ref().map(|it| it.id),
+        is_read_only: image.archive.is_some() && !image.owns_archive(),
+        ..Status::default()
+    };
+    let mut ids: Vec<_> = topics.iter().map(|topic| topic.id()).collect();
+    ids.sort_unstable();
+    let nodes: Vec<_> = image.brokers.keys().copied().collect();
+    let pulls: Vec<_> = nodes.iter().map(|node| pull(broker, *node, &ids)).collect();
+    let (reports, checkpoint) = tokio::join!(join_all(pulls), checkpoints::pull(broker));
+    status.checkpoint = checkpoint;
+    let mut reported = HashMap::new();
+    for (node, report) in nodes.into_iter().zip(reports) {
+        match report {
+            Ok(report) => {
+                status.metadata_uploaded_ms = status.metadata_uploaded_ms.max(report.metadata_uploaded_ms);
+                if broker.node().active_controller() == Some(node) {
+                    status.unknown_directories = report.unknown_directories;
+                }
+                reported.extend(report.partitions.into_iter().map(|(id, index, it)| ((node, id, index), it)));
+                status.problems.extend(report.problem.map(|it| (node, it)));
+            }
+            Err(error) => _ = status.silent_nodes.insert(node, format!("no report: {}", error.reason)),
+        }
+    }
+    if status.archive.is_none() {
+        status.problems.entry(broker.node_id).or_insert_with(|| NO_ARCHIVE.to_owned());
+        return status;
+    }
+    for topic in topics {
+        for partition in 0..topic.partition_count() as i32 {
+            let leader = RouteTarget::Leader(&topic.info, partition).node(broker).await.ok();
+            let storage = leader.ok_or_else(|| NO_LEADER.to_owned()).and_then(|node| {
+                let found = reported.remove(&(node, topic.id(), partition));
+                found.ok_or_else(|| format!("its leader, node {node}, did not report it"))
+            });
+            if storage.is_ok() || is_uploaded(topic) {
+                let topic = Arc::clone(topic.name());
+                status.partitions.push(PartitionStatus { topic, partition, leader, storage });
+            }
+        }
+    }
+    status
+}

@@ -1,0 +1,19 @@
+//! A restored queue can have finished jobs whose last events were not uploaded. They must run again.
+
+use std::{ops::Range, sync::Arc};
+
+use alluvium_service_core::keys::recount::unfinished;
+use replication::Partition;
+
+use super::lifecycle::JobStates;
+
+/// The offsets of the pending and running jobs in `range`, in ascending order. Blocks.
+///
+/// # Errors
+/// The log cannot be read.
+pub fn unfinished_jobs(partition: &Arc<Partition>, range: Range<i64>) -> Result<Vec<i64>, String> {
+    let jobs = unfinished(partition, &JobStates, range).map_err(|it| it.reason.to_string())?;
+    let mut offsets: Vec<_> = jobs.iter().map(|job| job.offset).collect();
+    offsets.sort_unstable();
+    Ok(offsets)
+}

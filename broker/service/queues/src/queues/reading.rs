@@ -1,0 +1,278 @@
+//! Log reads for queues: scanning records for their due time and priority, and fetching the batches to deliver.
+
+use std::{
+    cell::LazyCell,
+    ops::{ControlFlow, Range},
+    slice,
+    sync::Arc,
+};
+
+use alluvium_formats::records::bounded::{self, Bounded};
+use alluvium_service_core::{
+    append::delivery_headers::{DeliveryOption, ONLY_GROUP, parse_delivery_header},
+    error::ServiceError,
+    keys::entry::Term,
+    partitions::{
+        downloads::{DOWNLOAD_TIMEOUT, DownloadWait},
+        local_log::{self, READ_BYTES, corrupt, read_as, would_block},
+    },
+};
+use alluvium_tracing::{Parent, TRACEPARENT};
+use consumer_groups::share::queue::RecordMeta;
+use log_store::{RecordBatch, batch::compression::Codec, log::Waiting, producer_state::FIRST_SINGLE_USE};
+use replication::{Isolation, Partition};
+use siphasher::sip::SipHasher13;
+
+use super::settings::{KeyFilter, Settings};
+
+/// Maximum number of offsets per scan. A compressed batch may contain millions.
+pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
+
+/// The broker has stamped a record with one of these headers when a client published it, unless it is a copy.
+const ENVELOPES: [&[u8]; 3] = [b"amqp", b"sqs", b"mqtt"];
+
+/// What a replica knows about the append of a batch.
+#[derive(Clone, Copy)]
+struct AppendTime {
+    /// The batch was appended no later than this.
+    latest_ms: i64,
+    is_seen_late: bool,
+}
+
+/// A scan that collects delivery metadata for the records in an offset range.
+pub(super) struct Scan {
+    pub(super) range: Range<i64>,
+    /// Set only when `range` is scanned again. Lists the offsets in `range` whose delivery is not complete. The scan
+    /// reads all of these offsets, unless it stops early at an open transaction.
+    pub(super) unfinished: Option<Vec<i64>>,
+    pub(super) group: String,
+    pub(super) settings: Settings,
+    /// The scan hashes the keys of the records below this offset, for a lookup in the key index.
+    pub(super) hash_below: i64,
+}
+
+pub(super) struct Scanned {
+    /// The offsets that were actually scanned.
+    pub(super) range: Range<i64>,
+    /// The group's records, in offset order.
+    pub(super) records: Vec<RecordMeta>,
+    /// For each record below `Scan::hash_below`.
+    pub(super) key_hashes: Vec<u128>,
+    /// See `Settings::cancelled_by`.
+    pub(super) cancelled: Vec<i64>,
+    /// Whether the scan goes on after `range`, with records that are being downloaded.
+    is_paused: bool,
+}
+
+impl Scanned {
+    fn followed_by(mut self, next: Self) -> Self {
+        self.records.extend(next.records);
+        self.key_hashes.extend(next.key_hashes);
+        self.cancelled.extend(next.cancelled);
+        Self { range: self.range.start..next.range.end, is_paused: next.is_paused, ..self }
+    }
+}
+
+impl Scan {
+    /// Scans, and waits for each download on the way.
+    pub(super) async fn complete(self, partition: &Arc<Partition>) -> Result<Scanned, ServiceError> {
+        let scan = Arc::new(self);
+        let mut scanned = scan.step(partition, scan.range.start).await?;
+        while scanned.is_paused {
+            let next = scan.step(partition, scanned.range.end).await?;
+            scanned = scanned.followed_by(next);
+        }
+        Ok(scanned)
+    }
+
+    async fn step(self: &Arc<Self>, partition: &Arc<Partition>, start: i64) -> Result<Scanned, ServiceError> {
+        let new = self.unfinished.is_none().then_some(start);
+        let mut download = DownloadWait::new(DOWNLOAD_TIMEOUT);
+        loop {
+            let scan = Arc::clone(self);
+            match local_log::run(partition, new, move |it, waiting| scan.run(it, start, waiting)).await {
+                Err(error) if error.is_downloading && download.next(slice::from_ref(partition)).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Scans from `start` on, as far as that needs no download.
+    pub(super) fn run(
+        &self,
+        partition: &Arc<Partition>,
+        start: i64,
+        waiting: Waiting,
+    ) -> Result<Scanned, ServiceError> {
+        let isolation = self.settings.isolation;
+        let mut end = self.range.end.min(partition.offsets()?.visible_to(isolation)).max(start);
+        let needed_from = |offset| match &self.unfinished {
+            Some(all) => all.get(all.partition_point(|it| *it < offset)).copied().unwrap_or(i64::MAX),
+            None => offset,
+        };
+        let (mut offset, mut records, mut key_hashes) = (needed_from(start), Vec::new(), Vec::new());
+        let mut cancelled = Vec::new();
+        while offset < end {
+            let (batches, next) = match read_as(partition, offset, READ_BYTES, (isolation, waiting)) {
+                Err(error) if error.is_downloading && offset > needed_from(start) => break,
+                read => read?,
+            };
+            // Decompressing may take as long as waiting for the disk.
+            if waiting == Waiting::Never
+                && !batches.iter().all(|it| matches!(it.header().codec(), Ok(Codec::None)))
+            {
+                return Err(would_block());
+            }
+            if self.unfinished.is_none() {
+                end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
+            }
+            for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
+                let append_time = LazyCell::new(|| AppendTime {
+                    latest_ms: partition.late_append_ms(batch.base_offset()).unwrap_or(batch.max_timestamp()),
+                    is_seen_late: partition.has_seen_late_append(batch.base_offset()),
+                });
+                bounded::for_each(batch, |record| {
+                    let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
+                    cancelled.extend(record.as_ref().ok().and_then(self.settings.cancelled_by));
+                    let key = Term::Key(record.as_ref().ok().and_then(|it| it.key).unwrap_or_default());
+                    if (offset..end).contains(&at)
+                        && let Some(meta) = self.record_meta(batch, record, || *append_time)
+                    {
+                        records.push(meta);
+                        key_hashes.extend((at < self.hash_below).then(|| key.hash(partition.topic_id())));
+                    }
+                    if at < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                })
+                .map_err(corrupt)?;
+            }
+            offset = needed_from(next);
+        }
+        Ok(Scanned { range: start..end.min(offset), records, key_hashes, cancelled, is_paused: offset < end })
+    }
+
+    /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group or skipped. Malformed
+    /// headers are ignored. If the record is too large to load, all its headers are ignored.
+    fn record_meta(
+        &self,
+        batch: &RecordBatch,
+        record: Bounded<'_>,
+        append_time: impl Fn() -> AppendTime,
+    ) -> Option<RecordMeta> {
+        let (offset, timestamp) =
+            record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
+        let mut queue_delay_ms = self.settings.policy.delay_ms;
+        let mut delay_ms = None;
+        let mut at_ms = None;
+        let mut priority = 0;
+        let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
+        let key =
+            if policy.orders_by_key { record.as_ref().ok().and_then(|record| record.key) } else { None };
+        let value_bytes = record.as_ref().map_or(batch.size(), |it| it.value.map_or(0, <[u8]>::len)) as u32;
+        if let Some(KeyFilter { pattern, matches }) = &self.settings.key_filter
+            && !matches(pattern, record.as_ref().ok().and_then(|it| it.key))
+        {
+            return None;
+        }
+        let mut is_traced = false;
+        let mut has_envelope = false;
+        for (name, value) in record.into_iter().flat_map(|it| it.headers) {
+            has_envelope |= ENVELOPES.contains(&name);
+            match parse_delivery_header(name, value.unwrap_or_default()) {
+                Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = Some(ms),
+                Ok(Some(DeliveryOption::At(ms))) => at_ms = Some(ms),
+                Ok(Some(DeliveryOption::Priority(level))) => priority = level,
+                Ok(Some(DeliveryOption::TimeToLive(ms))) => ttl_ms = ms,
+                _ if self.settings.is_traced && name == TRACEPARENT.as_bytes() => {
+                    is_traced = value.and_then(Parent::sampled).is_some()
+                }
+                _ if self.settings.skipped_header == Some(name) => return None,
+                _ if self.settings.undelayed_header == Some(name) => queue_delay_ms = 0,
+                // Every job must reach a final state, so its own queue delivers it in any case.
+                _ if policy.runs_jobs => {}
+                _ if name == ONLY_GROUP && value.is_some_and(|group| group != self.group.as_bytes()) => {
+                    return None;
+                }
+                _ => {}
+            }
+        }
+        let delay_ms = delay_ms.unwrap_or(queue_delay_ms);
+        // A record with no delay gets due time 0 instead of its timestamp. It is then due immediately, even if the
+        // producer's clock is ahead.
+        let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
+
+        // A producer's timestamp may be the time of an event long ago, so the time to live counts from the append.
+        let expires_ms = if ttl_ms <= 0 || timestamp < 0 {
+            0
+        } else if has_envelope && !is_copy(batch) && !append_time().is_seen_late {
+            timestamp.saturating_add(ttl_ms)
+        } else {
+            timestamp.max(append_time().latest_ms).saturating_add(ttl_ms)
+        };
+
+        Some(RecordMeta {
+            offset,
+            due_ms,
+            priority,
+            batch: batch.base_offset(),
+            batch_bytes: batch.size() as u32,
+            expires_ms,
+            key_hash: key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
+            is_started: false,
+            value_bytes,
+            is_traced,
+        })
+    }
+}
+
+/// Whether the batch comes from a Kafka producer or a command, and not from the front end that has set its timestamps.
+fn is_copy(batch: &RecordBatch) -> bool {
+    let header = batch.header();
+    header.has_producer() && (header.producer_id < FIRST_SINGLE_USE || header.needs_sync())
+}
+
+pub(crate) struct Batches {
+    pub(crate) bytes: Vec<u8>,
+    /// The wanted offsets whose batches were removed by retention or compaction.
+    pub(super) gone: Vec<i64>,
+    /// How many of the last wanted records were not read, because they are being downloaded.
+    pub(super) unread: usize,
+}
+
+/// Reads the batches that contain the `wanted` records, which must be in offset order.
+pub(crate) fn batches_of(
+    partition: &Arc<Partition>,
+    mut wanted: &[RecordMeta],
+    waiting: Waiting,
+) -> Result<Batches, ServiceError> {
+    debug_assert!(wanted.is_sorted_by_key(|it| it.offset));
+    let (mut bytes, mut gone) = (Vec::new(), Vec::new());
+    while let Some(run) =
+        wanted.chunk_by(|one, next| one.batch == next.batch || one.offset + 1 == next.offset).next()
+    {
+        let size = run
+            .chunk_by(|one, next| one.batch == next.batch)
+            .map(|batch| batch[0].batch_bytes as usize)
+            .sum();
+        let (batches, next) =
+            match read_as(partition, run[0].offset, size, (Isolation::ReadUncommitted, waiting)) {
+                Err(error) if error.is_downloading && !bytes.is_empty() => break,
+                read => read?,
+            };
+        bytes.reserve(size);
+        let mut below = |end: i64| {
+            wanted
+                .split_off(..wanted.partition_point(|it| it.offset < end))
+                .unwrap_or_default()
+                .iter()
+                .map(|it| it.offset)
+        };
+        for batch in batches.iter().filter(|batch| batch.record_count() > 0) {
+            gone.extend(below(batch.base_offset()));
+            if below(batch.next_offset()).len() > 0 {
+                bytes.extend_from_slice(&batch.to_bytes());
+            }
+        }
+        gone.extend(below(next));
+    }
+    Ok(Batches { bytes, gone, unread: wanted.len() })
+}

@@ -1,0 +1,116 @@
+//! Share sessions, which track the partitions that a member fetches from this node and its next session epoch.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::SocketAddr,
+    sync::Mutex,
+};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
+use alluvium_service_core::{
+    access::connections::per_user_limit,
+    broker::{Broker, BrokerInternals},
+    configs::group_settings::GroupSettings,
+    context::Context,
+};
+use consumer_groups::assigned::PartitionId;
+
+use super::{Queues, ShareConsumer, lock};
+
+/// The session epochs that open and close a session.
+pub(crate) const INITIAL_EPOCH: i32 = 0;
+pub(crate) const FINAL_EPOCH: i32 = -1;
+/// Maximum number of partitions in a session.
+const MAX_PARTITIONS: usize = 20_000;
+/// A session with more partitions than this is large.
+const LARGE_SESSION_PARTITIONS: usize = 250;
+/// A large session may grow only while all sessions together have at most this many partitions.
+const MAX_TOTAL_PARTITIONS: usize = 500_000;
+
+struct Session {
+    epoch: i32,
+    partitions: BTreeSet<PartitionId>,
+    /// The client address and listener index of the session's last request.
+    connection: (SocketAddr, usize),
+    user: Principal,
+}
+
+#[derive(Default)]
+pub(crate) struct Sessions(Mutex<HashMap<ShareConsumer, Session>>);
+
+impl Sessions {
+    /// Validates and advances the session epoch, applies `change` to the session's partitions, and returns them.
+    pub(crate) fn advance(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        consumer: &ShareConsumer,
+        epoch: i32,
+        change: impl FnOnce(&mut BTreeSet<PartitionId>),
+    ) -> Result<Vec<PartitionId>, ErrorCode> {
+        let (mut sessions, connection) = (lock(&self.0), (context.peer, context.listener));
+        if epoch == FINAL_EPOCH {
+            return sessions.remove(consumer).map(|_| Vec::new()).ok_or(ErrorCode::ShareSessionNotFound);
+        }
+        if epoch == INITIAL_EPOCH {
+            let limit = GroupSettings::of(&broker.config(), &broker.node().metadata(), "")
+                .number("share.max.share.sessions");
+            let user = context.principal.clone();
+            let is_at_user_limit =
+                || sessions.values().filter(|it| it.user == user).count() >= per_user_limit(limit);
+            if !sessions.contains_key(consumer)
+                && (sessions.len() >= limit || !user.is_anonymous() && is_at_user_limit())
+            {
+                return Err(ErrorCode::ShareSessionLimitReached);
+            }
+            let before = sessions
+                .insert(consumer.clone(), Session { epoch, partitions: BTreeSet::new(), connection, user });
+            // The client has reconnected, so release the records that were acquired over its old connection.
+            if before.is_some_and(|it| it.connection != connection) {
+                broker.state::<Queues>().abandon(broker, consumer);
+            }
+        }
+        let session = sessions.get_mut(consumer).ok_or(ErrorCode::ShareSessionNotFound)?;
+        if session.epoch != epoch {
+            return Err(ErrorCode::InvalidShareSessionEpoch);
+        }
+        (session.epoch, session.connection) = (epoch.checked_add(1).unwrap_or(1), connection);
+        let before = session.partitions.len();
+        change(&mut session.partitions);
+        let partitions: Vec<_> = session.partitions.iter().copied().collect();
+        let total = || sessions.values().map(|it| it.partitions.len()).sum::<usize>();
+        let error = match partitions.len() {
+            count if count > MAX_PARTITIONS => ErrorCode::InvalidRequest,
+            count if count > before.max(LARGE_SESSION_PARTITIONS) && total() > MAX_TOTAL_PARTITIONS => {
+                ErrorCode::ShareSessionLimitReached
+            }
+            _ => return Ok(partitions),
+        };
+        sessions.remove(consumer);
+        broker.state::<Queues>().abandon(broker, consumer);
+        Err(error)
+    }
+
+    /// Whether the consumer's session has moved to another connection.
+    pub(crate) fn has_moved(&self, context: &Context, consumer: &ShareConsumer) -> bool {
+        lock(&self.0).get(consumer).is_some_and(|it| it.connection != (context.peer, context.listener))
+    }
+
+    /// Releases the records of a member whose session has ended, unless it has opened a new session meanwhile.
+    pub(crate) fn release_unless_reopened(&self, broker: &Broker, consumer: &ShareConsumer) {
+        let sessions = lock(&self.0);
+        if !sessions.contains_key(consumer) {
+            broker.state::<Queues>().abandon(broker, consumer);
+        }
+    }
+
+    /// Closes a connection's sessions and releases their records. The lock keeps the members from reconnecting and
+    /// acquiring records in between.
+    pub(super) fn end_of(&self, broker: &Broker, context: &Context) {
+        let mut sessions = lock(&self.0);
+        for (consumer, _) in sessions.extract_if(|_, it| it.connection == (context.peer, context.listener)) {
+            broker.state::<Queues>().abandon(broker, &consumer);
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The settings that a loaded queue works with.
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
+    configs::{
+        dead_letter_route::DeadLetterRoute,
+        group_settings::{QueueKind, Reset},
+        queue_policy::{Order, QueuePolicy, UNLIMITED},
+    },
+};
+use consumer_groups::{
+    pause::Pauses,
+    share::{
+        Cause,
+        queue::{Policy, length::Length, locks::LockTerms},
+    },
+};
+use log_store::{batch::record::Record, config::MIRROR_STATE};
+use replication::Isolation;
+
+use super::{
+    dead_letters::Destination,
+    owner::{QueueName, owners},
+};
+
+/// A lock that is longer than this is stored before its record is delivered. Others are stored within a second.
+const LONG_LOCK_MS: i64 = 60_000;
+
+pub const MAX_LOCKS: usize = 120_000;
+
+/// A queue's effective settings, derived from its policy and its topic, and then completed by its owners.
+#[derive(Clone)]
+pub struct Settings {
+    pub policy: Policy,
+    pub isolation: Isolation,
+    pub(super) may_renew: bool,
+    pub(super) pauses: Arc<Pauses>,
+    /// The group's dead-letter topic, or empty.
+    pub dead_letters: String,
+    /// Takes the place of that topic.
+    pub destination: Option<Arc<dyn Destination>>,
+    /// Why no dead letter may be written now.
+    pub suspension: Option<String>,
+    pub(super) copies_records: bool,
+    /// Whether a record whose time to live has ended gets no dead letter, although others may.
+    pub drops_expired: bool,
+    pub length_limit: Option<Length>,
+    /// The length above which the queue drops its oldest records.
+    pub max_ready: Option<Length>,
+    /// Where a new queue starts if its group does not say, whichever consumer comes first.
+    pub default_reset: Option<Reset>,
+    /// Only the records whose keys match are delivered.
+    pub key_filter: Option<KeyFilter>,
+    /// Records with this header are not delivered.
+    pub(crate) skipped_header: Option<&'static [u8]>,
+    /// The queue's delay does not apply to records with this header, because they got it when they were sent.
+    pub undelayed_header: Option<&'static [u8]>,
+    /// Returns the offset of an earlier record that this one cancels.
+    pub(crate) cancelled_by: fn(&Record<'_>) -> Option<i64>,
+    /// Whether sampled records get spans.
+    pub(super) is_traced: bool,
+    pub(super) is_mirrored: bool,
+    is_named: bool,
+}
+
+#[derive(Clone)]
+pub struct KeyFilter {
+    pub pattern: String,
+    pub matches: fn(pattern: &str, key: Option<&[u8]>) -> bool,
+}
+
+impl Settings {
+    pub fn of(broker: &Broker, group: &str, topic: &str) -> Self {
+        let image = broker.node().metadata();
+        let layers = QueuePolicy::on_topic(broker, &image, group, topic);
+        let resolved = layers.resolve();
+
+        let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
+        let route = broker
+            .config()
+            .security
+            .authorizer
+            .as_ref()
+            .and_then(|_| DeadLetterRoute::of(broker, &image, group, Some(topic)));
+        let mut own = Self {
+            suspension: route.and_then(|it| it.suspension(broker)),
+            destination: None,
+            drops_expired: false,
+
+            undelayed_header: None,
+            length_limit: None,
+            max_ready: None,
+            default_reset: None,
+            key_filter: None,
+            skipped_header: None,
+            cancelled_by: |_| None,
+            is_traced: broker.exporter().is_some(),
+            policy: Policy {
+                reads_committed: resolved.isolation == Isolation::ReadCommitted,
+                lock_ms: lock_ms(resolved.lock),
+                delivery_limit: resolved.delivery_limit,
+                max_locks: resolved.max_locks,
+                lookahead: resolved.lookahead,
+                backoff_ms: millis(resolved.backoff),
+                max_backoff_ms: millis(resolved.max_backoff),
+                delay_ms: resolved.delay.map(millis).or_else(of_topic).unwrap_or(0),
+                has_dead_letters: resolved.dead_letter_topic.is_some(),
+                ttl_ms: resolved.time_to_live.map_or(0, millis),
+                orders_by_key: resolved.order == Order::ByKey,
+                batches_keys: false,
+                runs_jobs: false,
+                reads_backlog: false,
+            },
+            is_mirrored: image
+                .topics
+                .get(topic)
+                .is_some_and(|topic| topic.configs.contains_key(MIRROR_STATE)),
+            is_named: layers.group.kind != QueueKind::Plain,
+
+            isolation: resolved.isolation,
+            may_renew: resolved.may_renew,
+            pauses: Arc::new(layers.group.pauses()),
+            dead_letters: resolved.dead_letter_topic.unwrap_or_default().to_owned(),
+            copies_records: resolved.copies_records,
+        };
+
+        for owner in owners(broker) {
+            owner.configure(broker, &image, QueueName { group, topic }, &layers, &mut own);
+        }
+        if own.is_mirrored {
+            own.leave_records_to_source();
+        }
+        own
+    }
+
+    /// Only the source of a mirrored topic expires, drops and dead-letters its records.
+    fn leave_records_to_source(&mut self) {
+        self.policy.ttl_ms = 0;
+        self.policy.delivery_limit = UNLIMITED;
+        self.max_ready = None;
+        if self.policy.has_dead_letters {
+            self.suspension = Some("the queue's topic is mirrored".to_owned());
+        }
+    }
+
+    /// Whether a scan of the log has the same result under both settings.
+    pub(super) fn scans_like(&self, other: &Self) -> bool {
+        let [own, other] = [self, other].map(|it| {
+            (
+                it.policy,
+                it.isolation,
+                it.key_filter.as_ref().map(|it| &it.pattern),
+                it.skipped_header,
+                it.undelayed_header,
+            )
+        });
+        own == other
+    }
+
+    /// Whether a record that has failed for this cause gets no dead letter, although others may.
+    pub(super) fn drops(&self, cause: Cause) -> bool {
+        cause == Cause::TimeToLive && self.drops_expired
+    }
+
+    /// Whether losing a lock in a failover would do enough harm that the consumer should wait until it is stored.
+    pub(super) fn waits_for_store(&self, terms: LockTerms) -> bool {
+        terms.is_stored
+            && (self.is_named
+                || terms.duration_ms.is_some()
+                || self.policy.orders_by_key
+                || self.policy.lock_ms > LONG_LOCK_MS)
+    }
+}
+
+/// A visibility timeout of 0 is for SQS's receivers only.
+pub(super) fn lock_ms(lock: Duration) -> i64 {
+    if lock.is_zero() { 1000 } else { millis(lock) }
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,321 @@
+//! Creates, changes and deletes SQS queues.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_service_core::{
+    access::{
+        AccessCheck,
+        author::Author,
+        byte_rate, mutations,
+        trail::{self, Actor, Change, SettingChange},
+    },
+    broker::BrokerInternals,
+    caller::{Caller, CallerInternals},
+    configs::{
+        group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
+        queue_policy::{self, Protocol, QueuePolicy, Values},
+        queue_topic,
+    },
+    error::ServiceError,
+    groups::coordinator_of,
+    partitions::Topic,
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget},
+    },
+    topics::{api as topics, reserved},
+};
+use alluvium_service_queues::queues::{named, pauses, progress::DeleteGroup, storage};
+use replication::metadata::{
+    Configs,
+    access::{Quota, acl::ResourceType},
+    catalog::MAX_ENTRY_BYTES,
+};
+use uuid::Uuid;
+
+use super::{Attributes, Definition, Queue, find_current};
+use crate::{calls::Define, definition::ENTRY, policy};
+
+/// A message of 1 MiB, and the headers that it may get as a dead letter.
+const MAX_RECORD_BYTES: &str = "1114112";
+
+fn topic_configs<'a>(name: &'a str, attributes: &Attributes) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let index = attributes.fifo.map(|_| ("key.index.enable", "true"));
+    queue_topic::settings(name).chain([("max.message.bytes", MAX_RECORD_BYTES)]).chain(index)
+}
+
+fn invalid(reason: String) -> ServiceError {
+    ServiceError::new(ErrorCode::InvalidConfig, reason)
+}
+
+/// Returns false if the queue's definition is no longer the `expected` one.
+async fn define(
+    caller: &Caller,
+    topic: Uuid,
+    expected: Option<&Definition>,
+    next: Option<&Definition>,
+) -> Result<bool, ServiceError> {
+    let call =
+        Define { topic, expected: expected.map(Definition::encode), value: next.map(Definition::encode) };
+    call.send_with_retries(&caller.broker, RouteTarget::Controller).await
+}
+
+/// The broker moves dead letters on behalf of the user who set the redrive policy. Setting the same policy takes it over,
+/// unless it has no author, or the caller lacks its permissions.
+fn set_author(
+    Caller { broker, context }: &Caller,
+    name: &str,
+    before: Option<&Attributes>,
+    next: &mut Definition,
+) {
+    let is_same = before.is_some_and(|it| it.redrive == next.attributes.redrive);
+    let is_allowed = policy::dead_letter_route(name, next)
+        .zip(Author::of(broker, context))
+        .is_some_and(|(route, author)| author.denial(broker, &route.needs).is_none());
+    if !is_same || is_allowed && next.author.is_some() {
+        next.author = match next.attributes.redrive {
+            Some(_) => Author::of(broker, context),
+            None => None,
+        };
+    }
+}
+
+/// Validates a definition, and authorizes a new redrive policy.
+fn check(
+    caller: &Caller,
+    name: &str,
+    before: Option<&Attributes>,
+    next: &Definition,
+) -> Result<(), ServiceError> {
+    if ENTRY.len() + next.encode().len() > MAX_ENTRY_BYTES {
+        return Err(ServiceError::invalid(format!(
+            "a queue's attributes and tags have at most {MAX_ENTRY_BYTES} bytes"
+        )));
+    }
+    let is_new = |it: &&super::Redrive| before.is_none_or(|before| before.redrive.as_ref() != Some(it));
+    let Some(target) = next.attributes.redrive.as_ref().filter(is_new).map(|it| &it.queue) else {
+        return Ok(());
+    };
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    access.reads(name).and_then(|()| access.require_group_read(name)).and_then(|()| access.writes(target))?;
+    let reason = match Queue::lookup(caller, target).map(|it| it.definition.attributes) {
+        _ if target == name => "is the queue itself",
+        None => "does not exist",
+        Some(it) if it.fifo.is_some() != next.attributes.fifo.is_some() => {
+            "must be of the same type as its source, FIFO or standard"
+        }
+        Some(it) if it.allowed_sources.as_ref().is_some_and(|all| !all.iter().any(|it| it == name)) => {
+            "has a RedriveAllowPolicy that does not allow this queue"
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(invalid(format!("RedrivePolicy: the dead-letter queue '{target}' {reason}")))
+}
+
+/// Creates a queue, or returns the one that exists, whose attributes may differ. An existing topic of this name becomes the
+/// queue's topic. A call that is interrupted can be repeated.
+pub async fn create(
+    caller: &Caller,
+    name: &str,
+    attributes: Attributes,
+    tags: BTreeMap<String, String>,
+) -> Result<Queue, ServiceError> {
+    let Caller { broker, context } = caller;
+    AccessCheck::new(broker, context).describes(name)?;
+    caller.confirm_metadata().await?;
+    if let Some(queue) = Queue::lookup(caller, name) {
+        return Ok(queue);
+    }
+    let now_ms = broker.clock.now_ms();
+    let mut definition = Definition {
+        attributes,
+        tags,
+        created_ms: now_ms,
+        modified_ms: now_ms,
+        is_adopted: false,
+        author: None,
+    };
+    set_author(caller, name, None, &mut definition);
+    check(caller, name, None, &definition)?;
+    let attributes = &definition.attributes;
+    if reserved::settings(broker, name).is_some() && AccessCheck::new(broker, context).creates(name).is_ok() {
+        reserved::create_before_queue(broker, name).await?;
+    }
+    // Only a new topic can get the key index of a FIFO queue.
+    if let Some(topic) =
+        broker.partitions().topic(name).filter(|it| it.info.is_automatic() && attributes.fifo.is_none())
+        && AccessCheck::new(broker, context).creates(name).is_ok()
+    {
+        storage::claim_if_unused(broker, &topic, &topic_configs(name, attributes).collect::<Vec<_>>())
+            .await?;
+    }
+    match broker.partitions().topic(name) {
+        Some(topic) => check_adoption(caller, &topic, attributes)?,
+        None => AccessCheck::new(broker, context).creates(name)?,
+    }
+    storage::forget_predecessor(broker, name).await?;
+    let is_new = broker.partitions().topic(name).is_none() && create_topic(caller, name, attributes).await?;
+    let topic = topics::find(caller, name, false).await?;
+    if !is_new {
+        check_adoption(caller, &topic, attributes)?;
+    }
+    definition.is_adopted = !is_own(&topic, attributes);
+    if definition.is_adopted {
+        check_policy(caller, name, policy::values(&definition), &[])?;
+        mutations::admit(caller).await;
+    }
+    if let Err(error) = named::reserve_group(broker, &topic).await {
+        if is_new && error.error == ErrorCode::DuplicateResource {
+            // If this fails, the next attempt uses the topic.
+            let _ = topics::delete(&Caller::of(broker), name).await;
+        }
+        return Err(error);
+    }
+    // If another call has defined the queue first, its definition stays.
+    define(caller, topic.id(), None, Some(&definition)).await?;
+    find_current(caller, name).await
+}
+
+/// Returns false if a concurrent call has created the topic.
+async fn create_topic(caller: &Caller, name: &str, attributes: &Attributes) -> Result<bool, ServiceError> {
+    match storage::create(caller, name, 1, &topic_configs(name, attributes).collect::<Vec<_>>()).await {
+        Err(error) if error.error == ErrorCode::TopicAlreadyExists => {
+            caller.confirm_metadata().await.map(|()| false)
+        }
+        created => created.map(|_| true),
+    }
+}
+
+/// Whether `create` has made the topic, in this call or in one that was interrupted.
+fn is_own(topic: &Topic, attributes: &Attributes) -> bool {
+    topic_configs(topic.name(), attributes)
+        .all(|(name, value)| topic.info.configs.get(name).is_some_and(|it| it == value))
+}
+
+fn check_adoption(caller: &Caller, topic: &Topic, attributes: &Attributes) -> Result<(), ServiceError> {
+    let (access, name) = (AccessCheck::new(&caller.broker, &caller.context), &**topic.name());
+    if is_own(topic, attributes) {
+        return Ok(access.creates(name)?);
+    }
+    access.reads(name).and_then(|()| access.require_group_read(name))?;
+    queue_policy::authorize(&access, name, ResourceType::Topic)?;
+    let reason = match &topic.config {
+        _ if topic.is_internal() || name.starts_with("__") => "is internal",
+        config if config.has_jobs => "holds jobs",
+        config if attributes.fifo.is_some() && !config.has_key_index => {
+            "has no key index, which a FIFO queue needs"
+        }
+        _ => return Ok(()),
+    };
+    Err(ServiceError::new(ErrorCode::DuplicateResource, format!("topic '{name}' exists, and {reason}")))
+}
+
+/// Fails if `values` contradict another declaration, or one of the queue's settings that are not `replaced`.
+fn check_policy(
+    Caller { broker, .. }: &Caller,
+    name: &str,
+    values: Values,
+    replaced: &[&str],
+) -> Result<(), ServiceError> {
+    let image = broker.node().metadata();
+    let mut own = image.group_configs.get(name).cloned().unwrap_or_default();
+    own.retain(|name, _| !replaced.contains(&&**name));
+    let mut others = QueuePolicy::of(broker, &image, name);
+    others.group = others.group.with_own(Some(&own));
+    others.declarations.retain(|declared| declared.protocol != Protocol::Sqs);
+    let no_exchange =
+        values.iter().any(|it| it.0 == DEAD_LETTERS).then(|| (DEAD_LETTER_EXCHANGE, String::new()));
+    others.check_declaration(&no_exchange.into_iter().chain(values).collect())
+}
+
+/// Changes the attributes or tags of a queue. The `given` attributes replace the queue's own settings for them. `change` may be
+/// called more than once.
+pub async fn alter<E: From<ServiceError>>(
+    caller: &Caller,
+    name: &str,
+    given: &[&str],
+    change: impl Fn(&mut Definition) -> Result<(), E>,
+) -> Result<(), E> {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    queue_policy::authorize(&access, name, ResourceType::Topic).map_err(ServiceError::from)?;
+    byte_rate::throttle(caller, Quota::Mutation).await;
+
+    let retries = RetryBackoff::new();
+    loop {
+        let Queue { topic, definition, .. } = find_current(caller, name).await?;
+        let mut next = definition.clone();
+        change(&mut next)?;
+        if next.attributes != definition.attributes {
+            next.modified_ms = caller.broker.clock.now_ms();
+        }
+        if given.contains(&"RedrivePolicy") || next.attributes.redrive != definition.attributes.redrive {
+            set_author(caller, name, Some(&definition.attributes), &mut next);
+        }
+        check(caller, name, Some(&definition.attributes), &next)?;
+        let has_redrive = definition.attributes.redrive.is_some() || next.attributes.redrive.is_some();
+        let replaced: Vec<_> = given
+            .iter()
+            .filter(|attribute| has_redrive || **attribute != "RedrivePolicy")
+            .flat_map(|attribute| policy::settings_of(attribute))
+            .copied()
+            .collect();
+        check_policy(
+            caller,
+            name,
+            policy::values(&next).into_iter().filter(|it| replaced.contains(&it.0)).collect(),
+            &replaced,
+        )?;
+        if next == definition || define(caller, topic.id(), Some(&definition), Some(&next)).await? {
+            byte_rate::charge(caller, Quota::Mutation, usize::from(next != definition));
+            record_attributes(caller, name, &definition, &next);
+            return Ok(storage::reset_settings(&caller.broker, name, &replaced).await?);
+        }
+        retries
+            .back_off(ServiceError::new(ErrorCode::RequestTimedOut, "other requests keep changing the queue"))
+            .await?;
+    }
+}
+
+/// Adds the changes of the attributes that become the queue's policy to the audit trail.
+fn record_attributes(caller: &Caller, name: &str, old: &Definition, new: &Definition) {
+    let settings_of = |definition: &Definition| -> Configs {
+        policy::values(definition).into_iter().map(|(setting, value)| (setting.to_owned(), value)).collect()
+    };
+
+    let settings = SettingChange::between(&settings_of(old), &settings_of(new));
+    if !settings.is_empty() {
+        let what = format!("changed the attributes of SQS queue '{name}'");
+        let change = Change::of_queue("settings_changed", name, name, what).settings(settings);
+        trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    }
+}
+
+/// Deletes a queue with its topic and its share group. An adopted topic and the group's progress stay.
+pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
+    let retries = RetryBackoff::new();
+    loop {
+        let Queue { topic, definition, .. } = find_current(caller, name).await?;
+        if !definition.is_adopted {
+            topics::delete(caller, name).await?;
+            let delete = DeleteGroup { group: name.to_owned(), topic_id: topic.id() };
+            // A group that stays has no progress, and a new queue of this name can use it.
+            let _ = delete.send_with_retries(&caller.broker, coordinator_of(name)).await;
+            break;
+        }
+        queue_policy::authorize(
+            &AccessCheck::new(&caller.broker, &caller.context),
+            name,
+            ResourceType::Topic,
+        )?;
+        if define(caller, topic.id(), Some(&definition), None).await? {
+            Box::pin(pauses::end_with_declaration(&caller.broker, name)).await?;
+            break;
+        }
+        retries.back_off(ErrorCode::RequestTimedOut.into()).await?;
+    }
+
+    let change = Change::of_queue("queue_deleted", name, name, format!("deleted SQS queue '{name}'"));
+    trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    Ok(())
+}

@@ -1,0 +1,154 @@
+//! How an SQS queue's attributes apply to its share group.
+
+use std::sync::Arc;
+
+use alluvium_service_core::{
+    access::author::Author,
+    broker::{Broker, BrokerInternals},
+    caller::{Caller, CallerInternals},
+    configs::{
+        dead_letter_route::DeadLetterRoute,
+        group_settings::{DELAY, TIME_TO_LIVE},
+        queue_policy::{Declared, Origin, PolicySource, Protocol, QueuePolicy, UNLIMITED},
+    },
+    groups::GroupUser,
+    partitions::Topic,
+};
+use alluvium_service_queues::queues::{
+    description::{Attribute, QueueDescription},
+    driver::Driven,
+    owner::{QueueName, QueueOwner},
+    routes::{Route, RouteKind},
+    settings::Settings,
+};
+use replication::metadata::MetadataImage;
+
+use super::{
+    api,
+    dead_letters::DeadLetterQueue,
+    definition::{Attributes, Definition, ENTRY, dead_letter_queue},
+    policy,
+};
+
+/// A queue without consumers is loaded once in this many checks, so that the space of its expired messages is freed.
+const EXPIRY_CHECKS: u64 = 900;
+
+pub(super) struct SqsQueues;
+
+impl QueueOwner for SqsQueues {
+    fn configure(
+        &self,
+        _: &Broker,
+        image: &MetadataImage,
+        queue: QueueName<'_>,
+        policy: &QueuePolicy<'_>,
+        settings: &mut Settings,
+    ) {
+        let Some(definition) = queue.shared().and_then(|name| Definition::named(image, name)) else { return };
+        let Attributes { redrive, fifo, .. } = &definition.attributes;
+        let target = redrive.as_ref().map(|redrive| redrive.queue.clone());
+        let target = target.filter(|target| policy.dead_letter_topic() == Some(target));
+        if target
+            .as_ref()
+            .is_some_and(|it| Definition::named(image, it).is_none() || settings.suspension.is_some())
+        {
+            // Messages can still be received while they cannot be moved.
+            settings.policy.delivery_limit = UNLIMITED;
+        }
+        // SQS deletes expired messages, but another destination gets them unless SQS has set the period.
+        settings.drops_expired = target.is_some() && definition.attributes.retention.is_some()
+            || policy.origin(TIME_TO_LIVE) == Origin::Declaration(Protocol::Sqs);
+        if target.is_some() || !settings.policy.has_dead_letters {
+            settings.destination = Some(Arc::new(DeadLetterQueue(target)));
+        }
+        settings.policy.batches_keys = fifo.is_some();
+        if fifo.is_none() && policy.origin(DELAY) == Origin::Declaration(Protocol::Sqs) {
+            settings.undelayed_header = Some(b"sqs");
+        }
+    }
+
+    fn describe(&self, Caller { broker, .. }: &Caller, description: &mut QueueDescription) {
+        let image = broker.node().metadata();
+        let Some(definition) = Definition::named(&image, &description.name) else { return };
+        let declared = &definition.attributes;
+        let mut all = vec![
+            Attribute::new("FifoQueue", &declared.fifo.is_some()),
+            Attribute::new("VisibilityTimeout", &declared.visibility_timeout),
+            Attribute::new("DelaySeconds", &declared.delay),
+            Attribute::new("MaximumMessageSize", &declared.max_message_bytes),
+            Attribute::new("ReceiveMessageWaitTimeSeconds", &declared.receive_wait),
+        ];
+        all.extend(definition.attributes.retention.map(|it| Attribute::new("MessageRetentionPeriod", &it)));
+        all.extend(declared.redrive.iter().map(|it| {
+            Attribute::new("RedrivePolicy", &format!("{} after {} receives", it.queue, it.max_receives))
+        }));
+        let in_effect = QueuePolicy::of(broker, &image, &description.name);
+        for attribute in &mut all {
+            attribute.has_effect =
+                policy::settings_of(&attribute.name).iter().all(|it| in_effect.origin(it) != Origin::Queue);
+        }
+        description.declarations.push((Protocol::Sqs.name(), all));
+    }
+
+    fn undeclare<'a>(&self, broker: &'a Arc<Broker>, queue: &'a str) -> Option<Driven<'a, ()>> {
+        Definition::named(&broker.node().metadata(), queue)?;
+        let topic = broker.partitions().topic(queue)?.id();
+        Some(Box::pin(async move {
+            if broker.partitions().topic_by_id(topic).is_some() {
+                api::delete(&Caller::of(broker), queue).await
+            } else {
+                Ok(())
+            }
+        }))
+    }
+
+    fn queues_with_authors(&self, broker: &Broker) -> Vec<String> {
+        let image = broker.node().metadata();
+        let entries = image.catalog.iter().filter(|(_, name, _)| *name == ENTRY);
+        let names = entries.filter_map(|(id, ..)| Some(image.topics_by_id.get(&id)?.name.to_string()));
+        names.filter(|it| dead_letter_queue(&image, it).is_some()).collect()
+    }
+
+    fn take_over<'a>(&self, caller: &'a Caller, route: &'a Route) -> Option<Driven<'a, ()>> {
+        if route.kind != RouteKind::DeadLetters {
+            return None;
+        }
+        let queue = route.queue.as_deref()?;
+        dead_letter_queue(&caller.broker.node().metadata(), queue).filter(|it| *it == route.destination)?;
+        Some(Box::pin(api::alter(caller, queue, &[], |definition| {
+            if definition.attributes.redrive.as_ref().is_some_and(|it| it.queue == route.destination) {
+                definition.author = Author::of(&caller.broker, &caller.context);
+            }
+            Ok(())
+        })))
+    }
+
+    fn has_work(&self, _: &Broker, image: &MetadataImage, topic: &Topic, round: u64) -> bool {
+        dead_letter_queue(image, topic.name()).is_some()
+            || round.is_multiple_of(EXPIRY_CHECKS) && image.catalog.get(topic.id(), ENTRY).is_some()
+    }
+}
+
+impl PolicySource for SqsQueues {
+    fn declared(&self, _: &Broker, image: &MetadataImage, queue: &str) -> Option<Declared> {
+        policy::declared(image, queue)
+    }
+
+    fn dead_letter_route(
+        &self,
+        _: &Broker,
+        image: &MetadataImage,
+        queue: &str,
+        in_effect: &QueuePolicy<'_>,
+    ) -> Option<DeadLetterRoute> {
+        policy::dead_letter_route(queue, &Definition::named(image, queue)?)
+            .filter(|route| in_effect.dead_letter_topic() == Some(&route.destination))
+    }
+}
+
+impl GroupUser for SqsQueues {
+    /// The queue would deliver its deleted messages again.
+    fn needs(&self, broker: &Broker, group: &str) -> bool {
+        Definition::named(&broker.node().metadata(), group).is_some()
+    }
+}

@@ -1,4 +1,0 @@
-//! Reads from the log: fetches, offset lookups, cursors and searches.
-
-pub mod api;
-pub(crate) mod survivors;
