@@ -23,8 +23,3 @@ pub mod connection;
 pub mod fuzz;
 mod records;
 pub mod terminal;
-
-use self::{
-    connection::context::Context,
-    terminal::signals::{interrupted, interruptible},
-};

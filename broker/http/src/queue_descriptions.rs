@@ -22,6 +22,7 @@ use axum::Json;
 use crate::{
     Reply, User,
     clients::describe_client,
+    forwarding::route_body,
     groups::{queues_of, total_counts},
     openapi::routes,
     parameters::Path,
@@ -128,23 +129,4 @@ fn declaration_body((protocol, declared): (&str, Vec<queues::Attribute>)) -> Dec
 fn binding_body(binding: queues::QueueBinding) -> QueueBinding {
     let queues::QueueBinding { exchange, routing_key, arguments } = binding;
     QueueBinding { exchange, routing_key, arguments, unknown: UnknownFields::new() }
-}
-
-fn route_body(route: queues::routes::Route) -> Route {
-    let kind = match route.kind {
-        RouteKind::DeadLetters => "dead-letters",
-        RouteKind::Binding => "binding",
-        RouteKind::AlternateExchange => "alternate-exchange",
-    };
-    Route {
-        kind: kind.to_owned(),
-        queue: route.queue,
-        source: route.source,
-        destination: route.destination,
-        routing_key: route.routing_key,
-        users: route.users,
-        groups: route.groups,
-        suspended: route.suspension,
-        unknown: UnknownFields::new(),
-    }
 }

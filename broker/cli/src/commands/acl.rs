@@ -19,17 +19,19 @@ use alluvium_protocol::{
         describe_acls::DescribeAclsRequest,
     },
 };
-use alluvium_security::lockout::Change;
-use alluvium_service::operations::security::{AclBinding, AclFilter};
+use alluvium_security::{
+    acl_binding::{AclBinding, AclFilter},
+    lockout::Change,
+};
 use clap::{Args, Subcommand};
-use replication::metadata::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission};
+use metadata::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission};
 use serde::Serialize;
 use serde_json::json;
 
 pub(crate) use self::parse::parse_enum_name;
 use self::{check::CheckArgs, parse::Resource};
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

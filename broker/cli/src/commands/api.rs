@@ -11,8 +11,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::{
-    Context,
-    connection::settings::parse_brokers,
+    connection::{context::Context, settings::parse_brokers},
     terminal::{
         error::CommandError,
         output::{Column, Report},

@@ -7,8 +7,10 @@ use clap::Args;
 use hyper::Method;
 
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::error::CommandError,
 };
 

@@ -24,10 +24,11 @@ use tokio::task::JoinError;
 
 use self::stats::{COLUMNS, Measurement};
 use crate::{
-    Context, interrupted,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{OutputMode, Progress, Report},
+        signals::interrupted,
     },
 };
 
@@ -125,7 +126,7 @@ async fn measure_on_topic(
     let duration = parse_run_time(&arguments.duration)?;
     let client = Client::connect(&context.settings).await?;
 
-    let temporary_name = format!("bench-{:08x}", alluvium_service::clock::entropy() & 0xffff_ffff);
+    let temporary_name = format!("bench-{:08x}", alluvium_clock::entropy() & 0xffff_ffff);
     let topic = arguments.topic.as_deref().unwrap_or(&temporary_name);
     let is_temporary = arguments.topic.is_none();
     if is_temporary {

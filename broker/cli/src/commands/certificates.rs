@@ -18,7 +18,7 @@ use self::{
     files::{PemFile, failed},
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},

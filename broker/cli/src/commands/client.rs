@@ -2,15 +2,17 @@
 
 use alluvium_api::clients::{Client, Clients};
 use alluvium_client::failure::Exit;
+use alluvium_config::reports::PROTOCOLS;
 use alluvium_formats::time::Rfc3339;
-use alluvium_service::operations::clients::PROTOCOLS;
 use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         error::CommandError,
         output::{Column, OutputMode, Report},

@@ -37,7 +37,10 @@ use alluvium_protocol::{
 use clap::Subcommand;
 
 pub use self::definitions::fuzz;
-use crate::{Context, connection::http::UrlArgs, terminal::error::CommandError};
+use crate::{
+    connection::{context::Context, http::UrlArgs},
+    terminal::error::CommandError,
+};
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {

@@ -27,15 +27,14 @@ use tokio::time::Instant;
 
 use self::group::Membership;
 use crate::{
-    Context,
     commands::{schema::codecs::Decoding, topic::resolve_topics},
-    connection::http::UrlArgs,
-    interrupted,
+    connection::{context::Context, http::UrlArgs},
     records::record_output::{PrintArgs, Sink, schema_of},
     terminal::{
         error::CommandError,
         notice::{note, warn},
         output::Terminal,
+        signals::interrupted,
     },
 };
 

@@ -7,8 +7,10 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::{
         error::CommandError,
         output::{Column, OutputMode, Report},

@@ -24,12 +24,12 @@ pub(crate) use self::{
 };
 use self::{insight::Insight, pause_status::PAUSED};
 use crate::{
-    Context,
     commands::seek,
-    interruptible,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},
+        signals::interruptible,
     },
 };
 

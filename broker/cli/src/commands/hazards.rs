@@ -1,6 +1,6 @@
 //! Which changes of a setting can delete records, judging by its name and values alone. `preview` has the broker count them.
 
-use alluvium_service::operations::queues::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS};
+use alluvium_config::group::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS};
 use log_store::config::REMOTE_STORAGE;
 
 pub(crate) const PROTECTION: &str = "deletion.protection";

@@ -18,9 +18,11 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::{
-    Context,
     commands::produce::positive_duration,
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         error::CommandError,
         output::{Column, Report},

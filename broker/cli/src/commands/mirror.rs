@@ -25,9 +25,8 @@ use serde_json::json;
 
 use self::endpoints::Mirror;
 use crate::{
-    Context,
     commands::produce::positive_duration,
-    connection::http::UrlArgs,
+    connection::{context::Context, http::UrlArgs},
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -11,9 +11,11 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Context,
     commands::group::uncommitted::Place,
-    connection::http::{Api, Request, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, encoded},
+    },
     terminal::{notice::note, output::count_of},
 };
 

@@ -9,8 +9,10 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::{
-    Context,
-    connection::http::{Api, Request},
+    connection::{
+        context::Context,
+        http::{Api, Request},
+    },
     terminal::{confirmation::Consent, notice::warn},
 };
 

@@ -33,9 +33,8 @@ use self::{
     stream::produce_stream,
 };
 use crate::{
-    Context,
     commands::schema::codecs::{EncodeArgs, with_stack},
-    interrupted,
+    connection::context::Context,
     records::{
         encoding,
         record_format::RecordFormat,
@@ -45,6 +44,7 @@ use crate::{
         error::CommandError,
         notice::{note, warn},
         output::{Column, Report},
+        signals::interrupted,
     },
 };
 

@@ -26,9 +26,8 @@ use serde_json::{Value, json};
 
 use self::names::VhostArgs;
 use crate::{
-    Context,
     commands::group::config,
-    connection::http::UrlArgs,
+    connection::{context::Context, http::UrlArgs},
     terminal::{
         error::CommandError,
         output::{Column, OutputMode, Report},

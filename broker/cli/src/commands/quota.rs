@@ -16,8 +16,8 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::{
-    Context,
     commands::acl::lockout,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -25,8 +25,10 @@ use self::{
     settings::{ConfigArgs, ModeArgs},
 };
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs, encoded, failure},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded, failure},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -13,10 +13,11 @@ use clap::Args;
 
 use self::pages::{Found, Pages};
 use crate::{
-    Context,
     commands::consume::{parse_range, select_partitions},
-    connection::http::{Api, UrlArgs},
-    interrupted,
+    connection::{
+        context::Context,
+        http::{Api, UrlArgs},
+    },
     records::{
         record_filter::FilterArgs,
         record_output::{PrintArgs, Sink, schema_of},
@@ -25,6 +26,7 @@ use crate::{
         error::CommandError,
         notice::{note, warn},
         output::{Progress, count_of},
+        signals::interrupted,
     },
 };
 

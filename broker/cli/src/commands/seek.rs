@@ -34,18 +34,18 @@ use self::{
     selection::Selection,
 };
 use crate::{
-    Context,
     commands::{
         group::{described, pause::warn_of_non_members, uncommitted::UncommittedArgs},
         preview,
         produce::positive_duration,
     },
-    interruptible,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,
         notice::note,
         output::{Column, Report, count_of},
+        signals::interruptible,
     },
 };
 

@@ -17,8 +17,10 @@ use serde_json::json;
 
 use self::task::{Results, Task, Tasks};
 use crate::{
-    Context,
-    connection::http::{Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Request, UrlArgs},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

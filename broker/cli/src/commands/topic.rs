@@ -27,7 +27,7 @@ pub(crate) use self::{
     named::{matches_pattern, resolve_topics},
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{error::CommandError, output::Column},
 };
 

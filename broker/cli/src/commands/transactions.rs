@@ -10,6 +10,7 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
+use alluvium_config::topic_names::TRANSACTION_STATE;
 use alluvium_protocol::{
     ErrorCode, Str,
     messages::{
@@ -18,13 +19,12 @@ use alluvium_protocol::{
         list_transactions::ListTransactionsRequest,
     },
 };
-use alluvium_service::operations::transactions::TRANSACTION_STATE;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::{
-    Context,
     commands::topic::matches_pattern,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

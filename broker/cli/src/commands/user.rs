@@ -27,14 +27,16 @@ use alluvium_security::{
 };
 use clap::Subcommand;
 use hyper::Method;
-use replication::metadata::access::Scram;
+use metadata::access::Scram;
 use serde_json::json;
 
 pub(crate) use self::password::password;
 use crate::{
-    Context,
     commands::acl::{self, lockout},
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

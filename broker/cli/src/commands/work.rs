@@ -19,11 +19,12 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use self::worker::Worker;
 use crate::{
-    Context,
     commands::produce::positive_duration,
-    connection::http::{Api, UrlArgs},
-    interrupted,
-    terminal::{error::CommandError, notice},
+    connection::{
+        context::Context,
+        http::{Api, UrlArgs},
+    },
+    terminal::{error::CommandError, notice, signals::interrupted},
 };
 
 /// The variables that a job's command gets: its queue, its ID, the number of the attempt, and the record's key.

@@ -2,8 +2,8 @@
 
 use std::ffi::OsStr;
 
+use alluvium_clock::Clock;
 use alluvium_config::Config;
-use alluvium_service::clock::Clock;
 
 use crate::{connection::settings::Settings, terminal::output::Terminal};
 

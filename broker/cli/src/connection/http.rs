@@ -142,7 +142,7 @@ impl Api {
 
         // Only the first relay is known to be reachable from here.
         let is_relayed = relay::is_relay(&urls[0]);
-        let first = if is_relayed { 0 } else { alluvium_service::clock::entropy() as usize % urls.len() };
+        let first = if is_relayed { 0 } else { alluvium_clock::entropy() as usize % urls.len() };
 
         Ok(Self {
             current: Cell::new(first),
@@ -325,16 +325,4 @@ fn not_served() -> Failure {
     let message = "this command needs Alluvium's HTTP API, which the broker does not serve";
     Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", "--brokers", message)
         .hint("pass the address of an Alluvium broker, version 0.3.0 or later")
-}
-
-pub(crate) fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-pub(crate) fn number(value: &Value) -> i64 {
-    value.as_i64().unwrap_or_default()
 }

@@ -14,7 +14,7 @@ use alluvium_security::{
     sasl::tokens::{Token, TokenSource, Tokens},
     tls::Pem,
 };
-use replication::metadata::access::Secret;
+use metadata::access::Secret;
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -16,13 +16,13 @@ use std::{
 };
 
 use alluvium_client::failure::Failure;
+use alluvium_config::mirror::SETTING_NAMES;
 use alluvium_formats::text_input::decode_text;
 use alluvium_security::{
     sasl::tokens::{ClientCredentials, Tokens, parse_extensions},
     tls::Pem,
 };
-use alluvium_service::operations::mirrors::SETTING_NAMES;
-use replication::metadata::access::Secret;
+use metadata::access::Secret;
 
 pub(crate) use self::pem::insert;
 use self::{login_module::add_login, pem::add_file};

@@ -32,7 +32,7 @@ use alluvium_security::{
     tls::{ClientTls, Pem},
 };
 use log_store::config::closest;
-use replication::metadata::access::Secret;
+use metadata::access::Secret;
 
 pub use self::sources::{COMMAND_CONFIG_VARIABLE, PROFILE_VARIABLE, ProfileUse};
 use self::{layer::Given, security::Security, sources::Sources};

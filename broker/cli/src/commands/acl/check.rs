@@ -11,7 +11,7 @@ use alluvium_security::{
     groups::{DirectoryGroups, GROUP},
 };
 use clap::Args;
-use replication::metadata::access::acl::Operation;
+use metadata::access::acl::Operation;
 use serde_json::json;
 
 use super::{
@@ -19,7 +19,7 @@ use super::{
     parse::{self, Resource},
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         notice::note,

@@ -8,7 +8,7 @@ use alluvium_protocol::messages::{
     describe_user_scram_credentials::DescribeUserScramCredentialsRequest,
 };
 use alluvium_security::lockout::{Administrator, Change, Rules};
-use replication::metadata::access::{Entity, Part, Quota};
+use metadata::access::{Entity, Part, Quota};
 
 use super::{all_acls, check::authorizer};
 use crate::connection::settings::Settings;

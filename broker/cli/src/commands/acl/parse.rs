@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use alluvium_security::{authorizer::CLUSTER, groups::GROUP};
-use replication::metadata::access::acl::{Operation, ResourceType};
+use metadata::access::acl::{Operation, ResourceType};
 
 /// A resource as the user wrote it. In a rule, a name that ends with `*` is a prefix.
 #[derive(Clone)]

@@ -7,8 +7,8 @@ use alluvium_client::{
     failure::Failure,
     producer::{Delivery, Producer, ProducerOptions},
 };
+use alluvium_clock::Clock;
 use alluvium_formats::records::json::ProducedRecord;
-use alluvium_service::clock::Clock;
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::{
     task::JoinSet,

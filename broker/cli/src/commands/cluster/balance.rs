@@ -5,7 +5,7 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},

@@ -6,8 +6,10 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::{
         error::CommandError,
         notice::warn,

@@ -17,9 +17,11 @@ use serde_json::json;
 
 use super::definitions::{all_topics, check_all_visible};
 use crate::{
-    Context,
     commands::topic::{matches_pattern, resolve_topics},
-    connection::settings::{GlobalArgs, Layer, Settings},
+    connection::{
+        context::Context,
+        settings::{GlobalArgs, Layer, Settings},
+    },
     terminal::{
         error::CommandError,
         notice::note,

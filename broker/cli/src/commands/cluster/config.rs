@@ -19,11 +19,11 @@ use super::{
     node_state::{NODE_STATE, NodeState},
 };
 use crate::{
-    Context,
     commands::{
         preview::{self, Change},
         topic::{parse_changes, undo::Undo},
     },
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -22,8 +22,8 @@ use super::{
     partitions,
 };
 use crate::{
-    Context,
     commands::preview::{self, Change},
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -49,9 +49,8 @@ use self::{
     sections::Kind,
 };
 use crate::{
-    Context,
     commands::preview,
-    connection::http::UrlArgs,
+    connection::{context::Context, http::UrlArgs},
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -6,11 +6,11 @@ use alluvium_client::{
 };
 use alluvium_protocol::apis::METADATA_VERSION;
 use clap::Args;
-use replication::metadata::features::FEATURES;
+use metadata::features::FEATURES;
 use serde_json::json;
 
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},

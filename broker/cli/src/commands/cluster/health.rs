@@ -7,6 +7,7 @@ use alluvium_client::{
     Client,
     failure::{Exit, Failure},
 };
+use alluvium_config::reports::{CONTROLLER_CHECK, MAX_LISTED};
 use alluvium_protocol::{
     Str,
     messages::{
@@ -14,14 +15,13 @@ use alluvium_protocol::{
         metadata::MetadataResponse,
     },
 };
-use alluvium_service::operations::monitoring::operator::{CONTROLLER_CHECK, MAX_LISTED};
 use clap::Args;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{POLL_INTERVAL, parse_max_wait, partitions};
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         notice::{note, warn},

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::count_leaders;
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},

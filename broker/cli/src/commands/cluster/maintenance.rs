@@ -16,7 +16,7 @@ use super::{
     node_state::{NODE_STATE, NodeState, is_in_state},
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         notice::{note, warn},

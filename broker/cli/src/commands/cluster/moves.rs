@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::redundancy::Reductions;
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -4,7 +4,7 @@ use alluvium_client::{Client, failure::Exit};
 use serde_json::json;
 
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::select_partitions;
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

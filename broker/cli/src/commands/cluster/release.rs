@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::select_partitions;
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},

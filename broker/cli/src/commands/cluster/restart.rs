@@ -15,9 +15,11 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Context,
     commands::preview::{self, Change},
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

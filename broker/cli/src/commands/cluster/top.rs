@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use alluvium_api::operations::{ClusterTop, FrequentKey, TopEntry};
 use alluvium_client::failure::Exit;
-use alluvium_service::operations::monitoring::top::KINDS;
+use alluvium_config::reports::KINDS;
 use clap::Args;
 use hyper::Method;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::{
         error::CommandError,
         notice::warn,

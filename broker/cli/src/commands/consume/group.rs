@@ -18,13 +18,11 @@ use alluvium_protocol::ErrorCode;
 use tokio::time::Instant;
 
 use super::{ConsumeArgs, ConsumeState};
-use crate::{
-    interrupted,
-    terminal::{
-        error::CommandError,
-        notice::{waiting_for, warn},
-        output::count_of,
-    },
+use crate::terminal::{
+    error::CommandError,
+    notice::{waiting_for, warn},
+    output::count_of,
+    signals::interrupted,
 };
 
 /// How often a group's progress is committed.

@@ -13,6 +13,7 @@ use alluvium_client::{
     failure::{Exit, Failure},
     millis,
 };
+use alluvium_config::group::{CATCH_UP_TIMEOUT, ISOLATION, RESET};
 use alluvium_formats::records::pick;
 use alluvium_protocol::{
     ErrorCode, Str,
@@ -24,17 +25,16 @@ use alluvium_protocol::{
         share_group_heartbeat::ShareGroupHeartbeatRequest,
     },
 };
-use alluvium_service::operations::queues::{CATCH_UP_TIMEOUT, ISOLATION, RESET};
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{ConsumeArgs, ConsumeState};
 use crate::{
     commands::group::{config::alter, settings_of},
-    interrupted,
     terminal::{
         error::CommandError,
         notice::{note, warn},
+        signals::interrupted,
     },
 };
 

@@ -13,11 +13,11 @@ use clap::Args;
 use serde_json::json;
 
 use crate::{
-    Context,
     commands::{
         hazards,
         preview::{self, Change, Edits},
     },
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -11,8 +11,8 @@ use serde_json::json;
 
 use super::known;
 use crate::{
-    Context,
     commands::preview::{self, Change},
+    connection::context::Context,
     terminal::{
         confirmation::confirm,
         error::CommandError,

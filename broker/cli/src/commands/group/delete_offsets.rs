@@ -17,11 +17,11 @@ use serde_json::json;
 
 use super::{details::GroupDetails, known};
 use crate::{
-    Context,
     commands::{
         preview::{self, Change},
         topic::matches_pattern,
     },
+    connection::context::Context,
     terminal::{
         confirmation::confirm,
         error::CommandError,

@@ -15,7 +15,7 @@ use super::{
     progress::{Facts, Progress},
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         notice::note,

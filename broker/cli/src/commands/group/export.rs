@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::known;
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, OutputMode, Report},

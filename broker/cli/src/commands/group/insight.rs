@@ -11,8 +11,10 @@ use serde::de::DeserializeOwned;
 
 use super::pause_status::PauseStatus;
 use crate::{
-    Context,
-    connection::http::{Api, Request, encoded, failure},
+    connection::{
+        context::Context,
+        http::{Api, Request, encoded, failure},
+    },
     terminal::{notice::warn, output::OutputMode},
 };
 

@@ -15,10 +15,11 @@ use serde_json::json;
 
 use super::{details::GroupDetails, insight::Insight, known, pause_status::PAUSED};
 use crate::{
-    Context, interrupted, interruptible,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, OutputMode, Report, RowStream, Terminal},
+        signals::{interrupted, interruptible},
     },
 };
 

@@ -14,12 +14,12 @@ use tokio::time::Instant;
 
 use super::uncommitted::{Uncommitted, UncommittedArgs};
 use crate::{
-    Context,
     commands::{
         pauses::{PauseClient, PauseStatus, cannot_be_paused},
         produce::positive_duration,
         seek::selection::Selection,
     },
+    connection::context::Context,
     terminal::{
         error::CommandError,
         notice::{note, warn},

@@ -8,8 +8,10 @@ use serde_json::json;
 
 use super::report;
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         error::CommandError,
         output::{Column, Report},

@@ -11,8 +11,10 @@ use serde_json::json;
 
 use super::{format_time, submit::call_creating};
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         error::CommandError,
         output::{Column, Report},

@@ -16,8 +16,10 @@ use serde::de::DeserializeOwned;
 
 use super::{report, wait};
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{error::CommandError, notice::note},
 };
 

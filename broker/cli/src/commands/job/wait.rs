@@ -13,8 +13,10 @@ use tokio::time::Instant;
 
 use super::{check_id, job_path, report};
 use crate::{
-    Context,
-    connection::http::{Api, Request},
+    connection::{
+        context::Context,
+        http::{Api, Request},
+    },
     terminal::error::CommandError,
 };
 

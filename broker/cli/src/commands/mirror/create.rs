@@ -4,11 +4,11 @@ use std::{path::PathBuf, time::Duration};
 
 use alluvium_api::mirrors::MirrorPlan;
 use alluvium_client::failure::Failure;
+use alluvium_config::mirror::StartPosition;
 use alluvium_formats::{
     offset_spec::OffsetSpec,
     time::{Rfc3339, UTC_ASSUMED},
 };
-use alluvium_service::operations::mirrors::StartPosition;
 use clap::Args;
 use hyper::Method;
 use serde_json::json;
@@ -19,7 +19,7 @@ use super::{
     unhealthy,
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         notice::{note, warn},
         output::{Column, Report, count_of},

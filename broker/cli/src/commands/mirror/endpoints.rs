@@ -10,9 +10,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use super::Target;
-use crate::{
-    Context,
-    connection::http::{Api, Request, encoded},
+use crate::connection::{
+    context::Context,
+    http::{Api, Request, encoded},
 };
 
 /// For a request that the broker answers only after it has asked the source.

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{Mirror, Target};
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         notice::note,

@@ -46,8 +46,10 @@ use super::{
     unhealthy,
 };
 use crate::{
-    Context,
-    connection::settings::{GlobalArgs, Layer, Settings},
+    connection::{
+        context::Context,
+        settings::{GlobalArgs, Layer, Settings},
+    },
     terminal::{
         confirmation::Consent,
         notice::{note, warn},

@@ -29,7 +29,7 @@ use super::{
     waiting_notes::WaitingNotes,
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         notice::{note, warn},

@@ -12,8 +12,7 @@ use serde_json::json;
 
 use super::{Mirror, Target};
 use crate::{
-    Context,
-    connection::{properties, settings::parse_brokers},
+    connection::{context::Context, properties, settings::parse_brokers},
     terminal::{
         output::{Column, Report, count_of},
         units::plain_value,

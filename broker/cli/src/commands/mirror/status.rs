@@ -10,8 +10,10 @@ use serde_json::{Value, json};
 
 use super::{late_writes, not_copied, unhealthy};
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         notice::{note, warn},
         output::{Column, Report, count_of},

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Mirror, Target, unhealthy, waiting_notes::WaitingNotes};
 use crate::{
-    Context,
     commands::produce::positive_duration,
+    connection::context::Context,
     terminal::{
         notice::{note, warn},
         output::{Column, Report, count_of},

@@ -17,12 +17,13 @@ use super::{
     stats::DeliveryStats,
 };
 use crate::{
-    Context, interrupted,
+    connection::context::Context,
     records::record_format::UNSPLIT_LINES,
     terminal::{
         error::CommandError,
         notice::{note, warn},
         output::{Column, Progress, Report},
+        signals::interrupted,
     },
 };
 

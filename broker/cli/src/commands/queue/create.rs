@@ -13,9 +13,11 @@ use serde_json::json;
 
 use super::names::{self, QueueName};
 use crate::{
-    Context,
     commands::preview::{self, Change, Edits},
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

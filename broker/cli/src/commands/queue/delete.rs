@@ -12,9 +12,11 @@ use super::{
     purge::show_losses,
 };
 use crate::{
-    Context,
     commands::{preview::Change, topic::undo::Undo},
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -10,8 +10,10 @@ use serde_json::json;
 
 use super::pause;
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs, encoded, failure},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded, failure},
+    },
     terminal::{
         error::CommandError,
         output::{Column, OutputMode, Report},

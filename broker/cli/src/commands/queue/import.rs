@@ -25,8 +25,10 @@ use serde_json::{Value, json};
 
 use self::{declare::Outcome, plan::Item};
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 
 use super::{COUNTS, names, pause, with_counts};
 use crate::{
-    Context,
-    connection::http::Request,
+    connection::{context::Context, http::Request},
     terminal::{
         error::CommandError,
         notice::warn,

@@ -13,8 +13,10 @@ use hyper::Method;
 use serde::de::DeserializeOwned;
 
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::notice::note,
 };
 

@@ -17,13 +17,12 @@ use super::{
     names::{self, QueueName, VhostArgs},
 };
 use crate::{
-    Context,
     commands::{
         group::pause::{scopes_of, start},
         pauses::PauseClient,
         produce::positive_duration,
     },
-    connection::http::Api,
+    connection::{context::Context, http::Api},
     terminal::{
         error::CommandError,
         notice::{note, warn},

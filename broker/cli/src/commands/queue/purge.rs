@@ -8,9 +8,11 @@ use serde_json::json;
 
 use super::names::{self, QueueName, VhostArgs};
 use crate::{
-    Context,
     commands::preview::{self, Change},
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

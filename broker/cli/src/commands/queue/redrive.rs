@@ -7,7 +7,8 @@ use alluvium_client::{
     Client,
     failure::{Exit, Failure},
 };
-use alluvium_service::operations::queues::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, redrive::Selection};
+use alluvium_config::group::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS};
+use alluvium_formats::redrive::Selection;
 use clap::Args;
 use hyper::Method;
 use serde_json::json;
@@ -17,9 +18,11 @@ use super::{
     offsets_of,
 };
 use crate::{
-    Context,
     commands::group::settings_of,
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         error::CommandError,
         notice::warn,

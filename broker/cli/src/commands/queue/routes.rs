@@ -10,8 +10,10 @@ use serde_json::{Value, json};
 
 use super::names::{self, VhostArgs};
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

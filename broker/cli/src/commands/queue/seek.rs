@@ -11,8 +11,8 @@ use clap::Args;
 
 use super::names::{QueueName, VhostArgs};
 use crate::{
-    Context,
     commands::seek::{accept_skips, selection::Selection},
+    connection::context::Context,
     terminal::{confirmation::Consent, notice::note},
 };
 

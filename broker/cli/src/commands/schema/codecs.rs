@@ -18,8 +18,10 @@ use serde_json::Value;
 
 use super::registry::{get, has_code, versions_path};
 use crate::{
-    Context,
-    connection::http::{Api, UrlArgs, failure},
+    connection::{
+        context::Context,
+        http::{Api, UrlArgs, failure},
+    },
     terminal::notice::warn,
 };
 

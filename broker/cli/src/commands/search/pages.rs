@@ -20,8 +20,10 @@ use tokio::time::Instant;
 
 use super::SearchArgs;
 use crate::{
-    Context,
-    connection::http::{Api, Request, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, encoded},
+    },
     terminal::notice::note,
 };
 

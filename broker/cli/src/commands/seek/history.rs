@@ -13,8 +13,10 @@ use hyper::Method;
 
 use super::{Offsets, selection::Selection};
 use crate::{
-    Context,
-    connection::http::{Api, Request, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, encoded},
+    },
     terminal::{
         notice::{note, warn},
         output::count_of,

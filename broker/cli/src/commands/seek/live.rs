@@ -20,8 +20,8 @@ use super::{
     commit::{Codes, commit_offsets},
 };
 use crate::{
-    Context,
     commands::pauses::{PauseClient, PauseStatus, cannot_be_paused},
+    connection::context::Context,
     terminal::{
         notice::{note, warn},
         output::count_of,

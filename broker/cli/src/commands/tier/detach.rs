@@ -9,8 +9,10 @@ use serde_json::json;
 
 use super::{RESULT, WithResult, post};
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::{
         confirmation::Consent,
         notice::{note, warn},

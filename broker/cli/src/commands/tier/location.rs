@@ -10,8 +10,10 @@ use super::{
     verification_report,
 };
 use crate::{
-    Context,
-    connection::http::{Api, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, UrlArgs},
+    },
     terminal::{
         confirmation::Consent,
         notice::{note, warn},

@@ -7,8 +7,10 @@ use serde_json::{Value, json};
 
 use super::{OBJECTS, PARTITION, Selection, TOPIC, UPLOADED_END, unhealthy};
 use crate::{
-    Context,
-    connection::http::{Api, Request},
+    connection::{
+        context::Context,
+        http::{Api, Request},
+    },
     terminal::{
         notice::{note, warn},
         output::{Column, Report},

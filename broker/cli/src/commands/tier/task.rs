@@ -11,8 +11,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{Selection, post};
 use crate::{
-    Context,
-    connection::http::{Api, Request, error_code},
+    connection::{
+        context::Context,
+        http::{Api, Request, error_code},
+    },
     terminal::{notice::warn, output::Progress},
 };
 

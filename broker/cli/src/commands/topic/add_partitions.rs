@@ -13,8 +13,8 @@ use serde_json::json;
 
 use super::named::resolve_or_report;
 use crate::{
-    Context,
     commands::group::settings_of,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         notice::note,

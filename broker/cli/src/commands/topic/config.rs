@@ -12,13 +12,13 @@ use alluvium_client::{
 use alluvium_protocol::messages::describe_configs::DescribeConfigsResourceResult;
 use clap::{Args, Subcommand};
 use log_store::config::{SettingError, TopicSetting, WRITE_CACHING, closest, did_you_mean, extra_settings};
-use replication::metadata::features;
+use metadata::features;
 use serde_json::json;
 
 use self::change::Alteration;
 use super::named::resolve_or_report;
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

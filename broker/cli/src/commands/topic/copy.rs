@@ -44,8 +44,7 @@ use self::{
     topics::Topics,
 };
 use crate::{
-    Context,
-    connection::http::UrlArgs,
+    connection::{context::Context, http::UrlArgs},
     records::record_filter::FilterArgs,
     terminal::{
         confirmation::confirm,

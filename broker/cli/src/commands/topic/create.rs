@@ -7,17 +7,17 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
+use alluvium_config::write_caching::caching_note;
 use alluvium_protocol::{
     ErrorCode,
     messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreatableTopicResult},
 };
-use alluvium_service::operations::preview::caching_note;
 use clap::Args;
 use serde_json::json;
 
 use super::{config::warn_if_discarded, replication::warn_if_two_replicas};
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},

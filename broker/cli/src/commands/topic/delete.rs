@@ -18,8 +18,8 @@ use uuid::Uuid;
 
 use super::{named::resolve_or_report, purge, undo::Undo};
 use crate::{
-    Context,
     commands::preview::{self, Change},
+    connection::context::Context,
     terminal::{
         confirmation::confirm,
         error::CommandError,

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{REMOTE_BYTES, config, named::resolve_or_report};
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, Report},

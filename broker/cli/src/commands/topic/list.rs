@@ -12,7 +12,7 @@ use super::{
     undelete,
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         output::{Column, OutputMode, Report},

@@ -15,7 +15,7 @@ use super::{
     position::{check_reached, parse_position, watermarks_or_report},
 };
 use crate::{
-    Context,
+    connection::context::Context,
     terminal::{
         error::CommandError,
         notice::note,

@@ -27,8 +27,8 @@ use tokio::time::Instant;
 use self::plan::Planner;
 use super::named::resolve_or_report;
 use crate::{
-    Context,
     commands::cluster::{moves::waiting_moves, redundancy::Reductions},
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

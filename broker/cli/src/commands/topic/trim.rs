@@ -24,8 +24,8 @@ use super::{
     undo::Undo,
 };
 use crate::{
-    Context,
     commands::preview,
+    connection::context::Context,
     terminal::{
         confirmation::confirm,
         error::CommandError,

@@ -15,8 +15,10 @@ use super::{
     undo::{REQUEST_TIMEOUT, Undo},
 };
 use crate::{
-    Context,
-    connection::http::{Api, Request},
+    connection::{
+        context::Context,
+        http::{Api, Request},
+    },
     terminal::{
         error::CommandError,
         notice::{note, warn},

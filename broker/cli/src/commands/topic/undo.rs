@@ -13,8 +13,10 @@ use tokio::time::timeout;
 
 use super::undelete::missing;
 use crate::{
-    Context,
-    connection::http::{Api, Request, failure},
+    connection::{
+        context::Context,
+        http::{Api, Request, failure},
+    },
     terminal::{
         notice::{note, warn},
         output::count_of,

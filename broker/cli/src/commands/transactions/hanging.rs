@@ -12,6 +12,7 @@ use alluvium_client::{
     connection::{ConnectionError, kafka_failure, succeeded},
     failure::Failure,
 };
+use alluvium_config::topic_names::TRANSACTION_STATE;
 use alluvium_protocol::{
     ErrorCode, Str,
     messages::{
@@ -21,7 +22,6 @@ use alluvium_protocol::{
         write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest},
     },
 };
-use alluvium_service::operations::transactions::TRANSACTION_STATE;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

@@ -9,8 +9,10 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs, encoded},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs, encoded},
+    },
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -7,8 +7,10 @@ use alluvium_client::failure::Failure;
 use hyper::Method;
 
 use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+    connection::{
+        context::Context,
+        http::{Api, Request, UrlArgs},
+    },
     terminal::{notice, output::count_of},
 };
 

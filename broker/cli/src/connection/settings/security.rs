@@ -6,7 +6,7 @@ use alluvium_security::{
     sasl::Mechanism,
     tls::{ClientTls, Pem},
 };
-use replication::metadata::access::{Scram, Secret};
+use metadata::access::{Scram, Secret};
 
 use super::layer::{Given, Layer};
 

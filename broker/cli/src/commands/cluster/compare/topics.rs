@@ -14,7 +14,7 @@ use alluvium_client::{
 };
 use alluvium_formats::records::json::ConsumedRecord;
 use futures_util::future::join_all;
-use replication::metadata::Configs;
+use metadata::Configs;
 
 use super::{Comparison, missing, reader::Reader};
 

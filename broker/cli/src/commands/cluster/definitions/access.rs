@@ -8,11 +8,11 @@ use alluvium_protocol::messages::{
     describe_client_quotas::EntityData,
 };
 use alluvium_security::{
+    acl_binding::AclBinding,
     authorizer::Authorizer,
     lockout::{self, Rules},
 };
-use alluvium_service::operations::security::AclBinding;
-use replication::metadata::access::{
+use metadata::access::{
     Quota,
     acl::{Acl, Operation, Pattern, Permission, ResourceType},
 };

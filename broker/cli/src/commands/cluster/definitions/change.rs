@@ -7,7 +7,7 @@ use alluvium_protocol::messages::{
     alter_client_quotas::QuotaAlteration, create_topics::CreatableTopic,
     describe_user_scram_credentials::DescribeUserScramCredentialsResult,
 };
-use replication::metadata::{Configs, access::acl::Acl};
+use metadata::{Configs, access::acl::Acl};
 
 use super::{
     http_step::HttpStep,

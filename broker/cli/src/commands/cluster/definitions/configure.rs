@@ -1,9 +1,9 @@
 //! Plans new topics, and the settings and partitions of topics, groups, queues and the cluster.
 
+use alluvium_config::group::DEAD_LETTERS;
 use alluvium_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig};
-use alluvium_service::operations::queues::DEAD_LETTERS;
 use log_store::config::TOPIC_SETTINGS;
-use replication::metadata::Configs;
+use metadata::Configs;
 
 use super::{
     change::{Change, Phase, Step},

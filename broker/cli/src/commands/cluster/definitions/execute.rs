@@ -16,7 +16,7 @@ use alluvium_protocol::{
         incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
     },
 };
-use alluvium_service::operations::security::AclBinding;
+use alluvium_security::acl_binding::AclBinding;
 use futures_util::future::join_all;
 
 use super::{

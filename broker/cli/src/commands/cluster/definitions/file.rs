@@ -4,10 +4,9 @@ mod writer;
 
 use std::{net::IpAddr, path::Path};
 
-use alluvium_config::{toml_error, topic_names};
+use alluvium_config::{sqs as attributes, toml_error, topic_names};
 use alluvium_formats::text_input::read_text;
-use alluvium_service::operations::sqs::attributes;
-use replication::metadata::Configs;
+use metadata::Configs;
 use serde_json::{Value, json};
 
 pub(super) use self::writer::write;

@@ -9,7 +9,7 @@ use alluvium_api::{
 };
 use alluvium_client::failure::Failure;
 use hyper::Method;
-use replication::metadata::Configs;
+use metadata::Configs;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 

@@ -10,7 +10,7 @@ use alluvium_client::{
     connection::succeeded,
     failure::{Exit, Failure},
 };
-use alluvium_config::{bucket, topic_names::is_listed_as_internal};
+use alluvium_config::{bucket, reports::Source, topic_names::is_listed_as_internal};
 use alluvium_protocol::{
     ErrorCode,
     messages::{
@@ -20,9 +20,8 @@ use alluvium_protocol::{
         metadata::MetadataTopic,
     },
 };
-use alluvium_service::operations::configs::Source;
 use log_store::config::{REMOTE_STORAGE, SCHEMA_OWNER, TOPIC_SETTINGS};
-use replication::metadata::{
+use metadata::{
     Configs,
     features::{AMQP, SQS},
 };
@@ -34,7 +33,7 @@ use super::{
     sections::Kind,
     settings::{AWAITED_GROUPS, Family, is_state},
 };
-use crate::{Context, connection::http::UrlArgs};
+use crate::connection::{context::Context, http::UrlArgs};
 
 /// Keeps a response far below a broker's memory limit.
 const RESOURCES_PER_REQUEST: usize = 200;

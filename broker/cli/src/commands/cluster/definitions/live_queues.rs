@@ -6,7 +6,7 @@ use alluvium_api::{
     topics::Cluster,
 };
 use alluvium_client::{Client, failure::Failure};
-use alluvium_service::operations::queues::DEAD_LETTERS;
+use alluvium_config::group::DEAD_LETTERS;
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -16,9 +16,9 @@ use super::{
     sections::Kind,
     settings::Family,
 };
-use crate::{
-    Context,
-    connection::http::{Api, Request, UrlArgs},
+use crate::connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
 };
 
 /// The sections that Kafka does not have.

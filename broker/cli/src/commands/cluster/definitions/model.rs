@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::metadata::Configs;
+use metadata::Configs;
 use serde_json::{Value, json};
 
 use super::sections::{Field, Kind};

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use alluvium_client::failure::{Exit, Failure};
-use replication::metadata::Configs;
+use metadata::Configs;
 
 use super::{
     change::{Action, Change, Phase, Step},

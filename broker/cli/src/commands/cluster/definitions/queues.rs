@@ -1,8 +1,8 @@
 //! Plans the declarations of named, AMQP and SQS queues.
 
 use alluvium_api::named_queues::NewQueue;
-use alluvium_service::operations::{queues::DEAD_LETTERS, sqs::attributes};
-use replication::metadata::Configs;
+use alluvium_config::{group::DEAD_LETTERS, sqs as attributes};
+use metadata::Configs;
 
 use super::{
     change::{Change, Phase},

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use alluvium_service::operations::{
-    queues::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
-    sqs::attributes,
+use alluvium_config::{
+    group::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
+    sqs as attributes,
 };
 use serde_json::{Value, json};
 

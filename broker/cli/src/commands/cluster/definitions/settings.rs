@@ -1,8 +1,8 @@
 //! Which settings are definitions, and their normal form.
 
-use alluvium_service::operations::queues::declared;
+use alluvium_config::group;
 use log_store::config::{SCHEMA_OWNER, TopicSetting};
-use replication::metadata::access::{Quota, Rate};
+use metadata::access::{Quota, Rate};
 
 pub(super) use crate::commands::hazards::{
     AWAITED_GROUPS, DELIVERY_LIMIT, PROTECTION, REDRIVE, SQS_RETENTION, TIME_TO_LIVE,
@@ -54,7 +54,7 @@ impl Family {
                 let setting = alluvium_config::find_dynamic(name);
                 setting.ok_or_else(|| format!("Alluvium has no dynamic broker setting '{name}'"))
             }
-            Self::Group => declared::find_setting(name).map_err(|error| error.reason),
+            Self::Group => group::find(name).map_err(|error| error.reason),
             _ => TopicSetting::find(name).map_err(|error| error.to_string()),
         }
     }
@@ -100,7 +100,7 @@ fn normalize_quota(name: &str, value: &str) -> Result<(String, String), String> 
 
 #[cfg(test)]
 mod tests {
-    use alluvium_service::operations::queues::DEAD_LETTERS;
+    use alluvium_config::group::DEAD_LETTERS;
     use log_store::config::REMOTE_STORAGE;
 
     use super::{Family::*, *};

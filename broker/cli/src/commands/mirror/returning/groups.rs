@@ -10,8 +10,8 @@ use std::{
 };
 
 use alluvium_client::{Client, TopicPartition, failure::Failure};
+use alluvium_config::mirror::Settings;
 use alluvium_protocol::{ErrorCode, messages::list_groups::ListedGroup};
-use alluvium_service::operations::mirrors::Settings;
 
 use super::{
     Job, concurrently,

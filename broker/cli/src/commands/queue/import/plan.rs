@@ -6,7 +6,7 @@ use alluvium_api::{
     exchanges::{NewAmqpBinding, NewAmqpExchange, NewAmqpQueue},
     raw_json::raw_json,
 };
-use alluvium_service::operations::amqp::has_effect;
+use alluvium_config::group::has_effect;
 use serde::Serialize;
 use serde_json::{Value, json};
 

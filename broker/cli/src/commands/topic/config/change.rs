@@ -15,7 +15,6 @@ use serde_json::json;
 
 use super::{DYNAMIC_TOPIC_CONFIG, Setting, TopicSettings, fetch_settings, warn_if_discarded};
 use crate::{
-    Context,
     commands::{
         hazards,
         preview::{self, Change},
@@ -25,6 +24,7 @@ use crate::{
             undo::Undo,
         },
     },
+    connection::context::Context,
     terminal::{
         confirmation::Consent,
         error::CommandError,

@@ -16,9 +16,11 @@ use alluvium_client::{
     consumer::{FetchOptions, Fetched, Fetcher},
     failure::Failure,
 };
-use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
+use alluvium_formats::{
+    conditions::CONDITIONS,
+    records::json::{ConsumedRecord, ProducedRecord},
+};
 use alluvium_protocol::ErrorCode;
-use alluvium_service::operations::keys::CONDITIONS;
 use log_store::batch::{compression::Codec, record::Record};
 use tokio::time::{Instant, timeout_at};
 

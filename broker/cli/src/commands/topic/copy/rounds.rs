@@ -11,12 +11,10 @@ use super::{
     reader::{Reader, Selected},
     writer::{self, Batches, Writer},
 };
-use crate::{
-    interrupted,
-    terminal::{
-        notice::{note, waiting_for},
-        output::Progress,
-    },
+use crate::terminal::{
+    notice::{note, waiting_for},
+    output::Progress,
+    signals::interrupted,
 };
 
 /// The largest batch before compression, unless it has only one record.
