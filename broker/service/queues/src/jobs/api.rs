@@ -54,6 +54,10 @@ const SMALL_JOB_BYTES: usize = 16 << 10;
 const COPIES: usize = 4;
 /// The largest size of a listed job: its ID, progress and error, and the rest of its status.
 const LISTED_JOB_BYTES: usize = 2560;
+/// Bounds the memory of a listing: with many partitions, each contributes fewer jobs.
+const MAX_LISTED_JOBS: usize = 10_000;
+/// How long the list of queues waits for the counts of one queue.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks up the topic of a job queue, requiring DESCRIBE on it.
 pub async fn find(caller: &Caller, queue: &str) -> Result<Arc<Topic>, ServiceError> {
@@ -72,11 +76,12 @@ pub async fn find(caller: &Caller, queue: &str) -> Result<Arc<Topic>, ServiceErr
 /// Like `find`, but creates a missing queue if `auto.create.topics.enable` and the ACLs allow it.
 async fn find_or_create(caller: &Caller, queue: &str) -> Result<Arc<Topic>, ServiceError> {
     match find(caller, queue).await {
-        Err(it)
-            if it.error == ErrorCode::UnknownTopicOrPartition
+        Err(error)
+            if error.error == ErrorCode::UnknownTopicOrPartition
                 && caller.broker.config().auto_create_topics => {}
         found => return found,
     }
+
     let spec = || TopicSpec {
         name: queue.into(),
         num_partitions: -1,
@@ -90,6 +95,7 @@ async fn find_or_create(caller: &Caller, queue: &str) -> Result<Arc<Topic>, Serv
     {
         retries.back_off(error).await?;
     }
+
     let topic = find(caller, queue).await?;
     // If this fails, the partition leaders create the group when they load the queue.
     let _ = named::reserve_group(&caller.broker, &topic).await;
@@ -113,6 +119,7 @@ pub async fn submit(
 ) -> Result<Submitted, ServiceError> {
     authorize_append(caller, queue)?;
     let key = record.key.get_or_insert_with(|| generated_id(producer, 0)).clone();
+
     // Check what is possible before the queue is created.
     check_id(&key).map_err(ServiceError::invalid)?;
     validate_delivery_headers(&record)?;
@@ -121,6 +128,7 @@ pub async fn submit(
         let defaults = broker.node().metadata().log_defaults(broker.node_id, &broker.config().log_defaults);
         validate_size(&record, defaults.max_message_bytes)?;
     }
+
     let topic = find_or_create(caller, queue).await?;
     validate_record(broker, &topic, &record, caller.broker.clock.now_ms())?;
     let appended = append(caller, within_quota, &topic, &[record], producer).await?;
@@ -146,7 +154,9 @@ async fn read_within_budget(
     mut action: Action,
 ) -> Result<Option<Job>, ServiceError> {
     let index = partition_of_key(&id, topic.partition_count()) as i32;
-    let (mut max_bytes, mut memory) = (SMALL_JOB_BYTES, None);
+    let mut max_bytes = SMALL_JOB_BYTES;
+    let mut memory = None;
+
     loop {
         let read =
             ReadJob { partition: PartitionId::new(topic.id(), index), id: id.clone(), action, max_bytes };
@@ -155,7 +165,8 @@ async fn read_within_budget(
             Some(Ok(job)) => return Ok(Some(Job { memory, ..job })),
             Some(Err(bytes)) => {
                 drop(memory);
-                (action, max_bytes) = (Action::Wait(Duration::ZERO), bytes + SMALL_JOB_BYTES);
+                action = Action::Wait(Duration::ZERO);
+                max_bytes = bytes + SMALL_JOB_BYTES;
                 memory = Some(caller.budget().reserve(COPIES * max_bytes).await?);
             }
         }
@@ -165,21 +176,21 @@ async fn read_within_budget(
 async fn read(caller: &Caller, topic: &Topic, id: &str, action: Action) -> Result<Job, ServiceError> {
     authorize_read(caller, topic.name())?;
     check_id(id.as_bytes()).map_err(ServiceError::invalid)?;
+
     byte_rate::throttle(caller, Quota::Fetch).await;
     let job = read_within_budget(caller, topic, id.to_owned().into(), action).await?;
     let job = job.ok_or_else(|| {
         ServiceError::new(ErrorCode::ResourceNotFound, format!("queue '{}' has no job '{id}'", topic.name()))
     })?;
+
     // The users and the ACLs may have changed during a wait.
     if caller.broker.has_deleted(&caller.context) {
         return Err(ErrorCode::TopicAuthorizationFailed.into());
     }
     authorize_read(caller, topic.name())?;
-    byte_rate::charge(
-        caller,
-        Quota::Fetch,
-        job.payload().into_iter().chain(&job.result).map(Bytes::len).sum(),
-    );
+
+    let bytes = job.payload().into_iter().chain(&job.result).map(Bytes::len).sum();
+    byte_rate::charge(caller, Quota::Fetch, bytes);
     Ok(job)
 }
 
@@ -223,16 +234,18 @@ pub async fn retry(
 ) -> Result<(), ServiceError> {
     authorize_append(caller, topic.name())?;
     let request = generated_id(producer, 0);
-    let is_own = |job: &Job| job.headers().any(|it| it == (ID, Some(&request[..])));
-    let job = read(caller, topic, id, Action::Wait(Duration::ZERO)).await?;
+    let is_own = |job: &Job| job.headers().any(|header| header == (ID, Some(&request[..])));
     let conflict =
         |reason: &str| ServiceError::new(ErrorCode::InvalidRecordState, format!("job '{id}' {reason}"));
+
+    let job = read(caller, topic, id, Action::Wait(Duration::ZERO)).await?;
     if is_own(&job) {
         return Ok(());
     }
     if !job.status.event.state.is_final() {
         return Err(conflict(&format!("is still {}", job.status.event.state.name())));
     }
+
     let mut record =
         ProducedRecord::from(job.record.ok_or_else(|| conflict("has lost its payload to retention"))?);
     record.timestamp = None;
@@ -242,11 +255,13 @@ pub async fn retry(
     let added =
         [(REUSE, "true".into()), (EXPECT, job.status.offset.to_string().into()), (ID, request.clone())];
     record.headers.extend(added.map(|(name, value)| (name.into(), Some(value))));
+
     let appended = append(caller, wait_for_quota(caller).await, topic, &[record], None).await?;
     drop(job.memory);
     if appended.conflict.is_none() && appended.duplicates.is_empty() {
         return appended.results.into_iter().try_for_each(|(_, result)| result.map(drop));
     }
+
     let current = read(caller, topic, id, Action::Wait(Duration::ZERO)).await?;
     if !is_own(&current) {
         return Err(conflict("was submitted again in the meantime"));
@@ -275,13 +290,15 @@ async fn list_partitions(
                 .send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index))
         })
         .collect();
-    stream::iter(calls).buffered(CONCURRENT_CALLS).collect::<Vec<_>>().await.into_iter().collect()
+    let results: Vec<_> = stream::iter(calls).buffered(CONCURRENT_CALLS).collect().await;
+    results.into_iter().collect()
 }
 
 /// Parses the text form of `JobList::next`.
 pub fn parse_cursor(text: &str) -> Result<BTreeMap<i32, i64>, ServiceError> {
-    let position = |it: &str| {
-        it.split_once(':').and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)))
+    let position = |entry: &str| -> Option<(i32, i64)> {
+        let (index, offset) = entry.split_once(':')?;
+        Some((index.parse().ok()?, offset.parse().ok()?))
     };
     let cursor: Option<_> = text.split(',').map(position).collect();
     cursor.ok_or_else(|| {
@@ -299,42 +316,50 @@ pub async fn list(
 ) -> Result<JobList, ServiceError> {
     authorize_read(caller, topic.name())?;
     byte_rate::throttle(caller, Quota::Fetch).await;
-    // With many partitions, each contributes fewer jobs, which bounds the memory.
-    let each = limit.min(10_000 / topic.partition_count()).max(1);
-    let memory = caller.budget().reserve(each * topic.partition_count() * LISTED_JOB_BYTES).await?;
-    let before = |index| cursor.as_ref().map_or(i64::MAX, |it| it.get(&index).copied().unwrap_or(0));
+
+    let per_partition = limit.min(MAX_LISTED_JOBS / topic.partition_count()).max(1);
+    let memory = caller.budget().reserve(per_partition * topic.partition_count() * LISTED_JOB_BYTES).await?;
+    let before =
+        |index| cursor.as_ref().map_or(i64::MAX, |offsets| offsets.get(&index).copied().unwrap_or(0));
     let listed = list_partitions(caller, topic, |partition| ListJobs {
         partition,
         state,
         before: before(partition.index),
-        limit: each,
+        limit: per_partition,
     })
     .await?;
-    let (mut list, mut rest) = (
-        JobList { counts: JobCounts::default(), jobs: Vec::new(), next: BTreeMap::new(), memory },
-        Vec::new(),
-    );
+    let list = merge(listed, limit, memory);
+
+    let bytes = list.jobs.iter().map(|(id, status)| id.len() + status.size()).sum();
+    byte_rate::charge(caller, Quota::Fetch, bytes);
+    Ok(list)
+}
+
+/// Takes the `limit` most recently changed jobs from the lists of all partitions, which are in the order of their indexes.
+fn merge(listed: Vec<Listed>, limit: usize, memory: Share) -> JobList {
+    let mut list = JobList { counts: JobCounts::default(), jobs: Vec::new(), next: BTreeMap::new(), memory };
+    let mut partitions = Vec::new();
     for Listed { counts, jobs, searched } in listed {
         list.counts.add(counts);
-        rest.push((jobs.into_iter().peekable(), searched.start));
+        partitions.push((jobs.into_iter().peekable(), searched.start));
     }
+
     while list.jobs.len() < limit {
-        let newest = rest
+        let newest = partitions
             .iter_mut()
             .filter_map(|(jobs, _)| Some((Reverse(jobs.peek()?.1.time_ms), jobs)))
-            .min_by_key(|it| it.0);
+            .min_by_key(|(time, _)| *time);
         let Some((id, status)) = newest.and_then(|(_, jobs)| jobs.next()) else { break };
         list.jobs.push((String::from_utf8_lossy(&id).into_owned(), status));
     }
-    let next =
-        rest.into_iter().map(|(mut jobs, start)| jobs.next().map_or(start, |(_, status)| status.offset + 1));
-    list.next = (0..).zip(next).filter(|(_, offset)| *offset > 0).collect();
-    byte_rate::charge(
-        caller,
-        Quota::Fetch,
-        list.jobs.iter().map(|(id, status)| id.len() + status.size()).sum(),
-    );
-    Ok(list)
+
+    for (index, (mut omitted, searched_from)) in (0..).zip(partitions) {
+        let before = omitted.next().map_or(searched_from, |(_, status)| status.offset + 1);
+        if before > 0 {
+            list.next.insert(index, before);
+        }
+    }
+    list
 }
 
 /// The job queues that the caller may describe, by name. A queue has no counts while a partition has no leader.
@@ -343,6 +368,7 @@ pub async fn queues(caller: &Caller) -> Vec<(Arc<str>, Option<JobCounts>)> {
     let mut topics = caller.broker.partitions().topics();
     topics.retain(|topic| topic.config.has_jobs && access.may_describe_topic(topic.name()));
     topics.sort_by(|one, other| one.name().cmp(other.name()));
+
     let counted: Vec<_> = topics
         .into_iter()
         .map(|topic| async move {
@@ -352,7 +378,8 @@ pub async fn queues(caller: &Caller) -> Vec<(Arc<str>, Option<JobCounts>)> {
                 before: 0,
                 limit: 0,
             });
-            let listed = tokio::time::timeout(Duration::from_secs(2), listed).await.ok().and_then(Result::ok);
+            let listed = tokio::time::timeout(COUNT_TIMEOUT, listed).await.ok().and_then(Result::ok);
+
             let mut counts = JobCounts::default();
             for partition in listed.iter().flatten() {
                 counts.add(partition.counts);

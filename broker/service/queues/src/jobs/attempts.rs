@@ -59,6 +59,8 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_MS: i64 = 1000;
 /// The number of offsets that a purge handles in one step.
 const PURGE_STEP: i64 = 4096;
+/// The number of held jobs that are taken over or failed in one step.
+const HELD_JOBS_STEP: usize = 256;
 
 /// An attempt whose lock has expired.
 struct ExpiredAttempt {
@@ -68,11 +70,12 @@ struct ExpiredAttempt {
     cause: Cause,
 }
 
+/// A worker's run of a job.
 struct Attempt {
     id: Bytes,
     /// The last event, with the latest progress even if that is not stored yet.
     status: Status,
-    /// `None` once the worker's share session has ended.
+    /// When the lock expires. `None` once the worker's share session has ended.
     until: Option<Instant>,
 }
 
@@ -110,8 +113,9 @@ impl Attempts {
         }
     }
 
+    /// Makes sure that the locks are checked again at `time`, or earlier.
     fn expire_at(&mut self, time: Instant) {
-        self.next_expiry = Some(self.next_expiry.map_or(time, |it| it.min(time)));
+        self.next_expiry = Some(self.next_expiry.map_or(time, |next| next.min(time)));
     }
 }
 
@@ -122,6 +126,10 @@ impl Attempt {
 
     fn has_expired(&self, now: Instant) -> bool {
         self.until.is_none_or(|until| until <= now)
+    }
+
+    fn job(&self) -> Tracked {
+        Tracked::new(self.id.clone(), Some(self.status.clone()))
     }
 }
 
@@ -135,8 +143,9 @@ struct PendingAcknowledgement {
 impl PendingAcknowledgement {
     fn new(attempts: &Arc<Mutex<Attempts>>, member: &str, reports: &[(i64, Report)]) -> Self {
         let mut locked = lock(attempts);
-        let is_held = |offset: &i64| locked.running.get(offset).is_some_and(|it| it.is_of(member));
+        let is_held = |offset: &i64| locked.running.get(offset).is_some_and(|attempt| attempt.is_of(member));
         let offsets: Vec<_> = reports.iter().map(|(offset, _)| *offset).filter(is_held).collect();
+
         for offset in &offsets {
             *locked.ending.entry(*offset).or_default() += 1;
         }
@@ -148,11 +157,14 @@ impl Drop for PendingAcknowledgement {
     fn drop(&mut self) {
         let mut attempts = lock(&self.attempts);
         for offset in &self.offsets {
-            if let Some(others) = attempts.ending.remove(offset).filter(|it| *it > 1) {
-                attempts.ending.insert(*offset, others - 1);
+            if let Some(count) = attempts.ending.remove(offset)
+                && count > 1
+            {
+                attempts.ending.insert(*offset, count - 1);
             }
+
             // The attempt still runs if the commit has failed.
-            if let Some(until) = attempts.running.get(offset).map(|it| it.until) {
+            if let Some(until) = attempts.running.get(offset).map(|attempt| attempt.until) {
                 attempts.expire_at(until.unwrap_or_else(Instant::now));
             }
         }
@@ -171,6 +183,7 @@ fn detached<T: Send + 'static, F: Future<Output = Result<T, ServiceError>> + Sen
     async { task.await.map_err(|_| ErrorCode::NotLeaderOrFollower)? }
 }
 
+/// The queue of a job partition, with its running attempts.
 #[derive(Clone)]
 pub(super) struct JobQueue {
     pub(super) hosted: Arc<HostedQueue>,
@@ -178,6 +191,7 @@ pub(super) struct JobQueue {
 }
 
 impl JobQueue {
+    /// The partition's key index. Fails if it belongs to another leader epoch than the queue.
     pub(super) fn indexed(&self, broker: &Arc<Broker>) -> Result<Arc<IndexedPartition>, ServiceError> {
         let indexed = broker.state::<Keys>().open(broker, self.hosted.id())?;
         if indexed.epoch == self.hosted.epoch {
@@ -198,12 +212,14 @@ impl JobQueue {
         if key_hashes.is_empty() {
             return Ok(());
         }
+
         let indexed = self.indexed(broker)?;
         indexed.reach(0).await?;
-        let mut last = indexed.last(key_hashes).await?.into_iter();
+        let mut last_records = indexed.last(key_hashes).await?.into_iter();
+
         records.retain_mut(|record| {
-            let state =
-                last.next().flatten().filter(|it| it.offset > record.offset).map(|it| State::from(it.state));
+            let last_event = last_records.next().flatten().filter(|last| last.offset > record.offset);
+            let state = last_event.map(|event| State::from(event.state));
             record.is_started = matches!(state, Some(State::Running | State::Failed));
             !matches!(state, Some(State::Completed | State::Cancelled))
         });
@@ -224,54 +240,44 @@ impl JobQueue {
     fn follow(&self, broker: &Broker, offset: i64, job: &Tracked) {
         let attempts = &mut *lock(&self.attempts);
         let now_ms = broker.clock.now_ms();
+
         // The ID may belong to a later job by now.
-        let status = job.status.as_ref().filter(|it| it.event.job == offset);
+        let status = job.status.as_ref().filter(|status| status.event.job == offset);
         let known = attempts.running.get_mut(&offset);
-        if status.zip(known.as_ref()).is_some_and(|(status, known)| status.offset <= known.status.offset) {
+        if let Some(status) = status
+            && let Some(known) = &known
+            && status.offset <= known.status.offset
+        {
             return;
         }
+
         let was_unstored = attempts.unstored.remove(&offset);
-        let outcome = match status.map(|it| (it, &it.event)) {
-            Some((status, event @ Event { state: State::Running, .. })) => {
-                if let Some(known) = known.filter(|it| {
-                    it.status.event.worker == event.worker && it.status.event.attempt == event.attempt
-                }) {
-                    let latest = std::mem::replace(&mut known.status, status.clone()).event.progress;
-                    // The worker may have reported more during the append.
-                    if was_unstored && latest != event.progress {
-                        known.status.event.progress = latest;
-                        attempts.unstored.insert(offset);
-                    }
-                    return;
+        if let Some(status) = status
+            && status.event.state == State::Running
+        {
+            let event = &status.event;
+            if let Some(known) = known
+                && known.status.event.worker == event.worker
+                && known.status.event.attempt == event.attempt
+            {
+                let latest = std::mem::replace(&mut known.status, status.clone()).event.progress;
+                // The worker may have reported more during the append.
+                if was_unstored && latest != event.progress {
+                    known.status.event.progress = latest;
+                    attempts.unstored.insert(offset);
                 }
-                let lock_ms = event.lock_ms.unwrap_or_default().max(0);
-                let end_ms = status.time_ms.saturating_add(lock_ms.max(RENEWAL_INTERVAL_MS) + lock_ms);
-                let until = after_ms((end_ms - now_ms).clamp(lock_ms.min(RESTORE_GRACE_MS), lock_ms));
-                attempts.running.insert(
-                    offset,
-                    Attempt { id: job.id.clone(), status: status.clone(), until: Some(until) },
-                );
-                return attempts.expire_at(until);
+            } else {
+                let until = lock_expiry(status, now_ms);
+                let attempt = Attempt { id: job.id.clone(), status: status.clone(), until: Some(until) };
+                attempts.running.insert(offset, attempt);
+                attempts.expire_at(until);
             }
-            Some((_, event @ Event { state: State::Pending, .. })) => {
-                Outcome::Retry { attempts: event.attempt, due_ms: event.due_at.unwrap_or(now_ms + RETRY_MS) }
-            }
-            Some((_, event @ Event { state: State::Failed, .. })) => Outcome::Failed {
-                attempts: event.attempt,
-                cause: event.cause.unwrap_or(Cause::Rejected),
-                reason: match event.cause {
-                    Some(Cause::Rejected | Cause::Released) => event.error.clone(),
-                    _ => None,
-                },
-            },
-            _ => Outcome::Finished,
-        };
-        let ending = match status.map(|it| (it.event.state, it.event.cause)) {
-            Some((State::Completed, _)) => Ending::Accepted,
-            Some((State::Pending | State::Failed, Some(cause))) => Ending::Failed(cause),
-            Some((State::Pending, None)) => Ending::Returned,
-            _ => Ending::Removed,
-        };
+            return;
+        }
+
+        let event = status.map(|status| &status.event);
+        let outcome = event.map_or(Outcome::Finished, |event| outcome_of(event, now_ms));
+        let ending = event.map_or(Ending::Removed, ending_of);
         self.hosted.end_deliveries(broker, [(offset, ending)]);
         attempts.running.remove(&offset);
         // A queue that has stopped holds no locks.
@@ -290,9 +296,12 @@ impl JobQueue {
         // The queue may have held a job twice, and `read_jobs` would take the second for a deleted one.
         records.dedup_by_key(|(record, _)| record.offset);
         let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
+
         let started = async {
-            let (batches, mut jobs) =
-                local_log::run_blocking(&self.hosted.partition, move |it| read_jobs(it, &wanted)).await?;
+            let (batches, mut jobs) = local_log::run_blocking(&self.hosted.partition, move |partition| {
+                read_jobs(partition, &wanted)
+            })
+            .await?;
             let decide = |at: usize, status: &Status| {
                 let is_pending =
                     status.event.state == State::Pending && status.event.job == records[at].0.offset;
@@ -301,29 +310,34 @@ impl JobQueue {
             };
             store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await.map(|()| (batches, jobs))
         };
-        let (batches, jobs) = started.await.inspect_err(|_| {
-            let _ = self.hosted.change(broker, |queue, _, now_ms| {
-                for (record, count) in &records {
-                    queue.resolve(
-                        record.offset,
-                        Outcome::Retry { attempts: count - 1, due_ms: now_ms + RETRY_MS },
-                        now_ms,
-                    );
-                }
-            });
-        })?;
-        let records = records.iter().zip(&jobs).filter_map(|((record, _), job)| {
+        let (batches, jobs) = started.await.inspect_err(|_| self.offer_again(broker, &records))?;
+
+        let mut advanced = Vec::new();
+        for ((record, _), job) in records.iter().zip(&jobs) {
             self.follow(broker, record.offset, job);
+
             let attempts = lock(&self.attempts);
-            if job.is_changed && attempts.running.contains_key(&record.offset) {
+            if !job.is_changed {
+                continue;
+            }
+            if attempts.running.contains_key(&record.offset) {
                 let _ = self.hosted.with(broker, |queue, _, now_ms| queue.keep_locked(*record, now_ms));
             }
-            if !job.is_changed {
-                return None;
+            if let Some(status) = &job.status {
+                advanced.push((*record, status.event.attempt));
             }
-            job.status.as_ref().map(|status| (*record, status.event.attempt))
+        }
+        Ok(AcquiredBatches { records: advanced, batches: batches.into() })
+    }
+
+    /// Returns locked records to the queue after their events could not be appended. The delivery does not count.
+    fn offer_again(&self, broker: &Broker, records: &[(RecordMeta, i16)]) {
+        let _ = self.hosted.change(broker, |queue, _, now_ms| {
+            for (record, delivery_count) in records {
+                let retry = Outcome::Retry { attempts: delivery_count - 1, due_ms: now_ms + RETRY_MS };
+                queue.resolve(record.offset, retry, now_ms);
+            }
         });
-        Ok(AcquiredBatches { records: records.collect(), batches: batches.into() })
     }
 
     /// Starts an attempt for each of the acquired records that is a pending job. If the returned future is dropped, the
@@ -339,13 +353,15 @@ impl JobQueue {
         let broker = Arc::clone(broker);
         let worker = member.to_owned();
         let lock_ms = lock_ms.or(Some(self.hosted.policy().lock_ms));
+
         let (sender, started) = oneshot::channel();
         tasks::spawn(async move {
             let run = |status: &Status| {
-                let attempt = status.event.attempt.saturating_add(1);
-                let is_due = status.event.due_at.is_none_or(|it| it <= broker.clock.now_ms());
-                is_due.then(|| Event {
-                    attempt,
+                if status.event.due_at.is_some_and(|due_ms| due_ms > broker.clock.now_ms()) {
+                    return None;
+                }
+                Some(Event {
+                    attempt: status.event.attempt.saturating_add(1),
                     worker: Some(worker.clone()),
                     lock_ms,
                     progress: None,
@@ -353,8 +369,11 @@ impl JobQueue {
                     ..status.next(State::Running)
                 })
             };
+
+            // If the caller has gone, no worker has seen these jobs.
             if let Err(Ok(unseen)) = sender.send(this.advance(&broker, records, run).await) {
-                let reports = unseen.records.iter().map(|(it, _)| (it.offset, Report::default())).collect();
+                let reports =
+                    unseen.records.iter().map(|(record, _)| (record.offset, Report::default())).collect();
                 let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
                 // After an error, the locks expire.
                 let _ = this.settle_jobs(&broker, &worker, reports, settlement).await;
@@ -372,34 +391,50 @@ impl JobQueue {
         reports: Vec<(i64, Report)>,
         settlement: Settlement,
     ) -> impl Future<Output = Result<Vec<(i64, Rejection)>, ServiceError>> + use<> {
-        let pending = (settlement.ack_type != Some(AckType::Renew))
-            .then(|| PendingAcknowledgement::new(&self.attempts, member, &reports));
-        let (this, broker, member) = (self.clone(), Arc::clone(broker), member.to_owned());
+        let pending = if settlement.ack_type == Some(AckType::Renew) {
+            None
+        } else {
+            Some(PendingAcknowledgement::new(&self.attempts, member, &reports))
+        };
+        let this = self.clone();
+        let broker = Arc::clone(broker);
+        let member = member.to_owned();
+
         detached(async move {
             let _pending = pending;
-            let (indexed, policy) = (this.indexed(&broker)?, this.hosted.policy());
+            let indexed = this.indexed(&broker)?;
+            let policy = this.hosted.policy();
             let mut jobs = this.track(&member, &reports, &settlement).await?;
+
             // `store_progress` may come first, with older progress.
             let latest: Vec<_> = jobs.iter().map(|job| job.status.as_ref()?.event.progress.clone()).collect();
             let decide = |at: usize, status: &Status| {
-                let ((offset, report), event) = (&reports[at], &status.event);
-                if (event.state, event.job, event.worker.as_ref()) != (State::Running, *offset, Some(&member))
-                {
+                let (offset, report) = &reports[at];
+                let event = &status.event;
+                let is_own_attempt = event.state == State::Running
+                    && event.job == *offset
+                    && event.worker.as_ref() == Some(&member);
+                if !is_own_attempt {
                     return None;
                 }
+
                 let next = acknowledged(status, &policy, &settlement, report, broker.clock.now_ms())?;
                 let progress = report.progress.clone().or(latest[at].clone()).or(next.progress.clone());
                 Some((Event { worker: Some(member.clone()), progress, ..next }, report.result.clone()))
             };
             store::update(&broker, &indexed, &mut jobs, decide).await?;
-            if jobs.iter().any(|it| !it.is_changed) {
+            if jobs.iter().any(|job| !job.is_changed) {
                 indexed.confirm_leadership().await?;
             }
-            let rejected = reports.iter().zip(&jobs).filter_map(|((offset, _), job)| {
+
+            let mut rejected = Vec::new();
+            for ((offset, _), job) in reports.iter().zip(&jobs) {
                 this.follow(&broker, *offset, job);
-                Some((*offset, this.rejection(*offset, job, &member, settlement.ack_type)?))
-            });
-            Ok(rejected.collect())
+                if let Some(rejection) = this.rejection(*offset, job, &member, settlement.ack_type) {
+                    rejected.push((*offset, rejection));
+                }
+            }
+            Ok(rejected)
         })
     }
 
@@ -410,41 +445,57 @@ impl JobQueue {
         reports: &[(i64, Report)],
         settlement: &Settlement,
     ) -> Result<Vec<Tracked>, ServiceError> {
-        let known: Vec<_> = {
-            let (mut attempts, now) = (lock(&self.attempts), Instant::now());
-            let track = |(offset, report): &(i64, Report)| {
-                let attempt = attempts.running.get_mut(offset)?;
-                let job = Tracked::new(attempt.id.clone(), Some(attempt.status.clone()));
-                if settlement.ack_type == Some(AckType::Renew)
-                    && attempt.is_of(member)
-                    && !attempt.has_expired(now)
-                {
-                    let event = &mut attempt.status.event;
-                    let until = after_ms(settlement.delay_ms.or(event.lock_ms).unwrap_or_default());
-                    let is_new = report.progress.is_some() && report.progress != event.progress;
-                    (attempt.until, event.progress) =
-                        (Some(until), report.progress.clone().or(event.progress.take()));
-                    attempts.unstored.extend(is_new.then_some(*offset));
-                    attempts.expire_at(until);
-                }
-                Some(job)
-            };
-            reports.iter().map(track).collect()
-        };
+        let running = self.track_running(member, reports, settlement);
+
         let end = self.hosted.offsets()?.high_watermark;
-        let unknown =
-            reports.iter().zip(&known).filter(|((offset, _), it)| it.is_none() && (0..end).contains(offset));
-        let read = store::read(
-            &self.hosted.partition,
-            unknown.map(|((offset, _), _)| *offset).collect(),
-            Tracked::of,
-        )
-        .await?;
-        let jobs =
-            reports.iter().zip(known).map(|((offset, _), known)| known.or_else(|| read.get(offset).cloned()));
-        Ok(jobs.map(|it| it.unwrap_or_else(|| Tracked::new(Bytes::new(), None))).collect())
+        let mut unknown = Vec::new();
+        for ((offset, _), job) in reports.iter().zip(&running) {
+            if job.is_none() && (0..end).contains(offset) {
+                unknown.push(*offset);
+            }
+        }
+        let read = store::read(&self.hosted.partition, unknown, Tracked::of).await?;
+
+        let jobs = reports.iter().zip(running).map(|((offset, _), job)| {
+            job.or_else(|| read.get(offset).cloned()).unwrap_or_else(|| Tracked::new(Bytes::new(), None))
+        });
+        Ok(jobs.collect())
     }
 
+    /// Returns each report's job if it has a running attempt, and applies a renewal to the member's own attempts.
+    fn track_running(
+        &self,
+        member: &str,
+        reports: &[(i64, Report)],
+        settlement: &Settlement,
+    ) -> Vec<Option<Tracked>> {
+        let mut attempts = lock(&self.attempts);
+        let now = Instant::now();
+        let is_renewal = settlement.ack_type == Some(AckType::Renew);
+
+        let mut jobs = Vec::with_capacity(reports.len());
+        for (offset, report) in reports {
+            let Some(attempt) = attempts.running.get_mut(offset) else {
+                jobs.push(None);
+                continue;
+            };
+            jobs.push(Some(attempt.job()));
+
+            if is_renewal && attempt.is_of(member) && !attempt.has_expired(now) {
+                let event = &mut attempt.status.event;
+                let until = after_ms(settlement.delay_ms.or(event.lock_ms).unwrap_or_default());
+                attempt.until = Some(until);
+                if report.progress.is_some() && report.progress != event.progress {
+                    event.progress.clone_from(&report.progress);
+                    attempts.unstored.insert(*offset);
+                }
+                attempts.expire_at(until);
+            }
+        }
+        jobs
+    }
+
+    /// Says why a member's acknowledgement did not count, judging by the job's status after it. `None` if it counted.
     fn rejection(
         &self,
         offset: i64,
@@ -452,17 +503,20 @@ impl JobQueue {
         member: &str,
         ack_type: Option<AckType>,
     ) -> Option<Rejection> {
-        let Some(event) = job.status.as_ref().map(|it| &it.event).filter(|it| it.job == offset) else {
+        let Some(event) = job.status.as_ref().map(|status| &status.event).filter(|event| event.job == offset)
+        else {
             return Some(Rejection::LockLost);
         };
+
         let is_applied = match (ack_type, event.state) {
             (_, State::Cancelled) => return Some(Rejection::Cancelled),
             (Some(AckType::Accept), state) => state == State::Completed,
             (Some(AckType::Release), _) => event.cause == Some(Cause::Released),
             (Some(AckType::Reject), _) => event.cause == Some(Cause::Rejected),
-            (Some(AckType::Renew), _) => {
-                lock(&self.attempts).running.get(&offset).is_some_and(|it| !it.has_expired(Instant::now()))
-            }
+            (Some(AckType::Renew), _) => lock(&self.attempts)
+                .running
+                .get(&offset)
+                .is_some_and(|attempt| !attempt.has_expired(Instant::now())),
             (None, state) => state == State::Pending,
         };
         (!is_applied || event.worker.as_deref() != Some(member)).then_some(Rejection::LockLost)
@@ -476,27 +530,35 @@ impl JobQueue {
         acks: &AckRanges,
     ) -> impl Future<Output = Result<(), ServiceError>> + use<> {
         let settle = |ack_type| {
-            let attempts = lock(&self.attempts);
-            let ranges = acks.iter().filter(|(range, it)| *it == ack_type && !range.is_empty());
-            let held = ranges
-                .flat_map(|(range, _)| attempts.running.range(range.clone()))
-                .filter(|(_, it)| it.is_of(member));
-            let reports: Vec<_> = held.map(|(offset, _)| (*offset, Report::default())).collect();
-            drop(attempts);
+            let reports = self.held_reports(member, acks, ack_type);
+            if reports.is_empty() {
+                return None;
+            }
             let settlement = Settlement { ack_type: Some(ack_type), delay_ms: None, reason: None };
-            (!reports.is_empty())
-                .then(|| (reports.len(), self.settle_jobs(broker, member, reports, settlement)))
+            Some((reports.len(), self.settle_jobs(broker, member, reports, settlement)))
         };
-        let all = [AckType::Accept, AckType::Release, AckType::Reject, AckType::Renew].map(settle);
+        let settlements = [AckType::Accept, AckType::Release, AckType::Reject, AckType::Renew].map(settle);
         let named: i128 =
             acks.iter().map(|(range, _)| i128::from(*range.end()) - i128::from(*range.start()) + 1).sum();
+
         async move {
             let mut applied = 0;
-            for (count, settled) in all.into_iter().flatten() {
+            for (count, settled) in settlements.into_iter().flatten() {
                 applied += count - settled.await?.len();
             }
             if applied as i128 == named { Ok(()) } else { Err(consumer_groups::GroupError::NotLocked.into()) }
         }
+    }
+
+    /// An empty report for each of the member's attempts that `acks` acknowledges with `ack_type`.
+    fn held_reports(&self, member: &str, acks: &AckRanges, ack_type: AckType) -> Vec<(i64, Report)> {
+        let attempts = lock(&self.attempts);
+        acks.iter()
+            .filter(|(range, range_type)| *range_type == ack_type && !range.is_empty())
+            .flat_map(|(range, _)| attempts.running.range(range.clone()))
+            .filter(|(_, attempt)| attempt.is_of(member))
+            .map(|(offset, _)| (*offset, Report::default()))
+            .collect()
     }
 
     /// Ends the attempts of a worker whose share session has ended.
@@ -515,27 +577,35 @@ impl JobQueue {
             sleep(EXPIRY_CHECK_INTERVAL).await;
             // After an error, the progress is still due in the next round.
             let _ = self.store_progress(broker).await;
-            let (policy, now_ms) = (self.hosted.policy(), broker.clock.now_ms());
+
+            let policy = self.hosted.policy();
+            let now_ms = broker.clock.now_ms();
             let held = self.hosted.with(broker, |queue, _, _| queue.take_held_jobs())?.unwrap_or_default();
             for (records, has_expired) in [(held.started, false), (held.expired, true)] {
-                let decide =
-                    |it: &Status| has_expired.then(|| failure(it, &policy, Cause::TimeToLive, None, now_ms));
-                for records in records.chunks(256) {
+                let decide = |status: &Status| {
+                    has_expired.then(|| failure(status, &policy, Cause::TimeToLive, None, now_ms))
+                };
+                for records in records.chunks(HELD_JOBS_STEP) {
+                    let records = records.iter().map(|record| (*record, 1)).collect();
                     // After an error, the queue offers the jobs again.
-                    let _ = self.advance(broker, records.iter().map(|it| (*it, 1)).collect(), decide).await;
+                    let _ = self.advance(broker, records, decide).await;
                 }
             }
+
             let (expired, mut jobs) = self.expired_attempts();
             if jobs.is_empty() {
                 continue;
             }
             let decide = |at: usize, status: &Status| {
                 let ExpiredAttempt { offset, attempt, cause } = expired[at];
-                let is_same = (status.event.state, status.event.job, status.event.attempt)
-                    == (State::Running, offset, attempt);
+                let event = &status.event;
+                let is_same =
+                    event.state == State::Running && event.job == offset && event.attempt == attempt;
                 is_same.then(|| (failure(status, &policy, cause, None, now_ms), None))
             };
-            match async { store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await }.await {
+            let updated =
+                async { store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await }.await;
+            match updated {
                 Ok(()) => {
                     for (ExpiredAttempt { offset, .. }, job) in expired.iter().zip(&jobs) {
                         self.follow(broker, *offset, job);
@@ -552,11 +622,15 @@ impl JobQueue {
         if jobs.is_empty() {
             return Ok(());
         }
+
         let decide = |at: usize, status: &Status| {
-            (status.offset == known[at].offset)
-                .then(|| (progressed(status, known[at].event.progress.clone()), None))
+            if status.offset != known[at].offset {
+                return None;
+            }
+            Some((progressed(status, known[at].event.progress.clone()), None))
         };
         store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await?;
+
         for (status, job) in known.iter().zip(&jobs) {
             self.follow(broker, status.event.job, job);
         }
@@ -565,27 +639,35 @@ impl JobQueue {
 
     fn due_progress(&self, now_ms: i64) -> (Vec<Status>, Vec<Tracked>) {
         let attempts = lock(&self.attempts);
-        let unstored = attempts.unstored.iter().filter_map(|it| attempts.running.get(it));
-        let due = unstored.filter(|it| now_ms - it.status.time_ms >= PROGRESS_INTERVAL_MS);
-        due.map(|it| (it.status.clone(), Tracked::new(it.id.clone(), Some(it.status.clone())))).unzip()
+        attempts
+            .unstored
+            .iter()
+            .filter_map(|offset| attempts.running.get(offset))
+            .filter(|attempt| now_ms - attempt.status.time_ms >= PROGRESS_INTERVAL_MS)
+            .map(|attempt| (attempt.status.clone(), attempt.job()))
+            .unzip()
     }
 
     /// Each attempt whose lock has expired, and its job.
     fn expired_attempts(&self) -> (Vec<ExpiredAttempt>, Vec<Tracked>) {
-        let (mut attempts, now) = (lock(&self.attempts), Instant::now());
-        if attempts.next_expiry.is_none_or(|it| it > now) {
+        let mut attempts = lock(&self.attempts);
+        let now = Instant::now();
+        if attempts.next_expiry.is_none_or(|next| next > now) {
             return Default::default();
         }
         attempts.next_expiry =
-            attempts.running.values().filter_map(|it| it.until).filter(|it| *it > now).min();
-        let is_expired =
-            |(offset, it): &(&i64, &Attempt)| it.has_expired(now) && !attempts.ending.contains_key(offset);
-        let expired = attempts.running.iter().filter(is_expired).map(|(offset, it)| {
-            let cause = if it.until.is_some() { Cause::Expired } else { Cause::Abandoned };
-            let expired = ExpiredAttempt { offset: *offset, attempt: it.status.event.attempt, cause };
-            (expired, Tracked::new(it.id.clone(), Some(it.status.clone())))
-        });
-        expired.unzip()
+            attempts.running.values().filter_map(|attempt| attempt.until).filter(|until| *until > now).min();
+
+        let mut expired = Vec::new();
+        let mut jobs = Vec::new();
+        for (&offset, attempt) in &attempts.running {
+            if attempt.has_expired(now) && !attempts.ending.contains_key(&offset) {
+                let cause = if attempt.until.is_some() { Cause::Expired } else { Cause::Abandoned };
+                expired.push(ExpiredAttempt { offset, attempt: attempt.status.event.attempt, cause });
+                jobs.push(attempt.job());
+            }
+        }
+        (expired, jobs)
     }
 
     /// Cancels the pending jobs at the start of `offsets`, and removes that part from it. Returns their number.
@@ -596,19 +678,59 @@ impl JobQueue {
     ) -> Result<u64, ServiceError> {
         let step = offsets.start..offsets.end.min(offsets.start.saturating_add(PURGE_STEP));
         let read = store::read(&self.hosted.partition, step.clone().collect(), Tracked::of).await?;
-        let is_job =
-            |(offset, job): &(i64, Tracked)| job.status.as_ref().is_some_and(|it| it.event.job == *offset);
+        let is_job = |(offset, job): &(i64, Tracked)| {
+            job.status.as_ref().is_some_and(|status| status.event.job == *offset)
+        };
         let (found, mut jobs): (Vec<_>, Vec<_>) = read.into_iter().filter(is_job).unzip();
+
         let cancel = |at: usize, status: &Status| {
             let cancelled = cancellation(status)?;
             let is_pending = status.event.state == State::Pending && status.event.job == found[at];
             is_pending.then_some(cancelled)
         };
         store::update(broker, &self.indexed(broker)?, &mut jobs, cancel).await?;
-        jobs.retain(|it| it.is_changed);
+
+        jobs.retain(|job| job.is_changed);
         cancelled(broker, &self.hosted.partition, &jobs);
         offsets.start = step.end;
         Ok(jobs.len() as u64)
+    }
+}
+
+/// When the lock of an attempt expires that this node knows only from its last event.
+///
+/// Renewals after that event may not have been stored; see `RENEWAL_INTERVAL_MS`.
+fn lock_expiry(status: &Status, now_ms: i64) -> Instant {
+    let lock_ms = status.event.lock_ms.unwrap_or_default().max(0);
+    let latest_end_ms = status.time_ms.saturating_add(lock_ms.max(RENEWAL_INTERVAL_MS) + lock_ms);
+    after_ms((latest_end_ms - now_ms).clamp(lock_ms.min(RESTORE_GRACE_MS), lock_ms))
+}
+
+/// What the queue does with a job that is not running.
+fn outcome_of(event: &Event, now_ms: i64) -> Outcome {
+    match event.state {
+        State::Pending => {
+            Outcome::Retry { attempts: event.attempt, due_ms: event.due_at.unwrap_or(now_ms + RETRY_MS) }
+        }
+        State::Failed => Outcome::Failed {
+            attempts: event.attempt,
+            cause: event.cause.unwrap_or(Cause::Rejected),
+            reason: match event.cause {
+                Some(Cause::Rejected | Cause::Released) => event.error.clone(),
+                _ => None,
+            },
+        },
+        _ => Outcome::Finished,
+    }
+}
+
+/// How the delivery of a job that is not running has ended, for its trace.
+fn ending_of(event: &Event) -> Ending {
+    match (event.state, event.cause) {
+        (State::Completed, _) => Ending::Accepted,
+        (State::Pending | State::Failed, Some(cause)) => Ending::Failed(cause),
+        (State::Pending, None) => Ending::Returned,
+        _ => Ending::Removed,
     }
 }
 
@@ -618,11 +740,12 @@ fn read_jobs(
     wanted: &[RecordMeta],
 ) -> Result<(Vec<u8>, Vec<Tracked>), ServiceError> {
     let bytes = Bytes::from(reading::batches_of(partition, wanted, log_store::log::Waiting::ForDisk)?.bytes);
+
     let mut jobs = vec![Tracked::new(Bytes::new(), None); wanted.len()];
     for (batch, _) in records::batches(bytes.clone(), Vec::new()).map_err(local_log::corrupt)? {
         let visited = bounded::for_each(&batch, |record| {
             if let Ok(record) = record
-                && let Ok(at) = wanted.binary_search_by_key(&record.offset, |it| it.offset)
+                && let Ok(at) = wanted.binary_search_by_key(&record.offset, |meta| meta.offset)
             {
                 jobs[at] = Tracked::of(&record);
             }
@@ -636,8 +759,8 @@ fn read_jobs(
 /// Tells the partition's queue, if it is loaded, of jobs that were cancelled.
 pub(super) fn cancelled(broker: &Broker, partition: &Partition, jobs: &[Tracked]) {
     let Some(queue) = loaded(broker, partition) else { return };
-    for job in jobs.iter().filter(|it| it.is_changed) {
-        let Some(offset) = job.status.as_ref().map(|it| it.event.job) else { continue };
+    for job in jobs.iter().filter(|job| job.is_changed) {
+        let Some(offset) = job.status.as_ref().map(|status| status.event.job) else { continue };
         lock(&queue.attempts).note_cancellation(offset);
         queue.follow(broker, offset, job);
     }
@@ -652,8 +775,8 @@ pub(super) fn add_progress<'a>(
     let Some(queue) = loaded(broker, partition) else { return };
     let attempts = lock(&queue.attempts);
     for status in statuses {
-        if let Some(attempt) =
-            attempts.running.get(&status.event.job).filter(|it| it.status.offset == status.offset)
+        if let Some(attempt) = attempts.running.get(&status.event.job)
+            && attempt.status.offset == status.offset
         {
             status.event.progress.clone_from(&attempt.status.event.progress);
         }
@@ -670,8 +793,9 @@ pub(super) async fn reuse_headers(
     let mut jobs: Vec<_> =
         records.iter().map(|record| Tracked::new(record.key.clone().unwrap_or_default(), None)).collect();
     store::refresh(&queue.indexed(broker)?, &mut jobs.iter_mut().collect::<Vec<_>>()).await?;
+
     let header = |(record, job): (&ConsumedRecord, Tracked)| {
-        let value = match job.status.filter(|it| it.event.job == record.offset) {
+        let value = match job.status.filter(|status| status.event.job == record.offset) {
             Some(status) if status.event.state == State::Failed => format!("failed@{}", status.offset),
             // The index has not reached the failure yet.
             Some(_) => "failed".to_owned(),

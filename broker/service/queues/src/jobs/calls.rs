@@ -59,7 +59,7 @@ impl Call for ListJobs {
     }
 }
 
-/// The inner error is the size of a job that is larger than `max_bytes`.
+/// Reads a job, after `action`. The inner error is the size of a job that is larger than `max_bytes`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ReadJob {
     pub(super) partition: PartitionId,
@@ -99,19 +99,21 @@ async fn read(
             Duration::ZERO
         }
     };
+
     let deadline = Instant::now() + wait;
     let signal = indexed.watch(hash);
     let ended = signal.notified();
     indexed.synchronize().await?;
     let mut last = indexed.last(&[hash]).await?[0];
-    if last.is_some_and(|it| !State::from(it.state).is_final()) && !wait.is_zero() {
+    if last.is_some_and(|last| !State::from(last.state).is_final()) && !wait.is_zero() {
         let _ = timeout_at(deadline, ended).await;
         indexed.reach(0).await?;
         last = indexed.last(&[hash]).await?[0];
     }
+
     let Some(last) = last else { return Ok(None) };
     let mut job = store::describe(&indexed.partition, last.offset).await?;
-    attempts::add_progress(broker, &indexed.partition, job.iter_mut().map(|it| &mut it.status));
+    attempts::add_progress(broker, &indexed.partition, job.iter_mut().map(|job| &mut job.status));
     Ok(job)
 }
 

@@ -19,7 +19,7 @@ pub(crate) const STATE: &[u8] = b"alluvium-job";
 const DETAIL: &[u8] = b"alluvium-job-detail";
 pub(crate) const TOTALS: &[u8] = b"alluvium-job-totals";
 
-/// Key files store the position in this list.
+/// The state of a job. Key files store its position in this list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
@@ -45,7 +45,7 @@ impl State {
     /// The state of a job whose last record is `record`.
     pub(crate) fn of(record: &Record<'_>) -> Self {
         let name = header(record, STATE);
-        Self::ALL.into_iter().find(|it| name == Some(it.name().as_bytes())).unwrap_or_default()
+        Self::ALL.into_iter().find(|state| name == Some(state.name().as_bytes())).unwrap_or_default()
     }
 }
 
@@ -111,7 +111,7 @@ impl Status {
     /// The start of an event that follows this one. It keeps what describes the job, and drops what describes a lock.
     pub(crate) fn next(&self, state: State) -> Event {
         let Event { job, previous, is_update, .. } = self.event;
-        let previous = if is_update { previous } else { Some(self.offset).filter(|it| *it != job) };
+        let previous = if is_update { previous } else { (self.offset != job).then_some(self.offset) };
         Event {
             state,
             previous,

@@ -59,9 +59,10 @@ impl Lifecycle for JobStates {
         if name.starts_with(STATE) {
             return Err("only the broker writes the headers alluvium-job*".to_owned());
         }
+
         if name == REUSE {
             let failure = value.strip_prefix(b"failed@");
-            check.replaces_offset = failure.map(|it| parse_offset(name, it, 0)).transpose()?;
+            check.replaces_offset = failure.map(|offset| parse_offset(name, offset, 0)).transpose()?;
             check.replaces = Some(match value {
                 b"true" => &[Completed as KeyState, Failed as KeyState, Cancelled as KeyState],
                 _ if value == b"failed" || failure.is_some() => &[Failed as KeyState],
@@ -112,6 +113,6 @@ impl From<KeyState> for State {
 
 pub(super) fn counts(Indexed { end, totals }: Indexed) -> JobCounts {
     let [pending, running, completed, failed, cancelled] =
-        State::ALL.map(|it| totals.count(it as KeyState, end));
+        State::ALL.map(|state| totals.count(state as KeyState, end));
     JobCounts { pending, running, completed, failed, cancelled }
 }

@@ -42,27 +42,39 @@ pub(super) async fn list(
     before: i64,
     limit: usize,
 ) -> Result<Listed, ServiceError> {
-    let (known, log_start) = (indexed.synchronize().await?, indexed.offsets()?.log_start);
-    let (end, deadline) = (before.min(known.end), Instant::now() + SCAN_TIME);
+    let known = indexed.synchronize().await?;
+    let log_start = indexed.offsets()?.log_start;
+    let end = before.min(known.end);
+    let deadline = Instant::now() + SCAN_TIME;
     let existing = state.map_or(u64::MAX, |state| counts(known).of(state));
-    let (mut jobs, mut start, mut step) = (Vec::new(), end, STEP.start);
+
+    let mut jobs = Vec::new();
+    let mut start = end;
+    let mut step = STEP.start;
     while start > log_start
         && jobs.len() < limit
         && (jobs.len() as u64) < existing
         && Instant::now() < deadline
     {
-        let (range, begun) = ((start - step).max(log_start)..start, Instant::now());
+        let begun = Instant::now();
+        let range = (start - step).max(log_start)..start;
         start = range.start;
         let found = run_blocking(&indexed.partition, move |partition| scan(partition, range, state)).await?;
+
+        // Only a job's last record is its status.
         let hashes: Vec<_> = found.iter().map(|(id, _)| indexed.hash(Term::Key(id))).collect();
         let last = indexed.last(&hashes).await?;
         let current = found
             .into_iter()
             .zip(last)
-            .filter(|((_, status), last)| last.is_some_and(|it| it.offset == status.offset));
+            .filter(|((_, status), last)| last.is_some_and(|last| last.offset == status.offset));
         jobs.extend(current.rev().map(|(job, _)| job));
-        step = if begun.elapsed() < SCAN_TIME / 10 { (step * 2).min(STEP.end) } else { step };
+
+        if begun.elapsed() < SCAN_TIME / 10 {
+            step = (step * 2).min(STEP.end);
+        }
     }
+
     if let Some((_, first_omitted)) = jobs.get(limit) {
         start = first_omitted.offset + 1;
         jobs.truncate(limit);
@@ -72,20 +84,25 @@ pub(super) async fn list(
     Ok(Listed { counts: counts(known), jobs, searched: start..end })
 }
 
+/// Reads the ID and status of each record in `range` that has this state, oldest first. Blocks.
 fn scan(
     partition: &Arc<Partition>,
     range: Range<i64>,
     state: Option<State>,
 ) -> Result<Vec<(Bytes, Status)>, ServiceError> {
-    let (mut found, mut offset) = (Vec::new(), range.start);
+    let mut found = Vec::new();
+    let mut offset = range.start;
     while offset < range.end {
         let (batches, next) = local_log::read(partition, offset, READ_BYTES / 4, Isolation::ReadUncommitted)?;
-        for batch in batches.iter().take_while(|it| it.base_offset() < range.end) {
+        for batch in batches.iter().take_while(|batch| batch.base_offset() < range.end) {
             let visited = bounded::for_each(batch, |record| {
-                let record = record.ok().filter(|it| {
-                    range.contains(&it.offset) && state.is_none_or(|state| State::of(it) == state)
-                });
-                found.extend(record.and_then(|it| Some((Bytes::copy_from_slice(it.key?), Status::of(&it)))));
+                if let Ok(record) = record
+                    && range.contains(&record.offset)
+                    && state.is_none_or(|state| State::of(&record) == state)
+                    && let Some(id) = record.key
+                {
+                    found.push((Bytes::copy_from_slice(id), Status::of(&record)));
+                }
                 ControlFlow::Continue(())
             });
             visited.map_err(corrupt)?;

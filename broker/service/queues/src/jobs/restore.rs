@@ -1,3 +1,5 @@
+//! Finds the jobs that must run again after a restore.
+//!
 //! A restored queue can have finished jobs whose last events were not uploaded. They must run again.
 
 use std::{ops::Range, sync::Arc};
@@ -12,7 +14,7 @@ use super::lifecycle::JobStates;
 /// # Errors
 /// The log cannot be read.
 pub fn unfinished_jobs(partition: &Arc<Partition>, range: Range<i64>) -> Result<Vec<i64>, String> {
-    let jobs = unfinished(partition, &JobStates, range).map_err(|it| it.reason.to_string())?;
+    let jobs = unfinished(partition, &JobStates, range).map_err(|error| error.reason.to_string())?;
     let mut offsets: Vec<_> = jobs.iter().map(|job| job.offset).collect();
     offsets.sort_unstable();
     Ok(offsets)

@@ -95,6 +95,7 @@ impl Followed {
         {
             tracing::warn!(name, suppressed, "this node cannot run a schedule: {reason}");
         }
+
         let ticks = ticks.ok()?;
         let next_ms = Arc::new(ticks.after(stored.created_ms).unwrap_or(i64::MAX).into());
         Some(Self { value: value.clone(), stored, ticks, next_ms, submission: None })
@@ -102,37 +103,45 @@ impl Followed {
 
     fn is_current(&self, value: &Bytes) -> bool {
         self.value == value
-            && time_zone::find(&self.stored.schedule.time_zone).is_ok_and(|it| it == self.ticks.zone)
+            && time_zone::find(&self.stored.schedule.time_zone).is_ok_and(|zone| zone == self.ticks.zone)
     }
 
-    fn check(&mut self, broker: &Arc<Broker>, topic: Uuid, name: &str, now_ms: i64) {
+    /// Starts to submit the latest tick that is due, if this node leads the schedule's partition.
+    fn submit_if_due(&mut self, broker: &Arc<Broker>, topic: Uuid, name: &str, now_ms: i64) {
         if self.next_ms.load(Ordering::Relaxed) > now_ms
-            || self.submission.as_ref().is_some_and(|it| !it.is_finished())
+            || self.submission.as_ref().is_some_and(|task| !task.is_finished())
         {
             return;
         }
+
         let leads = |topic: &Arc<Topic>| {
             let index = partition_of_key(name.as_bytes(), topic.partition_count()) as i32;
-            broker.partitions().replica(topic, index).is_ok_and(|it| it.offsets().is_ok())
+            broker.partitions().replica(topic, index).is_ok_and(|partition| partition.is_leader())
         };
         let Some(topic) = broker.partitions().topic_by_id(topic).filter(leads) else { return };
         // The source's schedule submits the jobs of a mirrored queue.
         if topic.config.mirror.is_some() {
             return;
         }
+
         let following_ms = self.ticks.after(now_ms).unwrap_or(i64::MAX);
         let from_ms = self.next_ms.load(Ordering::Relaxed).max(now_ms - catch_up_ms(&topic));
         let Some(tick_ms) = self.ticks.latest(from_ms, now_ms) else {
-            return self.next_ms.store(following_ms, Ordering::Relaxed);
+            self.next_ms.store(following_ms, Ordering::Relaxed);
+            return;
         };
+
         let id = format!("{name}@{}Z", Rfc3339(tick_ms).to_string().trim_end_matches(".000Z"));
-        let (broker, stored, next_ms) = (Arc::clone(broker), self.stored.clone(), Arc::clone(&self.next_ms));
+        let broker = Arc::clone(broker);
+        let stored = self.stored.clone();
+        let next_ms = Arc::clone(&self.next_ms);
         self.submission = Some(tasks::spawn(async move {
             static LINES: LineLimit = LineLimit::new(5);
             let submitted = submit(&broker, &topic, stored, &id).await;
-            if submitted.as_ref().is_err_and(|it| it.error.is_retriable()) {
+            if submitted.as_ref().is_err_and(|failure| failure.error.is_retriable()) {
                 return;
             }
+
             next_ms.store(following_ms, Ordering::Relaxed);
             if let Err(ServiceError { reason, .. }) = submitted
                 && let Some(suppressed) = LINES.allow(broker.clock.now_ms())
@@ -157,7 +166,7 @@ fn catch_up_ms(topic: &Topic) -> i64 {
 }
 
 async fn submit(broker: &Arc<Broker>, topic: &Topic, stored: Stored, id: &str) -> Result<(), ServiceError> {
-    let context = context_of(&stored.creator).filter(|it| !broker.has_deleted(it));
+    let context = context_of(&stored.creator).filter(|context| !broker.has_deleted(context));
     let mut context = context.ok_or_else(|| {
         ServiceError::new(
             ErrorCode::TopicAuthorizationFailed,
@@ -167,8 +176,9 @@ async fn submit(broker: &Arc<Broker>, topic: &Topic, stored: Stored, id: &str) -
     context.api = "Schedule";
     context.client_id = "http".into();
     context.charge_quotas();
-    let (caller, Schedule { payload, priority, .. }) =
-        (Caller { broker: Arc::clone(broker), context }, stored.schedule);
+    let caller = Caller { broker: Arc::clone(broker), context };
+
+    let Schedule { payload, priority, .. } = stored.schedule;
     let headers =
         if priority > 0 { vec![(PRIORITY.into(), Some(priority.to_string().into()))] } else { Vec::new() };
     let record = ProducedRecord {
@@ -177,22 +187,27 @@ async fn submit(broker: &Arc<Broker>, topic: &Topic, stored: Stored, id: &str) -
         headers,
         ..ProducedRecord::default()
     };
+
     let appended = append(&caller, wait_for_quota(&caller).await, topic, &[record], None).await?;
     appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))
 }
 
 /// Submits the jobs of the schedules that this node is responsible for.
 pub(crate) async fn run(broker: Weak<Broker>) {
-    let (mut followed, mut catalog) = (HashMap::<(Uuid, String), Followed>::new(), Default::default());
+    let mut followed = HashMap::<(Uuid, String), Followed>::new();
+    let mut catalog = Default::default();
     let mut checked_ms = 0;
     let mut loaded_ms = 0;
     while let Some(broker) = broker.upgrade() {
-        let (image, now_ms) = (broker.node().metadata(), broker.clock.now_ms());
+        let image = broker.node().metadata();
+        let now_ms = broker.clock.now_ms();
+
         // If the other nodes have outvoted this node's clock, the next ticks were computed from a wrong time.
         let is_set_back = std::mem::replace(&mut checked_ms, now_ms) > now_ms + CLOCK_TOLERANCE_MS;
         if is_set_back {
             followed.clear();
         }
+
         // With a clock that is not trusted, the node would submit ticks of the future.
         let is_trusted = broker.clock.untrusted_skew_ms() <= CLOCK_TOLERANCE_MS;
         let mut slice = TimeSlice::start();
@@ -203,17 +218,21 @@ pub(crate) async fn run(broker: Weak<Broker>) {
             let schedules: Vec<_> = catalog.iter().filter(|(_, name, _)| is_schedule(name)).collect();
             for (topic, name, value) in schedules {
                 let key = (topic, name.to_owned());
-                let known = before.remove(&key).filter(|it| it.is_current(value));
-                followed.extend(known.or_else(|| Followed::new(name, value, now_ms)).map(|it| (key, it)));
+                let known = before.remove(&key).filter(|known| known.is_current(value));
+                if let Some(schedule) = known.or_else(|| Followed::new(name, value, now_ms)) {
+                    followed.insert(key, schedule);
+                }
                 slice.yield_if_over().await;
             }
         }
+
         if is_trusted && !broker.stopping.is_set() {
-            for ((topic, name), it) in &mut followed {
-                it.check(&broker, *topic, name, now_ms);
+            for ((topic, name), schedule) in &mut followed {
+                schedule.submit_if_due(&broker, *topic, name, now_ms);
                 slice.yield_if_over().await;
             }
         }
+
         // Ticks are whole seconds, so wake just after each half second.
         let pause_ms = if followed.is_empty() {
             2 * CHECK_INTERVAL_MS

@@ -76,15 +76,19 @@ pub(crate) async fn refresh(
     indexed.reach(0).await?;
     let hashes: Vec<_> = jobs.iter().map(|job| indexed.hash(Term::Key(&job.id))).collect();
     let last = indexed.last(&hashes).await?;
+
     let mut outdated = Vec::new();
     for (job, last) in jobs.iter_mut().zip(last) {
         // A status that was read from the log may be ahead of the index, which is updated after the commit.
-        if let Some(last) = last.filter(|it| job.status.as_ref().is_none_or(|known| known.offset < it.offset))
+        if let Some(last) = last
+            && job.status.as_ref().is_none_or(|known| known.offset < last.offset)
         {
             outdated.push((job, last.offset));
         }
     }
-    let found = read(&indexed.partition, outdated.iter().map(|it| it.1).collect(), Status::of).await?;
+
+    let offsets = outdated.iter().map(|(_, offset)| *offset).collect();
+    let found = read(&indexed.partition, offsets, Status::of).await?;
     for (job, offset) in outdated {
         job.status = found.get(&offset).cloned();
     }
@@ -102,11 +106,14 @@ pub(crate) async fn update(
     let (mut positions, mut jobs): (Vec<_>, Vec<_>) = jobs.iter_mut().enumerate().unzip();
     while !jobs.is_empty() {
         refresh(indexed, &mut jobs).await?;
-        let (mut appends, time_ms) = (Vec::new(), broker.clock.now_ms());
+
+        let time_ms = broker.clock.now_ms();
+        let mut appends = Vec::new();
         for (at, job) in std::mem::take(&mut positions).into_iter().zip(std::mem::take(&mut jobs)) {
             let Some(status) = &job.status else { continue };
             let Some((event, result)) = decide(at, status) else { continue };
             debug_assert!(!status.event.state.is_final(), "the totals rely on a final state being the last");
+
             let check = Check {
                 key: Some(indexed.hash(Term::Key(&job.id))),
                 expect: Some(status.offset),
@@ -114,19 +121,18 @@ pub(crate) async fn update(
             };
             let mut record = event.to_record(&job.id, result);
             record.timestamp = Some(time_ms);
-            let append = indexed.append(
-                broker,
-                Content::Event(record, status.event.state as KeyState, event.state as KeyState),
-                vec![check],
-            );
+            let content = Content::Event(record, status.event.state as KeyState, event.state as KeyState);
+            let append = indexed.append(broker, content, vec![check]);
             appends.push((at, job, event, append));
         }
+
         for (at, job, event, append) in appends {
             match append.await? {
                 Decision::Stored(appended) => {
                     job.status = Some(Status { offset: appended.base_offset, time_ms, event });
                     job.is_changed = true;
                 }
+                // Another event came first, so the next round decides again.
                 _ => {
                     job.status = None;
                     positions.push(at);
@@ -162,7 +168,10 @@ impl Job {
     }
 
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.record.iter().flat_map(|it| &it.headers).map(|(name, value)| (&name[..], value.as_deref()))
+        self.record
+            .iter()
+            .flat_map(|record| &record.headers)
+            .map(|(name, value)| (&name[..], value.as_deref()))
     }
 
     pub fn payload(&self) -> Option<&Bytes> {
@@ -181,6 +190,7 @@ pub(crate) async fn describe(partition: &Arc<Partition>, offset: i64) -> Result<
             })
             .map(|()| found)
         };
+
         let Some((status, last)) = read(offset)? else { return Ok(None) };
         if status.event.job == offset {
             return Ok(Some(Job {
@@ -191,6 +201,7 @@ pub(crate) async fn describe(partition: &Arc<Partition>, offset: i64) -> Result<
                 memory: None,
             }));
         }
+
         let mut history = if status.event.is_update { Vec::new() } else { vec![status.clone()] };
         let mut previous = status.event.previous;
         while history.len() < MAX_HISTORY
@@ -201,6 +212,7 @@ pub(crate) async fn describe(partition: &Arc<Partition>, offset: i64) -> Result<
             history.push(earlier);
         }
         history.reverse();
+
         let record = read(status.event.job)?.map(|(_, record)| record);
         Ok(Some(Job { status, result: last.value, history, record, memory: None }))
     })

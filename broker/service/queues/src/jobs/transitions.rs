@@ -24,19 +24,23 @@ pub(crate) fn acknowledged(
     now_ms: i64,
 ) -> Option<Event> {
     let event = &status.event;
-    Some(match settlement.ack_type {
+    let next = match settlement.ack_type {
         Some(AckType::Accept) => Event { error: None, ..status.next(State::Completed) },
         Some(AckType::Release) => failure(status, policy, Cause::Released, Some(settlement), now_ms),
         Some(AckType::Reject) => failure(status, policy, Cause::Rejected, Some(settlement), now_ms),
         None => Event { attempt: event.attempt - 1, due_at: Some(now_ms), ..status.next(State::Pending) },
         Some(AckType::Renew) => {
-            let (lock_ms, age_ms) = (settlement.delay_ms.or(event.lock_ms), now_ms - status.time_ms);
-            let is_needed = lock_ms != event.lock_ms
-                || age_ms >= lock_ms.unwrap_or_default().max(RENEWAL_INTERVAL_MS)
-                || age_ms >= PROGRESS_INTERVAL_MS && report.progress.is_some();
-            is_needed.then(|| Event { is_update: true, lock_ms, ..status.next(State::Running) })?
+            let lock_ms = settlement.delay_ms.or(event.lock_ms);
+            let age_ms = now_ms - status.time_ms;
+            let is_renewal_due = age_ms >= lock_ms.unwrap_or_default().max(RENEWAL_INTERVAL_MS);
+            let is_progress_due = age_ms >= PROGRESS_INTERVAL_MS && report.progress.is_some();
+            if lock_ms == event.lock_ms && !is_renewal_due && !is_progress_due {
+                return None;
+            }
+            Event { is_update: true, lock_ms, ..status.next(State::Running) }
         }
-    })
+    };
+    Some(next)
 }
 
 /// The event that stores the progress of a running attempt, and keeps its lock.
@@ -60,8 +64,9 @@ pub(crate) fn failure(
 ) -> Event {
     let attempt = status.event.attempt;
     let is_last = matches!(cause, Cause::Rejected | Cause::TimeToLive) || policy.is_exhausted(attempt);
-    let pause_ms = settlement.and_then(|it| it.delay_ms).unwrap_or(policy.backoff_after(attempt));
-    let error = settlement.and_then(|it| it.reason.as_deref()).unwrap_or(match cause {
+    let pause_ms =
+        settlement.and_then(|settlement| settlement.delay_ms).unwrap_or(policy.backoff_after(attempt));
+    let error = settlement.and_then(|settlement| settlement.reason.as_deref()).unwrap_or(match cause {
         Cause::Rejected => "the worker rejected the job",
         Cause::Released => "the worker released the job",
         Cause::Expired => "the worker did not renew its lock",
@@ -69,6 +74,7 @@ pub(crate) fn failure(
         Cause::TimeToLive => "the job's time to live ended",
         Cause::Overflow => "the queue was too long",
     });
+
     Event {
         due_at: (!is_last).then(|| now_ms.saturating_add(pause_ms)),
         error: Some(error.to_owned()),

@@ -42,8 +42,7 @@ pub use manage::{
     CreatedQueue, PurgeRanges, QueueSpec, check_declarable, check_declared_spec, create, purge, purge_ranges,
 };
 pub use pause_warnings::pause_warnings;
-pub use receive::receive;
-pub use receive::{Delivery, ReceiveOptions, Received, WAIT_BYTES, acquire, deliveries};
+pub use receive::{Delivery, ReceiveOptions, Received, WAIT_BYTES, acquire, deliveries, receive};
 pub use resume::{NOTE_INTERVAL, find_resumed, note_resumed, release_unless_resumed};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
 pub use share_offsets::{

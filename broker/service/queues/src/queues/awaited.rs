@@ -102,7 +102,9 @@ impl Awaited {
         if self.has_dead_letters {
             let redrives = redrive_groups(broker, topic.name());
             // The letters of a queue that is gone stay until somebody deletes them.
-            all.extend(redrives.is_empty().then(Unfinished::new));
+            if redrives.is_empty() {
+                all.push(Unfinished::new());
+            }
             groups.extend(redrives);
         }
 
@@ -175,7 +177,7 @@ pub fn first_unfinished(readers: &[Unfinished], index: i32) -> i64 {
     readers.iter().map(|reader| reader.get(&index).copied().unwrap_or(0)).min().unwrap_or(i64::MAX)
 }
 
-/// As stored by the coordinator of a share group or a consumer group.
+/// A group's progress in a topic, as stored by the coordinator of a share group or a consumer group.
 pub async fn progress_of_group(broker: &Arc<Broker>, topic: &Topic, group: &str) -> Unfinished {
     let ask = async {
         let call = Starts { group: group.to_owned(), topic: topic.id() };

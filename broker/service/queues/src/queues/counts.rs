@@ -30,6 +30,7 @@ use super::{
 
 /// How long a request for record counts waits for queues to load and scan their new records.
 pub(super) const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Backlog records that the queue has not read ahead into memory must be scanned to be counted. A request for record
 /// counts may spend this long on that scan.
 const SCAN_TIMEOUT: Duration = Duration::from_millis(300);
@@ -66,19 +67,25 @@ pub(super) async fn local(
     let mut counted = Vec::new();
     partitions.retain(|id| {
         let unchanged = broker.state::<Queues>().unloaded.unchanged(broker, group, *id);
-        let empty = unchanged.map(|it| it.0).filter(|it| it.ready + it.delayed == 0);
-        empty
-            .inspect(|counts| counted.push((id.index, Counted { counts: *counts, oldest_age_ms: None })))
-            .is_none()
+        match unchanged {
+            // An unloaded queue that is still empty need not be loaded.
+            Some((counts, ..)) if counts.ready + counts.delayed == 0 => {
+                counted.push((id.index, Counted { counts, oldest_age_ms: None }));
+                false
+            }
+            _ => true,
+        }
     });
+
     let open = |id: &PartitionId| broker.state::<Queues>().open(broker, group, *id, Absent::Count).ok()?;
     let queues: Vec<_> = partitions.iter().filter_map(open).collect();
-    let end = Instant::now() + LOAD_TIMEOUT;
+    let deadline = Instant::now() + LOAD_TIMEOUT;
     for queue in &queues {
-        while queue.is_behind(broker) && Instant::now() < end {
-            sleep(Duration::from_millis(5)).await;
+        while queue.is_behind(broker) && Instant::now() < deadline {
+            sleep(LOAD_POLL_INTERVAL).await;
         }
     }
+
     let scans = async {
         for queue in &queues {
             while scan_backlog(broker, queue).await.is_some() {}
@@ -88,7 +95,9 @@ pub(super) async fn local(
     let _ = timeout(SCAN_TIMEOUT, scans).await;
 
     for queue in queues {
-        counted.extend(queue.count(broker).await.map(|it| (queue.id().index, it)));
+        if let Some(counts) = queue.count(broker).await {
+            counted.push((queue.id().index, counts));
+        }
     }
     counted
 }
@@ -114,16 +123,19 @@ pub(super) async fn depth(
         .open(broker, group, id, Absent::Begin(consumer))?
         .ok_or(ErrorCode::NotLeaderOrFollower)?;
     hosted.loaded(broker).await?;
-    let (offsets, deadline) = (hosted.offsets()?, Instant::now() + LOAD_TIMEOUT);
+
+    let offsets = hosted.offsets()?;
+    let deadline = Instant::now() + LOAD_TIMEOUT;
     loop {
         let changed = hosted.readers.notified();
         let counted = hosted.change(broker, |queue, settings, now_ms| {
             let log = offsets.log_start..offsets.visible_to(settings.isolation);
-            let ready = queue.ready_length(log.clone(), |it| hosted.partition.size_from(it), now_ms);
+            let ready = queue.ready_length(log.clone(), |offset| hosted.partition.size_from(offset), now_ms);
             let others = queue.counts(log.clone(), now_ms).delayed + queue.dead().count() as u64;
             (will_scan(broker, (queue, settings), log.end, now_ms), Depth { ready, others })
         });
         let (is_behind, depth) = counted?.ok_or(ErrorCode::NotLeaderOrFollower)?;
+
         if !is_behind || timeout_at(deadline, changed).await.is_err() {
             if depth.ready.records == 0 {
                 hosted.confirm_leadership().await?;
@@ -137,39 +149,50 @@ pub(super) async fn depth(
 /// into memory. Returns `None` if nothing more can be scanned now. Released records are not downloaded to be
 /// counted, so a backlog that begins with them counts as ready.
 async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
-    let next = || {
-        let offsets = hosted.partition.offsets().ok()?;
-        if !broker.state::<Queues>().memory.is_usage_low(broker) {
-            return None;
-        }
-
-        let scan = hosted.change(broker, |queue, settings, now_ms| {
-            let range = queue.uncounted(offsets.log_start..offsets.visible_to(settings.isolation), now_ms)?;
-            (range.start >= offsets.local_start).then(|| reading::Scan {
-                range,
-                unfinished: None,
-                group: hosted.group.clone(),
-                settings: settings.clone(),
-                hash_below: 0,
-            })
-        });
-        scan.ok()??
-    };
-    next()?;
+    // Wait for the mutex only if there is something to scan.
+    next_backlog_scan(broker, hosted)?;
     let guard = Arc::clone(&broker.state::<Queues>().counting).lock_owned().await;
-    let scan = next()?;
+    let scan = next_backlog_scan(broker, hosted)?;
+
     let (broker, hosted) = (Arc::clone(broker), Arc::clone(hosted));
     // This task keeps running if the caller times out. It holds the `counting` mutex until the scan finishes, and
     // applies the scan's result itself.
     let scanned = tokio::task::spawn_blocking(move || {
-        let (_guard, before) = (guard, scan.settings.clone());
+        let _guard = guard;
+        let scan_settings = scan.settings.clone();
         let reading::Scanned { range, records, .. } =
             scan.run(&hosted.partition, scan.range.start, Waiting::ForDisk).ok()?;
-        hosted
-            .change(&broker, |queue, settings, now_ms| {
-                settings.scans_like(&before).then(|| queue.counted(range, &records, now_ms))
-            })
-            .ok()??
+
+        let counted = hosted.change(&broker, |queue, settings, now_ms| {
+            if !settings.scans_like(&scan_settings) {
+                return None;
+            }
+            queue.counted(range, &records, now_ms);
+            Some(())
+        });
+        counted.ok()??
     });
     scanned.await.ok()?
+}
+
+fn next_backlog_scan(broker: &Broker, hosted: &HostedQueue) -> Option<reading::Scan> {
+    let offsets = hosted.partition.offsets().ok()?;
+    if !broker.state::<Queues>().memory.is_usage_low(broker) {
+        return None;
+    }
+
+    let scan = hosted.change(broker, |queue, settings, now_ms| {
+        let range = queue.uncounted(offsets.log_start..offsets.visible_to(settings.isolation), now_ms)?;
+        if range.start < offsets.local_start {
+            return None;
+        }
+        Some(reading::Scan {
+            range,
+            unfinished: None,
+            group: hosted.group.clone(),
+            settings: settings.clone(),
+            hash_below: 0,
+        })
+    });
+    scan.ok()??
 }

@@ -88,20 +88,21 @@ pub(super) async fn write(
     settings: &Settings,
     dead: &[Dead],
 ) -> Result<Vec<Fate>, ServiceError> {
-    if let Some(reason) = settings.suspension.as_deref()
-        && !settings.drops(dead[0].cause)
-    {
+    let drop_all = || -> Vec<Fate> { dead.iter().map(|record| Fate::Dropped(record.cause.into())).collect() };
+    if settings.drops(dead[0].cause) {
+        return Ok(drop_all());
+    }
+    if let Some(reason) = settings.suspension.as_deref() {
         return Err(ServiceError::new(ErrorCode::TopicAuthorizationFailed, reason));
     }
-    let written = match &settings.destination {
-        _ if settings.drops(dead[0].cause) => None,
-        Some(destination) => return destination.write(broker, queue, dead).await,
-        None => write_to_topic(broker, queue, settings, dead).await?,
-    };
-    Ok(written.map_or_else(
-        || dead.iter().map(|it| Fate::Dropped(it.cause.into())).collect(),
-        |count| vec![Fate::Moved; count],
-    ))
+    if let Some(destination) = &settings.destination {
+        return destination.write(broker, queue, dead).await;
+    }
+
+    match write_to_topic(broker, queue, settings, dead).await? {
+        Some(count) => Ok(vec![Fate::Moved; count]),
+        None => Ok(drop_all()),
+    }
 }
 
 /// Returns the number of records handled, or `None` if the group has no dead-letter topic for them.
@@ -114,8 +115,10 @@ async fn write_to_topic(
     if settings.dead_letters.is_empty() {
         return Ok(None);
     }
-    let topic = broker.partitions().topic(&settings.dead_letters).filter(|it| {
-        !it.config.cleanup_policy.compact && takes_dead_letters(&broker.node().metadata(), &it.info.name)
+
+    let topic = broker.partitions().topic(&settings.dead_letters).filter(|topic| {
+        !topic.config.cleanup_policy.compact
+            && takes_dead_letters(&broker.node().metadata(), &topic.info.name)
     });
     let topic = topic.ok_or(ServiceError::new(
         ErrorCode::InvalidConfig,
@@ -125,15 +128,18 @@ async fn write_to_topic(
     if topic.info.id == queue.id().topic_id {
         return Ok(None);
     }
+
     let (found, next) = read(queue, dead).await?;
     let reuse = match &queue.driver {
         Some(driver) => driver.reuse_headers(broker, queue, &found).await?,
         None => HashMap::new(),
     };
+
     let mut found = found.into_iter().peekable();
     let mut dead_letters = Vec::new();
     for dead in dead.iter().take_while(|dead| dead.offset < next) {
-        let record = found.next_if(|record| record.offset == dead.offset).filter(|_| settings.copies_records);
+        let original = found.next_if(|record| record.offset == dead.offset);
+        let record = if settings.copies_records { original } else { None };
         let mut letter = dead_letter(queue, dead, record, reuse.get(&dead.offset));
         if letter.batch_bytes() > topic.config.max_message_bytes as usize {
             make_room(broker, &topic).await?;
@@ -176,18 +182,22 @@ async fn make_room(broker: &Arc<Broker>, topic: &Topic) -> Result<(), ServiceErr
 
 /// Reads the first records of `dead`. Also returns the offset below which all that still exist were found.
 pub async fn read(queue: &HostedQueue, dead: &[Dead]) -> Result<(Vec<ConsumedRecord>, i64), ServiceError> {
-    let offsets: Vec<_> = dead.iter().map(|it| it.offset).collect();
+    let offsets: Vec<_> = dead.iter().map(|record| record.offset).collect();
     local_log::run_downloading(&queue.partition, DOWNLOAD_TIMEOUT, move |partition| {
         let (batches, next) = local_log::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
         let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
-        let (position, mut limit) = ((partition.topic(), partition.index()), MAX_WRITE_BYTES);
-        let picked = bounded::pick(bytes, position, &mut limit, |it| offsets.binary_search(&it).is_ok())
-            .map_err(corrupt)?;
+
+        let position = (partition.topic(), partition.index());
+        let mut limit = MAX_WRITE_BYTES;
+        let picked =
+            bounded::pick(bytes, position, &mut limit, |offset| offsets.binary_search(&offset).is_ok())
+                .map_err(corrupt)?;
         Ok((picked.records, picked.rest.unwrap_or(next)))
     })
     .await
 }
 
+/// Builds the dead-letter record for a failed record. Without `record`, it is marked as having no contents.
 pub fn dead_letter(
     queue: &HostedQueue,
     Dead { offset, count, cause, reason }: &Dead,
@@ -211,6 +221,7 @@ pub fn dead_letter(
         ("message", reason.as_ref().map_or(message.to_owned(), |reason| format!("{message}: {reason}"))),
     ];
     let facts = facts.into_iter().chain(record.is_none().then(|| (OMITTED, "true".to_owned())));
+
     let mut dead_letter = record.map(copy).unwrap_or_default();
     if let Some(reuse) = reuse {
         dead_letter.headers.retain(|(name, _)| name != REUSE);
@@ -268,6 +279,7 @@ pub(crate) fn redrive_action(
             .rfind(|(name, _)| name.strip_prefix(PREFIX.as_bytes()) == Some(fact.as_bytes()))?;
         str::from_utf8(value.as_deref()?).ok()
     };
+
     if fact("group") != Some(group) {
         return RedriveAction::Foreign;
     }
@@ -280,6 +292,7 @@ pub(crate) fn redrive_action(
     if !takes(&topic) {
         return RedriveAction::Rejected;
     }
+
     let partition = fact("partition").and_then(|index| index.parse().ok());
     let mut record = ProducedRecord { partition, ..copy(dead_letter) };
     record.headers.extend(

@@ -162,7 +162,7 @@ impl Usage {
     async fn measure(broker: &Broker) -> Self {
         Self {
             at: Instant::now(),
-            logs: broker.node().partitions().iter().map(|(_, _, it)| it.size()).sum(),
+            logs: broker.node().partitions().iter().map(|(_, _, replica)| replica.size()).sum(),
             deleted: broker.metrics.disk_target_bytes.get(),
             excess: excess(broker).await,
         }
@@ -307,10 +307,12 @@ impl Call for TrimForTarget {
         if !may_trim(broker, &topic, &partition) {
             return Err(ErrorCode::PolicyViolation.into());
         }
+
         if self.offset > first_unfinished(&Awaited::by(broker, &topic).progress(broker, &topic).await, index)
         {
             return Ok(false);
         }
+
         let before = partition.offsets()?.log_start;
         Ok(partition.trim(self.offset).await? > before)
     }

@@ -36,6 +36,7 @@ pub async fn measure(broker: &Arc<Broker>, topics: &[Uuid], trims: bool) -> u64 
             partitions.extend(indexes.into_iter().map(|index| PartitionId::new(*id, index)));
         }
     }
+
     let mut calls = Vec::new();
     for (node, partitions) in nodes {
         calls.push(MeasureDisk { partitions, trims }.send(broker, RouteTarget::Node(node)));
@@ -68,21 +69,26 @@ impl Call for MeasureDisk {
 fn size(broker: &Broker, PartitionId { topic_id: topic, index }: PartitionId) -> Option<u64> {
     let topic = broker.partitions().topic_by_id(topic)?;
     let partition = broker.partitions().replica(&topic, index).ok()?;
-    Some(partition.size_from(partition.offsets().map_or(0, |it| it.log_start)).min(partition.size()))
+    Some(
+        partition.size_from(partition.offsets().map_or(0, |offsets| offsets.log_start)).min(partition.size()),
+    )
 }
 
+/// Deletes the records that all awaited readers have finished. Returns the new log start offset.
 async fn trim_finished(
     broker: &Arc<Broker>,
     PartitionId { topic_id: topic, index }: PartitionId,
 ) -> Option<i64> {
-    let topic = broker.partitions().topic_by_id(topic).filter(|it| !it.config.is_protected)?;
+    let topic = broker.partitions().topic_by_id(topic).filter(|topic| !topic.config.is_protected)?;
     let partition = broker.partitions().replica(&topic, index).ok()?;
-    let offsets = partition.offsets().ok().filter(|it| it.log_start < it.high_watermark)?;
+    let offsets = partition.offsets().ok().filter(|offsets| offsets.log_start < offsets.high_watermark)?;
+
     let progress = Awaited::by(broker, &topic).progress(broker, &topic).await;
     let start = first_unfinished(&progress, index);
     if progress.is_empty() || start <= offsets.log_start {
         return None;
     }
+
     partition.roll();
     partition.trim(start.min(offsets.high_watermark)).await.ok()
 }

@@ -1,4 +1,6 @@
-//! For an owner that stores the state of each record itself. The queue then only decides which record comes next.
+//! The interface for an owner that stores the state of each record itself.
+//!
+//! The queue then only decides which record comes next.
 
 use std::{any::Any, collections::HashMap, convert::Infallible, ops::Range, sync::Arc};
 

@@ -116,6 +116,7 @@ impl Count {
 #[derive(Default)]
 pub(super) struct Drops(Mutex<BTreeMap<DropKey, Count>>);
 
+/// Counts records that a queue has dropped.
 pub(super) fn report(broker: &Broker, queue: &HostedQueue, reason: DropReason, records: u64) {
     if records == 0 {
         return;
@@ -163,8 +164,8 @@ pub fn local(broker: &Broker, group: Option<&str>) -> Vec<(DropKey, u64)> {
     flush(broker);
     let all = lock(&broker.state::<Queues>().drops.0);
     all.iter()
-        .filter(|(key, _)| group.is_none_or(|it| it == key.group))
-        .map(|(key, it)| (key.clone(), it.total))
+        .filter(|(key, _)| group.is_none_or(|group| group == key.group))
+        .map(|(key, count)| (key.clone(), count.total))
         .collect()
 }
 
@@ -174,6 +175,7 @@ pub(super) async fn of(broker: &Arc<Broker>, group: &str) -> BTreeMap<String, u6
     let nodes = image.brokers.keys().filter(|node| broker.node().is_alive(**node));
     let calls: Vec<_> =
         nodes.map(|node| CountDrops(group.to_owned()).send(broker, RouteTarget::Node(*node))).collect();
+
     let mut sums = BTreeMap::new();
     for (reason, count) in join_all(calls).await.into_iter().flatten().flatten() {
         *sums.entry(reason).or_default() += count;

@@ -18,27 +18,28 @@ pub(super) struct Fences {
 
 impl Fences {
     pub(super) fn fence(&mut self, member: &str) {
-        self.fenced.retain(|it| it != member);
+        self.fenced.retain(|fenced| fenced != member);
         self.fenced.push_front(member.to_owned());
         self.fenced.truncate(MAX_FENCED);
     }
 
     pub(super) fn is_fenced(&self, member: &str) -> bool {
-        self.fenced.iter().any(|it| it == member)
+        self.fenced.iter().any(|fenced| fenced == member)
     }
 
-    /// The delivery lasts until the result is dropped.
+    /// Notes a delivery to `member`, which lasts until the result is dropped.
     pub(super) fn begin_delivery(&mut self, member: &str) -> Arc<str> {
         if self.delivering.len() == self.delivering.capacity() {
-            self.delivering.retain(|it| it.strong_count() > 0);
+            self.delivering.retain(|delivery| delivery.strong_count() > 0);
             self.delivering.reserve(self.delivering.len());
         }
+
         let delivery = Arc::from(member);
         self.delivering.push(Arc::downgrade(&delivery));
         delivery
     }
 
     pub(super) fn is_delivering(&self, member: &str) -> bool {
-        self.delivering.iter().filter_map(Weak::upgrade).any(|it| *it == *member)
+        self.delivering.iter().filter_map(Weak::upgrade).any(|delivering| *delivering == *member)
     }
 }

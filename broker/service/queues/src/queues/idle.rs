@@ -20,9 +20,13 @@ use log_store::LeaderEpoch;
 use replication::{FetchWaiter, Partition};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Queues, drops};
+use super::{Queues, drops, memory::Level};
 
 const INTERVAL: Duration = Duration::from_millis(500);
+/// The sums of dropped records are logged once in this many intervals.
+const FLUSH_ROUNDS: u64 = 4;
+/// Expired entries of `Unloaded` are removed once in this many intervals.
+const PRUNE_ROUNDS: u64 = 120;
 /// How long a queue has to be idle, when half and when three quarters of the memory is used.
 const MIN_IDLE: Duration = Duration::from_secs(10);
 const MIN_IDLE_WHEN_FULL: Duration = Duration::from_secs(1);
@@ -41,6 +45,7 @@ pub(super) struct Idle {
     pub(super) next_event: Duration,
 }
 
+/// The queues that were unloaded as idle, by group.
 #[derive(Default)]
 pub(super) struct Unloaded(Mutex<HashMap<String, ByPartition>>);
 
@@ -51,6 +56,7 @@ impl Unloaded {
     pub(super) fn remember(&self, group: &str, id: PartitionId, idle: Idle) {
         let factor = if idle.counts.ready + idle.counts.delayed == 0 { 10 } else { 1 };
         let recheck = Duration::from_millis(factor * (RECHECK_MS + entropy() % RECHECK_MS));
+
         let mut all = lock(&self.0);
         if all.len() < MAX_REMEMBERED {
             all.entry(group.to_owned())
@@ -59,11 +65,15 @@ impl Unloaded {
         }
     }
 
-    /// `None` stands for all partitions.
+    /// Forgets a group's unloaded queue. `None` stands for all partitions.
     pub(super) fn forget(&self, group: &str, id: Option<PartitionId>) {
         let mut all = lock(&self.0);
         match id {
-            Some(id) => _ = all.get_mut(group).map(|it| it.remove(&id)),
+            Some(id) => {
+                if let Some(partitions) = all.get_mut(group) {
+                    partitions.remove(&id);
+                }
+            }
             None => _ = all.remove(group),
         }
     }
@@ -79,6 +89,7 @@ impl Unloaded {
         let partition =
             broker.partitions().replica(&*broker.partitions().topic_by_id(id.topic_id)?, id.index).ok()?;
         let offsets = partition.offsets().ok()?;
+
         let is_same = (offsets.epoch, offsets.high_watermark) == (idle.epoch, idle.high_watermark);
         (is_same && Instant::now() < until).then_some((idle.counts, until, partition))
     }
@@ -101,6 +112,7 @@ impl Unloaded {
         if !is_idle() {
             return false;
         }
+
         let waiter = Arc::<FetchWaiter>::default();
         for (_, until, partition) in partitions.iter().filter_map(|id| self.unchanged(broker, group, *id)) {
             partition.wait(&waiter);
@@ -111,40 +123,51 @@ impl Unloaded {
     }
 }
 
+/// The background task that unloads idle queues. It also logs the sums of dropped records.
 pub(super) async fn unload(broker: Weak<Broker>) {
     let mut settings = imbl::OrdMap::new();
     for round in 1_u64.. {
         sleep(INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let queues = broker.state::<Queues>();
+
         let before = std::mem::replace(&mut settings, broker.node().metadata().group_configs.clone());
         for DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _) in
             before.diff(&settings)
         {
             queues.unloaded.forget(group, None);
         }
-        if round.is_multiple_of(4) {
+
+        if round.is_multiple_of(FLUSH_ROUNDS) {
             drops::flush(&broker);
         }
-        if round.is_multiple_of(120) {
+        if round.is_multiple_of(PRUNE_ROUNDS) {
             let now = Instant::now();
             lock(&queues.unloaded.0).retain(|_, all| all.values().any(|(_, until)| *until > now));
         }
-        if queues.memory.is_below(&broker, 2) {
-            continue;
+
+        if !queues.memory.is_below(&broker, Level::Half) {
+            unload_least_active(&broker);
         }
-        let min_idle = if queues.memory.is_below(&broker, 3) { MIN_IDLE } else { MIN_IDLE_WHEN_FULL };
-        let mut loaded: Vec<_> = lock(&queues.by_group).values().flat_map(HashMap::values).cloned().collect();
-        loaded.sort_by_cached_key(|it| it.last_active());
-        let quarter = loaded.len().div_ceil(4);
-        let mut unloaded = 0;
-        for queue in &loaded {
-            if unloaded == quarter {
-                break;
-            }
-            if queue.unload_if_idle(&broker, min_idle) {
-                unloaded += 1;
-            }
+    }
+}
+
+/// Unloads up to a quarter of the loaded queues, beginning with the one that has been idle for longest.
+fn unload_least_active(broker: &Broker) {
+    let queues = broker.state::<Queues>();
+    let min_idle =
+        if queues.memory.is_below(broker, Level::ThreeQuarters) { MIN_IDLE } else { MIN_IDLE_WHEN_FULL };
+    let mut loaded: Vec<_> = lock(&queues.by_group).values().flat_map(HashMap::values).cloned().collect();
+    loaded.sort_by_cached_key(|queue| queue.last_active());
+
+    let quarter = loaded.len().div_ceil(4);
+    let mut unloaded = 0;
+    for queue in &loaded {
+        if unloaded == quarter {
+            break;
+        }
+        if queue.unload_if_idle(broker, min_idle) {
+            unloaded += 1;
         }
     }
 }

@@ -33,7 +33,17 @@ use super::{lock, reading::SCAN_OFFSETS, settings::Settings};
 pub(super) const QUEUE_BYTES: usize = 16 << 10;
 /// Maximum number of new offsets per scan under memory pressure.
 const SHORT_SCAN: i64 = 128;
+/// A queue with a length limit estimates the size of its backlog from this many records.
 const SAMPLE_RECORDS: usize = 2000;
+
+/// A level of usage. Its value is the number of quarters of the pool.
+#[derive(Clone, Copy)]
+pub(super) enum Level {
+    Quarter = 1,
+    Half = 2,
+    ThreeQuarters = 3,
+    Full = 4,
+}
 
 #[derive(Default)]
 pub(super) struct Memory {
@@ -49,14 +59,14 @@ impl Memory {
         self.used.load(Ordering::Relaxed)
     }
 
-    pub(super) fn is_below(&self, broker: &Broker, quarters: usize) -> bool {
-        self.used() < broker.pools.limit(Pool::Queues) / 4 * quarters
+    pub(super) fn is_below(&self, broker: &Broker, level: Level) -> bool {
+        self.used() < broker.pools.limit(Pool::Queues) / 4 * (level as usize)
     }
 
     /// Whether memory usage is low enough for scans that only count the records in a queue's backlog. The usage
     /// threshold is low, so that memory remains for prefetching the records to deliver.
     pub(super) fn is_usage_low(&self, broker: &Broker) -> bool {
-        self.is_below(broker, 1)
+        self.is_below(broker, Level::Quarter)
     }
 
     /// Whether a queue may be loaded only to expire its records.
@@ -67,12 +77,14 @@ impl Memory {
     /// Adds one to the number of queues that `user` holds. Dropping the returned `Arc` subtracts it again.
     pub(super) fn ticket(&self, user: &Principal) -> Arc<()> {
         let mut tickets = lock(&self.tickets);
-        tickets.get(user.as_str()).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let ticket = Arc::new(());
-            tickets.retain(|_, it| it.strong_count() > 0);
-            tickets.insert(user.as_str().to_owned(), Arc::downgrade(&ticket));
-            ticket
-        })
+        if let Some(ticket) = tickets.get(user.as_str()).and_then(Weak::upgrade) {
+            return ticket;
+        }
+
+        let ticket = Arc::new(());
+        tickets.retain(|_, known| known.strong_count() > 0);
+        tickets.insert(user.as_str().to_owned(), Arc::downgrade(&ticket));
+        ticket
     }
 
     /// Whether `user` has reached the per-user limit on queue memory. The memory beyond that limit is reserved for
@@ -86,11 +98,15 @@ impl Memory {
     /// Fails if memory does not allow loading another queue. `user` is `None` if the queue would only be loaded to
     /// count its records.
     pub(super) fn check(&self, broker: &Broker, user: Option<&Principal>) -> Result<(), ServiceError> {
-        let who = match user {
-            _ if !self.is_below(broker, if user.is_some() { 4 } else { 3 }) => "this broker",
-            Some(user) if self.is_at_user_limit(broker, user) => "this user",
-            _ => return Ok(()),
+        let limit = if user.is_some() { Level::Full } else { Level::ThreeQuarters };
+        let who = if !self.is_below(broker, limit) {
+            "this broker"
+        } else if user.is_some_and(|user| self.is_at_user_limit(broker, user)) {
+            "this user"
+        } else {
+            return Ok(());
         };
+
         let reason = format!(
             "{who} has as many queues loaded as memory allows (node.memory.bytes, queued.max.request.bytes): try again"
         );
@@ -110,7 +126,8 @@ impl Memory {
     /// estimate the size of what it has not read.
     pub(super) fn may_scan(&self, broker: &Broker, queue: &Queue, settings: &Settings) -> bool {
         let is_limited = settings.length_limit.is_some() && queue.ready_count() < SAMPLE_RECORDS;
-        !queue.has_ready() || self.is_below(broker, if is_limited { 3 } else { 2 })
+        !queue.has_ready()
+            || self.is_below(broker, if is_limited { Level::ThreeQuarters } else { Level::Half })
     }
 
     /// Returns the part of the offset range `wanted` that the queue may scan, given the available memory. Updates the
@@ -122,7 +139,7 @@ impl Memory {
         (queue, settings): (&Queue, &Settings),
         wanted: Option<Range<i64>>,
     ) -> Option<Range<i64>> {
-        let is_short = !self.is_below(broker, 2);
+        let is_short = !self.is_below(broker, Level::Half);
         let allowed = match wanted {
             Some(Range { start, end }) if self.may_scan(broker, queue, settings) => {
                 let end = if is_short && queue.is_new(start) { end.min(start + SHORT_SCAN) } else { end };
@@ -130,7 +147,9 @@ impl Memory {
             }
             _ => None,
         };
-        let expected = allowed.as_ref().map_or(0, |it| (it.end - it.start).clamp(0, SCAN_OFFSETS) as usize);
+
+        let expected =
+            allowed.as_ref().map_or(0, |range| (range.end - range.start).clamp(0, SCAN_OFFSETS) as usize);
         self.set(held, QUEUE_BYTES + queue.memory() + expected * RECORD_BYTES);
         allowed
     }

@@ -44,7 +44,10 @@ pub(super) fn open(
         PartitionId::new(topic.id(), index),
         Absent::Begin(consumer),
     )?;
-    Ok(queue.inspect(|it| it.touch()).ok_or(ErrorCode::NotLeaderOrFollower)?)
+    let queue = queue.ok_or(ErrorCode::NotLeaderOrFollower)?;
+
+    queue.touch();
+    Ok(queue)
 }
 
 /// Changes the queue that has the name of its topic, and waits until that is persisted. `change` also gets the offsets that
@@ -57,6 +60,7 @@ pub async fn change<T>(
     let topic = broker.partitions().topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
     let hosted = open(broker, &topic, index)?;
     hosted.loaded(broker).await?;
+
     let log = hosted.offsets()?;
     let changed = hosted.change(broker, |queue, settings, now_ms| {
         change(queue, log.log_start..log.visible_to(settings.isolation), now_ms)
@@ -72,6 +76,7 @@ pub async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result<(), Se
     // A partition that is missing from `starts` begins at its first record too.
     let mut starts = leader_offsets(&Caller::of(broker), &topic.info, indexes, START, false).await;
     starts.entry(0).or_insert(0);
+
     let begin = Begin { group: group.to_string(), topic: topic.id(), starts };
     begin.send_with_retries(broker, coordinator_of(group)).await.map_err(|error| match error.error {
         ErrorCode::GroupIdNotFound => ServiceError::new(
@@ -84,13 +89,21 @@ pub async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result<(), Se
 
 /// The topics for which `is_selected` holds, with the partitions of each that this node leads.
 pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<(Arc<Topic>, Vec<i32>)> {
-    let topics = broker.partitions().topics().into_iter().filter(|topic| is_selected(topic)).map(|topic| {
-        let leads =
-            |index: &i32| broker.partitions().replica(&topic, *index).is_ok_and(|it| it.offsets().is_ok());
-        let indexes: Vec<_> = (0..topic.partition_count() as i32).filter(leads).collect();
-        (topic, indexes)
-    });
-    topics.filter(|(_, indexes)| !indexes.is_empty()).collect()
+    let mut led = Vec::new();
+    for topic in broker.partitions().topics() {
+        if !is_selected(&topic) {
+            continue;
+        }
+
+        let is_led = |index: &i32| {
+            broker.partitions().replica(&topic, *index).is_ok_and(|replica| replica.is_leader())
+        };
+        let indexes: Vec<_> = (0..topic.partition_count() as i32).filter(is_led).collect();
+        if !indexes.is_empty() {
+            led.push((topic, indexes));
+        }
+    }
+    led
 }
 
 /// Keeps the named queues loaded that have work without a consumer: a time to live, a length limit, or that of an owner.
@@ -99,6 +112,7 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let image = broker.node().metadata();
+
         let has_work = |topic: &Topic| {
             // A mirror moves the start offsets of a queue only while that is not loaded.
             if topic.config.mirror.is_some() {
@@ -106,12 +120,13 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             }
 
             let policy = QueuePolicy::of(&broker, &image, topic.name());
-            owners(&broker).any(|it| it.has_work(&broker, &image, topic, round))
+            owners(&broker).any(|owner| owner.has_work(&broker, &image, topic, round))
                 || policy.is_queue()
                     && policy.origin(TIME_TO_LIVE) == Origin::Queue
                     && policy.resolve().time_to_live.is_some()
                 || topic.has_queue() && queue_length::limit(&broker, topic.name()).is_some()
         };
+
         for (topic, indexes) in led(&broker, has_work) {
             let queues = broker.state::<Queues>();
             for index in indexes {

@@ -19,6 +19,9 @@ use uuid::Uuid;
 
 use super::counts;
 
+/// Number of topics described concurrently, since each may have to wait for its partition leaders.
+const CONCURRENT_TOPICS: usize = 32;
+
 pub struct ShareTopic {
     pub name: Str,
     /// Nil if the topic is unknown or the client may not describe it.
@@ -52,16 +55,20 @@ pub async fn describe(
     with_counts: bool,
 ) -> Result<Vec<ShareTopic>, ServiceError> {
     let stored = broker.state::<Groups>().execute(broker, group, |groups, _, _| {
-        let (ledger, states) = (groups.ledger(), groups.ledger().progress_by_partition(group));
+        let ledger = groups.ledger();
+        let states = ledger.progress_by_partition(group);
         let topics: BTreeSet<_> = states.keys().map(|partition| partition.topic_id).collect();
         let begun: BTreeSet<_> = topics.into_iter().filter(|topic| ledger.has_begun(group, *topic)).collect();
         Ok((states, begun))
     });
-    let ((mut states, initialized), image, caller) =
-        (stored.await?, broker.node().metadata(), Caller::of(broker));
+    let (mut states, initialized) = stored.await?;
+    let image = broker.node().metadata();
+    let caller = Caller::of(broker);
+
+    // A partition that was added after the group began starts at its first record.
     for topic in initialized.iter().filter_map(|id| image.topics_by_id.get(id)) {
         let added = (0..topic.partitions.len() as i32)
-            .filter(|it| !states.contains_key(&PartitionId::new(topic.id, *it)));
+            .filter(|index| !states.contains_key(&PartitionId::new(topic.id, *index)));
         for (index, start) in leader_offsets(&caller, topic, added.collect(), START, false).await {
             states.insert(
                 PartitionId::new(topic.id, index),
@@ -69,6 +76,7 @@ pub async fn describe(
             );
         }
     }
+
     let requested = requested.unwrap_or_else(|| {
         let partitions: Vec<_> = states.keys().copied().collect();
         let topics = partitions.chunk_by(|one, next| one.topic_id == next.topic_id).filter_map(|chunk| {
@@ -77,16 +85,20 @@ pub async fn describe(
         });
         topics.collect()
     });
+
     let (image, caller, initialized, states) = (&image, &caller, &initialized, &states);
     let topics = stream::iter(requested).map(|(name, partitions)| async move {
-        let (mut topic_id, mut ends, mut counted) = Default::default();
+        let mut topic_id = Uuid::nil();
+        let mut ends = BTreeMap::new();
+        let mut counted = BTreeMap::new();
         if let Some(topic) = image.topics.get(&*name) {
-            (topic_id, ends) =
-                (topic.id, leader_offsets(caller, topic, partitions.clone(), END, false).await);
+            topic_id = topic.id;
+            ends = leader_offsets(caller, topic, partitions.clone(), END, false).await;
             if with_counts && initialized.contains(&topic.id) {
                 counted = counts::of(broker, group, topic, partitions.clone()).await;
             }
         }
+
         let partitions =
             partitions.into_iter().map(|index| match states.get(&PartitionId::new(topic_id, index)) {
                 Some(state) => described(index, state, &ends, &counted),
@@ -96,9 +108,6 @@ pub async fn describe(
     });
     Ok(topics.buffered(CONCURRENT_TOPICS).collect().await)
 }
-
-/// Number of topics described concurrently, since each may have to wait for its partition leaders.
-const CONCURRENT_TOPICS: usize = 32;
 
 fn described(
     partition: i32,

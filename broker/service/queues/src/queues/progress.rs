@@ -111,6 +111,7 @@ impl Call for Store {
     }
 }
 
+/// Persists a change together with its locks.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StoreWithLocks {
     pub(crate) group: String,
@@ -191,7 +192,8 @@ impl Call for Truncate {
         let Self { group, partition, epoch, end } = self;
         let truncated = broker.state::<Groups>().execute(broker, &group, |groups, _, outcome| {
             let ledger = groups.ledger_for(&group, false);
-            Ok(ledger.is_ok_and(|it| it.truncate(&group, partition, epoch, end, &mut outcome.records)))
+            Ok(ledger
+                .is_ok_and(|ledger| ledger.truncate(&group, partition, epoch, end, &mut outcome.records)))
         });
         Ok(truncated.await?)
     }
@@ -233,26 +235,30 @@ impl Call for DeleteGroup {
         let found = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
             let is_share = groups.ledger_for(&group, false).is_ok();
             let progress = groups.ledger().progress_by_partition(&group);
-            Ok((
-                is_share,
-                progress.keys().all(|PartitionId { topic_id: id, .. }| {
-                    *id == topic_id || !image.topics_by_id.contains_key(id)
-                }),
-            ))
+            let is_unused = progress.keys().all(|partition| {
+                partition.topic_id == topic_id || !image.topics_by_id.contains_key(&partition.topic_id)
+            });
+            Ok((is_share, is_unused))
         });
         let (is_share, is_unused) = found.await?;
+
         // A new queue may already have the name.
-        if !is_unused || image.topics.get(&*group).is_some_and(|it| it.id != topic_id && it.has_queue()) {
+        if !is_unused
+            || image.topics.get(&*group).is_some_and(|topic| topic.id != topic_id && topic.has_queue())
+        {
             return Ok(());
         }
+
         storage::reset_settings(broker, &group, storage::POLICY).await?;
         if is_share {
             // A group that has Kafka consumers stays.
             let results =
                 groups::delete(broker, &Caller::of(broker).context, vec![group.as_str().into()]).await;
-            results
-                .into_iter()
-                .try_for_each(|(_, code)| if code.is_retriable() { Err(code) } else { Ok(()) })?;
+            for (_, code) in results {
+                if code.is_retriable() {
+                    return Err(code.into());
+                }
+            }
         }
         Ok(())
     }

@@ -51,6 +51,7 @@ pub(super) struct Scan {
     pub(super) hash_below: i64,
 }
 
+/// The result of a [`Scan`].
 pub(super) struct Scanned {
     /// The offsets that were actually scanned.
     pub(super) range: Range<i64>,
@@ -85,12 +86,16 @@ impl Scan {
         Ok(scanned)
     }
 
+    /// Scans from `start` on. Waits for a download only if nothing can be scanned without it.
     async fn step(self: &Arc<Self>, partition: &Arc<Partition>, start: i64) -> Result<Scanned, ServiceError> {
-        let new = self.unfinished.is_none().then_some(start);
+        let inline_offset = self.unfinished.is_none().then_some(start);
         let mut download = DownloadWait::new(DOWNLOAD_TIMEOUT);
         loop {
             let scan = Arc::clone(self);
-            match local_log::run(partition, new, move |it, waiting| scan.run(it, start, waiting)).await {
+            let read = local_log::run(partition, inline_offset, move |partition, waiting| {
+                scan.run(partition, start, waiting)
+            });
+            match read.await {
                 Err(error) if error.is_downloading && download.next(slice::from_ref(partition)).await => {}
                 result => return result,
             }
@@ -106,48 +111,61 @@ impl Scan {
     ) -> Result<Scanned, ServiceError> {
         let isolation = self.settings.isolation;
         let mut end = self.range.end.min(partition.offsets()?.visible_to(isolation)).max(start);
-        let needed_from = |offset| match &self.unfinished {
-            Some(all) => all.get(all.partition_point(|it| *it < offset)).copied().unwrap_or(i64::MAX),
-            None => offset,
-        };
-        let (mut offset, mut records, mut key_hashes) = (needed_from(start), Vec::new(), Vec::new());
+        let mut offset = self.next_needed(start);
+        let mut records = Vec::new();
+        let mut key_hashes = Vec::new();
         let mut cancelled = Vec::new();
+
         while offset < end {
             let (batches, next) = match read_as(partition, offset, READ_BYTES, (isolation, waiting)) {
-                Err(error) if error.is_downloading && offset > needed_from(start) => break,
+                Err(error) if error.is_downloading && offset > self.next_needed(start) => break,
                 read => read?,
             };
+
             // Decompressing may take as long as waiting for the disk.
             if waiting == Waiting::Never
-                && !batches.iter().all(|it| matches!(it.header().codec(), Ok(Codec::None)))
+                && !batches.iter().all(|batch| matches!(batch.header().codec(), Ok(Codec::None)))
             {
                 return Err(would_block());
             }
             if self.unfinished.is_none() {
                 end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
             }
+
             for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
                 let append_time = LazyCell::new(|| AppendTime {
                     latest_ms: partition.late_append_ms(batch.base_offset()).unwrap_or(batch.max_timestamp()),
                     is_seen_late: partition.has_seen_late_append(batch.base_offset()),
                 });
                 bounded::for_each(batch, |record| {
-                    let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
-                    cancelled.extend(record.as_ref().ok().and_then(self.settings.cancelled_by));
-                    let key = Term::Key(record.as_ref().ok().and_then(|it| it.key).unwrap_or_default());
+                    let at = record.as_ref().map_or_else(|place| place.offset, |record| record.offset);
+                    let loaded = record.as_ref().ok();
+                    cancelled.extend(loaded.and_then(self.settings.cancelled_by));
+                    let key = Term::Key(loaded.and_then(|record| record.key).unwrap_or_default());
+
                     if (offset..end).contains(&at)
                         && let Some(meta) = self.record_meta(batch, record, || *append_time)
                     {
                         records.push(meta);
-                        key_hashes.extend((at < self.hash_below).then(|| key.hash(partition.topic_id())));
+                        if at < self.hash_below {
+                            key_hashes.push(key.hash(partition.topic_id()));
+                        }
                     }
                     if at < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 })
                 .map_err(corrupt)?;
             }
-            offset = needed_from(next);
+            offset = self.next_needed(next);
         }
+
         Ok(Scanned { range: start..end.min(offset), records, key_hashes, cancelled, is_paused: offset < end })
+    }
+
+    /// The first offset from `from` on that the scan has to read, or `i64::MAX` if there is none.
+    fn next_needed(&self, from: i64) -> i64 {
+        let Some(unfinished) = &self.unfinished else { return from };
+        let next = unfinished.partition_point(|offset| *offset < from);
+        unfinished.get(next).copied().unwrap_or(i64::MAX)
     }
 
     /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group or skipped. Malformed
@@ -158,24 +176,26 @@ impl Scan {
         record: Bounded<'_>,
         append_time: impl Fn() -> AppendTime,
     ) -> Option<RecordMeta> {
-        let (offset, timestamp) =
-            record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
-        let mut queue_delay_ms = self.settings.policy.delay_ms;
-        let mut delay_ms = None;
-        let mut at_ms = None;
-        let mut priority = 0;
-        let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
-        let key =
-            if policy.orders_by_key { record.as_ref().ok().and_then(|record| record.key) } else { None };
-        let value_bytes = record.as_ref().map_or(batch.size(), |it| it.value.map_or(0, <[u8]>::len)) as u32;
+        let policy = &self.settings.policy;
+        let (offset, timestamp, key, value_bytes) = match &record {
+            Ok(record) => (record.offset, record.timestamp, record.key, record.value.map_or(0, <[u8]>::len)),
+            Err(place) => (place.offset, place.timestamp, None, batch.size()),
+        };
         if let Some(KeyFilter { pattern, matches }) = &self.settings.key_filter
-            && !matches(pattern, record.as_ref().ok().and_then(|it| it.key))
+            && !matches(pattern, key)
         {
             return None;
         }
+        let ordering_key = if policy.orders_by_key { key } else { None };
+
+        let mut queue_delay_ms = policy.delay_ms;
+        let mut delay_ms = None;
+        let mut at_ms = None;
+        let mut priority = 0;
+        let mut ttl_ms = policy.ttl_ms;
         let mut is_traced = false;
         let mut has_envelope = false;
-        for (name, value) in record.into_iter().flat_map(|it| it.headers) {
+        for (name, value) in record.into_iter().flat_map(|record| record.headers) {
             has_envelope |= ENVELOPES.contains(&name);
             match parse_delivery_header(name, value.unwrap_or_default()) {
                 Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = Some(ms),
@@ -195,6 +215,7 @@ impl Scan {
                 _ => {}
             }
         }
+
         let delay_ms = delay_ms.unwrap_or(queue_delay_ms);
         // A record with no delay gets due time 0 instead of its timestamp. It is then due immediately, even if the
         // producer's clock is ahead.
@@ -216,9 +237,9 @@ impl Scan {
             batch: batch.base_offset(),
             batch_bytes: batch.size() as u32,
             expires_ms,
-            key_hash: key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
+            key_hash: ordering_key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
             is_started: false,
-            value_bytes,
+            value_bytes: value_bytes as u32,
             is_traced,
         })
     }
@@ -230,6 +251,7 @@ fn is_copy(batch: &RecordBatch) -> bool {
     header.has_producer() && (header.producer_id < FIRST_SINGLE_USE || header.needs_sync())
 }
 
+/// The result of [`batches_of`].
 pub(crate) struct Batches {
     pub(crate) bytes: Vec<u8>,
     /// The wanted offsets whose batches were removed by retention or compaction.
@@ -244,8 +266,11 @@ pub(crate) fn batches_of(
     mut wanted: &[RecordMeta],
     waiting: Waiting,
 ) -> Result<Batches, ServiceError> {
-    debug_assert!(wanted.is_sorted_by_key(|it| it.offset));
-    let (mut bytes, mut gone) = (Vec::new(), Vec::new());
+    debug_assert!(wanted.is_sorted_by_key(|record| record.offset));
+    let mut bytes = Vec::new();
+    let mut gone = Vec::new();
+
+    // Each read covers a run of records that are adjacent or share a batch.
     while let Some(run) =
         wanted.chunk_by(|one, next| one.batch == next.batch || one.offset + 1 == next.offset).next()
     {
@@ -259,20 +284,19 @@ pub(crate) fn batches_of(
                 read => read?,
             };
         bytes.reserve(size);
-        let mut below = |end: i64| {
-            wanted
-                .split_off(..wanted.partition_point(|it| it.offset < end))
-                .unwrap_or_default()
-                .iter()
-                .map(|it| it.offset)
+
+        let mut take_below = |end: i64| {
+            let count = wanted.partition_point(|record| record.offset < end);
+            wanted.split_off(..count).unwrap_or_default().iter().map(|record| record.offset)
         };
         for batch in batches.iter().filter(|batch| batch.record_count() > 0) {
-            gone.extend(below(batch.base_offset()));
-            if below(batch.next_offset()).len() > 0 {
+            gone.extend(take_below(batch.base_offset()));
+            if take_below(batch.next_offset()).len() > 0 {
                 bytes.extend_from_slice(&batch.to_bytes());
             }
         }
-        gone.extend(below(next));
+        gone.extend(take_below(next));
     }
+
     Ok(Batches { bytes, gone, unread: wanted.len() })
 }

@@ -25,7 +25,9 @@ use super::{
 /// The number of topics whose groups are asked for their progress at once.
 pub const CONCURRENT_TOPICS: usize = 32;
 
-/// Call this before each retention check. Where a group's progress is unknown, that check deletes nothing.
+/// Tells the partitions which records to keep. Call this before each retention check.
+///
+/// Where a group's progress is unknown, that check deletes nothing.
 pub async fn prepare_retention(broker: &Arc<Broker>) {
     let held = keep_unfinished(broker, |_| true).await;
     broker.metrics.retained_bytes.reset();
@@ -48,19 +50,22 @@ impl EarlyRetention {
     /// checked for as long, which outlasts an election.
     const PERIOD: u64 = 10;
 
-    /// Do not run this during a periodic check.
+    /// Applies the retention that is due. Do not run this during a periodic check.
     pub async fn tick(&mut self, broker: &Arc<Broker>, now_ms: i64) {
         self.ticks += 1;
         self.lowered.extend(broker.node().take_lowered_retention().into_iter().map(|topic| (topic, 0)));
+
         let is_due = self.ticks.is_multiple_of(Self::PERIOD);
         if is_due {
             trim_large_queues(broker, now_ms).await;
         }
+
         let is_short = is_due && broker.node().is_short_of_space();
         // A node that is catching up may have passed through settings that no longer hold.
         if !is_short && self.lowered.is_empty() || broker.node().confirmed_metadata().await.is_err() {
             return;
         }
+
         let mut topics: HashSet<_> = self.lowered.keys().copied().collect();
         for checks in self.lowered.values_mut() {
             *checks += 1;
@@ -70,6 +75,7 @@ impl EarlyRetention {
             broker.node().follow_log_starts().await;
             topics.extend(broker.partitions().topics().iter().map(|topic| topic.id()));
         }
+
         keep_unfinished(broker, |topic| topics.contains(&topic.id())).await;
         broker.node().retention_of(&topics, now_ms, true).await;
     }
@@ -82,10 +88,11 @@ async fn trim_large_queues(broker: &Arc<Broker>, now_ms: i64) {
         led(broker, |topic| topic.config.waits_for_groups() && topic.config.retention_bytes.is_some());
     topics.retain(|(topic, indexes)| {
         let max = topic.config.retention_bytes.unwrap_or_default().saturating_add(topic.config.segment_bytes);
-        indexes
-            .iter()
-            .any(|index| broker.partitions().replica(topic, *index).is_ok_and(|it| it.size_from(0) > max))
+        indexes.iter().any(|index| {
+            broker.partitions().replica(topic, *index).is_ok_and(|replica| replica.size_from(0) > max)
+        })
     });
+
     if !topics.is_empty() {
         let large: HashSet<Uuid> = topics.iter().map(|(topic, _)| topic.id()).collect();
         keep_unfinished(broker, |topic| large.contains(&topic.id())).await;

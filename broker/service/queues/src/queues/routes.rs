@@ -51,6 +51,7 @@ impl RouteKind {
     }
 }
 
+/// A path along which the broker forwards messages, with the permissions of its authors.
 pub struct Route {
     pub kind: RouteKind,
     /// The queue whose dead letters it forwards, or that it binds.
@@ -79,8 +80,8 @@ pub struct RouteFilter {
 
 impl RouteFilter {
     fn matches(&self, route: &Route) -> bool {
-        self.user.as_ref().is_none_or(|it| route.users.contains(it))
-            && self.kind.is_none_or(|it| it == route.kind)
+        self.user.as_ref().is_none_or(|user| route.users.contains(user))
+            && self.kind.is_none_or(|kind| kind == route.kind)
             && (!self.only_suspended || route.suspension.is_some())
     }
 }
@@ -90,20 +91,34 @@ pub(super) async fn find(broker: &Arc<Broker>, filter: RouteFilter) -> Vec<Route
     if broker.config().security.authorizer.is_none() {
         return Vec::new();
     }
+
     let deadline = Instant::now() + TOPICS_TIMEOUT;
+    let groups = match &filter.queue {
+        Some(queue) => BTreeSet::from([queue.clone()]),
+        None => groups_with_authors(broker),
+    };
     let mut routes = Vec::new();
-    for group in filter.queue.clone().map_or_else(|| groups_with_authors(broker), |it| [it].into()) {
+    for group in groups {
         let topics = topics_of(broker, &group, filter.queue.is_some(), deadline).await;
-        let topics = topics.iter().map(|it| Some(&**it)).chain(topics.is_empty().then_some(None));
-        routes.extend(
-            topics.filter_map(|it| of_dead_letters(broker, &group, it)).filter(|it| filter.matches(it)),
-        );
+        if topics.is_empty() {
+            routes.extend(of_dead_letters(broker, &group, None).filter(|route| filter.matches(route)));
+        }
+        for topic in &topics {
+            routes.extend(
+                of_dead_letters(broker, &group, Some(topic.as_str())).filter(|route| filter.matches(route)),
+            );
+        }
         tokio::task::consume_budget().await;
     }
+
     let broker = Arc::clone(broker);
     // There can be 100,000 bindings.
     let all = run_cancellable(move || {
-        let mut visit = |route| routes.extend(Some(route).filter(|it| filter.matches(it)));
+        let mut visit = |route: Route| {
+            if filter.matches(&route) {
+                routes.push(route);
+            }
+        };
         for owner in owners(&broker) {
             owner.visit_routes(&broker, filter.queue.as_deref(), &mut visit);
         }
@@ -114,10 +129,10 @@ pub(super) async fn find(broker: &Arc<Broker>, filter: RouteFilter) -> Vec<Route
 
 fn groups_with_authors(broker: &Broker) -> BTreeSet<String> {
     let image = broker.node().metadata();
-    let marked = image.group_configs.iter().filter(|(_, it)| author_in(it).is_some());
+    let marked = image.group_configs.iter().filter(|(_, settings)| author_in(settings).is_some());
     marked
         .map(|(group, _)| group.clone())
-        .chain(owners(broker).flat_map(|it| it.queues_with_authors(broker)))
+        .chain(owners(broker).flat_map(|owner| owner.queues_with_authors(broker)))
         .collect()
 }
 
@@ -136,14 +151,14 @@ async fn topics_of(
     }
     if (is_thorough || !is_queue) && image.group_configs.get(group).and_then(author_in).is_some() {
         let consumed = timeout_at(deadline, Box::pin(share_offsets(&Caller::of(broker), group))).await;
-        topics.extend(consumed.into_iter().flatten().flatten().map(|it| it.name.to_string()));
+        topics.extend(consumed.into_iter().flatten().flatten().map(|topic| topic.name.to_string()));
     }
     topics
 }
 
 fn of_dead_letters(broker: &Broker, group: &str, topic: Option<&str>) -> Option<Route> {
     let route = DeadLetterRoute::of(broker, &broker.node().metadata(), group, topic)
-        .filter(|it| !it.authors.is_empty())?;
+        .filter(|route| !route.authors.is_empty())?;
     Some(Route {
         kind: RouteKind::DeadLetters,
         queue: Some(group.to_owned()),
@@ -152,7 +167,7 @@ fn of_dead_letters(broker: &Broker, group: &str, topic: Option<&str>) -> Option<
         groups: deciding_groups(broker, &route.authors, &route.needs),
         destination: route.destination,
         routing_key: None,
-        users: route.authors.into_iter().map(|it| it.name).collect(),
+        users: route.authors.into_iter().map(|author| author.name).collect(),
         needs: route.needs,
         key: None,
     })
@@ -166,6 +181,7 @@ pub(super) fn register(broker: &mut Broker) {
     let gauge = IntGauge::new("alluvium_suspended_routes", help).expect("the metric's name is valid");
     broker.metrics.registry.register(Box::new(gauge.clone())).expect("the metric's name is unique");
     broker.set_state(Suspended(gauge));
+
     if broker.config().security.authorizer.is_some() {
         broker.add_task("suspended routes", watch);
     }
@@ -176,6 +192,7 @@ async fn watch(broker: Weak<Broker>) {
     let mut known = HashSet::new();
     let mut access = Arc::default();
     let mut offset = -1;
+
     for round in 0_u64.. {
         sleep(WATCH_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
@@ -185,6 +202,7 @@ async fn watch(broker: Weak<Broker>) {
             access = Arc::default();
             continue;
         }
+
         let image = broker.node().metadata();
         let may_have_resumed = !known.is_empty() && offset != image.next_offset;
         if Arc::ptr_eq(&access, &image.access) && !may_have_resumed && !round.is_multiple_of(WATCH_ROUNDS) {
@@ -192,13 +210,17 @@ async fn watch(broker: Weak<Broker>) {
         }
         access = Arc::clone(&image.access);
         offset = image.next_offset;
+
         let routes = find(&broker, RouteFilter { only_suspended: true, ..Default::default() }).await;
-        let identity = |it: &Route| (it.kind, it.queue.clone(), it.source.clone(), it.destination.clone());
+        let identity = |route: &Route| {
+            (route.kind, route.queue.clone(), route.source.clone(), route.destination.clone())
+        };
         for Route { kind, queue, source, destination, suspension, .. } in
-            routes.iter().filter(|it| known.insert(identity(it))).take(MAX_LINES)
+            routes.iter().filter(|route| known.insert(identity(route))).take(MAX_LINES)
         {
             tracing::warn!(?kind, queue, source, destination, reason = suspension, "a route is suspended");
         }
+
         known = routes.iter().map(identity).collect();
         gauge.set(routes.len() as i64);
     }

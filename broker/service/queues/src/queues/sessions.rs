@@ -31,9 +31,21 @@ const MAX_TOTAL_PARTITIONS: usize = 500_000;
 struct Session {
     epoch: i32,
     partitions: BTreeSet<PartitionId>,
-    /// The client address and listener index of the session's last request.
-    connection: (SocketAddr, usize),
+    /// The connection of the session's last request.
+    connection: Connection,
     user: Principal,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct Connection {
+    peer: SocketAddr,
+    listener: usize,
+}
+
+impl Connection {
+    fn of(context: &Context) -> Self {
+        Self { peer: context.peer, listener: context.listener }
+    }
 }
 
 #[derive(Default)]
@@ -49,40 +61,43 @@ impl Sessions {
         epoch: i32,
         change: impl FnOnce(&mut BTreeSet<PartitionId>),
     ) -> Result<Vec<PartitionId>, ErrorCode> {
-        let (mut sessions, connection) = (lock(&self.0), (context.peer, context.listener));
+        let mut sessions = lock(&self.0);
+        let connection = Connection::of(context);
+
         if epoch == FINAL_EPOCH {
             return sessions.remove(consumer).map(|_| Vec::new()).ok_or(ErrorCode::ShareSessionNotFound);
         }
         if epoch == INITIAL_EPOCH {
-            let limit = GroupSettings::of(&broker.config(), &broker.node().metadata(), "")
-                .number("share.max.share.sessions");
             let user = context.principal.clone();
-            let is_at_user_limit =
-                || sessions.values().filter(|it| it.user == user).count() >= per_user_limit(limit);
-            if !sessions.contains_key(consumer)
-                && (sessions.len() >= limit || !user.is_anonymous() && is_at_user_limit())
-            {
+            if !has_room(broker, &sessions, consumer, &user) {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
-            let before = sessions
-                .insert(consumer.clone(), Session { epoch, partitions: BTreeSet::new(), connection, user });
+
+            let session = Session { epoch, partitions: BTreeSet::new(), connection, user };
+            let previous = sessions.insert(consumer.clone(), session);
             // The client has reconnected, so release the records that were acquired over its old connection.
-            if before.is_some_and(|it| it.connection != connection) {
+            if previous.is_some_and(|previous| previous.connection != connection) {
                 broker.state::<Queues>().abandon(broker, consumer);
             }
         }
+
         let session = sessions.get_mut(consumer).ok_or(ErrorCode::ShareSessionNotFound)?;
         if session.epoch != epoch {
             return Err(ErrorCode::InvalidShareSessionEpoch);
         }
-        (session.epoch, session.connection) = (epoch.checked_add(1).unwrap_or(1), connection);
-        let before = session.partitions.len();
+        session.epoch = epoch.checked_add(1).unwrap_or(1);
+        session.connection = connection;
+
+        let previous_count = session.partitions.len();
         change(&mut session.partitions);
         let partitions: Vec<_> = session.partitions.iter().copied().collect();
-        let total = || sessions.values().map(|it| it.partitions.len()).sum::<usize>();
+
+        let total = || sessions.values().map(|session| session.partitions.len()).sum::<usize>();
         let error = match partitions.len() {
             count if count > MAX_PARTITIONS => ErrorCode::InvalidRequest,
-            count if count > before.max(LARGE_SESSION_PARTITIONS) && total() > MAX_TOTAL_PARTITIONS => {
+            count
+                if count > previous_count.max(LARGE_SESSION_PARTITIONS) && total() > MAX_TOTAL_PARTITIONS =>
+            {
                 ErrorCode::ShareSessionLimitReached
             }
             _ => return Ok(partitions),
@@ -94,7 +109,7 @@ impl Sessions {
 
     /// Whether the consumer's session has moved to another connection.
     pub(crate) fn has_moved(&self, context: &Context, consumer: &ShareConsumer) -> bool {
-        lock(&self.0).get(consumer).is_some_and(|it| it.connection != (context.peer, context.listener))
+        lock(&self.0).get(consumer).is_some_and(|session| session.connection != Connection::of(context))
     }
 
     /// Releases the records of a member whose session has ended, unless it has opened a new session meanwhile.
@@ -109,8 +124,28 @@ impl Sessions {
     /// acquiring records in between.
     pub(super) fn end_of(&self, broker: &Broker, context: &Context) {
         let mut sessions = lock(&self.0);
-        for (consumer, _) in sessions.extract_if(|_, it| it.connection == (context.peer, context.listener)) {
+        for (consumer, _) in sessions.extract_if(|_, session| session.connection == Connection::of(context)) {
             broker.state::<Queues>().abandon(broker, &consumer);
         }
     }
+}
+
+/// Whether the limits on sessions let `consumer` open one. It may always replace its own.
+fn has_room(
+    broker: &Broker,
+    sessions: &HashMap<ShareConsumer, Session>,
+    consumer: &ShareConsumer,
+    user: &Principal,
+) -> bool {
+    let limit: usize =
+        GroupSettings::of(&broker.config(), &broker.node().metadata(), "").number("share.max.share.sessions");
+    if sessions.contains_key(consumer) {
+        return true;
+    }
+    if sessions.len() >= limit {
+        return false;
+    }
+
+    user.is_anonymous()
+        || sessions.values().filter(|session| session.user == *user).count() < per_user_limit(limit)
 }

@@ -77,15 +77,13 @@ impl Settings {
         let layers = QueuePolicy::on_topic(broker, &image, group, topic);
         let resolved = layers.resolve();
 
-        let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
-        let route = broker
-            .config()
-            .security
-            .authorizer
-            .as_ref()
-            .and_then(|_| DeadLetterRoute::of(broker, &image, group, Some(topic)));
+        let topic_delay_ms = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
+        let has_authorizer = broker.config().security.authorizer.is_some();
+        let route =
+            if has_authorizer { DeadLetterRoute::of(broker, &image, group, Some(topic)) } else { None };
+
         let mut own = Self {
-            suspension: route.and_then(|it| it.suspension(broker)),
+            suspension: route.and_then(|route| route.suspension(broker)),
             destination: None,
             drops_expired: false,
 
@@ -105,7 +103,7 @@ impl Settings {
                 lookahead: resolved.lookahead,
                 backoff_ms: millis(resolved.backoff),
                 max_backoff_ms: millis(resolved.max_backoff),
-                delay_ms: resolved.delay.map(millis).or_else(of_topic).unwrap_or(0),
+                delay_ms: resolved.delay.map(millis).or_else(topic_delay_ms).unwrap_or(0),
                 has_dead_letters: resolved.dead_letter_topic.is_some(),
                 ttl_ms: resolved.time_to_live.map_or(0, millis),
                 orders_by_key: resolved.order == Order::ByKey,
@@ -147,16 +145,15 @@ impl Settings {
 
     /// Whether a scan of the log has the same result under both settings.
     pub(super) fn scans_like(&self, other: &Self) -> bool {
-        let [own, other] = [self, other].map(|it| {
-            (
-                it.policy,
-                it.isolation,
-                it.key_filter.as_ref().map(|it| &it.pattern),
-                it.skipped_header,
-                it.undelayed_header,
-            )
-        });
-        own == other
+        self.policy == other.policy
+            && self.isolation == other.isolation
+            && self.key_pattern() == other.key_pattern()
+            && self.skipped_header == other.skipped_header
+            && self.undelayed_header == other.undelayed_header
+    }
+
+    fn key_pattern(&self) -> Option<&str> {
+        self.key_filter.as_ref().map(|filter| filter.pattern.as_str())
     }
 
     /// Whether a record that has failed for this cause gets no dead letter, although others may.
@@ -174,7 +171,7 @@ impl Settings {
     }
 }
 
-/// A visibility timeout of 0 is for SQS's receivers only.
+/// The duration of a lock. A visibility timeout of 0 is for SQS's receivers only.
 pub(super) fn lock_ms(lock: Duration) -> i64 {
     if lock.is_zero() { 1000 } else { millis(lock) }
 }

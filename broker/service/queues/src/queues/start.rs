@@ -47,6 +47,7 @@ pub(super) async fn load(
         if let Some(progress) = open.send_with_retries(broker, coordinator).await? {
             return Ok(progress.into());
         }
+
         let unset =
             unset.ok_or_else(|| ServiceError::new(ErrorCode::NotLeaderOrFollower, NOT_INITIALIZED))?;
         let starts = starts(broker, group, replica, unset).await?;
@@ -67,6 +68,7 @@ async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Res
     let Some(end) = losses::surviving_end(replica, epoch.map_or(current, LeaderEpoch::new))? else {
         return Ok(());
     };
+
     let truncate = Truncate { group: group.to_owned(), partition, epoch, end };
     if truncate.send_with_retries(broker, coordinator).await? {
         tracing::warn!(group, partition = ?replica, offset = end, "rewound a queue because recovery truncated its log");
@@ -91,17 +93,19 @@ async fn starts(
         }
     };
     let topic = image.topics_by_id.get(&replica.topic_id()).ok_or(ErrorCode::UnknownTopicId)?;
+
     let settings = GroupSettings::of(&broker.config(), &image, group);
     let is_set = settings.is_set(RESET) || settings.kind != QueueKind::Plain;
     let reset = if is_set { Reset::parse(settings.text(RESET)).unwrap_or(unset) } else { unset };
     // No job may be skipped.
     let reset =
         if settings.kind == QueueKind::Jobs && *topic.name == *group { Reset::Earliest } else { reset };
+
     let reads_committed = settings.text(ISOLATION) == "read_committed";
-    let all: Vec<i32> = (0..topic.partitions.len() as i32).collect();
+    let indexes: Vec<i32> = (0..topic.partitions.len() as i32).collect();
     let caller = Caller::of(broker);
     loop {
-        let offsets = |at| leader_offsets(&caller, topic, all.clone(), at, reads_committed);
+        let offsets = |at| leader_offsets(&caller, topic, indexes.clone(), at, reads_committed);
         let starts = match reset {
             Reset::Earliest => offsets(START).await,
             Reset::Latest => offsets(END).await,
@@ -115,9 +119,10 @@ async fn starts(
                     .collect()
             }
         };
+
         // A partition that is missing from `starts` begins at its first record. That is what `Earliest` asks for, so a
         // partial result is enough in that case.
-        if starts.len() == all.len() || reset == Reset::Earliest && !starts.is_empty() {
+        if starts.len() == indexes.len() || reset == Reset::Earliest && !starts.is_empty() {
             return Ok(starts);
         }
         retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;

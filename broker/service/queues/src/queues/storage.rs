@@ -33,14 +33,8 @@ use super::progress::DeleteGroup;
 
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 
-fn values(settings: &[(&str, &str)]) -> ConfigValues {
-    settings
-        .iter()
-        .chain([&NOT_COMPACTED])
-        .map(|(name, value)| ((*name).into(), Some((*value).into())))
-        .collect()
-}
-
+/// Creates a queue's topic.
+///
 /// No default of the brokers makes the topic compacted, or gives it fewer than three replicas in a cluster.
 pub async fn create(
     caller: &Caller,
@@ -70,6 +64,7 @@ pub async fn claim_if_unused(
     if !topic.info.is_automatic() || !topic.info.configs.is_empty() || is_declared {
         return Ok(false);
     }
+
     let caller = Caller::of(broker);
     let retries = RetryBackoff::new();
     loop {
@@ -83,7 +78,8 @@ pub async fn claim_if_unused(
         if ends.len() == topic.partition_count() {
             forget_predecessor(broker, topic.name()).await?;
             replicas::replicate(broker, &topic.info).await?;
-            return configs::alter(&caller, TOPIC, topic.name(), values(settings)).await.map(|()| true);
+            configs::alter(&caller, TOPIC, topic.name(), values(settings)).await?;
+            return Ok(true);
         }
         retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
     }
@@ -96,7 +92,7 @@ pub async fn reset_settings(
     prefixes: &[&str],
 ) -> Result<(), ServiceError> {
     let image = broker.node().metadata();
-    let names = image.group_configs.get(queue).into_iter().flat_map(|it| it.keys());
+    let names = image.group_configs.get(queue).into_iter().flat_map(|settings| settings.keys());
     let resets: Vec<_> = names
         .filter(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
         .map(|name| (name.as_str().into(), None))
@@ -107,11 +103,14 @@ pub async fn reset_settings(
 /// The prefixes of all settings of a queue.
 pub(crate) const POLICY: &[&str] = &["share.", "errors.", "amqp.", "internal.", PAUSED];
 
-/// Call this before a queue is created or declared. A queue leaves its settings behind if only its topic is deleted, or only its
-/// declaration. Those that an operator has stored in advance stay.
+/// Removes what an earlier queue of this name has left behind. Call this before a queue is created or declared.
+///
+/// A queue leaves its settings behind if only its topic is deleted, or only its declaration.
+/// Those that an operator has stored in advance stay.
 pub async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Result<(), ServiceError> {
     let image = broker.node().metadata();
     let policy = QueuePolicy::of(broker, &image, queue);
+
     // An older version has left no mark. Its named queues can be told by their dead-letter topic.
     let dead_letters = policy.text(DEAD_LETTERS);
     let was_named = policy.group.is_set(DEAD_LETTERS)
@@ -124,6 +123,7 @@ pub async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Result<(),
             .await?;
         Caller::of(broker).confirm_metadata().await?;
     }
+
     let left: &[&str] = if policy.is_declared_by(Protocol::Amqp) {
         &[]
     } else if policy.is_queue() {
@@ -137,39 +137,53 @@ pub async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Result<(),
 /// On the controller, completes the settings of the queue topics that an older version has created or changed, and the
 /// replicas of those that were created automatically.
 pub(super) async fn repair(broker: Weak<Broker>) {
-    let mut checked = -1;
+    // `None` after a failure, so that the next round tries again.
+    let mut checked_version = None;
     loop {
         tokio::time::sleep(REPAIR_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let image = broker.node().metadata();
-        if !broker.node().handles_metadata_changes()
-            || std::mem::replace(&mut checked, image.next_offset) == checked
-        {
+        if !broker.node().handles_metadata_changes() || checked_version == Some(image.next_offset) {
             continue;
         }
+        checked_version = Some(image.next_offset);
+
         for info in image.topics.values().filter(|info| info.is_automatic() && info.has_queue()) {
             if replicas::add_missing(&broker, info).await.is_err() {
-                checked = -1;
+                checked_version = None;
             }
         }
-        for info in
-            image.topics.values().filter(|it| !it.has_queue() || !it.configs.contains_key(NOT_COMPACTED.0))
+
+        for info in image
+            .topics
+            .values()
+            .filter(|info| !info.has_queue() || !info.configs.contains_key(NOT_COMPACTED.0))
         {
             let policy = QueuePolicy::of(&broker, &image, &info.name);
-            let is_owned = policy.kind() != Kind::Jobs && queue_topic::is_owned(&policy, info);
-            let Some(topic) = is_owned.then(|| broker.partitions().topic_by_id(info.id)).flatten() else {
+            if policy.kind() == Kind::Jobs || !queue_topic::is_owned(&policy, info) {
                 continue;
-            };
+            }
+            let Some(topic) = broker.partitions().topic_by_id(info.id) else { continue };
             // Its settings follow the source's, and `mirrors::safeguards` adds the group in time.
             if topic.config.mirror.is_some() {
                 continue;
             }
+
             let groups = [&topic.config.awaited_groups[..], &[info.name.to_string()]].concat().join(",");
             let missing = values((!topic.has_queue()).then_some((AWAITED_GROUPS, &*groups)).as_slice());
             if configs::alter(&Caller::of(&broker), TOPIC, &info.name, missing).await.is_err() {
-                checked = -1;
+                checked_version = None;
                 break;
             }
         }
     }
+}
+
+/// `settings`, and the one that keeps the topic from being compacted.
+fn values(settings: &[(&str, &str)]) -> ConfigValues {
+    settings
+        .iter()
+        .chain([&NOT_COMPACTED])
+        .map(|(name, value)| ((*name).into(), Some((*value).into())))
+        .collect()
 }

@@ -31,33 +31,6 @@ pub(super) struct Traces {
     failed_ns: BTreeMap<i64, u64>,
 }
 
-/// The context and the timestamp of each traced record, by offset.
-fn parents(taken: &AcquiredBatches) -> BTreeMap<i64, (Parent, i64)> {
-    let traced: BTreeMap<_, _> = taken
-        .records
-        .iter()
-        .filter(|(record, _)| record.is_traced)
-        .map(|(record, _)| (record.offset, record.batch))
-        .collect();
-    let mut parents = BTreeMap::new();
-    for (batch, _) in records::batches(taken.batches.clone(), Vec::new()).unwrap_or_default() {
-        let Some((last, _)) = traced.range(batch.base_offset()..batch.next_offset()).next_back() else {
-            continue;
-        };
-        // A batch that cannot be read gets no spans.
-        let _ = bounded::for_each(&batch, |record| {
-            let Ok(record) = record else { return ControlFlow::Continue(()) };
-            if traced.contains_key(&record.offset) {
-                parents.extend(
-                    Parent::of(record.headers).map(|parent| (record.offset, (parent, record.timestamp))),
-                );
-            }
-            if record.offset < *last { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
-    }
-    parents
-}
-
 impl HostedQueue {
     /// Begins the spans of the records that are about to be sent to `member`.
     pub(super) fn begin_deliveries(&self, broker: &Broker, member: &str, taken: &AcquiredBatches) {
@@ -66,11 +39,12 @@ impl HostedQueue {
             return;
         }
 
-        let (mut parents, delivered_ns) = (parents(taken), now_ns());
+        let mut parents = parents(taken);
+        let delivered_ns = now_ns();
         let _ = self.with(broker, |queue, _, _| {
             let traces = &mut *lock(&self.traces);
             for (record, attempt) in
-                taken.records.iter().filter(|(it, _)| queue.is_locked_by(it.offset, member))
+                taken.records.iter().filter(|(record, _)| queue.is_locked_by(record.offset, member))
             {
                 let Some((parent, timestamp)) = parents.remove(&record.offset) else { continue };
                 if !exporter.admit() {
@@ -80,6 +54,7 @@ impl HostedQueue {
                     exporter.count_overflow();
                     continue;
                 }
+
                 let due_ms =
                     if timestamp > 0 { u64::try_from(record.due_ms.max(timestamp)).ok() } else { None };
                 let due_ns = due_ms.map_or(delivered_ns, |ms| ms.saturating_mul(NS_PER_MS));
@@ -92,6 +67,7 @@ impl HostedQueue {
         });
     }
 
+    /// Ends the spans of the deliveries whose locks have ended.
     pub(crate) fn end_deliveries(&self, broker: &Broker, endings: impl IntoIterator<Item = (i64, Ending)>) {
         let Some(exporter) = broker.exporter() else { return };
         for (offset, ending) in endings {
@@ -104,10 +80,14 @@ impl HostedQueue {
                 Ending::Failed(Cause::Abandoned) => ("abandoned", true),
                 Ending::Failed(Cause::Expired | Cause::TimeToLive | Cause::Overflow) => ("expired", true),
             };
+
             let traces = &mut *lock(&self.traces);
             let Some(delivery) = traces.open.remove(&offset) else { continue };
-            self.record(exporter, offset, delivery, (outcome, has_failed));
-            traces.failed_ns.extend(has_failed.then(|| (offset, now_ns())));
+            self.export_span(exporter, offset, delivery, (outcome, has_failed));
+
+            if has_failed {
+                traces.failed_ns.insert(offset, now_ns());
+            }
             if traces.failed_ns.len() > MAX_TRACKED {
                 traces.failed_ns.pop_first();
             }
@@ -118,11 +98,11 @@ impl HostedQueue {
     pub(super) fn interrupt_deliveries(&self, broker: &Broker) {
         let Some(exporter) = broker.exporter() else { return };
         for (offset, delivery) in std::mem::take(&mut *lock(&self.traces)).open {
-            self.record(exporter, offset, delivery, ("unknown", false));
+            self.export_span(exporter, offset, delivery, ("unknown", false));
         }
     }
 
-    fn record(
+    fn export_span(
         &self,
         exporter: &Exporter,
         offset: i64,
@@ -146,4 +126,32 @@ impl HostedQueue {
         }
         exporter.record(span);
     }
+}
+
+/// The context and the timestamp of each traced record, by offset.
+fn parents(taken: &AcquiredBatches) -> BTreeMap<i64, (Parent, i64)> {
+    let traced: BTreeMap<_, _> = taken
+        .records
+        .iter()
+        .filter(|(record, _)| record.is_traced)
+        .map(|(record, _)| (record.offset, record.batch))
+        .collect();
+
+    let mut parents = BTreeMap::new();
+    for (batch, _) in records::batches(taken.batches.clone(), Vec::new()).unwrap_or_default() {
+        let Some((last, _)) = traced.range(batch.base_offset()..batch.next_offset()).next_back() else {
+            continue;
+        };
+        // A batch that cannot be read gets no spans.
+        let _ = bounded::for_each(&batch, |record| {
+            let Ok(record) = record else { return ControlFlow::Continue(()) };
+            if traced.contains_key(&record.offset) {
+                parents.extend(
+                    Parent::of(record.headers).map(|parent| (record.offset, (parent, record.timestamp))),
+                );
+            }
+            if record.offset < *last { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+    }
+    parents
 }

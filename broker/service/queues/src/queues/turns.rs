@@ -27,14 +27,19 @@ impl Turns {
         {
             self.missing += late;
         }
+
         let (count, _) = self.promised.get_or_insert((0, Instant::now()));
         let is_needed = ready > 0 && *count < ready + self.missing;
-        *count += usize::from(is_needed);
+        if is_needed {
+            *count += 1;
+        }
         is_needed
     }
 
+    /// Notes that a consumer has come to acquire records.
     pub(super) fn arrive(&mut self) {
-        (self.missing, self.is_answered) = (0, true);
+        self.missing = 0;
+        self.is_answered = true;
         if let Some((count, _)) = &mut self.promised {
             *count = count.saturating_sub(1);
         }

@@ -48,11 +48,13 @@ impl Call for EndLocks {
         let Some(hosted) = broker.state::<Queues>().load(broker, &group, partition).await? else {
             return Ok(());
         };
+
         let is_adopting = hosted.with(broker, |queue, _, _| queue.has_started_jobs())? == Some(true);
         if is_adopting || hosted.driver.is_some() && hosted.is_behind(broker) {
             // The jobs that an earlier leader has started are locked only once they have been read.
             return Err(ErrorCode::LeaderNotAvailable.into());
         }
+
         let settlement =
             Settlement { ack_type: is_attempt.then_some(AckType::Release), delay_ms: None, reason: None };
         let offsets = hosted.change(broker, |queue, _, now_ms| {
@@ -68,6 +70,7 @@ impl Call for EndLocks {
             }
             offsets
         })?;
+
         // Storing also finds out whether another leader has taken over.
         let Some(driver) = &hosted.driver else { return hosted.stored().await };
         if lock(&hosted.fences).is_delivering(&member) {
@@ -147,9 +150,11 @@ impl Queues {
         if let Some(driver) = &queue.driver {
             // `receive` uses a member ID only once, so this cannot end a later attempt.
             let reports = offsets.into_iter().map(|offset| (offset, Report::default())).collect();
+
             let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
             return driver.settle(broker, &queue, member, reports, settlement).await.map(drop);
         }
+
         queue.change(broker, |queue, _, now_ms| queue.give_back_restored(member, offsets, now_ms))?;
         queue.stored().await
     }

@@ -38,19 +38,20 @@ pub struct Described {
 
 fn described(caller: &Caller, name: &str, Stored { schedule, creator, .. }: Stored) -> Described {
     let ticks = Ticks::parse(&schedule.cron, &schedule.time_zone).ok();
-    let creator = context_of(&creator).map(|it| it.principal.as_str().to_owned()).unwrap_or_default();
+    let creator =
+        context_of(&creator).map(|context| context.principal.as_str().to_owned()).unwrap_or_default();
     Described {
         name: name.to_owned(),
         warning: warning(&schedule.cron),
         schedule,
         creator,
-        next_ms: ticks.and_then(|it| it.after(caller.broker.clock.now_ms())),
+        next_ms: ticks.and_then(|ticks| ticks.after(caller.broker.clock.now_ms())),
     }
 }
 
 async fn stored(caller: &Caller, topic: &Topic, name: &str) -> Result<Option<Stored>, ServiceError> {
     let image = caller.broker.node().confirmed_metadata().await?;
-    Ok(image.catalog.get(topic.id(), name).and_then(|it| postcard::from_bytes(it).ok()))
+    Ok(image.catalog.get(topic.id(), name).and_then(|value| postcard::from_bytes(value).ok()))
 }
 
 /// Creates or replaces a schedule, and creates its queue as a submission would.
@@ -63,43 +64,50 @@ pub async fn set(
     authorize_append(caller, queue)?;
     let now_ms = caller.broker.clock.now_ms();
     check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
+
     let topic = find_or_create(caller, queue).await?;
     mutations::admit(caller).await;
     // A permission may have been revoked during that wait.
     authorize_append(caller, queue)?;
+
     // If only the payload changes, a tick that is due at this moment must still run.
-    let is_same = |it: &Schedule| (&it.cron, &it.time_zone) == (&schedule.cron, &schedule.time_zone);
-    let before = stored(caller, &topic, name).await?.filter(|it| is_same(&it.schedule));
-    let created_ms = before.map_or(caller.broker.clock.now_ms(), |it| it.created_ms);
+    let has_same_ticks =
+        |old: &Stored| old.schedule.cron == schedule.cron && old.schedule.time_zone == schedule.time_zone;
+    let before = stored(caller, &topic, name).await?.filter(has_same_ticks);
+    let created_ms = before.map_or(caller.broker.clock.now_ms(), |old| old.created_ms);
+
     let mut creator = caller.context.clone();
     creator.groups = creator.groups.shortened();
     let stored = Stored { schedule, creator: client_id_for(&creator)?.to_string(), created_ms };
-    store(caller, &topic, name, Some(postcard::to_vec(&stored).expect("a schedule can be encoded").into()))
-        .await?;
+    let value = postcard::to_vec(&stored).expect("a schedule can be encoded");
+    store(caller, &topic, name, Some(value.into())).await?;
     Ok(described(caller, name, stored))
 }
 
 fn check(name: &str, schedule: &Schedule, now_ms: i64) -> Result<(), String> {
-    let is_legal = |it: char| it.is_alphanumeric() || "._-".contains(it);
+    let is_legal = |character: char| character.is_alphanumeric() || "._-".contains(character);
     if !(1..=MAX_NAME_BYTES).contains(&name.len())
         || !name.chars().all(is_legal)
-        || name.chars().all(|it| it == '.')
+        || name.chars().all(|character| character == '.')
     {
         return Err(format!(
             "a schedule's name has 1 to {MAX_NAME_BYTES} bytes: letters, digits, '.', '_' and '-'"
         ));
     }
-    if let Some(payload) = schedule.payload.as_ref().filter(|it| it.len() > MAX_PAYLOAD_BYTES) {
+    if let Some(payload) = schedule.payload.as_ref()
+        && payload.len() > MAX_PAYLOAD_BYTES
+    {
         return Err(format!(
             "a schedule's payload has at most {MAX_PAYLOAD_BYTES} bytes, not {}",
             payload.len()
         ));
     }
+
     let ticks = Ticks::parse(&schedule.cron, &schedule.time_zone)?;
-    ticks
-        .after(now_ms)
-        .map(drop)
-        .ok_or_else(|| format!("the cron pattern '{}' matches no future time", schedule.cron))
+    if ticks.after(now_ms).is_none() {
+        return Err(format!("the cron pattern '{}' matches no future time", schedule.cron));
+    }
+    Ok(())
 }
 
 async fn store(caller: &Caller, topic: &Topic, name: &str, value: Option<Bytes>) -> Result<(), ServiceError> {
@@ -112,11 +120,14 @@ pub async fn list(caller: &Caller, queue: &str) -> Result<Vec<Described>, Servic
     authorize_read(caller, queue)?;
     let topic = find(caller, queue).await?;
     let image = caller.broker.node().confirmed_metadata().await?;
+
     let mut all = Vec::new();
     let mut slice = TimeSlice::start();
     let stored: Vec<_> = image.catalog.of_topic(topic.id()).collect();
     for (name, value) in stored {
-        all.extend(postcard::from_bytes(value).ok().map(|it| described(caller, name, it)));
+        if let Ok(schedule) = postcard::from_bytes(value) {
+            all.push(described(caller, name, schedule));
+        }
         slice.yield_if_over().await;
     }
     Ok(all)

@@ -32,7 +32,7 @@ impl Calendar {
     /// Where a search that begins at `from` gives up. Years that the pattern excludes do not count.
     pub(super) fn horizon(&self, from: i64) -> Option<i64> {
         let years = civil(from - MARGIN_SECONDS)?.year()..=YEAR_UPPER_LIMIT as i16;
-        let last = years.filter(|it| self.has_year(*it)).take(SEARCHED_YEARS + 1).last()?;
+        let last = years.filter(|year| self.has_year(*year)).take(SEARCHED_YEARS + 1).last()?;
         Some(seconds(Date::new(last + 1, 1, 1).ok()?.at(0, 0, 0, 0))? + MARGIN_SECONDS)
     }
 
@@ -42,9 +42,10 @@ impl Calendar {
         while from <= to {
             let offset = offset_at(zone, from)?;
             let change = zone.following(Timestamp::from_second(from).ok()?).next();
-            let change = change.map_or(i64::MAX, |it| it.timestamp().as_second());
+            let change = change.map_or(i64::MAX, |transition| transition.timestamp().as_second());
+
             let start = self.start_after_change(zone, from, offset).unwrap_or(from + offset);
-            let tick = self.first_local(civil(start)?, last_date).map(|it| from.max(it - offset));
+            let tick = self.first_local(civil(start)?, last_date).map(|local| from.max(local - offset));
             from = match tick {
                 Some(tick) if tick < change => return (tick <= to).then_some(tick),
                 // The clocks may go back to before `start`.
@@ -70,9 +71,10 @@ impl Calendar {
         let mut date = start.date();
         while date <= last_date {
             if !self.has_year(date.year()) {
-                let year = (date.year()..=last_date.year()).find(|it| self.has_year(*it))?;
+                let year = (date.year()..=last_date.year()).find(|year| self.has_year(*year))?;
                 date = Date::new(year, 1, 1).ok()?;
             }
+
             let earliest = if date == start.date() { start.time() } else { Time::MIN };
             if !self.fields.month_match(date.month() as u32).ok()? {
                 date = date.last_of_month();
@@ -102,11 +104,15 @@ impl Calendar {
 
     fn first_time(&self, earliest: Time) -> Option<Time> {
         let fields = &self.fields;
-        for hour in (earliest.hour()..24).filter(|it| fields.hour_match(*it as u32).unwrap_or(false)) {
+        for hour in (earliest.hour()..24).filter(|hour| fields.hour_match(*hour as u32).unwrap_or(false)) {
             let from = if hour == earliest.hour() { earliest } else { Time::MIN };
-            for minute in (from.minute()..60).filter(|it| fields.minute_match(*it as u32).unwrap_or(false)) {
+            for minute in
+                (from.minute()..60).filter(|minute| fields.minute_match(*minute as u32).unwrap_or(false))
+            {
                 let from = if minute == from.minute() { from.second() } else { 0 };
-                if let Some(second) = (from..60).find(|it| fields.second_match(*it as u32).unwrap_or(false)) {
+                if let Some(second) =
+                    (from..60).find(|second| fields.second_match(*second as u32).unwrap_or(false))
+                {
                     return Time::new(hour, minute, second, 0).ok();
                 }
             }

@@ -41,9 +41,10 @@ pub(crate) fn warning(text: &str) -> Option<&'static str> {
             "the fields are taken as AWS's, from minute to year, with Sunday as 1; cron(...) states that",
         );
     }
+
     let [_, _, _, "?", _, weekdays, ..] = fields[..] else { return None };
-    let mut ranges = weekdays.split(',').filter_map(|it| it.split(['#', '/']).next());
-    let has_number = ranges.any(|it| it.contains(|it: char| it.is_ascii_digit()));
+    let mut ranges = weekdays.split(',').filter_map(|term| term.split(['#', '/']).next());
+    let has_number = ranges.any(|range| range.contains(|character: char| character.is_ascii_digit()));
     (has_number && !text.contains('(')).then_some(
         "weekday 1 is taken as Monday, as in cron and Spring. In Quartz it is Sunday; write names, such as MON-FRI",
     )
@@ -54,6 +55,7 @@ fn looks_like_aws(fields: &[&str]) -> bool {
     matches!(fields, [_, _, "?", _, _, _] | [_, _, _, _, "?", _])
 }
 
+/// Parses an upper-case pattern that `croner` does not accept by default.
 fn dialect(text: &str) -> Result<Pattern, String> {
     let argument_of = |name: &str| text.strip_prefix(name)?.strip_prefix('(')?.strip_suffix(')');
     if text.starts_with("TZ=") || text.starts_with("CRON_TZ=") {
@@ -65,6 +67,7 @@ fn dialect(text: &str) -> Result<Pattern, String> {
     if let Some(rate) = argument_of("RATE") {
         return interval(rate_ms(rate));
     }
+
     let enclosed = argument_of("CRON");
     let mut fields: Vec<_> = enclosed.unwrap_or(text).split_whitespace().collect();
     let is_aws = enclosed.is_some() || looks_like_aws(&fields);
@@ -90,7 +93,7 @@ fn rate_ms(rate: &str) -> Option<i64> {
 }
 
 fn interval(ms: Option<i64>) -> Result<Pattern, String> {
-    let ms = ms.filter(|it| (1000..=MAX_INTERVAL_MS).contains(it) && it % 1000 == 0).ok_or(
+    let ms = ms.filter(|ms| (1000..=MAX_INTERVAL_MS).contains(ms) && ms % 1000 == 0).ok_or(
         "an interval has whole seconds, from 1 second to 366 days, as in '@every 1h30m' or 'rate(5 minutes)'",
     )?;
     Ok(Pattern::Interval(ms / 1000))
@@ -105,19 +108,22 @@ fn calendar(mut fields: Vec<&str>, is_aws: bool) -> Result<Calendar, String> {
     if fields[WEEKDAY] == "L" {
         fields[WEEKDAY] = "SAT";
     }
+
     let mut before_last = None;
     if let Some(days) = fields[DAY].strip_prefix("L-") {
-        let days = days.parse::<i8>().ok().filter(|it| (0..=30).contains(it) && fields[WEEKDAY] == "*");
+        let days = days.parse::<i8>().ok().filter(|days| (0..=30).contains(days) && fields[WEEKDAY] == "*");
         before_last = Some(days.ok_or("the day L-N takes an N up to 30, and no other day or weekday")?);
         fields[DAY] = "*";
     }
+
     // With AWS's numbering, `croner` wraps the weekdays itself.
     let cycles = if is_aws { &CYCLES[..WEEKDAY] } else { &CYCLES[..] };
     let expanded = fields.iter().enumerate().map(|(at, field)| {
         let expand =
-            |term: &str| cycles.get(at).and_then(|it| it.expand(term)).unwrap_or_else(|| term.into());
+            |term: &str| cycles.get(at).and_then(|cycle| cycle.expand(term)).unwrap_or_else(|| term.into());
         field.split(',').map(expand).collect::<Vec<_>>().join(",")
     });
+
     let parser = CronParser::builder().sloppy_ranges(true).alternative_weekdays(is_aws).build();
     let expanded = expanded.collect::<Vec<_>>().join(" ");
     let cron = parser.parse(&expanded).map_err(|error| match error {
@@ -153,8 +159,9 @@ impl Cycle {
         if let Some(rest) = term.strip_prefix('+') {
             return Some(format!("+{}", self.expand(rest)?));
         }
+
         let (range, step) = term.split_once('/').unwrap_or((term, "1"));
-        let step = step.parse::<usize>().ok().filter(|it| *it > 0)?;
+        let step = step.parse::<usize>().ok().filter(|step| *step > 0)?;
         let (start, end) = match range.split_once('-') {
             Some((start, end)) => {
                 self.index(start).zip(self.index(end)).filter(|(start, end)| start > end)?
@@ -163,6 +170,7 @@ impl Cycle {
             None if self.is_week() && range != term => (self.index(range)?, self.length - 1),
             None => return None,
         };
+
         let steps = (0..=(end + self.length - start) % self.length).step_by(step);
         let values: Vec<_> =
             steps.map(|distance| (self.first + (start + distance) % self.length).to_string()).collect();
@@ -170,7 +178,7 @@ impl Cycle {
     }
 
     fn index(&self, value: &str) -> Option<usize> {
-        let named = self.names.iter().position(|it| *it == value);
+        let named = self.names.iter().position(|name| *name == value);
         let index = named.or_else(|| value.parse::<usize>().ok()?.checked_sub(self.first))?;
         (index < self.length + usize::from(self.is_week())).then_some(index)
     }

@@ -51,7 +51,9 @@ impl Ticks {
     fn first(&self, from: i64, to: i64) -> Option<i64> {
         match &self.pattern {
             Pattern::Calendar(calendar) => calendar.first(&self.zone, from, to),
-            Pattern::Interval(seconds) => Some(from + (-from).rem_euclid(*seconds)).filter(|it| *it <= to),
+            Pattern::Interval(seconds) => {
+                Some(from + (-from).rem_euclid(*seconds)).filter(|tick| *tick <= to)
+            }
         }
     }
 }

@@ -47,6 +47,7 @@ impl Receipt {
         if text.len() > MAX_RECEIPT_BYTES {
             return None;
         }
+
         let [member, topic, index, offset] = text.splitn(4, '.').collect::<Vec<_>>()[..] else { return None };
         let partition = PartitionId::new(topic.parse().ok()?, index.parse().ok()?);
         let receipt = Self {
@@ -88,13 +89,19 @@ pub async fn acknowledge(
     if let Err(error) = validate(caller, group, &receipts, &settlement) {
         return Err(AckFailure { failed: (0..receipts.len()).collect(), cancelled: Vec::new(), error });
     }
-    settlement.reason = settlement.reason.map(|it| it[..it.floor_char_boundary(REASON_BYTES)].to_owned());
+    settlement.reason =
+        settlement.reason.map(|reason| reason[..reason.floor_char_boundary(REASON_BYTES)].to_owned());
+
+    // One call for each member and partition. It maps each offset to its position in the request, and its report.
     let mut batches: BTreeMap<_, BTreeMap<i64, (usize, Report)>> = BTreeMap::new();
     for (position, Receipt { member, partition, offset, report }) in receipts.into_iter().enumerate() {
         batches.entry((member, partition)).or_default().insert(offset, (position, report));
     }
-    let (mut failed, mut cancelled, mut first_error) = (Vec::new(), Vec::new(), None);
     let batches: Vec<_> = batches.into_iter().collect();
+
+    let mut failed = Vec::new();
+    let mut cancelled = Vec::new();
+    let mut first_error = None;
     for chunk in batches.chunks(MAX_CONCURRENT_CALLS) {
         let calls = chunk.iter().map(|((member, partition), positions)| {
             acknowledge_partition(
@@ -105,21 +112,28 @@ pub async fn acknowledge(
                 &settlement,
             )
         });
-        for ((_, positions), result) in chunk.iter().zip(join_all(calls.collect::<Vec<_>>()).await) {
-            let rejected = result.unwrap_or_else(|error| {
-                failed.extend(positions.values().map(|(position, _)| *position));
-                first_error.get_or_insert(error);
-                Vec::new()
-            });
-            for (position, rejection) in
-                rejected.into_iter().filter_map(|(at, it)| Some((positions.get(&at)?.0, it)))
-            {
+        let results = join_all(calls.collect::<Vec<_>>()).await;
+
+        for ((_, positions), result) in chunk.iter().zip(results) {
+            let rejected = match result {
+                Ok(rejected) => rejected,
+                Err(error) => {
+                    failed.extend(positions.values().map(|(position, _)| *position));
+                    first_error.get_or_insert(error);
+                    continue;
+                }
+            };
+            for (offset, rejection) in rejected {
+                let Some(&(position, _)) = positions.get(&offset) else { continue };
                 failed.push(position);
-                cancelled.extend((rejection == Rejection::Cancelled).then_some(position));
+                if rejection == Rejection::Cancelled {
+                    cancelled.push(position);
+                }
                 first_error.get_or_insert_with(|| rejection.into());
             }
         }
     }
+
     if let Some(error) = first_error {
         return Err(AckFailure { failed, cancelled, error });
     }
@@ -135,14 +149,17 @@ fn validate(
     settlement: &Settlement,
 ) -> Result<(), ServiceError> {
     let mut bytes = 0;
-    for Receipt { partition, report, .. } in receipts.iter().filter(|it| it.report != Report::default()) {
+    for Receipt { partition, report, .. } in
+        receipts.iter().filter(|receipt| receipt.report != Report::default())
+    {
         authorize(caller, group, partition.topic_id)?;
         if !runs_jobs(caller, group, *partition) {
             return Err(ServiceError::invalid(format!(
                 "'{group:.200}' is not a job queue, so it takes no result or progress"
             )));
         }
-        let result = report.result.as_ref().map_or(0, |it| it.len());
+
+        let result = report.result.as_ref().map_or(0, |result| result.len());
         let progress = report.progress.as_ref().map_or(0, String::len);
         for (what, size, max) in
             [("result", result, MAX_RESULT_BYTES), ("progress", progress, MAX_PROGRESS_BYTES)]
@@ -154,10 +171,12 @@ fn validate(
         }
         bytes += result + progress;
     }
+
     if bytes > 0 {
         // `receive` applies the throttle time, because a lock would expire during a wait here.
         byte_rate::charge(caller, Quota::Produce, bytes);
     }
+
     let lock_ms = if settlement.ack_type == Some(AckType::Renew) { settlement.delay_ms } else { None };
     if lock_ms.is_some() {
         authorize(caller, group, receipts[0].partition.topic_id)?;
@@ -170,7 +189,7 @@ fn runs_jobs(caller: &Caller, group: &str, partition: PartitionId) -> bool {
         .broker
         .partitions()
         .topic_by_id(partition.topic_id)
-        .is_some_and(|it| it.config.has_jobs && **it.name() == *group)
+        .is_some_and(|topic| topic.config.has_jobs && **topic.name() == *group)
 }
 
 /// Like `settle_at_leader`. If records that no consumer has seen cannot be returned now, that goes on in the background.
@@ -183,6 +202,7 @@ pub(super) async fn acknowledge_partition(
 ) -> Result<Vec<(i64, Rejection)>, ServiceError> {
     let is_unseen = settlement.ack_type.is_none() && !runs_jobs(caller, &consumer.group, partition);
     let unseen = is_unseen.then(|| (consumer.clone(), reports.iter().map(|(offset, _)| *offset).collect()));
+
     let settled = settle_at_leader(caller, consumer, partition, reports, settlement).await;
     if let Some((consumer, offsets)) = unseen
         && settled.as_ref().is_err_and(|failure| failure.error.is_retriable())
@@ -205,12 +225,15 @@ pub(super) async fn settle_at_leader(
         caller.broker.partitions().topic_by_id(partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
     let index = topic.check_partition(partition.index)?;
     let leader = RouteTarget::Leader(&topic.info, index);
+
     if runs_jobs(caller, &consumer.group, partition) {
         let settle =
             SettleWithReports { member: consumer.member, partition, reports, settlement: settlement.clone() };
         return settle.send_with_retries(&caller.broker, leader).await;
     }
+
     let offsets: Vec<_> = reports.into_iter().map(|(offset, _)| offset).collect();
     let settle = Settle { consumer, partition, offsets, settlement: settlement.clone() };
-    Ok(settle.send(&caller.broker, leader).await?.into_iter().map(|it| (it, Rejection::LockLost)).collect())
+    let lost = settle.send(&caller.broker, leader).await?;
+    Ok(lost.into_iter().map(|offset| (offset, Rejection::LockLost)).collect())
 }

@@ -1,4 +1,4 @@
-//! What it takes to create the queues again.
+//! Lists the queues and the settings of groups, with all that is needed to create them again.
 
 use std::collections::BTreeMap;
 
@@ -37,12 +37,14 @@ pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<Strin
     caller.confirm_metadata().await?;
     let access = AccessCheck::new(broker, context);
     access.require(DescribeConfigs, CLUSTER)?;
+
     let image = broker.node().metadata();
     let mut groups = BTreeMap::new();
     for name in image.group_configs.keys() {
         access.require(DescribeConfigs, (ResourceType::Group, name))?;
         groups.insert(name.clone(), QueuePolicy::of(broker, &image, name).own());
     }
+
     let mut queues = Vec::new();
     for topic in image.topics.values() {
         let policy = QueuePolicy::of(broker, &image, &topic.name);
@@ -56,14 +58,17 @@ pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<Strin
         };
         let Some(kind) = kind else { continue };
         access.require(DescribeConfigs, (ResourceType::Topic, &topic.name))?;
+
         let mut initial = vec![NOT_COMPACTED, ("jobs.enable", "true")];
         if kind != Kind::Jobs {
             initial.extend(queue_topic::settings(&topic.name));
         }
         let mut settings = topic.configs.clone();
         settings.retain(|name, value| {
-            !name.starts_with("internal.") && !initial.iter().any(|it| it.0 == name && it.1 == value)
+            !name.starts_with("internal.")
+                && !initial.iter().any(|setting| setting.0 == name && setting.1 == value)
         });
+
         queues.push(DeclaredQueue {
             topic: topic.name.to_string(),
             kind: kind.name(),

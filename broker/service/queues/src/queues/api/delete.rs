@@ -33,14 +33,24 @@ use crate::queues::{dead_letters::redrive_group, owner::owners, progress::Delete
 /// The topic that the queue has created, and its dead-letter topic `NAME.dead`, unless another queue uses that.
 pub(super) fn owned_topics(broker: &Broker, image: &MetadataImage, name: &str) -> Vec<String> {
     let policy = QueuePolicy::of(broker, image, name);
-    let own = image.topics.get(name).filter(|it| queue_topic::is_owned(&policy, it)).map(|_| name.to_owned());
+    let mut owned = Vec::new();
+    if image.topics.get(name).is_some_and(|topic| queue_topic::is_owned(&policy, topic)) {
+        owned.push(name.to_owned());
+    }
+
     let dead = format!("{name}.dead");
     let owns_dead = policy.is_queue()
         && policy.dead_letter_topic() == Some(&dead)
         && takes_dead_letters(image, &dead)
         && !QueuePolicy::of(broker, image, &dead).is_queue()
-        && image.group_configs.iter().all(|(group, it)| group == name || it.get(DEAD_LETTERS) != Some(&dead));
-    own.into_iter().chain(owns_dead.then_some(dead)).collect()
+        && image
+            .group_configs
+            .iter()
+            .all(|(group, settings)| group == name || settings.get(DEAD_LETTERS) != Some(&dead));
+    if owns_dead {
+        owned.push(dead);
+    }
+    owned
 }
 
 /// Returns the topics that were deleted. A topic that existed before the queue stays. Requires DELETE on the queue's own
@@ -53,12 +63,16 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     if !access.may_describe_topic(name) {
         access.require(Describe, (Group, name))?;
     }
+
     caller.confirm_metadata().await?;
     let image = broker.node().metadata();
     let is_queue = QueuePolicy::of(broker, &image, name).is_queue();
     let owned = owned_topics(broker, &image, name);
-    let owns_topic = owned.iter().any(|it| it == name);
-    owned.iter().try_for_each(|topic| access.require_or_cluster(Delete, (Topic, topic), Delete))?;
+    let owns_topic = owned.iter().any(|topic| topic == name);
+
+    for topic in &owned {
+        access.require_or_cluster(Delete, (Topic, topic), Delete)?;
+    }
     queue_policy::require_not_denied(&access, Delete, (Group, name))?;
     if !owns_topic {
         access.require(Delete, (Group, name))?;
@@ -66,9 +80,10 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
             queue_policy::authorize(&access, name, Group)?;
         }
     }
+
     // A topic that stays would stop keeping the queue's unfinished records.
-    let keeper = image.topics.get(name).filter(|it| it.has_queue());
-    for topic in owned.iter().filter_map(|it| image.topics.get(&**it)).chain(keeper) {
+    let keeper = image.topics.get(name).filter(|topic| topic.has_queue());
+    for topic in owned.iter().filter_map(|topic| image.topics.get(&**topic)).chain(keeper) {
         topic.require_unprotected()?;
     }
     check_group(&own, name, is_queue).await?;
@@ -82,11 +97,15 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     for undeclared in declarations {
         undeclared.await?;
     }
+
     super::safeguards::release_topics(broker, name).await?;
     if !is_queue && access.is_allowed(AlterConfigs, (Group, name)) {
         storage::reset_settings(broker, name, storage::POLICY).await?;
     }
-    if let Some(topic) = topic.as_ref().filter(|it| !owns_topic && it.has_queue()) {
+    if let Some(topic) = topic.as_ref()
+        && !owns_topic
+        && topic.has_queue()
+    {
         // Until then, the topic counts as a queue's, and rejects the change.
         storage::reset_settings(broker, name, &[DEAD_LETTERS]).await?;
         let others: Vec<_> =
@@ -94,11 +113,13 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
         let others = (!others.is_empty()).then(|| others.join(",").into());
         configs::alter(&own, TOPIC, name, vec![(AWAITED_GROUPS.into(), others)]).await?;
     }
+
     // The progress in a dead-letter topic that stays is kept, or its records would be redriven again.
     if owned.len() > usize::from(owns_topic) && routed::lag(&own, &redrive_group(name)).await?.is_empty() {
         // Most queues have no such group.
         let _ = routed::delete(&own, &redrive_group(name)).await;
     }
+
     match topic {
         Some(topic) => {
             DeleteGroup { group: name.to_owned(), topic_id: topic.id() }
@@ -112,7 +133,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     Ok(owned)
 }
 
-/// Kafka's share consumers would create the group and its topic again.
+/// Checks that the queue exists and has no Kafka consumers, which would create the group and its topic again.
 async fn check_group(caller: &Caller, name: &str, is_queue: bool) -> Result<(), ServiceError> {
     let missing =
         || ServiceError::new(ErrorCode::GroupIdNotFound, format!("there is no queue '{name:.200}'"));
@@ -123,7 +144,13 @@ async fn check_group(caller: &Caller, name: &str, is_queue: bool) -> Result<(), 
             ErrorCode::NonEmptyGroup,
             format!("queue '{name}' has Kafka consumers: stop them first"),
         )),
-        Err(error) if error.error == ErrorCode::GroupIdNotFound => is_queue.then_some(()).ok_or_else(missing),
+        Err(error) if error.error == ErrorCode::GroupIdNotFound => {
+            if is_queue {
+                Ok(())
+            } else {
+                Err(missing())
+            }
+        }
         Err(error) => Err(error),
     }
 }

@@ -41,9 +41,9 @@ pub async fn consumers(Caller { broker, context }: &Caller, name: &str) -> Resul
     access.require(Describe, (ResourceType::Group, name))?;
     let mut consumers = clients::consumers_of(broker, name).await;
     if !access.is_allowed(Describe, CLUSTER) {
-        for it in &mut consumers {
-            it.consumes.retain(|source| source.name == name);
-            (it.user, it.bytes_in_rate, it.bytes_out_rate) = Default::default();
+        for consumer in &mut consumers {
+            consumer.consumes.retain(|source| source.name == name);
+            (consumer.user, consumer.bytes_in_rate, consumer.bytes_out_rate) = Default::default();
         }
     }
     Ok(consumers)
@@ -55,6 +55,7 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
     let Caller { broker, context } = caller;
     let access = AccessCheck::new(broker, context);
     access.require(Describe, (ResourceType::Group, name))?;
+
     let dropped = drops::of(broker, name).await;
     // Without a controller, what this node knows is better than nothing.
     let image = broker.node().confirmed_metadata().await.unwrap_or_else(|_| broker.node().metadata());
@@ -63,7 +64,10 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
         QueueDescription { name: name.to_owned(), kind: policy.kind().name(), dropped, ..Default::default() };
     queue.owned_topics = owned_topics(broker, &image, name);
     queue.dead_letters.topic = policy.dead_letter_topic().map(str::to_owned);
-    if let Some(topic) = queue.dead_letters.topic.as_deref().filter(|it| !image.topics.contains_key(*it)) {
+
+    if let Some(topic) = queue.dead_letters.topic.as_deref()
+        && !image.topics.contains_key(topic)
+    {
         queue.warnings.push(format!(
             "The dead-letter topic '{topic}' does not exist, so failed records stay in the queue."
         ));
@@ -76,10 +80,12 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
     for owner in owners(broker) {
         owner.describe(caller, &mut queue);
     }
+
     queue.routes =
         routes::find(broker, RouteFilter { queue: Some(name.to_owned()), ..Default::default() }).await;
     queue.warnings.extend(route_warnings(&access, &queue.routes));
-    queue.routes.retain(|it| is_visible(&access, it));
+    queue.routes.retain(|route| is_visible(&access, route));
+
     let may_see = |kind| access.is_allowed(DescribeConfigs, (kind, name));
     if may_see(ResourceType::Group) || policy.is_queue() && may_see(ResourceType::Topic) {
         let topic_delay = image.topics.get(name).and_then(|topic| topic.configs.get("delivery.delay.ms"));
@@ -96,7 +102,7 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
 fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<QueueSetting> {
     let settings = policy
         .settings()
-        .map(|it| it.name)
+        .map(|setting| setting.name)
         .filter(|name| !name.starts_with("consumer.") && !name.starts_with("offsets.") && *name != PAUSED)
         .map(|name| {
             let (value, origin) = policy.get(name);
@@ -106,6 +112,7 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
             {
                 return QueueSetting { name, value: delay.clone(), source: "topic", declared: None };
             }
+
             let (source, declared) = match origin {
                 Origin::Queue => ("queue", policy.declared(name).map(|(value, _)| value.to_owned())),
                 Origin::Declaration(protocol) => (protocol.name(), None),
@@ -119,7 +126,7 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
 /// One for each kind of route, because a queue can have thousands of bindings.
 fn route_warnings(access: &AccessCheck<'_>, routes: &[Route]) -> impl Iterator<Item = String> {
     routes.chunk_by(|one, next| one.kind == next.kind).filter_map(move |same| {
-        let route = same.iter().find(|it| it.suspension.is_some())?;
+        let route = same.iter().find(|route| route.suspension.is_some())?;
         let reason = if is_visible(access, route) { route.suspension.as_deref() } else { None };
         let reason = reason.unwrap_or("its user lacks a permission");
         Some(format!("{}: {reason}. 'alluvium queue take-over' resumes it.", route.kind.consequence()))
@@ -130,7 +137,7 @@ fn topic_warnings(broker: &Broker, topic: &Topic) -> impl Iterator<Item = String
     let config = &topic.config;
     let has_retention =
         config.cleanup_policy.delete && (config.retention_ms.is_some() || config.retention_bytes.is_some());
-    let all = [
+    let warnings = [
         (config.cleanup_policy.compact, "The topic is compacted, which deletes unfinished records too."),
         (
             has_retention && !Awaited::by(broker, topic).has_group(topic.name()),
@@ -141,5 +148,5 @@ fn topic_warnings(broker: &Broker, topic: &Topic) -> impl Iterator<Item = String
             "The topic has too few replicas to stay available when a broker fails.",
         ),
     ];
-    all.into_iter().filter(|it| it.0).map(|it| it.1.to_owned())
+    warnings.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned())
 }

@@ -73,6 +73,17 @@ pub enum Disposition {
     Unsent,
 }
 
+impl Disposition {
+    fn ack_type(self) -> Option<AckType> {
+        match self {
+            Self::Accept => Some(AckType::Accept),
+            Self::Release => Some(AckType::Release),
+            Self::Reject => Some(AckType::Reject),
+            Self::Unsent => None,
+        }
+    }
+}
+
 #[derive(Clone, Copy)]
 pub struct HoldTerms {
     /// The duration of a renewed lock, which must be one that `receive` accepts. With `None`, the lock keeps its duration.
@@ -105,8 +116,15 @@ struct Shared {
     terms: HoldTerms,
     state: Mutex<State>,
     arrived: Notify,
-    /// The number of dispositions that have been handled, and the first failure to store one.
-    handled: watch::Sender<(u64, Option<ServiceError>)>,
+    handled: watch::Sender<Handled>,
+}
+
+/// How far the task of `LockHolder::start` has come.
+#[derive(Default)]
+struct Handled {
+    /// The number of dispositions that have been stored or have failed.
+    count: u64,
+    first_failure: Option<ServiceError>,
 }
 
 #[derive(Default)]
@@ -128,6 +146,7 @@ struct Held {
 }
 
 impl Held {
+    /// Returns whether the lock is new.
     fn add(&mut self, Lock { owner, offset }: Lock) -> bool {
         let count = self.counts.entry(owner).or_default().entry(offset).or_default();
         *count = count.saturating_add(1);
@@ -183,7 +202,7 @@ impl LockHolder {
     }
 
     pub fn holds(&self, Lock { owner, offset }: &Lock) -> bool {
-        lock(&self.0.state).held.counts.get(owner).is_some_and(|it| it.contains_key(offset))
+        lock(&self.0.state).held.counts.get(owner).is_some_and(|counts| counts.contains_key(offset))
     }
 
     pub fn count(&self) -> usize {
@@ -225,27 +244,23 @@ impl LockHolder {
     /// Waits until the records that were released or unsent so far are back in their queue.
     pub async fn returned(&self) {
         let last_return = lock(&self.0.state).last_return;
-        let _ = self.0.handled.subscribe().wait_for(|(count, _)| *count >= last_return).await;
+        let _ = self.0.handled.subscribe().wait_for(|handled| handled.count >= last_return).await;
     }
 
     /// The offsets that are held under a member ID, in order.
     pub fn offsets(&self, partition: PartitionId, member: &str) -> Vec<i64> {
         let state = lock(&self.0.state);
-        state
-            .held
-            .counts
-            .get(&Owner { partition, member: member.into() })
-            .into_iter()
-            .flat_map(|it| it.keys().copied())
-            .collect()
+        let owner = Owner { partition, member: member.into() };
+        let Some(counts) = state.held.counts.get(&owner) else { return Vec::new() };
+        counts.keys().copied().collect()
     }
 
     /// Waits until the dispositions so far are stored.
     pub async fn flush(&self) -> Result<(), ServiceError> {
         let dispositions = lock(&self.0.state).dispositions;
         let mut handled = self.0.handled.subscribe();
-        let handled = handled.wait_for(|(count, _)| *count >= dispositions).await;
-        handled.ok().and_then(|it| it.1.clone()).map_or(Ok(()), Err)
+        let handled = handled.wait_for(|handled| handled.count >= dispositions).await;
+        handled.ok().and_then(|handled| handled.first_failure.clone()).map_or(Ok(()), Err)
     }
 }
 
@@ -300,12 +315,15 @@ impl Shared {
                 is_cancelled,
             };
             match rejected {
-                Ok(lost) => failed.extend(
-                    lost.into_iter()
-                        .map(|(offset, it)| failure(offset, it.into(), it == Rejection::Cancelled)),
-                ),
+                Ok(lost) => {
+                    for (offset, rejection) in lost {
+                        failed.push(failure(offset, rejection.into(), rejection == Rejection::Cancelled));
+                    }
+                }
                 Err(error) => {
-                    failed.extend(offsets.into_iter().map(|offset| failure(offset, error.clone(), false)))
+                    for offset in offsets {
+                        failed.push(failure(offset, error.clone(), false));
+                    }
                 }
             }
         }
@@ -319,20 +337,16 @@ impl Shared {
                 let mut state = lock(&self.state);
                 (std::mem::take(&mut state.unsent), state.dispositions, state.is_closed)
             };
+
             let mut batches: Vec<_> = unsent
                 .into_iter()
                 .map(|((owner, disposition), mut offsets)| {
                     offsets.sort_unstable();
-                    let ack_type = match disposition {
-                        Disposition::Accept => Some(AckType::Accept),
-                        Disposition::Release => Some(AckType::Release),
-                        Disposition::Reject => Some(AckType::Reject),
-                        Disposition::Unsent => None,
-                    };
-                    Batch::new(owner, offsets, ack_type)
+                    Batch::new(owner, offsets, disposition.ack_type())
                 })
                 .collect();
             self.send_all(&mut batches, None).await;
+
             let mut failure = None;
             for Batch { owner, offsets, rejected, .. } in batches {
                 if let Err(error) = rejected
@@ -345,7 +359,11 @@ impl Shared {
                     held.remove(&owner, offset, 1);
                 }
             }
-            self.handled.send_modify(|handled| *handled = (count, handled.1.take().or(failure)));
+
+            self.handled.send_modify(|handled| {
+                handled.count = count;
+                handled.first_failure = handled.first_failure.take().or(failure);
+            });
             if is_closed {
                 return;
             }
@@ -368,7 +386,8 @@ impl Shared {
             }
             let calls: Vec<_> = partitions.into_values().map(run_limited).collect();
             join_all(calls).await;
-            if self.terms.is_consumer && batches.iter().any(|it| it.rejected.is_ok()) {
+
+            if self.terms.is_consumer && batches.iter().any(|batch| batch.rejected.is_ok()) {
                 report_consumer(&self.caller, &self.group).await;
             }
         })
@@ -384,11 +403,12 @@ impl Shared {
         let may_retry = !is_renewal || self.terms.retries_renewal;
         let delay_ms = if is_renewal { self.terms.renewal_ms } else { None };
         let settlement = Settlement { ack_type: *ack_type, delay_ms, reason: None };
+
         loop {
             let consumer = ShareConsumer { group: self.group.clone(), member: owner.member.to_string() };
             let reports = offsets.iter().map(|offset| (*offset, Report::default())).collect();
             let call = settle_at_leader(&self.caller, consumer, owner.partition, reports, &settlement);
-            match within(self.terms.call_timeout.map(|it| Instant::now() + it), call).await {
+            match within(self.terms.call_timeout.map(|timeout| Instant::now() + timeout), call).await {
                 Err(error) if may_retry && self.has_topic(owner) => retries.back_off(error).await?,
                 result => return result,
             }

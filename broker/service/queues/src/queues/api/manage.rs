@@ -68,49 +68,41 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         storage::forget_predecessor(broker, name).await?;
         reserved::create_before_queue(broker, name).await?;
     }
+
     let existing = broker.partitions().topic(name);
     let image = broker.node().metadata();
     let mut policy = QueuePolicy::of(broker, &image, name);
-    let has_own = spec.settings.contains_key(DEAD_LETTERS)
+    let has_own_dead_letters = spec.settings.contains_key(DEAD_LETTERS)
         || policy.origin(DEAD_LETTERS) != Origin::Default
         || policy.dead_letter_exchange().is_some();
     let current_dead_letters = policy.text(DEAD_LETTERS).to_owned();
-    let attempts = policy.text(DELIVERY_LIMIT).to_owned();
+    let delivery_limit = policy.text(DELIVERY_LIMIT).to_owned();
     let is_declared = !policy.declarations.is_empty();
-    let dead_letters = (spec.has_dead_letters && !has_own).then(|| format!("{name}.dead"));
+    let dead_letters = (spec.has_dead_letters && !has_own_dead_letters).then(|| format!("{name}.dead"));
     if let Some(reason) = [name].into_iter().chain(dead_letters.as_deref()).find_map(topics::name_error) {
         return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
     }
-    let conflict = |reason: String| Err(ServiceError::new(ErrorCode::TopicAlreadyExists, reason));
-    match &existing {
-        Some(topic) if topic.is_internal() => return Err(ErrorCode::InvalidTopicException.into()),
-        Some(topic) if spec.has_jobs && !topic.config.has_jobs => {
-            return conflict(format!("topic '{name}' exists, and only a new topic can hold jobs"));
-        }
-        Some(topic) if spec.partitions.is_some_and(|count| count as usize != topic.partition_count()) => {
-            return conflict(format!("topic '{name}' exists with {} partitions", topic.partition_count()));
-        }
-        Some(topic) if topic.has_queue() => {}
-        Some(_) => access.require(Operation::AlterConfigs, (ResourceType::Topic, name))?,
-        None => access.creates(name)?,
-    }
-    let missing = dead_letters.as_deref().filter(|it| !settings::takes_dead_letters(&image, it));
+
+    check_topic(&access, name, &spec, existing.as_deref())?;
+    let missing = dead_letters.as_deref().filter(|topic| !settings::takes_dead_letters(&image, topic));
     if let Some(missing) = missing {
         access.creates(missing)?;
         if image.topics.contains_key(missing) {
-            return conflict(format!("topic '{missing}' exists, but is not a dead-letter topic"));
+            return Err(conflict(format!("topic '{missing}' exists, but is not a dead-letter topic")));
         }
     }
-    let next = policy.own().into_iter().chain(spec.settings.clone()).collect();
+
+    let next_settings = policy.own().into_iter().chain(spec.settings.clone()).collect();
     policy.group.kind = QueueKind::Named;
-    policy.checked(broker, &image, next)?;
+    policy.checked(broker, &image, next_settings)?;
+
     spec.settings.extend(dead_letters.clone().map(|topic| (DEAD_LETTERS.to_owned(), topic)));
-    if !spec.has_dead_letters && !has_own && !is_declared {
+    if !spec.has_dead_letters && !has_own_dead_letters && !is_declared {
         // Store the choice, so that a later call does not add a dead-letter topic.
         spec.settings.insert(DEAD_LETTERS.to_owned(), String::new());
         if !spec.has_jobs {
             // A protocol that declares the queue would otherwise bring its own default.
-            spec.settings.entry(DELIVERY_LIMIT.to_owned()).or_insert(attempts);
+            spec.settings.entry(DELIVERY_LIMIT.to_owned()).or_insert(delivery_limit);
         }
     }
     if !spec.settings.is_empty() {
@@ -142,22 +134,51 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
             spec.settings.iter().map(|(name, value)| (Str::from(&**name), Some(Str::from(&**value))));
         configs::alter(caller, GROUP, name, values.collect()).await?;
     }
+
     let topic = topics::find(caller, name, false).await?;
     if spec.has_jobs && !topic.config.has_jobs || !topic.has_queue() {
-        return conflict(format!("topic '{name}' was created with other settings in the meantime"));
+        return Err(conflict(format!("topic '{name}' was created with other settings in the meantime")));
     }
     named::reserve_group(broker, &topic).await?;
+
+    let dead_letters = spec.settings.get(DEAD_LETTERS).unwrap_or(&current_dead_letters);
     Ok(CreatedQueue {
         is_new,
         has_jobs: topic.config.has_jobs,
         partitions: topic.partition_count(),
-        dead_letters: spec
-            .settings
-            .get(DEAD_LETTERS)
-            .or(Some(&current_dead_letters))
-            .filter(|it| !it.is_empty())
-            .cloned(),
+        dead_letters: (!dead_letters.is_empty()).then(|| dead_letters.clone()),
     })
+}
+
+/// Checks that the existing topic suits the queue and that the caller may make it the queue's, or may create a new one.
+fn check_topic(
+    access: &AccessCheck<'_>,
+    name: &str,
+    spec: &QueueSpec,
+    existing: Option<&Topic>,
+) -> Result<(), ServiceError> {
+    let Some(topic) = existing else {
+        access.creates(name)?;
+        return Ok(());
+    };
+
+    if topic.is_internal() {
+        return Err(ErrorCode::InvalidTopicException.into());
+    }
+    if spec.has_jobs && !topic.config.has_jobs {
+        return Err(conflict(format!("topic '{name}' exists, and only a new topic can hold jobs")));
+    }
+    if spec.partitions.is_some_and(|count| count as usize != topic.partition_count()) {
+        return Err(conflict(format!("topic '{name}' exists with {} partitions", topic.partition_count())));
+    }
+    if !topic.has_queue() {
+        access.require(Operation::AlterConfigs, (ResourceType::Topic, name))?;
+    }
+    Ok(())
+}
+
+fn conflict(reason: String) -> ServiceError {
+    ServiceError::new(ErrorCode::TopicAlreadyExists, reason)
 }
 
 /// Validates a queue that a protocol is to declare before `create`. Returns whether its topic is missing.
@@ -178,7 +199,7 @@ pub fn check_declared_spec(
     is_new: bool,
 ) -> Result<(), ServiceError> {
     let image = broker.node().metadata();
-    if spec.has_jobs || is_new && spec.partitions.is_some_and(|it| it != 1) {
+    if spec.has_jobs || is_new && spec.partitions.is_some_and(|count| count != 1) {
         return Err(ServiceError::invalid("a new AMQP or SQS queue has one partition, and holds no jobs"));
     }
     settings::checked(&broker.config(), &image, QueueKind::Named, &Configs::new(), spec.settings.clone())
@@ -207,7 +228,8 @@ pub type PurgeRanges = BTreeMap<i32, Range<i64>>;
 
 /// Returns the offsets that a purge covers if it begins now.
 pub async fn purge_ranges(caller: &Caller, group: &str, topic: &str) -> Result<PurgeRanges, ServiceError> {
-    let (topic, retries) = (authorize_purge(caller, group, topic).await?, RetryBackoff::new());
+    let topic = authorize_purge(caller, group, topic).await?;
+    let retries = RetryBackoff::new();
     loop {
         let indexes: Vec<_> = (0..topic.partition_count() as i32).collect();
         let ends = leader_offsets(&Caller::of(&caller.broker), &topic.info, indexes, END, false).await;
@@ -229,7 +251,9 @@ pub async fn purge(
 ) -> Result<u64, ServiceError> {
     let topic = authorize_purge(caller, group, topic).await?;
     confirm_unprotected(caller, topic.id()).await?;
-    ranges.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
+    for index in ranges.keys() {
+        topic.check_partition(*index)?;
+    }
 
     let mut total = 0;
     let mut result = Ok(());
@@ -247,9 +271,12 @@ pub async fn purge(
                     break;
                 }
             };
+
         total += purged;
-        ranges.extend((!rest.is_empty()).then_some((index, rest)));
-        if deadline.is_some_and(|it| it <= Instant::now()) {
+        if !rest.is_empty() {
+            ranges.insert(index, rest);
+        }
+        if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             break;
         }
     }

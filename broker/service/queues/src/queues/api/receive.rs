@@ -120,15 +120,21 @@ pub async fn receive(
     options: ReceiveOptions,
     may_continue: impl Fn() -> bool,
 ) -> Result<Received, ServiceError> {
-    let (limit, deadline) = (options.max_records, Instant::now() + options.max_wait);
-    let (mut consumer, mut retries) = (ShareConsumer { group, member: String::new() }, RetryBackoff::new());
-    let (mut records, mut bytes_left) = (Undelivered::new(caller, &consumer.group), options.max_bytes);
-    let (budget, mut memory) = (caller.budget(), Vec::new());
+    let limit = options.max_records;
+    let deadline = Instant::now() + options.max_wait;
+    let mut consumer = ShareConsumer { group, member: String::new() };
+    let mut retries = RetryBackoff::new();
+    let mut records = Undelivered::new(caller, &consumer.group);
+    let mut bytes_left = options.max_bytes;
+    let budget = caller.budget();
+    let mut memory = Vec::new();
+
     byte_rate::throttle(caller, Quota::Fetch).await;
-    if caller.broker.partitions().topic(topic).is_some_and(|it| it.config.has_jobs) {
+    if caller.broker.partitions().topic(topic).is_some_and(|topic| topic.config.has_jobs) {
         // For the results and progress of earlier jobs.
         byte_rate::throttle(caller, Quota::Produce).await;
     }
+
     // An attempt reserves a megabyte or more, so a long poll makes none while its leaders say that the queue is empty.
     let mut is_empty = false;
     'rounds: while may_continue() && !caller.broker.has_deleted(&caller.context) {
@@ -138,7 +144,9 @@ pub async fn receive(
         authorize(caller, &consumer.group, topic.info.id)?;
         caller.context.connection.polls(SourceKind::Queue, &consumer.group);
         check_lock(options.lock_ms)?;
-        let (mut waits, mut failed) = (Vec::new(), None);
+
+        let mut waits = Vec::new();
+        let mut failed = None;
         let leaders = by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await;
         // Start at a random leader, so that none is starved.
         for (node, indexes) in rotate_randomly(leaders.into_iter().collect()) {
@@ -152,10 +160,11 @@ pub async fn receive(
             }
 
             // Reserve memory for the batches before acquiring any record locks.
+            let max_message_bytes = topic.config.max_message_bytes as usize;
             let bytes = (options.max_bytes / 2)
                 .min(budget.for_records())
-                .min(limit.saturating_mul(topic.config.max_message_bytes as usize));
-            let reserved = match budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await {
+                .min(limit.saturating_mul(max_message_bytes));
+            let reserved = match budget.reserve(bytes.max(max_message_bytes)).await {
                 Ok(reserved) => reserved,
                 Err(_) if !records.is_empty() => break,
                 // A long poll waits for memory as it waits for records.
@@ -165,6 +174,7 @@ pub async fn receive(
                 }
                 Err(error) => return Err(error),
             };
+
             let fetch_limit = FetchLimit {
                 records: limit - records.len(),
                 bytes,
@@ -179,6 +189,7 @@ pub async fn receive(
                 bytes_left,
                 failed: None,
             };
+
             // A task, because only the response says which records to give back if the client leaves meanwhile.
             let attempt = tasks::spawn(attempt.run(
                 caller.clone(),
@@ -190,20 +201,25 @@ pub async fn receive(
             let mut attempt = attempt.await.map_err(|_| ErrorCode::UnknownServerError)??;
             records.append(&mut attempt.records);
             memory.append(&mut attempt.memory);
-            (bytes_left, failed) = (attempt.bytes_left, attempt.failed.or(failed));
+            bytes_left = attempt.bytes_left;
+            failed = attempt.failed.or(failed);
+
             // Also stop if all records so far are redeliveries: records that keep failing must not be delivered
             // together with others.
-            if records.len() == limit
-                || bytes_left == 0
-                || records.iter().map(|it: &Delivery| it.delivery_count).min() > Some(1)
-            {
+            if records.len() == limit || bytes_left == 0 || are_all_redeliveries(&records) {
                 break;
             }
         }
+
         report_consumer(caller, &consumer.group).await;
+        if !records.is_empty() {
+            break;
+        }
+        if bytes_left == 0 {
+            return Err(budget.reject());
+        }
+
         match failed {
-            _ if !records.is_empty() => break,
-            _ if bytes_left == 0 => return Err(budget.reject()),
             Some(error) => retries.back_off(error).await?,
             None if Instant::now() >= deadline => break,
             None => tokio::select! {
@@ -215,15 +231,16 @@ pub async fn receive(
             },
         }
     }
+
     let image = caller.broker.node().metadata();
     let settings = QueuePolicy::on_topic(&caller.broker, &image, &consumer.group, topic);
     let lock_ms = options.lock_ms.unwrap_or(lock_ms(settings.lock()));
-    Ok(Received {
-        records,
-        memory,
-        lock_ms,
-        are_jobs: settings.group.kind == QueueKind::Jobs && consumer.group == topic,
-    })
+    let are_jobs = settings.group.kind == QueueKind::Jobs && consumer.group == topic;
+    Ok(Received { records, memory, lock_ms, are_jobs })
+}
+
+fn are_all_redeliveries(records: &[Delivery]) -> bool {
+    !records.is_empty() && records.iter().all(|delivery| delivery.delivery_count > 1)
 }
 
 /// Waits for a few seconds, or until the partitions of this leader have records. Returns whether they are still empty.
@@ -260,8 +277,8 @@ impl Attempt {
     ) -> Result<Self, ServiceError> {
         let partitions = take.partitions.clone();
         match take.send_as(&caller.broker, RouteTarget::Node(node), &caller.context.principal).await {
-            Ok(all) => {
-                for (index, taken) in all {
+            Ok(acquired) => {
+                for (index, taken) in acquired {
                     self.bytes_left = self.bytes_left.min(caller.budget().for_records());
                     let memory = (&mut self.bytes_left, &mut self.memory);
                     self.records
@@ -290,24 +307,28 @@ pub async fn deliveries(
     // Charge the quota now, but throttle only the next request. If this response were delayed, the acquisition locks on
     // its records could expire.
     byte_rate::charge(caller, Quota::Fetch, taken.batches.len());
+
     let mut counts: BTreeMap<_, _> =
         taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
     let picked =
         pick(taken.batches, (&topic.info.name, index), bytes_left, |offset| counts.contains_key(&offset))
             .map_err(corrupt)?;
     memory.push(caller.budget().charge(picked.memory));
+
+    let partition = PartitionId::new(topic.info.id, index);
     let member = Arc::from(&*consumer.member);
     let deliveries = picked.records.into_iter().map(|record| Delivery {
         delivery_count: counts.remove(&record.offset).unwrap_or(1),
         receipt: Receipt {
             member: Arc::clone(&member),
-            partition: PartitionId::new(topic.info.id, index),
+            partition,
             offset: record.offset,
             report: Report::default(),
         },
         record,
     });
     let deliveries = deliveries.collect();
+
     for offset in &picked.too_large {
         counts.remove(offset);
     }
@@ -325,14 +346,7 @@ pub async fn deliveries(
             // If this fails, the records are redelivered when their locks expire.
             let settlement = Settlement { ack_type, delay_ms: None, reason };
             let reports = offsets.into_iter().map(|offset| (offset, Report::default())).collect();
-            let _ = acknowledge_partition(
-                caller,
-                consumer.clone(),
-                PartitionId::new(topic.info.id, index),
-                reports,
-                &settlement,
-            )
-            .await;
+            let _ = acknowledge_partition(caller, consumer.clone(), partition, reports, &settlement).await;
         }
     }
     Ok(deliveries)

@@ -61,11 +61,14 @@ pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Re
         .dead_letter_exchange()
         .is_some();
     authorize_join(caller, &if has_exchange { group.clone() } else { redrive_group(&group) })?;
-    let (broker, caller) = (Arc::clone(&caller.broker), caller.clone());
+
+    let broker = Arc::clone(&caller.broker);
+    let caller = caller.clone();
     if !lock(&broker.state::<Queues>().redrives).insert(group.clone()) {
         let reason = "a redrive of this queue is already in progress";
         return Err(ServiceError::new(ErrorCode::DuplicateResource, reason));
     }
+
     // Spawn a task so that the redrive finishes even if the client disconnects. Stopping between sending records and
     // committing the progress would cause duplicates later.
     let task = tasks::spawn(async move {
@@ -85,15 +88,18 @@ pub async fn progress(caller: &Caller, group: &str) -> Result<Vec<(i32, Sent)>, 
 }
 
 async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
-    if let Some(redriven) = owners(&caller.broker).find_map(|it| it.redrive(&caller, &group, &selection)) {
+    if let Some(redriven) =
+        owners(&caller.broker).find_map(|owner| owner.redrive(&caller, &group, &selection))
+    {
         return redriven.await;
     }
     if selection.from.is_some() {
         return Err(ServiceError::invalid("'from' is only for a queue with a dead-letter exchange"));
     }
+
     let topics = super::routed::share_offsets(&caller, &group).await?.into_iter();
     let sources: BTreeSet<_> =
-        topics.filter(|it| !it.partitions.is_empty()).map(|it| it.name.to_string()).collect();
+        topics.filter(|topic| !topic.partitions.is_empty()).map(|topic| topic.name.to_string()).collect();
     let name = if sources.is_empty() { None } else { dead_letter_topic(&caller, &group) };
     let name = name.ok_or_else(|| {
         ServiceError::new(
@@ -101,6 +107,7 @@ async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> R
             format!("there is no queue '{group:.200}' with dead letters"),
         )
     })?;
+
     let topic = find(&caller, &name, false).await?;
     let committed =
         routed::committed(&caller, &redrive_group(&group)).await?.remove(&name).unwrap_or_default();

@@ -28,6 +28,7 @@ pub(crate) async fn share_offsets(
     };
     let group = only(caller.send(node, &request, 1).await?.groups)?;
     ServiceError::check(group.error_code, group.error_message.as_deref())?;
+
     let topics = group.topics.into_iter().map(|topic| ShareTopic {
         name: topic.topic_name,
         topic_id: topic.topic_id,
@@ -37,17 +38,18 @@ pub(crate) async fn share_offsets(
     Ok(topics.collect())
 }
 
-fn share_partition(it: &ResponsePartition) -> SharePartition {
+fn share_partition(response: &ResponsePartition) -> SharePartition {
     let [ready, in_flight, delayed, dead_lettered] =
-        [it.ready, it.in_flight, it.delayed, it.dead_lettered].map(i64::cast_unsigned);
+        [response.ready, response.in_flight, response.delayed, response.dead_lettered]
+            .map(i64::cast_unsigned);
     SharePartition {
-        partition: it.partition_index,
-        start_offset: it.start_offset,
-        leader_epoch: it.leader_epoch,
-        lag: (it.lag >= 0).then_some(it.lag),
-        counted: (it.ready >= 0).then_some(Counted {
+        partition: response.partition_index,
+        start_offset: response.start_offset,
+        leader_epoch: response.leader_epoch,
+        lag: (response.lag >= 0).then_some(response.lag),
+        counted: (response.ready >= 0).then_some(Counted {
             counts: Counts { ready, in_flight, delayed, dead_lettered },
-            oldest_age_ms: (it.oldest_age_ms >= 0).then_some(it.oldest_age_ms),
+            oldest_age_ms: (response.oldest_age_ms >= 0).then_some(response.oldest_age_ms),
         }),
     }
 }
@@ -67,7 +69,11 @@ pub(crate) async fn alter_share_offsets(
         group_id: group.into(),
         topics: vec![RequestTopic { topic_name: topic.into(), partitions }],
     };
+
     let response = caller.send(node, &request, 0).await?;
     ServiceError::check(response.error_code, response.error_message.as_deref())?;
-    only(response.responses)?.partitions.iter().try_for_each(|it| ServiceError::check(it.error_code, None))
+    only(response.responses)?
+        .partitions
+        .iter()
+        .try_for_each(|partition| ServiceError::check(partition.error_code, None))
 }

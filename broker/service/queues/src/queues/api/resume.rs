@@ -45,9 +45,12 @@ pub async fn note_resumed(caller: &Caller, queue: &str, receipts: Vec<Receipt>) 
 pub async fn find_resumed(caller: &Caller, queue: &str, receipts: Vec<Receipt>) -> Vec<Receipt> {
     let found = by_partition(receipts).into_iter().map(|(partition, receipts)| async move {
         match timeout(NOTE_INTERVAL, count_notes(caller, queue, partition, &receipts, false)).await {
-            Ok(Ok((_, counts))) => {
-                receipts.into_iter().zip(counts).filter(|it| it.1 > 0).map(|it| it.0).collect()
-            }
+            Ok(Ok((_, counts))) => receipts
+                .into_iter()
+                .zip(counts)
+                .filter(|(_, count)| *count > 0)
+                .map(|(receipt, _)| receipt)
+                .collect(),
             _ => receipts,
         }
     });
@@ -56,37 +59,48 @@ pub async fn find_resumed(caller: &Caller, queue: &str, receipts: Vec<Receipt>) 
 
 /// Releases the records of a stream that has ended, unless another holds them. If that fails, their locks expire.
 pub async fn release_unless_resumed(caller: Caller, queue: String, receipts: Vec<Receipt>, reason: &str) {
-    let (caller, queue) = (&caller, &queue);
-    let releases = by_partition(receipts).into_iter().map(|(partition, mut held)| async move {
-        let _memory = caller.budget().charge(PARTITION_BYTES + held.len() * RECORD_BYTES);
-        // The epoch and the count of each record in `held`.
-        let mut last = Vec::new();
-        for round in 1..=MAX_COUNTS {
-            let Ok((epoch, counts)) = count_notes(caller, queue, partition, &held, false).await else {
-                return;
-            };
-            let (before, mut free) = (take(&mut last), Vec::new());
-            for (at, (receipt, count)) in take(&mut held).into_iter().zip(counts).enumerate() {
-                if count == 0 || before.get(at) == Some(&(epoch, count)) {
-                    free.push(receipt);
-                } else {
-                    held.push(receipt);
-                    last.push((epoch, count));
-                }
+    let releases: Vec<_> = by_partition(receipts)
+        .into_iter()
+        .map(|(partition, held)| release_in_partition(&caller, &queue, partition, held, reason))
+        .collect();
+    join_all(releases).await;
+}
+
+async fn release_in_partition(
+    caller: &Caller,
+    queue: &str,
+    partition: PartitionId,
+    mut held: Vec<Receipt>,
+    reason: &str,
+) {
+    let _memory = caller.budget().charge(PARTITION_BYTES + held.len() * RECORD_BYTES);
+    // The epoch and the count of each record in `held`.
+    let mut last_counts = Vec::new();
+    for round in 1..=MAX_COUNTS {
+        let Ok((epoch, counts)) = count_notes(caller, queue, partition, &held, false).await else { return };
+
+        let earlier_counts = take(&mut last_counts);
+        let mut abandoned = Vec::new();
+        for (at, (receipt, count)) in take(&mut held).into_iter().zip(counts).enumerate() {
+            if count == 0 || earlier_counts.get(at) == Some(&(epoch, count)) {
+                abandoned.push(receipt);
+            } else {
+                held.push(receipt);
+                last_counts.push((epoch, count));
             }
-            let release = Settlement {
-                ack_type: Some(AckType::Release),
-                delay_ms: Some(0),
-                reason: Some(reason.to_owned()),
-            };
-            drop(acknowledge(caller, queue, free, release).await);
-            if held.is_empty() || round == MAX_COUNTS {
-                return;
-            }
-            sleep(COUNT_INTERVAL).await;
         }
-    });
-    join_all(releases.collect::<Vec<_>>()).await;
+
+        let release = Settlement {
+            ack_type: Some(AckType::Release),
+            delay_ms: Some(0),
+            reason: Some(reason.to_owned()),
+        };
+        drop(acknowledge(caller, queue, abandoned, release).await);
+        if held.is_empty() || round == MAX_COUNTS {
+            return;
+        }
+        sleep(COUNT_INTERVAL).await;
+    }
 }
 
 fn by_partition(receipts: Vec<Receipt>) -> BTreeMap<PartitionId, Vec<Receipt>> {
@@ -106,7 +120,8 @@ async fn count_notes(
 ) -> Result<(LeaderEpoch, Vec<u32>), ServiceError> {
     authorize(caller, queue, id)?;
     let topic = caller.broker.partitions().topic_by_id(id).ok_or(ErrorCode::UnknownTopicId)?;
-    let locks = receipts.iter().map(|it| (it.member.to_string(), it.offset)).collect();
+
+    let locks = receipts.iter().map(|receipt| (receipt.member.to_string(), receipt.offset)).collect();
     let call = CountNotes { group: queue.to_owned(), partition, locks, is_note };
     call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, topic.check_partition(index)?))
         .await

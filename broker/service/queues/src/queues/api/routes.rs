@@ -24,17 +24,20 @@ use crate::queues::{owner::owners, routes::find};
 pub async fn list(caller: &Caller, filter: RouteFilter) -> Result<Vec<Route>, ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     access.require(Describe, CLUSTER)?;
+
     // Without a controller, what this node knows is better than nothing.
     let _ = caller.broker.node().confirmed_metadata().await;
     let mut routes = find(&caller.broker, filter).await;
-    routes.retain(|it| is_visible(&access, it));
+    routes.retain(|route| is_visible(&access, route));
     Ok(routes)
 }
 
 pub(super) fn is_visible(access: &AccessCheck<'_>, route: &Route) -> bool {
     access.is_allowed(Describe, CLUSTER)
-        && [&route.source, &route.destination].iter().all(|it| it.is_empty() || access.may_describe_topic(it))
-        && dead_letter_group(route).is_none_or(|it| access.is_allowed(Describe, (Group, it)))
+        && [&route.source, &route.destination]
+            .iter()
+            .all(|topic| topic.is_empty() || access.may_describe_topic(topic))
+        && dead_letter_group(route).is_none_or(|group| access.is_allowed(Describe, (Group, group)))
 }
 
 fn dead_letter_group(route: &Route) -> Option<&str> {
@@ -48,6 +51,7 @@ pub async fn take_over(caller: &Caller, filter: RouteFilter) -> Result<Vec<Route
     if filter.queue.is_none() && filter.user.is_none() {
         return Err(ServiceError::invalid("name the queue or the user whose routes to take over"));
     }
+
     let routes = list(caller, filter).await?;
     let access = AccessCheck::new(&caller.broker, &caller.context);
     for route in &routes {
@@ -57,6 +61,7 @@ pub async fn take_over(caller: &Caller, filter: RouteFilter) -> Result<Vec<Route
             .and_then(|()| dead_letter_group(route).map_or(Ok(()), may_configure));
         allowed.map_err(|code| ServiceError::from(code).of(format_args!("{}", title(route))))?;
     }
+
     for route in &routes {
         audit::change_requested(&caller.context, "take over a route", title(route));
         byte_rate::throttle(caller, Quota::Mutation).await;
@@ -80,18 +85,21 @@ async fn replace_authors(caller: &Caller, route: &Route) -> Result<(), ServiceEr
         let reason = format!("{} has changed meanwhile", title(route));
         ServiceError::new(ErrorCode::InvalidRecordState, reason)
     };
+
     if let Some(group) = dead_letter_group(route) {
         let current = || DeadLetterRoute::of(broker, &broker.node().metadata(), group, Some(&route.source));
         let image = broker.node().metadata();
         let policy = QueuePolicy::on_topic(broker, &image, group, &route.source);
-        let same = current().filter(|it| it.destination == route.destination).ok_or_else(changed)?;
+        let same = current().filter(|found| found.destination == route.destination).ok_or_else(changed)?;
         if let Some(name) = same.own_setting(&policy) {
             configs::alter(caller, GROUP, group, vec![(name.into(), Some(policy.text(name).into()))]).await?;
-            let is_own =
-                |it: &DeadLetterRoute| it.authors.iter().all(|it| it.name == caller.context.principal.name());
+            let is_own = |found: &DeadLetterRoute| {
+                found.authors.iter().all(|author| author.name == caller.context.principal.name())
+            };
             return current().filter(is_own).map(drop).ok_or_else(changed);
         }
     }
-    let change = owners(broker).find_map(|it| it.take_over(caller, route));
+
+    let change = owners(broker).find_map(|owner| owner.take_over(caller, route));
     change.ok_or_else(changed)?.await
 }

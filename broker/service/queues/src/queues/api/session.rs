@@ -97,6 +97,7 @@ pub async fn share_fetch(
         .require_group_read(&request.member.group)
         .map_err(ServiceError::code_only)?;
     validate(&request)?;
+
     let SessionRequest { member, epoch, partitions, forgotten, fetch, .. } = request;
     let limits = fetch.unwrap_or_default();
     let session = broker.state::<Queues>().sessions.advance(broker, context, &member, epoch, |session| {
@@ -113,6 +114,7 @@ pub async fn share_fetch(
         tokio::time::sleep(limits.max_wait()).await;
     }
     let session = session?;
+
     let mut results: Results = partitions.keys().map(|id| (*id, PartitionResult::default())).collect();
     let access = AccessCheck::new(broker, context);
     let mut writes = Vec::new();
@@ -130,15 +132,19 @@ pub async fn share_fetch(
     for (id, stored) in join_all(writes).await {
         results.entry(id).or_default().acknowledge_error = stored.err();
     }
+
     let mut delay = Duration::ZERO;
     if limits.max_records > 0 && limits.max_bytes > 0 && epoch != FINAL_EPOCH {
         delay = acquire(broker, context, &member, limits, session, &mut results).await?;
     }
+
+    let leaders = add_current_leaders(broker, context, &mut results);
+    let lock_timeout_ms =
+        lock_ms(QueuePolicy::of(broker, &broker.node().metadata(), &member.group).lock()) as i32;
     Ok(SessionResponse {
-        leaders: add_current_leaders(broker, context, &mut results),
         partitions: results,
-        lock_timeout_ms: lock_ms(QueuePolicy::of(broker, &broker.node().metadata(), &member.group).lock())
-            as i32,
+        leaders,
+        lock_timeout_ms,
         throttle_time_ms: throttle_time_ms(delay),
     })
 }
@@ -153,6 +159,7 @@ fn validate<A>(request: &SessionRequest<A>) -> Result<(), ServiceError> {
     let FetchLimits { max_records, min_bytes, max_bytes, max_wait_ms, .. } =
         request.fetch.unwrap_or_default();
     check_share_member_id(member)?;
+
     let reason = match request.epoch {
         _ if group.is_empty() || group.len() > i16::MAX as usize => {
             "a group name must be 1 to 32767 bytes long"
@@ -183,31 +190,28 @@ async fn acquire(
     if let Some(delay) = quota.as_ref().map(|quota| quota.take(0.0)).filter(|delay| !delay.is_zero()) {
         return Ok(delay);
     }
+
     let mut remove_denied = |access: &AccessCheck<'_>, partitions: &mut Vec<PartitionId>| {
-        partitions.retain(|id| {
-            access
-                .shares(id.topic_id)
-                .map_err(|code| {
-                    results.entry(*id).or_default().fetch_error = Some(ServiceError::code_only(code))
-                })
-                .is_ok()
+        partitions.retain(|id| match access.shares(id.topic_id) {
+            Ok(_) => true,
+            Err(code) => {
+                results.entry(*id).or_default().fetch_error = Some(ServiceError::code_only(code));
+                false
+            }
         });
     };
     let access = AccessCheck::new(broker, context);
     remove_denied(&access, &mut partitions);
-    let (user, budget) = (&context.principal, broker.budget.of(context));
-    broker
-        .state::<Queues>()
-        .wait(
-            broker,
-            &member.group,
-            &partitions,
-            Consumer { user, unset: Reset::Latest },
-            limits.min_bytes.max(1) as usize,
-            limits.max_wait(),
-        )
-        .await;
-    if broker.state::<Queues>().sessions.has_moved(context, member) {
+
+    let queues = broker.state::<Queues>();
+    let user = &context.principal;
+    let budget = broker.budget.of(context);
+    let consumer = Consumer { user, unset: Reset::Latest };
+    let min_bytes = limits.min_bytes.max(1) as usize;
+    queues.wait(broker, &member.group, &partitions, consumer, min_bytes, limits.max_wait()).await;
+
+    // The session and the ACLs may have changed during the wait.
+    if queues.sessions.has_moved(context, member) {
         return Err(ErrorCode::ShareSessionNotFound.into());
     }
     if access.is_outdated() {
@@ -215,6 +219,7 @@ async fn acquire(
         access.require_group_read(&member.group)?;
         remove_denied(&access, &mut partitions);
     }
+
     let limit = FetchLimit {
         records: limits.max_records as usize,
         bytes: limits.max_bytes as usize,
@@ -223,11 +228,9 @@ async fn acquire(
     };
     let mut bytes = 0;
     let mut tally = broker.accounting().tally(context, Flow::Read, "");
-    for (id, taken) in broker
-        .state::<Queues>()
-        .take(broker, &budget, user, (member, LockTerms::default()), partitions, limit)
-        .await
-    {
+    let acquired =
+        queues.take(broker, &budget, user, (member, LockTerms::default()), partitions, limit).await;
+    for (id, taken) in acquired {
         let result = results.entry(id).or_default();
         match taken {
             Ok(taken) => {
@@ -244,10 +247,11 @@ async fn acquire(
 
 /// Adds the current leader to NOT_LEADER_OR_FOLLOWER errors, and returns the endpoints of those leaders.
 fn add_current_leaders(broker: &Broker, context: &Context, results: &mut Results) -> Vec<BrokerAddress> {
-    let (image, mut leaders) = (broker.node().metadata(), BTreeSet::new());
+    let image = broker.node().metadata();
+    let mut leaders = BTreeSet::new();
     for (&PartitionId { topic_id: topic, index }, result) in results {
         let mut errors = result.fetch_error.iter().chain(&result.acknowledge_error);
-        if errors.any(|it| it.error == ErrorCode::NotLeaderOrFollower) {
+        if errors.any(|failure| failure.error == ErrorCode::NotLeaderOrFollower) {
             let topic = broker.partitions().topic_by_id(topic);
             let leader = topic
                 .and_then(|topic| broker.partitions().leader(&topic, index))
@@ -256,6 +260,7 @@ fn add_current_leaders(broker: &Broker, context: &Context, results: &mut Results
             leaders.insert(leader.node);
         }
     }
+
     let address = |node| broker.address_of(image.brokers.get(&node)?, context.listener);
     leaders.into_iter().filter_map(address).collect()
 }

@@ -15,6 +15,8 @@ use crate::queues::{Queues, progress::Consumes};
 /// How often this node tells a group's coordinator that the group has active consumers without a share session, such as
 /// HTTP workers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a request waits for that report. The acquisition locks on its records could expire during a long wait.
+const REPORT_WAIT: Duration = Duration::from_millis(50);
 
 /// Checks the ACLs. If the request is later forwarded to another node as a `Call`, that node does not check them again.
 pub fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Result<(), ServiceError> {
@@ -37,19 +39,22 @@ pub(super) async fn report_consumer(caller: &Caller, group: &str) {
     let is_due = {
         let (since, groups) = &mut *lock(&caller.broker.state::<Queues>().reported);
         if since.is_none_or(|since| since.elapsed() >= REPORT_INTERVAL) {
-            (*since, *groups) = (Some(Instant::now()), Default::default());
+            *since = Some(Instant::now());
+            *groups = Default::default();
         }
         !groups.contains(group) && groups.insert(group.to_owned())
     };
-    if is_due {
-        let (broker, group) = (Arc::clone(&caller.broker), group.to_owned());
-        let report = tasks::spawn(async move {
-            let reported = Consumes { group: group.clone() }.send(&broker, coordinator_of(&group)).await;
-            if reported.is_err() {
-                lock(&broker.state::<Queues>().reported).1.remove(&group);
-            }
-        });
-        // Do not wait long for the coordinator, because the acquisition locks on the records could expire meanwhile.
-        let _ = timeout(Duration::from_millis(50), report).await;
+    if !is_due {
+        return;
     }
+
+    let broker = Arc::clone(&caller.broker);
+    let group = group.to_owned();
+    let report = tasks::spawn(async move {
+        let reported = Consumes { group: group.clone() }.send(&broker, coordinator_of(&group)).await;
+        if reported.is_err() {
+            lock(&broker.state::<Queues>().reported).1.remove(&group);
+        }
+    });
+    let _ = timeout(REPORT_WAIT, report).await;
 }

@@ -54,8 +54,10 @@ pub async fn describe_share_offsets(
     let (mut groups, denied) = authorize_each(groups, |(id, _)| access.require(Describe, (Group, id)));
     let want_all: HashSet<_> =
         groups.iter().filter(|(_, topics)| topics.is_none()).map(|(id, _)| id.clone()).collect();
-    let (mut results, mut seen) = (Vec::new(), HashSet::new());
+    let mut seen = HashSet::new();
     groups.retain(|(id, _)| seen.insert(id.clone()));
+
+    let mut results = Vec::new();
     for (group_id, topics) in groups {
         let mut result = offsets::describe(broker, &group_id, topics, with_counts).await;
         if let Ok(topics) = &mut result {
@@ -64,7 +66,8 @@ pub async fn describe_share_offsets(
             }
             for topic in topics {
                 let Err(code) = access.describes(&topic.name) else { continue };
-                (topic.topic_id, topic.error) = (Uuid::nil(), code);
+                topic.topic_id = Uuid::nil();
+                topic.error = code;
                 for partition in &mut topic.partitions {
                     *partition = SharePartition::unknown(partition.partition);
                 }
@@ -72,9 +75,10 @@ pub async fn describe_share_offsets(
         }
         results.push((group_id, result));
     }
-    results.extend(
-        denied.into_iter().map(|((group_id, _), code)| (group_id, Err(ServiceError::code_only(code)))),
-    );
+
+    for ((group_id, _), code) in denied {
+        results.push((group_id, Err(ServiceError::code_only(code))));
+    }
     results
 }
 
@@ -100,10 +104,16 @@ pub async fn alter_share_offsets(
     let access = AccessCheck::new(broker, context);
     access.require_group_read(group_id)?;
     let (allowed, denied) = authorize_each(topics, |(name, _)| access.require(Read, (Topic, name)));
-    let (mut topics, mut starts, image) = (Vec::new(), StartOffsets::new(), broker.node().metadata());
+
+    let image = broker.node().metadata();
+    let mut topics = Vec::new();
+    let mut starts = StartOffsets::new();
     for (name, partitions) in allowed {
-        let (topic_id, count) =
-            image.topics.get(&*name).map(|it| (it.id, it.partitions.len() as i32)).unwrap_or_default();
+        let (topic_id, count) = image
+            .topics
+            .get(&*name)
+            .map(|topic| (topic.id, topic.partitions.len() as i32))
+            .unwrap_or_default();
         let runs_jobs = *name == *group_id && QueueKind::of(&image, group_id) == QueueKind::Jobs;
         let partitions = partitions.into_iter().map(|(index, start_offset)| {
             let result = if !(0..count).contains(&index) {
@@ -123,6 +133,7 @@ pub async fn alter_share_offsets(
         });
         topics.push((name, topic_id, partitions.collect()));
     }
+
     let result = reset(broker, context, Arc::from(group_id), starts).await;
     if result.is_err() {
         topics.clear();
@@ -147,12 +158,14 @@ pub async fn delete_share_offsets(
     let access = AccessCheck::new(broker, context);
     access.require(Delete, (Group, group_id))?;
     let (allowed, denied) = authorize_each(topics, |name| access.require(Read, (Topic, name)));
+
     let image = broker.node().metadata();
     let mut topics = Vec::new();
     let ids: Vec<_> = allowed.iter().filter_map(|name| Some(image.topics.get(&**name)?.id)).collect();
     if let Err(error) = confirm_skippable(broker, group_id, ids).await {
         return Ok(ShareOffsetChanges { result: Err(error), topics });
     }
+
     let deleted = broker.state::<Groups>().execute(broker, group_id, |groups, _, outcome| {
         let ledger = groups.ledger_for(group_id, true)?;
         for name in allowed {
@@ -171,6 +184,7 @@ pub async fn delete_share_offsets(
         Ok(())
     });
     let result = deleted.await.map_err(ServiceError::from);
+
     for (topic, _, forgotten) in &topics {
         if result.is_ok() && forgotten.is_ok() {
             let what = format!("deleted the progress of queue '{group_id}' in topic '{topic}'");
@@ -180,9 +194,9 @@ pub async fn delete_share_offsets(
     }
 
     calls::notify_leaders(broker, group_id).await;
-    topics.extend(
-        denied.into_iter().map(|(name, code)| (name, Uuid::nil(), Err(ServiceError::code_only(code)))),
-    );
+    for (name, code) in denied {
+        topics.push((name, Uuid::nil(), Err(ServiceError::code_only(code))));
+    }
     Ok(ShareOffsetChanges { result, topics })
 }
 
@@ -193,13 +207,14 @@ type StartOffsets = BTreeMap<SizedTopic, BTreeMap<i32, i64>>;
 async fn confirm_skippable(broker: &Arc<Broker>, group: &str, topics: Vec<Uuid>) -> Result<(), ServiceError> {
     for id in topics {
         let Some(topic) = broker.partitions().topic_by_id(id) else { continue };
-        if **topic.name() == *group || topic.config.awaited_groups.iter().any(|it| it == group) {
+        if **topic.name() == *group || topic.config.awaited_groups.iter().any(|awaited| awaited == group) {
             confirm_unprotected(&Caller::of(broker), id).await?;
         }
     }
     Ok(())
 }
 
+/// Stores the start offsets, and tells the partition leaders.
 async fn reset(
     broker: &Arc<Broker>,
     context: &Context,
@@ -209,22 +224,21 @@ async fn reset(
     if groups::has_other_consumers(broker, &group) {
         return Err(ServiceError::new(ErrorCode::NonEmptyGroup, "the queue has consumers: stop them first"));
     }
+
     let skipped = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
         let progress = groups.ledger().progress_by_partition(&group);
-        let forward = starts.iter().filter(|(topic, starts)| {
+        let moved_forward = starts.iter().filter(|(topic, starts)| {
             starts.iter().any(|(index, to)| {
-                *to > progress.get(&PartitionId::new(topic.id, *index)).map_or(0, |it| it.start)
+                *to > progress.get(&PartitionId::new(topic.id, *index)).map_or(0, |summary| summary.start)
             })
         });
-        Ok(forward.map(|(topic, _)| topic.id).collect::<Vec<_>>())
+        Ok(moved_forward.map(|(topic, _)| topic.id).collect::<Vec<_>>())
     });
     confirm_skippable(broker, &group, skipped.await?).await?;
-    broker.state::<Groups>().admit_queue(
-        broker,
-        context,
-        &group,
-        starts.values().map(BTreeMap::len).sum(),
-    )?;
+
+    let partition_count = starts.values().map(BTreeMap::len).sum();
+    broker.state::<Groups>().admit_queue(broker, context, &group, partition_count)?;
+
     let stored = broker.state::<Groups>().execute(broker, &group, |groups, now_ms, outcome| {
         groups.make(&group, Kind::Share, now_ms, outcome)?;
         let progress = groups.ledger().progress_by_partition(&group);
@@ -249,6 +263,7 @@ async fn reset(
         }
         Ok(moved)
     });
+
     for (topic_id, moves) in stored.await? {
         if let Some(topic) = broker.partitions().topic_by_id(topic_id) {
             record_moves(broker, context, "offsets_reset", &group, topic.name(), &moves);

@@ -37,7 +37,7 @@ impl DerefMut for Undelivered {
 
 impl Drop for Undelivered {
     fn drop(&mut self) {
-        give_back(&self.caller, &self.queue, self.records.drain(..).map(|it| it.receipt));
+        give_back(&self.caller, &self.queue, self.records.drain(..).map(|delivery| delivery.receipt));
     }
 }
 
@@ -47,7 +47,8 @@ pub fn give_back(caller: &Caller, queue: &str, receipts: impl Iterator<Item = Re
     if !receipts.is_empty()
         && let Ok(runtime) = Handle::try_current()
     {
-        let (caller, queue) = (caller.clone(), queue.to_owned());
+        let caller = caller.clone();
+        let queue = queue.to_owned();
         let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
         runtime.spawn(async move { drop(acknowledge(&caller, &queue, receipts, settlement).await) });
     }

@@ -25,30 +25,39 @@ impl HostedQueue {
         let mut from = 0;
         loop {
             let Some((dead, settings)) = self.next_dead(broker, from)? else {
+                // Start over, and sleep only if no failed record is left at all.
                 if std::mem::take(&mut from) == 0 {
                     has_warned = false;
                     self.dead_lettering.notified().await;
                 }
                 continue;
             };
+
             let obstacle = match dead_letters::write(broker, self, &settings, &dead).await {
                 Ok(fates) => {
                     self.apply_fates(broker, &dead, &fates)?;
-                    from = fates.len().checked_sub(1).map_or(from, |last| dead[last].offset + 1);
-                    let waiting = fates
-                        .iter()
-                        .find_map(|it| if let Fate::Waiting(reason) = it { Some(reason) } else { None });
+                    if !fates.is_empty() {
+                        from = dead[fates.len() - 1].offset + 1;
+                    }
+                    let waiting = fates.iter().find_map(|fate| match fate {
+                        Fate::Waiting(reason) => Some(reason),
+                        _ => None,
+                    });
                     waiting.map(|reason| (reason.meaning().to_owned(), STORE_DELAY / 4))
                 }
                 Err(error) => Some((error.reason.to_string(), STORE_DELAY)),
             };
             let Some((reason, pause)) = obstacle else {
                 // Without an obstacle, the dead letters keep the order of their offsets.
-                from = if has_warned { from } else { 0 };
+                if !has_warned {
+                    from = 0;
+                }
                 tokio::task::yield_now().await;
                 continue;
             };
-            if !std::mem::replace(&mut has_warned, true) {
+
+            if !has_warned {
+                has_warned = true;
                 tracing::warn!(
                     group = self.group,
                     topic = settings.dead_letters,
@@ -59,6 +68,7 @@ impl HostedQueue {
         }
     }
 
+    /// The failed records for one write, from offset `from` on.
     fn next_dead(&self, broker: &Broker, from: i64) -> Result<Option<(Vec<Dead>, Settings)>, ServiceError> {
         let next = self.with(broker, |queue, settings, _| {
             let mut dead = queue.dead().skip_while(|record| record.offset < from).peekable();
@@ -82,6 +92,7 @@ impl HostedQueue {
                 drops::report(broker, self, reason, same.len() as u64);
             }
         }
+
         self.change(broker, |queue, _, now_ms| {
             for (Dead { offset, .. }, fate) in dead.iter().zip(fates) {
                 match fate {
