@@ -53,24 +53,35 @@ pub(crate) struct QueueOptions {
 pub(crate) type Invalid = (&'static str, String);
 
 fn integer(table: &Table, name: &'static str, min: i64, max: i64) -> Result<Option<i64>, Invalid> {
-    let checked = |value: &Value| value.as_integer().filter(|it| (min..=max).contains(it));
-    let invalid = |value| (name, format!("expected an integer from {min} to {max}, not '{value}'"));
-    table.get(name).map(|value| checked(&value).ok_or_else(|| invalid(value))).transpose()
+    let Some(value) = table.get(name) else { return Ok(None) };
+    match value.as_integer() {
+        Some(number) if (min..=max).contains(&number) => Ok(Some(number)),
+        _ => Err((name, format!("expected an integer from {min} to {max}, not '{value}'"))),
+    }
 }
 
 fn text<'a>(table: &'a Table, name: &'static str) -> Result<Option<&'a str>, Invalid> {
-    let invalid = |value| (name, format!("expected a string of at most 255 bytes, not '{value}'"));
-    table
-        .get(name)
-        .map(|value| table.text(name).filter(|it| it.len() <= 255).ok_or_else(|| invalid(value)))
-        .transpose()
+    let Some(value) = table.get(name) else { return Ok(None) };
+    match table.text(name) {
+        Some(text) if text.len() <= 255 => Ok(Some(text)),
+        _ => Err((name, format!("expected a string of at most 255 bytes, not '{value}'"))),
+    }
+}
+
+/// A boolean argument, which is false by default.
+fn flag(table: &Table, name: &'static str) -> Result<bool, Invalid> {
+    match table.get(name) {
+        None => Ok(false),
+        Some(Value::Bool(is_set)) => Ok(is_set),
+        Some(other) => Err((name, format!("expected a boolean, not '{other}'"))),
+    }
 }
 
 /// The value of an argument that is one of `allowed`. The first is the default.
 fn choice(table: &Table, name: &'static str, allowed: &[&'static str]) -> Result<&'static str, Invalid> {
     let given = text(table, name)?.unwrap_or(allowed[0]);
     let invalid = || (name, format!("expected one of {}, not '{given}'", allowed.join(", ")));
-    allowed.iter().copied().find(|it| *it == given).ok_or_else(invalid)
+    allowed.iter().copied().find(|word| *word == given).ok_or_else(invalid)
 }
 
 pub(super) fn queue_type(table: &Table) -> Result<&'static str, Invalid> {
@@ -87,6 +98,7 @@ impl QueueOptions {
             }
         };
         let default_limit = (queue_type(table)? == "quorum").then_some(QUORUM_DELIVERY_LIMIT);
+
         let options = Self {
             ttl_ms: integer(table, "x-message-ttl", 0, MAX_TTL_MS)?,
             expires_ms: integer(table, "x-expires", 1, MAX_TTL_MS)?,
@@ -101,15 +113,10 @@ impl QueueOptions {
             max_priority: integer(table, "x-max-priority", 0, 255)?.unwrap_or(0) as u8,
             delivery_limit: integer(table, "x-delivery-limit", -1, 32_765)?
                 .or(default_limit)
-                .filter(|it| *it >= 0),
-            has_single_active_consumer: match table.get("x-single-active-consumer") {
-                None => false,
-                Some(Value::Bool(is_set)) => is_set,
-                Some(other) => {
-                    return Err(("x-single-active-consumer", format!("expected a boolean, not '{other}'")));
-                }
-            },
+                .filter(|limit| *limit >= 0),
+            has_single_active_consumer: flag(table, "x-single-active-consumer")?,
         };
+
         if options.dead_letter_key.is_some() && options.dead_letter_exchange.is_none() {
             return Err(("x-dead-letter-routing-key", "it needs x-dead-letter-exchange".to_owned()));
         }

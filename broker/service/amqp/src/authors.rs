@@ -29,6 +29,9 @@ use super::{
 
 /// A further author replaces the earliest.
 const MAX_AUTHORS: usize = 4;
+/// The low bits of `Authors::verdict`, which hold a `HopState`.
+const STATE_BITS: u32 = 2;
+const STATE_MASK: i64 = (1 << STATE_BITS) - 1;
 
 /// A way out of an exchange.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,9 +75,9 @@ impl Hop {
     /// The source and the destination in the ACLs.
     fn ends(&self, topology: &Topology) -> [String; 2] {
         match self {
-            Self::Binding(it) => [exchange_resource(&it.source), resource_of(&it.destination)],
+            Self::Binding(binding) => [exchange_resource(&binding.source), resource_of(&binding.destination)],
             Self::Alternate(name) => {
-                let alternate = topology.exchanges.get(name).and_then(|it| it.alternate());
+                let alternate = topology.exchanges.get(name).and_then(|exchange| exchange.alternate());
                 [name, &name.sibling(alternate.unwrap_or_default())].map(exchange_resource)
             }
         }
@@ -90,45 +93,51 @@ impl Hop {
 
     pub(super) fn key(&self) -> Key {
         match self {
-            Self::Binding(it) => Key::Binding(Binding::clone(it)),
+            Self::Binding(binding) => Key::Binding(Binding::clone(binding)),
             Self::Alternate(name) => Key::Exchange(name.clone()),
         }
     }
 
+    /// Whether the hop forwards messages. The answer is cached until the metadata changes.
     pub(super) fn state(&self, broker: &Broker, topology: &Topology, metadata_offset: i64) -> HopState {
-        let Some(Authors { all, verdict }) = topology.authors.get(self).map(|it| &**it) else {
+        let Some(authors) = topology.authors.get(self) else {
             return HopState::Open;
         };
+        let Authors { all, verdict } = &**authors;
+
         let known = verdict.load(Relaxed);
-        if known >> 2 == metadata_offset {
-            return [HopState::Open, HopState::Unsubscribed, HopState::Blocked][(known & 3) as usize];
+        if known >> STATE_BITS == metadata_offset {
+            return [HopState::Open, HopState::Unsubscribed, HopState::Blocked]
+                [(known & STATE_MASK) as usize];
         }
+
         let state = match suspension(broker, all, &self.needs(topology)) {
             None => HopState::Open,
             Some(_) if subscribers::serves_only(broker, topology, self, all) => HopState::Unsubscribed,
             Some(_) => HopState::Blocked,
         };
-        verdict.store((metadata_offset << 2) | state as i64, Relaxed);
+        verdict.store((metadata_offset << STATE_BITS) | state as i64, Relaxed);
         state
     }
 
-    /// `None` without an author.
+    /// The hop as operators see it. `None` without an author.
     pub(super) fn describe(self, broker: &Broker, topology: &Topology) -> Option<Route> {
         let authors = &topology.authors.get(&self)?.all;
-        let binding = if let Self::Binding(it) = &self { Some(it) } else { None };
-        let queue = match binding.map(|it| &it.destination) {
+        let binding = if let Self::Binding(binding) = &self { Some(binding) } else { None };
+        let queue = match binding.map(|binding| &binding.destination) {
             Some(Destination::Queue(name)) => topology.queues.get(name),
             _ => None,
         };
         let [source, destination] = self.ends(topology);
         let needs = self.needs(topology);
+
         Some(Route {
             kind: if binding.is_some() { RouteKind::Binding } else { RouteKind::AlternateExchange },
-            queue: queue.map(|it| it.storage.topic.clone()),
+            queue: queue.map(|queue| queue.storage.topic.clone()),
             source,
             destination,
-            routing_key: binding.map(|it| it.routing_key.clone()),
-            users: authors.iter().map(|it| it.name.clone()).collect(),
+            routing_key: binding.map(|binding| binding.routing_key.clone()),
+            users: authors.iter().map(|author| author.name.clone()).collect(),
             groups: deciding_groups(broker, authors, &needs),
             suspension: suspension(broker, authors, &needs),
             needs,
@@ -137,7 +146,7 @@ impl Hop {
     }
 }
 
-/// `None` without a dead-letter exchange.
+/// The permissions that the authors of a queue's dead-letter route need. `None` without a dead-letter exchange.
 pub(super) fn dead_letter_needs(queue: &Name, options: &QueueOptions) -> Option<Vec<Need>> {
     Some(vec![
         Need::topic(Write, dead_letter_resource(queue, options)?),
@@ -151,9 +160,10 @@ pub(super) fn relaying_dead_letters(broker: &Broker, queue: &Queue) -> Vec<Autho
     if queue.options.dead_letter_exchange.as_deref() != Some("") || queue.options.dead_letter_key.is_some() {
         return Vec::new();
     }
+
     let topic = queue.storage.topic.as_str();
     let route = DeadLetterRoute::of(broker, &broker.node().metadata(), topic, Some(topic));
-    route.map(|it| it.authors).unwrap_or_default()
+    route.map(|route| route.authors).unwrap_or_default()
 }
 
 /// WRITE on the default exchange lets a route reach any queue, except those that a deny ACL closes to its authors.
@@ -162,6 +172,7 @@ pub(super) fn may_relay(broker: &Broker, authors: &[Author], queue: &Name) -> bo
     if authors.is_empty() {
         return true;
     }
+
     let needs = [
         Need::topic(Write, exchange_resource(&queue.sibling(""))),
         Need::topic(Write, queue.qualified()).waivable(),
@@ -181,36 +192,41 @@ fn route_of<'a>(topology: &'a Topology, key: &Key) -> Option<(&'a [Author], Vec<
         Key::Exchange(name) => Hop::Alternate(name.clone()),
         Key::Queue(name) => {
             let declared = &topology.queues.get(name)?.declaration;
-            let authors = Some(&declared.users.authors[..]).filter(|it| !it.is_empty())?;
-            return Some((
-                authors,
-                dead_letter_needs(name, &QueueOptions::parse(&declared.arguments).ok()?)?,
-            ));
+            let authors = &declared.users.authors[..];
+            if authors.is_empty() {
+                return None;
+            }
+            let options = QueueOptions::parse(&declared.arguments).ok()?;
+            return Some((authors, dead_letter_needs(name, &options)?));
         }
         Key::Consumer(..) | Key::LooseTopic(_) => return None,
     };
     Some((&topology.authors.get(&hop)?.all, hop.needs(topology)))
 }
 
-/// Call this when a client has repeated a declaration.
+/// Makes a user who has repeated a declaration an author of its route, if the user has the permissions for it.
 pub(super) async fn join(broker: &Arc<Broker>, key: Key, author: Option<Author>) -> Result<(), AmqpError> {
     let topology = known_topology(broker);
     let Some(author) = author else { return Ok(()) };
     let Some((authors, needs)) = route_of(&topology, &key) else { return Ok(()) };
-    let is_allowed = |it: &Author| it.denial(broker, &needs).is_none();
-    if !is_allowed(&author) || authors.iter().any(|it| it.name == author.name && is_allowed(it)) {
+
+    let is_allowed = |user: &Author| user.denial(broker, &needs).is_none();
+    if !is_allowed(&author) || authors.iter().any(|known| known.name == author.name && is_allowed(known)) {
         return Ok(());
     }
     Box::pin(sessions::request(broker, AddAuthor { key, author, is_alone: false })).await
 }
 
-/// Does nothing if the route is gone.
+/// Plans the addition of an author, and drops those who have lost their permissions. Does nothing if the route is gone.
 pub(super) fn add(broker: &Broker, plan: &mut Plan, AddAuthor { key, author, is_alone }: AddAuthor) {
     let topology = plan.topology.clone();
     let Some((earlier, needs)) = route_of(&topology, &key) else { return };
-    let stays = |it: &&Author| !is_alone && it.name != author.name && it.denial(broker, &needs).is_none();
+
+    let stays =
+        |other: &&Author| !is_alone && other.name != author.name && other.denial(broker, &needs).is_none();
     let authors: Vec<_> =
         [&author].into_iter().chain(earlier.iter().filter(stays)).take(MAX_AUTHORS).cloned().collect();
+
     match &key {
         Key::Queue(name) => {
             let queue = &topology.queues[name];

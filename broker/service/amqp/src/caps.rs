@@ -39,7 +39,9 @@ const NODE_BYTES_PER_QUEUE: usize = 512 << 10;
 /// What a message takes on disk besides its frames, if it has a batch of its own.
 const RECORD_BYTES: usize = 128;
 
+/// A limit for each user, by the user's `Standing`.
 struct Cap {
+    /// What is counted, for the error message.
     what: &'static str,
     unauthorized: usize,
     authorized: usize,
@@ -57,6 +59,7 @@ pub(super) struct State {
 #[derive(Default)]
 struct Addressed {
     topics: HashSet<Uuid>,
+    /// The size at which deleted topics are removed from the set.
     sweep_at: usize,
 }
 
@@ -70,7 +73,7 @@ pub(super) struct Holdings {
 }
 
 impl Holdings {
-    /// Keep the result for as long as the consumer.
+    /// Counts a consumer against the cap. Keep the result for as long as the consumer.
     pub(super) fn admit_consumer(&self, caller: &Caller) -> Result<[Slot; 2], AmqpError> {
         let user = caller.context.principal.as_str();
         let of_user = caller.broker.state::<Amqp>().caps.consumers.take(user);
@@ -79,30 +82,37 @@ impl Holdings {
         Ok([of_user, own])
     }
 
-    /// Keep the result until the server-named queue is declared.
+    /// Counts a server-named queue against the cap. Keep the result until the queue is declared.
     pub(super) fn admit_queue(&self, caller: &Caller, name: &Name) -> Result<Option<Arc<Slot>>, AmqpError> {
         if is_granted(caller, Operation::Create, name) {
             return Ok(None);
         }
+
         let user = caller.context.principal.as_str();
         let slot = Arc::new(caller.broker.state::<Amqp>().caps.declaring.take(user));
         let topology = known_topology(&caller.broker);
         let mut own = lock(&self.queues);
         own.retain(|(name, slot)| slot.strong_count() > 0 || topology.queues.contains_key(name));
         let has_few = own.len() < PER_CONNECTION;
+
         let half_of_node = (caller.broker.limits.partitions() / 2) as usize;
         let by_memory = caller.broker.pools.total() / NODE_BYTES_PER_QUEUE;
         let cap = Cap { authorized: QUEUES.authorized.min(half_of_node).min(by_memory), ..QUEUES };
-        let held = slot.earlier + topology.by_creator.get(user).map_or(0, |it| it.len());
+        let held = slot.earlier + topology.by_creator.get(user).map_or(0, |names| names.len());
+
         // A client could otherwise leave a few more behind with each new connection.
         let is_unused =
-            |it: &&Queue| it.declaration.owner.is_none() && topology.consumer_count(&it.name) == 0;
+            |queue: &&Queue| queue.declaration.owner.is_none() && topology.consumer_count(&queue.name) == 0;
         let is_exempt = || has_few && created_by(&topology, user).filter(is_unused).count() < cap.authorized;
         self.check(caller, &cap, held, is_exempt)?;
-        own.extend(has_few.then(|| (name.clone(), Arc::downgrade(&slot))));
+
+        if has_few {
+            own.push((name.clone(), Arc::downgrade(&slot)));
+        }
         Ok(Some(slot))
     }
 
+    /// Fails if a user who holds `held` already may have no more. `is_exempt` lifts only the cap of authorized users.
     fn check(
         &self,
         caller: &Caller,
@@ -113,6 +123,7 @@ impl Holdings {
         if held < cap.unauthorized {
             return Ok(());
         }
+
         let (max, missing) = match self.standing.of(caller) {
             Standing::Unauthorized => (cap.unauthorized, "READ or WRITE on a topic"),
             Standing::Authorized if held >= cap.authorized && !is_exempt() => {
@@ -136,6 +147,7 @@ impl Holdings {
         static LINES: LineLimit = LineLimit::new(1);
         let broker = &caller.broker;
         let state = &broker.state::<Amqp>().caps;
+
         let mut reservations = Vec::new();
         for queue in std::mem::take(queues) {
             if let Some(creator) = &queue.declaration.creator
@@ -170,7 +182,7 @@ impl Holdings {
 
 /// Whether `admit_message` has anything to check.
 pub(super) fn apply_to(caller: &Caller, queues: &[Arc<Queue>]) -> bool {
-    caps::are_enforced(caller) && queues.iter().any(|it| it.declaration.creator.is_some())
+    caps::are_enforced(caller) && queues.iter().any(|queue| queue.declaration.creator.is_some())
 }
 
 /// The name has no virtual host, because a client could choose one that begins with its own prefix.
@@ -181,24 +193,26 @@ fn is_granted(caller: &Caller, operation: Operation, queue: &Name) -> bool {
 
 fn created_by<'a>(topology: &'a Topology, user: &str) -> impl Iterator<Item = &'a Queue> + use<'a> {
     let names = topology.by_creator.get(user).into_iter().flatten();
-    names.filter_map(|name| topology.queues.get(name).map(|it| &**it))
+    names.filter_map(|name| topology.queues.get(name).map(|queue| &**queue))
 }
 
 impl Addressed {
     fn add(&mut self, broker: &Broker, topic: Uuid) {
         if self.topics.insert(topic) && self.topics.len() >= self.sweep_at {
-            self.topics.retain(|it| broker.partitions().topic_by_id(*it).is_some());
+            self.topics.retain(|id| broker.partitions().topic_by_id(*id).is_some());
             self.sweep_at = 2 * self.topics.len() + 64;
         }
     }
 }
 
+/// Measures the disk use of a user's server-named queues.
+///
 /// Leaves out the queues that only their bindings fill. ACLs govern those, and a slow subscriber must not stop replies.
 fn measure(broker: Arc<Broker>, creator: String, cap: u64) -> Measurement {
     let topology = known_topology(&broker);
-    let counts = |it: &&Queue| {
-        !topology.inbound.contains_key(&Destination::Queue(it.name.clone()))
-            || lock(&broker.state::<Amqp>().caps.addressed).topics.contains(&it.storage.topic_id)
+    let counts = |queue: &&Queue| {
+        !topology.inbound.contains_key(&Destination::Queue(queue.name.clone()))
+            || lock(&broker.state::<Amqp>().caps.addressed).topics.contains(&queue.storage.topic_id)
     };
     let topics: Vec<_> =
         created_by(&topology, &creator).filter(counts).map(|queue| queue.storage.topic_id).collect();

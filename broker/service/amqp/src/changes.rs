@@ -14,7 +14,8 @@ use super::{
     ended::EndedQueue,
     error::{AmqpError, ReplyCode::*},
     topology::{
-        Binding, Consumer, Declaration, Destination, Exchange, Key, Name, Owner, Queue, Storage, Topology,
+        Binding, Consumer, Declaration, Destination, Exchange, Key, Name, Owner, Queue, QueueUsers, Storage,
+        Topology,
     },
 };
 
@@ -49,7 +50,7 @@ pub(crate) struct Plan {
     pub(crate) edits: Edits,
     /// The next metadata offset.
     offset: i64,
-    /// Of the routes that the plan adds.
+    /// The author of the routes that the plan adds.
     pub(super) author: Option<Author>,
     /// The part of an edit that names users, and does not count against a definition's size.
     pub(super) user_bytes: usize,
@@ -83,56 +84,37 @@ fn check_not_default(exchange: &Name) -> Result<(), AmqpError> {
     Ok(())
 }
 
-/// Compares two declarations. Each has its flags, and arguments of which those in `names` count.
-fn check_equivalent<const N: usize>(
-    (kind, name): (&str, &Name),
-    [received, current]: [([(&'static str, Value); N], &Table); 2],
-    names: &[&'static str],
-) -> Result<(), AmqpError> {
-    let flags = received
-        .0
-        .iter()
-        .zip(&current.0)
-        .map(|((name, new), (_, old))| (*name, Some(new.clone()), Some(old.clone())));
-    let arguments = names.iter().map(|name| (*name, received.1.get(name), current.1.get(name)));
-    let is_same = |new: Option<&Value>, old: Option<&Value>| {
-        new.zip(old).map_or(new == old, |(new, old)| new.is_equivalent(old))
-    };
-    let shown = |value: Option<Value>| value.map_or("none".to_owned(), |it| format!("'{it}'"));
-    match flags.chain(arguments).find(|(_, new, old)| !is_same(new.as_ref(), old.as_ref())) {
-        Some((argument, new, old)) => Err(PreconditionFailed.because(format!(
-            "inequivalent arg '{argument}' for {kind} {name}: received {} but current is {}",
-            shown(new),
-            shown(old)
-        ))),
-        None => Ok(()),
+/// The default exchange can be neither end of a binding.
+fn check_ends(binding: &Binding) -> Result<(), AmqpError> {
+    check_not_default(&binding.source)?;
+    if let Destination::Exchange(name) = &binding.destination {
+        check_not_default(name)?;
     }
+    Ok(())
 }
 
 impl Queue {
     /// Fails if the queue is exclusive to another connection.
     pub(crate) fn check_owner(&self, connection: Owner) -> Result<(), AmqpError> {
-        if self.declaration.owner.is_some_and(|it| it != connection) { Err(self.locked()) } else { Ok(()) }
+        if self.declaration.owner.is_some_and(|owner| owner != connection) {
+            return Err(self.locked());
+        }
+        Ok(())
     }
 
     fn locked(&self) -> AmqpError {
         ResourceLocked.because(format!("cannot obtain exclusive access to locked queue {}", self.name))
     }
 
+    /// Fails unless `new` repeats the declaration of this queue.
     pub(crate) fn check_declaration(&self, new: &Declaration) -> Result<(), AmqpError> {
         if self.declaration.owner != new.owner {
             return Err(self.locked());
         }
-        let parts = [new, &self.declaration].map(|it| {
-            let flags = [
-                // An exclusive queue ends with its connection, whatever it was declared as.
-                ("durable", Value::Bool(it.is_durable && it.owner.is_none())),
-                ("auto_delete", Value::Bool(it.is_auto_delete)),
-                ("x-queue-type", queue_type(&it.arguments).unwrap_or_default().into()),
-            ];
-            (flags, &it.arguments)
-        });
-        check_equivalent(("queue", &self.name), parts, &COMPARED_QUEUE_ARGUMENTS)
+
+        let received = compared_queue(new);
+        let current = compared_queue(&self.declaration);
+        check_equivalent("queue", &self.name, &received, &current, &COMPARED_QUEUE_ARGUMENTS)
     }
 }
 
@@ -157,6 +139,7 @@ impl Plan {
         self.edit(key, Some(encode(&value)));
     }
 
+    /// Like `set`, but appends the encoded `users` to the value.
     pub(super) fn set_with_users(&mut self, key: Key, value: impl Serialize, users: Option<impl Serialize>) {
         let users = users.as_ref().map(encode).unwrap_or_default();
         self.user_bytes = users.len();
@@ -171,14 +154,15 @@ impl Plan {
         if self.topology.loose_topics.contains_key(&storage.topic) {
             self.remove(Key::LooseTopic(storage.topic.clone()));
         }
-        let users = Some(&declaration.users).filter(|it| **it != Default::default());
+
+        let users = (declaration.users != QueueUsers::default()).then_some(&declaration.users);
         self.set_with_users(Key::Queue(name.clone()), (declaration, storage), users);
     }
 
     /// Like `apply`, but refuses to delete a queue together with a protected topic.
     pub(super) fn apply_request(&mut self, change: Change, image: &MetadataImage) -> Result<(), AmqpError> {
         if let Change::DeleteQueue { name, topic_id, .. } = &change
-            && self.queue(name, *topic_id).is_some_and(|it| !it.storage.is_adopted)
+            && self.queue(name, *topic_id).is_some_and(|queue| !queue.storage.is_adopted)
             && let Some(topic) = image.topics_by_id.get(topic_id)
         {
             topic.require_unprotected().map_err(|error| PreconditionFailed.because(error.to_string()))?;
@@ -198,28 +182,18 @@ impl Plan {
         Ok(())
     }
 
-    /// After an error, the plan must be discarded.
+    /// Adds the edits of a change. After an error, the plan must be discarded.
     pub(crate) fn apply(&mut self, change: Change) -> Result<(), AmqpError> {
         match change {
             Change::DeclareExchange(name, exchange) => self.declare_exchange(name, exchange)?,
-            Change::DeleteExchange { name, if_unused } => {
-                check_not_default(&name)?;
-                if name.name.starts_with("amq.") {
-                    return Err(
-                        AccessRefused.because(format!("deletion of system exchange {name} not allowed"))
-                    );
-                }
-                if if_unused && self.topology.outbound.contains_key(&name) {
-                    return Err(PreconditionFailed.because(format!("exchange {name} in use")));
-                }
-                self.delete_exchanges(vec![name]);
-            }
+            Change::DeleteExchange { name, if_unused } => self.delete_exchange(name, if_unused)?,
             Change::Bind(binding) => self.bind(binding)?,
             Change::Unbind(binding) => {
-                self.check_ends(&binding)?;
-                let existing = if self.has_binding(&binding) { vec![Arc::new(binding)] } else { Vec::new() };
-                let unused = self.unbind(existing);
-                self.delete_exchanges(unused);
+                check_ends(&binding)?;
+                if self.has_binding(&binding) {
+                    let unused = self.unbind(vec![Arc::new(binding)]);
+                    self.delete_exchanges(unused);
+                }
             }
             Change::DeleteQueue { name, topic_id, if_unused } => {
                 let Some(queue) = self.queue(&name, topic_id) else { return Ok(()) };
@@ -230,16 +204,7 @@ impl Plan {
             }
             Change::Consume { queue: name, topic_id, consumer, is_exclusive } => {
                 self.queue(&name, topic_id).ok_or_else(|| not_found("queue", &name))?;
-                let others = self.topology.consumers.get(&name).cloned().unwrap_or_default();
-                // An exclusive consumer is the only one.
-                let is_taken = others.values().next().is_some_and(|it| it.is_exclusive || is_exclusive);
-                match (others.contains_key(&consumer), is_taken) {
-                    (true, _) => {}
-                    (_, true) => return Err(AccessRefused.because(format!("queue {name} in exclusive use"))),
-                    _ => {
-                        self.set(Key::Consumer(name, consumer), Consumer { is_exclusive, since: self.offset })
-                    }
-                }
+                self.add_consumer(name, consumer, is_exclusive)?;
             }
             Change::Release(owners) => {
                 for owner in owners {
@@ -251,7 +216,22 @@ impl Plan {
     }
 
     fn queue(&self, name: &Name, topic_id: Uuid) -> Option<Arc<Queue>> {
-        self.topology.queues.get(name).filter(|it| it.storage.topic_id == topic_id).cloned()
+        self.topology.queues.get(name).filter(|queue| queue.storage.topic_id == topic_id).cloned()
+    }
+
+    fn add_consumer(&mut self, queue: Name, consumer: Owner, is_exclusive: bool) -> Result<(), AmqpError> {
+        if let Some(registered) = self.topology.consumers.get(&queue) {
+            if registered.contains_key(&consumer) {
+                return Ok(());
+            }
+            // An exclusive consumer is the only one, so it is enough to look at the first.
+            if registered.values().next().is_some_and(|first| first.is_exclusive || is_exclusive) {
+                return Err(AccessRefused.because(format!("queue {queue} in exclusive use")));
+            }
+        }
+
+        self.set(Key::Consumer(queue, consumer), Consumer { is_exclusive, since: self.offset });
+        Ok(())
     }
 
     fn declare_exchange(&mut self, name: Name, new: Exchange) -> Result<(), AmqpError> {
@@ -259,35 +239,39 @@ impl Plan {
         if !new.has_known_type() {
             return Err(PreconditionFailed.because(format!("unknown exchange type '{}'", new.kind)));
         }
+
         let Some(current) = self.topology.exchange(&name) else {
             check_not_reserved("exchange", &name)?;
-            new.check_arguments().map_err(|it| invalid_argument("exchange", &name, it))?;
-            self.set_with_users(Key::Exchange(name), new, self.author.clone().map(|it| vec![it]));
+            new.check_arguments().map_err(|invalid| invalid_argument("exchange", &name, invalid))?;
+            self.set_with_users(Key::Exchange(name), new, self.author.clone().map(|author| vec![author]));
             return Ok(());
         };
-        let parts = [&new, &*current].map(|it| {
-            let flags = [
-                ("type", Value::from(&*it.kind)),
-                ("durable", Value::Bool(it.is_durable)),
-                ("auto_delete", Value::Bool(it.is_auto_delete)),
-                ("internal", Value::Bool(it.is_internal)),
-            ];
-            (flags, &it.arguments)
-        });
-        check_equivalent(("exchange", &name), parts, &COMPARED_EXCHANGE_ARGUMENTS)
+
+        let received = compared_exchange(&new);
+        let current = compared_exchange(&current);
+        check_equivalent("exchange", &name, &received, &current, &COMPARED_EXCHANGE_ARGUMENTS)
+    }
+
+    fn delete_exchange(&mut self, name: Name, if_unused: bool) -> Result<(), AmqpError> {
+        check_not_default(&name)?;
+        if name.name.starts_with("amq.") {
+            return Err(AccessRefused.because(format!("deletion of system exchange {name} not allowed")));
+        }
+        if if_unused && self.topology.outbound.contains_key(&name) {
+            return Err(PreconditionFailed.because(format!("exchange {name} in use")));
+        }
+
+        self.delete_exchanges(vec![name]);
+        Ok(())
     }
 
     fn has_binding(&self, binding: &Binding) -> bool {
         self.topology.inbound.get(&binding.destination).is_some_and(|all| all.contains(binding))
     }
 
-    fn check_ends(&self, binding: &Binding) -> Result<(), AmqpError> {
-        check_not_default(&binding.source)?;
-        if let Destination::Exchange(name) = &binding.destination { check_not_default(name) } else { Ok(()) }
-    }
-
     fn bind(&mut self, binding: Binding) -> Result<(), AmqpError> {
-        self.check_ends(&binding)?;
+        check_ends(&binding)?;
+
         let source =
             self.topology.exchange(&binding.source).ok_or_else(|| not_found("exchange", &binding.source))?;
         match &binding.destination {
@@ -299,12 +283,14 @@ impl Plan {
             }
             _ => {}
         }
+
         if source.routing_type() == "headers" {
             match_mode(&binding.arguments)
-                .map_err(|it| invalid_argument("a binding of exchange", &binding.source, it))?;
+                .map_err(|invalid| invalid_argument("a binding of exchange", &binding.source, invalid))?;
         }
+
         if !self.has_binding(&binding) {
-            self.set_with_users(Key::Binding(binding), (), self.author.clone().map(|it| vec![it]));
+            self.set_with_users(Key::Binding(binding), (), self.author.clone().map(|author| vec![author]));
         }
         Ok(())
     }
@@ -317,40 +303,47 @@ impl Plan {
 
         let Topology { exchanges, outbound, .. } = &self.topology;
         let is_unused = |name: &Name| {
-            exchanges.get(name).is_some_and(|it| it.is_auto_delete) && !outbound.contains_key(name)
+            exchanges.get(name).is_some_and(|exchange| exchange.is_auto_delete)
+                && !outbound.contains_key(name)
         };
-        bindings.iter().map(|it| it.source.clone()).filter(is_unused).collect()
+        bindings.iter().map(|binding| binding.source.clone()).filter(is_unused).collect()
     }
 
     fn unbind_destination(&mut self, destination: &Destination) -> Vec<Name> {
-        self.unbind(self.topology.inbound.get(destination).into_iter().flatten().cloned().collect())
+        let bindings = self.topology.inbound.get(destination).into_iter().flatten().cloned().collect();
+        self.unbind(bindings)
     }
 
-    /// Also deletes the auto-delete exchanges that are then unused.
+    /// Deletes exchanges with their bindings, and then the auto-delete exchanges that this leaves unused.
     fn delete_exchanges(&mut self, mut names: Vec<Name>) {
         while let Some(name) = names.pop() {
-            if self.topology.exchanges.contains_key(&name) {
-                let outbound =
-                    self.topology.outbound.get(&name).into_iter().flat_map(|it| it.values().flatten());
-                self.unbind(outbound.cloned().collect());
-                names.extend(self.unbind_destination(&Destination::Exchange(name.clone())));
-                self.remove(Key::Exchange(name));
+            if !self.topology.exchanges.contains_key(&name) {
+                continue;
             }
+
+            let outbound = self.topology.bindings_from(&name).cloned().collect();
+            self.unbind(outbound);
+            names.extend(self.unbind_destination(&Destination::Exchange(name.clone())));
+            self.remove(Key::Exchange(name));
         }
     }
 
+    /// Deletes a queue with its bindings and consumers. Its topic becomes loose, unless it was adopted.
     pub(crate) fn delete_queue(&mut self, Queue { name, storage, .. }: &Queue) {
         let unused = self.unbind_destination(&Destination::Queue(name.clone()));
         self.delete_exchanges(unused);
+
         for consumer in self.topology.consumers.get(name).cloned().unwrap_or_default().keys() {
             self.remove(Key::Consumer(name.clone(), *consumer));
         }
+
         self.remove(Key::Queue(name.clone()));
         if !storage.is_adopted {
             self.set(Key::LooseTopic(storage.topic.clone()), Some(storage.topic_id));
         }
     }
 
+    /// Removes a consumer, or the exclusive queues of a connection.
     fn release(&mut self, owner: Owner) {
         for name in self.topology.owned.get(&owner).cloned().unwrap_or_default() {
             let Some(queue) = self.topology.queues.get(&name).cloned() else { continue };
@@ -368,6 +361,65 @@ impl Plan {
             self.ended.push(EndedQueue { queue, reason });
         }
     }
+}
+
+/// The parts of a declaration that a repeated declaration is compared with.
+struct Compared<'a, const N: usize> {
+    flags: [(&'static str, Value); N],
+    arguments: &'a Table,
+}
+
+fn compared_queue(declaration: &Declaration) -> Compared<'_, 3> {
+    let flags = [
+        // An exclusive queue ends with its connection, whatever it was declared as.
+        ("durable", Value::Bool(declaration.is_durable && declaration.owner.is_none())),
+        ("auto_delete", Value::Bool(declaration.is_auto_delete)),
+        ("x-queue-type", queue_type(&declaration.arguments).unwrap_or_default().into()),
+    ];
+    Compared { flags, arguments: &declaration.arguments }
+}
+
+fn compared_exchange(exchange: &Exchange) -> Compared<'_, 4> {
+    let flags = [
+        ("type", Value::from(&*exchange.kind)),
+        ("durable", Value::Bool(exchange.is_durable)),
+        ("auto_delete", Value::Bool(exchange.is_auto_delete)),
+        ("internal", Value::Bool(exchange.is_internal)),
+    ];
+    Compared { flags, arguments: &exchange.arguments }
+}
+
+/// Fails at the first flag, or the first of `compared_arguments`, in which two declarations differ.
+fn check_equivalent<const N: usize>(
+    kind: &str,
+    name: &Name,
+    received: &Compared<'_, N>,
+    current: &Compared<'_, N>,
+    compared_arguments: &[&'static str],
+) -> Result<(), AmqpError> {
+    let shown = |value: Option<&Value>| value.map_or("none".to_owned(), |value| format!("'{value}'"));
+    let check = |argument: &str, new: Option<&Value>, old: Option<&Value>| -> Result<(), AmqpError> {
+        let is_same = match (new, old) {
+            (Some(new), Some(old)) => new.is_equivalent(old),
+            _ => new == old,
+        };
+        if is_same {
+            return Ok(());
+        }
+        Err(PreconditionFailed.because(format!(
+            "inequivalent arg '{argument}' for {kind} {name}: received {} but current is {}",
+            shown(new),
+            shown(old)
+        )))
+    };
+
+    for ((flag, new), (_, old)) in received.flags.iter().zip(&current.flags) {
+        check(flag, Some(new), Some(old))?;
+    }
+    for &argument in compared_arguments {
+        check(argument, received.arguments.get(argument).as_ref(), current.arguments.get(argument).as_ref())?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@ use super::{
 };
 
 const INTERVAL: Duration = Duration::from_millis(250);
+/// The interval while the cluster has no AMQP definitions.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Each round visits all queues, so changes do not start one more often than this.
 const MIN_INTERVAL: Duration = Duration::from_millis(25);
 /// A round asks the leaders of this many expired queues for their messages, and waits this long for them.
@@ -44,7 +46,8 @@ pub(crate) async fn run(broker: Weak<Broker>) {
             lock(&broker.state::<Amqp>().controller.used).clear();
             broker.state::<Amqp>().controller.ended.clear();
         }
-        let pause = if is_used { INTERVAL } else { 8 * INTERVAL };
+
+        let pause = if is_used { INTERVAL } else { IDLE_INTERVAL };
         tokio::select! {
             _ = timeout(pause, broker.state::<Amqp>().controller.changed.notified()) => {}
             () = broker.stopping.wait() => return,
@@ -52,10 +55,10 @@ pub(crate) async fn run(broker: Weak<Broker>) {
     }
 }
 
-/// What fails is tried again in the next round.
+/// Runs one round. What fails is tried again in the next round.
 async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
     let mut changes = deletions(broker).await;
-    changes.extend(of_dead_nodes(broker, silent_since));
+    changes.extend(release_of_dead_nodes(broker, silent_since));
     if !changes.is_empty() {
         let _ = commit(broker, |plan, _| {
             // Only a queue that has got a consumer meanwhile fails, and it does so before any edit.
@@ -69,17 +72,24 @@ async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
     let _ = try_delete_loose_topics(broker).await;
 }
 
-fn of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<i32, Instant>) -> Option<Change> {
+/// The change that removes the consumers and exclusive queues of nodes that have ended or timed out.
+fn release_of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<i32, Instant>) -> Option<Change> {
     let topology = known_topology(broker);
     let mut silent: BTreeSet<_> = topology.owned.keys().map(|owner| owner.node).collect();
     silent.retain(|node| !broker.node().is_alive(*node));
     silent_since.retain(|node, _| silent.contains(node));
-    silent.retain(|node| {
+
+    let mut dead = silent;
+    dead.retain(|node| {
         let since = silent_since.entry(*node).or_insert_with(Instant::now);
         broker.node().ended_ago(*node).is_some() || since.elapsed() > NODE_TIMEOUT
     });
-    let owners = topology.owned.keys().filter(|it| silent.contains(&it.node)).copied();
-    (!silent.is_empty()).then(|| Change::Release(owners.collect()))
+    if dead.is_empty() {
+        return None;
+    }
+
+    let owners = topology.owned.keys().filter(|owner| dead.contains(&owner.node)).copied();
+    Some(Change::Release(owners.collect()))
 }
 
 /// Restarts the time after which a queue expires. A consumer that ends before the next round counts as lasting until then.
@@ -87,6 +97,7 @@ pub(super) fn touch(broker: &Broker, topic_id: uuid::Uuid) {
     lock(&broker.state::<Amqp>().controller.used).insert(topic_id, Instant::now() + INTERVAL);
 }
 
+/// The changes that delete ended queues, except those whose dead letters have yet to leave.
 async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
     let checks = rotate_randomly(ended_queues(broker))
         .into_iter()
@@ -96,12 +107,13 @@ async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
     if finished.is_empty() {
         return Vec::new();
     }
+
     // A queue may have been used meanwhile.
-    let deletions = ended_queues(broker).into_iter().filter_map(|queue| {
+    let mut deletions = Vec::new();
+    for queue in ended_queues(broker) {
         let topic_id = queue.storage.topic_id;
-        if let &records @ 1.. = finished.get(&topic_id)?
-            && !queue.storage.is_adopted
-        {
+        let Some(&records) = finished.get(&topic_id) else { continue };
+        if records > 0 && !queue.storage.is_adopted {
             broker.metrics.queue_dropped.inc_by(records);
             tracing::warn!(
                 group = queue.storage.topic,
@@ -109,24 +121,32 @@ async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
                 "records were dropped: their queue has expired"
             );
         }
+
         let if_unused = broker.partitions().topic_by_id(topic_id).is_some();
-        Some(Change::DeleteQueue { name: queue.name.clone(), topic_id, if_unused })
-    });
-    deletions.collect()
+        deletions.push(Change::DeleteQueue { name: queue.name.clone(), topic_id, if_unused });
+    }
+    deletions
 }
 
+/// The number of messages that deleting the queue would drop.
+///
 /// `None` while an expired queue may have messages that are due for dead-lettering before its own end.
 async fn messages_to_drop(broker: &Arc<Broker>, queue: &Queue) -> Option<u64> {
     let Depth { ready, others } = timeout(CHECK_TIMEOUT, depth(broker, queue)).await.ok()?.ok()?;
     let policy = Settings::of(broker, &queue.storage.topic, &queue.storage.topic).policy;
     let expire_first = policy.ttl_ms > 0 && Some(policy.ttl_ms) <= queue.options.expires_ms;
+
     // Publishers do not keep an unused queue for ever.
     let used = lock(&broker.state::<Amqp>().controller.used).get(&queue.storage.topic_id).copied();
     let max_wait =
         Duration::from_millis(2 * queue.options.expires_ms.unwrap_or(0).unsigned_abs()) + EXPIRY_GRACE;
-    let has_pending =
-        others > 0 || ready.records > 0 && expire_first && used.is_some_and(|at| at.elapsed() < max_wait);
-    (!policy.has_dead_letters || !has_pending).then_some(ready.records + others)
+    let may_wait = used.is_some_and(|at| at.elapsed() < max_wait);
+
+    let has_pending = others > 0 || (ready.records > 0 && expire_first && may_wait);
+    if policy.has_dead_letters && has_pending {
+        return None;
+    }
+    Some(ready.records + others)
 }
 
 /// The queues that have expired or lost their topic.
@@ -136,25 +156,28 @@ fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
     let now_ms = broker.clock.now_ms();
     let topology = broker.state::<Amqp>().topology_of(&image);
     let mut used = lock(&broker.state::<Amqp>().controller.used);
+
     // A queue that gets an expiry later starts counting then.
     let queue_of = |id: &_| topology.by_topic.get(&*image.topics_by_id.get::<uuid::Uuid>(id)?.name);
-    used.retain(|id, _| queue_of(id).is_some_and(|it| it.options.expires_ms.is_some()));
+    used.retain(|id, _| queue_of(id).is_some_and(|queue| queue.options.expires_ms.is_some()));
+
     let ended = topology.queues.values().filter(|queue| {
         let topic_id = queue.storage.topic_id;
-        let has_expired = queue.options.expires_ms.is_some_and(|ms| {
-            let used = used.entry(topic_id).or_insert(now);
+        let has_expired = queue.options.expires_ms.is_some_and(|expires_ms| {
+            let last_used = used.entry(topic_id).or_insert(now);
             // Workers may leave because they get nothing, and the backlog must not go with them.
             let pauses = GroupSettings::of(&broker.config(), &image, &queue.storage.topic).pauses();
             // The consumers of a mirrored queue are at the source.
             let is_mirrored =
                 broker.partitions().topic_by_id(topic_id).is_some_and(|topic| topic.config.mirror.is_some());
             if is_mirrored || topology.consumer_count(&queue.name) > 0 || !pauses.active(now_ms).is_empty() {
-                *used = now + INTERVAL;
+                *last_used = now + INTERVAL;
             }
-            now - *used >= Duration::from_millis(ms.unsigned_abs())
+            now - *last_used >= Duration::from_millis(expires_ms.unsigned_abs())
         });
-        let topic = image.topics_by_id.get(&topic_id);
-        topic.is_none_or(|it| has_expired && (queue.storage.is_adopted || it.require_unprotected().is_ok()))
+
+        let Some(topic) = image.topics_by_id.get(&topic_id) else { return true };
+        has_expired && (queue.storage.is_adopted || topic.require_unprotected().is_ok())
     });
     ended.cloned().collect()
 }

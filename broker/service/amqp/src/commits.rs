@@ -39,15 +39,18 @@ pub(super) async fn commit<T: Send + 'static>(
 ) -> Changed<T> {
     let (planned, mut result) = oneshot::channel();
     let (response, committed) = oneshot::channel();
-    let step: Step = Box::new(|plan, image| change(plan, image).map(|it| _ = planned.send(it)));
+    let step: Step = Box::new(|plan, image| change(plan, image).map(|value| _ = planned.send(value)));
     broker.state::<GroupCommit<Request>>().submit((step, response));
+
     let committed = committed.await.map_err(|_| ErrorCode::NotController)??;
     Ok(committed.map(|()| result.try_recv().expect("the change was planned")))
 }
 
+/// Plans the requests in order, each on top of those before it, and commits the ones that succeed.
 async fn commit_all(broker: Arc<Broker>, requests: Vec<Request>) {
     // A response that is dropped stands for NOT_CONTROLLER.
     let Some(_guard) = broker.node().controller_guard().await else { return };
+
     let (steps, responses): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
     let own = Arc::clone(&broker);
     let committed = broker.node().change_definitions(move |image| {
@@ -67,10 +70,11 @@ async fn commit_all(broker: Arc<Broker>, requests: Vec<Request>) {
             .collect();
         (all.edits, results)
     });
+
     let results = committed.await.map_err(ServiceError::from);
     broker.state::<Amqp>().controller.changed.notify_one();
     for (at, response) in responses.into_iter().enumerate() {
-        let _ = response.send(results.as_ref().map(|it| it[at].clone()).map_err(Clone::clone));
+        let _ = response.send(results.as_ref().map(|results| results[at].clone()).map_err(Clone::clone));
     }
 }
 
@@ -80,7 +84,10 @@ fn check_limits(plan: &Plan, definitions: usize) -> Result<(), AmqpError> {
     if sizes.iter().any(|size| *size > MAX_DEFINITION_BYTES + plan.user_bytes) {
         return Err(PreconditionFailed.because("the names and arguments take more than 4 KiB"));
     }
-    if 2 * sizes.len() > plan.edits.len() && definitions >= MAX_DEFINITIONS {
+
+    let removals = plan.edits.len() - sizes.len();
+    let may_grow = sizes.len() > removals;
+    if may_grow && definitions >= MAX_DEFINITIONS {
         return Err(PreconditionFailed.because(format!(
             "the cluster has its maximum of {MAX_DEFINITIONS} exchanges, queues, bindings and consumers"
         )));

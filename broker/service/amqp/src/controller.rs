@@ -41,6 +41,7 @@ use super::{
 
 /// The number of topics that one commit deletes.
 const MAX_DELETIONS: usize = 64;
+/// The permissions that making a queue of an existing topic takes.
 const TO_ADOPT: &str = "READ on the existing topic and its group, and ALTER_CONFIGS if it is exclusive or its arguments change the policy";
 /// A body of 16 MiB, and its headers.
 const MAX_MESSAGE_BYTES: &str = "17825792";
@@ -98,25 +99,15 @@ pub(crate) struct NewQueue {
 enum Claim {
     /// The queue exists.
     Done,
+    /// The name is not available, so the next one is tried.
     Taken,
+    /// A topic has the name, and may become the queue's.
     Adoptable(Uuid),
+    /// The name is listed as loose, and its topic can be created.
     Reserved,
 }
 
-/// The names that a queue's topic may get, in order of preference.
-fn topic_names(NewQueue { name, declaration, .. }: &NewQueue) -> impl Iterator<Item = String> + use<> {
-    // Any user may create a server-named queue, and must not get to choose the prefix of a topic that way.
-    let qualified = if declaration.creator.is_some() { name.name.clone() } else { name.qualified() };
-    let legal = qualified.replace(|it: char| !it.is_ascii_alphanumeric() && !".-".contains(it), "-");
-    let hash = SipHasher13::new().hash(format!("{}\0{}", name.vhost, name.name).as_bytes());
-    let hashed = format!("{legal:.200}-{hash:016x}");
-    let is_usable = |it: &String| {
-        alluvium_config::topic_names::creation_error(it).is_none()
-            && !alluvium_config::topic_names::is_internal(it)
-    };
-    [qualified, hashed].into_iter().filter(is_usable)
-}
-
+/// Creates or adopts a topic under the first name that is free, reserves its group, and then adds the queue.
 pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Changed {
     for topic in topic_names(&new) {
         let locked = [broker.state::<Amqp>().controller.lock_topic(&topic).await];
@@ -124,9 +115,11 @@ pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Change
         if new.may_create {
             reserved::create_before_queue(broker, &topic).await?;
         }
-        let own = new.clone();
-        let name = topic.clone();
-        let storage = match commit(broker, move |plan, image| claim(plan, image, &own, name)).await? {
+
+        let request = new.clone();
+        let candidate = topic.clone();
+        let storage = match commit(broker, move |plan, image| claim(plan, image, &request, candidate)).await?
+        {
             Err(error) => return Ok(Err(error)),
             Ok(Claim::Done) => return Ok(Ok(())),
             Ok(Claim::Taken) => continue,
@@ -144,12 +137,14 @@ pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Change
                 Err(error) => return Err(error),
             },
         };
+
         let topic = broker.partitions().topic_by_id(storage.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         match named::reserve_group(broker, &topic).await {
             // A consumer group has this ID.
             Err(error) if error.error == ErrorCode::DuplicateResource && !storage.is_adopted => continue,
             reserved => reserved?,
         }
+
         let add = move |plan: &mut Plan, _: &_| match plan.topology.queues.get(&new.name) {
             Some(queue) => queue.check_declaration(&new.declaration),
             None => {
@@ -162,14 +157,35 @@ pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Change
     Ok(Err(PreconditionFailed.because(format!("no topic name is free for queue {}", new.name))))
 }
 
+/// The names that a queue's topic may get, in order of preference.
+fn topic_names(NewQueue { name, declaration, .. }: &NewQueue) -> impl Iterator<Item = String> + use<> {
+    // Any user may create a server-named queue, and must not get to choose the prefix of a topic that way.
+    let qualified = if declaration.creator.is_some() { name.name.clone() } else { name.qualified() };
+    let legal =
+        qualified.replace(|letter: char| !letter.is_ascii_alphanumeric() && !".-".contains(letter), "-");
+    let hash = SipHasher13::new().hash(format!("{}\0{}", name.vhost, name.name).as_bytes());
+    let hashed = format!("{legal:.200}-{hash:016x}");
+
+    let is_usable = |topic: &String| {
+        alluvium_config::topic_names::creation_error(topic).is_none()
+            && !alluvium_config::topic_names::is_internal(topic)
+    };
+    [qualified, hashed].into_iter().filter(is_usable)
+}
+
 fn claim(plan: &mut Plan, image: &MetadataImage, new: &NewQueue, topic: String) -> Result<Claim, AmqpError> {
     if let Some(queue) = plan.topology.queues.get(&new.name) {
         return queue.check_declaration(&new.declaration).map(|()| Claim::Done);
     }
-    let is_taken =
-        plan.topology.by_topic.contains_key(&topic) || plan.topology.loose_topics.contains_key(&topic);
+
+    let is_taken = plan.topology.by_topic.contains_key(&topic)
+        || plan.topology.loose_topics.contains_key(&topic)
+        || image.colliding(&topic).is_some_and(|other| *other.name != topic);
+    if is_taken {
+        return Ok(Claim::Taken);
+    }
+
     match image.topics.get(&*topic) {
-        _ if is_taken || image.colliding(&topic).is_some_and(|it| *it.name != topic) => Ok(Claim::Taken),
         Some(_) if topic != new.name.qualified() => Ok(Claim::Taken),
         Some(existing) if new.may_adopt || new.may_create => Ok(Claim::Adoptable(existing.id)),
         Some(_) => Err(refused(new, TO_ADOPT)),
@@ -199,6 +215,7 @@ async fn adopt(broker: &Arc<Broker>, new: &NewQueue, topic_id: Uuid) -> Changed<
             PreconditionFailed.because(format!("topic '{name}' holds jobs, so it cannot be an AMQP queue"))
         ));
     }
+
     // A temporary queue would take the topic away from the Kafka client that waits on it.
     let Declaration { owner, is_auto_delete, arguments, .. } = &new.declaration;
     let is_temporary = owner.is_some() || *is_auto_delete || arguments.get("x-expires").is_some();
@@ -208,16 +225,15 @@ async fn adopt(broker: &Arc<Broker>, new: &NewQueue, topic_id: Uuid) -> Changed<
     if !is_own && !new.may_adopt {
         return Ok(Err(refused(new, TO_ADOPT)));
     }
+
     storage::forget_predecessor(broker, name).await?;
     let checked = QueuePolicy::of(broker, &broker.node().metadata(), name)
         .check_declaration(&policy::values(&new.declaration.arguments));
-    Ok(match checked {
-        Err(error) if !is_own => {
-            Err(PreconditionFailed
-                .because(format!("inequivalent arg for queue {}: {}", new.name, error.reason)))
-        }
-        _ => Ok(Storage { topic: name.to_owned(), topic_id, is_adopted: !is_own }),
-    })
+    if !is_own && let Err(error) = checked {
+        let reason = format!("inequivalent arg for queue {}: {}", new.name, error.reason);
+        return Ok(Err(PreconditionFailed.because(reason)));
+    }
+    Ok(Ok(Storage { topic: name.to_owned(), topic_id, is_adopted: !is_own }))
 }
 
 fn refused(new: &NewQueue, missing: &str) -> AmqpError {
@@ -237,20 +253,22 @@ pub(super) async fn try_delete_loose_topics(broker: &Arc<Broker>) -> Result<(), 
 async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> Result<(), ServiceError> {
     let image = broker.node().metadata();
     let topology = broker.state::<Amqp>().topology_of(&image);
+
     let mut topics = Vec::new();
-    let mut groups = Vec::new();
+    let mut group_deletions = Vec::new();
     for TopicLock { name, .. } in locked {
         let Some(id) = topology.loose_topics.get(name).copied() else { continue };
-        // If the ID is unknown, a Kafka client may have created a topic of this name first.
-        let own = image.topics.get(&**name).filter(|topic| {
-            let has_own_configs = || {
-                topic_configs(name).all(|(name, value)| topic.configs.get(name).is_some_and(|it| it == value))
-            };
-            id.map_or_else(has_own_configs, |id| id == topic.id)
+        let own = image.topics.get(&**name).filter(|topic| match id {
+            Some(id) => id == topic.id,
+            // A Kafka client may have created a topic of this name first.
+            None => topic_configs(name)
+                .all(|(key, value)| topic.configs.get(key).is_some_and(|stored| stored == value)),
         });
-        if own.is_some_and(|topic| {
+
+        let must_stay = own.is_some_and(|topic| {
             topic.require_unprotected().is_err() || topic.configs.contains_key(MIRROR_STATE)
-        }) {
+        });
+        if must_stay {
             tracing::info!(
                 topic = name,
                 "a temporary queue has ended; its topic stays, because it is protected or mirrored"
@@ -261,31 +279,44 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
             forget_topic(broker, name).await?;
             continue;
         }
-        topics.extend(own.map(|it| it.id));
-        groups.push(delete_group(broker, name, own.map(|it| it.id).or(id).unwrap_or_default()));
-    }
-    if !topics.is_empty() {
-        // Only a person's mistake is worth the upload: the queue has a chosen name, and has not ended by itself.
-        let ended = &broker.state::<Amqp>().controller.ended;
-        let mut undoable: Vec<_> =
-            topics.iter().filter_map(|id| image.topics_by_id.get(id)).cloned().collect();
-        undoable.retain(|topic| !ended.has(topic.id) && !topic.name.starts_with("amq."));
-        // The queue has ended already, so it is too late to refuse.
-        let is_final = true;
-        safekeeping::before_deletion(broker, &undoable, is_final).await;
 
-        let counting: Vec<_> = topics.iter().map(|id| Loss::of(broker, *id)).collect();
-        let losses = join_all(counting).await;
-        let results = broker.node().delete_topics(topics).await;
-        safekeeping::after_deletion(broker, &undoable).await;
-        for (loss, result) in losses.into_iter().zip(&results) {
-            if let (Some(loss), Ok(())) = (loss, result) {
-                loss.record(broker);
-            }
-        }
-        results.into_iter().collect::<Result<(), _>>()?;
+        let own_id = own.map(|topic| topic.id);
+        topics.extend(own_id);
+        group_deletions.push(delete_group(broker, name, own_id.or(id).unwrap_or_default()));
     }
-    join_all(groups).await.into_iter().collect()
+
+    if !topics.is_empty() {
+        delete_topics(broker, &image, topics).await?;
+    }
+    join_all(group_deletions).await.into_iter().collect()
+}
+
+/// Deletes the topics of queues that have ended, and records the messages that are lost with them.
+async fn delete_topics(
+    broker: &Arc<Broker>,
+    image: &MetadataImage,
+    topics: Vec<Uuid>,
+) -> Result<(), ServiceError> {
+    // Only a person's mistake is worth the upload: the queue has a chosen name, and has not ended by itself.
+    let ended = &broker.state::<Amqp>().controller.ended;
+    let mut undoable: Vec<_> = topics.iter().filter_map(|id| image.topics_by_id.get(id)).cloned().collect();
+    undoable.retain(|topic| !ended.has(topic.id) && !topic.name.starts_with("amq."));
+    // The queue has ended already, so it is too late to refuse.
+    let is_final = true;
+    safekeeping::before_deletion(broker, &undoable, is_final).await;
+
+    let counting: Vec<_> = topics.iter().map(|id| Loss::of(broker, *id)).collect();
+    let losses = join_all(counting).await;
+    let results = broker.node().delete_topics(topics).await;
+    safekeeping::after_deletion(broker, &undoable).await;
+
+    for (loss, result) in losses.into_iter().zip(&results) {
+        if let (Some(loss), Ok(())) = (loss, result) {
+            loss.record(broker);
+        }
+    }
+    results.into_iter().collect::<Result<(), _>>()?;
+    Ok(())
 }
 
 /// Deletes the group of a loose topic that is gone, and then forgets the topic.

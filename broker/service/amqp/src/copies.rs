@@ -57,24 +57,32 @@ impl Demand {
     pub(crate) fn of(budget: &Budget, message: &Message, copies: usize) -> Self {
         const COPY_BYTES: usize = 512;
         const USUAL_HEADERS: usize = 64;
+
         let headers = message.properties.text_header_count();
-        let each = COPY_BYTES + headers * HEADER_MEMORY;
-        match copies * each {
-            bytes if headers <= USUAL_HEADERS || copies < 2 => Self::Usual(bytes),
-            bytes if bytes <= budget.total() / 4 => Self::Large(bytes),
-            _ => Self::TooLarge((budget.total() / 4 / each).max(1)),
+        let bytes_per_copy = COPY_BYTES + headers * HEADER_MEMORY;
+        let bytes = copies * bytes_per_copy;
+        if headers <= USUAL_HEADERS || copies < 2 {
+            return Self::Usual(bytes);
+        }
+
+        let max_bytes = budget.total() / 4;
+        if bytes <= max_bytes {
+            Self::Large(bytes)
+        } else {
+            Self::TooLarge((max_bytes / bytes_per_copy).max(1))
         }
     }
 }
 
+/// Parses the message's `expiration` property.
 pub(crate) fn expiration_ms(message: &Message) -> Result<Option<i64>, AmqpError> {
-    let parse = |bytes: &bytes::Bytes| {
-        let text = String::from_utf8_lossy(bytes);
-        let invalid =
-            || PreconditionFailed.because(format!("invalid expiration '{text}': expected milliseconds"));
-        text.parse().ok().filter(|ms| (0..=MAX_TTL_MS).contains(ms)).ok_or_else(invalid)
-    };
-    message.properties.expiration.as_ref().map(parse).transpose()
+    let Some(expiration) = &message.properties.expiration else { return Ok(None) };
+
+    let text = String::from_utf8_lossy(expiration);
+    match text.parse::<i64>() {
+        Ok(ms) if (0..=MAX_TTL_MS).contains(&ms) => Ok(Some(ms)),
+        _ => Err(PreconditionFailed.because(format!("invalid expiration '{text}': expected milliseconds"))),
+    }
 }
 
 /// Queues a copy of the message for each queue. If one is invalid for its topic, queues none.
@@ -86,10 +94,13 @@ pub(crate) fn append(
     Marks { delay_ms, own_deaths }: Marks,
     durability: Durability,
 ) -> Result<Vec<Ticket>, AmqpError> {
-    let (expiration_ms, mut copies) = (expiration_ms(message)?, Vec::with_capacity(queues.len()));
+    let expiration_ms = expiration_ms(message)?;
+
+    let mut copies = Vec::with_capacity(queues.len());
     for (queue, mut copy) in queues.iter().zip(std::iter::repeat_n(message.to_record(), queues.len())) {
         // A queue whose topic was deleted is about to be deleted too.
         let Some(topic) = broker.partitions().topic_by_id(queue.storage.topic_id) else { continue };
+
         let ttl_ms = expiration_ms.into_iter().chain(queue.options.ttl_ms).min().map(|ms| match ms {
             0 if topology.consumer_count(&queue.name) > 0 => IMMEDIATE_TTL_MS,
             ms => ms.max(1),
@@ -97,18 +108,20 @@ pub(crate) fn append(
         // Without a header the queue's time to live applies, also after a change.
         let needs_header = expiration_ms.is_some() || delay_ms > 0 || queue.options.ttl_ms == Some(0);
         let ttl_ms = if needs_header { ttl_ms } else { None };
+
         let priority = message.properties.priority.unwrap_or(0).min(queue.options.max_priority);
-        let options = [
+        let headers = [
             (DELAY, delay_ms),
             (TIME_TO_LIVE, ttl_ms.map_or(0, |ms| ms + delay_ms)),
             (PRIORITY, priority.into()),
             (OWN_DEATHS, own_deaths.into()),
         ];
-        let set = options.into_iter().filter(|(_, value)| *value > 0);
-        copy.headers.reserve_exact(set.clone().count());
-        copy.headers.extend(set.map(|(name, value)| (name.into(), Some(value.to_string().into()))));
+        let nonzero = headers.into_iter().filter(|(_, value)| *value > 0);
+        copy.headers.reserve_exact(nonzero.clone().count());
+        copy.headers.extend(nonzero.map(|(name, value)| (name.into(), Some(value.to_string().into()))));
+
         validate_record(broker, &topic, &copy, broker.clock.now_ms())
-            .map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
+            .map_err(|error| error.of(format_args!("queue {}", queue.name)))?;
         let index = partition_of_key(message.routing_key.as_bytes(), topic.partition_count()) as i32;
         copies.push((topic, index, copy));
     }
@@ -124,17 +137,20 @@ pub(crate) async fn overflow(
     let queue = known_topology(broker)
         .by_topic
         .get(&**topic.name())
-        .filter(|it| it.options.rejects_overflow)
+        .filter(|queue| queue.options.rejects_overflow)
         .cloned();
-    let Some((queue, max)) = queue.as_ref().and_then(|it| Some((it, it.options.max_length?))) else {
-        return Ok(Vec::new());
-    };
-    let (mut length, mut rejected) = (depth(broker, queue).await?.ready, Vec::new());
-    for (at, record) in records.iter().enumerate() {
-        let bytes = record.value.as_ref().map_or(0, |it| it.len() as u64);
-        match (Length { records: length.records + 1, bytes: length.bytes + bytes }) {
-            longer if longer.exceeds(max) => rejected.push(at),
-            longer => length = longer,
+    let Some(queue) = queue else { return Ok(Vec::new()) };
+    let Some(max_length) = queue.options.max_length else { return Ok(Vec::new()) };
+
+    let mut length = depth(broker, &queue).await?.ready;
+    let mut rejected = Vec::new();
+    for (position, record) in records.iter().enumerate() {
+        let bytes = record.value.as_ref().map_or(0, |value| value.len() as u64);
+        let longer = Length { records: length.records + 1, bytes: length.bytes + bytes };
+        if longer.exceeds(max_length) {
+            rejected.push(position);
+        } else {
+            length = longer;
         }
     }
     Ok(rejected)

@@ -45,46 +45,64 @@ impl Destination for Queue {
         queue: &'a HostedQueue,
         dead: &'a [Dead],
     ) -> BoxFuture<'a, Result<Vec<Fate>, ServiceError>> {
-        Box::pin(async move {
-            let (found, next) = read(queue, dead).await?;
-            let topology = current_topology(broker)
-                .await
-                .map_err(|it| ServiceError::new(ErrorCode::NotController, it.reason))?;
-            let mut fates =
-                vec![Fate::Dropped(DropReason::Retention); dead.partition_point(|it| it.offset < next)];
-            let mut letters = Vec::new();
-            let mut bytes = 0;
-            for record in found {
-                let at = dead.partition_point(|it| it.offset < record.offset);
-                let stored = lock(&queue.partial_letters).get(&record.offset).cloned().unwrap_or_default();
-                let publish = || Letter::publish(broker, &topology, self, (record, dead[at].cause), stored);
-                let Some(letter) = (bytes < MAX_ROUND_BYTES).then(publish).flatten() else {
-                    if at == 0 {
-                        return Err(exhausted());
-                    }
-                    fates.truncate(at);
-                    break;
-                };
-                bytes += letter.memory.bytes();
-                letters.push((at, letter));
+        Box::pin(write_round(broker, self, queue, dead))
+    }
+}
+
+/// Publishes as many of the first records of `dead` as fit into memory, and returns their fates.
+async fn write_round(
+    broker: &Arc<Broker>,
+    queue: &Queue,
+    hosted: &HostedQueue,
+    dead: &[Dead],
+) -> Result<Vec<Fate>, ServiceError> {
+    let (found, next_offset) = read(hosted, dead).await?;
+    let topology = current_topology(broker)
+        .await
+        .map_err(|error| ServiceError::new(ErrorCode::NotController, error.reason))?;
+    let position_of = |offset: i64| dead.partition_point(|failed| failed.offset < offset);
+
+    // The records that the read has not found keep this fate.
+    let mut fates = vec![Fate::Dropped(DropReason::Retention); position_of(next_offset)];
+    let mut letters = Vec::new();
+    let mut bytes = 0;
+    for record in found {
+        let at = position_of(record.offset);
+        let stored = lock(&hosted.partial_letters).get(&record.offset).cloned().unwrap_or_default();
+        let letter = if bytes < MAX_ROUND_BYTES {
+            Letter::publish(broker, &topology, queue, record, dead[at].cause, stored)
+        } else {
+            None
+        };
+        let Some(letter) = letter else {
+            if at == 0 {
+                return Err(exhausted());
             }
-            let mut failure = None;
-            for (at, mut letter) in letters {
-                fates[at] = letter.fate(self.options.keeps_dead_letters, &mut failure).await;
-                let mut partial = lock(&queue.partial_letters);
-                match fates[at] {
-                    Fate::Waiting(_) if !letter.stored.is_empty() => {
-                        partial.insert(dead[at].offset, letter.stored)
-                    }
-                    _ => partial.remove(&dead[at].offset),
-                };
-            }
-            broker.metrics.dead_letters.inc_by(fates.iter().filter(|it| **it == Fate::Moved).count() as u64);
-            match failure {
-                Some(error) if fates.iter().all(|fate| matches!(fate, Fate::Waiting(_))) => Err(error),
-                _ => Ok(fates),
-            }
-        })
+            fates.truncate(at);
+            break;
+        };
+        bytes += letter.memory.bytes();
+        letters.push((at, letter));
+    }
+
+    let mut failure = None;
+    for (at, mut letter) in letters {
+        fates[at] = letter.fate(queue.options.keeps_dead_letters, &mut failure).await;
+
+        // The next attempt skips the queues that have the letter already.
+        let mut partial = lock(&hosted.partial_letters);
+        if matches!(fates[at], Fate::Waiting(_)) && !letter.stored.is_empty() {
+            partial.insert(dead[at].offset, letter.stored);
+        } else {
+            partial.remove(&dead[at].offset);
+        }
+    }
+
+    let moved = fates.iter().filter(|fate| **fate == Fate::Moved).count();
+    broker.metrics.dead_letters.inc_by(moved as u64);
+    match failure {
+        Some(error) if fates.iter().all(|fate| matches!(fate, Fate::Waiting(_))) => Err(error),
+        _ => Ok(fates),
     }
 }
 
@@ -102,41 +120,47 @@ struct Letter {
 }
 
 impl Letter {
-    /// Returns `None` if there is no memory for its copies now.
+    /// Routes a record and queues its copies. Returns `None` if there is no memory for its copies now.
     fn publish(
         broker: &Arc<Broker>,
         topology: &Topology,
         queue: &Queue,
-        (record, cause): (ConsumedRecord, Cause),
+        record: ConsumedRecord,
+        cause: Cause,
         stored: Vec<Uuid>,
     ) -> Option<Self> {
-        let header = record.headers.iter().rfind(|(name, _)| name == OWN_DEATHS);
-        let mut own_deaths =
-            header.and_then(|(_, it)| str::from_utf8(it.as_ref()?).ok()?.parse().ok()).unwrap_or(0);
+        let mut own_deaths = own_deaths_of(&record).unwrap_or(0);
         let message = Message::of_record(record, &queue.name.name);
         let message = dead_letter(message, &mut own_deaths, queue, cause, broker.clock.now_ms());
+
         let relaying = authors::relaying_dead_letters(broker, queue);
         let Routed { queues: mut targets, state, .. } =
             route(broker, topology, &queue.name.sibling(&message.exchange), &message, &relaying);
         let is_routed = !targets.is_empty();
-        targets.retain(|it| {
-            !is_cycle(&message, own_deaths, &it.name.name) && !stored.contains(&it.storage.topic_id)
+        targets.retain(|target| {
+            !is_cycle(&message, own_deaths, &target.name.name) && !stored.contains(&target.storage.topic_id)
         });
-        let count = targets.len();
+
+        let target_count = targets.len();
         let memory = loop {
             match Demand::of(&broker.budget, &message, targets.len()) {
                 Demand::Usual(bytes) => break broker.budget.charge(bytes),
                 Demand::Large(bytes) => {
-                    break broker.budget.has_capacity().then(|| broker.budget.try_take(bytes))??;
+                    if !broker.budget.has_capacity() {
+                        return None;
+                    }
+                    break broker.budget.try_take(bytes)?;
                 }
                 Demand::TooLarge(fitting) => targets.truncate(fitting),
             }
         };
-        let has_rest = targets.len() < count;
+        let has_rest = targets.len() < target_count;
+
+        // One append for each queue, so that a topic that rejects the message does not keep it from the others.
         let copies = targets.chunks(1).map(|one| {
             let marks = Marks { delay_ms: 0, own_deaths };
             let tickets = copies::append(broker, topology, one, &message, marks, Durability::Synced);
-            (one[0].storage.topic_id, tickets.ok().and_then(|mut it| it.pop()))
+            (one[0].storage.topic_id, tickets.ok().and_then(|mut tickets| tickets.pop()))
         });
         Some(Self { copies: copies.collect(), stored, is_routed, memory, has_rest, route: state })
     }
@@ -148,26 +172,41 @@ impl Letter {
         for (topic, ticket) in &self.copies {
             match OptionFuture::from(ticket.as_ref().map(Ticket::wait)).await {
                 Some(Ok(true)) => self.stored.push(*topic),
-                Some(Err(error)) => (is_refused, must_wait, *failure) = (true, true, Some(error)),
+                Some(Err(error)) => {
+                    is_refused = true;
+                    must_wait = true;
+                    *failure = Some(error);
+                }
                 // A queue that has refused it must not take the place of the others again.
                 _ if self.has_rest && !is_at_least_once => self.stored.push(*topic),
                 _ => is_refused = true,
             }
         }
+
         if self.has_rest {
             return Fate::Waiting(DropReason::Refused);
         }
-        if self.route == HopState::Blocked || self.route == HopState::Unsubscribed && self.stored.is_empty() {
+        let is_stored = !self.stored.is_empty();
+        if self.route == HopState::Blocked || (self.route == HopState::Unsubscribed && !is_stored) {
             return Fate::Waiting(DropReason::Suspended);
         }
-        let reason = match (is_refused, self.stored.is_empty()) {
-            (true, is_nowhere) if is_nowhere || must_wait => DropReason::Refused,
-            (_, false) => return Fate::Moved,
-            _ if self.is_routed => DropReason::Cycle,
-            _ => DropReason::Unroutable,
+
+        let reason = if is_refused && (!is_stored || must_wait) {
+            DropReason::Refused
+        } else if is_stored {
+            return Fate::Moved;
+        } else if self.is_routed {
+            DropReason::Cycle
+        } else {
+            DropReason::Unroutable
         };
         if must_wait { Fate::Waiting(reason) } else { Fate::Dropped(reason) }
     }
+}
+
+fn own_deaths_of(record: &ConsumedRecord) -> Option<u16> {
+    let (_, value) = record.headers.iter().rfind(|(name, _)| name == OWN_DEATHS)?;
+    str::from_utf8(value.as_ref()?).ok()?.parse().ok()
 }
 
 /// Adds a death to the message's history. See `OWN_DEATHS` for `own_deaths`.
@@ -184,7 +223,9 @@ fn dead_letter(
         Cause::Overflow => "maxlen",
         Cause::Released | Cause::Expired | Cause::Abandoned => "delivery_limit",
     });
-    let (name, exchange) = (Value::from(&*queue.name.name), Value::from(&*message.exchange));
+    let name = Value::from(&*queue.name.name);
+    let exchange = Value::from(&*message.exchange);
+
     // A publish removes this header, so only a Kafka producer can have stored it. It would bypass the ACLs of its queues.
     if let Some(headers) = &mut message.properties.headers {
         headers.remove("BCC");
@@ -193,11 +234,17 @@ fn dead_letter(
     let mut headers = message.properties.headers.take().unwrap_or_default();
     let deaths =
         if let Some(Value::Array(deaths)) = headers.remove(DEATHS) { deaths } else { Array::default() };
-    let is_same = |it: Value| {
-        field(&it, "queue").as_ref() == Some(&name) && field(&it, "reason").as_ref() == Some(&reason)
+
+    // There is one entry for each queue and reason. It moves to the front when it is repeated.
+    let is_same = |death: Value| {
+        field(&death, "queue").as_ref() == Some(&name) && field(&death, "reason").as_ref() == Some(&reason)
     };
     let earlier = deaths.iter().position(is_same);
-    *own_deaths = own_deaths.saturating_add(earlier.is_none_or(|at| at >= usize::from(*own_deaths)).into());
+    let is_own_already = earlier.is_some_and(|at| at < usize::from(*own_deaths));
+    if !is_own_already {
+        *own_deaths = own_deaths.saturating_add(1);
+    }
+
     let mut death = match earlier.and_then(|at| deaths.iter().nth(at)) {
         Some(Value::Table(earlier)) => earlier,
         _ => Table::from([
@@ -208,12 +255,15 @@ fn dead_letter(
             ("routing-keys", keys),
         ]),
     };
-    death.set("count", death.get("count").and_then(|it| it.as_integer()).unwrap_or(0).saturating_add(1));
+    let count = death.get("count").and_then(|count| count.as_integer()).unwrap_or(0);
+    death.set("count", count.saturating_add(1));
     if let Some(expiration) = message.properties.expiration.take() {
         death.set("original-expiration", Value::Text(expiration));
     }
-    let others = deaths.iter().enumerate().filter(|(at, _)| Some(*at) != earlier).map(|it| it.1);
+
+    let others = deaths.iter().enumerate().filter(|(at, _)| Some(*at) != earlier).map(|(_, other)| other);
     headers.set(DEATHS, Value::Array([Value::Table(death)].into_iter().chain(others).collect()));
+
     for (first, last, value) in [
         ("x-first-death-queue", "x-last-death-queue", name),
         ("x-first-death-reason", "x-last-death-reason", reason),
@@ -224,6 +274,7 @@ fn dead_letter(
         }
         headers.set(last, value);
     }
+
     if let Some(key) = &queue.options.dead_letter_key {
         headers.remove("CC");
         message.routing_key.clone_from(key);
@@ -239,10 +290,12 @@ pub(super) fn field(death: &Value, name: &str) -> Option<Value> {
 /// Whether the message has died in `target` since it was published, and no consumer has rejected it after that.
 fn is_cycle(message: &Message, own_deaths: u16, target: &str) -> bool {
     let Some(Value::Array(deaths)) = message.properties.header(DEATHS) else { return false };
-    let is = |death: &Value, name, text| matches!(death, Value::Table(it) if it.text(name) == Some(text));
+    let has =
+        |death: &Value, name, text| matches!(death, Value::Table(table) if table.text(name) == Some(text));
+
     deaths
         .iter()
         .take(own_deaths.into())
-        .take_while(|it| !is(it, "reason", "rejected"))
-        .any(|it| is(&it, "queue", target))
+        .take_while(|death| !has(death, "reason", "rejected"))
+        .any(|death| has(&death, "queue", target))
 }

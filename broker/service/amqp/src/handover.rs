@@ -33,6 +33,8 @@ fn reader_of(member: &str) -> Option<Owner> {
     Some(Owner { node: parts.next()?.parse().ok()?, id: u64::from_str_radix(parts.next()?, 16).ok()? })
 }
 
+/// Ends the locks that readers which are gone hold in a partition.
+///
 /// Returns false if a node that does not respond holds messages. Their locks then expire. Competing consumers have no
 /// order, and do not wait.
 pub(super) async fn take_over(
@@ -42,11 +44,12 @@ pub(super) async fn take_over(
     index: i32,
 ) -> Result<bool, ServiceError> {
     let topology = known_topology(broker);
-    let consumers = topology.consumers.get(&queue.name).into_iter().flat_map(|it| it.keys());
-    let has_rivals = consumers.filter(|it| broker.node().is_alive(it.node)).nth(1).is_some();
-    if queue.declaration.owner.is_some() || has_rivals && !queue.options.has_single_active_consumer {
+    let consumers = topology.consumers.get(&queue.name).into_iter().flat_map(|consumers| consumers.keys());
+    let has_rivals = consumers.filter(|consumer| broker.node().is_alive(consumer.node)).nth(1).is_some();
+    if queue.declaration.owner.is_some() || (has_rivals && !queue.options.has_single_active_consumer) {
         return Ok(true);
     }
+
     let leader = RouteTarget::Leader(&topic.info, index);
     let group = &queue.storage.topic;
     let partition = PartitionId::new(topic.id(), index);
@@ -54,25 +57,22 @@ pub(super) async fn take_over(
     for member in owners {
         let Some(reader) = reader_of(&member) else { continue };
         let has_ended = broker.node().ended_ago(reader.node).is_some();
-        match if has_ended {
-            Ok(true)
-        } else {
-            IsGone(reader).send(broker, RouteTarget::Node(reader.node)).await
-        } {
-            Ok(true) => {
-                let consumer = ShareConsumer { group: group.clone(), member };
-                EndLocks { consumer, partition, except: Vec::new(), is_attempt: true }
-                    .send(broker, leader)
-                    .await?;
+        if !has_ended {
+            match IsGone(reader).send(broker, RouteTarget::Node(reader.node)).await {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(_) => return Ok(false),
             }
-            Ok(false) => {}
-            Err(_) => return Ok(false),
         }
+
+        let consumer = ShareConsumer { group: group.clone(), member };
+        let end_locks = EndLocks { consumer, partition, except: Vec::new(), is_attempt: true };
+        end_locks.send(broker, leader).await?;
     }
     Ok(true)
 }
 
-/// Asks a reader's own node.
+/// Asks a reader's own node whether the reader is gone.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct IsGone(Owner);
 

@@ -81,6 +81,7 @@ pub fn register(broker: &mut Broker) {
             "Published AMQP messages that a suspended route would have forwarded",
         ),
     });
+
     broker.extend::<dyn GroupUser>(&owner::AmqpQueues);
     broker.extend::<dyn LengthCheck>(&owner::AmqpQueues);
     broker.extend::<dyn PolicySource>(&owner::AmqpQueues);
@@ -107,6 +108,7 @@ pub struct Amqp {
 }
 
 impl Amqp {
+    /// The topology of `image`. Only the definitions that differ from the last call's are decoded.
     pub fn topology_of(&self, image: &MetadataImage) -> Arc<Topology> {
         let (definitions, topology) = &mut *lock(&self.decoded);
         if !definitions.ptr_eq(&image.definitions) {
@@ -115,10 +117,12 @@ impl Amqp {
             }
             *definitions = image.definitions.clone();
         }
+
         if !topology.settings.ptr_eq(&image.group_configs) {
             Arc::make_mut(topology).follow_settings(&image.group_configs);
             self.sessions.changes.send_replace(());
         }
+
         Arc::clone(topology)
     }
 }

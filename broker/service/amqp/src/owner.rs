@@ -43,6 +43,7 @@ use super::{
     topology::{Destination, Key, Queue},
 };
 
+/// The hooks through which the rest of the service asks about AMQP queues.
 pub(super) struct AmqpQueues;
 
 fn find(broker: &Broker, topic: &str) -> Option<Arc<Queue>> {
@@ -57,7 +58,8 @@ impl PolicySource for AmqpQueues {
 
         let topic_id = image.topics.get(queue)?.id;
         // Not the topology of `image`: a caller with an old image would make the shared one go back and forth.
-        find(broker, queue).filter(|it| it.storage.topic_id == topic_id).map(|it| policy::declared(&it))
+        let queue = find(broker, queue)?;
+        (queue.storage.topic_id == topic_id).then(|| policy::declared(&queue))
     }
 
     fn dead_letter_route(
@@ -85,11 +87,12 @@ impl PolicySource for AmqpQueues {
             // The controller may already know the queue, and checks again.
             return Ok(());
         };
+
         let mut next = next.clone();
         next.insert(OVERRIDES_DECLARATION.to_owned(), String::new());
         let next = policy::options(&queue.declaration.arguments, Some(&next));
-        let [before, after] =
-            [&queue.options, &next].map(|it| (&it.dead_letter_exchange, &it.dead_letter_key));
+
+        // An expiry deletes the queue.
         if next.expires_ms.is_some() && next.expires_ms != queue.options.expires_ms {
             access.require_or_cluster(
                 Operation::Delete,
@@ -97,14 +100,18 @@ impl PolicySource for AmqpQueues {
                 Operation::Delete,
             )?;
         }
-        if before == after {
+
+        let has_same_route = next.dead_letter_exchange == queue.options.dead_letter_exchange
+            && next.dead_letter_key == queue.options.dead_letter_key;
+        if has_same_route {
             return Ok(());
         }
         let Some(target) = dead_letter_resource(&queue.name, &next) else {
             return Ok(());
         };
         access.reads(&queue.name.qualified())?;
-        access.require_group_read(&queue.name.qualified()).and_then(|()| access.writes(&target))
+        access.require_group_read(&queue.name.qualified())?;
+        access.writes(&target)
     }
 }
 
@@ -119,6 +126,7 @@ impl QueueOwner for AmqpQueues {
     ) {
         let topology = broker.state::<Amqp>().topology_of(image);
         let Some(declared) = queue.shared().and_then(|name| topology.by_topic.get(name)) else { return };
+
         let options = &declared.options;
         let policy = &mut settings.policy;
         // A length limit needs the sizes of all records that have been read.
@@ -152,7 +160,8 @@ impl QueueOwner for AmqpQueues {
         queue: &str,
         selection: &'a Selection,
     ) -> Option<Driven<'a, Totals>> {
-        let queue = find(&caller.broker, queue).filter(|it| it.options.dead_letter_exchange.is_some())?;
+        let queue =
+            find(&caller.broker, queue).filter(|queue| queue.options.dead_letter_exchange.is_some())?;
         Some(Box::pin(redrive::run(caller, queue, selection)))
     }
 
@@ -165,10 +174,11 @@ impl QueueOwner for AmqpQueues {
             }
             return;
         };
+
         let bindings = topology
             .by_topic
             .get(queue)
-            .and_then(|it| topology.inbound.get(&Destination::Queue(it.name.clone())));
+            .and_then(|queue| topology.inbound.get(&Destination::Queue(queue.name.clone())));
         for route in bindings.into_iter().flatten().cloned().map(Hop::Binding).filter_map(describe) {
             visit(route);
         }
@@ -176,8 +186,8 @@ impl QueueOwner for AmqpQueues {
 
     fn queues_with_authors(&self, broker: &Broker) -> Vec<String> {
         let topology = known_topology(broker);
-        let queues = topology.queues.values().filter(|it| !it.declaration.users.authors.is_empty());
-        queues.map(|it| it.storage.topic.clone()).collect()
+        let queues = topology.queues.values().filter(|queue| !queue.declaration.users.authors.is_empty());
+        queues.map(|queue| queue.storage.topic.clone()).collect()
     }
 
     fn take_over<'a>(
@@ -189,7 +199,7 @@ impl QueueOwner for AmqpQueues {
             Some(key) => key.downcast_ref::<Hop>()?.key(),
             None => {
                 let queue = find(broker, route.queue.as_ref()?)
-                    .filter(|it| it.options.dead_letter_exchange.is_some())?;
+                    .filter(|queue| queue.options.dead_letter_exchange.is_some())?;
                 Key::Queue(queue.name.clone())
             }
         };
@@ -198,13 +208,13 @@ impl QueueOwner for AmqpQueues {
     }
 
     fn has_work(&self, broker: &Broker, _: &MetadataImage, topic: &Topic, _: u64) -> bool {
-        find(broker, topic.name()).is_some_and(|it| it.options.works_alone())
+        find(broker, topic.name()).is_some_and(|queue| queue.options.works_alone())
     }
 }
 
 impl GroupUser for AmqpQueues {
     fn has_consumers(&self, broker: &Broker, group: &str) -> bool {
-        find(broker, group).is_some_and(|it| known_topology(broker).consumer_count(&it.name) > 0)
+        find(broker, group).is_some_and(|queue| known_topology(broker).consumer_count(&queue.name) > 0)
     }
 
     /// The queue would deliver its acknowledged messages again. Its group is deleted together with it.

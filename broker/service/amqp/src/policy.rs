@@ -24,8 +24,9 @@ const PRIORITY_LOOKAHEAD: u64 = 100_000;
 /// A length limit is exact for the records that the queue has read.
 const LENGTH_LOOKAHEAD: std::ops::RangeInclusive<u64> = 2000..=20_000;
 
+/// The delivery limit for a number of returns. `x-delivery-limit` does not count the first delivery.
 fn attempts(returns: Option<i64>) -> String {
-    returns.filter(|it| *it >= 0).map_or(UNLIMITED.into(), |it| it + 1).to_string()
+    returns.filter(|returns| *returns >= 0).map_or(UNLIMITED.into(), |returns| returns + 1).to_string()
 }
 
 /// The settings that valid arguments stand for.
@@ -45,7 +46,9 @@ pub(super) fn values(arguments: &Table) -> Values {
             _ => value.to_string(),
         };
         values.push((name, text));
-        values.extend((name == DEAD_LETTER_EXCHANGE).then(|| (DEAD_LETTERS, String::new())));
+        if name == DEAD_LETTER_EXCHANGE {
+            values.push((DEAD_LETTERS, String::new()));
+        }
     }
     values
 }
@@ -54,10 +57,8 @@ pub(super) fn declared(Queue { declaration, storage, options, .. }: &Queue) -> D
     let mut defaults = vec![(DELIVERY_LIMIT, attempts(options.delivery_limit))];
     if let Some(Length { records, .. }) = options.max_length {
         let for_length = records.clamp(*LENGTH_LOOKAHEAD.start(), *LENGTH_LOOKAHEAD.end()) + 1;
-        defaults.push((
-            LOOKAHEAD,
-            if options.max_priority > 0 { PRIORITY_LOOKAHEAD } else { for_length }.to_string(),
-        ));
+        let lookahead = if options.max_priority > 0 { PRIORITY_LOOKAHEAD } else { for_length };
+        defaults.push((LOOKAHEAD, lookahead.to_string()));
     }
     Declared {
         protocol: Protocol::Amqp,
@@ -81,6 +82,7 @@ fn is_parsable(name: &str, text: &str) -> bool {
 pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOptions {
     let mut options = QueueOptions::parse(arguments).unwrap_or_default();
     let Some(settings) = settings else { return options };
+
     let unlimited = Length { records: u64::MAX, bytes: u64::MAX };
     let mut max = options.max_length.unwrap_or(unlimited);
     for (argument, name) in AMQP_ARGUMENTS {
@@ -90,12 +92,14 @@ pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOpt
             continue;
         }
 
-        let positive = text.parse().ok().filter(|it| *it > 0).map(|it: i64| it.min(MAX_TTL_MS));
-        let name = Some(text.clone()).filter(|it| !it.is_empty());
+        let positive =
+            text.parse().ok().filter(|number| *number > 0).map(|number: i64| number.min(MAX_TTL_MS));
+        let non_empty = (!text.is_empty()).then(|| text.clone());
         match argument {
             "x-message-ttl" => options.ttl_ms = positive,
             "x-delivery-limit" => {
-                options.delivery_limit = positive.filter(|it| *it < UNLIMITED.into()).map(|it| it - 1)
+                options.delivery_limit =
+                    positive.filter(|attempts| *attempts < UNLIMITED.into()).map(|attempts| attempts - 1)
             }
             "x-max-length" => max.records = text.parse().unwrap_or(u64::MAX),
             "x-max-length-bytes" => max.bytes = text.parse().unwrap_or(u64::MAX),
@@ -103,8 +107,8 @@ pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOpt
             "x-dead-letter-exchange" if text == DEFAULT_EXCHANGE => {
                 options.dead_letter_exchange = Some(String::new())
             }
-            "x-dead-letter-exchange" => options.dead_letter_exchange = name,
-            "x-dead-letter-routing-key" => options.dead_letter_key = name,
+            "x-dead-letter-exchange" => options.dead_letter_exchange = non_empty,
+            "x-dead-letter-routing-key" => options.dead_letter_key = non_empty,
             "x-dead-letter-strategy" => options.keeps_dead_letters = text == "at-least-once",
             "x-expires" => options.expires_ms = positive,
             "x-consumer-timeout" => {
@@ -114,7 +118,8 @@ pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOpt
             _ => options.has_single_active_consumer = text == "true",
         }
     }
-    QueueOptions { max_length: Some(max).filter(|it| *it != unlimited), ..options }
+
+    QueueOptions { max_length: (max != unlimited).then_some(max), ..options }
 }
 
 #[cfg(test)]

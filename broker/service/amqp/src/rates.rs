@@ -11,16 +11,12 @@ const MIN_RATE: f64 = 0.01;
 /// Messages within this time count as simultaneous.
 const RESOLUTION: Duration = Duration::from_millis(10);
 
-pub(crate) struct Rates<K>(Mutex<HashMap<K, (f64, Instant)>>);
+pub(crate) struct Rates<K>(Mutex<HashMap<K, Rate>>);
 
 impl<K> Default for Rates<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
-}
-
-fn decayed((rate, at): (f64, Instant), now: Instant) -> f64 {
-    rate * (-(now - at).as_secs_f64() / TIME_CONSTANT_SECONDS).exp()
 }
 
 impl<K: Clone + Eq + Hash> Rates<K> {
@@ -29,31 +25,47 @@ impl<K: Clone + Eq + Hash> Rates<K> {
     where
         K: 'a,
     {
-        let (mut all, now) = (lock(&self.0), Instant::now());
+        let mut rates = lock(&self.0);
+        let now = Instant::now();
         for key in keys {
-            if let Some(known) = all.get_mut(key) {
-                if now - known.1 > RESOLUTION {
-                    *known = (decayed(*known, now), now);
+            if let Some(rate) = rates.get_mut(key) {
+                if now - rate.as_of > RESOLUTION {
+                    *rate = Rate { per_second: rate.decayed(now), as_of: now };
                 }
-                known.0 += 1.0 / TIME_CONSTANT_SECONDS;
+                rate.per_second += 1.0 / TIME_CONSTANT_SECONDS;
                 continue;
             }
-            if all.len() == all.capacity() {
-                all.retain(|_, it| decayed(*it, now) >= MIN_RATE);
-                let count = all.len();
-                all.reserve(count + 1);
+
+            // Idle keys are removed only when the map is full. The room that is left keeps those sweeps rare.
+            if rates.len() == rates.capacity() {
+                rates.retain(|_, rate| rate.decayed(now) >= MIN_RATE);
+                let count = rates.len();
+                rates.reserve(count + 1);
             }
-            all.insert(key.clone(), (1.0 / TIME_CONSTANT_SECONDS, now));
+            rates.insert(key.clone(), Rate { per_second: 1.0 / TIME_CONSTANT_SECONDS, as_of: now });
         }
     }
 
-    /// Messages per second.
+    /// The messages per second of each key that is not idle.
     pub(super) fn all(&self) -> Vec<(K, f64)> {
-        let (all, now) = (lock(&self.0), Instant::now());
-        all.iter()
-            .map(|(key, it)| (key.clone(), decayed(*it, now)))
-            .filter(|(_, rate)| *rate >= MIN_RATE)
+        let rates = lock(&self.0);
+        let now = Instant::now();
+        rates
+            .iter()
+            .map(|(key, rate)| (key.clone(), rate.decayed(now)))
+            .filter(|(_, per_second)| *per_second >= MIN_RATE)
             .collect()
+    }
+}
+
+struct Rate {
+    per_second: f64,
+    as_of: Instant,
+}
+
+impl Rate {
+    fn decayed(&self, now: Instant) -> f64 {
+        self.per_second * (-(now - self.as_of).as_secs_f64() / TIME_CONSTANT_SECONDS).exp()
     }
 }
 

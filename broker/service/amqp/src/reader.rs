@@ -44,7 +44,9 @@ pub(super) const TERMS: HoldTerms = HoldTerms {
 };
 /// One `take` reads at most this much, unless a single batch is larger.
 pub(crate) const MAX_TAKE_BYTES: usize = 1 << 20;
+/// What a take may read for each message that it asks for.
 const BYTES_PER_MESSAGE: usize = 128 << 10;
+/// The pause after a handover that has to wait for an unresponsive node.
 const HANDOVER_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Delivery {
@@ -62,12 +64,13 @@ pub struct Taken {
 
 pub(crate) struct Member {
     pub(crate) caller: Caller,
-    /// As it was at the start. Its options may have changed.
+    /// The queue as it was at the start. Its options may have changed.
     pub(crate) queue: Arc<Queue>,
     token: Token,
     pub(super) locks: LockHolder,
     /// Locked during a take.
     takes: tokio::sync::Mutex<Takes>,
+    /// Turns to poll the leaders, shared by this node's readers of the queue.
     polls: Arc<tokio::sync::Semaphore>,
 }
 
@@ -84,6 +87,14 @@ struct Takes {
 }
 
 impl Takes {
+    /// Starts a new generation after a take has failed, since it may have locked messages under `member`.
+    fn note_failure(&mut self, partitions: &[PartitionId], member: &str) {
+        self.generation += 1;
+        for partition in partitions {
+            self.in_doubt.insert(partition.index, member.to_owned());
+        }
+    }
+
     /// Starts a new generation after a partition has lost records. The channel may still hold one of them, and acknowledging it
     /// must not finish the new record at its offset.
     fn notice_losses(&mut self, broker: &Broker, partitions: &[PartitionId]) {
@@ -114,17 +125,17 @@ impl Member {
 
     /// The queue with the options that are in effect. `None` once it is deleted, even if another one has its name.
     pub(crate) fn current(&self) -> Option<Arc<Queue>> {
-        let current = known_topology(&self.caller.broker).queues.get(&self.queue.name).cloned();
-        current.filter(|it| {
-            Arc::ptr_eq(it, &self.queue)
-                || (&it.storage, &it.declaration) == (&self.queue.storage, &self.queue.declaration)
-        })
+        let current = known_topology(&self.caller.broker).queues.get(&self.queue.name).cloned()?;
+        let is_same = Arc::ptr_eq(&current, &self.queue)
+            || (current.storage == self.queue.storage && current.declaration == self.queue.declaration);
+        is_same.then_some(current)
     }
 
     /// Makes the next take begin with the messages of consumers that are gone.
     pub(crate) async fn succeed_others(&self) {
         let topic = self.caller.broker.partitions().topic_by_id(self.queue.storage.topic_id);
-        self.takes.lock().await.not_taken_over.extend(0..topic.map_or(0, |it| it.partition_count() as i32));
+        let partition_count = topic.map_or(0, |topic| topic.partition_count() as i32);
+        self.takes.lock().await.not_taken_over.extend(0..partition_count);
     }
 
     /// Returns the messages to a partition that later ones must not overtake. The result says whether all are back.
@@ -148,6 +159,7 @@ impl Member {
             call.send(broker, RouteTarget::Leader(&topic.info, index)).await?;
             takes.in_doubt.remove(&index);
         }
+
         if takes.not_taken_over.contains(&index) && !handover::take_over(broker, queue, topic, index).await? {
             tokio::time::sleep(HANDOVER_INTERVAL).await;
             return Ok(false);
@@ -161,12 +173,11 @@ impl Member {
         let broker = &self.caller.broker;
         let topic =
             broker.partitions().topic_by_id(self.queue.storage.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
-        let leaders = by_leader(broker, &topic.info, 0..topic.partition_count() as i32).await.into_iter();
-        let leaders = leaders.map(|(node, indexes)| {
-            (
-                node.unwrap_or(broker.node_id),
-                indexes.into_iter().map(|index| PartitionId::new(topic.id(), index)).collect(),
-            )
+
+        let indexes_by_leader = by_leader(broker, &topic.info, 0..topic.partition_count() as i32).await;
+        let leaders = indexes_by_leader.into_iter().map(|(node, indexes)| {
+            let partitions = indexes.into_iter().map(|index| PartitionId::new(topic.id(), index)).collect();
+            (node.unwrap_or(broker.node_id), partitions)
         });
         Ok(rotate_randomly(leaders.collect()).into_iter().collect())
     }
@@ -198,21 +209,29 @@ impl Member {
             broker.partitions().topic_by_id(self.queue.storage.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         let bytes = limit.saturating_mul(BYTES_PER_MESSAGE).min(MAX_TAKE_BYTES);
         let queue = self.current().unwrap_or_else(|| Arc::clone(&self.queue));
+
         let mut takes = self.takes.lock().await;
         self.locks.returned().await;
         let _reserved = self.caller.budget().reserve(2 * bytes).await?;
+
         let mut taken = Taken::default();
         let mut failure = None;
         let limit = FetchLimit { records: limit, bytes, whole_batches: false, is_empty: true };
+
         'leaders: for (node, partitions) in self.leaders().await? {
             for PartitionId { index, .. } in &partitions {
                 if takes.in_doubt.contains_key(index) || takes.not_taken_over.contains(index) {
-                    let restored = Box::pin(self.restore_order(&mut takes, &queue, &topic, *index)).await;
-                    if restored.map_err(|error| failure = Some(error)) != Ok(true) {
-                        continue 'leaders;
+                    match Box::pin(self.restore_order(&mut takes, &queue, &topic, *index)).await {
+                        Ok(true) => {}
+                        Ok(false) => continue 'leaders,
+                        Err(error) => {
+                            failure = Some(error);
+                            continue 'leaders;
+                        }
                     }
                 }
             }
+
             takes.notice_losses(broker, &partitions);
             let member = handover::member_id(self.token.owner, takes.generation);
             let consumer = ShareConsumer { group: queue.storage.topic.clone(), member };
@@ -223,20 +242,27 @@ impl Member {
                 lock_ms: LOCK_MS,
                 consumers,
             };
-            let all = take.send_as(broker, RouteTarget::Node(node), &context.principal).await;
-            if all.is_err() {
-                takes.generation += 1;
-                takes
-                    .in_doubt
-                    .extend(partitions.iter().map(|partition| (partition.index, consumer.member.clone())));
-            }
+            let batches_by_partition =
+                match take.send_as(broker, RouteTarget::Node(node), &context.principal).await {
+                    Ok(batches) => batches,
+                    Err(error) => {
+                        takes.note_failure(&partitions, &consumer.member);
+                        failure = Some(error);
+                        continue;
+                    }
+                };
+
             let mut bytes_left = 8 * MAX_TAKE_BYTES;
-            for (index, batches) in all.map_err(|error| failure = Some(error)).unwrap_or_default() {
+            for (index, batches) in batches_by_partition {
                 let memory = (&mut bytes_left, &mut taken.memory);
-                let decoded = deliveries(&self.caller, &consumer, (&topic, index), batches, memory).await;
-                let decoded = decoded.map_err(|error| failure = Some(error)).unwrap_or_default();
-                taken.deliveries.extend(decoded.into_iter().map(|it| delivery(&queue, it)));
+                match deliveries(&self.caller, &consumer, (&topic, index), batches, memory).await {
+                    Ok(decoded) => {
+                        taken.deliveries.extend(decoded.into_iter().map(|one| amqp_delivery(&queue, one)))
+                    }
+                    Err(error) => failure = Some(error),
+                }
             }
+
             if !taken.deliveries.is_empty() {
                 for delivery in &taken.deliveries {
                     self.locks.hold(delivery.lock.clone());
@@ -248,13 +274,14 @@ impl Member {
     }
 }
 
-fn delivery(
-    queue: &Queue,
-    api::Delivery { record, delivery_count: count, receipt }: api::Delivery,
-) -> Delivery {
+fn amqp_delivery(queue: &Queue, delivery: api::Delivery) -> Delivery {
+    let api::Delivery { record, delivery_count, receipt } = delivery;
+    let is_redelivered = delivery_count > 1;
+
     let mut message = Message::of_record(record, &queue.name.name);
-    if count > 1 && queue.options.delivery_limit.is_some() {
-        message.properties.headers.get_or_insert_default().set("x-delivery-count", i64::from(count - 1));
+    if is_redelivered && queue.options.delivery_limit.is_some() {
+        let headers = message.properties.headers.get_or_insert_default();
+        headers.set("x-delivery-count", i64::from(delivery_count - 1));
     }
-    Delivery { message, lock: receipt.into(), is_redelivered: count > 1 }
+    Delivery { message, lock: receipt.into(), is_redelivered }
 }

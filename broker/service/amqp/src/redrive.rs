@@ -39,18 +39,22 @@ const RECEIVE: ReceiveOptions = ReceiveOptions {
     lock_ms: Some(LOCK_MS),
 };
 
-/// Requires what consuming the one queue and publishing to the other do, for each batch.
+/// Moves the selected dead letters back into `queue`.
+///
+/// The caller needs READ on the queue that holds them and WRITE on `queue`. Both are checked again for each batch.
 pub(super) async fn run(
     caller: &Caller,
     queue: Arc<Queue>,
     selection: &Selection,
 ) -> Result<Totals, ServiceError> {
     require_queue(caller, Operation::Write, &queue.name, Some(&queue))?;
-    let holder = holder(caller, &queue, selection.from.as_deref())?;
+    let holder = find_holder(caller, &queue, selection.from.as_deref())?;
     require_queue(caller, Operation::Read, &holder.name, Some(&holder))?;
     queues::redrive::require_not_paused(&caller.broker, &holder.storage.topic, &holder.name)?;
+
     let locks = LockHolder::start(Caller::of(&caller.broker), holder.storage.topic.clone(), TERMS);
-    let moved = move_back(caller, (&holder, &queue), selection, &locks).await;
+    let moved = move_back(caller, &holder, &queue, selection, &locks).await;
+
     let accepted = locks.flush().await;
     for lock in locks.forget_all() {
         locks.settle(lock, Disposition::Unsent);
@@ -59,30 +63,36 @@ pub(super) async fn run(
 }
 
 /// The queue that holds the dead letters.
-fn holder(caller: &Caller, queue: &Queue, from: Option<&str>) -> Result<Arc<Queue>, ServiceError> {
+fn find_holder(caller: &Caller, queue: &Queue, from: Option<&str>) -> Result<Arc<Queue>, ServiceError> {
     let topology = known_topology(&caller.broker);
-    let mut all = match from {
+    let mut candidates = match from {
         Some(name) => {
             let holder = topology.by_topic.get(name).filter(|holder| holder.name.vhost == queue.name.vhost);
             holder.into_iter().cloned().collect()
         }
         None => dead_letter_queues(&topology, queue),
     };
-    all.retain(|it| it.name != queue.name && it.declaration.owner.is_none());
-    Err(ServiceError::invalid(match (all.len(), from) {
-        (1, _) => return Ok(all.remove(0)),
-        (_, Some(name)) => {
+    candidates.retain(|other| other.name != queue.name && other.declaration.owner.is_none());
+    let count = candidates.len();
+    if count == 1 {
+        return Ok(candidates.remove(0));
+    }
+
+    let reason = match from {
+        Some(name) => {
             format!("'{name:.250}' is no other AMQP queue of this virtual host, or it is exclusive")
         }
-        (count, None) => format!(
+        None => format!(
             "the dead-letter exchange routes to {count} other queues: choose one with 'from' (--from-queue)"
         ),
-    }))
+    };
+    Err(ServiceError::invalid(reason))
 }
 
 async fn move_back(
     caller: &Caller,
-    (holder, queue): (&Queue, &Arc<Queue>),
+    holder: &Queue,
+    queue: &Arc<Queue>,
     selection: &Selection,
     locks: &LockHolder,
 ) -> Result<Totals, ServiceError> {
@@ -91,6 +101,7 @@ async fn move_back(
     let topic = &holder.storage.topic;
     // A message that fails again comes back beyond these offsets.
     let ends = queues::purge_ranges(&own, topic, topic).await?;
+
     let mut totals = Totals::default();
     let mut left = depth(broker, holder).await?.ready.records;
     while left > 0 {
@@ -98,31 +109,40 @@ async fn move_back(
         require_user(caller)?;
         require_queue(caller, Operation::Write, &queue.name, Some(queue))?;
         require_queue(caller, Operation::Read, &holder.name, Some(holder))?;
+
         let mut received = Box::pin(queues::receive(&own, topic.clone(), topic, RECEIVE, || true)).await?;
         if received.records.is_empty() {
             break;
         }
+
         let mut copies = Vec::new();
         for Delivery { record, receipt, .. } in std::mem::take(&mut *received.records) {
             let lock = Lock::from(receipt);
             locks.hold(lock.clone());
-            let is_earlier = ends.get(&record.partition).is_some_and(|it| it.contains(&record.offset));
-            left = left.saturating_sub(is_earlier.into());
-            let message =
-                (is_earlier && selection.has(&record)).then(|| Message::of_record(record, &holder.name.name));
-            if let Some(message) = message.and_then(|it| revived(it, &queue.name.name)) {
-                byte_rate::charge(caller, Quota::Produce, message.body.len());
-                let tickets = copies::append(
-                    broker,
-                    &known_topology(broker),
-                    std::slice::from_ref(queue),
-                    &message,
-                    Marks::default(),
-                    Durability::Synced,
-                );
-                copies.push((lock, tickets.ok().and_then(|mut it| it.pop())));
+
+            let is_earlier = ends.get(&record.partition).is_some_and(|range| range.contains(&record.offset));
+            if !is_earlier {
+                continue;
             }
+            left = left.saturating_sub(1);
+            if !selection.has(&record) {
+                continue;
+            }
+            let message = Message::of_record(record, &holder.name.name);
+            let Some(message) = revived(message, &queue.name.name) else { continue };
+
+            byte_rate::charge(caller, Quota::Produce, message.body.len());
+            let tickets = copies::append(
+                broker,
+                &known_topology(broker),
+                std::slice::from_ref(queue),
+                &message,
+                Marks::default(),
+                Durability::Synced,
+            );
+            copies.push((lock, tickets.ok().and_then(|mut tickets| tickets.pop())));
         }
+
         for (lock, ticket) in copies {
             match OptionFuture::from(ticket.as_ref().map(Ticket::wait)).await.transpose()? {
                 // The batcher reports success for a topic that is deleted.
@@ -135,6 +155,7 @@ async fn move_back(
         }
         locks.flush().await?;
     }
+
     if left > 0 && locks.count() >= Settings::of(broker, topic, topic).policy.max_locks {
         let reason = format!(
             "after {} were sent back: queue '{topic}' has too many other messages before the rest",
@@ -148,9 +169,10 @@ async fn move_back(
 /// If the message has last died in `queue`, returns it with the exchange and the routing key that it had there.
 fn revived(message: Message, queue: &str) -> Option<Message> {
     let Value::Array(deaths) = message.properties.header(DEATHS)? else { return None };
-    let death = deaths.iter().next().filter(|it| field(it, "queue") == Some(queue.into()))?;
+    let death = deaths.iter().next().filter(|latest| field(latest, "queue") == Some(queue.into()))?;
     let Value::Array(keys) = field(&death, "routing-keys")? else { return None };
-    let short = |value: Value| value.as_str().filter(|it| it.len() <= 255).map(str::to_owned);
+
+    let short = |value: Value| value.as_str().filter(|text| text.len() <= 255).map(str::to_owned);
     Some(Message {
         exchange: short(field(&death, "exchange")?)?,
         routing_key: short(keys.iter().next()?)?,

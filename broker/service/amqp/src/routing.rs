@@ -1,7 +1,6 @@
 //! Finds the queues that a message goes to.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeSet, HashSet},
     ops::Bound,
     sync::Arc,
@@ -20,20 +19,24 @@ use imbl::OrdMap;
 use super::{
     arguments::match_mode,
     authors::{Hop, HopState, may_relay},
-    topology::{Binding, Bindings, Destination, Name, Queue, Topology},
+    topology::{Binding, Bindings, Destination, Exchange, Name, Queue, Topology},
 };
 
+/// AMQP's limit for a routing key. A longer key matches no pattern.
+const MAX_KEY_BYTES: usize = 255;
+
 pub(crate) struct Routed<'a> {
-    /// Each appears once.
+    /// Each queue appears once.
     pub(crate) queues: Vec<Arc<Queue>>,
     /// The bindings that the message has matched.
     pub(crate) bindings: Vec<&'a Arc<Binding>>,
-    /// The worst among the routes that it has matched.
+    /// The worst state among the routes that it has matched.
     pub(crate) state: HopState,
 }
 
-/// The message follows bindings between exchanges and alternate exchanges, and visits each
-/// exchange once. `relaying` has the authors of the route that has brought it to the default exchange, if one has.
+/// Routes a message through bindings and alternate exchanges, visiting each exchange once.
+///
+/// `relaying` has the authors of the route that has brought it to the default exchange, if one has.
 pub(crate) fn route<'a>(
     broker: &Broker,
     topology: &'a Topology,
@@ -58,84 +61,6 @@ pub(crate) fn behind_blocked_routes(
     queues
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum AtBlockedRoute {
-    Stop,
-    Continue,
-}
-
-fn follow<'a>(
-    broker: &Broker,
-    topology: &'a Topology,
-    exchange: &Name,
-    message: &Message,
-    mut relaying: &'a [Author],
-    at_blocked: AtBlockedRoute,
-) -> Routed<'a> {
-    let ignores_blocks = at_blocked == AtBlockedRoute::Continue;
-    let mut keys: Vec<_> = routing_keys(message).collect();
-    keys.sort_unstable();
-    keys.dedup();
-    let offset = (!topology.authors.is_empty()).then(|| broker.node().metadata().next_offset);
-    let mut state = HopState::Open;
-    let mut is_denied = false;
-    let mut check = |hop: &dyn Fn() -> Hop| {
-        let own = offset.map_or(HopState::Open, |it| hop().state(broker, topology, it));
-        state = state.max(own);
-        if ignores_blocks && own == HopState::Blocked { HopState::Open } else { own }
-    };
-    let (mut queues, mut bindings) = (Vec::new(), Vec::new());
-    // Most messages visit only the first exchange, for which these collections allocate nothing.
-    let (mut next, mut visited, mut unvisited) = (Some(Cow::Borrowed(exchange)), BTreeSet::new(), Vec::new());
-    while let Some(name) = next {
-        if name.name.is_empty() {
-            for queue in keys.iter().filter_map(|key| topology.queues.get(&name.sibling(key))) {
-                if ignores_blocks || may_relay(broker, relaying, &queue.name) {
-                    queues.push(Arc::clone(queue));
-                } else {
-                    is_denied = true;
-                }
-            }
-        } else if let Some(definition) = topology.exchange(&name) {
-            let (by_key, kind) = (topology.outbound.get(&*name), definition.routing_type());
-            let mut matches = by_key.map(|it| matching(it, kind, &keys, message)).unwrap_or_default();
-            let mut is_matched = false;
-            matches.retain(|it| {
-                let own = check(&|| Hop::Binding(Arc::clone(it)));
-                is_matched |= own != HopState::Unsubscribed;
-                own == HopState::Open
-            });
-            if !is_matched {
-                let alternate = match definition.alternate() {
-                    Some(alternate) if check(&|| Hop::Alternate(Name::clone(&name))) == HopState::Open => {
-                        Some(alternate)
-                    }
-                    _ => None,
-                };
-                if alternate == Some("") {
-                    let authors = topology.authors.get(&Hop::Alternate(Name::clone(&name)));
-                    relaying = authors.map(|it| it.all.as_slice()).unwrap_or_default();
-                }
-                unvisited.extend(alternate.map(|it| name.sibling(it)));
-            }
-            for binding in &matches {
-                match &binding.destination {
-                    Destination::Queue(queue) => queues.extend(topology.queues.get(queue).cloned()),
-                    Destination::Exchange(next) => unvisited.push(next.clone()),
-                }
-            }
-            if bindings.is_empty() { bindings = matches } else { bindings.extend(matches) }
-        }
-        let is_new = |name: &Name| name != exchange && visited.insert(name.clone());
-        next = std::iter::from_fn(|| unvisited.pop()).find(is_new).map(Cow::Owned);
-    }
-    queues.sort_unstable_by_key(Arc::as_ptr);
-    queues.dedup_by_key(|it| Arc::as_ptr(it));
-    bindings.sort_unstable_by_key(|it| Arc::as_ptr(it));
-    bindings.dedup_by_key(|it| Arc::as_ptr(it));
-    Routed { queues, bindings, state: if is_denied { HopState::Blocked } else { state } }
-}
-
 /// The queues that a dead letter of this queue may reach, whatever its headers.
 pub(super) fn dead_letter_queues(topology: &Topology, queue: &Queue) -> Vec<Arc<Queue>> {
     let key = queue.options.dead_letter_key.as_deref();
@@ -143,6 +68,7 @@ pub(super) fn dead_letter_queues(topology: &Topology, queue: &Queue) -> Vec<Arc<
         queue.options.dead_letter_exchange.iter().map(|exchange| queue.name.sibling(exchange)).collect();
     let mut visited = BTreeSet::new();
     let mut queues = BTreeSet::new();
+
     while let Some(name) = unvisited.pop() {
         let Some(exchange) = topology.exchange(&name) else { continue };
         let is_first_visit = visited.insert(name.clone());
@@ -153,12 +79,14 @@ pub(super) fn dead_letter_queues(topology: &Topology, queue: &Queue) -> Vec<Arc<
         if name.name.is_empty() {
             queues.extend(key.map(|key| name.sibling(key)));
         }
+
+        // Without a fixed key, or with headers to match, any binding may apply.
         let is_exact = key.is_some() && exchange.routing_type() != "headers";
         let kind = if is_exact { exchange.routing_type() } else { "fanout" };
         let matches = topology
             .outbound
             .get(&name)
-            .map(|it| matching(it, kind, key.as_slice(), &Message::default()))
+            .map(|by_key| matching(by_key, kind, key.as_slice(), &Message::default()))
             .unwrap_or_default();
         if matches.is_empty() || !is_exact {
             unvisited.extend(exchange.alternate().map(|alternate| name.sibling(alternate)));
@@ -170,15 +98,159 @@ pub(super) fn dead_letter_queues(topology: &Topology, queue: &Queue) -> Vec<Arc<
             }
         }
     }
-    queues.iter().filter_map(|it| topology.queues.get(it)).cloned().collect()
+
+    queues.iter().filter_map(|name| topology.queues.get(name)).cloned().collect()
 }
 
 /// The routing key, and those in the headers `CC` and `BCC`.
 pub(crate) fn routing_keys(message: &Message) -> impl Iterator<Item = &str> {
-    let listed = message.properties.headers.iter().flat_map(|it| it.texts("CC").chain(it.texts("BCC")));
+    let listed =
+        message.properties.headers.iter().flat_map(|headers| headers.texts("CC").chain(headers.texts("BCC")));
     [&*message.routing_key].into_iter().chain(listed)
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AtBlockedRoute {
+    Stop,
+    Continue,
+}
+
+fn follow<'a>(
+    broker: &Broker,
+    topology: &'a Topology,
+    exchange: &Name,
+    message: &Message,
+    relaying: &'a [Author],
+    at_blocked: AtBlockedRoute,
+) -> Routed<'a> {
+    let mut keys: Vec<_> = routing_keys(message).collect();
+    keys.sort_unstable();
+    keys.dedup();
+
+    let has_authors = !topology.authors.is_empty();
+    let mut walk = Walk {
+        broker,
+        topology,
+        message,
+        keys,
+        metadata_offset: has_authors.then(|| broker.node().metadata().next_offset),
+        ignores_blocks: at_blocked == AtBlockedRoute::Continue,
+        relaying,
+        unvisited: Vec::new(),
+        routed: Routed { queues: Vec::new(), bindings: Vec::new(), state: HopState::Open },
+    };
+
+    // Most messages visit only the first exchange, for which `visited` and `unvisited` allocate nothing.
+    let mut visited = BTreeSet::new();
+    walk.visit(exchange);
+    while let Some(name) = walk.unvisited.pop() {
+        if name != *exchange && visited.insert(name.clone()) {
+            walk.visit(&name);
+        }
+    }
+
+    let mut routed = walk.routed;
+    routed.queues.sort_unstable_by_key(Arc::as_ptr);
+    routed.queues.dedup_by_key(|queue| Arc::as_ptr(queue));
+    routed.bindings.sort_unstable_by_key(|binding| Arc::as_ptr(binding));
+    routed.bindings.dedup_by_key(|binding| Arc::as_ptr(binding));
+    routed
+}
+
+/// One message's way through the exchanges.
+struct Walk<'a, 'm> {
+    broker: &'m Broker,
+    topology: &'a Topology,
+    message: &'m Message,
+    /// The message's distinct routing keys.
+    keys: Vec<&'m str>,
+    /// `None` if no route has an author, so that none can be suspended.
+    metadata_offset: Option<i64>,
+    ignores_blocks: bool,
+    /// The authors of the route that leads to the default exchange.
+    relaying: &'a [Author],
+    unvisited: Vec<Name>,
+    /// The result so far, which may have duplicates.
+    routed: Routed<'a>,
+}
+
+impl Walk<'_, '_> {
+    fn visit(&mut self, name: &Name) {
+        if name.name.is_empty() {
+            self.visit_default_exchange(name);
+        } else if let Some(exchange) = self.topology.exchange(name) {
+            self.visit_exchange(name, &exchange);
+        }
+    }
+
+    /// The default exchange routes to the queues that the keys name.
+    fn visit_default_exchange(&mut self, name: &Name) {
+        for key in &self.keys {
+            let Some(queue) = self.topology.queues.get(&name.sibling(key)) else { continue };
+            if self.ignores_blocks || may_relay(self.broker, self.relaying, &queue.name) {
+                self.routed.queues.push(Arc::clone(queue));
+            } else {
+                self.routed.state = HopState::Blocked;
+            }
+        }
+    }
+
+    fn visit_exchange(&mut self, name: &Name, exchange: &Exchange) {
+        let topology = self.topology;
+        let mut matches = match topology.outbound.get(name) {
+            Some(by_key) => matching(by_key, exchange.routing_type(), &self.keys, self.message),
+            None => Vec::new(),
+        };
+
+        // A blocked binding forwards nothing, but still keeps the message from the alternate exchange.
+        let mut is_matched = false;
+        matches.retain(|binding| {
+            let state = self.check(|| Hop::Binding(Arc::clone(binding)));
+            is_matched |= state != HopState::Unsubscribed;
+            state == HopState::Open
+        });
+        if !is_matched && let Some(alternate) = exchange.alternate() {
+            self.follow_alternate(name, alternate);
+        }
+
+        for binding in &matches {
+            match &binding.destination {
+                Destination::Queue(queue) => self.routed.queues.extend(topology.queues.get(queue).cloned()),
+                Destination::Exchange(next) => self.unvisited.push(next.clone()),
+            }
+        }
+        if self.routed.bindings.is_empty() {
+            self.routed.bindings = matches;
+        } else {
+            self.routed.bindings.extend(matches);
+        }
+    }
+
+    fn follow_alternate(&mut self, source: &Name, alternate: &str) {
+        let hop = || Hop::Alternate(source.clone());
+        if self.check(hop) != HopState::Open {
+            return;
+        }
+
+        if alternate.is_empty() {
+            let topology = self.topology;
+            self.relaying =
+                topology.authors.get(&hop()).map(|authors| authors.all.as_slice()).unwrap_or_default();
+        }
+        self.unvisited.push(source.sibling(alternate));
+    }
+
+    /// Notes the state of a hop that the message has matched, and returns the state to route by.
+    fn check(&mut self, hop: impl FnOnce() -> Hop) -> HopState {
+        let Some(metadata_offset) = self.metadata_offset else { return HopState::Open };
+
+        let state = hop().state(self.broker, self.topology, metadata_offset);
+        self.routed.state = self.routed.state.max(state);
+        if self.ignores_blocks && state == HopState::Blocked { HopState::Open } else { state }
+    }
+}
+
+/// The bindings of an exchange of type `kind` that a message with these keys matches.
 fn matching<'a>(
     by_key: &'a OrdMap<String, Bindings>,
     kind: &str,
@@ -192,9 +264,11 @@ fn matching<'a>(
             // Thousands of keys in `CC` can all match a pattern that has thousands of bindings.
             let mut seen = BTreeSet::new();
             let patterns = keys.iter().flat_map(|key| matching_patterns(by_key, key));
-            patterns.filter(|it| keys.len() == 1 || seen.insert(std::ptr::from_ref(*it))).flatten().collect()
+            let distinct =
+                patterns.filter(|bindings| keys.len() == 1 || seen.insert(std::ptr::from_ref(*bindings)));
+            distinct.flatten().collect()
         }
-        "headers" => all.filter(|it| has_headers(message, &it.arguments)).collect(),
+        "headers" => all.filter(|binding| has_headers(message, &binding.arguments)).collect(),
         _ => all.collect(),
     }
 }
@@ -204,7 +278,7 @@ fn matching<'a>(
 /// The sorted patterns serve as a trie: a state is a prefix of whole words that some pattern has, and the number of the
 /// key's words that it has matched. Each state is visited once, so `#` causes no exponential backtracking.
 fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -> Vec<&'a T> {
-    if key.len() > 255 {
+    if key.len() > MAX_KEY_BYTES {
         return Vec::new();
     }
     let words = if key.is_empty() { Vec::new() } else { key.split('.').collect() };
@@ -212,18 +286,25 @@ fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -
     if key.is_empty() {
         found.extend(patterns.get(""));
     }
+
     // A prefix is empty or ends with a dot.
-    let (mut states, mut visited) = (vec![(String::new(), 0)], HashSet::new());
-    while let Some((prefix, at)) = states.pop() {
-        let next = words.get(at).map(|word| [(*word, at + 1..at + 2), ("*", at + 1..at + 2)]);
+    let mut states = vec![(String::new(), 0)];
+    let mut visited = HashSet::new();
+    while let Some((prefix, matched)) = states.pop() {
+        // Each step is a pattern's next word, and the numbers of the key's words that may be matched after it.
+        let one_word = words
+            .get(matched)
+            .map(|word| [(*word, matched + 1..matched + 2), ("*", matched + 1..matched + 2)]);
         // A key's word `#` must not be taken for the wildcard, which has more ends.
-        for (word, ends) in
-            next.into_iter().flatten().filter(|(word, _)| *word != "#").chain([("#", at..words.len() + 1)])
-        {
+        let one_word = one_word.into_iter().flatten().filter(|(word, _)| *word != "#");
+        let any_words = ("#", matched..words.len() + 1);
+
+        for (word, ends) in one_word.chain([any_words]) {
             let mut longer = [&prefix, word].concat();
             if ends.end > words.len() && !longer.is_empty() {
                 found.extend(patterns.get(&longer));
             }
+
             longer.push('.');
             let following = patterns.range::<_, str>((Bound::Included(&*longer), Bound::Unbounded)).next();
             if following.is_some_and(|(pattern, _)| pattern.starts_with(&longer)) {
@@ -237,15 +318,16 @@ fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -
     found
 }
 
+/// Whether a message matches the arguments of a binding of a headers exchange.
 fn has_headers(message: &Message, arguments: &Table) -> bool {
     let mode = match_mode(arguments).unwrap_or_default();
     let is_compared =
         |name: &[u8]| !name.starts_with(b"x-") || mode.ends_with("-with-x") && name != b"x-match";
     let mut results = arguments.iter().filter(|(name, _)| is_compared(name)).map(|(name, wanted)| {
-        let value = message.properties.headers.as_ref().and_then(|it| it.get(name));
+        let value = message.properties.headers.as_ref().and_then(|headers| headers.get(name));
         value.is_some_and(|value| wanted == Value::Void || wanted.is_equivalent(&value))
     });
-    if mode.starts_with("any") { results.any(|it| it) } else { results.all(|it| it) }
+    if mode.starts_with("any") { results.any(|is_match| is_match) } else { results.all(|is_match| is_match) }
 }
 
 #[cfg(test)]

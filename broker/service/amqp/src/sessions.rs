@@ -155,7 +155,7 @@ pub(super) async fn request(
     let others = image.brokers.keys().filter(|node| **node != broker.node_id).map(async |node| {
         let may_have_lease = || {
             broker.node().ended_ago(*node).is_none()
-                && broker.node().last_heard_ago(*node).is_some_and(|it| it < LEASE)
+                && broker.node().last_heard_ago(*node).is_some_and(|silence| silence < LEASE)
         };
         while may_have_lease() && (Apply { offset }).send(broker, RouteTarget::Node(*node)).await.is_err() {
             sleep(RENEW_INTERVAL / 10).await;

@@ -29,6 +29,7 @@ pub(super) fn is_subscriber(caller: &Caller, topology: &Topology, binding: &Bind
     if let Some(queue) = private_queue(topology, &binding.destination) {
         return queue.declaration.owner.is_some() || is_creator(caller, queue);
     }
+
     let access = AccessCheck::new(&caller.broker, &caller.context);
     !access.is_allowed(Create, CLUSTER)
         && !access.is_allowed(Create, (Topic, &exchange_resource(&binding.source)))
@@ -38,22 +39,26 @@ pub(super) fn is_subscriber(caller: &Caller, topology: &Topology, binding: &Bind
 /// Whether the messages of a route are meant for nobody but its authors.
 pub(super) fn serves_only(broker: &Broker, topology: &Topology, hop: &Hop, authors: &[Author]) -> bool {
     let Hop::Binding(binding) = hop else { return false };
-    if !authors.iter().all(|it| it.is_subscriber) {
+    if !authors.iter().all(|author| author.is_subscriber) {
         return false;
     }
-    let is_other = |name: &str| authors.iter().all(|it| it.name != name);
+
+    let is_other = |name: &str| authors.iter().all(|author| author.name != name);
     let is_unshared =
         |to: &Destination| private_queue(topology, to).is_some() || !has_reader(broker, to, is_other);
     let Destination::Exchange(name) = &binding.destination else { return is_unshared(&binding.destination) };
+
     // Some frameworks put an exchange in front of each queue.
-    let mut onward = topology.outbound.get(name).into_iter().flat_map(|it| it.values().flatten());
-    topology.exchanges.get(name).is_none_or(|it| it.alternate().is_none())
-        && onward.all(|next| {
-            let binders = topology.authors.get(&Hop::Binding(Arc::clone(next)));
-            binders.is_some_and(|it| !it.all.iter().any(|it| is_other(&it.name)))
-                && matches!(next.destination, Destination::Queue(_))
-                && is_unshared(&next.destination)
-        })
+    if topology.exchanges.get(name).is_some_and(|exchange| exchange.alternate().is_some()) {
+        return false;
+    }
+    topology.bindings_from(name).all(|next| {
+        let Some(binders) = topology.authors.get(&Hop::Binding(Arc::clone(next))) else { return false };
+        let has_other_binder = binders.all.iter().any(|binder| is_other(&binder.name));
+        !has_other_binder
+            && matches!(next.destination, Destination::Queue(_))
+            && is_unshared(&next.destination)
+    })
 }
 
 /// An exclusive or server-named queue.
@@ -80,6 +85,7 @@ fn has_reader(broker: &Broker, queue: &Destination, is_wanted: impl Fn(&str) -> 
     let name = resource_of(queue);
     let on_topic = read_acls(&image.access.acls, Topic, &name);
     let on_group = read_acls(&image.access.acls, Group, &name);
+
     // A directory group may have any user.
     let is_for = |acl: &Acl| {
         acl.principal.starts_with(GROUP) || acl.principal.strip_prefix("User:").is_some_and(&is_wanted)
@@ -90,12 +96,16 @@ fn has_reader(broker: &Broker, queue: &Destination, is_wanted: impl Fn(&str) -> 
             && (topic.principal == group.principal || is_for_all(topic) || is_for_all(group))
             && (topic.operation == Read || &*group.name != EVERY)
     };
+
     on_topic.iter().any(|topic| {
-        is_for(topic) && (&*topic.name != EVERY || on_group.iter().any(|it| is_worker(topic, it)))
+        is_for(topic) && (&*topic.name != EVERY || on_group.iter().any(|group| is_worker(topic, group)))
     })
 }
 
+/// The ACLs that allow somebody to read a resource.
 fn read_acls<'a>(acls: &'a Acls, kind: ResourceType, name: &str) -> Vec<&'a Acl> {
-    let covering = acls.covering(kind, name).flat_map(|it| it.values().flatten());
-    covering.filter(|it| it.permission == Permission::Allow && matches!(it.operation, All | Read)).collect()
+    let covering = acls.covering(kind, name).flat_map(|acls| acls.values().flatten());
+    covering
+        .filter(|acl| acl.permission == Permission::Allow && matches!(acl.operation, All | Read))
+        .collect()
 }

@@ -11,7 +11,7 @@ use alluvium_service_core::access::author::Author;
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
 use replication::metadata::{Configs, definitions::Definitions};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
 use super::{
@@ -91,7 +91,7 @@ pub struct Declaration {
 pub(crate) struct QueueUsers {
     /// Tells `Declaration::creator` from a later user of that name.
     pub(crate) creator: Option<Author>,
-    /// Of the declared dead-letter exchange.
+    /// The authors of the route to the declared dead-letter exchange.
     pub(crate) authors: Vec<Author>,
 }
 
@@ -110,7 +110,7 @@ pub struct Queue {
     pub name: Name,
     pub declaration: Declaration,
     pub storage: Storage,
-    /// From the arguments and the settings of the group.
+    /// The options in effect, which follow from the arguments and the settings of the group.
     pub(crate) options: QueueOptions,
 }
 
@@ -152,6 +152,7 @@ pub enum Key {
 
 pub(crate) type Bindings = OrdSet<Arc<Binding>>;
 
+/// The decoded definitions and their indexes. A clone is cheap, because the maps share their structure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
     /// Without the built-in ones.
@@ -172,37 +173,10 @@ pub struct Topology {
     pub(super) settings: OrdMap<String, Configs>,
 }
 
-/// Changes the collection at `key`, which exists only while `change` returns true.
-fn edit<K: Ord + Clone, V: Default + Clone>(
-    map: &mut OrdMap<K, V>,
-    key: &K,
-    change: impl FnOnce(&mut V) -> bool,
-) {
-    let mut value = map.remove(key).unwrap_or_default();
-    if change(&mut value) {
-        map.insert(key.clone(), value);
-    }
-}
-
-/// Adds or removes an item. Returns whether any is left.
-fn include<T: Ord + Clone>(set: &mut OrdSet<T>, item: &T, is_member: bool) -> bool {
-    _ = if is_member { set.insert(item.clone()) } else { set.remove(item) };
-    !set.is_empty()
-}
-
-/// Sets or removes a value. Returns whether any is left.
-fn assign<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: &K, value: Option<V>) -> bool {
-    _ = match value {
-        Some(value) => map.insert(key.clone(), value),
-        None => map.remove(key),
-    };
-    !map.is_empty()
-}
-
 impl Topology {
     pub(crate) fn exchange(&self, name: &Name) -> Option<Arc<Exchange>> {
         let built_in = || {
-            let (_, kind) = BUILT_IN.iter().find(|it| it.0 == name.name)?;
+            let (_, kind) = BUILT_IN.iter().find(|(built_in, _)| *built_in == name.name)?;
             Some(Arc::new(Exchange { kind: (*kind).to_owned(), is_durable: true, ..Exchange::default() }))
         };
         self.exchanges.get(name).cloned().or_else(built_in)
@@ -212,18 +186,25 @@ impl Topology {
     pub(super) fn equivalent(&self, binding: &Binding) -> Option<Binding> {
         let wanted = &binding.arguments;
         let has_integers = wanted.iter().any(|(_, value)| value.as_integer().is_some());
-        let all =
-            self.inbound.get(&binding.destination).filter(|all| has_integers && !all.contains(binding))?;
-        let found = all.iter().find(|it| {
-            (&it.source, &it.routing_key) == (&binding.source, &binding.routing_key)
-                && it.arguments.iter().count() == wanted.iter().count()
-                && it
-                    .arguments
-                    .iter()
-                    .zip(wanted.iter())
-                    .all(|(stored, new)| stored.0 == new.0 && stored.1.is_equivalent(&new.1))
-        });
-        found.map(|it| Binding::clone(it))
+        let stored = self.inbound.get(&binding.destination)?;
+        if !has_integers || stored.contains(binding) {
+            return None;
+        }
+
+        let found = stored.iter().find(|other| {
+            other.source == binding.source
+                && other.routing_key == binding.routing_key
+                && are_equivalent(&other.arguments, wanted)
+        })?;
+        Some(Binding::clone(found))
+    }
+
+    /// The bindings whose source is this exchange, in the order of their routing keys.
+    pub(crate) fn bindings_from<'a>(
+        &'a self,
+        source: &Name,
+    ) -> impl Iterator<Item = &'a Arc<Binding>> + use<'a> {
+        self.outbound.get(source).into_iter().flat_map(|by_key| by_key.values().flatten())
     }
 
     pub(crate) fn consumer_count(&self, queue: &Name) -> usize {
@@ -251,50 +232,31 @@ impl Topology {
     /// Like `follow`, for the settings of groups.
     pub(super) fn follow_settings(&mut self, after: &OrdMap<String, Configs>) {
         let before = std::mem::replace(&mut self.settings, after.clone());
-        for DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _) in
-            before.diff(after)
-        {
+        for item in before.diff(after) {
+            let (DiffItem::Add(group, _)
+            | DiffItem::Update { new: (group, _), .. }
+            | DiffItem::Remove(group, _)) = item;
             if let Some(queue) = self.by_topic.get(group).cloned() {
                 self.set_queue(queue.name.clone(), Some((queue.declaration.clone(), queue.storage.clone())));
             }
         }
     }
 
+    /// Sets a definition, or removes it if `value` is `None`.
     pub(super) fn apply(&mut self, key: Key, value: Option<&Bytes>) {
-        fn decoded<T: serde::de::DeserializeOwned>(value: Option<&Bytes>) -> Option<T> {
-            postcard::from_bytes(value?).ok()
-        }
-        fn with_users<T: serde::de::DeserializeOwned, U: serde::de::DeserializeOwned>(
-            value: Option<&Bytes>,
-        ) -> Option<(T, Option<U>)> {
-            let (value, rest) = postcard::take_from_bytes(value?).ok()?;
-            Some((value, postcard::from_bytes(rest).ok()))
-        }
         match key {
             Key::Exchange(name) => {
-                let (exchange, authors) = with_users(value).unzip();
+                let (exchange, authors) = decoded_with_users(value).unzip();
                 assign(&mut self.exchanges, &name, exchange.map(Arc::new));
                 assign(&mut self.authors, &Hop::Alternate(name), authors.flatten().map(Authors::shared));
             }
             Key::Queue(name) => {
-                let queue = with_users(value).map(|((declaration, storage), users)| {
+                let queue = decoded_with_users(value).map(|((declaration, storage), users)| {
                     (Declaration { users: users.unwrap_or_default(), ..declaration }, storage)
                 });
                 self.set_queue(name, queue);
             }
-            Key::Binding(binding) => {
-                let (binding, exists) = (Arc::new(binding), value.is_some());
-                assign(
-                    &mut self.authors,
-                    &Hop::Binding(Arc::clone(&binding)),
-                    decoded(value).map(Authors::shared),
-                );
-                edit(&mut self.inbound, &binding.destination, |all| include(all, &binding, exists));
-                edit(&mut self.outbound, &binding.source, |by_key| {
-                    edit(by_key, &binding.routing_key, |all| include(all, &binding, exists));
-                    !by_key.is_empty()
-                });
-            }
+            Key::Binding(binding) => self.set_binding(Arc::new(binding), value),
             Key::Consumer(queue, owner) => {
                 edit(&mut self.consumers, &queue, |all| assign(all, &owner, decoded(value)));
                 edit(&mut self.owned, &owner, |all| include(all, &queue, value.is_some()));
@@ -303,27 +265,94 @@ impl Topology {
         }
     }
 
+    fn set_binding(&mut self, binding: Arc<Binding>, value: Option<&Bytes>) {
+        let authors = decoded(value).map(Authors::shared);
+        assign(&mut self.authors, &Hop::Binding(Arc::clone(&binding)), authors);
+
+        let exists = value.is_some();
+        edit(&mut self.inbound, &binding.destination, |all| include(all, &binding, exists));
+        edit(&mut self.outbound, &binding.source, |by_key| {
+            edit(by_key, &binding.routing_key, |all| include(all, &binding, exists));
+            !by_key.is_empty()
+        });
+    }
+
     fn set_queue(&mut self, name: Name, value: Option<(Declaration, Storage)>) {
-        if let Some(old) = self.queues.remove(&name) {
-            if let Some(creator) = &old.declaration.creator {
-                edit(&mut self.by_creator, creator, |all| include(all, &name, false));
-            }
-            // One diff may give the topic to another queue first.
-            if self.by_topic.get(&old.storage.topic).is_some_and(|it| it.name == name) {
-                self.by_topic.remove(&old.storage.topic);
-            }
-            old.declaration
-                .owner
-                .inspect(|owner| edit(&mut self.owned, owner, |all| include(all, &name, false)));
-        }
+        self.remove_queue(&name);
         let Some((declaration, storage)) = value else { return };
-        declaration.owner.inspect(|owner| edit(&mut self.owned, owner, |all| include(all, &name, true)));
+
+        if let Some(owner) = &declaration.owner {
+            edit(&mut self.owned, owner, |all| include(all, &name, true));
+        }
         if let Some(creator) = &declaration.creator {
             edit(&mut self.by_creator, creator, |all| include(all, &name, true));
         }
+
         let options = policy::options(&declaration.arguments, self.settings.get(&storage.topic));
         let queue = Arc::new(Queue { name: name.clone(), declaration, storage, options });
         self.by_topic.insert(queue.storage.topic.clone(), Arc::clone(&queue));
         self.queues.insert(name, queue);
     }
+
+    fn remove_queue(&mut self, name: &Name) {
+        let Some(old) = self.queues.remove(name) else { return };
+
+        if let Some(creator) = &old.declaration.creator {
+            edit(&mut self.by_creator, creator, |all| include(all, name, false));
+        }
+        // One diff may give the topic to another queue first.
+        if self.by_topic.get(&old.storage.topic).is_some_and(|queue| queue.name == *name) {
+            self.by_topic.remove(&old.storage.topic);
+        }
+        if let Some(owner) = &old.declaration.owner {
+            edit(&mut self.owned, owner, |all| include(all, name, false));
+        }
+    }
+}
+
+/// Compares two sorted tables, ignoring the width of integers.
+fn are_equivalent(one: &Table, other: &Table) -> bool {
+    one.iter().count() == other.iter().count()
+        && one.iter().zip(other.iter()).all(|((name, value), (other_name, other_value))| {
+            name == other_name && value.is_equivalent(&other_value)
+        })
+}
+
+fn decoded<T: DeserializeOwned>(value: Option<&Bytes>) -> Option<T> {
+    postcard::from_bytes(value?).ok()
+}
+
+/// Decodes a value, and the users that may follow it.
+fn decoded_with_users<T: DeserializeOwned, U: DeserializeOwned>(
+    value: Option<&Bytes>,
+) -> Option<(T, Option<U>)> {
+    let (value, rest) = postcard::take_from_bytes(value?).ok()?;
+    Some((value, postcard::from_bytes(rest).ok()))
+}
+
+/// Changes the collection at `key`, which exists only while `change` returns true.
+fn edit<K: Ord + Clone, V: Default + Clone>(
+    map: &mut OrdMap<K, V>,
+    key: &K,
+    change: impl FnOnce(&mut V) -> bool,
+) {
+    let mut value = map.remove(key).unwrap_or_default();
+    if change(&mut value) {
+        map.insert(key.clone(), value);
+    }
+}
+
+/// Adds or removes an item. Returns whether any is left.
+fn include<T: Ord + Clone>(set: &mut OrdSet<T>, item: &T, is_member: bool) -> bool {
+    _ = if is_member { set.insert(item.clone()) } else { set.remove(item) };
+    !set.is_empty()
+}
+
+/// Sets or removes a value. Returns whether any is left.
+fn assign<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: &K, value: Option<V>) -> bool {
+    _ = match value {
+        Some(value) => map.insert(key.clone(), value),
+        None => map.remove(key),
+    };
+    !map.is_empty()
 }

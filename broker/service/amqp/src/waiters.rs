@@ -28,7 +28,7 @@ impl Waiters {
             return polls;
         }
         if by_topic.len() >= *sweep_at {
-            by_topic.retain(|_, it| it.strong_count() > 0);
+            by_topic.retain(|_, turns| turns.strong_count() > 0);
             *sweep_at = 2 * by_topic.len() + 64;
         }
         let polls = Arc::new(Semaphore::new(POLLS_PER_QUEUE));

@@ -13,11 +13,13 @@ use crate::{
 };
 
 fn refused(caller: &Caller, operation: Operation, kind: &str, name: &Name) -> AmqpError {
-    let (user, operation) = (caller.context.principal.name(), format!("{operation:?}").to_lowercase());
+    let user = caller.context.principal.name();
+    let operation = format!("{operation:?}").to_lowercase();
     ReplyCode::AccessRefused.because(format!("{operation} access to {kind} {name} refused for user '{user}'"))
 }
 
-fn require(access: &AccessCheck<'_>, operation: Operation, topic: &str) -> bool {
+/// Whether an operation on a topic is allowed. CREATE and DELETE may also be granted on the cluster.
+fn is_authorized(access: &AccessCheck<'_>, operation: Operation, topic: &str) -> bool {
     match operation {
         Operation::Create | Operation::Delete => {
             access.require_or_cluster(operation, (Topic, topic), operation).is_ok()
@@ -47,7 +49,7 @@ pub(crate) fn resource_of(destination: &Destination) -> String {
     }
 }
 
-/// Writes no audit log.
+/// Whether the caller may see a queue or an exchange. Writes no audit log.
 pub fn may_describe(access: &AccessCheck<'_>, destination: &Destination) -> bool {
     !access.is_checked() || access.may_describe_topic(&resource_of(destination))
 }
@@ -61,7 +63,7 @@ pub(crate) fn require_user(Caller { broker, context }: &Caller) -> Result<(), Am
 
 pub(super) fn require_exchange(caller: &Caller, operation: Operation, name: &Name) -> Result<(), AmqpError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
-    if access.is_checked() && !require(&access, operation, &exchange_resource(name)) {
+    if access.is_checked() && !is_authorized(&access, operation, &exchange_resource(name)) {
         return Err(refused(caller, operation, "exchange", name));
     }
     Ok(())
@@ -70,7 +72,7 @@ pub(super) fn require_exchange(caller: &Caller, operation: Operation, name: &Nam
 /// Whether the caller has declared this server-named queue.
 pub(crate) fn is_creator(Caller { broker, context }: &Caller, Queue { declaration, .. }: &Queue) -> bool {
     declaration.creator.as_deref() == Some(context.principal.as_str())
-        && !declaration.users.creator.as_ref().is_some_and(|it| it.is_deleted(broker))
+        && !declaration.users.creator.as_ref().is_some_and(|creator| creator.is_deleted(broker))
 }
 
 /// For a server-named queue or a reply address. Nobody can guess such a name, so it needs no ACL, but a deny ACL applies.
@@ -98,15 +100,17 @@ pub(crate) fn require_queue(
     if !access.is_checked() {
         return Ok(());
     }
+
     let topic = name.qualified();
     if operation == Operation::Delete && access.require_not_denied(operation, (Group, &topic)).is_err() {
         return Err(refused(caller, operation, "queue", name));
     }
-    if queue.is_some_and(|it| is_creator(caller, it)) {
+    if queue.is_some_and(|queue| is_creator(caller, queue)) {
         return require_not_denied(caller, operation, name);
     }
+
     let may_join = || operation != Operation::Read || access.require(operation, (Group, &topic)).is_ok();
-    if require(&access, operation, &topic) && may_join() {
+    if is_authorized(&access, operation, &topic) && may_join() {
         Ok(())
     } else {
         Err(refused(caller, operation, "queue", name))
@@ -116,7 +120,9 @@ pub(crate) fn require_queue(
 /// Whether the caller may create a queue's topic, and whether it may make a queue of one that exists. If that queue
 /// `affects_others` who use the topic, reading it is not enough.
 pub(super) fn may_create_and_adopt(caller: &Caller, name: &Name, affects_others: bool) -> (bool, bool) {
-    let (access, topic) = (AccessCheck::new(&caller.broker, &caller.context), name.qualified());
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    let topic = name.qualified();
+
     let may = |operation, kind| access.is_allowed(operation, (kind, &topic));
     let may_create = may(Operation::Create, Topic)
         || access.is_allowed(Operation::Create, alluvium_service_core::access::CLUSTER);

@@ -1,4 +1,4 @@
-//! Consumes queues.
+//! Consumes queues: a `Reader` takes and settles messages, and a `Subscription` registers it as a consumer.
 
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -41,11 +41,24 @@ const READER_BYTES: usize = 6 << 10;
 /// Takes messages from a queue, and keeps them locked until they get a disposition or it is dropped.
 pub struct Reader {
     member: Member,
-    /// The first and the last of the takes that have failed in a row.
-    failures: Mutex<Option<(Instant, Instant)>>,
-    /// Whether the client may finish messages, and the users and ACLs that this follows from.
-    verdict: Mutex<(Weak<Access>, bool)>,
+    failures: Mutex<Option<Failures>>,
+    verdict: Mutex<Verdict>,
     _memory: Charge,
+}
+
+/// The times of the first and the last of the takes that have failed in a row.
+#[derive(Clone, Copy)]
+struct Failures {
+    first: Instant,
+    last: Instant,
+}
+
+/// A cached authorization.
+#[derive(Default)]
+struct Verdict {
+    /// The users and ACLs that it follows from.
+    access: Weak<Access>,
+    may_finish: bool,
 }
 
 impl Reader {
@@ -84,17 +97,19 @@ impl Reader {
         if !byte_rate::charge(caller, Quota::Fetch, 0).is_zero() {
             return Ok(Taken::default());
         }
-        let sharing = known_topology(&caller.broker).consumer_count(&queue.name);
-        let sharing = if queue.options.has_single_active_consumer { 1 } else { sharing };
+
+        let consumers = known_topology(&caller.broker).consumer_count(&queue.name);
+        let sharing = if queue.options.has_single_active_consumer { 1 } else { consumers };
         let mut taken = match self.member.take(limit, sharing).await {
             Ok(taken) => taken,
             Err(error) => return self.back_off(error).await.map(|()| Taken::default()),
         };
         *lock(&self.failures) = None;
+
         // Each take has messages of one priority.
-        let has_room = |it: &Taken| {
-            (1..limit).contains(&it.deliveries.len())
-                && it.memory.iter().map(Share::bytes).sum::<usize>() < MAX_TAKE_BYTES
+        let has_room = |taken: &Taken| {
+            (1..limit).contains(&taken.deliveries.len())
+                && taken.memory.iter().map(Share::bytes).sum::<usize>() < MAX_TAKE_BYTES
         };
         while queue.options.max_priority > 0 && sharing == 1 && has_room(&taken) {
             let more = self.member.take(limit - taken.deliveries.len(), 1).await.unwrap_or_default();
@@ -115,9 +130,9 @@ impl Reader {
 
         let now = Instant::now();
         let since = lock(&self.failures)
-            .filter(|(_, last)| now - *last < 2 * UNAVAILABLE_TIMEOUT)
-            .map_or(now, |(first, _)| first);
-        *lock(&self.failures) = Some((since, now));
+            .filter(|failures| now - failures.last < 2 * UNAVAILABLE_TIMEOUT)
+            .map_or(now, |failures| failures.first);
+        *lock(&self.failures) = Some(Failures { first: since, last: now });
         if now - since >= UNAVAILABLE_TIMEOUT {
             return Err(error.of(format_args!("queue {} cannot be consumed", self.member.queue.name)).into());
         }
@@ -138,10 +153,11 @@ impl Reader {
     fn may_finish(&self) -> bool {
         let image = self.member.caller.broker.node().metadata();
         let mut verdict = lock(&self.verdict);
-        if verdict.0.as_ptr() != Arc::as_ptr(&image.access) {
-            *verdict = (Arc::downgrade(&image.access), self.authorize().is_ok());
+        if verdict.access.as_ptr() != Arc::as_ptr(&image.access) {
+            *verdict =
+                Verdict { access: Arc::downgrade(&image.access), may_finish: self.authorize().is_ok() };
         }
-        verdict.1
+        verdict.may_finish
     }
 
     /// Waits until the dispositions so far are stored.
@@ -170,16 +186,17 @@ pub enum SubscriptionState {
 impl Subscription {
     pub fn state(&self) -> SubscriptionState {
         let Member { caller, queue, .. } = &self.reader.member;
-        let (topology, own) = (known_topology(&caller.broker), self.token.owner);
-        let Some(all) = topology.consumers.get(&queue.name).filter(|it| it.contains_key(&own)) else {
+        let topology = known_topology(&caller.broker);
+        let own = self.token.owner;
+        let Some(consumers) = topology.consumers.get(&queue.name) else {
             return SubscriptionState::Cancelled;
         };
-        let has_earlier = || {
-            let place = (all[&own].since, own);
-            all.iter().any(|(owner, it)| (it.since, *owner) < place)
-        };
+        let Some(registered) = consumers.get(&own) else { return SubscriptionState::Cancelled };
+
+        let place = (registered.since, own);
+        let has_earlier = || consumers.iter().any(|(owner, other)| (other.since, *owner) < place);
         let has_one_active =
-            topology.queues.get(&queue.name).is_some_and(|it| it.options.has_single_active_consumer);
+            topology.queues.get(&queue.name).is_some_and(|queue| queue.options.has_single_active_consumer);
         if has_one_active && has_earlier() { SubscriptionState::Standby } else { SubscriptionState::Active }
     }
 }
@@ -206,12 +223,14 @@ impl Session {
         self.touch(member.current().as_ref().unwrap_or(&member.queue)).await?;
         self.caller.context.connection.polls(SourceKind::Queue, &member.queue.storage.topic);
         byte_rate::throttle(&self.caller, Quota::Fetch).await;
+
         loop {
             // Counting also waits until the queue has read the newest messages, which may have a higher priority.
             let ready = depth(&self.caller.broker, &member.queue).await?.ready.records;
             if ready == 0 {
                 return Ok((Taken::default(), 0));
             }
+
             reader.authorize()?;
             let begun = Instant::now();
             match member.take(1, 1).await {
@@ -234,33 +253,37 @@ impl Session {
         let slots = self.holdings.admit_consumer(&self.caller)?;
         byte_rate::charge(&self.caller, Quota::Produce, CONSUMER_BYTES);
         reader.member.succeed_others().await;
+
         let queue = &reader.member.queue;
         let token = Token::new(&self.caller.broker);
-        let (name, topic_id) = (queue.name.clone(), queue.storage.topic_id);
-        let consume = Change::Consume { queue: name, topic_id, consumer: token.owner, is_exclusive };
+        let consume = Change::Consume {
+            queue: queue.name.clone(),
+            topic_id: queue.storage.topic_id,
+            consumer: token.owner,
+            is_exclusive,
+        };
         sessions::change(&self.caller.broker, consume).await?;
         let consuming = self.caller.context.connection.consume_queue(&queue.storage.topic);
         Ok(Subscription { reader, token, _consuming: consuming, _slots: slots })
     }
 
-    /// An auto-delete queue is deleted with its last consumer.
+    /// Removes consumers. An auto-delete queue is deleted with its last consumer.
     pub async fn unsubscribe(&self, subscriptions: Vec<Subscription>) -> Result<(), AmqpError> {
         if subscriptions.is_empty() {
             return Ok(());
         }
+
         for subscription in &subscriptions {
-            if let Some(queue) =
-                subscription.reader.member.current().filter(|it| it.declaration.is_auto_delete)
+            if let Some(queue) = subscription.reader.member.current()
+                && queue.declaration.is_auto_delete
                 && known_topology(&self.caller.broker).consumer_count(&queue.name) <= subscriptions.len()
             {
                 wait_for_dead_letters(&self.caller.broker, &queue).await;
             }
         }
-        sessions::change(
-            &self.caller.broker,
-            Change::Release(subscriptions.iter().map(|it| it.token.owner).collect()),
-        )
-        .await
+
+        let owners = subscriptions.iter().map(|subscription| subscription.token.owner).collect();
+        sessions::change(&self.caller.broker, Change::Release(owners)).await
     }
 
     /// Call this before a direct reply is delivered.

@@ -1,4 +1,4 @@
-//! What it takes to declare the topology again.
+//! Lists the declarations that would recreate the topology.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -38,12 +38,15 @@ pub fn list(Caller { broker, context }: &Caller) -> Result<Declared, ServiceErro
     let exchanges =
         topology.exchanges.keys().chain(topology.outbound.keys()).cloned().map(Destination::Exchange);
     let queues = topology.queues.keys().cloned().map(Destination::Queue);
-    if !exchanges.chain(queues).all(|it| may_describe(&access, &it)) {
+    if !exchanges.chain(queues).all(|destination| may_describe(&access, &destination)) {
         let reason = "this needs DESCRIBE on every exchange and queue";
         return Err(ServiceError::new(ErrorCode::TopicAuthorizationFailed, reason));
     }
+
     let mut declared = Declared::default();
-    declared.exchanges.extend(topology.exchanges.iter().map(|(name, it)| (name.clone(), Arc::clone(it))));
+    declared
+        .exchanges
+        .extend(topology.exchanges.iter().map(|(name, exchange)| (name.clone(), Arc::clone(exchange))));
     for (topic, queue) in &topology.by_topic {
         let queue = DeclaredQueue {
             name: queue.name.clone(),
@@ -54,9 +57,13 @@ pub fn list(Caller { broker, context }: &Caller) -> Result<Declared, ServiceErro
         };
         declared.queues.insert(topic.clone(), queue);
     }
+
     for (destination, bindings) in &topology.inbound {
-        if !matches!(destination, Destination::Queue(name) if topology.queues.get(name).is_none_or(|it| is_temporary(it)))
-        {
+        let is_lasting = match destination {
+            Destination::Queue(name) => topology.queues.get(name).is_some_and(|queue| !is_temporary(queue)),
+            Destination::Exchange(_) => true,
+        };
+        if is_lasting {
             declared.bindings.extend(bindings.iter().cloned());
         }
     }

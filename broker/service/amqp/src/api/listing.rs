@@ -36,6 +36,49 @@ pub struct ListedBinding {
     pub rate: f64,
 }
 
+/// The exchanges and bindings whose ends the caller may describe, by virtual host and name. A built-in exchange is listed
+/// only while it has bindings or traffic.
+pub async fn list_exchanges(Caller { broker, context }: &Caller) -> Vec<ListedExchange> {
+    let (rates, binding_rates) = tokio::join!(rates(broker, ExchangeRates), rates(broker, BindingRates));
+    let image = broker.node().metadata();
+    let topology = broker.state::<Amqp>().topology_of(&image);
+    let access = AccessCheck::new(broker, context);
+
+    let is_built_in = |name: &&Name| BUILT_IN.iter().any(|(built_in, _)| *built_in == name.name);
+    let used_built_in = topology.outbound.keys().chain(rates.keys()).filter(is_built_in);
+    let names: BTreeSet<_> = topology.exchanges.keys().chain(used_built_in).collect();
+
+    let list_binding = |binding: &Arc<Binding>| {
+        let queue = match &binding.destination {
+            Destination::Queue(name) => topology.queues.get(name),
+            Destination::Exchange(_) => None,
+        };
+        ListedBinding {
+            binding: Arc::clone(binding),
+            rate: binding_rates.get(&**binding).copied().unwrap_or(0.0),
+            topic: queue.map(|queue| queue.storage.topic.clone()),
+        }
+    };
+
+    let mut listed = Vec::new();
+    for name in names {
+        if !may_describe(&access, &Destination::Exchange(name.clone())) {
+            continue;
+        }
+        let Some(exchange) = topology.exchange(name) else { continue };
+
+        let bindings =
+            topology.bindings_from(name).filter(|binding| may_describe(&access, &binding.destination));
+        listed.push(ListedExchange {
+            name: name.clone(),
+            exchange,
+            rate: rates.get(name).copied().unwrap_or(0.0),
+            bindings: bindings.map(list_binding).collect(),
+        });
+    }
+    listed
+}
+
 /// Adds up the rates of the nodes that respond.
 async fn rates<K: Ord + 'static>(
     broker: &Arc<Broker>,
@@ -52,44 +95,4 @@ async fn rates<K: Ord + 'static>(
         *rates.entry(key).or_insert(0.0) += rate;
     }
     rates
-}
-
-/// The exchanges and bindings whose ends the caller may describe, by virtual host and name. A built-in exchange is listed
-/// only while it has bindings or traffic.
-pub async fn list_exchanges(Caller { broker, context }: &Caller) -> Vec<ListedExchange> {
-    let (rates, binding_rates) = tokio::join!(rates(broker, ExchangeRates), rates(broker, BindingRates));
-    let image = broker.node().metadata();
-    let (topology, access) = (broker.state::<Amqp>().topology_of(&image), AccessCheck::new(broker, context));
-    let used = topology
-        .outbound
-        .keys()
-        .chain(rates.keys())
-        .filter(|name| BUILT_IN.iter().any(|it| it.0 == name.name));
-    let names: BTreeSet<_> = topology.exchanges.keys().chain(used).collect();
-    let listed = names
-        .into_iter()
-        .filter(|name| may_describe(&access, &Destination::Exchange((*name).clone())))
-        .filter_map(|name| {
-            let bindings = topology.outbound.get(name).into_iter().flat_map(|it| it.values().flatten());
-            let bindings = bindings.filter(|it| may_describe(&access, &it.destination)).map(|binding| {
-                let queue = if let Destination::Queue(name) = &binding.destination {
-                    topology.queues.get(name)
-                } else {
-                    None
-                };
-                ListedBinding {
-                    binding: Arc::clone(binding),
-                    rate: binding_rates.get(&**binding).copied().unwrap_or(0.0),
-                    topic: queue.map(|it| it.storage.topic.clone()),
-                }
-            });
-            let rate = rates.get(name).copied().unwrap_or(0.0);
-            Some(ListedExchange {
-                name: name.clone(),
-                exchange: topology.exchange(name)?,
-                rate,
-                bindings: bindings.collect(),
-            })
-        });
-    listed.collect()
 }

@@ -1,4 +1,4 @@
-//! Publishes messages.
+//! Publishes a message: checks it, routes it, and queues a copy for each of its queues.
 
 use std::sync::Arc;
 
@@ -48,11 +48,13 @@ pub struct Publication {
 impl Publication {
     /// Whether every copy is committed, or `None` while one is open. `Ok(false)` means that a queue has not taken it.
     pub fn result(&self) -> Option<Result<bool, ServiceError>> {
-        let mut results = self.tickets.iter().map(Ticket::result);
-        results.try_fold(Ok(self.is_admitted), |all, one| {
-            let one = one?;
-            Some(all.and_then(|all: bool| Ok(one? && all)))
-        })
+        let mut outcome: Result<bool, ServiceError> = Ok(self.is_admitted);
+        for ticket in &self.tickets {
+            let result = ticket.result()?;
+            // The first error is kept.
+            outcome = outcome.and_then(|all_taken| Ok(result? && all_taken));
+        }
+        Some(outcome)
     }
 
     /// Waits until there is a result, or a copy has to wait for disk space. Returns true in the second case. Cancel-safe.
@@ -100,7 +102,7 @@ impl Session {
         ))
     }
 
-    /// `name` is the message's exchange.
+    /// Checks the caller's permissions and the message's properties. `name` is the message's exchange.
     fn check_in(&self, topology: &Topology, name: &Name, message: &Message) -> Result<(), AmqpError> {
         require_user(&self.caller)?;
         if !name.name.is_empty() {
@@ -109,23 +111,23 @@ impl Session {
                 return Err(AccessRefused.because(format!("cannot publish to internal exchange {name}")));
             }
         }
+
         let principal = &self.caller.context.principal;
-        if let Some(claimed) = message
-            .properties
-            .user_id
-            .as_ref()
-            .filter(|it| !principal.is_anonymous() && *it != principal.name())
+        if let Some(claimed) = &message.properties.user_id
+            && !principal.is_anonymous()
+            && claimed != principal.name()
         {
-            let (claimed, user) = (String::from_utf8_lossy(claimed), principal.name());
+            let claimed = String::from_utf8_lossy(claimed);
+            let user = principal.name();
             let reason = format!("user_id property set to '{claimed}' but authenticated user was '{user}'");
             return Err(PreconditionFailed.because(reason));
         }
-        let is_invalid =
-            |name: &&str| message.properties.header(name).is_some_and(|it| !matches!(it, Value::Array(_)));
-        if let Some(name) = ["CC", "BCC"].into_iter().find(is_invalid) {
-            return Err(
-                PreconditionFailed.because(format!("invalid message: the header {name} must be an array"))
-            );
+
+        for header in ["CC", "BCC"] {
+            if message.properties.header(header).is_some_and(|value| !matches!(value, Value::Array(_))) {
+                let reason = format!("invalid message: the header {header} must be an array");
+                return Err(PreconditionFailed.because(reason));
+            }
         }
         copies::expiration_ms(message).map(drop)
     }
@@ -133,48 +135,48 @@ impl Session {
     /// Routes a message and queues its copies, in the order of these calls. Removes its header `BCC`. `bytes` is its size,
     /// which counts against the quota once for each copy.
     pub async fn publish(&self, message: &mut Message, bytes: usize) -> Result<Publication, AmqpError> {
-        let (broker, topology, name) =
-            (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
+        let broker = &self.caller.broker;
+        let topology = self.topology().await?;
+        let name = self.name(&message.exchange);
         self.check_in(&topology, &name, message)?;
+
         let Routed { mut queues, bindings, state } = route(broker, &topology, &name, message, &[]);
-        let missed = (state == HopState::Blocked)
-            .then(|| behind_blocked_routes(broker, &topology, &name, message, &queues));
+        let is_blocked = state == HopState::Blocked;
+        let missed = is_blocked.then(|| behind_blocked_routes(broker, &topology, &name, message, &queues));
         if let Some(headers) = &mut message.properties.headers {
             headers.remove("BCC");
         }
         byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
+
         let mut is_routed = !queues.is_empty();
         if name.name.is_empty() {
-            // Whoever knows the name of a server-named queue or a reply address may publish to it.
-            for queue in &queues {
-                match queue.declaration.creator {
-                    Some(_) => require_not_denied(&self.caller, Operation::Write, &queue.name)?,
-                    None => require_queue(&self.caller, Operation::Write, &queue.name, None)?,
-                }
-            }
+            self.authorize_queues(&queues)?;
             if let Some(address) = replies::parse_address(&message.routing_key) {
+                // Whoever knows a reply address may publish to it.
                 require_not_denied(&self.caller, Operation::Write, &self.name(replies::REPLY_QUEUE))?;
                 is_routed |= replies::send(broker, address, message).boxed().await;
             }
         }
+
         for queue in &queues {
             let topic = broker.partitions().topic_by_id(queue.storage.topic_id);
-            if let Some(topic) = topic.filter(|it| it.config.schemas.validates_any()) {
+            if let Some(topic) = topic.filter(|topic| topic.config.schemas.validates_any()) {
                 let checked = check_records(&self.caller, &topic, &[message.to_record()]).boxed().await;
-                checked.map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
+                checked.map_err(|error| error.of(format_args!("queue {}", queue.name)))?;
             }
         }
-        let routed = queues.len();
+
+        let routed_count = queues.len();
         let reservations = if name.name.is_empty() && caps::apply_to(&self.caller, &queues) {
             self.holdings.admit_message(&self.caller, &mut queues, bytes).boxed().await
         } else {
             Vec::new()
         };
-        let is_admitted = queues.len() == routed && state != HopState::Blocked;
-        let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);
-        let delay = if is_delayed { message.properties.header("x-delay") } else { None };
-        let delay_ms = delay.and_then(|it| it.as_integer().or_else(|| it.as_str()?.parse().ok()));
-        let copies = match (queues.len() > 1).then(|| Demand::of(&broker.budget, message, queues.len())) {
+        let is_admitted = queues.len() == routed_count && !is_blocked;
+
+        let marks = Marks { delay_ms: delay_ms(&topology, &name, message), own_deaths: 0 };
+        let demand = (queues.len() > 1).then(|| Demand::of(&broker.budget, message, queues.len()));
+        let copies = match demand {
             None => None,
             Some(Demand::Usual(bytes)) => Some(self.caller.budget().charge(bytes)),
             Some(Demand::Large(bytes)) => Some(self.caller.budget().reserve(bytes).boxed().await?),
@@ -186,22 +188,22 @@ impl Session {
                 return Err(PreconditionFailed.because(reason));
             }
         };
-        let tickets = copies::append(
-            broker,
-            &topology,
-            &queues,
-            message,
-            Marks { delay_ms: delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS), own_deaths: 0 },
-            Durability::OfTopic,
-        )?;
-        if is_routed { &broker.state::<Amqp>().routed } else { &broker.state::<Amqp>().unroutable }.inc();
-        broker.state::<Amqp>().exchange_rates.count([&name]);
+        let tickets = copies::append(broker, &topology, &queues, message, marks, Durability::OfTopic)?;
+
+        let amqp = broker.state::<Amqp>();
+        if is_routed {
+            amqp.routed.inc();
+        } else {
+            amqp.unroutable.inc();
+        }
+        amqp.exchange_rates.count([&name]);
         if state != HopState::Open {
-            broker.state::<Amqp>().suspended.inc();
+            amqp.suspended.inc();
         }
         if !bindings.is_empty() {
-            broker.state::<Amqp>().binding_rates.count(bindings);
+            amqp.binding_rates.count(bindings);
         }
+
         Ok(Publication {
             is_routed,
             missed,
@@ -211,4 +213,27 @@ impl Session {
             _reservations: reservations,
         })
     }
+
+    /// Authorizes a message to the default exchange. Whoever knows the name of a server-named queue may publish to it.
+    fn authorize_queues(&self, queues: &[Arc<Queue>]) -> Result<(), AmqpError> {
+        for queue in queues {
+            match queue.declaration.creator {
+                Some(_) => require_not_denied(&self.caller, Operation::Write, &queue.name)?,
+                None => require_queue(&self.caller, Operation::Write, &queue.name, None)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The delay that the header `x-delay` asks for. Only an exchange of the delayed type honours it.
+fn delay_ms(topology: &Topology, exchange: &Name, message: &Message) -> i64 {
+    let is_delayed = topology.exchanges.get(exchange).is_some_and(|exchange| exchange.kind == DELAYED);
+    if !is_delayed {
+        return 0;
+    }
+
+    let Some(header) = message.properties.header("x-delay") else { return 0 };
+    let delay_ms = header.as_integer().or_else(|| header.as_str()?.parse().ok());
+    delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS)
 }
