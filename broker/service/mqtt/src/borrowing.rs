@@ -1,3 +1,5 @@
+//! Lends unused memory to MQTT's state, and reclaims it.
+//!
 //! Stored state can exceed its pool: a larger node may have accepted it, offline sessions are not counted, and other
 //! protocols can write retained messages. It then borrows what the other pools do not use, and is unloaded when they do.
 //! New subscriptions borrow less (`broker::lending`), and are unloaded in the same way.
@@ -27,23 +29,34 @@ pub(super) fn balance(broker: &Broker) -> isize {
     unused.fold(0, isize::saturating_add)
 }
 
-/// By how much the connected sessions exceed `mqtt_subscriptions` and `mqtt_shared`.
-pub(super) fn of_sessions(broker: &Broker) -> [usize; 2] {
-    let mqtt = broker.state::<Mqtt>();
-    [(Pool::MqttSubscriptions, mqtt.hub.bytes()), (Pool::MqttShared, mqtt.member_budget.used())]
-        .map(|(pool, used)| used.saturating_sub(broker.pools.limit(pool)))
+/// The bytes by which the connected sessions exceed their pools.
+pub(super) struct Excess {
+    /// In `mqtt_subscriptions`.
+    pub(super) filters: usize,
+    /// In `mqtt_shared`.
+    pub(super) members: usize,
 }
 
-/// Disconnects sessions first, because persistent ones miss nothing meanwhile.
+pub(super) fn of_sessions(broker: &Broker) -> Excess {
+    let mqtt = broker.state::<Mqtt>();
+    Excess {
+        filters: mqtt.hub.bytes().saturating_sub(broker.pools.limit(Pool::MqttSubscriptions)),
+        members: mqtt.member_budget.used().saturating_sub(broker.pools.limit(Pool::MqttShared)),
+    }
+}
+
+/// Returns the memory that its pools need again. Disconnects sessions first, because persistent ones miss nothing meanwhile.
 pub(super) async fn reclaim(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let mqtt = broker.state::<Mqtt>();
-        let by_sessions: usize = of_sessions(&broker).iter().sum();
+        let excess = of_sessions(&broker);
+        let by_sessions = excess.filters + excess.members;
         if by_sessions == 0 && mqtt.retained.bytes() <= broker.pools.limit(Pool::MqttRetained) {
             continue;
         }
+
         let due = balance(&broker).min(0).unsigned_abs();
         let sessions = mqtt.connections.evict_borrowers(due.min(by_sessions));
         let retained = mqtt.retained.unload(&broker, due.saturating_sub(by_sessions));

@@ -64,7 +64,8 @@ pub(crate) struct Registration {
 
 impl Registration {
     pub(crate) fn new(broker: &Arc<Broker>) -> Self {
-        let (id, connection) = (entropy(), Arc::default());
+        let id = entropy();
+        let connection = Arc::default();
         lock(&broker.state::<Mqtt>().connections.by_id).insert(id, Arc::clone(&connection));
         Self { broker: Arc::clone(broker), id, connection }
     }
@@ -78,6 +79,7 @@ impl Drop for Registration {
 }
 
 impl Connections {
+    /// Ends a connection, and waits until it has released its session.
     pub(super) async fn take_over(&self, id: u64) {
         let Some(connection) = lock(&self.by_id).get(&id).cloned() else { return };
         let _ = connection.eviction.set(Eviction::TakenOver);
@@ -90,7 +92,9 @@ impl Connections {
         for connection in lock(&self.by_id).values() {
             let borrowed = connection.borrowed_bytes.load(Ordering::Relaxed).min(bytes);
             bytes -= borrowed;
-            count += usize::from(borrowed > 0 && connection.eviction.set(Eviction::Memory).is_ok());
+            if borrowed > 0 && connection.eviction.set(Eviction::Memory).is_ok() {
+                count += 1;
+            }
         }
         count
     }
@@ -99,7 +103,9 @@ impl Connections {
     pub(super) fn compare(&self, Roll { topic, end, mut connections, is_full }: Roll) -> HashSet<u64> {
         self.is_full.store(is_full, Ordering::Relaxed);
         for (id, connection) in &*lock(&self.by_id) {
-            if !connections.remove(id)
+            let is_listed = connections.remove(id);
+            // A claim from `end` on is too recent for the roll.
+            if !is_listed
                 && connection.claim.get().is_some_and(|(own, offset)| *own != topic || *offset < end)
             {
                 let _ = connection.eviction.set(Eviction::SessionLost);

@@ -58,6 +58,7 @@ const ABANDONED_MS: i64 = 24 * 3_600_000;
 const EVICTION_INTERVAL: Duration = Duration::from_secs(2);
 const LISTING_INTERVAL: Duration = Duration::from_secs(30);
 
+/// What the coordinator keeps of a session.
 struct Summary {
     owner: Option<Owner>,
     deadline: Option<i64>,
@@ -69,19 +70,39 @@ struct Summary {
 
 /// The estimated memory of a session in the `View`.
 pub(super) fn size_of_session(key: &[u8], groups: &[String]) -> usize {
-    360 + key.len() + groups.iter().map(|it| 128 + 2 * it.len()).sum::<usize>()
+    360 + key.len() + groups.iter().map(|group| 128 + 2 * group.len()).sum::<usize>()
 }
 
+/// How many sessions use a share group.
+struct GroupUse {
+    sessions: usize,
+    /// When `GROUP_GRACE` began: when the number last fell, or a deletion failed.
+    since: Instant,
+}
+
+impl GroupUse {
+    fn unused() -> Self {
+        Self { sessions: 0, since: Instant::now() }
+    }
+}
+
+/// A session whose deadline has passed, or whose connection is gone.
+struct DueSession {
+    key: Bytes,
+    dead_owner: Option<Owner>,
+}
+
+/// The sessions as of the records that the coordinator has read.
 #[derive(Default)]
 struct View {
+    /// The offset of the next record to read.
     next: i64,
     bytes: usize,
     sessions: HashMap<Bytes, Summary>,
     deadlines: BTreeSet<(i64, Bytes)>,
     /// The sessions that have a connection, by node.
     connected: HashMap<i32, HashMap<u64, Bytes>>,
-    /// The number of sessions of each share group, and when that last fell.
-    groups: HashMap<String, (usize, Instant)>,
+    groups: HashMap<String, GroupUse>,
     missed_rolls: HashMap<i32, u32>,
     sizes: Sizes,
 }
@@ -106,14 +127,19 @@ fn epoch_of(broker: &Broker, topic: &Topic) -> Option<LeaderEpoch> {
 }
 
 async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) -> Result<(), ServiceError> {
-    let (mut view, mut dead, mut rolled) = (View::default(), Vec::new(), None);
-    let mut evicted = Instant::now();
+    let mut view = View::default();
+    let mut dead = Vec::new();
+    let mut last_roll: Option<Instant> = None;
+    let mut last_eviction = Instant::now();
     let (sender, mut listings) = mpsc::channel(1);
     let _listing = JoinSet::from_iter([list_groups(Caller::of(&broker), sender)]);
+
     while epoch_of(&broker, &topic) == Some(epoch) {
         for group in listings.try_recv().unwrap_or_default() {
-            view.groups.entry(group).or_insert((0, Instant::now()));
+            view.groups.entry(group).or_insert_with(GroupUse::unused);
         }
+
+        // The questions are taken first, so that the answers cover every session that was stored before them.
         let questions = usage::take_questions(&broker);
         let retention_questions = std::mem::take(&mut *lock(&broker.state::<Mqtt>().retention_questions));
         view.catch_up(&broker, &topic).await?;
@@ -122,24 +148,29 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) 
             let _ = sender.send(view.needs(messages));
         }
         broker.state::<Mqtt>().session_bytes.store(view.bytes, Relaxed);
+
         view.delete_unused_group(&broker).await;
-        if dead.is_empty() && rolled.is_none_or(|it: Instant| it.elapsed() >= ROLL_INTERVAL) {
-            (rolled, dead) = (Some(Instant::now()), view.call_roll(&broker, &topic).await);
+        if dead.is_empty() && last_roll.is_none_or(|begun| begun.elapsed() >= ROLL_INTERVAL) {
+            last_roll = Some(Instant::now());
+            dead = view.call_roll(&broker, &topic).await;
         }
+
         // A clock that is not trusted could end every session.
         let now_ms = broker.clock.expiry_ms();
-        if view.is_nearly_full(&broker) && evicted.elapsed() >= EVICTION_INTERVAL {
+        if view.is_nearly_full(&broker) && last_eviction.elapsed() >= EVICTION_INTERVAL {
             evict(&broker, &topic, view.oldest_abandoned(now_ms), now_ms).await;
-            evicted = Instant::now();
+            last_eviction = Instant::now();
         }
+
         let due = view.deadlines.iter().take_while(|(at_ms, _)| *at_ms <= now_ms).take(CHANGES_PER_ROUND);
         let mut work = dead.split_off(dead.len().saturating_sub(CHANGES_PER_ROUND));
-        work.extend(due.map(|(_, key)| (key.clone(), None)));
+        work.extend(due.map(|(_, key)| DueSession { key: key.clone(), dead_owner: None }));
         let pause = if work.len() < CHANGES_PER_ROUND { INTERVAL } else { INTERVAL / 10 };
+
         // What fails is found again in a later round.
-        let change = |(key, owner)| {
+        let change = |session: DueSession| {
             let (broker, topic) = (Arc::clone(&broker), Arc::clone(&topic));
-            async move { _ = end(&broker, topic, key, owner).await }
+            async move { _ = settle(&broker, topic, session).await }
         };
         stream::iter(work).for_each_concurrent(CONCURRENT_CHANGES, change).await;
         sleep(pause).await;
@@ -152,19 +183,15 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) 
 async fn list_groups(caller: Caller, listings: mpsc::Sender<Vec<String>>) {
     while let Ok(room) = listings.reserve().await {
         let listed = routed::list(&caller).await.unwrap_or_default().into_keys();
-        room.send(listed.filter(|it| shared_filter(it).is_some()).collect());
+        room.send(listed.filter(|group| shared_filter(group).is_some()).collect());
         sleep(LISTING_INTERVAL).await;
     }
 }
 
-async fn end(
-    broker: &Arc<Broker>,
-    topic: Arc<Topic>,
-    key: Bytes,
-    dead: Option<Owner>,
-) -> Result<(), ServiceError> {
-    let mut record = Record::read(broker, topic, key).await?;
-    if let Some(owner) = dead {
+/// Ends the session's dead connection, publishes its will if that is due, and deletes it if it has expired.
+async fn settle(broker: &Arc<Broker>, topic: Arc<Topic>, session: DueSession) -> Result<(), ServiceError> {
+    let mut record = Record::read(broker, topic, session.key).await?;
+    if let Some(owner) = session.dead_owner {
         record.disconnect(broker, owner).await?;
     }
     record.settle(broker).await
@@ -195,13 +222,13 @@ fn is_abandoned(owner: Option<Owner>, ended_ms: i64, now_ms: i64) -> bool {
 }
 
 impl View {
-    /// Holds before a single user reaches its cap.
+    /// Whether four fifths of a limit are used, which holds before a single user reaches its cap.
     fn is_nearly_full(&self, broker: &Broker) -> bool {
         self.sessions.len() >= MAX_SESSIONS / 10 * 8
             || self.bytes >= broker.pools.limit(Pool::MqttSessions) / 10 * 8
     }
 
-    /// At most a fiftieth of the sessions.
+    /// The keys of the oldest abandoned sessions, at most a fiftieth of all sessions.
     fn oldest_abandoned(&self, now_ms: i64) -> Vec<Bytes> {
         let abandoned =
             self.sessions.iter().filter(|(_, session)| is_abandoned(session.owner, session.ended_ms, now_ms));
@@ -221,11 +248,16 @@ impl View {
                 let key = record.key.unwrap_or_default();
                 let is_session = !key.starts_with(&[PAGE_MARK]);
                 let stored = if is_session { record.value.as_deref().and_then(Stored::decode) } else { None };
-                self.sizes.apply(broker, &key, record.value.map_or(0, |it| it.len()), stored.as_ref());
+                let bytes = record.value.map_or(0, |value| value.len());
+                self.sizes.apply(broker, &key, bytes, stored.as_ref());
                 if is_session {
-                    self.apply(key, stored);
+                    self.remove(&key);
+                    if let Some(stored) = stored {
+                        self.insert(key, stored);
+                    }
                 }
             }
+
             self.next = chunk.next;
             if chunk.next >= chunk.end {
                 return Ok(());
@@ -233,26 +265,41 @@ impl View {
         }
     }
 
-    fn apply(&mut self, key: Bytes, stored: Option<Stored>) {
-        if let Some(Summary { owner, deadline, groups, .. }) = self.sessions.remove(&key) {
-            self.bytes -= size_of_session(&key, &groups);
-            owner.map(|it| self.connected.entry(it.node).or_default().remove(&it.connection));
-            deadline.map(|at_ms| self.deadlines.remove(&(at_ms, key.clone())));
-            for group in groups {
-                self.groups.entry(group).and_modify(|it| *it = (it.0 - 1, Instant::now()));
+    fn remove(&mut self, key: &Bytes) {
+        let Some(Summary { owner, deadline, groups, .. }) = self.sessions.remove(key) else { return };
+        self.bytes -= size_of_session(key, &groups);
+
+        if let Some(owner) = owner {
+            self.connected.entry(owner.node).or_default().remove(&owner.connection);
+        }
+        if let Some(at_ms) = deadline {
+            self.deadlines.remove(&(at_ms, key.clone()));
+        }
+        for group in &groups {
+            if let Some(usage) = self.groups.get_mut(group) {
+                usage.sessions -= 1;
+                usage.since = Instant::now();
             }
         }
-        let Some(stored) = stored else { return };
-        let (owner, deadline) = (stored.owner, stored.deadline());
+    }
+
+    fn insert(&mut self, key: Bytes, stored: Stored) {
+        let owner = stored.owner;
+        let deadline = stored.deadline();
         let needs = stored.first_needed().map(|offset| (stored.position.topic, offset));
         let groups: Vec<_> =
             stored.position.subscriptions.into_keys().filter(|name| shared_filter(name).is_some()).collect();
-        owner.map(|it| self.connected.entry(it.node).or_default().insert(it.connection, key.clone()));
-        self.deadlines.extend(deadline.map(|at_ms| (at_ms, key.clone())));
-        for group in &groups {
-            let (sessions, _) = self.groups.entry(group.clone()).or_insert((0, Instant::now()));
-            *sessions += 1;
+
+        if let Some(owner) = owner {
+            self.connected.entry(owner.node).or_default().insert(owner.connection, key.clone());
         }
+        if let Some(at_ms) = deadline {
+            self.deadlines.insert((at_ms, key.clone()));
+        }
+        for group in &groups {
+            self.groups.entry(group.clone()).or_insert_with(GroupUse::unused).sessions += 1;
+        }
+
         self.bytes += size_of_session(&key, &groups);
         self.sessions.insert(key, Summary { owner, deadline, ended_ms: stored.ended_ms, groups, needs });
     }
@@ -260,7 +307,7 @@ impl View {
     fn needs(&self, messages: Uuid) -> Needs {
         let needs = self.sessions.values().filter_map(|session| session.needs);
         let offsets = needs.filter_map(|(topic, offset)| (topic == messages).then_some(offset));
-        let groups = self.groups.iter().filter(|(_, (sessions, _))| *sessions > 0);
+        let groups = self.groups.iter().filter(|(_, usage)| usage.sessions > 0);
         Needs {
             first_offset: offsets.min().unwrap_or(i64::MAX),
             groups: groups.map(|(group, _)| group.clone()).collect(),
@@ -272,19 +319,20 @@ impl View {
         let unused = self
             .groups
             .iter_mut()
-            .find(|(_, (sessions, since))| *sessions == 0 && since.elapsed() >= GROUP_GRACE);
-        let Some((group, (_, since))) = unused else { return };
+            .find(|(_, usage)| usage.sessions == 0 && usage.since.elapsed() >= GROUP_GRACE);
+        let Some((group, usage)) = unused else { return };
+
         match timeout(ROLL_INTERVAL, routed::delete(&Caller::of(broker), group)).await {
-            Ok(deleted) if deleted.as_ref().err().is_none_or(|it| !it.error.is_retriable()) => {
+            Ok(deleted) if deleted.as_ref().err().is_none_or(|failure| !failure.error.is_retriable()) => {
                 let group = group.clone();
                 self.groups.remove(&group);
             }
-            _ => *since = Instant::now(),
+            _ => usage.since = Instant::now(),
         }
     }
 
     /// Compares the owners of the sessions with each node's connections. Returns those that are gone.
-    async fn call_roll(&mut self, broker: &Arc<Broker>, topic: &Topic) -> Vec<(Bytes, Option<Owner>)> {
+    async fn call_roll(&mut self, broker: &Arc<Broker>, topic: &Topic) -> Vec<DueSession> {
         let nodes: BTreeSet<_> =
             broker.node().metadata().brokers.keys().chain(self.connected.keys()).copied().collect();
         let calls = nodes.iter().map(|node| {
@@ -299,18 +347,24 @@ impl View {
             roll.send(broker, RouteTarget::Node(*node))
         });
         let responses = join_all(calls.collect::<Vec<_>>()).await;
+
         let mut dead = Vec::new();
         for (node, response) in nodes.into_iter().zip(responses) {
-            let (missing, missed) = (response.ok(), self.missed_rolls.entry(node).or_default());
+            let missing = response.ok();
+            let missed = self.missed_rolls.entry(node).or_default();
             *missed = if missing.is_some() { 0 } else { missed.saturating_add(1) };
             let has_failed = *missed > 0 && broker.node().ended_ago(node).is_some()
                 || *missed >= MISSED_ROLLS && !broker.node().is_alive(node);
-            let gone = self.connected.get(&node).into_iter().flatten();
-            let gone =
-                gone.filter(|(id, _)| has_failed || missing.as_ref().is_some_and(|it| it.contains(id)));
-            dead.extend(gone.map(|(id, key)| (key.clone(), Some(Owner { node, connection: *id }))));
+
+            let Some(connections) = self.connected.get(&node) else { continue };
+            for (&connection, key) in connections {
+                if has_failed || missing.as_ref().is_some_and(|missing| missing.contains(&connection)) {
+                    dead.push(DueSession { key: key.clone(), dead_owner: Some(Owner { node, connection }) });
+                }
+            }
         }
-        self.connected.retain(|_, all| !all.is_empty());
+
+        self.connected.retain(|_, connections| !connections.is_empty());
         dead
     }
 }

@@ -38,6 +38,9 @@ const INBOX_BYTES: usize = 1 << 20;
 const INBOXES_PER_TURN: usize = 4096;
 /// Each read can exceed the memory budget by its result.
 const CONCURRENT_READS: usize = 4;
+/// The size of one read of the tail, and its pause after one that has failed.
+const TAIL_BYTES: usize = 1 << 20;
+const TAIL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The estimated memory of a subscription.
 pub(crate) fn size_of_filter(filter: &str) -> usize {
@@ -57,6 +60,7 @@ impl Contents {
     }
 }
 
+/// The messages that wait for one client.
 pub(crate) struct Inbox {
     id: u64,
     user: String,
@@ -82,9 +86,12 @@ impl Inbox {
     fn push(&self, entry: &Arc<Entry>, bytes: usize) {
         let contents = &mut *lock(&self.contents);
         // Several of the client's filters may match.
-        if contents.behind.is_some() || contents.messages.back().is_some_and(|it| it.offset == entry.offset) {
+        if contents.behind.is_some()
+            || contents.messages.back().is_some_and(|last| last.offset == entry.offset)
+        {
             return;
         }
+
         if contents.memory.bytes() < INBOX_BYTES && !self.budget.is_under_pressure() {
             contents.memory.charge(bytes);
             contents.messages.push_back(Arc::clone(entry));
@@ -194,14 +201,17 @@ impl Hub {
         let bytes = size_of_filter(filter);
         // A stored session may exceed the pool: see `borrowing`.
         state.check_room(broker, inbox, bytes, broker.pools.max_subscription_bytes())?;
+
         match state.topic {
             Some(tailed) if tailed != topic => return Err(ErrorCode::LeaderNotAvailable.into()),
             Some(_) => {}
             None => {
-                (state.topic, state.next) = (Some(topic), end);
+                state.topic = Some(topic);
+                state.next = end;
                 tasks::spawn_on(broker.worker(), tail(Arc::clone(broker), topic));
             }
         }
+
         state.root.insert(filter, inbox.id, Arc::clone(inbox));
         state.bytes += bytes;
         *state.bytes_by_user.entry(inbox.user.clone()).or_default() += bytes;
@@ -213,23 +223,30 @@ impl Hub {
         if !state.root.remove(filter, inbox.id) {
             return;
         }
+
         state.bytes -= size_of_filter(filter);
         let repay = |borrowed: usize| Some(borrowed.saturating_sub(size_of_filter(filter)));
         let _ = inbox.connection.borrowed_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, repay);
+
         if let Some((user, bytes)) = state.bytes_by_user.remove_entry(&inbox.user) {
-            state.bytes_by_user.extend(Some((user, bytes - size_of_filter(filter))).filter(|it| it.1 > 0));
+            let left = bytes - size_of_filter(filter);
+            if left > 0 {
+                state.bytes_by_user.insert(user, left);
+            }
         }
     }
 
     /// Takes what is in an inbox. If that is nothing, advances `next` past the messages that do not concern the client.
     pub(crate) fn take(&self, inbox: &Inbox, next: &mut i64) -> Taken {
-        let (state, contents) = (lock(&self.state), &mut *lock(&inbox.contents));
+        let state = lock(&self.state);
+        let contents = &mut *lock(&inbox.contents);
         if !contents.messages.is_empty() {
             return Taken::Messages(
                 std::mem::take(&mut contents.messages),
                 std::mem::replace(&mut contents.memory, inbox.budget.charge(0)),
             );
         }
+
         *next = contents.behind.unwrap_or(state.next).max(*next);
         if *next >= state.next {
             contents.behind = None;
@@ -237,10 +254,13 @@ impl Hub {
         if contents.behind.is_some() { Taken::Behind(state.next) } else { Taken::Nothing }
     }
 
-    /// Returns the number of inboxes.
+    /// Puts a message into the inboxes whose filters match, and returns their number.
     fn dispatch(&self, entry: &Arc<Entry>) -> usize {
-        let (subject, bytes) = (&entry.message.subject, entry.message.size());
-        let (state, mut count) = (&mut *lock(&self.state), 0);
+        let subject = &entry.message.subject;
+        let bytes = entry.message.size();
+
+        let state = &mut *lock(&self.state);
+        let mut count = 0;
         state.root.visit(subject, |inbox| {
             count += 1;
             inbox.push(entry, bytes);
@@ -248,23 +268,35 @@ impl Hub {
         state.next = entry.offset + 1;
         count
     }
+
+    /// Ends every subscriber's connection, and lets the tail continue at `next`.
+    fn evict_all(&self, next: i64) {
+        let state = &mut *lock(&self.state);
+        state.root.visit_all(&mut |inbox| {
+            let _ = inbox.connection.eviction.set(Eviction::SessionLost);
+        });
+        state.next = next;
+    }
 }
 
-/// Runs while the node has subscriptions.
+/// Dispatches the log's new messages while the node has subscriptions.
 async fn tail(broker: Arc<Broker>, topic: Uuid) {
     let hub = &broker.state::<Mqtt>().hub;
     loop {
         let from = {
             let state = &mut *lock(&hub.state);
             if state.root.is_empty() || broker.stopping.is_set() {
-                return state.topic = None;
+                state.topic = None;
+                return;
             }
             state.next
         };
-        match (Query { topic, from, max_bytes: 1 << 20, waits: true, ..Query::default() }).read(&broker).await
-        {
+
+        let query = Query { topic, from, max_bytes: TAIL_BYTES, waits: true, ..Query::default() };
+        match query.read(&broker).await {
             Ok(chunk) if chunk.next >= from => {
                 broker.state::<Mqtt>().expired.inc_by((chunk.start - from).max(0).unsigned_abs());
+
                 let mut work = 0;
                 for entry in chunk.records.into_iter().filter_map(Entry::of) {
                     work += 1 + hub.dispatch(&entry);
@@ -277,14 +309,8 @@ async fn tail(broker: Arc<Broker>, topic: Uuid) {
             }
             // The log is truncated, deleted or unavailable. The clients' positions no longer hold, or another node may serve them.
             failed => {
-                {
-                    let state = &mut *lock(&hub.state);
-                    state.root.visit_all(&mut |inbox| {
-                        let _ = inbox.connection.eviction.set(Eviction::SessionLost);
-                    });
-                    state.next = failed.map_or(from, |chunk| chunk.next);
-                }
-                sleep(Duration::from_millis(100)).await;
+                hub.evict_all(failed.map_or(from, |chunk| chunk.next));
+                sleep(TAIL_BACKOFF).await;
             }
         }
     }

@@ -259,7 +259,7 @@ impl Entry {
 
 /// The record for the retained messages. An empty payload removes the subject there.
 pub(crate) fn retained_copy(record: &ProducedRecord) -> ProducedRecord {
-    ProducedRecord { value: record.value.clone().filter(|it| !it.is_empty()), ..record.clone() }
+    ProducedRecord { value: record.value.clone().filter(|payload| !payload.is_empty()), ..record.clone() }
 }
 
 pub(crate) fn with_id(mut record: ProducedRecord, id: u64) -> ProducedRecord {

@@ -36,7 +36,7 @@ impl QueueOwner for SharedSubscriptions {
 
         settings.key_filter = Some(KeyFilter {
             pattern: filter.to_owned(),
-            matches: |filter, key| subject_of(key).is_some_and(|it| matches(filter, it)),
+            matches: |filter, key| subject_of(key).is_some_and(|subject| matches(filter, subject)),
         });
         if !policy.group.is_set(DELIVERY_LIMIT) {
             settings.policy.delivery_limit = i16::MAX;

@@ -67,51 +67,64 @@ fn size_of_entry(message: &Message) -> usize {
     message.size() + message.subject.len() + 128
 }
 
-/// The sizes that the index may always have, and with borrowed memory.
-fn limits(broker: &Broker) -> (usize, usize) {
+/// How many bytes the index may have.
+struct Limits {
+    /// Without borrowing memory.
+    floor: usize,
+    /// With borrowed memory.
+    ceiling: usize,
+}
+
+fn limits(broker: &Broker) -> Limits {
     let setting = mqtt_state_bytes(&broker.config(), broker.pools.total());
     let pool = broker.pools.limit(Pool::MqttRetained);
     let ceiling = setting.saturating_mul(2);
-    (if pool < setting { pool } else { ceiling }, ceiling)
+    Limits { floor: if pool < setting { pool } else { ceiling }, ceiling }
 }
 
 impl Index {
     fn remove(&mut self, subject: &str) {
-        self.bytes -= self.by_subject.remove(subject).map_or(0, |it| size_of_entry(&it.message));
+        if let Some(entry) = self.by_subject.remove(subject) {
+            self.bytes -= size_of_entry(&entry.message);
+        }
     }
 
     /// Replaces `entry` with this index's copy, so that a second index takes little memory.
     fn share(&self, entry: &mut Arc<Entry>) {
-        if let Some(own) = self.by_subject.get(&entry.message.subject).filter(|it| **it == *entry) {
+        if let Some(own) = self.by_subject.get(&entry.message.subject).filter(|own| **own == *entry) {
             *entry = Arc::clone(own);
         }
     }
 
     /// Removes the expired messages, at most once a second.
     fn sweep(&mut self, now_ms: i64) {
-        if self.swept.is_none_or(|it| it.elapsed() >= Duration::from_secs(1)) {
-            let expired = self.by_subject.extract_if(.., |_, it| it.expiry_at(now_ms) == Some(0));
-            self.bytes -= expired.map(|(_, it)| size_of_entry(&it.message)).sum::<usize>();
+        if self.swept.is_none_or(|swept| swept.elapsed() >= Duration::from_secs(1)) {
+            let expired = self.by_subject.extract_if(.., |_, entry| entry.expiry_at(now_ms) == Some(0));
+            self.bytes -= expired.map(|(_, entry)| size_of_entry(&entry.message)).sum::<usize>();
             self.swept = Some(Instant::now());
         }
     }
 
-    /// Returns false if there is no room. Publishers are rejected at half of `max_bytes`, but Kafka producers are not.
+    /// Replaces or removes the message of a subject. Returns false if there is no room.
+    ///
+    /// Publishers are rejected at half of `max_bytes`, but Kafka producers are not.
     fn apply(&mut self, entry: Arc<Entry>, max_bytes: usize, now_ms: i64) -> bool {
         self.remove(&entry.message.subject);
         if self.bytes > max_bytes / 2 {
             self.sweep(now_ms);
         }
-        let (is_kept, bytes) = (
-            !entry.message.payload.is_empty() && entry.expiry_at(now_ms) != Some(0),
-            size_of_entry(&entry.message),
-        );
-        let fits = self.bytes + bytes <= max_bytes;
-        if is_kept && fits {
-            self.bytes += bytes;
-            self.by_subject.insert(entry.message.subject.clone(), entry);
+
+        if entry.message.payload.is_empty() || entry.expiry_at(now_ms) == Some(0) {
+            return true;
         }
-        fits || !is_kept
+        let bytes = size_of_entry(&entry.message);
+        if self.bytes + bytes > max_bytes {
+            return false;
+        }
+
+        self.bytes += bytes;
+        self.by_subject.insert(entry.message.subject.clone(), entry);
+        true
     }
 }
 
@@ -123,12 +136,13 @@ impl Retained {
     /// Returns up to `bytes` of borrowed memory by forgetting the newest messages. Returns their number.
     pub(super) fn unload(&self, broker: &Broker, bytes: usize) -> usize {
         let mut index = lock(&self.index);
-        let target = index.bytes.saturating_sub(bytes).max(limits(broker).0);
+        let target = index.bytes.saturating_sub(bytes).max(limits(broker).floor);
         if index.bytes <= target {
             return 0;
         }
+
         let mut entries: Vec<_> = index.by_subject.values().cloned().collect();
-        entries.sort_unstable_by_key(|it| it.offset);
+        entries.sort_unstable_by_key(|entry| entry.offset);
         let before = entries.len();
         while index.bytes > target
             && let Some(newest) = entries.pop()
@@ -145,23 +159,28 @@ impl Retained {
         broker: &Arc<Broker>,
         tolerance: Duration,
     ) -> Result<(), ServiceError> {
-        let (asked, mut read) = (Instant::now(), self.reading.lock().await);
-        if read.is_some_and(|begun| begun + tolerance >= asked) {
+        let asked = Instant::now();
+        let mut last_read = self.reading.lock().await;
+        if last_read.is_some_and(|begun| begun + tolerance >= asked) {
             return Ok(());
         }
+
         self.unread_bytes.store(0, Ordering::Relaxed);
-        let (begun, topic) = (Instant::now(), Log::Retained.open(broker).await?.id());
-        let (floor, ceiling) = limits(broker);
+        let begun = Instant::now();
+        let topic = Log::Retained.open(broker).await?.id();
+        let Limits { floor, ceiling } = limits(broker);
+
         let is_partial = lock(&self.index).is_partial;
         let has_room_again = is_partial && borrowing::balance(broker) >= floor.cast_signed();
         let is_current = !has_room_again
-            && read.is_some_and(|it| it.elapsed() < MAX_AGE)
+            && last_read.is_some_and(|earlier| earlier.elapsed() < MAX_AGE)
             && lock(&self.index).topic == topic;
         // Subscriptions that are being served keep the old index until the new one is complete.
         let mut fresh = (!is_current).then(|| Index { topic, ..Index::default() });
-        let mut skipped = 0;
+
+        let mut skipped: usize = 0;
         for round in 0.. {
-            let from = fresh.as_ref().map_or_else(|| lock(&self.index).next, |it| it.next);
+            let from = fresh.as_ref().map_or_else(|| lock(&self.index).next, |index| index.next);
             let chunk = Query { topic, from, max_bytes: 1 << 20, confirms: round == 0, ..Query::default() }
                 .read(broker)
                 .await?;
@@ -169,8 +188,9 @@ impl Retained {
                 fresh = Some(Index { topic, ..Index::default() });
                 continue;
             }
+
             let mut entries: Vec<_> = chunk.records.into_iter().filter_map(Entry::of).collect();
-            let added: usize = entries.iter().map(|it| size_of_entry(&it.message)).sum();
+            let added: usize = entries.iter().map(|entry| size_of_entry(&entry.message)).sum();
             let loaded = self.bytes();
             let exceeds_floor =
                 added > 0 && fresh.as_ref().map_or(loaded, |index| index.bytes) + added > floor;
@@ -179,6 +199,7 @@ impl Retained {
             } else {
                 ceiling
             };
+
             let now_ms = broker.clock.now_ms();
             let mut current = lock(&self.index);
             if fresh.is_some() {
@@ -187,15 +208,18 @@ impl Retained {
                 }
             }
             let index = fresh.as_mut().unwrap_or(&mut current);
-            let missing =
-                entries.into_iter().filter(|it| !index.apply(Arc::clone(it), max_bytes, now_ms)).count();
-            index.is_partial |= missing > 0 && max_bytes < ceiling;
-            skipped += missing;
+            for entry in entries {
+                if !index.apply(entry, max_bytes, now_ms) {
+                    index.is_partial |= max_bytes < ceiling;
+                    skipped += 1;
+                }
+            }
             index.next = chunk.next;
             if chunk.next >= chunk.end {
                 break;
             }
         }
+
         if let Some(fresh) = fresh {
             *lock(&self.index) = fresh;
         }
@@ -205,7 +229,7 @@ impl Retained {
                 "retained MQTT messages are not served, because they exceed twice mqtt.max.state.bytes, or what node.memory.bytes leaves"
             );
         }
-        *read = Some(begun);
+        *last_read = Some(begun);
         Ok(())
     }
 
@@ -221,10 +245,9 @@ impl Retained {
         if index.bytes + size_of_entry(message) > limit {
             index.sweep(broker.clock.now_ms());
         }
-        let (old, new) = (
-            index.by_subject.get(&message.subject).map_or(0, |it| size_of_entry(&it.message)),
-            size_of_entry(message),
-        );
+
+        let old = index.by_subject.get(&message.subject).map_or(0, |entry| size_of_entry(&entry.message));
+        let new = size_of_entry(message);
         let fits = message.payload.is_empty() || new <= old || index.bytes + new - old <= limit;
         if !fits {
             return Err(reject(
@@ -245,16 +268,17 @@ impl Retained {
         let is_candidate = |subject: &str| {
             if mqtt::is_subject(filter) { subject <= filter } else { subject.starts_with(prefix) }
         };
+
         let index = lock(&self.index);
         let candidates = index
             .by_subject
             .range::<str, _>((start, Bound::Unbounded))
-            .take_while(|(it, _)| is_candidate(it));
-        for (at, (subject, entry)) in candidates.enumerate() {
+            .take_while(|(subject, _)| is_candidate(subject));
+        for (searched, (subject, entry)) in candidates.enumerate() {
             if mqtt::matches(filter, subject) {
                 return Found::Message(Arc::clone(entry));
             }
-            if at == SEARCH_STEP {
+            if searched == SEARCH_STEP {
                 return Found::NothingUpTo(subject.clone());
             }
         }

@@ -99,7 +99,7 @@ pub(super) async fn read(broker: &Arc<Broker>, wanted: Wanted) -> Result<Read, S
     let loaded = Loaded { messages: VecDeque::new(), end: from, memory: wanted.budget.charge(0) };
     let read = Read { loaded, expired: from..from };
     let filter_bytes =
-        wanted.filters.as_deref().unwrap_or_default().iter().map(|it| size_of_filter(it)).sum();
+        wanted.filters.as_deref().unwrap_or_default().iter().map(|filter| size_of_filter(filter)).sum();
 
     {
         let mut queue = lock(&broker.state::<Mqtt>().scans.queue);
@@ -135,13 +135,13 @@ async fn serve(broker: Arc<Broker>) {
 }
 
 impl Queue {
-    /// After `None`, the next request starts another task.
+    /// Takes the readers of the next pass. After `None`, the next request starts another task.
     fn next_pass(&mut self, begins_lowest: bool) -> Option<Pass> {
-        self.readers.retain(|it| !it.reply.is_closed());
+        self.readers.retain(|reader| !reader.reply.is_closed());
         if begins_lowest {
-            self.readers.sort_unstable_by_key(|it| (it.position(), it.number));
+            self.readers.sort_unstable_by_key(|reader| (reader.position(), reader.number));
         } else {
-            self.readers.sort_unstable_by_key(|it| it.number);
+            self.readers.sort_unstable_by_key(|reader| reader.number);
         }
         let Some(first) = self.readers.first() else {
             *self = Self::default();
@@ -189,7 +189,8 @@ impl Pass {
             self.distribute(chunk, &matcher).await;
 
             // Readers that are further ahead are better served by a pass of their own than by scanning up to them.
-            let is_needed = self.readers.iter().any(|it| !it.is_done && it.position() <= self.offsets.start);
+            let is_needed =
+                self.readers.iter().any(|reader| !reader.is_done && reader.position() <= self.offsets.start);
             let is_spent = self.offsets.is_empty() || self.bytes >= PASS_BYTES || Instant::now() >= deadline;
             if !has_advanced || !is_needed || is_spent {
                 return Ok(());
@@ -201,7 +202,7 @@ impl Pass {
         let mut filters = BTreeSet::new();
         let mut wants_all = false;
         let mut max_bytes = 0;
-        for reader in self.readers.iter().filter(|it| !it.is_done) {
+        for reader in self.readers.iter().filter(|reader| !reader.is_done) {
             max_bytes += READER_BYTES;
             match &reader.wanted.filters {
                 Some(own) => filters.extend(own.iter()),
@@ -306,7 +307,7 @@ impl Reader {
         true
     }
 
-    /// Call this once it has been offered its messages below `next`.
+    /// Moves the position to `next`. Call this once the reader has been offered its messages below that.
     fn advance(&mut self, next: i64) {
         if !self.is_done && next >= self.position() {
             self.read.loaded.end = next;

@@ -46,10 +46,12 @@ impl Selection {
         let text = || str::from_utf8(key?).ok();
         match self {
             Self::All => true,
-            Self::Few(filters) => text().is_some_and(|key| filters.iter().any(|it| mqtt::matches(it, key))),
+            Self::Few(filters) => {
+                text().is_some_and(|key| filters.iter().any(|filter| mqtt::matches(filter, key)))
+            }
             Self::Many(tree) => {
                 let mut is_match = false;
-                if let Some(subject) = text().filter(|it| mqtt::is_subject(it)) {
+                if let Some(subject) = text().filter(|key| mqtt::is_subject(key)) {
                     tree.visit(subject, |_| is_match = true);
                 }
                 is_match
@@ -60,7 +62,7 @@ impl Selection {
 
 /// Whether the filters are keys that `skip_by_index` can look up.
 pub(super) fn are_keys(filters: &[String]) -> bool {
-    filters.len() <= MAX_LOOKUPS && filters.iter().all(|it| mqtt::is_subject(it))
+    filters.len() <= MAX_LOOKUPS && filters.iter().all(|filter| mqtt::is_subject(filter))
 }
 
 /// How much of the log a query with these filters scans.
@@ -71,7 +73,8 @@ pub(super) fn scanned_bytes(filters: Option<&[String]>) -> usize {
     }
 
     // A record takes one path through the tree for each arrangement of `+`.
-    let arrangements: HashSet<Vec<usize>> = filters.iter().map(|it| single_level_wildcards(it)).collect();
+    let arrangements: HashSet<Vec<usize>> =
+        filters.iter().map(|filter| single_level_wildcards(filter)).collect();
     MAX_SCANNED_BYTES / (arrangements.len() / MAX_COMPARED + 1)
 }
 
@@ -116,7 +119,7 @@ mod tests {
             names.extend(longer);
         }
 
-        for filter in names.iter().filter(|it| mqtt::is_filter(it)) {
+        for filter in names.iter().filter(|name| mqtt::is_filter(name)) {
             let selection = Selection::of(Some(&vec![filter.clone(); MAX_COMPARED + 1]));
             for key in &names {
                 let expected = mqtt::is_subject(key) && mqtt::matches(filter, key);

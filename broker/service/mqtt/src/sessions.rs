@@ -158,9 +158,15 @@ impl Stored {
 
     /// The offset of the first message with QoS 1 or 2 that a persistent session may be due from an ordinary subscription.
     pub(crate) fn first_needed(&self) -> Option<i64> {
+        if self.expiry == 0 {
+            return None;
+        }
+
         let Position { next, subscriptions, .. } = &self.position;
         let mut needed = Vec::new();
-        needed.extend((self.page_count > 0).then_some(*next));
+        if self.page_count > 0 {
+            needed.push(*next);
+        }
 
         for (filter, subscription) in subscriptions {
             if subscription.options.qos > 0 && shared_filter(filter).is_none() {
@@ -172,17 +178,30 @@ impl Stored {
                 needed.push(offset);
             }
         }
-        needed.into_iter().min().filter(|_| self.expiry > 0)
+        needed.into_iter().min()
     }
 
+    /// The time at which the last connection has been over for `seconds`.
     fn after(&self, seconds: u32) -> i64 {
         self.ended_ms.saturating_add(i64::from(seconds) * 1000)
     }
 
     /// When the will is due or the session ends. `None` while it has a connection.
     pub(crate) fn deadline(&self) -> Option<i64> {
-        let will = self.will.as_ref().map(|it| if it.is_due { i64::MIN } else { self.after(it.delay) });
-        self.owner.is_none().then(|| self.after(self.expiry).min(will.unwrap_or(i64::MAX)))
+        if self.owner.is_some() {
+            return None;
+        }
+
+        let will_due_ms = match &self.will {
+            Some(will) if will.is_due => i64::MIN,
+            Some(will) => self.after(will.delay),
+            None => i64::MAX,
+        };
+        Some(self.after(self.expiry).min(will_due_ms))
+    }
+
+    fn is_due(&self, now_ms: i64) -> bool {
+        self.deadline().is_some_and(|deadline| deadline <= now_ms)
     }
 
     /// The session after its connection has ended at `now_ms`.
@@ -192,7 +211,7 @@ impl Stored {
 
     /// Marks the will if it is due, and returns `None` if nothing is left of the session.
     fn at(mut self, now_ms: i64) -> Option<Self> {
-        if self.deadline().is_some_and(|it| it <= now_ms) {
+        if self.is_due(now_ms) {
             self.will.as_mut()?.is_due = true;
         }
         Some(self)
@@ -218,7 +237,8 @@ impl Record {
         key: Bytes,
     ) -> Result<Self, ServiceError> {
         let mut record = Self { topic, key, offset: -1, stored: None, pages: Vec::new(), payer: None };
-        record.refresh(broker).await.map(|()| record)
+        record.refresh(broker).await?;
+        Ok(record)
     }
 
     fn check_topic(&self, broker: &Broker) -> Result<(), ServiceError> {
@@ -236,17 +256,18 @@ impl Record {
             max_bytes: 1,
         };
         let mut read = call.send_with_retries(broker, RouteTarget::Leader(&self.topic.info, 0)).await?;
-        Ok((read.last, read.records.pop().and_then(|it| it.value)))
+        Ok((read.last, read.records.pop().and_then(|record| record.value)))
     }
 
     pub(crate) async fn refresh(&mut self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
         let (offset, value) = self.read_key(broker, self.key.clone()).await?;
-        (self.offset, self.stored) = (offset, value.and_then(|it| Stored::decode(&it)));
+        self.offset = offset;
+        self.stored = value.as_deref().and_then(Stored::decode);
         Ok(())
     }
 
     fn page_count(&self) -> u16 {
-        self.stored.as_ref().map_or(0, |it| it.page_count)
+        self.stored.as_ref().map_or(0, |stored| stored.page_count)
     }
 
     fn page_key(&self, number: u16) -> Bytes {
@@ -257,13 +278,13 @@ impl Record {
         ProducedRecord { key: Some(self.page_key(number)), value, ..ProducedRecord::default() }
     }
 
-    /// If the pages change meanwhile, so does the session's record, and the next write fails.
+    /// Reads the session's pages. If they change meanwhile, so does the session's record, and the next write fails.
     pub(crate) async fn read_pages(&mut self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
         self.pages.clear();
         for number in 0..self.page_count() {
             let (_, value) = self.read_key(broker, self.page_key(number)).await?;
-            self.pages
-                .push(Arc::new(value.and_then(|it| postcard::from_bytes(&it).ok()).unwrap_or_default()));
+            let page = value.and_then(|bytes| postcard::from_bytes(&bytes).ok());
+            self.pages.push(Arc::new(page.unwrap_or_default()));
         }
         Ok(())
     }
@@ -277,19 +298,22 @@ impl Record {
         pages: Vec<Page>,
     ) -> Result<bool, ServiceError> {
         next.page_count = pages.len() as u16;
+
         let mut batch = Vec::new();
         let mut room = 0;
-        for (at, page) in pages.iter().enumerate() {
-            if self.pages.get(at).is_some_and(|it| Arc::ptr_eq(it, page)) {
+        for (number, page) in pages.iter().enumerate() {
+            if self.pages.get(number).is_some_and(|written| Arc::ptr_eq(written, page)) {
                 continue;
             }
-            let record = self.page_record(at as u16, Some(encode(&**page)?));
+
+            let record = self.page_record(number as u16, Some(encode(&**page)?));
             if !batch.is_empty() && record.batch_bytes() > room {
                 let interim = self.interim(&next);
                 if !self.write(broker, Some(interim), std::mem::take(&mut batch)).await? {
                     return Ok(false);
                 }
             }
+
             if batch.is_empty() {
                 let own_bytes = next.encode()?.len().max(self.interim(&next).encode()?.len());
                 room = BATCH_BYTES.saturating_sub(own_bytes);
@@ -297,6 +321,7 @@ impl Record {
             room = room.saturating_sub(record.batch_bytes());
             batch.push(record);
         }
+
         let is_stored = self.write(broker, Some(next), batch).await?;
         if is_stored {
             self.pages = pages;
@@ -329,7 +354,9 @@ impl Record {
         mut batch: Vec<ProducedRecord>,
     ) -> Result<bool, ServiceError> {
         self.check_topic(broker)?;
-        for number in next.as_ref().map_or(0, |it| it.page_count)..self.page_count() {
+
+        let kept_pages = next.as_ref().map_or(0, |stored| stored.page_count);
+        for number in kept_pages..self.page_count() {
             batch.push(self.page_record(number, None));
         }
         batch.push(ProducedRecord {
@@ -338,14 +365,17 @@ impl Record {
             headers: vec![(EXPECT.into(), Some(self.offset.to_string().into()))],
             ..ProducedRecord::default()
         });
+
         if let Some(payer) = &self.payer {
             byte_rate::charge(payer, Quota::Produce, batch.iter().map(ProducedRecord::batch_bytes).sum());
         }
         let caller = Caller::of(broker);
         let mut appended = append(&caller, wait_for_quota(&caller).await, &self.topic, &batch, None).await?;
         if appended.conflict.is_some() {
-            return self.refresh(broker).await.map(|()| false);
+            self.refresh(broker).await?;
+            return Ok(false);
         }
+
         self.offset = appended.results.pop().ok_or(ErrorCode::UnknownServerError)?.1?;
         self.stored = next;
         Ok(true)
@@ -362,23 +392,22 @@ impl Record {
         owner: Owner,
     ) -> Result<(), ServiceError> {
         while self.owner() == Some(owner) {
-            self.replace(broker, self.stored.clone().and_then(|it| it.disconnected(broker.clock.now_ms())))
-                .await?;
+            let ended = self.stored.clone().and_then(|stored| stored.disconnected(broker.clock.now_ms()));
+            self.replace(broker, ended).await?;
         }
         Ok(())
     }
 
     /// The user of the last connection. A client ID cannot contain a NUL.
     fn author(&self) -> Option<Author> {
-        Some(Author::new(
-            str::from_utf8(&self.key).ok()?.rsplit_once('\0')?.0,
-            self.stored.as_ref()?.login.clone()?,
-        ))
+        let (user, _client_id) = str::from_utf8(&self.key).ok()?.rsplit_once('\0')?;
+        let login = self.stored.as_ref()?.login.clone()?;
+        Some(Author::new(user, login))
     }
 
     /// Whether the session belongs to a user who was deleted, and whose name another one may have now.
     pub(crate) fn is_orphaned(&self, broker: &Broker) -> bool {
-        self.author().is_some_and(|it| it.is_deleted(broker))
+        self.author().is_some_and(|author| author.is_deleted(broker))
     }
 
     async fn may_publish_will(&self, broker: &Arc<Broker>, subject: &str) -> Result<bool, ServiceError> {
@@ -389,6 +418,7 @@ impl Record {
             // This node may not know the user or its ACLs yet.
             Box::pin(Caller::of(broker).confirm_metadata()).await?;
         }
+
         let Some(reason) = denial() else { return Ok(true) };
         broker.metrics.denied.with_label_values(&["topic"]).inc();
         if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
@@ -401,24 +431,30 @@ impl Record {
     pub(crate) async fn settle(&mut self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
         loop {
             let now_ms = broker.clock.now_ms();
-            let Some(mut stored) =
-                self.stored.clone().filter(|it| it.deadline().is_some_and(|it| it <= now_ms))
-            else {
+            let Some(mut stored) = self.stored.clone().filter(|stored| stored.is_due(now_ms)) else {
                 return Ok(());
             };
-            if let Some(Will { message, id, .. }) = stored.will.take_if(|it| it.is_due)
+
+            if let Some(Will { message, id, .. }) = stored.will.take_if(|will| will.is_due)
                 && self.may_publish_will(broker, &message.subject).await?
             {
-                let retain = message.retain;
-                let record = logs::with_id(message.into_record(), id);
-                let retained = retain.then(|| logs::retained_copy(&record));
-                match logs::publish_once(broker, retained.as_slice(), &[record]).await {
-                    Err(error) if error.error.is_retriable() => return Err(error),
-                    Err(error) => tracing::warn!("dropped the will of an MQTT client: {}", error.reason),
-                    Ok(_) => {}
-                }
+                publish_will(broker, message, id).await?;
             }
             self.replace(broker, stored.at(now_ms)).await?;
         }
     }
+}
+
+/// Fails only if a retry may succeed. After any other error, the will is dropped.
+async fn publish_will(broker: &Arc<Broker>, message: Message, id: u64) -> Result<(), ServiceError> {
+    let retain = message.retain;
+    let record = logs::with_id(message.into_record(), id);
+    let retained = retain.then(|| logs::retained_copy(&record));
+
+    match logs::publish_once(broker, retained.as_slice(), &[record]).await {
+        Err(error) if error.error.is_retriable() => return Err(error),
+        Err(error) => tracing::warn!("dropped the will of an MQTT client: {}", error.reason),
+        Ok(_) => {}
+    }
+    Ok(())
 }

@@ -35,6 +35,7 @@ impl Subscriptions {
                 all.index(name, at);
             }
         }
+
         for (name, subscription) in inline {
             if all.get(&name).is_none() {
                 all.insert(name, subscription);
@@ -64,7 +65,7 @@ impl Subscriptions {
         self.pages[*self.page_of.get(name)?].get(name)
     }
 
-    /// Its page then counts as changed.
+    /// Returns a subscription, whose page then counts as changed.
     pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut Subscription> {
         let at = *self.page_of.get(name)?;
         Arc::make_mut(&mut self.pages[at]).get_mut(name)
@@ -75,7 +76,8 @@ impl Subscriptions {
             *known = subscription;
             return;
         }
-        let at = self.pages.iter().rposition(|it| it.len() < PAGE_LENGTH).unwrap_or(self.pages.len());
+
+        let at = self.pages.iter().rposition(|page| page.len() < PAGE_LENGTH).unwrap_or(self.pages.len());
         if at == self.pages.len() {
             self.pages.push(Page::default());
         }
@@ -99,7 +101,7 @@ impl Subscriptions {
     /// Makes each subscription begin at `offset` at the latest.
     pub(crate) fn begin_by(&mut self, offset: i64) {
         for page in &mut self.pages {
-            if page.values().any(|it| it.since > offset) {
+            if page.values().any(|subscription| subscription.since > offset) {
                 for subscription in Arc::make_mut(page).values_mut() {
                     subscription.since = subscription.since.min(offset);
                 }
@@ -111,10 +113,10 @@ impl Subscriptions {
     pub(crate) fn matching(&self, subject: &str) -> Vec<&Subscription> {
         let is_match = |name: &&String| !name.starts_with(SHARED) && mqtt::matches(name, subject);
         if self.count() <= MAX_COMPARED {
-            return self.page_of.keys().filter(is_match).filter_map(|it| self.get(it)).collect();
+            return self.page_of.keys().filter(is_match).filter_map(|name| self.get(name)).collect();
         }
         let candidates = self.candidates(subject);
-        candidates.iter().filter(is_match).filter_map(|it| self.get(it)).collect()
+        candidates.iter().filter(is_match).filter_map(|name| self.get(name)).collect()
     }
 
     /// Includes each filter that matches. It walks the sorted names as a trie of their levels.
@@ -123,7 +125,7 @@ impl Subscriptions {
         let mut prefixes = vec![String::new()];
         for level in subject.split('/') {
             for prefix in std::mem::take(&mut prefixes) {
-                for next in [level, "+"].into_iter().filter(|it| it.len() <= MAX_FILTER_LENGTH) {
+                for next in [level, "+"].into_iter().filter(|next| next.len() <= MAX_FILTER_LENGTH) {
                     let longer = format!("{prefix}{next}");
                     if self.has_prefix(&longer) {
                         prefixes.push(longer + "/");
@@ -132,11 +134,13 @@ impl Subscriptions {
                 found.push(prefix + "#");
             }
         }
+
         for mut prefix in prefixes {
             found.push(format!("{prefix}#"));
             prefix.pop();
             found.push(prefix);
         }
+
         found.sort_unstable();
         found
     }
@@ -162,16 +166,17 @@ mod tests {
         names.sort_unstable();
         for step in 1..5 {
             let mut all = Subscriptions::default();
-            for (since, name) in (0..).zip(names.iter().filter(|it| mqtt::is_filter(it)).step_by(step)) {
+            for (since, name) in (0..).zip(names.iter().filter(|name| mqtt::is_filter(name)).step_by(step)) {
                 all.insert(
                     name.clone(),
                     Subscription { options: Default::default(), since, retained_after: None },
                 );
             }
             assert!(all.count() > MAX_COMPARED);
-            for subject in names.iter().filter(|it| mqtt::is_subject(it)) {
-                let expected = all.iter().filter(|it| mqtt::matches(it.0, subject)).map(|it| it.1);
-                assert_eq!(all.matching(subject), Vec::from_iter(expected), "{subject}");
+            for subject in names.iter().filter(|name| mqtt::is_subject(name)) {
+                let expected = all.iter().filter(|(name, _)| mqtt::matches(name, subject));
+                let expected: Vec<_> = expected.map(|(_, subscription)| subscription).collect();
+                assert_eq!(all.matching(subject), expected, "{subject}");
             }
         }
     }

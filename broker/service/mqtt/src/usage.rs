@@ -57,12 +57,13 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// Fails with THROTTLING_QUOTA_EXCEEDED at the user's cap.
+    /// Reserves `bytes` for the session. Fails with THROTTLING_QUOTA_EXCEEDED at the user's cap.
     pub(super) async fn admit(&self, caller: &Caller, bytes: usize) -> Result<(), ServiceError> {
         static LINES: LineLimit = LineLimit::new(1);
         if bytes == 0 || !caps::are_enforced(caller) {
             return Ok(());
         }
+
         let meters = &caller.broker.state::<Mqtt>().usage.meters;
         let user = caller.context.principal.as_str();
         let reserved = meters.reserve(caller, &self.standing, user, bytes, |_| measure(caller)).await;
@@ -148,32 +149,35 @@ pub(super) struct Sizes {
 impl Sizes {
     /// Follows the record of a page, or of a `session`. A tombstone has no bytes.
     pub(super) fn apply(&mut self, broker: &Broker, key: &[u8], bytes: usize, session: Option<&Stored>) {
-        let (session_key, size) = match key {
-            [PAGE_MARK, _, _, rest @ ..] => (rest, if bytes > 0 { key.len() + bytes } else { 0 }),
-            _ if session.is_some_and(|it| it.expiry > 0) => {
-                let names = session.into_iter().flat_map(|it| it.position.subscriptions.keys());
-                let groups: usize = names.map(|it| group_bytes(broker, it)).sum();
+        let (session_key, size) = match (key, session) {
+            ([PAGE_MARK, _, _, rest @ ..], _) => (rest, if bytes > 0 { key.len() + bytes } else { 0 }),
+            (_, Some(session)) if session.expiry > 0 => {
+                let names = session.position.subscriptions.keys();
+                let groups: usize = names.map(|name| group_bytes(broker, name)).sum();
                 (key, min_session_bytes(broker, key).max(key.len() + bytes) + groups)
             }
             _ => (key, 0),
         };
+
         let user = self.hash_user(session_key);
         let before = replace(&mut self.by_key, self.hasher.hash_one(key), size as u64);
-        let total = self.by_user.get(&user).map_or(0, |it| it.saturating_sub(before));
+        let total = self.by_user.get(&user).map_or(0, |total| total.saturating_sub(before));
         replace(&mut self.by_user, user, total + size as u64);
     }
 
     pub(super) fn answer(&self, questions: Vec<Question>) {
         for (user, sender) in questions {
-            let _ = sender.send(self.by_user.get(&self.hash_user(user.as_bytes())).copied().unwrap_or(0));
+            let bytes = self.by_user.get(&self.hash_user(user.as_bytes())).copied().unwrap_or(0);
+            let _ = sender.send(bytes);
         }
     }
 
     fn hash_user(&self, session_key: &[u8]) -> u64 {
-        self.hasher.hash_one(session_key.split(|it| *it == 0).next())
+        self.hasher.hash_one(session_key.split(|byte| *byte == 0).next())
     }
 }
 
+/// Returns the previous size. A size of 0 has no entry.
 fn replace(sizes: &mut HashMap<u64, u64>, hash: u64, size: u64) -> u64 {
     let before = if size > 0 { sizes.insert(hash, size) } else { sizes.remove(&hash) };
     before.unwrap_or(0)

@@ -53,7 +53,7 @@ impl Queue {
     }
 }
 
-/// Requires DESCRIBE on the topic. The attributes may be out of date for a moment.
+/// Finds a queue by its name. Requires DESCRIBE on the topic. The attributes may be out of date for a moment.
 pub async fn find(caller: &Caller, name: &str) -> Result<Queue, ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).describes(name)?;
     match Queue::lookup(caller, name) {
@@ -72,8 +72,9 @@ pub async fn find_current(caller: &Caller, name: &str) -> Result<Queue, ServiceE
 /// The sorted names of the queues that the caller may describe, or of those whose dead letters go to `target`.
 pub async fn list(caller: &Caller, target: Option<&str>) -> Result<Vec<Arc<str>>, ServiceError> {
     caller.confirm_metadata().await?;
-    let (image, access) =
-        (caller.broker.node().metadata(), AccessCheck::new(&caller.broker, &caller.context));
+    let image = caller.broker.node().metadata();
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+
     let entries = image.catalog.iter().filter(|(_, name, _)| *name == ENTRY);
     let mut names: Vec<_> =
         entries.filter_map(|(id, ..)| Some(Arc::clone(&image.topics_by_id.get(&id)?.name))).collect();

@@ -33,56 +33,63 @@ impl Destination for DeadLetterQueue {
         dead: &'a [Dead],
     ) -> BoxFuture<'a, Result<Vec<Fate>, ServiceError>> {
         Box::pin(async move {
-            let Some(target) = &self.0 else {
-                let fate = |it: &Dead| {
-                    if it.cause == Cause::TimeToLive {
-                        Fate::Dropped(DropReason::Expired)
-                    } else {
-                        Fate::Kept
-                    }
-                };
-                return Ok(dead.iter().map(fate).collect());
+            let Some(target) = &self.0 else { return Ok(dead.iter().map(fate_without_target).collect()) };
+
+            let Written { handled, moved } = write_to_queue(broker, queue, target, dead).await?;
+            let fate = |entry: &Dead| {
+                if moved.binary_search(&entry.offset).is_ok() { Fate::Moved } else { Fate::Kept }
             };
-            let (count, moved) = write_to_queue(broker, queue, target, dead).await?;
-            Ok(dead[..count]
-                .iter()
-                .map(|it| moved.binary_search(&it.offset).map_or(Fate::Kept, |_| Fate::Moved))
-                .collect())
+            Ok(dead[..handled].iter().map(fate).collect())
         })
     }
 }
 
-/// Moves the first records of `dead` to the dead-letter queue of an SQS queue. Returns the number of entries handled, and the
-/// offsets of those that were moved. The others have to stay in their queue, because the target is missing or rejects them.
+fn fate_without_target(dead: &Dead) -> Fate {
+    if dead.cause == Cause::TimeToLive { Fate::Dropped(DropReason::Expired) } else { Fate::Kept }
+}
+
+struct Written {
+    /// How many entries were handled, from the first one on.
+    handled: usize,
+    /// The offsets of those that were moved. The others stay in their queue, because the target is missing or rejects them.
+    moved: Vec<i64>,
+}
+
+/// Moves the first records of `dead` to the dead-letter queue of an SQS queue.
 async fn write_to_queue(
     broker: &Arc<Broker>,
     queue: &HostedQueue,
     target: &str,
     dead: &[Dead],
-) -> Result<(usize, Vec<i64>), ServiceError> {
+) -> Result<Written, ServiceError> {
     static LINES: LineLimit = LineLimit::new(1);
     let target = broker
         .partitions()
         .topic(target)
-        .filter(|it| Definition::of(&broker.node().metadata(), it.id()).is_some());
-    let Some(target) = target else { return Ok((dead.len(), Vec::new())) };
+        .filter(|topic| Definition::of(&broker.node().metadata(), topic.id()).is_some());
+    let Some(target) = target else { return Ok(Written { handled: dead.len(), moved: Vec::new() }) };
+
     let (found, next) = read(queue, dead).await?;
     let PartitionId { topic_id: topic, index } = queue.id();
-    let (mut offsets, mut letters) = (Vec::new(), Vec::new());
+    let mut moved = Vec::new();
+    let mut letters = Vec::new();
     for mut record in found {
-        let dead = &dead[dead.partition_point(|it| it.offset < record.offset)];
+        let dead = &dead[dead.partition_point(|entry| entry.offset < record.offset)];
         sqs::keep_identity(&mut record, topic);
         let mut letter = [dead_letter(queue, dead, Some(record), None)];
-        // A FIFO queue then stores the letter once, even if this write is repeated.
-        let id = || (ID.into(), Some(sqs::id_at(topic, index, dead.offset).to_string().into()));
-        letter[0].headers.extend(target.config.has_key_index.then(id));
+        if target.config.has_key_index {
+            // A FIFO queue then stores the letter once, even if this write is repeated.
+            let id = sqs::id_at(topic, index, dead.offset).to_string();
+            letter[0].headers.push((ID.into(), Some(id.into())));
+        }
+
         let mut checked = validate_record(broker, &target, &letter[0], broker.clock.now_ms());
         if checked.is_ok() && target.config.schemas.validates_any() {
             checked = check_records(&Caller::of(broker), &target, &letter).await;
         }
         match checked {
             Ok(()) => {
-                offsets.push(dead.offset);
+                moved.push(dead.offset);
                 letters.extend(letter);
             }
             Err(error) if error.error.is_retriable() => return Err(error),
@@ -98,9 +105,12 @@ async fn write_to_queue(
             }
         }
     }
+
     let caller = Caller::of(broker);
     let appended = append_moved(&caller, wait_for_quota(&caller).await, &target, &letters).await?;
-    appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
+    for (_, result) in appended.results {
+        result?;
+    }
     broker.metrics.dead_letters.inc_by(letters.len() as u64);
-    Ok((dead.partition_point(|it| it.offset < next), offsets))
+    Ok(Written { handled: dead.partition_point(|entry| entry.offset < next), moved })
 }

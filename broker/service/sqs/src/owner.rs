@@ -46,21 +46,23 @@ impl QueueOwner for SqsQueues {
     ) {
         let Some(definition) = queue.shared().and_then(|name| Definition::named(image, name)) else { return };
         let Attributes { redrive, fifo, .. } = &definition.attributes;
+
         let target = redrive.as_ref().map(|redrive| redrive.queue.clone());
         let target = target.filter(|target| policy.dead_letter_topic() == Some(target));
-        if target
-            .as_ref()
-            .is_some_and(|it| Definition::named(image, it).is_none() || settings.suspension.is_some())
+        if let Some(target) = &target
+            && (Definition::named(image, target).is_none() || settings.suspension.is_some())
         {
             // Messages can still be received while they cannot be moved.
             settings.policy.delivery_limit = UNLIMITED;
         }
+
         // SQS deletes expired messages, but another destination gets them unless SQS has set the period.
         settings.drops_expired = target.is_some() && definition.attributes.retention.is_some()
             || policy.origin(TIME_TO_LIVE) == Origin::Declaration(Protocol::Sqs);
         if target.is_some() || !settings.policy.has_dead_letters {
             settings.destination = Some(Arc::new(DeadLetterQueue(target)));
         }
+
         settings.policy.batches_keys = fifo.is_some();
         if fifo.is_none() && policy.origin(DELAY) == Origin::Declaration(Protocol::Sqs) {
             settings.undelayed_header = Some(b"sqs");
@@ -70,6 +72,7 @@ impl QueueOwner for SqsQueues {
     fn describe(&self, Caller { broker, .. }: &Caller, description: &mut QueueDescription) {
         let image = broker.node().metadata();
         let Some(definition) = Definition::named(&image, &description.name) else { return };
+
         let declared = &definition.attributes;
         let mut all = vec![
             Attribute::new("FifoQueue", &declared.fifo.is_some()),
@@ -78,14 +81,18 @@ impl QueueOwner for SqsQueues {
             Attribute::new("MaximumMessageSize", &declared.max_message_bytes),
             Attribute::new("ReceiveMessageWaitTimeSeconds", &declared.receive_wait),
         ];
-        all.extend(definition.attributes.retention.map(|it| Attribute::new("MessageRetentionPeriod", &it)));
-        all.extend(declared.redrive.iter().map(|it| {
-            Attribute::new("RedrivePolicy", &format!("{} after {} receives", it.queue, it.max_receives))
-        }));
+        if let Some(retention) = &declared.retention {
+            all.push(Attribute::new("MessageRetentionPeriod", retention));
+        }
+        if let Some(redrive) = &declared.redrive {
+            let text = format!("{} after {} receives", redrive.queue, redrive.max_receives);
+            all.push(Attribute::new("RedrivePolicy", &text));
+        }
+
         let in_effect = QueuePolicy::of(broker, &image, &description.name);
         for attribute in &mut all {
-            attribute.has_effect =
-                policy::settings_of(&attribute.name).iter().all(|it| in_effect.origin(it) != Origin::Queue);
+            let settings = policy::settings_of(&attribute.name);
+            attribute.has_effect = settings.iter().all(|setting| in_effect.origin(setting) != Origin::Queue);
         }
         description.declarations.push((Protocol::Sqs.name(), all));
     }
@@ -106,7 +113,7 @@ impl QueueOwner for SqsQueues {
         let image = broker.node().metadata();
         let entries = image.catalog.iter().filter(|(_, name, _)| *name == ENTRY);
         let names = entries.filter_map(|(id, ..)| Some(image.topics_by_id.get(&id)?.name.to_string()));
-        names.filter(|it| dead_letter_queue(&image, it).is_some()).collect()
+        names.filter(|name| dead_letter_queue(&image, name).is_some()).collect()
     }
 
     fn take_over<'a>(&self, caller: &'a Caller, route: &'a Route) -> Option<Driven<'a, ()>> {
@@ -114,9 +121,13 @@ impl QueueOwner for SqsQueues {
             return None;
         }
         let queue = route.queue.as_deref()?;
-        dead_letter_queue(&caller.broker.node().metadata(), queue).filter(|it| *it == route.destination)?;
+        if dead_letter_queue(&caller.broker.node().metadata(), queue)? != route.destination {
+            return None;
+        }
+
         Some(Box::pin(api::alter(caller, queue, &[], |definition| {
-            if definition.attributes.redrive.as_ref().is_some_and(|it| it.queue == route.destination) {
+            let redrive = definition.attributes.redrive.as_ref();
+            if redrive.is_some_and(|redrive| redrive.queue == route.destination) {
                 definition.author = Author::of(&caller.broker, &caller.context);
             }
             Ok(())

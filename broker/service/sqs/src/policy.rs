@@ -27,7 +27,7 @@ fn ms(seconds: u32) -> String {
     (u64::from(seconds) * 1000).to_string()
 }
 
-/// On a topic that existed before, an attribute that has its default value declares nothing.
+/// The settings that a definition declares. On an adopted topic, an attribute that has its default value declares nothing.
 pub(super) fn values(definition: &Definition) -> Values {
     let Attributes { redrive, visibility_timeout, delay, fifo, .. } = &definition.attributes;
     let has_timeout =
@@ -37,22 +37,25 @@ pub(super) fn values(definition: &Definition) -> Values {
         (DELAY, (*delay > 0).then(|| ms(*delay))),
         (TIME_TO_LIVE, definition.attributes.retention.map(ms)),
         (ORDER, fifo.map(|_| "key".to_owned())),
-        (DEAD_LETTERS, redrive.as_ref().map(|it| it.queue.clone())),
-        (DELIVERY_LIMIT, redrive.as_ref().map(|it| it.max_receives.to_string())),
+        (DEAD_LETTERS, redrive.as_ref().map(|redrive| redrive.queue.clone())),
+        (DELIVERY_LIMIT, redrive.as_ref().map(|redrive| redrive.max_receives.to_string())),
     ];
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
 pub(super) fn declared(image: &MetadataImage, queue: &str) -> Option<Declared> {
     let definition = Definition::named(image, queue)?;
-    let has_dead_letters =
-        image.group_configs.get(queue).and_then(|it| it.get(DEAD_LETTERS)).is_some_and(|it| !it.is_empty());
+    let dead_letter_topic = image.group_configs.get(queue).and_then(|settings| settings.get(DEAD_LETTERS));
+
     let mut defaults = Values::new();
-    if !has_dead_letters {
+    if dead_letter_topic.is_none_or(|topic| topic.is_empty()) {
         defaults.push((DELIVERY_LIMIT, UNLIMITED.to_string()));
     }
-    // The queue looks this far for a message group that is not blocked.
-    defaults.extend(definition.attributes.fifo.map(|_| (LOOKAHEAD, MAX_LOCKS.to_string())));
+    if definition.attributes.fifo.is_some() {
+        // The queue looks this far for a message group that is not blocked.
+        defaults.push((LOOKAHEAD, MAX_LOCKS.to_string()));
+    }
+
     Some(Declared {
         protocol: Protocol::Sqs,
         values: values(&definition),

@@ -21,7 +21,9 @@ pub(super) struct Declined {
     client: Caller,
     claims: Vec<Claim>,
     memory: Share,
+    /// How long `claims` are held.
     hold: Duration,
+    /// When the first of `claims` was declined.
     since: Instant,
     /// The highest offset that has been declined.
     highest: i64,
@@ -44,6 +46,7 @@ impl Declined {
         if may_read(&self.client, subject) {
             return Some(claim);
         }
+
         if self.claims.is_empty() {
             self.hold = if offset <= self.highest { MAX_HOLD.min(2 * self.hold) } else { MIN_HOLD };
             self.since = Instant::now();
@@ -60,6 +63,7 @@ impl Declined {
         if self.claims.is_empty() {
             return Duration::MAX;
         }
+
         let Caller { broker, context } = &self.client;
         let access = AccessCheck::new(broker, context);
         let filter = shared_filter(group).unwrap_or_default();
@@ -67,14 +71,16 @@ impl Declined {
             // `a/#` also matches `a`.
             Some((prefix, _)) => {
                 access.may_read_any_topic(&format!("mqtt/{prefix}"))
-                    || filter.strip_suffix("/#").is_some_and(|it| may_read(&self.client, it))
+                    || filter.strip_suffix("/#").is_some_and(|parent| may_read(&self.client, parent))
             }
             None => may_read(&self.client, filter),
         };
+
         let left = self.hold.saturating_sub(self.since.elapsed());
         if may_read_any && !left.is_zero() {
             return left;
         }
+
         self.claims = Vec::new();
         self.memory.release();
         sleep(PAUSE).await;

@@ -140,12 +140,13 @@ impl Feed {
         record: &Record,
     ) -> Result<Self, ServiceError> {
         let broker = &caller.broker;
-        let stored = record.stored.as_ref().map(|it| it.position.clone()).unwrap_or_default();
+        let stored = record.stored.as_ref().map(|session| session.position.clone()).unwrap_or_default();
         let mut subscriptions = Subscriptions::load(stored.subscriptions, &record.pages);
         let end = if subscriptions.count() == 0 { 0 } else { logs::end(broker, topic).await? };
         // The session continues at the start of a topic that has replaced its own.
         let latest = if stored.topic == topic { end } else { 0 };
         subscriptions.begin_by(latest);
+
         let mut feed = Self {
             caller: caller.clone(),
             inbox: Inbox::new(registration.id, Arc::clone(&registration.connection), caller),
@@ -168,6 +169,7 @@ impl Feed {
             shed_at: None,
             is_log_shed: false,
         };
+
         let mut shared_names = Vec::new();
         for (name, subscription) in feed.subscriptions.iter() {
             caller.context.connection.set_filter(name, true);
@@ -176,8 +178,11 @@ impl Feed {
             } else {
                 broker.state::<Mqtt>().hub.add(broker, &feed.inbox, name, (topic, end))?;
             }
-            feed.retaining.extend(subscription.retained_after.is_some().then(|| name.clone()));
+            if subscription.retained_after.is_some() {
+                feed.retaining.push_back(name.clone());
+            }
         }
+
         for (name, since) in shared_names {
             if since == 0 {
                 // The topic may have replaced the one on which the group began.
@@ -185,31 +190,38 @@ impl Feed {
             }
             feed.members.insert(name, Member::resume(caller)?);
         }
+
         registration.connection.borrowed_bytes.store(feed.borrow_memory()?, Relaxed);
-        feed.load_retained().await.map(|()| feed)
+        feed.load_retained().await?;
+        Ok(feed)
     }
 
     /// Returns the size of the subscriptions whose pool is exceeded. Fails if the other pools cannot lend it.
     fn borrow_memory(&self) -> Result<usize, ServiceError> {
-        let [filters, members] = borrowing::of_sessions(&self.caller.broker);
-        let bytes = self.subscriptions.iter().map(|(name, _)| {
-            if name.starts_with(SHARED) { WAIT_BYTES.min(members) } else { size_of_filter(name).min(filters) }
-        });
-        match bytes.sum::<usize>() {
-            1.. if borrowing::balance(&self.caller.broker) < 0 => Err(reject(
-                &self.caller.broker,
-                Pool::MqttSubscriptions,
-                &self.caller.context.user_or_address(),
-                "this node has no memory for the session's subscriptions (node.memory.bytes)",
-            )),
-            bytes => Ok(bytes),
+        let Caller { broker, context } = &self.caller;
+        let excess = borrowing::of_sessions(broker);
+
+        let mut borrowed = 0;
+        for (name, _) in self.subscriptions.iter() {
+            borrowed += if name.starts_with(SHARED) {
+                WAIT_BYTES.min(excess.members)
+            } else {
+                size_of_filter(name).min(excess.filters)
+            };
         }
+
+        if borrowed > 0 && borrowing::balance(broker) < 0 {
+            let reason = "this node has no memory for the session's subscriptions (node.memory.bytes)";
+            return Err(reject(broker, Pool::MqttSubscriptions, &context.user_or_address(), reason));
+        }
+        Ok(borrowed)
     }
 
+    /// The position for the session's own record, and the pages of its subscriptions.
     pub(super) fn to_stored(&self) -> (Position, Vec<Page>) {
         let all = &self.subscriptions;
         let subscriptions = if self.subscriber.is_persistent && !self.is_paged {
-            all.iter().map(|(name, it)| (name.clone(), it.clone())).collect()
+            all.iter().map(|(name, subscription)| (name.clone(), subscription.clone())).collect()
         } else {
             self.members.keys().filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect()
         };
@@ -244,11 +256,17 @@ impl Feed {
         if let Some(read) = self.reading.as_mut().and_then(JoinSet::try_join_next) {
             self.finish_reading(read.ok())?;
         }
+
         self.pause = Some(self.required_pause());
         if self.pause != Some(Duration::ZERO) {
             return Ok(None);
         }
-        let mut idle = 0;
+        Ok(self.take_turns())
+    }
+
+    /// Asks the sources in turn for a message. If it finds none, `pause` says when to try again.
+    fn take_turns(&mut self) -> Option<Delivery> {
+        let mut idle_sources = 0;
         for _ in 0..STEPS_PER_POP {
             self.turn %= self.members.len() + 1;
             let step = match self.turn.checked_sub(1) {
@@ -256,15 +274,17 @@ impl Feed {
                 None if self.retaining.is_empty() => self.step_log(),
                 None => self.step_retained(),
             };
+
             match step {
                 Step::Deliver(delivery) => {
                     byte_rate::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
                     self.caller.broker.state::<Mqtt>().delivered.inc();
                     self.pass_turn();
-                    return Ok(Some(delivery));
+                    return Some(delivery);
                 }
                 Step::Skipped => {
-                    (idle, self.skips) = (0, self.skips + 1);
+                    idle_sources = 0;
+                    self.skips += 1;
                     if self.skips == SKIPS_PER_TURN {
                         self.pass_turn();
                     }
@@ -276,19 +296,20 @@ impl Feed {
                 }
                 Step::Reloading | Step::Nothing => {
                     self.pass_turn();
-                    idle += 1;
-                    if idle > self.members.len() {
+                    idle_sources += 1;
+                    if idle_sources > self.members.len() {
                         self.pause = None;
                         break;
                     }
                 }
             }
         }
-        Ok(None)
+        None
     }
 
     fn pass_turn(&mut self) {
-        (self.turn, self.skips) = (self.turn + 1, 0);
+        self.turn += 1;
+        self.skips = 0;
     }
 
     /// How long the client has to wait for its quota or for memory.
@@ -304,7 +325,7 @@ impl Feed {
 
     /// Call this instead of `wait` while the client can take no message. Returns when to call it again.
     pub fn shed_if_due(&mut self, now: Instant) -> Instant {
-        if self.shed_at.take_if(|it| *it <= now).is_some() {
+        if self.shed_at.take_if(|due| *due <= now).is_some() {
             self.shed();
         }
         *self.shed_at.get_or_insert(now + SHED_INTERVAL)
@@ -322,7 +343,8 @@ impl Feed {
     }
 
     fn unload(&mut self) {
-        (self.loaded, self.reading) = (None, None);
+        self.loaded = None;
+        self.reading = None;
         self.inbox.clear();
     }
 
@@ -333,25 +355,31 @@ impl Feed {
         source: Source,
         matching: impl Iterator<Item = &'a Options>,
     ) -> Option<Delivery> {
-        self.delivery_at_any_age(entry, source, matching).filter(|it| it.expiry != Some(0))
+        self.delivery_at_any_age(entry, source, matching).filter(|delivery| delivery.expiry != Some(0))
     }
 
+    /// Combines the options of the `matching` subscriptions. Returns `None` if none applies, or the client may not read the message.
     fn delivery_at_any_age<'a>(
         &self,
         entry: Arc<Entry>,
         source: Source,
         matching: impl Iterator<Item = &'a Options>,
     ) -> Option<Delivery> {
-        let (message, expiry) = (&entry.message, entry.expiry_at(self.caller.broker.clock.now_ms()));
-        let (mut qos, mut retain, mut subscription_ids) =
-            (None, matches!(source, Source::Retained(_)), Vec::new());
-        for options in matching.filter(|it| !it.no_local || message.publisher != self.subscriber.tag) {
-            (qos, retain) = (
-                qos.max(Some(options.qos.min(message.qos))),
-                retain || options.retain_as_published && message.retain,
-            );
+        let message = &entry.message;
+        let expiry = entry.expiry_at(self.caller.broker.clock.now_ms());
+
+        let mut qos = None;
+        let mut retain = matches!(source, Source::Retained(_));
+        let mut subscription_ids = Vec::new();
+        for options in matching {
+            if options.no_local && message.publisher == self.subscriber.tag {
+                continue;
+            }
+            qos = qos.max(Some(options.qos.min(message.qos)));
+            retain |= options.retain_as_published && message.retain;
             subscription_ids.extend(options.id);
         }
+
         let qos = qos?;
         if !may_read(&self.caller, &message.subject) {
             return None;
@@ -361,23 +389,28 @@ impl Feed {
 
     fn step_retained(&mut self) -> Step {
         let Some(filter) = self.retaining.front() else { return Step::Nothing };
-        let Some(subscription) = self.subscriptions.get_mut(filter).filter(|it| it.retained_after.is_some())
+        let subscription = self.subscriptions.get_mut(filter);
+        let Some(subscription) = subscription.filter(|subscription| subscription.retained_after.is_some())
         else {
             self.retaining.pop_front();
             return Step::Skipped;
         };
-        let (after, options) = (&mut subscription.retained_after, subscription.options);
-        match self.caller.broker.state::<Mqtt>().retained.search(filter, after.as_deref().unwrap_or_default())
-        {
+
+        let options = subscription.options;
+        let after = &mut subscription.retained_after;
+        let retained = &self.caller.broker.state::<Mqtt>().retained;
+        match retained.search(filter, after.as_deref().unwrap_or_default()) {
             Found::Message(entry) => {
                 *after = Some(entry.message.subject.clone());
                 let source = Source::Retained(entry.offset);
-                return self
-                    .delivery(entry, source, [&options].into_iter())
-                    .map_or(Step::Skipped, Step::Deliver);
+                let delivery = self.delivery(entry, source, [&options].into_iter());
+                return delivery.map_or(Step::Skipped, Step::Deliver);
             }
             Found::NothingUpTo(subject) => *after = Some(subject),
-            Found::End => (*after, _) = (None, self.retaining.pop_front()),
+            Found::End => {
+                *after = None;
+                self.retaining.pop_front();
+            }
         }
         Step::Skipped
     }
@@ -385,46 +418,28 @@ impl Feed {
     fn step_log(&mut self) -> Step {
         if let Some(loaded) = &mut self.loaded {
             let Some(entry) = loaded.messages.pop_front() else {
-                (self.next, self.loaded) = (self.next.max(loaded.end), None);
+                self.next = self.next.max(loaded.end);
+                self.loaded = None;
                 return Step::Skipped;
             };
             if loaded.messages.is_empty() {
                 loaded.memory.release();
             }
-            let offset = entry.offset;
-            if offset < self.next {
-                return Step::Skipped;
-            }
-            self.next = offset + 1;
-            let matching = self.subscriptions.matching(&entry.message.subject);
-            let options = matching.into_iter().filter(|it| it.since <= offset).map(|it| &it.options);
-            let delivery = self.delivery(entry, Source::Message(offset), options);
-            return delivery
-                .filter(|it| it.qos > 0 || offset >= self.connected_at)
-                .map_or(Step::Skipped, Step::Deliver);
+            return self.pass_message(entry);
         }
+
         if self.reading.is_some() {
             return if self.is_log_shed { Step::Reloading } else { Step::Nothing };
         }
         if self.filter_count() == 0 {
             return Step::Nothing;
         }
+
         match self.caller.broker.state::<Mqtt>().hub.take(&self.inbox, &mut self.next) {
             Taken::Messages(messages, memory) => {
                 self.loaded = Some(Loaded { messages, end: 0, memory });
             }
-            Taken::Behind(end) => {
-                let filters = (self.filter_count() <= MAX_QUERY_FILTERS)
-                    .then(|| self.filters().map(|(filter, _)| filter.clone()).collect());
-                let wanted = Wanted {
-                    topic: self.topic,
-                    offsets: self.next..end,
-                    filters,
-                    budget: self.budget.clone(),
-                };
-                self.read_limit = i64::MAX;
-                self.reading = Some(catch_up(Arc::clone(&self.caller.broker), wanted));
-            }
+            Taken::Behind(end) => self.start_reading(end),
             Taken::Nothing => {
                 self.is_log_shed = false;
                 return Step::Nothing;
@@ -433,17 +448,50 @@ impl Feed {
         Step::Skipped
     }
 
-    fn step_shared(&mut self, at: usize) -> Step {
-        let Some((name, member)) = self.members.iter_mut().nth(at) else { return Step::Nothing };
+    /// Moves the position past a message of the log, and delivers it if the client is due it.
+    fn pass_message(&mut self, entry: Arc<Entry>) -> Step {
+        let offset = entry.offset;
+        if offset < self.next {
+            return Step::Skipped;
+        }
+        self.next = offset + 1;
+
+        let matching = self.subscriptions.matching(&entry.message.subject);
+        let begun = matching.into_iter().filter(|subscription| subscription.since <= offset);
+        let options = begun.map(|subscription| &subscription.options);
+        match self.delivery(entry, Source::Message(offset), options) {
+            Some(delivery) if delivery.qos > 0 || offset >= self.connected_at => Step::Deliver(delivery),
+            _ => Step::Skipped,
+        }
+    }
+
+    /// Begins to read the log from the position up to `end`.
+    fn start_reading(&mut self, end: i64) {
+        let filters = if self.filter_count() <= MAX_QUERY_FILTERS {
+            Some(self.filters().map(|(filter, _)| filter.clone()).collect())
+        } else {
+            None
+        };
+        let wanted =
+            Wanted { topic: self.topic, offsets: self.next..end, filters, budget: self.budget.clone() };
+
+        self.read_limit = i64::MAX;
+        self.reading = Some(catch_up(Arc::clone(&self.caller.broker), wanted));
+    }
+
+    fn step_shared(&mut self, index: usize) -> Step {
+        let Some((name, member)) = self.members.iter_mut().nth(index) else { return Step::Nothing };
         let Some((entry, mut claim)) = member.pop(&self.caller, name, self.subscriber.window) else {
             return if member.is_shed { Step::Reloading } else { Step::Nothing };
         };
+
         let name = name.clone();
         if AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(&name).is_err() {
             self.unsubscribe(&name);
             return Step::Skipped;
         }
-        let options = self.subscriptions.get(&name).map(|it| &it.options);
+
+        let options = self.subscriptions.get(&name).map(|subscription| &subscription.options);
         match self.delivery_at_any_age(entry, Source::Shared, options.into_iter()) {
             Some(delivery) if delivery.expiry != Some(0) => {
                 claim.note_sent();
@@ -471,18 +519,23 @@ impl Feed {
         let inbox = Arc::clone(&self.inbox);
         let mut filled = pin!(inbox.filled.notified());
         let read = poll_fn(|context| {
-            if let Some(Poll::Ready(read)) = self.reading.as_mut().map(|it| it.poll_join_next(context)) {
+            if let Some(Poll::Ready(read)) = self.reading.as_mut().map(|task| task.poll_join_next(context)) {
                 return Poll::Ready(Some(read.and_then(Result::ok)));
             }
-            if self.members.values_mut().any(|it| it.poll_ready(context).is_ready()) {
+            if self.members.values_mut().any(|member| member.poll_ready(context).is_ready()) {
                 return Poll::Ready(None);
             }
             filled.as_mut().poll(context).map(|()| None)
         });
-        read.await.map_or(Ok(()), |read| self.finish_reading(read))
+
+        if let Some(read) = read.await {
+            self.finish_reading(read)?;
+        }
+        Ok(())
     }
 
-    /// MQTT cannot tell the client, and ending its session would also lose the messages that are left.
+    /// Counts and logs messages that retention has deleted. MQTT cannot tell the client, and
+    /// ending its session would also lose the messages that are left.
     fn report_loss(&self, offsets: Range<i64>) {
         static LINES: LineLimit = LineLimit::new(10);
         let Caller { broker, context } = &self.caller;
@@ -497,27 +550,32 @@ impl Feed {
         }
     }
 
-    /// `read` is `None` if its task has failed.
+    /// Takes over the result of `reading`. `read` is `None` if its task has failed.
     fn finish_reading(&mut self, read: Option<Result<Read, ServiceError>>) -> Result<(), ServiceError> {
-        (self.reading, self.is_log_shed) = (None, false);
+        self.reading = None;
+        self.is_log_shed = false;
+
         let Read { loaded, expired } = read.ok_or(ErrorCode::BrokerNotAvailable)??;
         if !expired.is_empty() {
             // The position moves now, so that a read that is repeated does not count them again.
             self.next = self.next.max(expired.end);
             self.report_loss(expired);
         }
+
         let loaded = self.loaded.insert(loaded);
-        loaded.messages.retain(|it| it.offset < self.read_limit);
+        loaded.messages.retain(|entry| entry.offset < self.read_limit);
         loaded.end = loaded.end.min(self.read_limit);
         Ok(())
     }
 
     /// How many of these deleted messages the client may have been due. Their subjects are gone with them.
     fn most_lost_in(&self, deleted: Range<i64>) -> u64 {
-        let starts = self
-            .filters()
-            .map(|(_, it)| if it.options.qos == 0 { it.since.max(self.connected_at) } else { it.since });
-        starts.min().map_or(0, |it| deleted.end.abs_diff(it.clamp(deleted.start, deleted.end)))
+        let starts = self.filters().map(|(_, subscription)| match subscription.options.qos {
+            0 => subscription.since.max(self.connected_at),
+            _ => subscription.since,
+        });
+        let Some(first) = starts.min() else { return 0 };
+        deleted.end.abs_diff(first.clamp(deleted.start, deleted.end))
     }
 
     /// Reads a message again that an earlier connection has sent. It is `None` if it is gone or may no longer be delivered.
@@ -538,15 +596,21 @@ impl Feed {
             Source::Retained(offset) => (Log::Retained.open(&self.caller.broker).await?.id(), offset),
             Source::Shared => return Ok(None),
         };
+
         let chunk = Query { topic, from, max_bytes: 1, ..Query::default() }.read(&self.caller.broker).await?;
-        let Some(entry) = chunk.records.into_iter().find(|it| it.offset == from).and_then(Entry::of) else {
+        let Some(entry) = chunk.records.into_iter().find(|record| record.offset == from).and_then(Entry::of)
+        else {
             return Ok(None);
         };
+
         let own = Options { qos, ..Options::default() };
-        let matching = self.subscriptions.matching(&entry.message.subject).into_iter().map(|it| &it.options);
-        // A message that has been sent no longer expires.
-        let delivery = self.delivery_at_any_age(entry, source, matching.chain([&own]));
-        Ok(delivery.map(|it| Delivery { qos, expiry: it.expiry.map(|it| it.max(1)), ..it }))
+        let matching = self.subscriptions.matching(&entry.message.subject);
+        let options = matching.into_iter().map(|subscription| &subscription.options).chain([&own]);
+        let Some(delivery) = self.delivery_at_any_age(entry, source, options) else { return Ok(None) };
+
+        // A message that has been sent does not expire.
+        let expiry = delivery.expiry.map(|seconds| seconds.max(1));
+        Ok(Some(Delivery { qos, expiry, ..delivery }))
     }
 }
 

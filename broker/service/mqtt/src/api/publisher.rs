@@ -6,6 +6,7 @@ use alluvium_formats::{
     mqtt::{self, Message},
     records::json::ProducedRecord,
 };
+use alluvium_protocol::ErrorCode;
 use alluvium_service_core::{
     access::byte_rate,
     append::{
@@ -59,9 +60,17 @@ impl<T> Pending<T> {
     fn result(&self) -> Option<Result<bool, ServiceError>> {
         self.ticket.as_ref().map_or(Some(Ok(true)), Ticket::result)
     }
+
+    fn has_succeeded(&self) -> bool {
+        matches!(self.result(), Some(Ok(_)))
+    }
+
+    fn bytes(&self) -> usize {
+        self.memory.as_ref().map_or(PENDING_BYTES, Share::bytes)
+    }
 }
 
-/// `T` says what to do once a message is committed.
+/// A connection's messages that are being appended. `T` says what to do once a message is committed.
 pub struct Publisher<T> {
     caller: Caller,
     topic: Uuid,
@@ -70,7 +79,7 @@ pub struct Publisher<T> {
     staged: VecDeque<Pending<T>>,
     sent: VecDeque<Pending<T>>,
     bytes: usize,
-    /// After it, nothing is appended or acknowledged, so that the client's repetitions keep their order.
+    /// After a failure, nothing is appended or acknowledged, so that the client's repetitions keep their order.
     failure: Option<ServiceError>,
 }
 
@@ -97,20 +106,19 @@ impl<T> Publisher<T> {
         async move {
             let broker = &caller.broker;
             if message.subject.starts_with("$SYS/") && !mqtt::matches(BRIDGE_STATE, &message.subject) {
-                return Err(ServiceError::new(
-                    alluvium_protocol::ErrorCode::TopicAuthorizationFailed,
-                    "$SYS is reserved",
-                ));
+                return Err(ServiceError::new(ErrorCode::TopicAuthorizationFailed, "$SYS is reserved"));
             }
             check_subject(caller, &message.subject, |access, resource| {
                 access.require(Operation::Write, resource)
             })?;
-            let (topic, mut retained) =
-                (broker.partitions().topic_by_id(topic).ok_or_else(logs::deleted)?, None);
+
+            let topic = broker.partitions().topic_by_id(topic).ok_or_else(logs::deleted)?;
+            let mut retained = None;
             if message.retain {
                 broker.state::<Mqtt>().retained.check_room(caller, &message).boxed().await?;
                 retained = Some(Log::Retained.open(broker).await?);
             }
+
             let record = message.into_record();
             for topic in retained.iter().chain([&topic]) {
                 validate_record(broker, topic, &record, broker.clock.now_ms())?;
@@ -118,12 +126,11 @@ impl<T> Publisher<T> {
             if topic.config.schemas.validates_any() {
                 check_records(caller, &topic, std::slice::from_ref(&record)).boxed().await?;
             }
-            let bytes = record.batch_bytes() * (1 + usize::from(retained.is_some()));
-            byte_rate::charge(caller, Quota::Produce, bytes);
+
+            let copies = if retained.is_some() { 2 } else { 1 };
+            byte_rate::charge(caller, Quota::Produce, record.batch_bytes() * copies);
             broker.state::<Mqtt>().published.inc();
-            let memory = caller
-                .budget()
-                .charge(Publication::memory_of(&record) * (1 + usize::from(retained.is_some())));
+            let memory = caller.budget().charge(Publication::memory_of(&record) * copies);
             Ok(Publication { record, topic, retained, memory })
         }
     }
@@ -132,21 +139,28 @@ impl<T> Publisher<T> {
     pub fn delay(&self) -> Option<Duration> {
         let is_full = self.bytes >= MAX_PENDING_BYTES
             || !self.is_idle() && self.caller.broker.budget.is_under_pressure();
-        (!is_full).then(|| byte_rate::charge(&self.caller, Quota::Produce, 0))
+        if is_full {
+            return None;
+        }
+        Some(byte_rate::charge(&self.caller, Quota::Produce, 0))
     }
 
     pub fn is_idle(&self) -> bool {
         self.staged.is_empty() && self.sent.is_empty()
     }
 
-    /// Without a message, the token only takes its turn among the others.
+    /// Begins to append a message. Without one, the token only takes its turn among the others.
     pub fn push(&mut self, token: T, publication: Option<Publication>) {
         let mut pending = Pending { token, ticket: None, unsent: None, memory: None };
         if let Some(Publication { record, topic, retained, memory }) = publication {
-            pending.ticket = retained.and_then(|topic| self.append(topic, logs::retained_copy(&record)));
-            (pending.unsent, pending.memory) = (Some((topic, record)), Some(memory));
+            if let Some(retained) = retained {
+                pending.ticket = self.append(retained, logs::retained_copy(&record));
+            }
+            pending.unsent = Some((topic, record));
+            pending.memory = Some(memory);
         }
-        self.bytes += pending.memory.as_ref().map_or(PENDING_BYTES, Share::bytes);
+
+        self.bytes += pending.bytes();
         self.staged.push_back(pending);
         self.advance();
     }
@@ -155,9 +169,10 @@ impl<T> Publisher<T> {
         batcher::append(&self.caller.broker, "MQTT", Durability::OfTopic, [(topic, 0, record)]).pop()
     }
 
+    /// Appends the staged messages that wait for no retained copy.
     fn advance(&mut self) {
         // One whose retained copy has failed stays in front.
-        while let Some(mut pending) = self.staged.pop_front_if(|it| matches!(it.result(), Some(Ok(_)))) {
+        while let Some(mut pending) = self.staged.pop_front_if(|pending| pending.has_succeeded()) {
             if let Some((topic, record)) = pending.unsent.take() {
                 pending.ticket = self.append(topic, record);
             }
@@ -167,14 +182,20 @@ impl<T> Publisher<T> {
 
     /// Returns the token of the oldest message, once that is committed.
     pub fn pop(&mut self) -> Result<Option<T>, ServiceError> {
-        let mut first = self.sent.front().into_iter().chain(self.staged.front());
-        self.failure = self.failure.take().or_else(|| first.find_map(|it| it.result()?.err()));
-        self.failure.clone().map_or(Ok(()), Err)?;
+        if self.failure.is_none() {
+            let mut oldest = self.sent.front().into_iter().chain(self.staged.front());
+            self.failure = oldest.find_map(|pending| pending.result()?.err());
+        }
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+
         self.advance();
-        let Some(pending) = self.sent.pop_front_if(|it| matches!(it.result(), Some(Ok(_)))) else {
+        let Some(pending) = self.sent.pop_front_if(|pending| pending.has_succeeded()) else {
             return Ok(None);
         };
-        self.bytes -= pending.memory.as_ref().map_or(PENDING_BYTES, Share::bytes);
+        self.bytes -= pending.bytes();
+
         // The batcher reports success for a topic that is deleted.
         self.caller.broker.partitions().topic_by_id(self.topic).ok_or_else(logs::deleted)?;
         if self.sent.is_empty() {
@@ -192,8 +213,9 @@ impl<T> Publisher<T> {
                 None => std::future::pending().await,
             }
         }
-        let (staged, sent) =
-            (self.staged.front().map(|it| &it.ticket), self.sent.front().map(|it| &it.ticket));
+
+        let staged = self.staged.front().map(|pending| &pending.ticket);
+        let sent = self.sent.front().map(|pending| &pending.ticket);
         async move {
             tokio::select! {
                 () = first(staged) => {}
@@ -206,8 +228,8 @@ impl<T> Publisher<T> {
 impl Publication {
     /// The memory of a waiting message. Its payload keeps the packet alive, of which the other parts are copies.
     pub fn memory_of(record: &ProducedRecord) -> usize {
-        PENDING_BYTES + record.memory() + record.batch_bytes()
-            - record.value.as_ref().map_or(0, |it| it.len())
+        let payload_bytes = record.value.as_ref().map_or(0, |value| value.len());
+        PENDING_BYTES + record.memory() + record.batch_bytes() - payload_bytes
     }
 
     pub fn memory(&self) -> usize {

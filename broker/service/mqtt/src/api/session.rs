@@ -27,6 +27,7 @@ use bytes::Bytes;
 use replication::metadata::{access::Quota, features::MQTT};
 use siphasher::sip::SipHasher13;
 use tokio::time::{Instant, sleep};
+use uuid::Uuid;
 
 use super::{Eviction, Exchanges, Feed, Publisher, feed::Subscriber};
 use crate::{
@@ -44,7 +45,13 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(2);
 /// How long a broker that stops tries to release a session. The coordinator does the rest.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Between two attempts to release a session.
+const RELEASE_BACKOFF: Duration = Duration::from_millis(500);
+/// The position of an idle session is stored once the log has grown by this many offsets, or after this time.
+const MAX_LAG: i64 = 10_000;
+const MAX_POSITION_AGE: Duration = Duration::from_secs(600);
 
+/// What a client's CONNECT asks for.
 pub struct Connect {
     pub client_id: String,
     pub is_clean: bool,
@@ -57,10 +64,6 @@ pub struct Connect {
     /// Whether its ordinary subscriptions have No Local and Retain As Published, which 3.1.1 cannot ask for.
     pub is_bridge: bool,
 }
-
-/// The position of an idle session is stored once the log has grown by this many offsets, or after this time.
-const MAX_LAG: i64 = 10_000;
-const MAX_POSITION_AGE: Duration = Duration::from_secs(600);
 
 /// A connection's ownership of its session.
 pub struct Session {
@@ -101,55 +104,48 @@ pub async fn open<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Ser
 }
 
 async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, ServiceError> {
-    let (broker, retries) = (&caller.broker, RetryBackoff::new());
+    let broker = &caller.broker;
+    let retries = RetryBackoff::new();
     while let Err(error) = feature_levels::raise(broker, (MQTT, 1)).await {
         retries.back_off(error).await?;
     }
+
     let key = Bytes::from(format!("{}\0{}", caller.context.principal.name(), connect.client_id));
-    let (tag, topic) = (SipHasher13::new().hash(&key) | 1, Log::Messages.open(broker).await?.id());
-    let (publisher, registration) = (Publisher::new(caller, topic, tag), Registration::new(broker));
+    let tag = SipHasher13::new().hash(&key) | 1;
+    let topic = Log::Messages.open(broker).await?.id();
+    let publisher = Publisher::new(caller, topic, tag);
+    let registration = Registration::new(broker);
+
     let mut will =
         connect.will.map(|(message, delay)| Will { message, delay, id: registration.id, is_due: false });
     if let Some(Will { message, .. }) = &mut will {
         message.publisher = tag;
         publisher.check(message.clone()).await?;
     }
-    let (owner, expiry) = (
-        Some(Owner { node: broker.node_id, connection: registration.id }),
-        connect.expiry.min(broker.config().mqtt.max_session_expiry),
-    );
+
+    let owner = Some(Owner { node: broker.node_id, connection: registration.id });
+    let expiry = connect.expiry.min(broker.config().mqtt.max_session_expiry);
     let min_bytes = min_session_bytes(broker, &key);
     let mut record = Record::read(broker, Log::Sessions.open(broker).await?, key).await?;
     record.payer = Some(caller.clone());
+
     loop {
         let is_clean = connect.is_clean || record.is_orphaned(broker);
         vacate(broker, &mut record, is_clean).await?;
         // The other sessions end with their connections, which have a pool of their own.
-        if expiry > 0
-            && record.stored.is_none()
-            && broker.state::<Mqtt>().connections.is_full.load(Ordering::Relaxed)
-        {
-            return Err(reject(
-                broker,
-                Pool::MqttSessions,
-                &caller.context.user_or_address(),
-                "the cluster has its maximum of MQTT sessions, which depends on node.memory.bytes",
-            ));
+        if expiry > 0 && record.stored.is_none() {
+            check_room(caller)?;
         }
-        let is_vacant = record.stored.as_ref().is_none_or(|it| it.owner.is_none() && !is_clean);
+
+        let is_vacant = record.stored.as_ref().is_none_or(|stored| stored.owner.is_none() && !is_clean);
         if is_vacant {
             let growth = Growth::default();
             if expiry > 0 {
                 growth.admit(caller, added_bytes(min_bytes, record.stored.as_ref(), will.as_ref())).await?;
             }
+
             record.read_pages(broker).await?;
-            let resumed = record.stored.as_ref().map(|stored| {
-                if stored.position.topic == topic {
-                    stored.exchanges.clone()
-                } else {
-                    Exchanges { outgoing: Vec::new(), incoming: stored.exchanges.incoming.clone() }
-                }
-            });
+            let resumed = record.stored.as_ref().map(|stored| resumed_exchanges(stored, topic));
             let subscriber = Subscriber {
                 tag,
                 window: connect.receive_maximum,
@@ -158,12 +154,14 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             };
             let feed = Feed::open(caller, &registration, subscriber, topic, &record).await?;
             let (position, pages) = feed.to_stored();
+
             let exchanges = resumed.clone().unwrap_or_default();
             let login = Author::of(broker, &caller.context).map(|author| author.login);
             // Only a will needs the groups, which would otherwise enlarge each write of the session.
             let login = if will.is_some() { login } else { login.map(Login::without_groups) };
             let next =
                 Stored { owner, login, expiry, will: will.clone(), position, exchanges, ..Stored::default() };
+
             let confirmed = Instant::now();
             if record.store(broker, next, pages).await? {
                 let _ = registration.connection.claim.set((record.topic.id(), record.offset));
@@ -172,19 +170,35 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
                 return Ok(Opened { session, publisher, feed, resumed });
             }
         }
-        retries
-            .back_off(ServiceError::new(
-                ErrorCode::RequestTimedOut,
-                "other connections keep claiming the session",
-            ))
-            .await?;
+
+        let contended =
+            ServiceError::new(ErrorCode::RequestTimedOut, "other connections keep claiming the session");
+        retries.back_off(contended).await?;
+    }
+}
+
+/// Fails if the cluster has no room for another persistent session.
+fn check_room(Caller { broker, context }: &Caller) -> Result<(), ServiceError> {
+    if broker.state::<Mqtt>().connections.is_full.load(Ordering::Relaxed) {
+        let reason = "the cluster has its maximum of MQTT sessions, which depends on node.memory.bytes";
+        return Err(reject(broker, Pool::MqttSessions, &context.user_or_address(), reason));
+    }
+    Ok(())
+}
+
+/// The exchanges that a new connection continues. The outgoing ones are lost if `topic` has replaced that of their messages.
+fn resumed_exchanges(stored: &Stored, topic: Uuid) -> Exchanges {
+    if stored.position.topic == topic {
+        stored.exchanges.clone()
+    } else {
+        Exchanges { outgoing: Vec::new(), incoming: stored.exchanges.incoming.clone() }
     }
 }
 
 /// What a claim adds to a persistent session. One with a small will always resumes.
 fn added_bytes(min_bytes: usize, before: Option<&Stored>, will: Option<&Will>) -> usize {
-    let size = |will: Option<&Will>| min_bytes.max(will.map_or(0, |it| it.message.size()));
-    size(will).saturating_sub(before.map_or(0, |it| size(it.will.as_ref())))
+    let size = |will: Option<&Will>| min_bytes.max(will.map_or(0, |will| will.message.size()));
+    size(will).saturating_sub(before.map_or(0, |stored| size(stored.will.as_ref())))
 }
 
 /// Ends the session's connection and publishes a will that is due. With `is_clean`, ends the session too.
@@ -194,6 +208,7 @@ async fn vacate(broker: &Arc<Broker>, record: &mut Record, is_clean: bool) -> Re
         let call = TakeOver { connection }.send(broker, RouteTarget::Node(node));
         let has_ended = broker.node().is_alive(node) && call.await.is_ok();
         record.refresh(broker).await?;
+
         let may_publish =
             !has_ended && record.owner() == Some(owner) && broker.node().ended_ago(node).is_none();
         record.disconnect(broker, owner).await?;
@@ -201,7 +216,11 @@ async fn vacate(broker: &Arc<Broker>, record: &mut Record, is_clean: bool) -> Re
             sleep(LEASE).await;
         }
     }
-    if let Some(stored) = record.stored.clone().filter(|it| is_clean && it.owner.is_none()) {
+
+    if is_clean
+        && let Some(stored) = record.stored.clone()
+        && stored.owner.is_none()
+    {
         record.replace(broker, Stored { expiry: 0, ..stored }.disconnected(broker.clock.now_ms())).await?;
     }
     record.settle(broker).await
@@ -212,11 +231,10 @@ impl Session {
         *self.registration.connection.eviction.wait().await
     }
 
+    /// The stored session, if this connection owns it.
     fn own(&self) -> Option<&Stored> {
-        self.record
-            .stored
-            .as_ref()
-            .filter(|it| it.owner.is_some_and(|it| it.connection == self.registration.id))
+        let stored = self.record.stored.as_ref()?;
+        (stored.owner?.connection == self.registration.id).then_some(stored)
     }
 
     /// Whether the stored position holds back more of the log than a write of the session is worth.
@@ -225,7 +243,9 @@ impl Session {
         lag > MAX_LAG || lag > 0 && self.saved.elapsed() >= MAX_POSITION_AGE
     }
 
-    /// Call this before each publish. Fails with FENCED_MEMBER_EPOCH if the connection has lost its session.
+    /// Renews the lease if it has run out. Call this before each publish.
+    ///
+    /// Fails with FENCED_MEMBER_EPOCH if the connection has lost its session.
     pub async fn confirm(&mut self) -> Result<(), ServiceError> {
         if self.confirmed.elapsed() >= LEASE {
             let begun = Instant::now();
@@ -239,13 +259,15 @@ impl Session {
     /// Waits until the state is durable, and charges it to the produce quota. Fails like `confirm`.
     pub async fn save(&mut self, feed: &Feed, exchanges: Exchanges) -> Result<(), ServiceError> {
         loop {
-            let (stored, begun) = (self.own().ok_or_else(fenced)?, Instant::now());
+            let stored = self.own().ok_or_else(fenced)?;
+            let begun = Instant::now();
             let (position, pages) = feed.to_stored();
             let has_same_pages = pages.iter().map(Arc::as_ptr).eq(self.record.pages.iter().map(Arc::as_ptr));
             if has_same_pages && stored.position == position && stored.exchanges == exchanges {
                 feed.growth.note_stored();
                 return Ok(());
             }
+
             let next = Stored {
                 position,
                 exchanges: exchanges.clone(),
@@ -268,6 +290,7 @@ impl Session {
         let (position, pages) = feed.to_stored();
         let _growth = std::mem::take(&mut feed.growth);
         drop(feed);
+
         let release = async {
             while let Some(stored) = self.own() {
                 let will = if keeps_will { stored.will.clone() } else { None };
@@ -280,19 +303,22 @@ impl Session {
                     expiry,
                     ..*stored
                 };
+
                 let written = match next.disconnected(broker.clock.now_ms()) {
                     Some(next) => self.record.store(&broker, next, pages.clone()).await,
                     None => self.record.replace(&broker, None).await,
                 };
                 match written {
-                    Err(error) if error.error.is_retriable() => sleep(Duration::from_millis(500)).await,
+                    Err(error) if error.error.is_retriable() => sleep(RELEASE_BACKOFF).await,
                     Err(_) => return,
                     Ok(_) => {}
                 }
             }
+
             // If this fails, the coordinator does it.
             let _ = self.record.settle(&broker).await;
         };
+
         let shutdown = async {
             broker.stopping.wait().await;
             // The key index of a single node has stopped already.
@@ -300,6 +326,7 @@ impl Session {
                 sleep(SHUTDOWN_TIMEOUT).await;
             }
         };
+
         tokio::select! {
             () = release => {}
             () = shutdown => {}

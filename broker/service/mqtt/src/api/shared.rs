@@ -36,6 +36,11 @@ use crate::{
 };
 
 const MAX_BATCH: usize = 32;
+const MAX_BATCH_BYTES: usize = 2 << 20;
+/// How long one request waits for messages.
+const MAX_WAIT: Duration = Duration::from_secs(60);
+/// After a request that has failed or brought no messages.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// If the client's node fails, another member gets its messages after this long.
 const LOCK_MS: i64 = 10_000;
 /// The leader has checked for a pause when it handed out a batch. After this long, the member checks again.
@@ -160,7 +165,9 @@ impl Member {
         }
 
         let message = batch.messages.next();
-        acquirer.current = Some(batch).filter(|it| it.messages.len() > 0);
+        if !batch.messages.as_slice().is_empty() {
+            acquirer.current = Some(batch);
+        }
         message
     }
 
@@ -177,7 +184,11 @@ impl Member {
 
     /// Gives back the messages that wait for the client, and then acquires no more until `pop` is called.
     pub(super) fn shed(&mut self) {
-        self.is_shed |= self.acquirer.take_if(|it| it.current.is_some() || !it.batches.is_empty()).is_some();
+        let Some(acquirer) = &self.acquirer else { return };
+        if acquirer.current.is_some() || !acquirer.batches.is_empty() {
+            self.acquirer = None;
+            self.is_shed = true;
+        }
     }
 }
 
@@ -188,13 +199,14 @@ impl Acquirer {
         let caller = caller.forwarded().without_acls();
         let (sender, batches) = mpsc::channel(1);
         let holder = Arc::new(LockHolder::start(caller.clone(), group.to_owned(), TERMS));
-        let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, holder, declined);
+        let task =
+            acquire_batches(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, holder, declined);
         Self { batches, current: None, _task: JoinSet::from_iter([task]) }
     }
 }
 
-/// The first batch comes without waiting for messages, and may be empty.
-async fn take(
+/// Acquires a batch whenever the channel has room. The first one comes without waiting for messages, and may be empty.
+async fn acquire_batches(
     caller: Caller,
     group: String,
     max_records: usize,
@@ -202,32 +214,41 @@ async fn take(
     holder: Arc<LockHolder>,
     mut declined: Declined,
 ) {
-    let (topic, budget) = (Log::Messages.name(&caller.broker).to_owned(), caller.budget());
-    let mut options =
-        ReceiveOptions { max_records, max_bytes: 2 << 20, max_wait: Duration::ZERO, lock_ms: Some(LOCK_MS) };
+    let topic = Log::Messages.name(&caller.broker).to_owned();
+    let budget = caller.budget();
+    let mut options = ReceiveOptions {
+        max_records,
+        max_bytes: MAX_BATCH_BYTES,
+        max_wait: Duration::ZERO,
+        lock_ms: Some(LOCK_MS),
+    };
     let has_room = || budget.has_room_for(Transfer::Delivery);
+
     while let Ok(room) = batches.reserve().await {
         while !has_room() {
             // The declined messages may be what holds the memory.
             declined.give_back(&group).await;
             sleep(MEMORY_INTERVAL).await;
         }
+
         options.max_wait = options.max_wait.min(declined.give_back(&group).await);
         let acquired = receive(&caller, group.clone(), &topic, options, has_room).await;
-        let is_first = std::mem::replace(&mut options.max_wait, Duration::from_secs(60)).is_zero();
-        let Some(mut acquired) = acquired.ok().filter(|it| !it.records.is_empty()) else {
+        let is_first = std::mem::replace(&mut options.max_wait, MAX_WAIT).is_zero();
+        let Some(mut acquired) = acquired.ok().filter(|acquired| !acquired.records.is_empty()) else {
             if is_first {
                 room.send(Batch::new(Vec::new(), Vec::new()));
             } else {
-                sleep(Duration::from_millis(100)).await;
+                sleep(RETRY_BACKOFF).await;
             }
             continue;
         };
+
         let message = |Delivery { record, receipt, .. }| {
             let ConsumedRecord { offset, timestamp, key, value, headers, .. } = record;
             let claim =
                 Claim { lock: receipt.into(), disposition: Disposition::Unsent, holder: Arc::clone(&holder) };
             holder.hold(claim.lock.clone());
+
             let message = Message::of_record(key.as_deref(), value, &headers)?;
             let claim = declined.filter(&message.subject, offset, claim)?;
             Some((Arc::new(Entry { message, offset, timestamp }), claim))

@@ -49,7 +49,7 @@ fn invalid(reason: String) -> ServiceError {
     ServiceError::new(ErrorCode::InvalidConfig, reason)
 }
 
-/// Returns false if the queue's definition is no longer the `expected` one.
+/// Stores or removes a definition. Returns false if the current one is no longer the `expected` one.
 async fn define(
     caller: &Caller,
     topic: Uuid,
@@ -61,6 +61,8 @@ async fn define(
     call.send_with_retries(&caller.broker, RouteTarget::Controller).await
 }
 
+/// Records who has set the redrive policy.
+///
 /// The broker moves dead letters on behalf of the user who set the redrive policy. Setting the same policy takes it over,
 /// unless it has no author, or the caller lacks its permissions.
 fn set_author(
@@ -69,7 +71,7 @@ fn set_author(
     before: Option<&Attributes>,
     next: &mut Definition,
 ) {
-    let is_same = before.is_some_and(|it| it.redrive == next.attributes.redrive);
+    let is_same = before.is_some_and(|before| before.redrive == next.attributes.redrive);
     let is_allowed = policy::dead_letter_route(name, next)
         .zip(Author::of(broker, context))
         .is_some_and(|(route, author)| author.denial(broker, &route.needs).is_none());
@@ -93,24 +95,43 @@ fn check(
             "a queue's attributes and tags have at most {MAX_ENTRY_BYTES} bytes"
         )));
     }
-    let is_new = |it: &&super::Redrive| before.is_none_or(|before| before.redrive.as_ref() != Some(it));
-    let Some(target) = next.attributes.redrive.as_ref().filter(is_new).map(|it| &it.queue) else {
+
+    let Some(redrive) = &next.attributes.redrive else { return Ok(()) };
+    if before.is_some_and(|before| before.redrive.as_ref() == Some(redrive)) {
         return Ok(());
-    };
+    }
+    check_redrive(caller, name, &next.attributes, &redrive.queue)
+}
+
+/// Fails unless the caller may send the dead letters of queue `name` to `target`, and that queue accepts them.
+fn check_redrive(
+    caller: &Caller,
+    name: &str,
+    attributes: &Attributes,
+    target: &str,
+) -> Result<(), ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
-    access.reads(name).and_then(|()| access.require_group_read(name)).and_then(|()| access.writes(target))?;
-    let reason = match Queue::lookup(caller, target).map(|it| it.definition.attributes) {
-        _ if target == name => "is the queue itself",
-        None => "does not exist",
-        Some(it) if it.fifo.is_some() != next.attributes.fifo.is_some() => {
-            "must be of the same type as its source, FIFO or standard"
-        }
-        Some(it) if it.allowed_sources.as_ref().is_some_and(|all| !all.iter().any(|it| it == name)) => {
-            "has a RedriveAllowPolicy that does not allow this queue"
-        }
-        Some(_) => return Ok(()),
-    };
-    Err(invalid(format!("RedrivePolicy: the dead-letter queue '{target}' {reason}")))
+    access.reads(name)?;
+    access.require_group_read(name)?;
+    access.writes(target)?;
+
+    let reject =
+        |reason: &str| Err(invalid(format!("RedrivePolicy: the dead-letter queue '{target}' {reason}")));
+    if target == name {
+        return reject("is the queue itself");
+    }
+    let Some(queue) = Queue::lookup(caller, target) else { return reject("does not exist") };
+
+    let Attributes { fifo, allowed_sources, .. } = &queue.definition.attributes;
+    if fifo.is_some() != attributes.fifo.is_some() {
+        return reject("must be of the same type as its source, FIFO or standard");
+    }
+    if let Some(sources) = allowed_sources
+        && !sources.iter().any(|source| source == name)
+    {
+        return reject("has a RedriveAllowPolicy that does not allow this queue");
+    }
+    Ok(())
 }
 
 /// Creates a queue, or returns the one that exists, whose attributes may differ. An existing topic of this name becomes the
@@ -127,6 +148,7 @@ pub async fn create(
     if let Some(queue) = Queue::lookup(caller, name) {
         return Ok(queue);
     }
+
     let now_ms = broker.clock.now_ms();
     let mut definition = Definition {
         attributes,
@@ -138,33 +160,21 @@ pub async fn create(
     };
     set_author(caller, name, None, &mut definition);
     check(caller, name, None, &definition)?;
+
     let attributes = &definition.attributes;
-    if reserved::settings(broker, name).is_some() && AccessCheck::new(broker, context).creates(name).is_ok() {
-        reserved::create_before_queue(broker, name).await?;
-    }
-    // Only a new topic can get the key index of a FIFO queue.
-    if let Some(topic) =
-        broker.partitions().topic(name).filter(|it| it.info.is_automatic() && attributes.fifo.is_none())
-        && AccessCheck::new(broker, context).creates(name).is_ok()
-    {
-        storage::claim_if_unused(broker, &topic, &topic_configs(name, attributes).collect::<Vec<_>>())
-            .await?;
-    }
-    match broker.partitions().topic(name) {
-        Some(topic) => check_adoption(caller, &topic, attributes)?,
-        None => AccessCheck::new(broker, context).creates(name)?,
-    }
-    storage::forget_predecessor(broker, name).await?;
+    prepare_topic(caller, name, attributes).await?;
     let is_new = broker.partitions().topic(name).is_none() && create_topic(caller, name, attributes).await?;
     let topic = topics::find(caller, name, false).await?;
     if !is_new {
         check_adoption(caller, &topic, attributes)?;
     }
+
     definition.is_adopted = !is_own(&topic, attributes);
     if definition.is_adopted {
         check_policy(caller, name, policy::values(&definition), &[])?;
         mutations::admit(caller).await;
     }
+
     if let Err(error) = named::reserve_group(broker, &topic).await {
         if is_new && error.error == ErrorCode::DuplicateResource {
             // If this fails, the next attempt uses the topic.
@@ -172,9 +182,36 @@ pub async fn create(
         }
         return Err(error);
     }
+
     // If another call has defined the queue first, its definition stays.
     define(caller, topic.id(), None, Some(&definition)).await?;
     find_current(caller, name).await
+}
+
+/// Checks that the caller may create or adopt the topic, and removes what an earlier queue of this name has left.
+/// Before that, it creates a reserved topic, or claims an automatically created one that is unused.
+async fn prepare_topic(caller: &Caller, name: &str, attributes: &Attributes) -> Result<(), ServiceError> {
+    let Caller { broker, context } = caller;
+    if reserved::settings(broker, name).is_some() && AccessCheck::new(broker, context).creates(name).is_ok() {
+        reserved::create_before_queue(broker, name).await?;
+    }
+
+    // Only a new topic can get the key index of a FIFO queue.
+    if attributes.fifo.is_none()
+        && let Some(topic) = broker.partitions().topic(name)
+        && topic.info.is_automatic()
+        && AccessCheck::new(broker, context).creates(name).is_ok()
+    {
+        let configs: Vec<_> = topic_configs(name, attributes).collect();
+        storage::claim_if_unused(broker, &topic, &configs).await?;
+    }
+
+    match broker.partitions().topic(name) {
+        Some(topic) => check_adoption(caller, &topic, attributes)?,
+        None => AccessCheck::new(broker, context).creates(name)?,
+    }
+    storage::forget_predecessor(broker, name).await?;
+    Ok(())
 }
 
 /// Returns false if a concurrent call has created the topic.
@@ -190,23 +227,29 @@ async fn create_topic(caller: &Caller, name: &str, attributes: &Attributes) -> R
 /// Whether `create` has made the topic, in this call or in one that was interrupted.
 fn is_own(topic: &Topic, attributes: &Attributes) -> bool {
     topic_configs(topic.name(), attributes)
-        .all(|(name, value)| topic.info.configs.get(name).is_some_and(|it| it == value))
+        .all(|(name, value)| topic.info.configs.get(name).is_some_and(|own| own == value))
 }
 
+/// Fails unless the caller may make an existing topic the queue's, and the topic is suitable.
 fn check_adoption(caller: &Caller, topic: &Topic, attributes: &Attributes) -> Result<(), ServiceError> {
-    let (access, name) = (AccessCheck::new(&caller.broker, &caller.context), &**topic.name());
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    let name = &**topic.name();
     if is_own(topic, attributes) {
         return Ok(access.creates(name)?);
     }
-    access.reads(name).and_then(|()| access.require_group_read(name))?;
+
+    access.reads(name)?;
+    access.require_group_read(name)?;
     queue_policy::authorize(&access, name, ResourceType::Topic)?;
-    let reason = match &topic.config {
-        _ if topic.is_internal() || name.starts_with("__") => "is internal",
-        config if config.has_jobs => "holds jobs",
-        config if attributes.fifo.is_some() && !config.has_key_index => {
-            "has no key index, which a FIFO queue needs"
-        }
-        _ => return Ok(()),
+
+    let reason = if topic.is_internal() || name.starts_with("__") {
+        "is internal"
+    } else if topic.config.has_jobs {
+        "holds jobs"
+    } else if attributes.fifo.is_some() && !topic.config.has_key_index {
+        "has no key index, which a FIFO queue needs"
+    } else {
+        return Ok(());
     };
     Err(ServiceError::new(ErrorCode::DuplicateResource, format!("topic '{name}' exists, and {reason}")))
 }
@@ -221,11 +264,13 @@ fn check_policy(
     let image = broker.node().metadata();
     let mut own = image.group_configs.get(name).cloned().unwrap_or_default();
     own.retain(|name, _| !replaced.contains(&&**name));
+
     let mut others = QueuePolicy::of(broker, &image, name);
     others.group = others.group.with_own(Some(&own));
     others.declarations.retain(|declared| declared.protocol != Protocol::Sqs);
-    let no_exchange =
-        values.iter().any(|it| it.0 == DEAD_LETTERS).then(|| (DEAD_LETTER_EXCHANGE, String::new()));
+
+    let has_dead_letters = values.iter().any(|(setting, _)| *setting == DEAD_LETTERS);
+    let no_exchange = has_dead_letters.then(|| (DEAD_LETTER_EXCHANGE, String::new()));
     others.check_declaration(&no_exchange.into_iter().chain(values).collect())
 }
 
@@ -253,28 +298,34 @@ pub async fn alter<E: From<ServiceError>>(
             set_author(caller, name, Some(&definition.attributes), &mut next);
         }
         check(caller, name, Some(&definition.attributes), &next)?;
-        let has_redrive = definition.attributes.redrive.is_some() || next.attributes.redrive.is_some();
-        let replaced: Vec<_> = given
-            .iter()
-            .filter(|attribute| has_redrive || **attribute != "RedrivePolicy")
-            .flat_map(|attribute| policy::settings_of(attribute))
-            .copied()
-            .collect();
-        check_policy(
-            caller,
-            name,
-            policy::values(&next).into_iter().filter(|it| replaced.contains(&it.0)).collect(),
-            &replaced,
-        )?;
+
+        let replaced = replaced_settings(given, &definition.attributes, &next.attributes);
+        let mut values = policy::values(&next);
+        values.retain(|(setting, _)| replaced.contains(setting));
+        check_policy(caller, name, values, &replaced)?;
+
         if next == definition || define(caller, topic.id(), Some(&definition), Some(&next)).await? {
             byte_rate::charge(caller, Quota::Mutation, usize::from(next != definition));
             record_attributes(caller, name, &definition, &next);
             return Ok(storage::reset_settings(&caller.broker, name, &replaced).await?);
         }
-        retries
-            .back_off(ServiceError::new(ErrorCode::RequestTimedOut, "other requests keep changing the queue"))
-            .await?;
+
+        let contended =
+            ServiceError::new(ErrorCode::RequestTimedOut, "other requests keep changing the queue");
+        retries.back_off(contended).await?;
     }
+}
+
+/// The queue's own settings that the `given` attributes replace. A `RedrivePolicy` that is and stays empty replaces none.
+fn replaced_settings(given: &[&str], old: &Attributes, new: &Attributes) -> Vec<&'static str> {
+    let has_redrive = old.redrive.is_some() || new.redrive.is_some();
+    let mut replaced = Vec::new();
+    for &attribute in given {
+        if has_redrive || attribute != "RedrivePolicy" {
+            replaced.extend_from_slice(policy::settings_of(attribute));
+        }
+    }
+    replaced
 }
 
 /// Adds the changes of the attributes that become the queue's policy to the audit trail.
@@ -303,6 +354,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
             let _ = delete.send_with_retries(&caller.broker, coordinator_of(name)).await;
             break;
         }
+
         queue_policy::authorize(
             &AccessCheck::new(&caller.broker, &caller.context),
             name,

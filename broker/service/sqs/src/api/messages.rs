@@ -44,12 +44,14 @@ async fn settle<C: Call<Response = Vec<i64>>>(
     call: impl Fn(String, PartitionId, Vec<i64>, u32) -> C,
 ) -> Result<Results, ServiceError> {
     authorize(caller, queue.name(), queue.id())?;
+
     let mut groups = BTreeMap::<_, Vec<usize>>::new();
     for (at, (Receipt { member, partition, .. }, value)) in receipts.iter().enumerate() {
         if partition.topic_id == queue.id() && queue.topic.check_partition(partition.index).is_ok() {
             groups.entry((member, *partition, *value)).or_default().push(at);
         }
     }
+
     let calls = groups.iter().map(|((member, partition, value), positions)| {
         let mut offsets: Vec<_> = positions.iter().map(|at| receipts[*at].0.offset).collect();
         offsets.sort_unstable();
@@ -57,6 +59,7 @@ async fn settle<C: Call<Response = Vec<i64>>>(
         call(member.to_string(), *partition, offsets, *value)
             .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, partition.index))
     });
+
     let mut results =
         vec![Err(ServiceError::invalid("the receipt handle is not of this queue")); receipts.len()];
     for (positions, failed) in groups.values().zip(join_all(calls.collect::<Vec<_>>()).await) {
@@ -65,7 +68,8 @@ async fn settle<C: Call<Response = Vec<i64>>>(
                 Ok(failed) if failed.contains(&receipts[at].0.offset) => {
                     Err(ErrorCode::InvalidRecordState.into())
                 }
-                other => other.as_ref().map(drop).map_err(Clone::clone),
+                Ok(_) => Ok(()),
+                Err(error) => Err(error.clone()),
             };
         }
     }
@@ -123,22 +127,25 @@ pub async fn purge(caller: &Caller, queue: &Queue) -> Result<(), ServiceError> {
     Ok(())
 }
 
-/// Fails rather than leave out a partition, because autoscalers would take that for an empty queue.
+/// Counts the messages by state. Fails rather than leave out a partition, because autoscalers would take that for an empty queue.
 pub async fn count(caller: &Caller, queue: &Queue) -> Result<Counts, ServiceError> {
-    let (partitions, retries) = (queue.topic.partition_count(), RetryBackoff::new());
+    let partitions = queue.topic.partition_count();
+    let retries = RetryBackoff::new();
     loop {
         let counted =
             counts::of(&caller.broker, queue.name(), &queue.topic.info, (0..partitions as i32).collect())
                 .await;
         if counted.len() == partitions {
-            let sum = |part: fn(&Counts) -> u64| counted.values().map(|it| part(&it.counts)).sum();
+            let sum =
+                |part: fn(&Counts) -> u64| counted.values().map(|partition| part(&partition.counts)).sum();
             return Ok(Counts {
-                ready: sum(|it| it.ready),
-                in_flight: sum(|it| it.in_flight),
-                delayed: sum(|it| it.delayed),
-                dead_lettered: sum(|it| it.dead_lettered),
+                ready: sum(|counts| counts.ready),
+                in_flight: sum(|counts| counts.in_flight),
+                delayed: sum(|counts| counts.delayed),
+                dead_lettered: sum(|counts| counts.dead_lettered),
             });
         }
+
         caller.broker.partitions().topic_by_id(queue.id()).ok_or(ErrorCode::UnknownTopicId)?;
         retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
     }

@@ -38,6 +38,7 @@ impl Feed {
         let mut results = Vec::new();
         self.read_limit = self.read_limit.min(end);
         let may_page = self.caller.broker.config().mqtt.max_subscriptions > MAX_INLINE;
+
         for (name, options, handling) in wanted {
             if may_page && self.needs_pages() && self.subscriptions.get(&name).is_none() {
                 self.is_paged = true;
@@ -51,7 +52,9 @@ impl Feed {
                 result => results.push(result),
             }
         }
-        self.load_retained().await.map(|()| results)
+
+        self.load_retained().await?;
+        Ok(results)
     }
 
     /// Whether a further subscription would not fit into the session's own record.
@@ -59,13 +62,15 @@ impl Feed {
         self.subscriber.is_persistent && !self.is_paged && self.subscriptions.reaches(MAX_INLINE)
     }
 
+    /// Validates and authorizes a subscription, and checks the session's limits.
     fn check(&self, name: &str, is_shared: bool) -> Result<(), ServiceError> {
         let filter =
-            if is_shared { mqtt::shared_filter(name) } else { Some(name).filter(|it| mqtt::is_filter(it)) };
+            if is_shared { mqtt::shared_filter(name) } else { mqtt::is_filter(name).then_some(name) };
         let filter = filter.ok_or(ErrorCode::InvalidTopicException)?;
         if name.len() > MAX_FILTER_LENGTH {
             return Err(ErrorCode::InvalidTopicException.into());
         }
+
         if mqtt::is_subject(filter) {
             check_subject(&self.caller, filter, |access, resource| {
                 access.require(Operation::Read, resource)
@@ -74,6 +79,7 @@ impl Feed {
         if is_shared {
             AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(name)?;
         }
+
         let is_full = self.subscriptions.reaches(self.caller.broker.config().mqtt.max_subscriptions)
             || self.needs_pages()
             || is_shared && self.members.len() >= MAX_SHARED_SUBSCRIPTIONS;
@@ -86,6 +92,7 @@ impl Feed {
         Ok(())
     }
 
+    /// Returns the granted QoS. `end` is the end of the log.
     async fn add(
         &mut self,
         name: String,
@@ -93,13 +100,16 @@ impl Feed {
         handling: RetainHandling,
         end: i64,
     ) -> Result<u8, ServiceError> {
-        let (is_shared, log, broker) =
-            (name.starts_with(SHARED), (self.topic, end), Arc::clone(&self.caller.broker));
+        let broker = Arc::clone(&self.caller.broker);
+        let is_shared = name.starts_with(SHARED);
+        let log = (self.topic, end);
         self.check(&name, is_shared)?;
+
         options.qos = options.qos.min(if is_shared { 1 } else { 2 });
         if self.subscriber.is_bridge && !is_shared {
             options = Options { no_local: true, retain_as_published: true, ..options };
         }
+
         let known = self.subscriptions.get(&name).cloned();
         if known.is_none() && self.subscriber.is_persistent {
             self.growth.admit(&self.caller, subscription_bytes(&broker, &name)).await?;
@@ -122,31 +132,37 @@ impl Feed {
                 since
             }
         };
+
         let sends_retained = !is_shared
             && (handling == RetainHandling::Send || handling == RetainHandling::SendIfNew && known.is_none());
-        let pending = known.and_then(|it| it.retained_after);
+        let pending = known.and_then(|known| known.retained_after);
         if sends_retained && pending.is_none() {
             self.retaining.push_back(name.clone());
         }
-        let retained_after = sends_retained.then(String::new).or(pending);
+        let retained_after = if sends_retained { Some(String::new()) } else { pending };
         self.subscriptions.insert(name, Subscription { options, since, retained_after });
         Ok(options.qos)
     }
 
     /// Returns whether the subscription existed.
     pub fn unsubscribe(&mut self, name: &str) -> bool {
-        let existed = self.subscriptions.remove(name);
-        if existed && self.members.remove(name).is_none() {
-            self.caller.broker.state::<Mqtt>().hub.remove(&self.inbox, name);
-            // A search at each call would take quadratic time.
-            if self.retaining.len() > 2 * self.filter_count() {
-                let mut seen = HashSet::new();
-                self.retaining.retain(|it| self.subscriptions.get(it).is_some() && seen.insert(it.clone()));
-            }
-            if self.filter_count() == 0 {
-                self.unload();
-            }
+        if !self.subscriptions.remove(name) {
+            return false;
         }
-        existed
+        if self.members.remove(name).is_some() {
+            return true;
+        }
+        self.caller.broker.state::<Mqtt>().hub.remove(&self.inbox, name);
+
+        // Prunes `retaining` only now and then, because a search at each call would take quadratic time.
+        if self.retaining.len() > 2 * self.filter_count() {
+            let mut seen = HashSet::new();
+            self.retaining
+                .retain(|filter| self.subscriptions.get(filter).is_some() && seen.insert(filter.clone()));
+        }
+        if self.filter_count() == 0 {
+            self.unload();
+        }
+        true
     }
 }
