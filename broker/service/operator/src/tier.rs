@@ -40,9 +40,9 @@ pub fn register(broker: &mut Broker) {
 
 /// The cluster's bucket, or this node's until the controller has created the archive.
 pub(crate) fn bucket_url(broker: &Broker) -> Option<String> {
-    let configured = || broker.config().values.get(URL).map(|it| it.0.clone());
-    let stored = broker.node().metadata().archive.as_ref().map(|it| it.url.clone());
-    stored.or_else(configured).filter(|it| !it.is_empty())
+    let configured = || broker.config().values.get(URL).map(|setting| setting.0.clone());
+    let stored = broker.node().metadata().archive.as_ref().map(|archive| archive.url.clone());
+    stored.or_else(configured).filter(|url| !url.is_empty())
 }
 
 fn is_in_bucket(topic: &Topic) -> bool {

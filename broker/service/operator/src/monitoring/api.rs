@@ -11,7 +11,7 @@ pub mod shutdown;
 mod status;
 pub mod top;
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 pub use alluvium_service_core::access::trail::{Entry as Change, SettingChange};
 use alluvium_service_core::{
@@ -39,19 +39,22 @@ pub use status::{
 pub fn events(caller: &Caller) -> Vec<Event> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     let sees_cluster = access.is_allowed(Describe, CLUSTER);
+
     let mut events: Vec<_> = lock(&caller.broker.state::<Monitor>().history).events.iter().cloned().collect();
     events.retain_mut(|event| match &mut event.kind {
         EventKind::Rebalance { group, .. } => access.is_allowed(Describe, (Group, group)),
         EventKind::Replicas { partitions, .. } => {
-            partitions
-                .retain(|it| it.rsplit_once('-').is_some_and(|(topic, _)| access.may_describe_topic(topic)));
+            partitions.retain(|name| {
+                name.rsplit_once('-').is_some_and(|(topic, _)| access.may_describe_topic(topic))
+            });
             sees_cluster
         }
         // Any client can tell from a Metadata response which brokers are up.
         EventKind::BrokerDown(_) | EventKind::BrokerUp(_) | EventKind::Started => true,
         EventKind::Controller | EventKind::BrokerState(..) => sees_cluster,
     });
-    events.sort_by_key(|it| Reverse(it.at_ms));
+
+    events.sort_by_key(|event| Reverse(event.at_ms));
     events
 }
 
@@ -67,27 +70,29 @@ pub fn own_url(broker: &Broker) -> Option<&str> {
 
 /// The HTTP URLs of the other brokers, with their node IDs. Like a broker's Kafka address, they are not secret.
 pub fn peer_urls(broker: &Broker) -> Vec<(i32, String)> {
-    let (image, history) = (broker.node().metadata(), lock(&broker.state::<Monitor>().history));
-    let urls = history.sources.iter().filter(|(node, _)| **node != broker.node_id);
-    let urls = urls.filter_map(|(node, source)| {
-        let (url, peer) = (source.http_url.as_ref()?, image.brokers.get(node)?.peer.as_ref()?);
+    let image = broker.node().metadata();
+    let history = lock(&broker.state::<Monitor>().history);
+
+    let others = history.sources.iter().filter(|(node, _)| **node != broker.node_id);
+    let urls = others.filter_map(|(node, source)| {
+        let url = source.http_url.as_ref()?;
+        let peer = image.brokers.get(node)?.peer.as_ref()?;
+        let (_scheme, address) = url.split_once("://")?;
+
         // The loopback URL of a broker on another host would name some other program on this one.
-        let address = url.split_once("://")?.1;
-        (!is_loopback(address) || is_loopback(&peer.address)).then(|| (*node, url.clone()))
+        if is_loopback(address) && !is_loopback(&peer.address) {
+            return None;
+        }
+        Some((*node, url.clone()))
     });
     urls.collect()
 }
 
 /// The HTTP URLs of all brokers that have one, by node ID.
-pub async fn http_urls(broker: &Arc<Broker>) -> std::collections::BTreeMap<i32, String> {
+pub async fn http_urls(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
     discover_peers(broker).await;
     let own = own_url(broker).map(|url| (broker.node_id, url.to_owned()));
     peer_urls(broker).into_iter().chain(own).collect()
-}
-
-fn is_loopback(address: &str) -> bool {
-    address.starts_with("localhost:")
-        || address.parse().is_ok_and(|it: std::net::SocketAddr| it.ip().is_loopback())
 }
 
 /// Asks the peers for their URLs if one is not known yet, as in the first seconds of a cluster.
@@ -96,4 +101,9 @@ pub async fn discover_peers(broker: &Arc<Broker>) {
     if !peers.iter().all(|node| lock(&broker.state::<Monitor>().history).sources.contains_key(node)) {
         calls::pull(broker, false).await;
     }
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.starts_with("localhost:")
+        || address.parse::<SocketAddr>().is_ok_and(|socket| socket.ip().is_loopback())
 }

@@ -74,7 +74,8 @@ impl Call for PullSamples {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Samples, ServiceError> {
         let monitor = broker.state::<Monitor>();
-        let samples = lock(&monitor.outbox).iter().filter(|it| it.id.follows(self.after)).cloned().collect();
+        let samples =
+            lock(&monitor.outbox).iter().filter(|sample| sample.id.follows(self.after)).cloned().collect();
         let since_ms = lock(&monitor.history).since_ms;
         Ok(Samples { samples, http_url: monitor.http_url.get().cloned(), since_ms })
     }
@@ -139,9 +140,10 @@ pub async fn versions(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
 pub(crate) async fn pull(broker: &Arc<Broker>, is_starting: bool) {
     let history = &broker.state::<Monitor>().history;
     let pulls = broker.live_peers().into_iter().map(|peer| async move {
-        let after = lock(history).sources.get(&peer).map(|it| it.last).unwrap_or_default();
+        let after = lock(history).sources.get(&peer).map(|source| source.last).unwrap_or_default();
         let Samples { samples, http_url, since_ms } =
             PullSamples { after }.send(broker, RouteTarget::Node(peer)).await.ok()?;
+
         let mut history = lock(history);
         for sample in &samples {
             history.add(peer, sample);
@@ -150,6 +152,7 @@ pub(crate) async fn pull(broker: &Arc<Broker>, is_starting: bool) {
         Some((since_ms?, peer))
     });
     let longest = join_all(pulls).await.into_iter().flatten().min();
+
     let own_since_ms = lock(history).since_ms.unwrap_or_else(|| broker.clock.now_ms());
     if is_starting
         && let Some((since_ms, peer)) = longest
@@ -161,10 +164,12 @@ pub(crate) async fn pull(broker: &Arc<Broker>, is_starting: bool) {
             copy.add(broker.node_id, sample);
         }
         copy.sources.entry(peer).or_default().http_url =
-            history.sources.remove(&peer).and_then(|it| it.http_url);
+            history.sources.remove(&peer).and_then(|source| source.http_url);
         *history = copy;
     }
-    let (image, mut history) = (broker.node().metadata(), lock(history));
+
+    let image = broker.node().metadata();
+    let mut history = lock(history);
     history.sources.retain(|node, _| image.brokers.contains_key(node));
     history.events.down_since.retain(|node, _| image.brokers.contains_key(node));
 }

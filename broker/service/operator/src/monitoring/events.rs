@@ -84,7 +84,7 @@ mod tests {
         for _ in 0..2 * MAX_EVENTS {
             log.add(&Event { at_ms: 9, node: 1, kind: kind.clone() });
         }
-        assert_eq!(Vec::from_iter(log.iter().take(3).map(|it| it.at_ms)), [1, 3, 9]);
+        assert_eq!(log.iter().take(3).map(|event| event.at_ms).collect::<Vec<_>>(), [1, 3, 9]);
         assert_eq!((log.iter().count(), log.down_since.len()), (2 + MAX_EVENTS, 0));
     }
 }

@@ -87,6 +87,7 @@ pub(crate) struct Point {
     pub(crate) latency: [u32; SECONDS.len() + 1],
 }
 
+/// Adds each value of `from` to the one with the same key in `into`, or appends it.
 fn merge<K: Clone + PartialEq, V: Clone>(into: &mut Vec<(K, V)>, from: &[(K, V)], add: impl Fn(&mut V, &V)) {
     for (key, value) in from {
         match into.iter_mut().find(|(known, _)| known == key) {
@@ -99,17 +100,18 @@ fn merge<K: Clone + PartialEq, V: Clone>(into: &mut Vec<(K, V)>, from: &[(K, V)]
 impl Point {
     /// Adds everything but `steps`.
     fn add(&mut self, other: &Self) {
-        merge(&mut self.nodes, &other.nodes, |sum, it| *sum += *it);
-        merge(&mut self.topics, &other.topics, |sum, it| *sum += *it);
-        merge(&mut self.groups, &other.groups, |sum, it| {
-            sum.count += it.count;
-            sum.lag += it.lag;
-            sum.behind_ms += it.behind_ms;
-            sum.consumed += it.consumed;
-            if sum.topics != it.topics {
+        merge(&mut self.nodes, &other.nodes, |sum, traffic| *sum += *traffic);
+        merge(&mut self.topics, &other.topics, |sum, traffic| *sum += *traffic);
+        merge(&mut self.groups, &other.groups, |sum, load| {
+            sum.count += load.count;
+            sum.lag += load.lag;
+            sum.behind_ms += load.behind_ms;
+            sum.consumed += load.consumed;
+            if sum.topics != load.topics {
                 sum.topics = None;
             }
         });
+
         self.omits_topics |= other.omits_topics;
         for (sum, count) in self.latency.iter_mut().zip(other.latency) {
             *sum = sum.saturating_add(count);
@@ -117,23 +119,25 @@ impl Point {
         self.keep_busiest();
     }
 
+    /// Keeps the `MAX_SERIES` busiest topics, and as many groups.
     pub(crate) fn keep_busiest(&mut self) {
         self.omits_topics |= self.topics.len() > MAX_SERIES;
-        self.topics.sort_by(|a, b| b.1.bytes().total_cmp(&a.1.bytes()));
+        self.topics.sort_by(|(_, a), (_, b)| b.bytes().total_cmp(&a.bytes()));
         self.topics.truncate(MAX_SERIES);
         self.topics.shrink_to_fit();
-        self.groups.sort_by(|a, b| b.1.rank().total_cmp(&a.1.rank()));
+
+        self.groups.sort_by(|(_, a), (_, b)| b.rank().total_cmp(&a.rank()));
         self.groups.truncate(MAX_SERIES);
         self.groups.shrink_to_fit();
     }
 
     /// Estimates a quantile of the produce latency by interpolating within its bucket.
     pub(crate) fn latency_ms(&self, quantile: f64) -> Option<f32> {
-        let mut rank = quantile * self.latency.iter().map(|it| f64::from(*it)).sum::<f64>();
-        for (at, count) in self.latency.iter().map(|it| f64::from(*it)).enumerate() {
+        let mut rank = quantile * self.latency.iter().map(|count| f64::from(*count)).sum::<f64>();
+        for (bucket, count) in self.latency.iter().map(|count| f64::from(*count)).enumerate() {
             if count > 0.0 && rank <= count {
-                let low = at.checked_sub(1).map_or(0.0, |below| SECONDS[below]);
-                let high = SECONDS.get(at).copied().unwrap_or(low);
+                let low = bucket.checked_sub(1).map_or(0.0, |below| SECONDS[below]);
+                let high = SECONDS.get(bucket).copied().unwrap_or(low);
                 return Some(((low + (high - low) * rank / count) * 1e3) as f32);
             }
             rank -= count;
@@ -183,6 +187,7 @@ pub(crate) struct History {
     pub(crate) events: EventLog,
 }
 
+/// Adds `point` and its steps to the point of length `step_ms` that contains `start_ms`.
 fn add_steps(points: &mut BTreeMap<i64, Point>, start_ms: i64, step_ms: i64, point: &Point) {
     let sum = points.entry(start_ms - start_ms.rem_euclid(step_ms)).or_default();
     sum.add(point);
@@ -197,12 +202,14 @@ impl History {
             return;
         }
         source.last = sample.id;
+
         match self.fine.entry(sample.start_ms) {
             Entry::Vacant(entry) => _ = entry.insert(sample.point.clone()),
             // After its clock has moved back, a node reports an interval for the second time.
             Entry::Occupied(entry) if entry.get().nodes.iter().any(|(known, _)| *known == node) => {}
             Entry::Occupied(entry) => entry.into_mut().add(&sample.point),
         }
+
         for event in &sample.events {
             self.events.add(event);
         }
@@ -212,12 +219,15 @@ impl History {
     pub(crate) fn age(&mut self, now_ms: i64) {
         self.fine.split_off(&(now_ms + FINE_MS));
         self.coarse.split_off(&now_ms);
-        while let Some(oldest) =
-            self.fine.first_entry().filter(|it| *it.key() < now_ms - FINE_MS - COARSE_STEP_MS)
+
+        let fine_since_ms = now_ms - FINE_MS - COARSE_STEP_MS;
+        while let Some(oldest) = self.fine.first_entry()
+            && *oldest.key() < fine_since_ms
         {
             let (start_ms, point) = oldest.remove_entry();
             add_steps(&mut self.coarse, start_ms, COARSE_STEP_MS, &point);
         }
+
         self.coarse = self.coarse.split_off(&(now_ms - RETAINED_MS));
     }
 
@@ -225,7 +235,7 @@ impl History {
     /// Waits for no more than two intervals.
     pub(crate) fn complete_until(&self, now_ms: i64, nodes: usize) -> i64 {
         let last = now_ms - now_ms.rem_euclid(STEP_MS) - STEP_MS;
-        let is_complete = |start: &i64| self.fine.get(start).is_some_and(|it| it.nodes.len() >= nodes);
+        let is_complete = |start: &i64| self.fine.get(start).is_some_and(|point| point.nodes.len() >= nodes);
         [last, last - STEP_MS].into_iter().find(is_complete).unwrap_or(last - 2 * STEP_MS) + STEP_MS
     }
 

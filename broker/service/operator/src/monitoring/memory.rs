@@ -10,15 +10,15 @@ use alluvium_service_core::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) fn register(broker: &mut Broker) {
-    broker.add_meter(Pool::Requests, |it| it.budget.used());
-    broker.add_meter(Pool::FetchSessions, |it| it.fetch_session_budget.used());
-    broker.add_meter(Pool::Compaction, |it| it.node().compaction_bytes());
-    broker.add_meter(Pool::SegmentIndexes, |it| it.node().cached_bytes().segment_indexes);
-    broker.add_meter(Pool::WriteBehind, |it| it.node().cached_bytes().write_behind);
-    broker.add_meter(Pool::Replication, |it| it.node().cached_bytes().replication);
+    broker.add_meter(Pool::Requests, |broker| broker.budget.used());
+    broker.add_meter(Pool::FetchSessions, |broker| broker.fetch_session_budget.used());
+    broker.add_meter(Pool::Compaction, |broker| broker.node().compaction_bytes());
+    broker.add_meter(Pool::SegmentIndexes, |broker| broker.node().cached_bytes().segment_indexes);
+    broker.add_meter(Pool::WriteBehind, |broker| broker.node().cached_bytes().write_behind);
+    broker.add_meter(Pool::Replication, |broker| broker.node().cached_bytes().replication);
     if broker.config().has_bucket() {
-        broker.add_meter(Pool::RemoteCache, |it| it.node().tier().cache_bytes());
-        broker.add_meter(Pool::RemoteUploads, |it| it.node().tier().upload_bytes());
+        broker.add_meter(Pool::RemoteCache, |broker| broker.node().tier().cache_bytes());
+        broker.add_meter(Pool::RemoteUploads, |broker| broker.node().tier().upload_bytes());
     }
     broker.add_task("memory limits", warn_of_excess);
 }
@@ -32,10 +32,10 @@ pub(super) fn limit(broker: &Broker, pool: Pool) -> usize {
 }
 
 async fn warn_of_excess(broker: Weak<Broker>) {
-    let mut checked = 0;
+    let mut last_sum = 0;
     while let Some(broker) = broker.upgrade() {
         let sum = Pool::all().map(|pool| limit(&broker, pool)).fold(0, usize::saturating_add);
-        if sum != checked && sum > broker.pools.total() {
+        if sum != last_sum && sum > broker.pools.total() {
             tracing::warn!(
                 "the memory pools add up to {} MiB, but the node has {} MiB (node.memory.bytes), so clients can exhaust \
                  its memory. Add memory, or lower or unset queued.max.request.bytes, max.connections, \
@@ -44,7 +44,8 @@ async fn warn_of_excess(broker: Weak<Broker>) {
                 broker.pools.total() >> 20
             );
         }
-        checked = sum;
+        last_sum = sum;
+
         drop(broker);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

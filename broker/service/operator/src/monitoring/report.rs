@@ -14,7 +14,7 @@ use consumer_groups::request::{ListGroups, ListedGroup, Request, Response};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Monitor, history::Traffic};
+use super::{Latest, Monitor, history::Traffic};
 
 /// The approximate size up to which a report lists groups, those with the largest lag first.
 const MAX_GROUP_BYTES: usize = 2 << 20;
@@ -74,57 +74,74 @@ pub(crate) struct TopicLag {
     pub(crate) is_partial: bool,
 }
 
-/// Returns `None` if the broker is shutting down.
+/// Builds this node's report. Returns `None` if the broker is shutting down.
 pub(super) async fn local(broker: &Arc<Broker>) -> Option<Report> {
-    let (mut listed, mut is_complete) = (Vec::new(), true);
-    for response in
-        broker.state::<Groups>().submit_to_all(broker, Request::ListGroups(ListGroups::default())).await
-    {
+    let request = Request::ListGroups(ListGroups::default());
+    let mut listed = Vec::new();
+    let mut is_complete = true;
+    for response in broker.state::<Groups>().submit_to_all(broker, request).await {
         match response {
             Ok(Response::ListGroups(groups)) => listed.extend(groups),
             _ => is_complete = false,
         }
     }
+
     let broker = Arc::clone(broker);
     run_cancellable(move || collect(&broker, &listed, is_complete)).await
 }
 
 fn collect(broker: &Broker, listed: &[ListedGroup], is_complete: bool) -> Report {
     let latest = lock(&broker.state::<Monitor>().latest).clone();
+
     let mut replicas: HashMap<Uuid, Vec<Replica>> = HashMap::new();
     for (topic, partition, replica) in broker.node().partitions() {
-        let offsets = replica.offsets().ok().map(|it| it.log_start..it.high_watermark);
+        let offsets = replica.offsets().ok().map(|offsets| offsets.log_start..offsets.high_watermark);
         replicas.entry(topic.id).or_default().push(Replica { partition, bytes: replica.size(), offsets });
     }
+
+    let groups = most_lagging_groups(broker, listed, &latest);
+
+    // A query of a stalled disk could block forever.
+    let is_stalled = broker.node().disk_stall().is_some();
+    let disk = if is_stalled { None } else { Disk::of(&broker.config().data_dir) };
+
+    let voters = broker.node().quorum().map(|quorum| {
+        quorum.replicas.iter().filter(|replica| replica.votes).map(|replica| replica.node).collect()
+    });
+    Report {
+        disk,
+        replicas,
+        traffic: latest.traffic.to_vec(),
+        omits_groups: !is_complete || groups.len() < listed.len(),
+        groups,
+        voters,
+    }
+}
+
+/// The groups by descending lag, as many as fit into `MAX_GROUP_BYTES`.
+fn most_lagging_groups(broker: &Broker, listed: &[ListedGroup], latest: &Latest) -> Vec<Group> {
     let members: HashMap<_, _> = broker.state::<Groups>().members(broker).into_iter().collect();
     let lags = |group: &ListedGroup| latest.lags.get(&group.group_id).map_or(&[][..], Vec::as_slice);
+
     let mut sorted: Vec<_> = listed.iter().collect();
-    let mut bytes = 0;
-    sorted.sort_by_cached_key(|it| Reverse(lags(it).iter().map(|it| it.lag).fold(0, i64::saturating_add)));
-    let fitting = sorted.into_iter().take_while(|it| {
-        bytes += size_of::<Group>() + it.group_id.len() + size_of_val(lags(it));
-        bytes <= MAX_GROUP_BYTES
+    sorted.sort_by_cached_key(|group| {
+        Reverse(lags(group).iter().map(|topic| topic.lag).fold(0, i64::saturating_add))
     });
-    let groups: Vec<_> = fitting
-        .map(|group| Group {
+
+    let mut groups = Vec::new();
+    let mut bytes = 0;
+    for group in sorted {
+        bytes += size_of::<Group>() + group.group_id.len() + size_of_val(lags(group));
+        if bytes > MAX_GROUP_BYTES {
+            break;
+        }
+        groups.push(Group {
             id: group.group_id.to_string(),
             kind: group.kind.into(),
             state: group.state.name().into(),
             members: members.get(&group.group_id).copied().unwrap_or(0),
             lags: lags(group).to_vec(),
-        })
-        .collect();
-    // A query of a stalled disk could block forever.
-    let disk = broker.node().disk_stall().is_none().then(|| Disk::of(&broker.config().data_dir));
-    Report {
-        disk: disk.flatten(),
-        replicas,
-        traffic: latest.traffic.to_vec(),
-        omits_groups: !is_complete || groups.len() < listed.len(),
-        groups,
-        voters: broker
-            .node()
-            .quorum()
-            .map(|it| it.replicas.iter().filter(|it| it.votes).map(|it| it.node).collect()),
+        });
     }
+    groups
 }

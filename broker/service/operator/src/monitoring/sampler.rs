@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
+    mem,
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
@@ -11,7 +12,11 @@ use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service_core::{
     access::trail,
     broker::{Broker, BrokerInternals},
-    groups::{Groups, lag},
+    groups::{
+        Groups,
+        lag::{self, GroupLag},
+    },
+    health::MAX_LISTED,
     lock,
 };
 use replication::cluster::placement::NodeState;
@@ -43,28 +48,21 @@ const MAX_INTERVAL: Duration = Duration::from_millis(STEP_MS as u64 + 300);
 /// sampler can run before the heartbeat thread.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(200);
 
+/// Takes a sample in each interval, and pulls those of the peers, until the broker stops.
 pub(crate) async fn run(broker: Weak<Broker>) {
-    let Some(mut sampler) = broker.upgrade().map(|it| Sampler::new(&it)) else { return };
-    while let Some(broker) = broker.upgrade().filter(|it| !it.stopping.is_set()) {
+    let Some(mut sampler) = broker.upgrade().map(|broker| Sampler::new(&broker)) else { return };
+
+    while let Some(broker) = broker.upgrade().filter(|broker| !broker.stopping.is_set()) {
         let is_starting = (sampler.id.sequence as usize) < OUTBOX_SAMPLES;
         tokio::join!(calls::pull(&broker, is_starting), trail::pull(&broker, broker.live_peers()));
+
         // Intervals are aligned to the wall clock, so that those of all nodes coincide.
         let now_ms = broker.clock.now_ms();
         let wait_ms = STEP_MS - now_ms.rem_euclid(STEP_MS);
         sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
-        let mut sample = sampler.sample(&broker, now_ms + wait_ms - STEP_MS).await;
-        {
-            let (mut history, mut outbox) =
-                (lock(&broker.state::<Monitor>().history), lock(&broker.state::<Monitor>().outbox));
-            history.add(broker.node_id, &sample);
-            history.age(broker.clock.now_ms());
-            // To a broker that is cut off, all others seem down. They must not take its word for that.
-            sample.events.retain(|it| !(sampler.is_cut_off && matches!(it.kind, EventKind::BrokerDown(_))));
-            if outbox.len() == OUTBOX_SAMPLES {
-                outbox.pop_front();
-            }
-            outbox.push_back(sample);
-        }
+
+        let sample = sampler.sample(&broker, now_ms + wait_ms - STEP_MS).await;
+        sampler.publish(&broker, sample);
         sleep(PULL_DELAY).await;
     }
 }
@@ -74,22 +72,37 @@ struct Sampler {
     id: SampleId,
     started_ms: i64,
     at: Instant,
+    /// Each topic's records in, records out, bytes in and bytes out.
     counters: HashMap<Uuid, [u64; 4]>,
     latency: Vec<u64>,
     /// The busiest groups. Samples repeat them until lag is measured again.
     groups: Vec<(String, GroupLoad)>,
-    /// The sum of each group's committed offsets, with their number.
-    committed: HashMap<Arc<str>, (i64, usize)>,
+    committed: HashMap<Arc<str>, Committed>,
     lag_measured: Instant,
+    /// The sequence number of the next sample that measures lag.
     lag_due: u64,
     events_until_ms: i64,
     rebalances_until_ms: i64,
-    /// Whether each broker was up, if that is known yet, and its state.
-    brokers: BTreeMap<i32, (Option<bool>, NodeState)>,
+    brokers: BTreeMap<i32, SeenBroker>,
     is_controller: bool,
     /// Whether this node reached no majority of the brokers when it last checked which are up.
     is_cut_off: bool,
+    /// Whether this process may have been paused during the last interval.
     was_paused: bool,
+}
+
+/// The sum of a group's committed offsets, and the number of partitions that it covers.
+#[derive(Clone, Copy)]
+struct Committed {
+    sum: i64,
+    partitions: usize,
+}
+
+/// A broker at the time of the last sample.
+struct SeenBroker {
+    /// `None` until it is known.
+    is_up: Option<bool>,
+    state: NodeState,
 }
 
 impl Sampler {
@@ -111,6 +124,7 @@ impl Sampler {
             is_cut_off: false,
             was_paused: false,
         };
+
         lock(&broker.state::<Monitor>().history).since_ms.get_or_insert(sampler.started_ms);
         sampler.measure_traffic(broker);
         sampler
@@ -120,14 +134,16 @@ impl Sampler {
         self.id.sequence += 1;
         // If every interval is long, the node is only slow.
         self.was_paused = !self.was_paused && self.at.elapsed() > MAX_INTERVAL;
+
         let mut point = self.measure_traffic(broker);
         let latency = broker.metrics.produce_latency();
         for (count, (now, before)) in point.latency.iter_mut().zip(latency.iter().zip(&self.latency)) {
             *count = now.saturating_sub(*before).try_into().unwrap_or(u32::MAX);
         }
         self.latency = latency;
-        if self.brokers.iter().any(|(id, (was_up, _))| *was_up == Some(true) && !broker.node().is_alive(*id))
-        {
+
+        let seems_down = |id: i32, seen: &SeenBroker| seen.is_up == Some(true) && !broker.node().is_alive(id);
+        if self.brokers.iter().any(|(id, seen)| seems_down(*id, seen)) {
             sleep(HEARTBEAT_WAIT).await;
         }
         let mut events = self.cluster_events(broker);
@@ -135,143 +151,225 @@ impl Sampler {
             events.extend(self.rebalances(broker));
             self.measure_lag(broker).await;
         }
+
         events.truncate(MAX_SAMPLE_EVENTS);
         point.groups.clone_from(&self.groups);
         point.keep_busiest();
         Sample { id: self.id, start_ms, point, events }
     }
 
+    /// Adds a sample to this node's history, and offers it to the peers.
+    fn publish(&self, broker: &Broker, mut sample: Sample) {
+        let monitor = broker.state::<Monitor>();
+        let mut history = lock(&monitor.history);
+        let mut outbox = lock(&monitor.outbox);
+        history.add(broker.node_id, &sample);
+        history.age(broker.clock.now_ms());
+
+        // To a broker that is cut off, all others seem down. They must not take its word for that.
+        if self.is_cut_off {
+            sample.events.retain(|event| !matches!(event.kind, EventKind::BrokerDown(_)));
+        }
+        if outbox.len() == OUTBOX_SAMPLES {
+            outbox.pop_front();
+        }
+        outbox.push_back(sample);
+    }
+
+    /// Computes each topic's rates since the last call.
     fn measure_traffic(&mut self, broker: &Broker) -> Point {
-        let seconds = std::mem::replace(&mut self.at, Instant::now()).elapsed().as_secs_f32().max(0.001);
-        let (before, mut all, mut topics) = (std::mem::take(&mut self.counters), Vec::new(), Vec::new());
+        let seconds = mem::replace(&mut self.at, Instant::now()).elapsed().as_secs_f32().max(0.001);
+        let previous = mem::take(&mut self.counters);
+
+        let mut all_topics = Vec::new();
+        let mut user_topics = Vec::new();
         for topic in broker.partitions().topics() {
-            let it = &topic.counters;
-            let now = [&it.messages_in, &it.messages_out, &it.bytes_in, &it.bytes_out];
+            let counters = &topic.counters;
+            let now =
+                [&counters.messages_in, &counters.messages_out, &counters.bytes_in, &counters.bytes_out];
             let now = now.map(|counter| counter.load(Ordering::Relaxed));
             if now == [0; 4] {
                 continue;
             }
             self.counters.insert(topic.id(), now);
-            let before = before.get(&topic.id()).copied().unwrap_or_default();
-            if now != before {
-                let [records_in, records_out, bytes_in, bytes_out] =
-                    std::array::from_fn(|at| now[at].saturating_sub(before[at]) as f32 / seconds);
-                let traffic = Traffic { records_in, records_out, bytes_in, bytes_out };
-                all.push((topic.id(), traffic));
-                if !is_listed_as_internal(topic.name()) {
-                    topics.push((topic.id(), traffic));
-                }
+
+            let before = previous.get(&topic.id()).copied().unwrap_or_default();
+            if now == before {
+                continue;
+            }
+            let [records_in, records_out, bytes_in, bytes_out] =
+                std::array::from_fn(|index| now[index].saturating_sub(before[index]) as f32 / seconds);
+            let traffic = Traffic { records_in, records_out, bytes_in, bytes_out };
+            all_topics.push((topic.id(), traffic));
+            if !is_listed_as_internal(topic.name()) {
+                user_topics.push((topic.id(), traffic));
             }
         }
-        lock(&broker.state::<Monitor>().latest).traffic = Arc::new(all);
-        let total = topics.iter().map(|(_, traffic)| *traffic).sum();
-        Point { steps: 1, nodes: vec![(broker.node_id, total)], topics, ..Point::default() }
+        lock(&broker.state::<Monitor>().latest).traffic = Arc::new(all_topics);
+
+        let total = user_topics.iter().map(|(_, traffic)| *traffic).sum();
+        Point { steps: 1, nodes: vec![(broker.node_id, total)], topics: user_topics, ..Point::default() }
     }
 
+    /// Measures the lag of the groups that this node coordinates, and selects the busiest for the history.
     async fn measure_lag(&mut self, broker: &Broker) {
         let lag::Lags { known: mut lags, unknown } = lag::lags(broker).await;
         let partial: HashSet<_> =
-            unknown.iter().map(|it| (Arc::clone(&it.group), Arc::clone(&it.topic))).collect();
+            unknown.iter().map(|lag| (Arc::clone(&lag.group), Arc::clone(&lag.topic))).collect();
         if !unknown.is_empty() {
             lags.extend(unknown);
             lags.sort_by(|a, b| (&a.group, &a.topic).cmp(&(&b.group, &b.topic)));
         }
+
         self.lag_due = self.id.sequence + 1 + (lags.len() / OFFSETS_PER_STEP) as u64;
-        let seconds = std::mem::replace(&mut self.lag_measured, Instant::now()).elapsed().as_secs_f32();
-        let (before, mut by_group, mut loads) =
-            (std::mem::take(&mut self.committed), HashMap::new(), Vec::new());
+        let seconds = mem::replace(&mut self.lag_measured, Instant::now()).elapsed().as_secs_f32();
+        let previous = mem::take(&mut self.committed);
+
+        let mut by_group = HashMap::new();
+        let mut loads = Vec::new();
         for of_group in lags.chunk_by(|a, b| a.group == b.group) {
-            let topics = of_group.chunk_by(|a, b| a.topic == b.topic).filter_map(|of_topic| {
-                Some(TopicLag {
-                    topic: broker.partitions().topic(&of_topic[0].topic)?.id(),
-                    lag: of_topic.iter().map(|it| it.lag).fold(0, i64::saturating_add),
-                    behind_ms: of_topic.iter().map(|it| it.behind_ms).max()?,
-                    is_partial: partial
-                        .contains(&(Arc::clone(&of_topic[0].group), Arc::clone(&of_topic[0].topic))),
-                })
-            });
             let group = &of_group[0].group;
-            let topics: Vec<_> = topics.collect();
-            let committed = of_group.iter().map(|it| it.committed).fold(0, i64::saturating_add);
+            let topics = lags_by_topic(broker, of_group, &partial);
+            let committed = Committed {
+                sum: of_group.iter().map(|lag| lag.committed).fold(0, i64::saturating_add),
+                partitions: of_group.len(),
+            };
+
+            // A lag that is only partly known is a gap in the history.
+            let is_charted = group.len() <= MAX_TEXT_BYTES && !topics.iter().any(|topic| topic.is_partial);
             // The sums are comparable only if they cover the same partitions.
-            let earlier = before.get(group).filter(|(_, count)| *count == of_group.len());
-            // What is not known is a gap in the history.
-            let is_charted = group.len() <= MAX_TEXT_BYTES && !topics.iter().any(|it| it.is_partial);
-            let baseline = if is_charted { earlier } else { None };
-            let load = baseline.map(|(earlier, _)| GroupLoad {
-                count: 1,
-                lag: topics.iter().map(|it| it.lag as f64).sum(),
-                behind_ms: topics.iter().map(|it| it.behind_ms).max().unwrap_or(0) as f64,
-                consumed: committed.saturating_sub(*earlier).max(0) as f32 / seconds,
-                topics: (topics.len() <= MAX_GROUP_TOPICS)
-                    .then(|| topics.iter().map(|it| it.topic).collect()),
-            });
-            loads.extend(load.map(|it| (group, it)));
-            self.committed.insert(Arc::clone(group), (committed, of_group.len()));
+            if is_charted
+                && let Some(earlier) = previous.get(group)
+                && earlier.partitions == committed.partitions
+            {
+                let consumed = committed.sum.saturating_sub(earlier.sum).max(0) as f32 / seconds;
+                loads.push((group, group_load(&topics, consumed)));
+            }
+
+            self.committed.insert(Arc::clone(group), committed);
             by_group.insert(Arc::clone(group), topics);
         }
-        loads.sort_by(|a, b| b.1.rank().total_cmp(&a.1.rank()));
-        self.groups = loads.into_iter().take(MAX_SERIES).map(|(group, it)| (group.to_string(), it)).collect();
+
+        loads.sort_by(|(_, a), (_, b)| b.rank().total_cmp(&a.rank()));
+        self.groups =
+            loads.into_iter().take(MAX_SERIES).map(|(group, load)| (group.to_string(), load)).collect();
         lock(&broker.state::<Monitor>().latest).lags = Arc::new(by_group);
     }
 
+    /// The changes of the controller, the brokers and the replicas since the last call.
     fn cluster_events(&mut self, broker: &Broker) -> Vec<Event> {
-        let (image, node, now_ms) = (broker.node().metadata(), broker.node_id, broker.clock.now_ms());
-        let (mut before, mut events) = (std::mem::take(&mut self.brokers), Vec::new());
-        let mut add = |at_ms, kind| events.push(Event { at_ms, node, kind });
+        let image = broker.node().metadata();
+        let now_ms = broker.clock.now_ms();
+        let mut events = Vec::new();
+        let mut add = |at_ms, kind| events.push(Event { at_ms, node: broker.node_id, kind });
+
         if self.id.sequence == 1 {
             add(self.started_ms, EventKind::Started);
         }
+
         let is_controller = broker.node().is_active_controller();
         if is_controller && !self.is_controller {
             add(now_ms, EventKind::Controller);
         }
         self.is_controller = is_controller;
+
+        let mut previous = mem::take(&mut self.brokers);
         for &id in image.brokers.keys() {
             let state = image.node_state(id);
-            let (was_up, earlier_state) = before.remove(&id).unwrap_or((None, state));
-            let may_be_down = !self.was_paused && (was_up.is_some() || self.id.sequence > STARTUP_STEPS);
-            let is_up = Some(broker.node().is_alive(id)).filter(|is_up| *is_up || may_be_down).or(was_up);
-            let change = if is_up == was_up { None } else { is_up };
-            match change {
-                Some(true) => add(now_ms, EventKind::BrokerUp(id)),
-                Some(false) => {
-                    let ago_ms = broker.node().last_heard_ago(id).map_or(0, |it| it.as_millis() as i64);
-                    add(now_ms - ago_ms, EventKind::BrokerDown(id));
+            let before = previous.remove(&id).unwrap_or(SeenBroker { is_up: None, state });
+            let is_up = self.is_up(broker, id, before.is_up);
+            if is_up != before.is_up {
+                match is_up {
+                    Some(true) => add(now_ms, EventKind::BrokerUp(id)),
+                    Some(false) => {
+                        let ago_ms = broker.node().last_heard_ago(id).map_or(0, |ago| ago.as_millis() as i64);
+                        add(now_ms - ago_ms, EventKind::BrokerDown(id));
+                    }
+                    None => {}
                 }
-                None => {}
             }
-            if is_controller && state != earlier_state {
+            if is_controller && state != before.state {
                 add(now_ms, EventKind::BrokerState(id, state_name(state).to_owned()));
             }
-            self.brokers.insert(id, (is_up, state));
+            self.brokers.insert(id, SeenBroker { is_up, state });
         }
+
         self.is_cut_off = broker.node().is_cut_off();
         if is_controller {
-            for id in before.into_keys() {
+            for id in previous.into_keys() {
                 add(now_ms, EventKind::BrokerState(id, "removed".to_owned()));
             }
         }
-        let new = std::mem::replace(&mut self.events_until_ms, now_ms)..now_ms;
-        for it in broker.node().events().into_iter().filter(|it| new.contains(&it.at_ms)) {
-            let partitions =
-                it.partitions.into_iter().take(alluvium_service_core::health::MAX_LISTED).collect();
-            add(it.at_ms, EventKind::Replicas { what: it.what, count: it.count, partitions });
+
+        let interval = mem::replace(&mut self.events_until_ms, now_ms)..now_ms;
+        for event in broker.node().events() {
+            if interval.contains(&event.at_ms) {
+                let partitions = event.partitions.into_iter().take(MAX_LISTED).collect();
+                add(event.at_ms, EventKind::Replicas { what: event.what, count: event.count, partitions });
+            }
         }
         events
     }
 
+    /// Whether a broker is up. Returns `was_up` if its missing heartbeats prove nothing, because this node has just
+    /// started or was paused.
+    fn is_up(&self, broker: &Broker, id: i32, was_up: Option<bool>) -> Option<bool> {
+        if broker.node().is_alive(id) {
+            return Some(true);
+        }
+        let may_be_down = !self.was_paused && (was_up.is_some() || self.id.sequence > STARTUP_STEPS);
+        if may_be_down { Some(false) } else { was_up }
+    }
+
+    /// The rebalances since the last call.
     fn rebalances(&mut self, broker: &Broker) -> Vec<Event> {
         let now_ms = broker.clock.now_ms();
-        let new = std::mem::replace(&mut self.rebalances_until_ms, now_ms)..now_ms;
-        let rebalances = broker.state::<Groups>().rebalances(broker, new).into_iter();
-        let events = rebalances.filter(|(group, _)| group.len() <= MAX_TEXT_BYTES).map(|(group, it)| {
-            let cause = it.cause.to_string();
+        let interval = mem::replace(&mut self.rebalances_until_ms, now_ms)..now_ms;
+
+        let mut events = Vec::new();
+        for (group, rebalance) in broker.state::<Groups>().rebalances(broker, interval) {
+            if events.len() == MAX_SAMPLE_EVENTS {
+                break;
+            }
+            if group.len() > MAX_TEXT_BYTES {
+                continue;
+            }
+
+            let cause = rebalance.cause.to_string();
             let cause = cause[..cause.floor_char_boundary(MAX_TEXT_BYTES)].to_owned();
             let kind = EventKind::Rebalance { group: group.to_string(), cause };
-            Event { at_ms: it.started_ms, node: broker.node_id, kind }
-        });
-        events.take(MAX_SAMPLE_EVENTS).collect()
+            events.push(Event { at_ms: rebalance.started_ms, node: broker.node_id, kind });
+        }
+        events
+    }
+}
+
+/// Sums one group's lag by topic. `partial` has each group and topic whose lag omits an offline partition.
+fn lags_by_topic(
+    broker: &Broker,
+    of_group: &[GroupLag],
+    partial: &HashSet<(Arc<str>, Arc<str>)>,
+) -> Vec<TopicLag> {
+    let topics = of_group.chunk_by(|a, b| a.topic == b.topic).filter_map(|of_topic| {
+        let GroupLag { group, topic, .. } = &of_topic[0];
+        Some(TopicLag {
+            topic: broker.partitions().topic(topic)?.id(),
+            lag: of_topic.iter().map(|lag| lag.lag).fold(0, i64::saturating_add),
+            behind_ms: of_topic.iter().map(|lag| lag.behind_ms).max()?,
+            is_partial: partial.contains(&(Arc::clone(group), Arc::clone(topic))),
+        })
+    });
+    topics.collect()
+}
+
+/// One measurement of a group, which has consumed `consumed` records per second.
+fn group_load(topics: &[TopicLag], consumed: f32) -> GroupLoad {
+    GroupLoad {
+        count: 1,
+        lag: topics.iter().map(|topic| topic.lag as f64).sum(),
+        behind_ms: topics.iter().map(|topic| topic.behind_ms).max().unwrap_or(0) as f64,
+        consumed,
+        topics: (topics.len() <= MAX_GROUP_TOPICS).then(|| topics.iter().map(|lag| lag.topic).collect()),
     }
 }
 

@@ -50,12 +50,21 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
+    /// Whether this snapshot may answer a request that arrived at `arrived`.
+    fn is_fresh(&self, broker: &Broker, arrived: Instant) -> bool {
+        if self.taken >= arrived {
+            return true;
+        }
+        arrived - self.taken < self.max_age(broker) && Arc::ptr_eq(&self.image, &broker.node().metadata())
+    }
+
     fn max_age(&self, broker: &Broker) -> Duration {
         let brokers = &self.image.brokers;
         let is_steady = self.assessment.is_healthy()
             && self.leaders_version == broker.node().leaders_version()
-            && brokers.keys().all(|it| self.reports.contains_key(it) && broker.node().is_alive(*it));
-        let partitions = self.topics.iter().map(|it| it.partitions.len() as u32).sum::<u32>();
+            && brokers.keys().all(|node| self.reports.contains_key(node) && broker.node().is_alive(*node));
+
+        let partitions = self.topics.iter().map(|topic| topic.partitions.len() as u32).sum::<u32>();
         (AGE_PER_PARTITION * partitions).clamp(MAX_AGE, if is_steady { MAX_HEALTHY_AGE } else { MAX_AGE })
     }
 }
@@ -83,7 +92,7 @@ pub struct PartitionStatus {
 impl PartitionStatus {
     /// The size of the largest replica that reports.
     pub fn bytes(&self) -> Option<u64> {
-        self.replicas.iter().filter_map(|it| it.bytes).max()
+        self.replicas.iter().filter_map(|replica| replica.bytes).max()
     }
 }
 
@@ -96,16 +105,16 @@ pub struct ReplicaStatus {
     pub bytes: Option<u64>,
 }
 
+/// Returns the cached snapshot if it is fresh, or else takes one. Concurrent requests wait for the same snapshot.
 pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, ServiceError> {
     let arrived = Instant::now();
     let mut cached = broker.state::<Monitor>().snapshot.lock().await;
-    let is_fresh = |it: &&Arc<Snapshot>| {
-        it.taken >= arrived
-            || arrived - it.taken < it.max_age(broker) && Arc::ptr_eq(&it.image, &broker.node().metadata())
-    };
-    if let Some(snapshot) = cached.as_ref().filter(is_fresh) {
+    if let Some(snapshot) = cached.as_ref()
+        && snapshot.is_fresh(broker, arrived)
+    {
         return Ok(Arc::clone(snapshot));
     }
+
     let remote = broker.live_peers().into_iter().map(|node| async move {
         Some((node, PullReport.send(broker, RouteTarget::Node(node)).await.ok()?))
     });
@@ -113,10 +122,13 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
     let in_bucket = remote_sizes(broker, REMOTE_SIZES_TIMEOUT);
     let (local, remote, versions, in_bucket) =
         join4(local, join_all(remote), versions(broker), in_bucket).await;
+
     let local = local.ok().flatten().map(|report| (broker.node_id, report));
-    let (shared, reports) = (Arc::clone(broker), remote.into_iter().flatten().chain(local).collect());
+    let reports = remote.into_iter().flatten().chain(local).collect();
+    let shared = Arc::clone(broker);
     let snapshot = run_cancellable(move || assemble(&shared, reports, versions, &in_bucket)).await;
-    Ok(Arc::clone(cached.insert(Arc::new(snapshot.ok_or(ErrorCode::BrokerNotAvailable)?))))
+    let snapshot = Arc::new(snapshot.ok_or(ErrorCode::BrokerNotAvailable)?);
+    Ok(Arc::clone(cached.insert(snapshot)))
 }
 
 fn assemble(
@@ -126,41 +138,35 @@ fn assemble(
     in_bucket: &HashMap<PartitionId, u64>,
 ) -> Snapshot {
     let leaders_version = broker.node().leaders_version();
-    let (image, assessment) = (broker.node().metadata(), broker.node().assess());
-    let set = |names: &[PartitionName]| names.iter().cloned().collect::<HashSet<_>>();
-    let (offline, under_replicated) = (set(&assessment.offline), set(&assessment.under_replicated));
+    let image = broker.node().metadata();
+    let assessment = broker.node().assess();
+    let offline: HashSet<PartitionName> = assessment.offline.iter().cloned().collect();
+    let under_replicated: HashSet<PartitionName> = assessment.under_replicated.iter().cloned().collect();
+
     let mut traffic: HashMap<Uuid, Traffic> = HashMap::new();
-    for (topic, rates) in reports.values().flat_map(|it| &it.traffic) {
+    for (topic, rates) in reports.values().flat_map(|report| &report.traffic) {
         *traffic.entry(*topic).or_default() += *rates;
     }
+
     let mut topics = broker.partitions().topics();
     topics.sort_unstable_by(|a, b| a.name().cmp(b.name()));
     let topics = topics.into_iter().map(|topic| {
-        let mut partitions: Vec<_> = (0..topic.partition_count() as i32)
-            .map(|index| {
-                let name = (Arc::clone(topic.name()), index);
-                PartitionStatus {
-                    remote_bytes: in_bucket.get(&PartitionId::new(topic.id(), index)).copied(),
-                    is_offline: offline.contains(&name),
-                    is_under_replicated: under_replicated.contains(&name),
-                    ..placement(broker, &topic, index, &assessment.down_nodes)
-                }
-            })
-            .collect();
-        for (node, report) in &mut reports {
-            for reported in report.replicas.remove(&topic.id()).unwrap_or_default() {
-                let Some(partition) = partitions.get_mut(reported.partition as usize) else { continue };
-                if let Some(replica) = partition.replicas.iter_mut().find(|it| it.node == *node) {
-                    replica.bytes = Some(reported.bytes);
-                }
-                if partition.leader == Some(*node) {
-                    partition.offsets = reported.offsets;
-                }
-            }
+        let mut partitions = Vec::with_capacity(topic.info.partitions.len());
+        for index in 0..topic.partition_count() as i32 {
+            let name = (Arc::clone(topic.name()), index);
+            partitions.push(PartitionStatus {
+                remote_bytes: in_bucket.get(&PartitionId::new(topic.id(), index)).copied(),
+                is_offline: offline.contains(&name),
+                is_under_replicated: under_replicated.contains(&name),
+                ..placement(broker, &topic, index, &assessment.down_nodes)
+            });
         }
+        add_reported_replicas(topic.id(), &mut partitions, &mut reports);
+
         let traffic = traffic.get(&topic.id()).copied().unwrap_or_default();
         Arc::new(TopicStatus { topic, traffic, partitions })
     });
+
     Snapshot {
         topics: topics.collect(),
         taken: Instant::now(),
@@ -172,8 +178,28 @@ fn assemble(
     }
 }
 
+/// Moves the sizes and offsets of a topic's replicas from the nodes' reports into `partitions`.
+fn add_reported_replicas(
+    topic: Uuid,
+    partitions: &mut [PartitionStatus],
+    reports: &mut BTreeMap<i32, Report>,
+) {
+    for (node, report) in reports {
+        for reported in report.replicas.remove(&topic).unwrap_or_default() {
+            let Some(partition) = partitions.get_mut(reported.partition as usize) else { continue };
+            if let Some(replica) = partition.replicas.iter_mut().find(|replica| replica.node == *node) {
+                replica.bytes = Some(reported.bytes);
+            }
+            if partition.leader == Some(*node) {
+                partition.offsets = reported.offsets;
+            }
+        }
+    }
+}
+
+/// A partition's leader and replicas, without what the nodes report.
 fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[i32]) -> PartitionStatus {
-    let leader = broker.node().leader(&topic.info, index).filter(|it| !down.contains(&it.node));
+    let leader = broker.node().leader(&topic.info, index).filter(|leader| !down.contains(&leader.node));
     let (adding, removing) = topic.info.moving(index);
     let replicas: Vec<_> = topic.info.partitions[index as usize]
         .iter()
@@ -186,9 +212,10 @@ fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[i32]) -> Partit
             bytes: None,
         })
         .collect();
-    let in_sync = replicas.iter().filter(|it| it.is_in_sync).count();
+
+    let in_sync = replicas.iter().filter(|replica| replica.is_in_sync).count();
     PartitionStatus {
-        leader: leader.map(|it| it.node),
+        leader: leader.map(|leader| leader.node),
         spare_replicas: in_sync as i32 - topic.required_in_sync(index).needed as i32,
         replicas,
         ..PartitionStatus::default()

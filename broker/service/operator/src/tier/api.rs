@@ -51,8 +51,9 @@ pub async fn status(caller: &Caller, names: &[String]) -> Result<Status, Service
     if bucket_url(broker).is_none() {
         return Ok(Status::default());
     }
+
     let mut topics = select(broker, names).await?;
-    topics.retain(|it| access.may_describe_topic(it.name()));
+    topics.retain(|topic| access.may_describe_topic(topic.name()));
     Ok(super::status::gather(broker, &topics).await)
 }
 
@@ -64,10 +65,12 @@ pub async fn run(caller: &Caller, id: Uuid, task: Task, names: &[String]) -> Res
         let reason = "this cluster has no bucket: set remote.log.storage.url on every node";
         return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
     }
+
     let topics = select(broker, names).await?;
     require_archive(broker, task)?;
+
     let applies = if task == Task::Flush { is_uploaded } else { is_in_bucket };
-    let (mut topics, skipped): (Vec<_>, Vec<_>) = topics.into_iter().partition(|it| applies(it));
+    let (mut topics, skipped): (Vec<_>, Vec<_>) = topics.into_iter().partition(|topic| applies(topic));
     if !names.is_empty()
         && let Some(topic) = skipped.first()
     {
@@ -77,14 +80,16 @@ pub async fn run(caller: &Caller, id: Uuid, task: Task, names: &[String]) -> Res
         );
         return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
     }
-    if task == Task::Flush && topics.iter().all(|it| **it.name() != *CONSUMER_OFFSETS) {
-        topics.extend(broker.partitions().topic(CONSUMER_OFFSETS).filter(|it| is_uploaded(it)));
+
+    if task == Task::Flush && topics.iter().all(|topic| **topic.name() != *CONSUMER_OFFSETS) {
+        topics.extend(broker.partitions().topic(CONSUMER_OFFSETS).filter(|topic| is_uploaded(topic)));
     }
     if task == (Task::Reset { is_preview: false }) {
         let subject = if names.is_empty() { "all topics".to_owned() } else { names.join(",") };
         audit::change_requested(context, "discard conflicting objects in the bucket", subject);
     }
-    let skipped = skipped.iter().filter(|it| !it.is_internal()).map(|it| it.name().to_string()).collect();
+    let skipped =
+        skipped.iter().filter(|topic| !topic.is_internal()).map(|topic| topic.name().to_string()).collect();
 
     let mut items = dispatch::run(broker, &context.principal, id, task, &topics).await;
     // Newer offsets are safe only with all topics.
@@ -149,7 +154,8 @@ async fn select(broker: &Broker, names: &[String]) -> Result<Vec<Arc<Topic>>, Se
             ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{name:.249}'"))
         })?);
     }
+
     topics.sort_unstable_by(|one, next| one.name().cmp(next.name()));
-    topics.dedup_by_key(|it| it.id());
+    topics.dedup_by_key(|topic| topic.id());
     Ok(topics)
 }

@@ -32,6 +32,7 @@ pub struct Item {
     pub result: Result<Option<Outcome>, ServiceError>,
 }
 
+/// Returns an item for the metadata, unless the task is a verification, and then one for each partition.
 pub(super) async fn run(
     broker: &Arc<Broker>,
     user: &Principal,
@@ -53,6 +54,8 @@ pub(super) async fn run(
             return items;
         }
     }
+
+    // Each leader's subjects, with their positions in `items`.
     let mut by_leader: BTreeMap<i32, Vec<(usize, Subject)>> = BTreeMap::new();
     for topic in topics {
         for index in 0..topic.partition_count() as i32 {
@@ -63,6 +66,7 @@ pub(super) async fn run(
             items.push(Item { partition: Some((Arc::clone(topic.name()), index)), result });
         }
     }
+
     let calls: Vec<_> = by_leader
         .iter()
         .map(|(node, led)| {
@@ -70,9 +74,10 @@ pub(super) async fn run(
             send(broker, user, *node, RunTierTask { id, task, subjects })
         })
         .collect();
+
     let results = join_all(calls).await;
-    for ((at, _), result) in by_leader.into_values().flatten().zip(results.into_iter().flatten()) {
-        items[at].result = result;
+    for ((position, _), result) in by_leader.into_values().flatten().zip(results.into_iter().flatten()) {
+        items[position].result = result;
     }
     items
 }
@@ -88,9 +93,10 @@ async fn send(
     let decode = |(code, reason): (i16, String)| {
         ServiceError::new(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), reason)
     };
+
     let error = match call.send_as(broker, RouteTarget::Node(node), user).await {
         Ok(results) if results.len() == count => {
-            return results.into_iter().map(|it| it.transpose().map_err(decode)).collect();
+            return results.into_iter().map(|result| result.transpose().map_err(decode)).collect();
         }
         Ok(_) => ServiceError::new(ErrorCode::UnknownServerError, "its response is incomplete"),
         Err(error) => error,

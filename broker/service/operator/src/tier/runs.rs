@@ -38,7 +38,7 @@ use super::work::{self, Outcome, Subject, Task};
 const WAIT: Duration = Duration::from_secs(3);
 /// A run that nobody has asked for in this time is cancelled.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// One more replaces the run that was asked for least recently.
+/// Beyond this many runs, a new one replaces the run that was asked for least recently.
 const MAX_RUNS: usize = 32;
 
 type RunKey = (Uuid, Task);
@@ -71,7 +71,7 @@ impl Call for RunTierTask {
         let mut results = Vec::new();
         for work in self.start(broker, user) {
             let result = timeout_at(deadline, work).await.ok();
-            results.push(result.map(|it| it.map_err(|error| (error.error.number(), error.reason))));
+            results.push(result.map(|ended| ended.map_err(|error| (error.error.number(), error.reason))));
         }
         Ok(results)
     }
@@ -92,24 +92,31 @@ impl RunTierTask {
         {
             runs.remove(&oldest);
         }
+
         let run = runs.entry(key).or_insert_with(|| {
             tasks::spawn(expire(Arc::downgrade(broker), key));
             let slots = Arc::new(Semaphore::new(self.task.concurrency()));
             Run { asked: Instant::now(), slots, work: HashMap::new() }
         });
         run.asked = Instant::now();
-        run.work.retain(|_, work| {
-            let error = work.peek().and_then(|it| it.as_ref().err()).map(|it| it.error);
-            error.is_none_or(|it| !it.is_retriable() || it == ErrorCode::KafkaStorageError)
-        });
-        let work = self.subjects.iter().map(|subject| {
-            run.work
-                .entry(*subject)
-                .or_insert_with(|| spawn(broker, user, self.task, *subject, &run.slots))
-                .clone()
-        });
-        work.collect()
+        run.work.retain(|_, work| !should_restart(work));
+
+        let mut started = Vec::with_capacity(self.subjects.len());
+        for &subject in &self.subjects {
+            let work = run
+                .work
+                .entry(subject)
+                .or_insert_with(|| spawn(broker, user, self.task, subject, &run.slots));
+            started.push(work.clone());
+        }
+        started
     }
+}
+
+/// Whether the work has failed with a retriable error other than KAFKA_STORAGE_ERROR.
+fn should_restart(work: &Work) -> bool {
+    let Some(Err(failure)) = work.peek() else { return false };
+    failure.error.is_retriable() && failure.error != ErrorCode::KafkaStorageError
 }
 
 fn spawn(
@@ -122,6 +129,7 @@ fn spawn(
     let node = Arc::clone(broker.node());
     let slots = Arc::clone(slots);
     let (owner, user) = (Arc::downgrade(broker), user.clone());
+
     let running = tasks::run_on(broker.worker(), async move {
         let result = Box::pin(work::perform(&node, task, subject, &slots)).await;
         if task == (Task::Reset { is_preview: false })
@@ -151,12 +159,13 @@ fn record_reset(broker: &Broker, user: &Principal, subject: Subject, outcome: &O
     trail::record(broker, Actor::User(user), change);
 }
 
+/// Cancels a run once nobody has asked for it within `IDLE_TIMEOUT`.
 async fn expire(broker: Weak<Broker>, key: RunKey) {
     loop {
         sleep(IDLE_TIMEOUT / 4).await;
         let Some(broker) = broker.upgrade() else { return };
         let mut runs = lock(&broker.state::<Runs>().0);
-        if runs.get(&key).is_none_or(|it| it.asked.elapsed() >= IDLE_TIMEOUT) {
+        if runs.get(&key).is_none_or(|run| run.asked.elapsed() >= IDLE_TIMEOUT) {
             runs.remove(&key);
             return;
         }

@@ -83,19 +83,19 @@ pub(crate) fn state_name(state: TierState) -> &'static str {
 }
 
 impl From<tier::PartitionStatus> for Storage {
-    fn from(it: tier::PartitionStatus) -> Self {
+    fn from(status: tier::PartitionStatus) -> Self {
         Self {
-            state: state_name(it.state).to_owned(),
-            problem: it.problem,
-            log_start: it.log_start,
-            local_start: it.local_start,
-            uploaded_end: it.uploaded_end,
-            high_watermark: it.high_watermark,
-            objects: it.objects,
-            remote_bytes: it.remote_bytes,
-            local_bytes: it.local_bytes,
-            pending_bytes: it.pending_bytes,
-            pending_ms: it.pending_ms,
+            state: state_name(status.state).to_owned(),
+            problem: status.problem,
+            log_start: status.log_start,
+            local_start: status.local_start,
+            uploaded_end: status.uploaded_end,
+            high_watermark: status.high_watermark,
+            objects: status.objects,
+            remote_bytes: status.remote_bytes,
+            local_bytes: status.local_bytes,
+            pending_bytes: status.pending_bytes,
+            pending_ms: status.pending_ms,
         }
     }
 }
@@ -122,15 +122,20 @@ impl Call for PullTierStatus {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<NodeReport, ServiceError> {
         let status = broker.node().tier().status();
-        let partitions = status.partitions.into_iter().filter_map(|it| {
-            let topic = broker.partitions().topic(&it.topic)?.id();
-            self.topics.binary_search(&topic).is_ok().then(|| (topic, it.partition, it.into()))
-        });
+
+        let mut partitions = Vec::new();
+        for partition in status.partitions {
+            let Some(topic) = broker.partitions().topic(&partition.topic) else { continue };
+            if self.topics.binary_search(&topic.id()).is_ok() {
+                partitions.push((topic.id(), partition.partition, Storage::from(partition)));
+            }
+        }
+
         Ok(NodeReport {
             problem: status.problem,
             metadata_uploaded_ms: status.metadata_uploaded_ms,
             unknown_directories: status.unknown_directories,
-            partitions: partitions.collect(),
+            partitions,
         })
     }
 }
@@ -168,20 +173,23 @@ pub(crate) async fn remote_sizes(broker: &Arc<Broker>, limit: Duration) -> HashM
     sizes
 }
 
+/// Asks every node for its report, and lists each partition of `topics` as its leader sees it.
 pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Status {
     let image = broker.node().metadata();
     let mut status = Status {
         url: bucket_url(broker),
-        archive: image.archive.as_ref().map(|it| it.id),
+        archive: image.archive.as_ref().map(|archive| archive.id),
         is_read_only: image.archive.is_some() && !image.owns_archive(),
         ..Status::default()
     };
+
     let mut ids: Vec<_> = topics.iter().map(|topic| topic.id()).collect();
     ids.sort_unstable();
     let nodes: Vec<_> = image.brokers.keys().copied().collect();
     let pulls: Vec<_> = nodes.iter().map(|node| pull(broker, *node, &ids)).collect();
     let (reports, checkpoint) = tokio::join!(join_all(pulls), checkpoints::pull(broker));
     status.checkpoint = checkpoint;
+
     let mut reported = HashMap::new();
     for (node, report) in nodes.into_iter().zip(reports) {
         match report {
@@ -190,23 +198,31 @@ pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Statu
                 if broker.node().active_controller() == Some(node) {
                     status.unknown_directories = report.unknown_directories;
                 }
-                reported.extend(report.partitions.into_iter().map(|(id, index, it)| ((node, id, index), it)));
-                status.problems.extend(report.problem.map(|it| (node, it)));
+                for (topic, index, storage) in report.partitions {
+                    reported.insert((node, topic, index), storage);
+                }
+                if let Some(problem) = report.problem {
+                    status.problems.insert(node, problem);
+                }
             }
             Err(error) => _ = status.silent_nodes.insert(node, format!("no report: {}", error.reason)),
         }
     }
+
     if status.archive.is_none() {
         status.problems.entry(broker.node_id).or_insert_with(|| NO_ARCHIVE.to_owned());
         return status;
     }
+
     for topic in topics {
         for partition in 0..topic.partition_count() as i32 {
             let leader = RouteTarget::Leader(&topic.info, partition).node(broker).await.ok();
-            let storage = leader.ok_or_else(|| NO_LEADER.to_owned()).and_then(|node| {
-                let found = reported.remove(&(node, topic.id(), partition));
-                found.ok_or_else(|| format!("its leader, node {node}, did not report it"))
-            });
+            let storage = match leader {
+                Some(node) => reported
+                    .remove(&(node, topic.id(), partition))
+                    .ok_or_else(|| format!("its leader, node {node}, did not report it")),
+                None => Err(NO_LEADER.to_owned()),
+            };
             if storage.is_ok() || is_uploaded(topic) {
                 let topic = Arc::clone(topic.name());
                 status.partitions.push(PartitionStatus { topic, partition, leader, storage });

@@ -67,12 +67,13 @@ pub enum Outcome {
 impl From<Option<Reset>> for Outcome {
     fn from(reset: Option<Reset>) -> Self {
         let Some(Reset { reason, objects, bytes, discarded, lost }) = reset else { return Self::Done };
-        let [discarded, lost] = [discarded, lost].map(|it| (!it.is_empty()).then_some((it.start, it.end)));
+        let [discarded, lost] =
+            [discarded, lost].map(|range| (!range.is_empty()).then_some((range.start, range.end)));
         Self::Reset { reason, objects, bytes, discarded, lost }
     }
 }
 
-/// The work on a partition takes one of the `slots`.
+/// Performs a task on one subject. The work on a partition takes one of the `slots`.
 pub(super) async fn perform(
     node: &Node,
     task: Task,
@@ -83,10 +84,12 @@ pub(super) async fn perform(
         // The sender knows the archive, so this node is behind.
         node.confirmed_metadata().await?;
     }
+
     if subject == Subject::Offsets {
         node.tier().flush_offsets().await?;
         return Ok(Outcome::Done);
     }
+
     let Subject::Partition(topic, index) = subject else { return perform_on_metadata(node, task).await };
     let topic = node.metadata().topics_by_id.get(&topic).cloned().ok_or(ErrorCode::NotLeaderOrFollower)?;
     let replica = node.assigned_partition(&topic, index).ok_or(ErrorCode::NotLeaderOrFollower)?;
@@ -134,17 +137,25 @@ async fn verify(node: &Node, replica: &Arc<Partition>, reads_records: bool) -> R
     // Later uploads are left out, or the verification of a busy partition might never end.
     let end = replica.offsets()?.high_watermark;
     let mut total = node.tier().verify(replica, 0, reads_records).await?;
-    while let Some(from) = total.next_offset.filter(|it| *it < end && total.problems.len() <= MAX_PROBLEMS) {
+    while let Some(from) = total.next_offset
+        && from < end
+        && total.problems.len() <= MAX_PROBLEMS
+    {
         let page = node.tier().verify(replica, from, reads_records).await?;
         total.objects += page.objects;
         total.bytes += page.bytes;
         total.problems.extend(page.problems);
         total.next_offset = page.next_offset;
     }
+
     // A leader that looks into the wrong bucket finds nothing wrong there.
-    if total.objects == 0 && total.problems.is_empty() {
-        total.problems.extend(node.tier().check_marker().await.err().map(|error| error.to_string()));
+    if total.objects == 0
+        && total.problems.is_empty()
+        && let Err(error) = node.tier().check_marker().await
+    {
+        total.problems.push(error.to_string());
     }
+
     if total.problems.len() > MAX_PROBLEMS {
         total.problems.truncate(MAX_PROBLEMS);
         total.problems.push(format!("the verification ended after {MAX_PROBLEMS} problems"));
@@ -154,6 +165,7 @@ async fn verify(node: &Node, replica: &Arc<Partition>, reads_records: bool) -> R
 
 async fn reset(node: &Node, replica: &Arc<Partition>, is_preview: bool) -> Result<Outcome, ServiceError> {
     let Some(preview) = node.tier().reset(replica, true).await? else { return Ok(Outcome::Done) };
+
     let image = node.confirmed_metadata().await?;
     let topic = image.topics_by_id.get(&replica.topic_id()).ok_or(ErrorCode::UnknownTopicId)?;
     // Discarded objects may hold records that no replica has.
@@ -163,5 +175,7 @@ async fn reset(node: &Node, replica: &Arc<Partition>, is_preview: bool) -> Resul
         let reason = format!("a reset could delete records, but {error}");
         return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
     }
-    Ok(if is_preview { Some(preview) } else { node.tier().reset(replica, false).await? }.into())
+
+    let reset = if is_preview { Some(preview) } else { node.tier().reset(replica, false).await? };
+    Ok(reset.into())
 }

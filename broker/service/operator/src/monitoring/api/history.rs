@@ -11,6 +11,7 @@ use alluvium_service_core::{
     topics::api::find,
 };
 use replication::metadata::access::acl::{Operation::Describe, ResourceType::Group};
+use uuid::Uuid;
 
 use crate::monitoring::{
     Monitor,
@@ -52,11 +53,14 @@ pub struct GroupSeries {
     pub consumed: f32,
 }
 
+/// The time series of the selected window, for the topics and groups that the caller may describe.
 pub async fn history(caller: &Caller, selection: Selection) -> Result<Timeline, ServiceError> {
-    let (broker, access) = (&caller.broker, AccessCheck::new(&caller.broker, &caller.context));
+    let broker = &caller.broker;
+    let access = AccessCheck::new(broker, &caller.context);
     if !(STEP_MS..=RETAINED_MS).contains(&selection.window_ms) {
         return Err(ServiceError::invalid("the window must be from 2s to 1h"));
     }
+
     let only_topic = match &selection.topic {
         Some(name) => Some(find(caller, name, false).await?.id()),
         None => None,
@@ -64,12 +68,8 @@ pub async fn history(caller: &Caller, selection: Selection) -> Result<Timeline, 
     if let Some(group) = &selection.group {
         access.require(Describe, (Group, group))?;
     }
-    let step_ms = match selection.window_ms {
-        ..=FINE_MS => STEP_MS,
-        window_ms => {
-            (window_ms + MAX_POINTS * COARSE_STEP_MS - 1) / (MAX_POINTS * COARSE_STEP_MS) * COARSE_STEP_MS
-        }
-    };
+
+    let step_ms = step_ms_for(selection.window_ms);
     let (start_ms, until_ms, by_time) = {
         let history = lock(&broker.state::<Monitor>().history);
         let nodes = history.sources.keys().filter(|node| broker.node().is_alive(**node)).count();
@@ -78,61 +78,96 @@ pub async fn history(caller: &Caller, selection: Selection) -> Result<Timeline, 
         (start_ms, until_ms, history.points(start_ms, until_ms, step_ms))
     };
     let points: Vec<_> = (start_ms..until_ms).step_by(step_ms as usize).map(|at| by_time.get(&at)).collect();
-    let (image, sees_cluster) = (broker.node().metadata(), access.is_allowed(Describe, CLUSTER));
-    let mut topics =
-        busiest(by_time.values().flat_map(|it| &it.topics).map(|(id, it)| (*id, it.bytes().into())));
+
+    let image = broker.node().metadata();
+    let sees_cluster = access.is_allowed(Describe, CLUSTER);
     let may_describe =
-        |id: &_| image.topics_by_id.get(id).is_some_and(|it| access.may_describe_topic(&it.name));
-    topics.retain(may_describe);
+        |id: &Uuid| image.topics_by_id.get(id).is_some_and(|topic| access.may_describe_topic(&topic.name));
+
+    let all_traffic = by_time.values().flat_map(|point| &point.topics);
+    let mut topic_ids = busiest(all_traffic.map(|(id, traffic)| (*id, f64::from(traffic.bytes()))));
+    topic_ids.retain(may_describe);
     let total = series(&points, |point| {
         let traffic = if sees_cluster {
             point.nodes.iter().map(|(_, traffic)| *traffic).sum()
         } else {
-            let visible = point.topics.iter().filter(|(id, _)| topics.contains(id));
+            let visible = point.topics.iter().filter(|(id, _)| topic_ids.contains(id));
             visible.map(|(_, traffic)| *traffic).sum()
         };
         Some(average(point, traffic))
     });
+
+    let all_loads = || by_time.values().flat_map(|point| &point.groups);
+    let mut group_ids = busiest(all_loads().map(|(id, load)| (id, load.rank())));
+    group_ids.retain(|id| {
+        selection.group.as_ref().is_none_or(|only| only == *id) && access.is_allowed(Describe, (Group, id))
+    });
+
+    if let Some(group) = &selection.group {
+        let loads = all_loads().filter(|(id, _)| id == group);
+        let latest_topics = loads.filter_map(|(_, load)| load.topics.clone()).next_back();
+        topic_ids = latest_topics.unwrap_or_default().into_iter().filter(may_describe).collect();
+    }
+    if let Some(id) = only_topic {
+        topic_ids = vec![id];
+    }
+
+    let mut topics = Vec::new();
+    for id in topic_ids.into_iter().take(selection.limit) {
+        if let Some(topic) = image.topics_by_id.get(&id) {
+            topics.push((Arc::clone(&topic.name), series(&points, |point| topic_traffic(point, id))));
+        }
+    }
+
     // A group's lag is a sum over its topics, so the caller must be allowed to describe them all.
     let is_visible = |load: &GroupLoad| {
         !access.is_checked() || load.topics.as_ref().map_or(sees_cluster, |ids| ids.iter().all(may_describe))
     };
-    let loads = || by_time.values().flat_map(|it| &it.groups);
-    let mut groups = busiest(loads().map(|(id, it)| (id, it.rank())));
-    groups.retain(|id| {
-        selection.group.as_ref().is_none_or(|only| only == *id) && access.is_allowed(Describe, (Group, id))
-    });
-    if let Some(group) = &selection.group {
-        let latest =
-            loads().filter(|(id, _)| id == group).filter_map(|(_, it)| it.topics.clone()).next_back();
-        topics = latest.unwrap_or_default().into_iter().filter(may_describe).collect();
-    }
-    let topics =
-        only_topic.map_or(topics, |id| vec![id]).into_iter().take(selection.limit).filter_map(|id| {
-            let traffic = series(&points, |point| match point.topics.iter().find(|it| it.0 == id) {
-                Some((_, traffic)) => Some(average(point, *traffic)),
-                None => (!point.omits_topics).then(Traffic::default),
-            });
-            Some((Arc::clone(&image.topics_by_id.get(&id)?.name), traffic))
-        });
-    let groups = groups.into_iter().map(|id| {
+    let mut groups = Vec::new();
+    for id in group_ids {
+        if groups.len() == selection.limit {
+            break;
+        }
         let loads = series(&points, |point| {
-            let (_, load) = point.groups.iter().find(|it| it.0 == *id && is_visible(&it.1))?;
-            let count = f64::from(load.count.max(1));
-            let consumed = load.consumed / count as f32;
-            Some(GroupSeries { lag: load.lag / count, behind_ms: load.behind_ms / count, consumed })
+            let (_, load) = point.groups.iter().find(|(group, load)| group == id && is_visible(load))?;
+            Some(average_load(load))
         });
-        (id.clone(), loads)
-    });
+        if loads.iter().any(Option::is_some) {
+            groups.push((id.clone(), loads));
+        }
+    }
+
     let latency = |point: &Point| point.latency_ms(0.5).zip(point.latency_ms(0.99));
-    Ok(Timeline {
-        start_ms,
-        step_ms,
-        total,
-        produce_latency: if sees_cluster { series(&points, latency) } else { Vec::new() },
-        topics: topics.collect(),
-        groups: groups.filter(|(_, loads)| loads.iter().any(Option::is_some)).take(selection.limit).collect(),
-    })
+    let produce_latency = if sees_cluster { series(&points, latency) } else { Vec::new() };
+    Ok(Timeline { start_ms, step_ms, total, produce_latency, topics, groups })
+}
+
+/// The length of an interval. Beyond `FINE_MS`, it is the smallest multiple of `COARSE_STEP_MS` that divides the window
+/// into at most `MAX_POINTS` intervals.
+fn step_ms_for(window_ms: i64) -> i64 {
+    if window_ms <= FINE_MS {
+        return STEP_MS;
+    }
+    let span_ms = MAX_POINTS * COARSE_STEP_MS;
+    (window_ms + span_ms - 1) / span_ms * COARSE_STEP_MS
+}
+
+/// A topic that the point does not list was idle, unless the point omits topics.
+fn topic_traffic(point: &Point, id: Uuid) -> Option<Traffic> {
+    match point.topics.iter().find(|(topic, _)| *topic == id) {
+        Some((_, traffic)) => Some(average(point, *traffic)),
+        None if point.omits_topics => None,
+        None => Some(Traffic::default()),
+    }
+}
+
+fn average_load(load: &GroupLoad) -> GroupSeries {
+    let count = f64::from(load.count.max(1));
+    GroupSeries {
+        lag: load.lag / count,
+        behind_ms: load.behind_ms / count,
+        consumed: load.consumed / count as f32,
+    }
 }
 
 fn series<T>(points: &[Option<&Point>], of: impl Fn(&Point) -> Option<T>) -> Series<T> {
@@ -142,7 +177,7 @@ fn series<T>(points: &[Option<&Point>], of: impl Fn(&Point) -> Option<T>) -> Ser
 fn average(point: &Point, sum: Traffic) -> Traffic {
     let [records_in, records_out, bytes_in, bytes_out] =
         [sum.records_in, sum.records_out, sum.bytes_in, sum.bytes_out]
-            .map(|it| it / point.steps.max(1) as f32);
+            .map(|rate| rate / point.steps.max(1) as f32);
     Traffic { records_in, records_out, bytes_in, bytes_out }
 }
 
@@ -152,6 +187,7 @@ fn busiest<K: Hash + Ord>(weights: impl Iterator<Item = (K, f64)>) -> Vec<K> {
     for (key, weight) in weights {
         *sums.entry(key).or_default() += weight;
     }
+
     let mut sums: Vec<_> = sums.into_iter().collect();
     sums.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
     sums.into_iter().map(|(key, _)| key).collect()

@@ -24,6 +24,9 @@ use tokio::time::timeout;
 use crate::monitoring::Monitor;
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most partitions that a health check lists.
+const MAX_NAMED_PARTITIONS: usize = 100;
+const NO_LEADER: &str = "no replica leads";
 
 pub struct HealthCheck {
     pub name: &'static str,
@@ -115,6 +118,7 @@ impl Operator {
         if !matches!(timeout(CONTROLLER_TIMEOUT, node.confirmed_metadata()).await, Ok(Ok(_))) {
             return Err("this broker's metadata is not in sync with a controller".to_owned());
         }
+
         let behind = match node.lagging_replicas() {
             0 => node.replicas_behind_leaders().await,
             lagging => lagging,
@@ -127,36 +131,14 @@ impl Operator {
     pub async fn health_checks(&self) -> Vec<HealthCheck> {
         let broker = &*self.0;
         let assessment = health::assess_lasting(broker).await;
+
         let mut checks = vec![partitions(broker, &assessment)];
         checks.extend(unclaimed(broker));
-        let mut failed: Vec<_> =
-            health::checks(&assessment, |_| true).iter().filter_map(Check::failure).collect();
-        if broker.node().has_stale_view() {
-            failed.push("this broker is cut off from the others, and its metadata may be stale".to_owned());
+        checks.extend(cluster(broker, &assessment));
+        if let Some(error) = broker.node().metadata_failure() {
+            checks.push(check("metadata", false, &error.to_string()));
         }
-        checks.extend((!failed.is_empty()).then(|| check("cluster", false, &failed.join("; "))));
-        checks.extend(
-            broker.node().metadata_failure().map(|error| check("metadata", false, &error.to_string())),
-        );
-        // Check for a stall first, because querying a stalled disk for free space could block forever.
-        checks.push(match broker.node().disk_stall().map_or_else(|| Ok(broker.node().disk_space()), Err) {
-            Err(stall) => {
-                let cause = match broker.node().wal_growth_error() {
-                    Some(error) => format!("the write-ahead log cannot grow ({error})"),
-                    None => "it is stalled".to_owned(),
-                };
-                check("disk", false, &format!("{cause}: no write has completed for {stall:?}"))
-            }
-            Ok(Ok(space)) => {
-                let rejected = if space.full { "; produce requests are rejected" } else { "" };
-                let reason = format!(
-                    "{} bytes are free, {} of them reserved{rejected}",
-                    space.free_bytes, space.reserve_bytes
-                );
-                check("disk", !space.full, &reason)
-            }
-            Ok(Err(error)) => check("disk", false, &format!("failed to read the free space: {error}")),
-        });
+        checks.push(disk(broker));
         checks
     }
 }
@@ -182,40 +164,19 @@ fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> b
 
 /// Builds the health check for partitions. It lists each partition that is offline or in which a read found corruption.
 fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
-    const NO_LEADER: &str = "no replica leads";
-
-    let leaderless: HashSet<&PartitionName> = assessment.offline.iter().collect();
-    let offline: Vec<String> = broker
-        .node()
-        .partitions()
-        .iter()
-        .filter_map(|(topic, index, partition)| {
-            let reason = match partition.offsets() {
-                Err(_) if partition.has_remote_leader() => {
-                    let is_offline = leaderless.contains(&(Arc::clone(&topic.name), *index));
-                    if is_offline && broker.node().leader(topic, *index).is_none() {
-                        NO_LEADER.to_owned()
-                    } else {
-                        partition.corruption()?
-                    }
-                }
-                Err(error) => error.to_string(),
-                Ok(_) => partition.corruption()?,
-            };
-            Some(format!("{}-{index}: {reason}", topic.name))
-        })
-        .collect();
+    let offline = partition_problems(broker, assessment);
     if offline.is_empty() {
         return match assessment.offline.len() {
             0 => check("partitions", true, "all partitions are served"),
             count => check("partitions", false, &format!("{count} partitions of the cluster are offline")),
         };
     }
-    let (named, rest) = offline.split_at(offline.len().min(100));
+
+    let (named, rest) = offline.split_at(offline.len().min(MAX_NAMED_PARTITIONS));
     let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
     let remedy = match broker.node().metadata().brokers.len() {
         0 | 1 => recovery::doctor(&broker.config().data_dir),
-        _ if offline.iter().all(|it| it.ends_with(NO_LEADER)) => {
+        _ if offline.iter().all(|problem| problem.ends_with(NO_LEADER)) => {
             "An election takes about a second. If this lasts, start the brokers that are down; `alluvium cluster recover` \
              continues without them"
                 .to_owned()
@@ -226,20 +187,78 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
     check("partitions", false, &format!("{}{more}. {remedy}", named.join("; ")))
 }
 
+/// Describes each of this broker's partitions that is offline or corrupt.
+fn partition_problems(broker: &Broker, assessment: &Assessment) -> Vec<String> {
+    let leaderless: HashSet<&PartitionName> = assessment.offline.iter().collect();
+
+    let mut problems = Vec::new();
+    for (topic, index, partition) in broker.node().partitions() {
+        let reason = match partition.offsets() {
+            Err(_) if partition.has_remote_leader() => {
+                let is_offline = leaderless.contains(&(Arc::clone(&topic.name), index));
+                if is_offline && broker.node().leader(&topic, index).is_none() {
+                    Some(NO_LEADER.to_owned())
+                } else {
+                    partition.corruption()
+                }
+            }
+            Err(error) => Some(error.to_string()),
+            Ok(_) => partition.corruption(),
+        };
+        if let Some(reason) = reason {
+            problems.push(format!("{}-{index}: {reason}", topic.name));
+        }
+    }
+    problems
+}
+
+/// Builds the health check for the cluster, if it fails.
+fn cluster(broker: &Broker, assessment: &Assessment) -> Option<HealthCheck> {
+    let mut failures: Vec<_> =
+        health::checks(assessment, |_| true).iter().filter_map(Check::failure).collect();
+    if broker.node().has_stale_view() {
+        failures.push("this broker is cut off from the others, and its metadata may be stale".to_owned());
+    }
+    (!failures.is_empty()).then(|| check("cluster", false, &failures.join("; ")))
+}
+
+/// Builds the health check for the data disk, which fails if it is stalled or full.
+fn disk(broker: &Broker) -> HealthCheck {
+    // Check for a stall first, because querying a stalled disk for free space could block forever.
+    if let Some(stall) = broker.node().disk_stall() {
+        let cause = match broker.node().wal_growth_error() {
+            Some(error) => format!("the write-ahead log cannot grow ({error})"),
+            None => "it is stalled".to_owned(),
+        };
+        return check("disk", false, &format!("{cause}: no write has completed for {stall:?}"));
+    }
+
+    let space = match broker.node().disk_space() {
+        Ok(space) => space,
+        Err(error) => return check("disk", false, &format!("failed to read the free space: {error}")),
+    };
+    let rejected = if space.full { "; produce requests are rejected" } else { "" };
+    let reason =
+        format!("{} bytes are free, {} of them reserved{rejected}", space.free_bytes, space.reserve_bytes);
+    check("disk", !space.full, &reason)
+}
+
 /// Builds the health check for unclaimed files. Recovery sets files aside as unclaimed when their partition is not in
 /// the metadata.
 fn unclaimed(broker: &Broker) -> Option<HealthCheck> {
     let names = recovery::unclaimed(&RealDisk, &broker.config().data_dir);
-    (!names.is_empty()).then(|| {
-        let dir = broker.config().data_dir.join(UNCLAIMED);
-        let reason = format!(
-            "{} holds {}, which no replica serves and which may hold acknowledged records: move them out of the data \
-             directory, or restore the metadata that referred to them",
-            dir.display(),
-            names.join(", ")
-        );
-        check("unclaimed", false, &reason)
-    })
+    if names.is_empty() {
+        return None;
+    }
+
+    let dir = broker.config().data_dir.join(UNCLAIMED);
+    let reason = format!(
+        "{} holds {}, which no replica serves and which may hold acknowledged records: move them out of the data \
+         directory, or restore the metadata that referred to them",
+        dir.display(),
+        names.join(", ")
+    );
+    Some(check("unclaimed", false, &reason))
 }
 
 fn check(name: &'static str, ok: bool, reason: &str) -> HealthCheck {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use alluvium_config::topic_names::{CONSUMER_OFFSETS, is_listed_as_internal};
 use alluvium_protocol::ErrorCode;
 use alluvium_service_core::{
     access::{AccessCheck, CLUSTER},
@@ -14,14 +15,19 @@ use alluvium_service_core::{
     topics::api::find,
 };
 use alluvium_service_queues::queues::awaited::Awaited;
-use replication::metadata::access::acl::{
-    Operation::{Describe, DescribeConfigs},
-    ResourceType,
+use replication::metadata::{
+    MetadataImage,
+    access::acl::{
+        Operation::{Describe, DescribeConfigs},
+        ResourceType,
+    },
 };
 
 use super::{Disk, TopicStatus, Traffic, peer_urls};
 use crate::monitoring::{
     Monitor,
+    report::{self, Report},
+    sampler::state_name,
     snapshot::{self, Snapshot},
 };
 
@@ -32,7 +38,9 @@ const ROW_BYTES: usize = 512;
 /// snapshot would otherwise all build their responses at once.
 async fn snapshot(caller: &Caller) -> Result<Arc<Snapshot>, ServiceError> {
     let snapshot = snapshot::current(&caller.broker).await?;
-    let rows = snapshot.topics.len() + snapshot.reports.values().map(|it| it.groups.len()).sum::<usize>();
+
+    let groups: usize = snapshot.reports.values().map(|report| report.groups.len()).sum();
+    let rows = snapshot.topics.len() + groups;
     let budget = caller.budget();
     budget.reserve((rows * ROW_BYTES).min(budget.total() / 16)).await?;
     Ok(snapshot)
@@ -40,7 +48,7 @@ async fn snapshot(caller: &Caller) -> Result<Arc<Snapshot>, ServiceError> {
 
 fn visible_topics(caller: &Caller, snapshot: &Snapshot) -> Vec<Arc<TopicStatus>> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
-    snapshot.topics.iter().filter(|it| access.may_describe_topic(it.topic.name())).cloned().collect()
+    snapshot.topics.iter().filter(|status| access.may_describe_topic(status.topic.name())).cloned().collect()
 }
 
 /// The topics that the caller may describe, sorted by name.
@@ -51,7 +59,7 @@ pub async fn topics(caller: &Caller) -> Result<Vec<Arc<TopicStatus>>, ServiceErr
 /// Requires DESCRIBE on the topic.
 pub async fn topic(caller: &Caller, name: &str) -> Result<Arc<TopicStatus>, ServiceError> {
     let id = find(caller, name, false).await?.id();
-    let status = snapshot(caller).await?.topics.iter().find(|it| it.topic.id() == id).cloned();
+    let status = snapshot(caller).await?.topics.iter().find(|status| status.topic.id() == id).cloned();
     Ok(status.ok_or(ErrorCode::LeaderNotAvailable)?)
 }
 
@@ -65,8 +73,13 @@ pub struct Retention {
 
 /// Returns `None` without DESCRIBE_CONFIGS on the topic.
 pub fn retention(caller: &Caller, topic: &Topic) -> Option<Retention> {
-    let (access, policy) = (AccessCheck::new(&caller.broker, &caller.context), topic.config.cleanup_policy);
-    access.is_allowed(DescribeConfigs, (ResourceType::Topic, topic.name())).then(|| Retention {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    if !access.is_allowed(DescribeConfigs, (ResourceType::Topic, topic.name())) {
+        return None;
+    }
+
+    let policy = topic.config.cleanup_policy;
+    Some(Retention {
         ms: if policy.delete { topic.config.retention_ms } else { None },
         is_compacted: policy.compact,
         keeps_unfinished: !Awaited::by(&caller.broker, topic).is_empty(),
@@ -101,28 +114,41 @@ pub struct TopicLag {
 
 /// The groups and queues that the caller may describe.
 pub async fn groups(caller: &Caller) -> Result<Groups, ServiceError> {
-    let (snapshot, access) = (snapshot(caller).await?, AccessCheck::new(&caller.broker, &caller.context));
-    let groups = snapshot.reports.values().flat_map(|it| &it.groups);
-    let groups =
-        groups.filter(|it| access.is_allowed(Describe, (ResourceType::Group, &it.id))).map(|group| {
-            let lags = group.lags.iter().filter_map(|it| {
-                let name = &snapshot.image.topics_by_id.get(&it.topic)?.name;
-                access.may_describe_topic(name).then(|| TopicLag {
-                    topic: Arc::clone(name),
-                    lag: it.lag,
-                    behind_ms: it.behind_ms,
-                    is_partial: it.is_partial,
-                })
-            });
-            let (kind, state) = (group.kind.clone(), group.state.clone());
-            (group.id.clone(), GroupStatus { kind, state, members: group.members, lags: lags.collect() })
-        });
-    let is_served = |it: &Arc<TopicStatus>| {
-        let is_reported = |node| snapshot.reports.get(&node).is_some_and(|it| !it.omits_groups);
-        &**it.topic.name() != alluvium_config::topic_names::CONSUMER_OFFSETS
-            || it.partitions.iter().all(|it| it.leader.is_some_and(is_reported))
-    };
-    Ok(Groups { groups: groups.collect(), is_complete: snapshot.topics.iter().all(is_served) })
+    let snapshot = snapshot(caller).await?;
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+
+    let mut groups = BTreeMap::new();
+    for group in snapshot.reports.values().flat_map(|report| &report.groups) {
+        if !access.is_allowed(Describe, (ResourceType::Group, &group.id)) {
+            continue;
+        }
+
+        let mut lags = Vec::new();
+        for &report::TopicLag { topic, lag, behind_ms, is_partial } in &group.lags {
+            if let Some(topic) = snapshot.image.topics_by_id.get(&topic)
+                && access.may_describe_topic(&topic.name)
+            {
+                lags.push(TopicLag { topic: Arc::clone(&topic.name), lag, behind_ms, is_partial });
+            }
+        }
+        let status = GroupStatus {
+            kind: group.kind.clone(),
+            state: group.state.clone(),
+            members: group.members,
+            lags,
+        };
+        groups.insert(group.id.clone(), status);
+    }
+    Ok(Groups { groups, is_complete: has_all_groups(&snapshot) })
+}
+
+/// Whether every partition of the offsets topic has a leader that has reported all of its groups.
+fn has_all_groups(snapshot: &Snapshot) -> bool {
+    let has_reported = |node: i32| snapshot.reports.get(&node).is_some_and(|report| !report.omits_groups);
+    let offsets_topic = snapshot.topics.iter().find(|status| &**status.topic.name() == CONSUMER_OFFSETS);
+    offsets_topic.is_none_or(|status| {
+        status.partitions.iter().all(|partition| partition.leader.is_some_and(has_reported))
+    })
 }
 
 pub struct Brokers {
@@ -155,23 +181,22 @@ pub struct BrokerStatus {
     pub traffic: Option<Traffic>,
 }
 
+/// The status of each broker, and the health of the cluster.
 pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
     let Caller { broker, context } = caller;
-    let (snapshot, access) = (snapshot(caller).await?, AccessCheck::new(broker, context));
+    let snapshot = snapshot(caller).await?;
+    let access = AccessCheck::new(broker, context);
     let Snapshot { image, assessment, reports, .. } = &*snapshot;
     let sees_cluster = access.is_allowed(Describe, CLUSTER);
+
     let voters = if sees_cluster { reports.values().find_map(|report| report.voters.as_ref()) } else { None };
     let mut urls: BTreeMap<_, _> = peer_urls(broker).into_iter().collect();
     urls.extend(broker.state::<Monitor>().http_url.get().map(|url| (broker.node_id, url.clone())));
     let down_since = lock(&broker.state::<Monitor>().history).events.down_since.clone();
-    let is_user_topic = |id| {
-        image
-            .topics_by_id
-            .get(id)
-            .is_some_and(|it| !alluvium_config::topic_names::is_listed_as_internal(&it.name))
-    };
+
     let brokers = image.brokers.values().map(|info| {
-        let (report, is_alive) = (reports.get(&info.id), !assessment.down_nodes.contains(&info.id));
+        let report = reports.get(&info.id);
+        let is_alive = !assessment.down_nodes.contains(&info.id);
         let details = if sees_cluster { report } else { None };
         BrokerStatus {
             id: info.id,
@@ -181,14 +206,14 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
             version: snapshot.versions.get(&info.id).cloned(),
             is_alive,
             has_reported: report.is_some(),
-            state: crate::monitoring::sampler::state_name(image.node_state(info.id)),
+            state: state_name(image.node_state(info.id)),
             down_since_ms: if is_alive { None } else { down_since.get(&info.id).copied() },
-            is_voter: voters.map(|it| it.contains(&info.id)),
-            disk: details.and_then(|it| it.disk),
-            traffic: details
-                .map(|it| it.traffic.iter().filter(|it| is_user_topic(&it.0)).map(|it| it.1).sum()),
+            is_voter: voters.map(|voters| voters.contains(&info.id)),
+            disk: details.and_then(|report| report.disk),
+            traffic: details.map(|report| user_traffic(image, report)),
         }
     });
+
     Ok(Brokers {
         brokers: brokers.collect(),
         is_healthy: assessment.is_healthy(),
@@ -198,4 +223,15 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
         moves_are_paused: image.moves_are_paused(),
         topics: visible_topics(caller, &snapshot),
     })
+}
+
+/// A node's traffic in all topics but the internal ones.
+fn user_traffic(image: &MetadataImage, report: &Report) -> Traffic {
+    let mut total = Traffic::default();
+    for (id, traffic) in &report.traffic {
+        if image.topics_by_id.get(id).is_some_and(|topic| !is_listed_as_internal(&topic.name)) {
+            total += *traffic;
+        }
+    }
+    total
 }

@@ -10,7 +10,34 @@ use std::{
 pub(super) struct Families(BTreeMap<&'static str, Family>);
 
 impl Families {
-    pub(super) fn add(
+    pub(super) fn gauge(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+        labels: &[(&str, &str)],
+        value: impl Display,
+    ) {
+        self.add(name, "gauge", help, labels, value);
+    }
+
+    pub(super) fn counter(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+        labels: &[(&str, &str)],
+        value: impl Display,
+    ) {
+        self.add(name, "counter", help, labels, value);
+    }
+
+    pub(super) fn write(self, out: &mut String) {
+        for (name, Family { kind, help, samples }) in self.0 {
+            let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
+            out.push_str(&samples);
+        }
+    }
+
+    fn add(
         &mut self,
         name: &'static str,
         kind: &'static str,
@@ -21,6 +48,7 @@ impl Families {
         let family = self.0.entry(name).or_insert_with(|| Family { kind, help, samples: String::new() });
         let out = &mut family.samples;
         out.push_str(name);
+
         for (index, (label, value)) in labels.iter().enumerate() {
             out.push(if index == 0 { '{' } else { ',' });
             out.push_str(label);
@@ -35,14 +63,8 @@ impl Families {
         if !labels.is_empty() {
             out.push('}');
         }
-        let _ = writeln!(out, " {value}");
-    }
 
-    pub(super) fn write(self, out: &mut String) {
-        for (name, Family { kind, help, samples }) in self.0 {
-            let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-            out.push_str(&samples);
-        }
+        let _ = writeln!(out, " {value}");
     }
 }
 

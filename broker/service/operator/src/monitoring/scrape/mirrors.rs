@@ -12,53 +12,63 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
     let state = broker.state::<Mirrors>();
     let now_ms = broker.clock.now_ms();
     let is_controller = broker.node().handles_metadata_changes();
+
     for (name, mirror) in &view::current(broker).mirrors {
         if is_controller && let Some(report) = lock(&state.reports).get(name) {
             for (topic, count) in &report.later_writes {
                 let help = "Offsets that the source has beyond the copy of a stopped topic";
                 let labels = [("mirror", name.as_str()), ("topic", topic.as_str())];
-                families.add("alluvium_mirror_late_offsets", "gauge", help, &labels, *count as f64);
+                families.gauge("alluvium_mirror_late_offsets", help, &labels, *count as f64);
             }
         }
         if mirror.topics.is_empty() && (!mirror.adds_topics() || mirror.stopped().next().is_some()) {
             continue;
         }
+
         let of_mirror = [("mirror", name.as_str())];
         let copied = lock(&state.copied_bytes).get(name).copied().unwrap_or(0);
-        families.add(
+        families.counter(
             "alluvium_mirror_copied_bytes_total",
-            "counter",
             "Bytes that a mirror has copied to this node",
             &of_mirror,
             copied,
         );
-        let mut gauge = |name, help, labels: &[(&str, &str)], value: f64| {
-            families.add(name, "gauge", help, labels, value)
-        };
+
+        let mut gauge =
+            |name, help, labels: &[(&str, &str)], value: f64| families.gauge(name, help, labels, value);
         for topic in mirror.copied() {
             let labels = [of_mirror[0], ("topic", &**topic.name())];
             if is_controller {
                 let help = "Offsets that the source deleted before the mirror copied them";
                 gauge("alluvium_mirror_missed_offsets", help, &labels, topic.missed() as f64);
             }
+
             let led: Vec<_> =
                 progress::local(broker, topic).into_iter().map(|(_, progress)| progress).collect();
             let stored_behind_ms = now_ms - topic.caught_up_ms().unwrap_or(mirror.created_ms());
-            let Some(behind_ms) = led.iter().map(|it| it.behind_ms.unwrap_or(stored_behind_ms)).max() else {
-                continue;
-            };
-            let lag: i64 =
-                led.iter().filter_map(|it| Some((it.source_end? - it.high_watermark).max(0))).sum();
-            let failed =
-                led.iter().filter(|it| it.problem.as_ref().is_some_and(|it| it.0 >= Severity::Failed));
+            let behind_ms = led.iter().map(|partition| partition.behind_ms.unwrap_or(stored_behind_ms)).max();
+            let Some(behind_ms) = behind_ms else { continue };
+
+            let mut lag: i64 = 0;
+            let mut failed: usize = 0;
+            for partition in &led {
+                if let Some(source_end) = partition.source_end {
+                    lag += (source_end - partition.high_watermark).max(0);
+                }
+                if partition.problem.as_ref().is_some_and(|problem| problem.0 >= Severity::Failed) {
+                    failed += 1;
+                }
+            }
+
             let help =
                 "Offsets that the source had at the last contact, and that this node's partitions lack";
             gauge("alluvium_mirror_lag_offsets", help, &labels, lag as f64);
             let help = "Time since this node's partitions last had all records of the source";
             gauge("alluvium_mirror_lag_seconds", help, &labels, behind_ms.max(0) as f64 / 1e3);
             let help = "Partitions of this node that have failed or diverged";
-            gauge("alluvium_mirror_failed_partitions", help, &labels, failed.count() as f64);
+            gauge("alluvium_mirror_failed_partitions", help, &labels, failed as f64);
         }
+
         if !is_controller {
             continue;
         }
@@ -66,6 +76,7 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
         let help = "Groups that are in use in both clusters, so that their offsets are not being copied";
         let uncopied = group_notes::current(broker, mirror).uncopied.len();
         gauge("alluvium_mirror_uncopied_groups", help, &of_mirror, uncopied as f64);
+
         let Some(report) = lock(&state.reports).get(name).cloned() else { continue };
         let help = "Whether the source responded to the last request for its topics";
         gauge("alluvium_mirror_source_up", help, &of_mirror, report.error.is_none().into());

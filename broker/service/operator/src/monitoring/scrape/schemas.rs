@@ -19,6 +19,6 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
             image.skipped as i64,
         ),
     ] {
-        families.add(name, "gauge", help, &[], count);
+        families.gauge(name, help, &[], count);
     }
 }
