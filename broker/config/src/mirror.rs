@@ -19,6 +19,8 @@ use regex::Regex;
 
 use crate::InvalidSetting;
 
+/// Every setting of a mirror.
+///
 /// The `ssl.*` settings hold the contents of PEM files, because a client must not make the broker open a file.
 pub const SETTING_NAMES: [&str; 24] = [
     "acls.enable",
@@ -120,28 +122,33 @@ impl Selection {
     }
 
     pub fn contains(&self, name: &str) -> bool {
-        let matches = |pattern: &Option<Regex>| pattern.as_ref().is_some_and(|it| it.is_match(name));
-        matches(&self.included) && !matches(&self.excluded)
+        self.included.as_ref().is_some_and(|pattern| pattern.is_match(name)) && !self.excludes(name)
     }
 }
 
+/// The unparsed settings of a mirror.
 struct Values<'a>(&'a BTreeMap<String, String>);
 
 impl Values<'_> {
+    /// The trimmed value, unless it is empty.
     fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(|it| it.trim()).filter(|it| !it.is_empty())
+        self.0.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
     }
 
     fn number(&self, name: &str, range: std::ops::RangeInclusive<u64>) -> Result<Option<u64>, String> {
         let Some(text) = self.get(name) else { return Ok(None) };
-        let number = text.parse().ok().filter(|it| range.contains(it));
-        let expected =
-            || format!("{name}: '{text}' is not a whole number from {} to {}", range.start(), range.end());
-        number.map(Some).ok_or_else(expected)
+        match text.parse::<u64>() {
+            Ok(number) if range.contains(&number) => Ok(Some(number)),
+            _ => Err(format!(
+                "{name}: '{text}' is not a whole number from {} to {}",
+                range.start(),
+                range.end()
+            )),
+        }
     }
 
-    fn is_enabled(&self, name: &str) -> Result<bool, String> {
-        let text = self.get(name).unwrap_or("true");
+    fn flag(&self, name: &str, default: bool) -> Result<bool, String> {
+        let Some(text) = self.get(name) else { return Ok(default) };
         text.to_ascii_lowercase().parse().map_err(|_| format!("{name}: '{text}' is neither true nor false"))
     }
 
@@ -150,11 +157,15 @@ impl Values<'_> {
             let list = self.0.get(name).map_or(default, String::as_str);
             let wanted = split_patterns(list).filter(is_wanted);
             let alternatives: Vec<_> = wanted.map(|pattern| format!("(?:{pattern})")).collect();
-            let whole = (!alternatives.is_empty()).then(|| patterns::whole(&alternatives.join("|")));
-            whole
-                .transpose()
+            if alternatives.is_empty() {
+                return Ok(None);
+            }
+
+            patterns::whole(&alternatives.join("|"))
+                .map(Some)
                 .map_err(|reason| format!("{name}: '{list}' is not a regular expression: {reason}"))
         };
+
         Ok(Selection {
             included: compile(name, ".*", |_| true)?,
             excluded: compile(&format!("{name}.exclude"), "", |_| true)?,
@@ -163,27 +174,27 @@ impl Values<'_> {
     }
 
     fn bootstrap_servers(&self) -> Result<Vec<String>, String> {
-        let list = self.get("bootstrap.servers").unwrap_or_default().split(',');
-        let addresses =
-            list.map(|it| it.trim().rsplit("://").next().unwrap_or(it)).filter(|it| !it.is_empty());
-        let addresses: Vec<_> = addresses.map(str::to_owned).collect();
-        let has_port = |address: &str| {
-            address
-                .rsplit_once(':')
-                .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        };
-        match addresses.iter().find(|it| !has_port(it)) {
-            Some(address) => Err(format!("bootstrap.servers: '{address}' is not HOST:PORT")),
-            None if addresses.is_empty() => {
-                Err("bootstrap.servers: the address of the source is missing".to_owned())
+        let mut addresses = Vec::new();
+        for entry in self.get("bootstrap.servers").unwrap_or_default().split(',') {
+            let address = entry.trim().rsplit("://").next().unwrap_or(entry);
+            if address.is_empty() {
+                continue;
             }
-            None => Ok(addresses),
+            if !has_host_and_port(address) {
+                return Err(format!("bootstrap.servers: '{address}' is not HOST:PORT"));
+            }
+            addresses.push(address.to_owned());
         }
+
+        if addresses.is_empty() {
+            return Err("bootstrap.servers: the address of the source is missing".to_owned());
+        }
+        Ok(addresses)
     }
 
     fn tls(&self) -> ClientTls {
         let pem = |name: &str| {
-            self.get(name).map(|it| Pem::Text { name: name.to_owned(), text: Secret(it.into()) })
+            self.get(name).map(|text| Pem::Text { name: name.to_owned(), text: Secret(text.into()) })
         };
         ClientTls {
             trusted: pem("ssl.truststore.certificates").into_iter().collect(),
@@ -200,13 +211,15 @@ impl Values<'_> {
         if mechanism == Mechanism::OauthBearer {
             return Ok((mechanism, String::new(), Secret::default()));
         }
-        Ok((mechanism, required("sasl.username")?.clone(), Secret(required("sasl.password")?.clone().into())))
+
+        let user = required("sasl.username")?.clone();
+        let password = Secret(required("sasl.password")?.clone().into());
+        Ok((mechanism, user, password))
     }
 
     fn tokens(&self, timeout: Duration) -> Result<Tokens, String> {
         let required =
             |name: &str| self.get(name).ok_or_else(|| format!("{name} is missing, and OAUTHBEARER needs it"));
-        let extensions = parse_extensions(self.get("sasl.oauthbearer.extensions").unwrap_or_default());
         let credentials = ClientCredentials {
             url: required(TOKEN_URL)?.to_owned(),
             client_id: required(CLIENT_ID)?.to_owned(),
@@ -216,13 +229,16 @@ impl Values<'_> {
             timeout,
         };
         credentials.check_url().map_err(|reason| format!("{TOKEN_URL}: {reason}"))?;
-        let extensions = extensions.map_err(|reason| format!("sasl.oauthbearer.extensions: {reason}"))?;
+
+        let extensions = parse_extensions(self.get("sasl.oauthbearer.extensions").unwrap_or_default())
+            .map_err(|reason| format!("sasl.oauthbearer.extensions: {reason}"))?;
         Ok(Tokens::new(credentials, extensions))
     }
 
     fn start(&self) -> Result<StartPosition, String> {
-        /// A time that depends on which of these is now is relative.
+        /// Two values for the current time. A position that differs between them is relative.
         const TWO_TIMES_MS: [i64; 2] = [1 << 50, 1 << 51];
+
         let text = self.get(START_POSITION).unwrap_or("start");
         let [position, later] = TWO_TIMES_MS.map(|now_ms| StartPosition::parse(text, now_ms));
         if position != later {
@@ -233,10 +249,12 @@ impl Values<'_> {
         position.map_err(|reason| format!("{START_POSITION}: {reason}"))
     }
 
-    fn parse(&self) -> Result<Settings, String> {
-        if let Some(name) = self.0.keys().find(|it| !SETTING_NAMES.contains(&it.as_str())) {
+    /// Rejects unknown names, missing or misplaced secrets, and settings that are too large to store.
+    fn check(&self) -> Result<(), String> {
+        if let Some(name) = self.0.keys().find(|name| !SETTING_NAMES.contains(&name.as_str())) {
             return Err(unknown_setting(name));
         }
+
         let omitted: Vec<_> =
             SECRETS.into_iter().filter(|name| self.get(name) == Some(NOT_RESTORED)).collect();
         if !omitted.is_empty() {
@@ -245,6 +263,7 @@ impl Values<'_> {
                 omitted.join(", ")
             ));
         }
+
         let shows_key = |(name, value): &(&String, &String)| {
             !SECRETS.contains(&name.as_str()) && value.contains("PRIVATE KEY")
         };
@@ -253,35 +272,44 @@ impl Values<'_> {
                 "{name}: the status would show this private key: put it in ssl.keystore.key"
             ));
         }
-        if serde_json::to_vec(self.0).map_or(0, |it| it.len()) > MAX_BYTES {
+
+        if serde_json::to_vec(self.0).map_or(0, |json| json.len()) > MAX_BYTES {
             return Err(format!(
                 "a mirror's settings have at most {} KiB: give only the source's own CA",
                 MAX_BYTES >> 10
             ));
         }
+        Ok(())
+    }
+
+    fn parse(&self) -> Result<Settings, String> {
+        self.check()?;
+
         let protocol = self.get("security.protocol").unwrap_or("PLAINTEXT").to_ascii_uppercase();
         if !["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"].contains(&&*protocol) {
             return Err("security.protocol: expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned());
         }
+
         let milliseconds = |name, default| {
-            self.number(name, 100..=3_600_000).map(|it| Duration::from_millis(it.unwrap_or(default)))
+            self.number(name, 100..=3_600_000).map(|millis| Duration::from_millis(millis.unwrap_or(default)))
         };
         let request_timeout = milliseconds("request.timeout.ms", 10_000)?;
-        let sasl = protocol.starts_with("SASL").then(|| self.sasl()).transpose()?;
+        let sasl = if protocol.starts_with("SASL") { Some(self.sasl()?) } else { None };
         let has_tokens = matches!(sasl, Some((Mechanism::OauthBearer, ..)));
+
         Ok(Settings {
             bootstrap_servers: self.bootstrap_servers()?,
             client_id: self.get("client.id").unwrap_or("alluvium-mirror").chars().take(255).collect(),
             request_timeout,
             tls: protocol.ends_with("SSL").then(|| self.tls()),
             sasl,
-            tokens: has_tokens.then(|| self.tokens(request_timeout)).transpose()?,
+            tokens: if has_tokens { Some(self.tokens(request_timeout)?) } else { None },
             start: self.start()?,
             topics: self.selection("topics")?,
             groups: self.selection("groups")?,
-            follows_acls: self.get("acls.enable").is_some() && self.is_enabled("acls.enable")?,
+            follows_acls: self.flag("acls.enable", false)?,
             offset_sync_interval: milliseconds("consumer.offset.sync.ms", 1000)?,
-            checks_tombstones: self.is_enabled("tombstone.check.enable")?,
+            checks_tombstones: self.flag("tombstone.check.enable", true)?,
             max_bytes_per_second: self.number("max.bytes.per.second", 1024..=1 << 40)?,
         })
     }
@@ -319,6 +347,10 @@ pub fn unknown_setting(name: &str) -> String {
     }
 }
 
+fn has_host_and_port(address: &str) -> bool {
+    address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+}
+
 /// Whether a pattern of `topics` is meant for a provider's topics, unlike `.*`.
 fn is_explicit(pattern: &str) -> bool {
     pattern.starts_with('_') || PROVIDER_PREFIXES.iter().any(|prefix| pattern.contains(prefix))
@@ -340,7 +372,7 @@ fn split_patterns(list: &str) -> impl Iterator<Item = &str> {
         }
         character == ',' && depth == 0
     };
-    list.split(is_separator).map(str::trim).filter(|it| !it.is_empty())
+    list.split(is_separator).map(str::trim).filter(|pattern| !pattern.is_empty())
 }
 
 impl Settings {
@@ -360,8 +392,10 @@ pub fn shown(values: &BTreeMap<String, String>) -> BTreeMap<String, String> {
 }
 
 pub fn remove_secrets(values: &mut BTreeMap<String, String>) {
-    for (_, value) in values.iter_mut().filter(|(name, _)| SECRETS.contains(&name.as_str())) {
-        NOT_RESTORED.clone_into(value);
+    for name in SECRETS {
+        if let Some(value) = values.get_mut(name) {
+            NOT_RESTORED.clone_into(value);
+        }
     }
 }
 
@@ -383,7 +417,7 @@ mod tests {
             parse(&[("topics", "orders, eu-[a,b]{1,2}"), ("topics.exclude", "eu-bb"), ("groups", "")])
                 .unwrap();
         let matching =
-            ["orders", "orders2", "eu-ab", "eu-bb", "eu-abb"].map(|it| settings.topics.contains(it));
+            ["orders", "orders2", "eu-ab", "eu-bb", "eu-abb"].map(|topic| settings.topics.contains(topic));
         assert_eq!(matching, [true, false, true, false, false]);
         assert!(!settings.groups.contains("any") && parse(&[]).unwrap().groups.contains("any"));
         assert_eq!(settings.bootstrap_servers, ["a:1", "[::1]:2"]);

@@ -9,10 +9,15 @@ pub const MAX_DELAY: u32 = 15 * 60;
 pub const MAX_VISIBILITY_TIMEOUT: u32 = 12 * 60 * 60;
 pub const MAX_WAIT: u32 = 20;
 pub const MAX_RETENTION: u32 = 14 * 24 * 60 * 60;
+pub const MAX_MESSAGE_BYTES: u32 = 1 << 20;
+const MAX_POLICY_BYTES: usize = 8 << 10;
+const MAX_QUEUE_NAME_BYTES: usize = 80;
 const MAX_SOURCES: usize = 10;
 const MAX_TAGS: usize = 50;
 
-/// Times are in seconds. These types are stored with `postcard`, so their fields keep their order.
+/// The attributes of a queue, with times in seconds.
+///
+/// These types are stored with `postcard`, so their fields keep their order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
     pub redrive: Option<Redrive>,
@@ -56,8 +61,7 @@ pub struct Fifo {
     pub is_limited_per_group: bool,
 }
 
-pub const MAX_MESSAGE_BYTES: u32 = 1 << 20;
-
+/// Attributes or tags by name, as a client sends them.
 pub type Given = BTreeMap<String, String>;
 
 /// What is wrong, with SQS's message.
@@ -68,6 +72,14 @@ pub enum Rejected {
     Tags(String),
 }
 
+impl Rejected {
+    fn into_message(self) -> String {
+        let (Self::Name(message) | Self::Value(message) | Self::Unsupported(message) | Self::Tags(message)) =
+            self;
+        message
+    }
+}
+
 pub fn unknown(name: &str) -> Rejected {
     Rejected::Name(format!("Unknown Attribute {name:.100}."))
 }
@@ -76,57 +88,61 @@ pub fn unknown(name: &str) -> Rejected {
 pub fn parse(queue: &str, given: &Given, tags: &Given) -> Result<Attributes, String> {
     let fifo_stem = queue.strip_suffix(".fifo");
     let stem = fifo_stem.unwrap_or(queue);
-    let is_legal = |it: u8| it.is_ascii_alphanumeric() || b"-_".contains(&it);
-    if queue.len() > 80 || stem.is_empty() || !stem.bytes().all(is_legal) {
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    if queue.len() > MAX_QUEUE_NAME_BYTES || stem.is_empty() || !stem.bytes().all(is_legal) {
         return Err(
             "an SQS queue's name has 1 to 80 letters, digits, '-' or '_', and may end with .fifo".to_owned()
         );
     }
-    let mut attributes = Attributes { fifo: fifo_stem.map(|_| Default::default()), ..Default::default() };
-    match apply(&mut attributes, given).and_then(|()| check_tags(tags)) {
-        Ok(()) => Ok(attributes),
-        Err(Rejected::Name(it) | Rejected::Value(it) | Rejected::Unsupported(it) | Rejected::Tags(it)) => {
-            Err(it)
-        }
-    }
+
+    let fifo = fifo_stem.is_some().then(Fifo::default);
+    let mut attributes = Attributes { fifo, ..Default::default() };
+    apply(&mut attributes, given).map_err(Rejected::into_message)?;
+    check_tags(tags).map_err(Rejected::into_message)?;
+    Ok(attributes)
 }
 
 pub fn check_tags(tags: &Given) -> Result<(), Rejected> {
-    let reason = match () {
-        () if tags.len() > MAX_TAGS => "A queue can have at most 50 tags.",
-        () if tags.keys().any(|it| !(1..=128).contains(&it.chars().count())) => {
-            "Tag keys must be between 1 and 128 characters in length."
-        }
-        () if tags.values().any(|it| it.chars().count() > 256) => {
-            "Tag values can have at most 256 characters."
-        }
-        () => return Ok(()),
+    let reason = if tags.len() > MAX_TAGS {
+        "A queue can have at most 50 tags."
+    } else if tags.keys().any(|key| !(1..=128).contains(&key.chars().count())) {
+        "Tag keys must be between 1 and 128 characters in length."
+    } else if tags.values().any(|value| value.chars().count() > 256) {
+        "Tag values can have at most 256 characters."
+    } else {
+        return Ok(());
     };
     Err(Rejected::Tags(reason.to_owned()))
 }
 
-/// `FifoQueue` must already be reflected in `attributes`.
+/// Sets the given attributes. `FifoQueue` must already be reflected in `attributes`.
 pub fn apply(attributes: &mut Attributes, given: &Given) -> Result<(), Rejected> {
-    given.iter().try_for_each(|(name, value)| set(attributes, name, value))
+    for (name, value) in given {
+        set(attributes, name, value)?;
+    }
+    Ok(())
 }
 
 fn set(attributes: &mut Attributes, name: &str, value: &str) -> Result<(), Rejected> {
     let invalid =
         |reason: &str| Rejected::Value(format!("Invalid value for the parameter {name}: {reason}."));
-    let number = |min: u32, max: u32| {
-        value
-            .parse()
-            .ok()
-            .filter(|it| (min..=max).contains(it))
-            .ok_or_else(|| invalid(&format!("expected an integer from {min} to {max}")))
+    let number = |min: u32, max: u32| match value.parse::<u32>() {
+        Ok(number) if (min..=max).contains(&number) => Ok(number),
+        _ => Err(invalid(&format!("expected an integer from {min} to {max}"))),
     };
-    let choice = |off: &str, on: &str| match value.eq_ignore_ascii_case(on) {
-        is_on if is_on || value.eq_ignore_ascii_case(off) => Ok(is_on),
-        _ => Err(invalid(&format!("expected {off} or {on}"))),
+    let choice = |off: &str, on: &str| {
+        if value.eq_ignore_ascii_case(on) {
+            Ok(true)
+        } else if value.eq_ignore_ascii_case(off) {
+            Ok(false)
+        } else {
+            Err(invalid(&format!("expected {off} or {on}")))
+        }
     };
     let unsupported = |reason: &str| {
         Err(Rejected::Unsupported(format!("The attribute {name} is not supported: {reason}.")))
     };
+
     match (name, &mut attributes.fifo) {
         ("DelaySeconds", _) => attributes.delay = number(0, MAX_DELAY)?,
         ("MaximumMessageSize", _) => attributes.max_message_bytes = number(1024, MAX_MESSAGE_BYTES)?,
@@ -158,44 +174,45 @@ fn set(attributes: &mut Attributes, name: &str, value: &str) -> Result<(), Rejec
 
 type Parsed<T> = Result<Option<T>, &'static str>;
 
-/// An empty text or object removes a policy.
+/// Parses a policy in JSON. An empty text or object removes the policy.
 fn policy<T>(text: &str, parse: fn(&Value) -> Parsed<T>) -> Parsed<T> {
-    if text.len() > 8 << 10 {
+    if text.len() > MAX_POLICY_BYTES {
         return Err("a policy has at most 8 KiB");
     }
-    match serde_json::from_str::<Value>(if text.is_empty() { "{}" } else { text }) {
+
+    let json = if text.is_empty() { "{}" } else { text };
+    match serde_json::from_str::<Value>(json) {
         Ok(Value::Object(fields)) if fields.is_empty() => Ok(None),
         Ok(fields @ Value::Object(_)) => parse(&fields),
         _ => Err("expected a JSON object"),
     }
 }
 
-/// Only the last part of an ARN counts.
+/// The queue's name, which is the last part of its ARN. The other parts are ignored.
 fn queue_of(arn: &Value) -> Option<String> {
     let name = arn.as_str()?.strip_prefix("arn:")?.rsplit(':').next()?;
-    (1..=80).contains(&name.len()).then(|| name.to_owned())
+    (1..=MAX_QUEUE_NAME_BYTES).contains(&name.len()).then(|| name.to_owned())
 }
 
 fn redrive(fields: &Value) -> Parsed<Redrive> {
+    let queue =
+        queue_of(&fields["deadLetterTargetArn"]).ok_or("deadLetterTargetArn must be the ARN of a queue")?;
+
     let count = &fields["maxReceiveCount"];
-    let count = count.as_i64().or_else(|| count.as_str()?.parse().ok()).filter(|it| (1..=1000).contains(it));
-    Ok(Some(Redrive {
-        queue: queue_of(&fields["deadLetterTargetArn"])
-            .ok_or("deadLetterTargetArn must be the ARN of a queue")?,
-        max_receives: count.ok_or("maxReceiveCount must be an integer from 1 to 1000")? as i16,
-    }))
+    match count.as_i64().or_else(|| count.as_str()?.parse().ok()) {
+        Some(count @ 1..=1000) => Ok(Some(Redrive { queue, max_receives: count as i16 })),
+        _ => Err("maxReceiveCount must be an integer from 1 to 1000"),
+    }
 }
 
 fn allowed_sources(fields: &Value) -> Parsed<Vec<String>> {
     match (fields["redrivePermission"].as_str(), fields["sourceQueueArns"].as_array()) {
         (Some("allowAll"), None) => Ok(None),
         (Some("denyAll"), None) => Ok(Some(Vec::new())),
-        (Some("byQueue"), Some(arns)) if (1..=MAX_SOURCES).contains(&arns.len()) => arns
-            .iter()
-            .map(queue_of)
-            .collect::<Option<_>>()
-            .map(Some)
-            .ok_or("sourceQueueArns must be ARNs of queues"),
+        (Some("byQueue"), Some(arns)) if (1..=MAX_SOURCES).contains(&arns.len()) => {
+            let queues: Option<Vec<String>> = arns.iter().map(queue_of).collect();
+            queues.map(Some).ok_or("sourceQueueArns must be ARNs of queues")
+        }
         _ => Err("redrivePermission must be allowAll, denyAll, or byQueue with 1 to 10 sourceQueueArns"),
     }
 }
@@ -206,6 +223,7 @@ pub fn declared(attributes: &Attributes) -> Given {
     all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
+/// The attributes under SQS's names. `arn` returns the ARN of a queue.
 pub fn describe(attributes: &Attributes, arn: &dyn Fn(&str) -> String) -> BTreeMap<&'static str, String> {
     let mut all = BTreeMap::from([
         ("DelaySeconds", attributes.delay.to_string()),
@@ -213,12 +231,13 @@ pub fn describe(attributes: &Attributes, arn: &dyn Fn(&str) -> String) -> BTreeM
         ("ReceiveMessageWaitTimeSeconds", attributes.receive_wait.to_string()),
         ("VisibilityTimeout", attributes.visibility_timeout.to_string()),
     ]);
-    all.extend(attributes.retention.map(|it| ("MessageRetentionPeriod", it.to_string())));
+    if let Some(retention) = attributes.retention {
+        all.insert("MessageRetentionPeriod", retention.to_string());
+    }
+
     if let Some(Redrive { queue, max_receives }) = &attributes.redrive {
-        all.insert(
-            "RedrivePolicy",
-            json!({"deadLetterTargetArn": arn(queue), "maxReceiveCount": max_receives}).to_string(),
-        );
+        let policy = json!({"deadLetterTargetArn": arn(queue), "maxReceiveCount": max_receives});
+        all.insert("RedrivePolicy", policy.to_string());
     }
     if let Some(sources) = &attributes.allowed_sources {
         let arns: Vec<_> = sources.iter().map(|source| arn(source)).collect();
@@ -229,18 +248,15 @@ pub fn describe(attributes: &Attributes, arn: &dyn Fn(&str) -> String) -> BTreeM
         };
         all.insert("RedriveAllowPolicy", policy.to_string());
     }
+
     if let Some(fifo) = attributes.fifo {
+        let scope = if fifo.deduplicates_per_group { "messageGroup" } else { "queue" };
+        let limit = if fifo.is_limited_per_group { "perMessageGroupId" } else { "perQueue" };
         all.extend([
             ("FifoQueue", true.to_string()),
             ("ContentBasedDeduplication", fifo.deduplicates_by_content.to_string()),
-            (
-                "DeduplicationScope",
-                if fifo.deduplicates_per_group { "messageGroup" } else { "queue" }.to_owned(),
-            ),
-            (
-                "FifoThroughputLimit",
-                if fifo.is_limited_per_group { "perMessageGroupId" } else { "perQueue" }.to_owned(),
-            ),
+            ("DeduplicationScope", scope.to_owned()),
+            ("FifoThroughputLimit", limit.to_owned()),
         ]);
     }
     all

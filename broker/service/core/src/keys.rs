@@ -68,20 +68,23 @@ impl Keys {
         let topic = broker.partitions.topic_by_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         require_index(&topic)?;
         let partition = broker.partitions.replica(&topic, id.index)?;
+
         // Read the epoch under the lock, so that an index is never replaced by one of an older epoch.
         let mut loaded = lock(&self.loaded);
         let epoch = partition.offsets()?.epoch;
-        let is_current =
-            |it: &&Arc<IndexedPartition>| it.epoch == epoch && Arc::ptr_eq(&it.partition, &partition);
-        if let Some(indexed) = loaded.get(&id).filter(is_current) {
+        if let Some(indexed) = loaded.get(&id)
+            && indexed.epoch == epoch
+            && Arc::ptr_eq(&indexed.partition, &partition)
+        {
             return Ok(Arc::clone(indexed));
         }
+
         let indexed = Arc::new(IndexedPartition::new(partition, epoch, lifecycle_of(broker, &topic)));
         loaded.insert(id, Arc::clone(&indexed));
         let (broker, own) = (Arc::clone(broker), Arc::clone(&indexed));
         tasks::spawn_on(indexed.partition.runtime(), async move {
             writer::serve(&broker, &own).await;
-            lock(&broker.state::<Keys>().loaded).retain(|_, it| !Arc::ptr_eq(it, &own));
+            lock(&broker.state::<Keys>().loaded).retain(|_, other| !Arc::ptr_eq(other, &own));
         });
         Ok(indexed)
     }
@@ -107,19 +110,24 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
         let Some(broker) = broker.upgrade() else { return };
         let loaded = lock(&broker.state::<Keys>().loaded).clone();
         broker.metrics.key_index_bytes.set(broker.state::<Keys>().memory.used() as i64);
+
         let mut replicas = Vec::new();
-        for topic in broker.partitions.topics().iter().filter(|it| it.config.has_key_index) {
-            let indexes = (0..topic.partition_count() as i32)
-                .filter(|it| !loaded.contains_key(&PartitionId::new(topic.id(), *it)));
-            let local = indexes.filter_map(|index| broker.partitions.replica(topic, index).ok());
-            replicas.extend(local.map(|replica| (replica, lifecycle_of(&broker, topic))));
+        for topic in broker.partitions.topics().iter().filter(|topic| topic.config.has_key_index) {
+            for index in 0..topic.partition_count() as i32 {
+                if !loaded.contains_key(&PartitionId::new(topic.id(), index))
+                    && let Ok(replica) = broker.partitions.replica(topic, index)
+                {
+                    replicas.push((replica, lifecycle_of(&broker, topic)));
+                }
+            }
         }
         let stopping = Arc::clone(&broker.stopping);
         drop((broker, loaded));
+
         let build = move || {
             let mut present = HashSet::new();
             for (replica, lifecycle) in replicas {
-                let segments = replica.sealed_segments().unwrap_or_default().1;
+                let (_, segments) = replica.sealed_segments().unwrap_or_default();
                 for segment in segments {
                     if stopping.is_set() {
                         break;
@@ -128,8 +136,7 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
                     let name = (replica.topic_id(), replica.index(), segment);
                     // After a failure, the leader builds the file when it needs it, and reports the error.
                     if !built.contains(&name) {
-                        let _ = KeyFile::open(&replica, segment)
-                            .map_or_else(|| KeyFile::build(&replica, lifecycle, segment), Ok);
+                        let _ = KeyFile::open_or_build(&replica, lifecycle, segment);
                     }
                     present.insert(name);
                 }

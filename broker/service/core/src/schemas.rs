@@ -36,9 +36,11 @@ use crate::{
 
 pub fn register(broker: &mut Broker) {
     broker.set_state(Schemas::default());
-    broker.add_meter(Pool::Schemas, |broker| broker.state::<Schemas>().known().map_or(0, |it| it.memory()));
+    broker.add_meter(Pool::Schemas, |broker| {
+        broker.state::<Schemas>().known().map_or(0, |image| image.memory())
+    });
     broker.add_meter(Pool::SchemaCache, |broker| {
-        broker.state::<Schemas>().known().map_or(0, |it| it.cached_bytes())
+        broker.state::<Schemas>().known().map_or(0, |image| image.cached_bytes())
     });
     calls::register(broker);
 }
@@ -59,7 +61,7 @@ impl Default for Schemas {
 impl Schemas {
     /// The image as far as this node knows it. `None` before the first use.
     pub fn known(&self) -> Option<Arc<Image>> {
-        self.follower.loaded.load().as_ref().map(|it| Arc::clone(&it.image))
+        self.follower.loaded.load().as_ref().map(|loaded| Arc::clone(&loaded.image))
     }
 }
 

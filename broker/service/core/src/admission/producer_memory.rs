@@ -77,7 +77,9 @@ pub fn usage(broker: &Broker) -> f64 {
 
 fn used(broker: &Broker) -> usize {
     let replicas = broker.node.partitions().into_iter();
-    replicas.map(|(.., it)| ENTRY_BYTES * (it.producer_count() + it.marker_only_producers())).sum()
+    replicas
+        .map(|(.., replica)| ENTRY_BYTES * (replica.producer_count() + replica.marker_only_producers()))
+        .sum()
 }
 
 /// Whether the memory limit lets this producer write to the partition. Producers that the partition already knows are
@@ -87,7 +89,9 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     if producer < 0 || partition.knows_producer(producer) {
         return true;
     }
-    let (limit, nodes) = (broker.state::<ProducerMemory>().0.limit(), broker.node.metadata().brokers.len());
+
+    let limit = broker.state::<ProducerMemory>().0.limit();
+    let nodes = broker.node.metadata().brokers.len();
     // Conservatively charge the new producer's entry as if it counted against the smallest quota. The next measurement
     // of memory usage replaces this estimate.
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
@@ -95,10 +99,11 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     if broker.state::<ProducerMemory>().0.try_add(&context.user_or_address(), weight, count) {
         return true;
     }
+
     broker.rejections.count(Pool::Producers);
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
-        let fullest =
-            broker.node.partitions().into_iter().map(|(.., it)| it).max_by_key(|it| it.producer_count());
+        let replicas = broker.node.partitions().into_iter().map(|(.., replica)| replica);
+        let fullest = replicas.max_by_key(|replica| replica.producer_count());
         tracing::warn!(
             user = ?context.user_or_address(),
             ?partition,
@@ -119,10 +124,13 @@ fn expire_idle<P>(
 ) -> usize {
     let excess = partitions.iter().map(&count).sum::<usize>().saturating_sub(limit);
     if excess > 0 {
-        partitions.sort_by_cached_key(|it| Reverse(count(it)));
+        partitions.sort_by_cached_key(|partition| Reverse(count(partition)));
     }
+
     let mut expired = 0;
-    for (partition, minutes) in partitions.iter().flat_map(|it| IDLE_MINUTES.map(|minutes| (it, minutes))) {
+    for (partition, minutes) in
+        partitions.iter().flat_map(|partition| IDLE_MINUTES.map(|minutes| (partition, minutes)))
+    {
         if expired >= excess {
             break;
         }
@@ -138,29 +146,32 @@ fn expire_idle<P>(
 }
 
 fn expire_marker_only(broker: &Broker) {
-    let replicas = broker.node.partitions().into_iter().map(|(.., it)| it);
+    let replicas = broker.node.partitions().into_iter().map(|(.., replica)| replica);
     expire_idle(
-        replicas.filter(|it| it.marker_only_producers() > 0).collect(),
-        broker.state::<ProducerMemory>().0.limit() / ENTRY_BYTES / 4,
-        |it| it.marker_only_producers(),
-        |it, _| it.expire_marker_only_producers(),
+        replicas.filter(|replica| replica.marker_only_producers() > 0).collect(),
+        max_entries(broker) / 4,
+        |replica| replica.marker_only_producers(),
+        |replica, _| replica.expire_marker_only_producers(),
     );
 }
 
 /// A mirror copies producers without admission, and only their open transactions matter here.
 async fn expire_mirrored(broker: &Broker) {
-    let is_copying = |it: &Partition| it.mirroring().state().is_some_and(MirrorState::is_copying);
+    let is_copying = |replica: &Partition| replica.mirroring().state().is_some_and(MirrorState::is_copying);
     let mut replicas = broker.node.partitions();
-    replicas.retain(|(.., it)| is_copying(it) && it.producer_count() + it.marker_only_producers() > 0);
+    replicas.retain(|(.., replica)| {
+        is_copying(replica) && replica.producer_count() + replica.marker_only_producers() > 0
+    });
     // A follower with stale metadata may already have the batches of clients. It had none before a confirmed image in which
     // the topic is still mirrored.
     let before_ms = broker.clock.now_ms();
     if replicas.is_empty() {
         return;
     }
+
     let Ok(image) = broker.node.confirmed_metadata().await else { return };
     for (topic, _, replica) in replicas {
-        if image.topics_by_id.get(&topic.id).is_some_and(|it| it.configs.contains_key(MIRROR_STATE)) {
+        if image.topics_by_id.get(&topic.id).is_some_and(|info| info.configs.contains_key(MIRROR_STATE)) {
             replica.expire_producers(before_ms);
         }
     }
@@ -174,21 +185,24 @@ async fn watch(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
-        let is_idle = written.replace(broker.node.flusher_stats()) == written;
+        let written_before = written.replace(broker.node.flusher_stats());
+        let is_idle = written_before == written;
         quiet_checks = if is_idle { quiet_checks.saturating_add(1) } else { 0 };
         // A check visits all replicas, so skip it on an idle node. Entries are added when a write is applied, which can
         // be a little later than the write.
         if quiet_checks > 2 {
             continue;
         }
+
         expire_marker_only(&broker);
         expire_mirrored(&broker).await;
         let now_ms = broker.clock.expiry_ms();
-        let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
+        let expire =
+            |replica: &Arc<Partition>, minutes: i64| replica.expire_producers(now_ms - minutes * 60_000);
         let expired = expire_idle(
             counted_replicas(&broker),
             max_entries(&broker) / 2,
-            |it| it.producer_count(),
+            |replica| replica.producer_count(),
             expire,
         );
         if expired > 0 {
@@ -219,11 +233,11 @@ mod tests {
             let expired = expire_idle(
                 partitions.iter().collect(),
                 limit,
-                |it| it.borrow().len(),
-                |it, minutes| it.borrow_mut().retain(|idle| *idle < minutes),
+                |producers| producers.borrow().len(),
+                |producers, minutes| producers.borrow_mut().retain(|idle| *idle < minutes),
             );
             assert_eq!(
-                (partitions.map(|it| it.borrow().len()), expired),
+                (partitions.map(|producers| producers.borrow().len()), expired),
                 ([1, left], 6 - left),
                 "limit {limit}"
             );

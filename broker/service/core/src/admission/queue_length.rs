@@ -19,15 +19,16 @@ pub fn limit(broker: &Broker, group: &str) -> Option<u64> {
 /// Fails if `added` records do not fit. A batch that is larger than the limit fits into an empty queue, because it could
 /// never be appended otherwise.
 pub(crate) fn check(queue: &str, limit: Option<u64>, length: u64, added: u64) -> Result<(), ServiceError> {
-    match limit.filter(|limit| length > 0 && length + added > *limit) {
-        Some(limit) => Err(ServiceError::new(
-            ErrorCode::ThrottlingQuotaExceeded,
-            format!(
-                "queue '{queue}' is full: the partition has {length} unfinished records (share.max.records={limit})"
-            ),
-        )),
-        None => Ok(()),
+    if let Some(limit) = limit
+        && length > 0
+        && length + added > limit
+    {
+        let reason = format!(
+            "queue '{queue}' is full: the partition has {length} unfinished records (share.max.records={limit})"
+        );
+        return Err(ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, reason));
     }
+    Ok(())
 }
 
 pub trait QueueLength: Sync {
@@ -41,6 +42,9 @@ pub(crate) fn admit(broker: &Arc<Broker>, topic: &Topic, index: i32, added: u64)
         return Ok(());
     }
     let Some(limit) = limit(broker, topic.name()) else { return Ok(()) };
-    let mut queues = broker.extensions::<dyn QueueLength>().iter();
-    queues.try_for_each(|it| check(topic.name(), Some(limit), it.measure(broker, topic, index)?, added))
+
+    for queue in broker.extensions::<dyn QueueLength>() {
+        check(topic.name(), Some(limit), queue.measure(broker, topic, index)?, added)?;
+    }
+    Ok(())
 }

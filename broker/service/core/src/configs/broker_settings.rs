@@ -67,10 +67,14 @@ pub(crate) fn check_broker_change(
     }
     for (before, after) in before.listeners.iter().zip(&after.listeners) {
         let (before, after) = (&before.security, &after.security);
-        if let Some(tls) = after.tls.as_ref().filter(|_| after.tls != before.tls) {
+        if let Some(tls) = &after.tls
+            && after.tls != before.tls
+        {
             tls.check().map_err(ServiceError::invalid)?;
         }
-        if let Some(sasl) = after.sasl.as_ref().filter(|_| after.sasl != before.sasl) {
+        if let Some(sasl) = &after.sasl
+            && after.sasl != before.sasl
+        {
             sasl.check().map_err(ServiceError::invalid)?;
         }
     }

@@ -54,13 +54,13 @@ impl DeadLetterRoute {
     /// `source` is the topic whose records it copies.
     pub fn to_topic(group: &str, source: Option<&str>, destination: &str) -> Self {
         let mut needs = vec![Need::topic(Write, destination), Need::group(group)];
-        needs.extend(source.map(|it| Need::topic(Read, it).waivable()));
+        needs.extend(source.map(|topic| Need::topic(Read, topic).waivable()));
         Self { destination: destination.to_owned(), authors: Vec::new(), needs, settings: &[DEAD_LETTERS] }
     }
 
     /// A setting of the group that chooses the destination. `None` if only a declaration does.
     pub fn own_setting(&self, policy: &QueuePolicy<'_>) -> Option<&'static str> {
-        self.settings.iter().copied().find(|it| policy.origin(it) == Origin::Queue)
+        self.settings.iter().copied().find(|name| policy.origin(name) == Origin::Queue)
     }
 
     pub fn suspension(&self, broker: &Broker) -> Option<String> {
@@ -76,7 +76,9 @@ pub fn author_in(settings: &Configs) -> Option<Author> {
 
 /// The marks that say which destination the author has set.
 fn authored_values(settings: &Configs) -> impl Iterator<Item = (String, String)> {
-    DESTINATION.into_iter().filter_map(move |it| Some((format!("{AUTHOR}.{it}"), settings.get(it)?.clone())))
+    DESTINATION
+        .into_iter()
+        .filter_map(move |name| Some((format!("{AUTHOR}.{name}"), settings.get(name)?.clone())))
 }
 
 /// A client that changes a group's settings.
@@ -97,13 +99,16 @@ pub(super) fn mark_author(
     let policy = QueuePolicy::of(broker, image, group);
     let before = policy.own();
     let current = policy.group.own.and_then(author_in);
+
     let may_take_over = |author: &Author| {
         let route = DeadLetterRoute::of(broker, image, group, policy.is_queue().then_some(group));
-        current.is_some() && route.is_some_and(|it| author.denial(broker, &it.needs).is_none())
+        current.is_some() && route.is_some_and(|route| author.denial(broker, &route.needs).is_none())
     };
     // A user who only sets queues up has no READ to lose, and gets to see nothing through the route.
     let only_provisions = |author: &Author| {
-        let Some(destination) = next.get(DEAD_LETTERS).filter(|it| !it.is_empty()) else { return false };
+        let Some(destination) = next.get(DEAD_LETTERS).filter(|topic| !topic.is_empty()) else {
+            return false;
+        };
         let may_read = |topic: &str| author.denial(broker, &[Need::topic(Read, topic)]).is_none();
         if policy.is_queue() {
             !may_read(group) && !may_read(destination)
@@ -111,10 +116,13 @@ pub(super) fn mark_author(
             !author.may_read_any_topic(broker)
         }
     };
+
+    let has_destination = DESTINATION.iter().any(|name| next.contains_key(*name));
+    let changes_destination = DESTINATION.iter().any(|name| before.get(*name) != next.get(*name));
     let author = match editor {
-        _ if !DESTINATION.iter().any(|it| next.contains_key(*it)) => None,
-        Some(editor) if DESTINATION.iter().any(|it| before.get(*it) != next.get(*it)) => {
-            editor.author.map(|it| Author { is_exempt: only_provisions(&it), ..it })
+        _ if !has_destination => None,
+        Some(editor) if changes_destination => {
+            editor.author.map(|author| Author { is_exempt: only_provisions(&author), ..author })
         }
         Some(Editor { author: Some(author), sets_destination: true }) if may_take_over(&author) => {
             Some(author)

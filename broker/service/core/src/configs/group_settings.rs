@@ -52,11 +52,11 @@ pub enum QueueKind {
 
 impl QueueKind {
     pub fn of(image: &MetadataImage, group: &str) -> Self {
-        let setting = |name| image.topics.get(group).and_then(|it| it.configs.get(name));
-        if setting("jobs.enable").is_some_and(|it| it == "true") {
+        let setting = |name| image.topics.get(group).and_then(|topic| topic.configs.get(name));
+        if setting("jobs.enable").is_some_and(|value| value == "true") {
             Self::Jobs
         } else if setting("retention.wait.for.groups")
-            .is_some_and(|it| it.split(',').any(|it| it.trim() == group))
+            .is_some_and(|groups| groups.split(',').any(|awaited| awaited.trim() == group))
         {
             Self::Named
         } else {
@@ -142,17 +142,17 @@ pub fn checked(
 ) -> Result<Configs, ServiceError> {
     for (name, value) in next.iter_mut().filter(|(name, value)| before.get(*name) != Some(value)) {
         let mut setting = *find(name)?;
-        if let Some(&(_, min, max)) =
-            NAMED_QUEUE_RANGES.iter().find(|it| it.0 == name && kind != QueueKind::Plain)
+        if kind != QueueKind::Plain
+            && let Some(&(_, min, max)) = NAMED_QUEUE_RANGES.iter().find(|range| range.0 == name)
         {
             setting.kind = SettingKind::Int { min, max };
         } else if setting.meaning.is_empty() {
-            let [min, max] = [".min.", ".max."].map(|bound| {
-                GroupSettings { config: Arc::clone(config), own: None, kind }
-                    .number(&name.replacen('.', bound, 1))
-            });
+            // A setting without a description takes its range from the broker's settings.
+            let defaults = GroupSettings { config: Arc::clone(config), own: None, kind };
+            let [min, max] = [".min.", ".max."].map(|bound| defaults.number(&name.replacen('.', bound, 1)));
             setting.kind = SettingKind::Int { min, max };
         }
+
         let invalid_value =
             |expected: &str| invalid(format!("'{name}' cannot be '{value:.100}': expected {expected}"));
         let normal = setting.normalize(value).map_err(|_| invalid_value(&setting.expected()))?;
@@ -172,10 +172,11 @@ pub fn checked(
         }
         *value = normal;
     }
+
     let settings = GroupSettings { config: Arc::clone(config), own: Some(&next), kind };
-    for kind in ["consumer", "share"] {
-        let (session, heartbeat) =
-            (format!("{kind}.session.timeout.ms"), format!("{kind}.heartbeat.interval.ms"));
+    for protocol in ["consumer", "share"] {
+        let session = format!("{protocol}.session.timeout.ms");
+        let heartbeat = format!("{protocol}.heartbeat.interval.ms");
         if settings.number::<i32>(&session) <= settings.number(&heartbeat) {
             return Err(invalid(format!("'{session}' has to be longer than '{heartbeat}'")));
         }
@@ -206,9 +207,8 @@ pub(crate) fn tidy_pauses(settings: &mut Configs, now_ms: i64) -> Result<(), Ser
 /// rejects records without a key and keeps only the latest record per key. A key index would reject the keys of other
 /// partitions.
 pub fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
-    let has = |name, word| {
-        image.topics.get(topic).and_then(|it| it.configs.get(name)).is_some_and(|it| it.contains(word))
-    };
+    let Some(info) = image.topics.get(topic) else { return false };
+    let has = |name: &str, word: &str| info.configs.get(name).is_some_and(|value| value.contains(word));
     !topic.starts_with("__")
         && has("errors.deadletterqueue.group.enable", "true")
         && !has("cleanup.policy", "compact")
@@ -290,11 +290,10 @@ impl Catalog for NodeCatalog {
         let config = self.config.last_known();
         let settings = GroupSettings::of(&config, &image, group);
         let number = |name: &str| settings.number::<i32>(&format!("{}.{name}", kind.name()));
-        let migrates = |way| {
-            [way, "bidirectional"]
-                .iter()
-                .any(|it| it.eq_ignore_ascii_case(settings.text("consumer.migration.policy")))
-        };
+        let policy = settings.text("consumer.migration.policy");
+        let migrates =
+            |way: &str| policy.eq_ignore_ascii_case(way) || policy.eq_ignore_ascii_case("bidirectional");
+
         Rules {
             session_timeout_ms: number("session.timeout.ms"),
             heartbeat_interval_ms: number("heartbeat.interval.ms"),

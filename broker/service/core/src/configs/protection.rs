@@ -18,7 +18,8 @@ const BRIEF_WAIT: Duration = Duration::from_secs(2);
 /// Catches up with the controller, and returns whether the local metadata tells which topics are protected. While there is
 /// none, requests do not depend on a controller.
 pub async fn is_known(broker: &Broker) -> bool {
-    let is_unused = || broker.node.metadata().topics.values().all(|it| it.require_unprotected().is_ok());
+    let is_unused =
+        || broker.node.metadata().topics.values().all(|topic| topic.require_unprotected().is_ok());
     let confirmed = broker.node.confirmed_metadata();
     if is_unused() {
         matches!(tokio::time::timeout(BRIEF_WAIT, confirmed).await, Ok(Ok(_))) || is_unused()
@@ -33,7 +34,8 @@ pub async fn confirm_unprotected(caller: &Caller, topic: Uuid) -> Result<(), Ser
         caller.confirm_metadata().await?;
     }
     let image = caller.broker.node.metadata();
-    Ok(image.topics_by_id.get(&topic).map_or(Ok(()), |it| it.require_unprotected())?)
+    let Some(info) = image.topics_by_id.get(&topic) else { return Ok(()) };
+    Ok(info.require_unprotected()?)
 }
 
 /// Rejects the `next` settings of a topic if it stays protected, and would keep fewer records.
@@ -44,10 +46,11 @@ pub fn check_topic(
     next: &Configs,
 ) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
-    image.brokers.keys().try_for_each(|node| {
+    for node in image.brokers.keys() {
         let defaults = super::tiering::log_defaults(broker, &image, *node);
-        compare(name, (current, &defaults), (next, &defaults))
-    })
+        compare(name, (current, &defaults), (next, &defaults))?;
+    }
+    Ok(())
 }
 
 /// Rejects the `next` settings of one broker or of all, if a protected topic that inherits them would keep fewer records.
@@ -59,14 +62,15 @@ pub(super) fn check_defaults(
     let image = broker.node.metadata();
     let changed = image.with_broker_configs(scope, next.clone());
     for node in image.brokers.keys() {
-        let [before, after] =
-            [&*image, &changed].map(|it| it.log_defaults(*node, &broker.config().log_defaults));
+        let before = image.log_defaults(*node, &broker.config().log_defaults);
+        let after = changed.log_defaults(*node, &broker.config().log_defaults);
         if before == after {
             continue;
         }
-        for topic in image.topics.values().filter(|it| it.require_unprotected().is_err()) {
-            compare(&topic.name, (&topic.configs, &before), (&topic.configs, &after)).map_err(|it| {
-                ServiceError::new(it.error, format!("{}, or give it its own value", it.reason))
+
+        for topic in image.topics.values().filter(|topic| topic.require_unprotected().is_err()) {
+            compare(&topic.name, (&topic.configs, &before), (&topic.configs, &after)).map_err(|error| {
+                ServiceError::new(error.error, format!("{}, or give it its own value", error.reason))
             })?;
         }
     }
@@ -85,14 +89,8 @@ fn compare(
         return Ok(());
     }
 
-    match after.keeps_less_than(&before) {
-        Some(setting) => Err(ServiceError::new(
-            ErrorCode::PolicyViolation,
-            format!(
-                "this change of {setting} could delete records, but {}",
-                MetadataError::Protected(name.to_owned())
-            ),
-        )),
-        None => Ok(()),
-    }
+    let Some(setting) = after.keeps_less_than(&before) else { return Ok(()) };
+    let protected = MetadataError::Protected(name.to_owned());
+    let reason = format!("this change of {setting} could delete records, but {protected}");
+    Err(ServiceError::new(ErrorCode::PolicyViolation, reason))
 }

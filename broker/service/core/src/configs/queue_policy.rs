@@ -301,6 +301,7 @@ impl<'a> QueuePolicy<'a> {
                 "'{name:.100}' is a setting of AMQP queues, and this group is none"
             )));
         }
+
         let kind = if self.is_queue() { QueueKind::Named } else { QueueKind::Plain };
         let before = self.own();
         let mut next = group_settings::checked(&broker.config(), image, kind, &before, next)?;
@@ -310,23 +311,25 @@ impl<'a> QueuePolicy<'a> {
         }
         let max_records = next
             .get("share.max.records")
-            .filter(|it| *it != "-1" && before.get("share.max.records") != Some(it));
+            .filter(|limit| *limit != "-1" && before.get("share.max.records") != Some(limit));
         if max_records.is_some() && self.group.kind == QueueKind::Plain {
             return Err(invalid("'share.max.records' needs a topic that keeps the queue's records: run 'alluvium queue create'".to_owned()));
         }
+
         let overrides = next.keys().any(|name| is_amqp(&name) || self.declared(name).is_some());
         let marks = self.group.own.into_iter().flatten().filter(|(name, _)| {
             let is_of_queue = name.starts_with(INTERNAL) && *name != OVERRIDES_DECLARATION;
             self.is_queue() && is_of_queue || *name == group_settings::WORKED_TOPICS
         });
         next.extend(marks.map(|(name, value)| (name.clone(), value.clone())));
-        next.extend(overrides.then(|| (OVERRIDES_DECLARATION.to_owned(), true.to_string())));
+        if overrides {
+            next.insert(OVERRIDES_DECLARATION.to_owned(), true.to_string());
+        }
+
         let after = QueuePolicy { group: self.group.with_own(Some(&next)), declarations: self.declarations };
         let targets = [DEAD_LETTERS, DEAD_LETTER_EXCHANGE];
-        if targets.iter().all(|it| !after.text(it).is_empty())
-            && targets.iter().any(|it| next.contains_key(*it))
-        {
-            let [topic, exchange] = targets.map(|it| after.text(it));
+        let [topic, exchange] = targets.map(|name| after.text(name));
+        if !topic.is_empty() && !exchange.is_empty() && targets.iter().any(|name| next.contains_key(*name)) {
             return Err(invalid(format!(
                 "dead letters cannot go to both the topic '{topic}' and the exchange '{exchange}': set '{DEAD_LETTERS}' or '{DEAD_LETTER_EXCHANGE}' to an empty value"
             )));

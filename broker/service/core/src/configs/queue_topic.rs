@@ -63,6 +63,7 @@ pub(super) async fn mark_owner(
     if policy.kind() != Kind::Named || !is_owned(&policy, topic) {
         return Ok(());
     }
+
     let mark = (OWN_TOPIC.to_owned(), topic.id.to_string());
     broker
         .node
@@ -88,8 +89,11 @@ pub(super) fn check(broker: &Broker, name: &str, next: &mut Configs) -> Result<(
         // `queue create` always stores that. The topic merely waits for a group of its own name.
         return Ok(());
     }
-    let is_compacted = |configs: &Configs| configs.get(cleanup).is_some_and(|it| it.contains("compact"));
-    let reason = if !next.get(AWAITED_GROUPS).is_some_and(|all| all.split(',').any(|it| it.trim() == name)) {
+
+    let is_compacted =
+        |configs: &Configs| configs.get(cleanup).is_some_and(|policy| policy.contains("compact"));
+    let lists_queue = |groups: &String| groups.split(',').any(|group| group.trim() == name);
+    let reason = if !next.get(AWAITED_GROUPS).is_some_and(lists_queue) {
         format!("'{AWAITED_GROUPS}' must include '{name}', or retention would delete its unfinished records")
     } else if is_compacted(next) && !is_compacted(&topic.configs) {
         "it cannot be compacted, which would delete its unfinished records".to_owned()

@@ -14,7 +14,7 @@ pub(crate) fn has_bucket(broker: &Broker) -> bool {
 
 /// Whether a topic setting, which need not be normalized, switches tiered storage on.
 pub fn enables(name: &str, value: Option<&str>) -> bool {
-    name == REMOTE_STORAGE && value.is_some_and(|it| it.trim().eq_ignore_ascii_case("true"))
+    name == REMOTE_STORAGE && value.is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
 }
 
 /// Checks the `next` settings of a topic. `current` is `None` for a new one.
@@ -25,28 +25,26 @@ pub fn check_topic(
     next: &Configs,
 ) -> Result<(), ServiceError> {
     let newly_set =
-        |name: &str| next.get(name).filter(|it| current.and_then(|all| all.get(name)) != Some(it));
-    if newly_set(REMOTE_STORAGE).is_some_and(|it| it == "true") {
+        |name: &str| next.get(name).filter(|value| current.and_then(|all| all.get(name)) != Some(value));
+    if newly_set(REMOTE_STORAGE).is_some_and(|value| value == "true") {
         require_bucket(broker)?;
     }
     if !has_bucket(broker) {
         return Ok(());
     }
+
     let image = broker.node.metadata();
     for node in image.brokers.keys() {
         let defaults = log_defaults(broker, &image, *node);
         let Ok(after) = LogConfig::from_settings(next, &defaults) else { continue };
-        if let Some(Ok(before)) = current.map(|it| LogConfig::from_settings(it, &defaults)) {
+        if let Some(Ok(before)) = current.map(|configs| LogConfig::from_settings(configs, &defaults)) {
             check_change(name, &before, &after)?;
         }
         if after.remote.is_enabled {
             let retention_ms = after.retention_ms.map(i64::unsigned_abs);
             check_local_retention("retention.ms", newly_set("local.retention.ms"), retention_ms)?;
-            check_local_retention(
-                "retention.bytes",
-                newly_set("local.retention.bytes"),
-                after.retention_bytes,
-            )?;
+            let local_bytes = newly_set("local.retention.bytes");
+            check_local_retention("retention.bytes", local_bytes, after.retention_bytes)?;
         }
     }
     Ok(())
@@ -78,7 +76,9 @@ fn check_change(name: &str, before: &LogConfig, after: &LogConfig) -> Result<(),
 
 fn check_local_retention(name: &str, local: Option<&String>, total: Option<u64>) -> Result<(), ServiceError> {
     match (local, total) {
-        (Some(local), Some(total)) if local == "-1" || local.parse().is_ok_and(|it: u64| it > total) => {
+        (Some(local), Some(total))
+            if local == "-1" || local.parse().is_ok_and(|limit: u64| limit > total) =>
+        {
             reject(format!("local.{name}={local} keeps more than {name}={total}: lower it, or raise {name}"))
         }
         _ => Ok(()),

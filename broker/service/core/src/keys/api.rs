@@ -46,13 +46,17 @@ pub async fn read_key(
     AccessCheck::new(&caller.broker, &caller.context).shares(topic.id())?;
     require_index(topic)?;
     byte_rate::throttle(caller, Quota::Fetch).await;
-    let (partition, budget) = (partition_of_key(&key, topic.partition_count()) as i32, caller.budget());
+
+    let partition = partition_of_key(&key, topic.partition_count()) as i32;
+    let budget = caller.budget();
     let max_bytes = MAX_BYTES.min(budget.for_records()).max(1);
-    let mut memory =
-        budget.reserve(max_bytes.min(limit.saturating_mul(topic.config.max_message_bytes as usize))).await?;
+    let largest_records_bytes = limit.saturating_mul(topic.config.max_message_bytes as usize);
+    let mut memory = budget.reserve(max_bytes.min(largest_records_bytes)).await?;
+
     let call = ReadKey { partition: PartitionId::new(topic.id(), partition), key, from, limit, max_bytes };
     let Page { records, last, next } =
         call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, partition)).await?;
+
     let bytes = records.iter().map(WireRecord::size).sum();
     byte_rate::charge(caller, Quota::Fetch, bytes);
     memory.release();

@@ -82,14 +82,16 @@ impl Call for ReadKey {
         let Self { partition, key, from, limit, mut max_bytes } = self;
         let indexed = broker.state::<Keys>().open(broker, partition)?;
         indexed.synchronize().await?;
+
         let hash = indexed.hash(Term::Key(&key));
-        let last = indexed.last(&[hash]).await?[0].map_or(-1, |it| it.offset);
+        let last = indexed.last(&[hash]).await?[0].map_or(-1, |entry| entry.offset);
         let from = from.unwrap_or(last).max(0);
         let mut offsets = indexed.range(hash, from, limit).await?;
         // Leave out what was appended after the lookup of `last`.
-        offsets.retain(|it| *it <= last);
+        offsets.retain(|offset| *offset <= last);
+
         let read = run_blocking(&indexed.partition, move |partition| {
-            let next = offsets.last().map_or(from.max(last + 1), |it| it + 1);
+            let next = offsets.last().map_or(from.max(last + 1), |offset| offset + 1);
             let mut page = Page { records: Vec::new(), last, next };
             entry::visit(partition, &offsets, |record| {
                 max_bytes = max_bytes.saturating_sub(memory_as_json(&record));

@@ -48,9 +48,10 @@ impl Check {
                 EXPECT_END => check.expect_end = Some(parse_offset(name, value, 0)?),
                 ID if value.is_empty() => return Err("the header alluvium-id is empty".to_owned()),
                 ID => check.id = Some(Term::Id(value).hash(topic.id())),
-                _ => lifecycle.map_or(Ok(()), |it| it.check_header(name, value, &mut check))?,
+                _ => lifecycle.map_or(Ok(()), |rules| rules.check_header(name, value, &mut check))?,
             }
         }
+
         if key.is_none() && check.expect.is_some() {
             return Err("the header alluvium-expect needs a key".to_owned());
         }
@@ -60,13 +61,17 @@ impl Check {
         {
             lifecycle.check_key(key)?;
         }
-        match (partition, key.map(|key| partition_of_key(key, topic.partition_count()) as i32)) {
-            (Some(given), Some(own)) if given != own => Err(format!(
+
+        let own = key.map(|key| partition_of_key(key, topic.partition_count()) as i32);
+        if let (Some(given), Some(own)) = (partition, own)
+            && given != own
+        {
+            return Err(format!(
                 "the key belongs in partition {own}, not {given}: a topic with a key index needs the murmur2 \
                  partitioner (with librdkafka, set partitioner=murmur2_random)"
-            )),
-            _ => Ok(check),
+            ));
         }
+        Ok(check)
     }
 
     pub(crate) fn is_conditional(&self) -> bool {
@@ -87,7 +92,7 @@ impl Check {
 
 pub fn parse_offset(name: &[u8], value: &[u8], min: i64) -> Result<i64, String> {
     let text = String::from_utf8_lossy(&value[..value.len().min(100)]);
-    text.trim().parse().ok().filter(|it| *it >= min).ok_or_else(|| {
+    text.trim().parse().ok().filter(|offset| *offset >= min).ok_or_else(|| {
         let name = String::from_utf8_lossy(name);
         format!("the header {name} takes an offset of {min} or more as decimal text, not {text:?}")
     })
@@ -104,8 +109,8 @@ pub(crate) fn of_batch(
     let lifecycle = lifecycle_of(broker, topic);
     let visited = bounded::for_each(batch, |record| {
         let record = record.map_err(|_| "it is too large for a topic with a key index".to_owned());
-        match record.and_then(|it| Check::of(lifecycle, topic, Some(index), it.key, it.headers)) {
-            Ok(check) if check.reads().any(|it| written.contains(&it)) => {
+        match record.and_then(|record| Check::of(lifecycle, topic, Some(index), record.key, record.headers)) {
+            Ok(check) if check.reads().any(|hash| written.contains(&hash)) => {
                 failure = Some(
                     "it repeats the ID, or has a condition on the key, of an earlier record in its batch"
                         .to_owned(),
@@ -119,6 +124,7 @@ pub(crate) fn of_batch(
         }
         if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
+
     match failure.or(visited.err()) {
         Some(reason) => {
             Err(ServiceError::new(ErrorCode::InvalidRecord, format!("record {}: {reason}", checks.len())))

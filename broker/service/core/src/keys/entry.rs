@@ -78,15 +78,18 @@ pub(super) fn scan(
     let mut entries = Vec::new();
     for_each(partition, range, |scanned| match scanned {
         Scanned::Record(record) => {
-            let state = lifecycle.map_or(INITIAL, |it| it.state_of(&record));
-            let totals = lifecycle.and_then(|it| header(&record, it.totals_header()));
-            let terms = [header(&record, ID).map(Term::Id), totals.map(|_| Term::Totals)];
-            let terms = terms.into_iter().flatten().chain(record.key.map(Term::Key));
-            entries.extend(terms.map(|it| Entry { hash: it.hash(topic), offset: record.offset, state }));
+            let state = lifecycle.map_or(INITIAL, |lifecycle| lifecycle.state_of(&record));
+            let totals = lifecycle.and_then(|lifecycle| header(&record, lifecycle.totals_header()));
+            let terms =
+                [header(&record, ID).map(Term::Id), totals.map(|_| Term::Totals), record.key.map(Term::Key)];
+            for term in terms.into_iter().flatten() {
+                entries.push(Entry { hash: term.hash(topic), offset: record.offset, state });
+            }
         }
-        Scanned::Gap { last_offset } => {
-            entries.extend(lifecycle.map(|_| Entry::new(Term::Gap.hash(topic), last_offset)));
+        Scanned::Gap { last_offset } if lifecycle.is_some() => {
+            entries.push(Entry::new(Term::Gap.hash(topic), last_offset))
         }
+        Scanned::Gap { .. } => {}
     })?;
     Ok(entries)
 }
@@ -112,21 +115,25 @@ pub(super) fn for_each(
             corrupt(format!("offset {offset}: {reason}"))
         };
         let bytes = records::joined(&partition.read_applied(offset, READ_BYTES, range.end)?);
-        let batches = bytes.map_err(|it| it.to_string()).and_then(|it| records::batches(it, Vec::new()));
-        let batches = batches.map_err(corrupt)?;
+        let bytes = bytes.map_err(|error| corrupt(error.to_string()))?;
+        let batches = records::batches(bytes, Vec::new()).map_err(corrupt)?;
+
         for (batch, _) in batches.iter().filter(|(_, is_visible)| *is_visible) {
             let last_offset = batch.next_offset() - 1;
             if batch.record_count() == 0 && (offset..range.end).contains(&last_offset) {
                 visit(Scanned::Gap { last_offset });
             }
             let visited = bounded::for_each(batch, |record| {
-                if let Some(record) = record.ok().filter(|it| (offset..range.end).contains(&it.offset)) {
+                if let Ok(record) = record
+                    && (offset..range.end).contains(&record.offset)
+                {
                     visit(Scanned::Record(record));
                 }
                 ControlFlow::Continue(())
             });
             visited.map_err(corrupt)?;
         }
+
         let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
         offset = next.ok_or_else(|| corrupt("nothing can be read".to_owned()))?;
     }
@@ -146,14 +153,17 @@ pub fn visit(
         let (batches, next) = local_log::read(partition, *first, 1, Isolation::ReadUncommitted)?;
         for batch in &batches {
             let visited = bounded::for_each(batch, |record| {
-                if let Some(record) = record.ok().filter(|it| offsets.binary_search(&it.offset).is_ok()) {
-                    flow = flow.continue_value().map_or(flow, |()| visit(record));
+                if flow.is_continue()
+                    && let Ok(record) = record
+                    && offsets.binary_search(&record.offset).is_ok()
+                {
+                    flow = visit(record);
                 }
                 flow
             });
             visited.map_err(corrupt)?;
         }
-        offsets = &offsets[offsets.partition_point(|it| *it < next)..];
+        offsets = &offsets[offsets.partition_point(|offset| *offset < next)..];
     }
     Ok(())
 }

@@ -24,6 +24,7 @@ const MAGIC: &[u8; 8] = b"ALVKEYS1";
 const PREFIX_BYTES: usize = 48;
 const FENCE_BYTES: usize = 28;
 const ENTRY_BYTES: usize = 24;
+const CRC_BYTES: usize = 4;
 const BLOCK_ENTRIES: usize = 170;
 /// 20 bits per hash, for about 3 false positives in 10,000 lookups.
 const HASHES_PER_LINE: usize = 25;
@@ -31,6 +32,7 @@ const HASHES_PER_LINE: usize = 25;
 /// One cache line of the Bloom filter. A hash sets one bit in each word of one line.
 type Line = [u64; 8];
 
+/// The filter line of a hash, and the bits that the hash sets in it.
 fn bits(hash: u128, lines: usize) -> (usize, Line) {
     let line = (hash >> 64) as u64 % lines as u64;
     (line as usize, std::array::from_fn(|word| 1 << (hash >> (6 * word) & 63)))
@@ -55,8 +57,16 @@ pub(super) struct KeyFile {
 type Source<'a> = &'a dyn Fn(usize, usize) -> io::Result<Vec<u8>>;
 
 impl KeyFile {
-    /// Returns `None` if the segment has no valid file. Blocks.
-    pub(super) fn open(partition: &Partition, segment: SealedSegment) -> Option<Self> {
+    /// Opens the segment's file, or builds it if there is no valid one. Blocks.
+    pub(super) fn open_or_build(
+        partition: &Arc<Partition>,
+        lifecycle: Option<&dyn Lifecycle>,
+        segment: SealedSegment,
+    ) -> Result<Self, ServiceError> {
+        Self::open(partition, segment).map_or_else(|| Self::build(partition, lifecycle, segment), Ok)
+    }
+
+    fn open(partition: &Partition, segment: SealedSegment) -> Option<Self> {
         let len = partition.open_key_file(&segment).ok()?.len().ok()?;
         Self::decode(segment, len.try_into().ok()?, &|at, len| read_file(partition, &segment, at, len))
     }
@@ -88,11 +98,13 @@ impl KeyFile {
         if lines == 0 || len != head_bytes + entries * ENTRY_BYTES {
             return None;
         }
+
         let head = read(0, head_bytes).ok()?;
-        let (head, mut crc) = head.split_at(head_bytes - 4);
+        let (head, mut crc) = head.split_at(head_bytes - CRC_BYTES);
         if crc.get_u32() != crc32fast::hash(head) {
             return None;
         }
+
         let mut rest = &head[PREFIX_BYTES..];
         let filter = (0..lines).map(|_| std::array::from_fn(|_| rest.get_u64())).collect();
         let fences =
@@ -117,8 +129,8 @@ impl KeyFile {
 
     /// The last entry with this hash. Blocks. The partition is needed unless the content is in memory.
     pub(super) fn last(&self, partition: Option<&Partition>, hash: u128) -> io::Result<Option<Entry>> {
-        match self.fences.partition_point(|it| it.first.0 <= hash).checked_sub(1) {
-            Some(block) => Ok(self.block(partition, block)?.into_iter().rfind(|it| it.hash == hash)),
+        match self.fences.partition_point(|fence| fence.first.0 <= hash).checked_sub(1) {
+            Some(block) => Ok(self.block(partition, block)?.into_iter().rfind(|entry| entry.hash == hash)),
             None => Ok(None),
         }
     }
@@ -130,11 +142,12 @@ impl KeyFile {
         first: Entry,
         limit: usize,
     ) -> io::Result<Vec<Entry>> {
-        let mut block = self.fences.partition_point(|it| it.first <= (first.hash, first.offset)).max(1) - 1;
+        let mut block =
+            self.fences.partition_point(|fence| fence.first <= (first.hash, first.offset)).max(1) - 1;
         let mut found = Vec::new();
-        while found.len() < limit && self.fences.get(block).is_some_and(|it| it.first.0 <= first.hash) {
+        while found.len() < limit && self.fences.get(block).is_some_and(|fence| fence.first.0 <= first.hash) {
             let entries = self.block(partition, block)?.into_iter();
-            found.extend(entries.filter(|it| it.hash == first.hash && it.offset >= first.offset));
+            found.extend(entries.filter(|entry| entry.hash == first.hash && entry.offset >= first.offset));
             block += 1;
         }
         found.truncate(limit);
@@ -152,6 +165,7 @@ impl KeyFile {
         if crc32fast::hash(&bytes) != self.fences[block].crc {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
         }
+
         let entries = bytes.chunks(ENTRY_BYTES).map(|mut bytes| {
             let (hash, marked) = (bytes.get_u128(), bytes.get_i64());
             Entry { hash, offset: marked >> 3, state: marked as KeyState & 7 }
@@ -161,9 +175,10 @@ impl KeyFile {
 }
 
 fn head_bytes(lines: usize, blocks: usize) -> usize {
-    PREFIX_BYTES + lines * size_of::<Line>() + blocks * FENCE_BYTES + 4
+    PREFIX_BYTES + lines * size_of::<Line>() + blocks * FENCE_BYTES + CRC_BYTES
 }
 
+/// The start of the head, which ties a file to one version of its segment.
 fn identity(segment: &SealedSegment) -> Vec<u8> {
     let SealedSegment { base_offset, end_offset, size, epoch } = segment;
     [*MAGIC, base_offset.to_be_bytes(), end_offset.to_be_bytes(), size.to_be_bytes(), epoch.to_be_bytes()]
@@ -172,7 +187,7 @@ fn identity(segment: &SealedSegment) -> Vec<u8> {
 
 fn encode(segment: &SealedSegment, mut entries: Vec<Entry>) -> Vec<u8> {
     entries.sort_unstable();
-    let hashes = || entries.chunk_by(|one, next| one.hash == next.hash).map(|it| it[0].hash);
+    let hashes = || entries.chunk_by(|one, next| one.hash == next.hash).map(|group| group[0].hash);
     let mut filter = vec![Line::default(); hashes().count() / HASHES_PER_LINE + 1];
     for hash in hashes() {
         let (line, bits) = bits(hash, filter.len());
@@ -180,6 +195,7 @@ fn encode(segment: &SealedSegment, mut entries: Vec<Entry>) -> Vec<u8> {
             *word |= bit;
         }
     }
+
     let (mut head, mut blocks) = (identity(segment), Vec::with_capacity(entries.len() * ENTRY_BYTES));
     head.put_u32(filter.len() as u32);
     head.put_u32(entries.len() as u32);
@@ -260,8 +276,8 @@ mod tests {
                 return Ok(());
             };
             for hash in (0..42).map(hash) {
-                let of_key = || all.iter().copied().filter(|it| it.hash == hash);
-                let expected = (of_key().next_back(), of_key().filter(|it| it.offset >= from).take(limit).collect());
+                let of_key = || all.iter().copied().filter(|entry| entry.hash == hash);
+                let expected = (of_key().next_back(), of_key().filter(|entry| entry.offset >= from).take(limit).collect());
                 prop_assert!(file.may_contain(hash) || expected.0.is_none());
                 match (file.last(None, hash), file.range(None, Entry::new(hash, from), limit)) {
                     (Ok(last), Ok(range)) => prop_assert_eq!((last, range), expected),

@@ -56,7 +56,9 @@ pub(super) struct Request {
 
 impl Request {
     pub(super) fn fail(self, indexed: &IndexedPartition, error: ServiceError) {
-        if let (Content::Batch(batch), true) = (&self.content, error.error.is_retriable()) {
+        if error.error.is_retriable()
+            && let Content::Batch(batch) = &self.content
+        {
             indexed.partition.note_rejection(&batch.header());
         }
         (self.reply)(Err(error));
@@ -77,6 +79,19 @@ struct Waiting {
     closed: Option<ServiceError>,
 }
 
+impl Waiting {
+    /// Why no further request may wait, if there is a reason.
+    fn rejection(&self) -> Option<ServiceError> {
+        if self.closed.is_none() && self.bytes > MAX_WAITING_BYTES {
+            return Some(ServiceError::new(
+                ErrorCode::RequestTimedOut,
+                "too many appends wait for the key index",
+            ));
+        }
+        self.closed.clone()
+    }
+}
+
 impl Inbox {
     /// Keeps the index from being unloaded as idle.
     pub(super) fn touch(&self) {
@@ -84,7 +99,7 @@ impl Inbox {
     }
 
     pub(super) fn is_idle_for(&self, time: Duration) -> bool {
-        lock(&self.waiting).used.is_some_and(|it| it.elapsed() > time)
+        lock(&self.waiting).used.is_some_and(|used| used.elapsed() > time)
     }
 
     /// Makes later requests fail with `error`, and returns those that wait.
@@ -98,7 +113,7 @@ impl Inbox {
         let mut waiting = lock(&self.waiting);
         let count = waiting.requests.len().min(MAX_ROUND_REQUESTS);
         let taken: VecDeque<_> = waiting.requests.drain(..count).collect();
-        waiting.bytes -= taken.iter().map(|it| it.memory.bytes()).sum::<usize>();
+        waiting.bytes -= taken.iter().map(|request| request.memory.bytes()).sum::<usize>();
         taken
     }
 
@@ -120,15 +135,15 @@ impl IndexedPartition {
         };
         let memory = broker.budget.charge(bytes + size_of_val(&checks[..]));
         let request = Request { content, checks, reply, memory };
+
         let mut waiting = lock(&self.inbox.waiting);
-        let busy =
-            || ServiceError::new(ErrorCode::RequestTimedOut, "too many appends wait for the key index");
-        if let Some(error) = waiting.closed.clone().or_else(|| (waiting.bytes > MAX_WAITING_BYTES).then(busy))
-        {
+        if let Some(error) = waiting.rejection() {
             drop(waiting);
             return request.fail(self, error);
         }
-        (waiting.bytes, waiting.used) = (waiting.bytes + request.memory.bytes(), Some(Instant::now()));
+
+        waiting.bytes += request.memory.bytes();
+        waiting.used = Some(Instant::now());
         waiting.requests.push_back(request);
         self.inbox.arrived.notify_one();
     }

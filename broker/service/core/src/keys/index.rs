@@ -96,8 +96,9 @@ impl IndexedPartition {
     /// Waits until the index covers `offset`. With 0, waits until it is loaded.
     pub async fn reach(&self, offset: i64) -> Result<Indexed, ServiceError> {
         self.inbox.touch();
-        let is_reached = |it: &Result<Option<Indexed>, _>| {
-            it.as_ref().map_or(true, |it| it.is_some_and(|it| it.end >= offset))
+        let is_reached = |state: &Result<Option<Indexed>, _>| match state {
+            Ok(indexed) => indexed.is_some_and(|indexed| indexed.end >= offset),
+            Err(_) => true,
         };
         let mut indexed = self.indexed.subscribe();
         if !is_reached(&indexed.borrow()) {
@@ -123,8 +124,9 @@ impl IndexedPartition {
             let hashes = hashes.to_vec();
             found = self.search(move |this| this.last_on_disk(&hashes)).await?;
         }
+
         let start = self.offsets()?.log_start;
-        Ok(found.into_iter().map(|entry| entry.filter(|it| it.offset >= start)).collect())
+        Ok(found.into_iter().map(|entry| entry.filter(|entry| entry.offset >= start)).collect())
     }
 
     fn last_in_tail(&self, hashes: &[u128]) -> (Vec<Option<Entry>>, Files) {
@@ -157,15 +159,18 @@ impl IndexedPartition {
         self.search(move |this| {
             let (tail, files) = {
                 let entries = lock(&this.entries);
-                let tail = entries.tail.find(hash).take_while(|it| it.offset >= first.offset);
+                let tail = entries.tail.find(hash).take_while(|entry| entry.offset >= first.offset);
                 (tail.collect::<Vec<_>>(), Arc::clone(&entries.files))
             };
+
             let mut found = Vec::new();
-            for file in files.iter().filter(|it| it.segment.end_offset > first.offset && it.may_contain(hash))
+            for file in
+                files.iter().filter(|file| file.segment.end_offset > first.offset && file.may_contain(hash))
             {
                 let more = file.range(Some(&this.partition), first, limit - found.len());
                 found.extend(more.map_err(|error| (Arc::clone(file), error))?);
             }
+
             // The writer may add a record to the tail after its segment got a file.
             let offsets: BTreeSet<_> = found.into_iter().chain(tail).map(|entry| entry.offset).collect();
             Ok(offsets.into_iter().take(limit).collect())
@@ -182,18 +187,15 @@ impl IndexedPartition {
         run_blocking(&self.partition, move |_| {
             let mut rebuilt = BTreeSet::new();
             loop {
-                match search(&this) {
+                let (file, error) = match search(&this) {
                     Ok(found) => return Ok(found),
-                    Err((file, _)) if rebuilt.insert(file.segment.base_offset) => {
-                        _ = this.refresh(Some(&file))?
-                    }
-                    Err((file, error)) => {
-                        return Err(corrupt(format!(
-                            "the key file of segment {}: {error}",
-                            file.segment.base_offset
-                        )));
-                    }
+                    Err(unreadable) => unreadable,
+                };
+                let base_offset = file.segment.base_offset;
+                if !rebuilt.insert(base_offset) {
+                    return Err(corrupt(format!("the key file of segment {base_offset}: {error}")));
                 }
+                this.refresh(Some(&file))?;
             }
         })
         .await
@@ -205,22 +207,22 @@ impl IndexedPartition {
         let _refreshing = lock(&self.refreshing);
         let (start, segments) = self.partition.sealed_segments()?;
         let before = Arc::clone(&lock(&self.entries).files);
-        let known: HashMap<_, _> = before.iter().map(|it| (it.segment, it)).collect();
-        let file = |segment| match known.get(&segment) {
-            Some(file) if unreadable.is_some_and(|it| Arc::ptr_eq(it, file)) => {
-                KeyFile::build(&self.partition, self.lifecycle, segment).map(Arc::new)
-            }
+        let known: HashMap<_, _> = before.iter().map(|file| (file.segment, file)).collect();
+
+        let file_of = |segment| {
+            let Some(&file) = known.get(&segment) else {
+                return KeyFile::open_or_build(&self.partition, self.lifecycle, segment).map(Arc::new);
+            };
+            let is_unreadable = unreadable.is_some_and(|unreadable| Arc::ptr_eq(unreadable, file));
             // Free the memory of a file that could not be written, once the disk has room.
-            Some(file) if !file.is_written() && self.partition.has_disk_space() => {
-                KeyFile::build(&self.partition, self.lifecycle, segment).map(Arc::new)
+            if is_unreadable || (!file.is_written() && self.partition.has_disk_space()) {
+                return KeyFile::build(&self.partition, self.lifecycle, segment).map(Arc::new);
             }
-            Some(file) => Ok(Arc::clone(file)),
-            None => KeyFile::open(&self.partition, segment)
-                .map_or_else(|| KeyFile::build(&self.partition, self.lifecycle, segment), Ok)
-                .map(Arc::new),
+            Ok(Arc::clone(file))
         };
-        let files: Files = segments.into_iter().map(file).collect::<Result<_, _>>()?;
-        let end = files.last().map_or(start, |it| it.segment.end_offset.max(start));
+        let files: Files = segments.into_iter().map(file_of).collect::<Result<_, _>>()?;
+        let end = files.last().map_or(start, |file| file.segment.end_offset.max(start));
+
         let mut entries = lock(&self.entries);
         entries.tail.remove_below(end);
         entries.files = files;
@@ -239,6 +241,7 @@ impl IndexedPartition {
                 tail.add(*entry);
             }
         }
+
         let Some(lifecycle) = self.lifecycle else { return };
         let watchers = lock(&self.watchers);
         for entry in added {
@@ -254,7 +257,7 @@ impl IndexedPartition {
     pub fn watch(&self, hash: u128) -> Arc<Notify> {
         let mut watchers = lock(&self.watchers);
         if watchers.len() == watchers.capacity() {
-            watchers.retain(|_, it| it.strong_count() > 0);
+            watchers.retain(|_, watcher| watcher.strong_count() > 0);
             let count = watchers.len();
             watchers.reserve(count);
         }
@@ -265,7 +268,7 @@ impl IndexedPartition {
     }
 
     pub(super) fn close(&self, reason: ServiceError) {
-        self.indexed.send_modify(|it| *it = Err(reason));
+        self.indexed.send_modify(|state| *state = Err(reason));
         for watcher in lock(&self.watchers).values().filter_map(Weak::upgrade) {
             watcher.notify_waiters();
         }
@@ -274,7 +277,7 @@ impl IndexedPartition {
     /// The estimated memory use of the tail and of the files, in bytes.
     pub(super) fn memory(&self) -> (usize, usize) {
         let entries = lock(&self.entries);
-        (entries.tail.memory(), entries.files.iter().map(|it| it.memory()).sum())
+        (entries.tail.memory(), entries.files.iter().map(|file| file.memory()).sum())
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-/// Below `STATES`. Key files store it.
+/// The state of a key, which is below `STATES`. Key files store it.
 pub type KeyState = u8;
 
 pub(super) const STATES: usize = 8;
@@ -56,7 +56,7 @@ pub trait Lifecycle: Sync {
 }
 
 pub(crate) fn lifecycle_of(broker: &Broker, topic: &Topic) -> Option<&'static dyn Lifecycle> {
-    broker.extensions::<dyn Lifecycle>().iter().copied().find(|it| it.applies_to(topic))
+    broker.extensions::<dyn Lifecycle>().iter().copied().find(|lifecycle| lifecycle.applies_to(topic))
 }
 
 /// The running totals of a partition.
@@ -78,18 +78,22 @@ impl Totals {
     ) -> Result<Self, ServiceError> {
         let stored = Self::read(indexed, lifecycle).await?;
         let gap_ends = indexed.range(indexed.hash(Term::Gap), 0, usize::MAX).await?;
-        let gaps =
-            gap_ends.iter().fold(0_u64, |sum, it| sum.wrapping_mul(31).wrapping_add(it.unsigned_abs() + 1));
+        let gaps = gap_ends
+            .iter()
+            .fold(0_u64, |sum, offset| sum.wrapping_mul(31).wrapping_add(offset.unsigned_abs() + 1));
         if gaps == stored.gaps {
             return Ok(stored);
         }
+
         let log = indexed.offsets()?.log_start..end;
-        let keys = match run_blocking(&indexed.partition, move |it| unfinished(it, lifecycle, log)).await {
+        let recount =
+            run_blocking(&indexed.partition, move |partition| unfinished(partition, lifecycle, log));
+        let keys = match recount.await {
             // A corrupt batch must not stop the other keys.
             Err(error) if error.error == ErrorCode::KafkaStorageError => return Ok(stored),
             keys => keys?,
         };
-        Ok(Self { gaps, ..stored }.with_unfinished(lifecycle, end, keys.iter().map(|it| it.state)))
+        Ok(Self { gaps, ..stored }.with_unfinished(lifecycle, end, keys.iter().map(|key| key.state)))
     }
 
     /// Replaces the counts of the states that are not final. The offsets that remain count as events.
@@ -113,30 +117,19 @@ impl Totals {
         self
     }
 
-    /// Reads them from the last event. Without one, the deleted offsets and a lost start count as no keys.
+    /// Reads the totals from the last event. Without one, the deleted offsets and a lost start count as no keys.
     async fn read(
         indexed: &Arc<IndexedPartition>,
         lifecycle: &'static dyn Lifecycle,
     ) -> Result<Self, ServiceError> {
-        let mut totals = None;
         if let Some(Entry { offset, .. }) = indexed.last(&[indexed.hash(Term::Totals)]).await?[0] {
-            let read = run_blocking(&indexed.partition, move |partition| {
-                let mut found = None;
-                visit(partition, &[offset], |record| {
-                    found = Some(
-                        header(&record, lifecycle.totals_header()).and_then(|it| lifecycle.decode_totals(it)),
-                    );
-                    ControlFlow::Break(())
-                })?;
-                found
-                    .map(|it| it.ok_or_else(|| corrupt(format!("invalid totals at offset {offset}"))))
-                    .transpose()
-            });
-            totals = read.await?;
+            let read =
+                run_blocking(&indexed.partition, move |partition| totals_at(partition, lifecycle, offset));
+            if let Some(totals) = read.await? {
+                return Ok(totals);
+            }
         }
-        if let Some(totals) = totals {
-            return Ok(totals);
-        }
+
         let start = run_blocking(&indexed.partition, first_kept_offset).await?;
         Ok(Self { events: start.unsigned_abs(), ..Self::default() })
     }
@@ -157,8 +150,27 @@ impl Totals {
     }
 
     pub(super) fn unfinished(&self, lifecycle: &dyn Lifecycle, end: i64) -> u64 {
-        (0..STATES as KeyState).filter(|it| !lifecycle.is_final(*it)).map(|it| self.count(it, end)).sum()
+        (0..STATES as KeyState)
+            .filter(|state| !lifecycle.is_final(*state))
+            .map(|state| self.count(state, end))
+            .sum()
     }
+}
+
+/// The totals that the event at `offset` carries, or `None` if it has been deleted. Blocks.
+fn totals_at(
+    partition: &Arc<Partition>,
+    lifecycle: &dyn Lifecycle,
+    offset: i64,
+) -> Result<Option<Totals>, ServiceError> {
+    let mut found = None;
+    visit(partition, &[offset], |record| {
+        let totals =
+            header(&record, lifecycle.totals_header()).and_then(|value| lifecycle.decode_totals(value));
+        found = Some(totals.ok_or_else(|| corrupt(format!("invalid totals at offset {offset}"))));
+        ControlFlow::Break(())
+    })?;
+    found.transpose()
 }
 
 /// The first offset that is neither deleted nor lost in a repair. Blocks.
@@ -167,7 +179,7 @@ fn first_kept_offset(partition: &Arc<Partition>) -> Result<i64, ServiceError> {
     let mut start = offsets.log_start;
     while start < offsets.high_watermark {
         match local_log::read(partition, start, 1, Isolation::ReadUncommitted) {
-            Ok((batches, next)) if batches.iter().all(|it| it.header().is_loss()) => start = next,
+            Ok((batches, next)) if batches.iter().all(|batch| batch.header().is_loss()) => start = next,
             // A corrupt batch must not stop the other keys.
             Err(error) if error.error != ErrorCode::KafkaStorageError => return Err(error),
             _ => break,

@@ -87,7 +87,8 @@ impl Account {
     }
 
     fn set(&self, bytes: usize) {
-        let (used, mut held) = (&self.broker.state::<Keys>().memory.used, lock(&self.held));
+        let used = &self.broker.state::<Keys>().memory.used;
+        let mut held = lock(&self.held);
         used.fetch_add(bytes, Relaxed);
         used.fetch_sub(std::mem::replace(&mut held, bytes), Relaxed);
     }

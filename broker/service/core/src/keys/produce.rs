@@ -29,6 +29,8 @@ use crate::{
 
 /// If keys have a lifecycle, records are read one by one, each with its whole batch.
 const SMALL_BATCH_BYTES: usize = 16 << 10;
+/// How many small batches of one request are in flight at a time.
+const PARALLEL_BATCHES: usize = 64;
 
 /// A Kafka producer's batch that has passed the rules of an indexed topic.
 pub(crate) struct Admitted {
@@ -64,9 +66,10 @@ fn too_large() -> ServiceError {
 
 impl Admitted {
     pub(crate) fn submit(self, broker: &Broker, batch: RecordBatch, completion: Completion) {
-        let (has_producer, log_start) =
-            (batch.header().has_producer(), self.indexed.offsets().map_or(-1, |it| it.log_start));
-        let key_exists = self.indexed.lifecycle.map_or("", |it| it.key_exists());
+        let has_producer = batch.header().has_producer();
+        let log_start = self.indexed.offsets().map_or(-1, |offsets| offsets.log_start);
+        let key_exists = self.indexed.lifecycle.map_or("", |lifecycle| lifecycle.key_exists());
+
         let reply = move |decision| {
             let result = match decision {
                 Ok(Decision::Stored(appended)) => Ok(appended),
@@ -75,9 +78,9 @@ impl Admitted {
                 Ok(Decision::Conflict(conflict)) => Err(conflict.into()),
                 Err(error) => Err(error),
             };
-            let failed = |it: ServiceError| ReplicationError::Precondition {
-                code: it.error.number(),
-                reason: it.reason,
+            let failed = |error: ServiceError| ReplicationError::Precondition {
+                code: error.error.number(),
+                reason: error.reason,
             };
             completion.complete(result.map_err(failed));
         };
@@ -92,11 +95,13 @@ fn original_offset(
     has_producer: bool,
     key_exists: &str,
 ) -> Result<i64, ServiceError> {
-    let (at, first) =
-        (0..).zip(duplicates).find_map(|(at, it)| Some((at, (*it)?))).ok_or(ErrorCode::InvalidRecord)?;
-    let is_whole = (first.offset..)
+    let (at, first) = (0..)
         .zip(duplicates)
-        .all(|(offset, it)| it.is_some_and(|it| it.offset == offset && !it.is_key));
+        .find_map(|(at, duplicate)| Some((at, (*duplicate)?)))
+        .ok_or(ErrorCode::InvalidRecord)?;
+    let is_whole = (first.offset..).zip(duplicates).all(|(offset, duplicate)| {
+        duplicate.is_some_and(|original| original.offset == offset && !original.is_key)
+    });
     if is_whole && !has_producer {
         return Ok(first.offset);
     }
@@ -119,13 +124,20 @@ pub(crate) struct Placed {
     pub(crate) is_known_key: bool,
 }
 
+/// Which of a request's unique records stands for one of its records.
+struct Original {
+    position: usize,
+    /// Whether the record repeats the ID or the key of an earlier one in the request.
+    is_repeated: bool,
+}
+
 /// Appends the records that are not duplicates. If any has a condition, they are stored together or not at all.
 pub(super) async fn append_records(
     broker: &Arc<Broker>,
     (topic, index): (&Topic, i32),
     records: &[ProducedRecord],
 ) -> Result<Result<Vec<Placed>, Conflict>, ServiceError> {
-    let (mut first_with, mut original, mut unique) = (HashMap::new(), Vec::new(), Vec::new());
+    let (mut first_with, mut originals, mut unique) = (HashMap::new(), Vec::new(), Vec::new());
     let mut is_conditional = false;
     let lifecycle = lifecycle_of(broker, topic);
     for record in records {
@@ -135,7 +147,8 @@ pub(super) async fn append_records(
         let unique_key = if lifecycle.is_some() { check.key } else { None };
         let names = || check.id.into_iter().chain(unique_key);
         let earlier = names().find_map(|name| first_with.get(&name).copied());
-        original.push((earlier.unwrap_or(unique.len()), earlier.is_some()));
+        originals
+            .push(Original { position: earlier.unwrap_or(unique.len()), is_repeated: earlier.is_some() });
         if earlier.is_none() {
             first_with.extend(names().map(|name| (name, unique.len())));
             unique.push(record);
@@ -145,6 +158,7 @@ pub(super) async fn append_records(
     if is_conditional && unique.len() < records.len() {
         return Err(ServiceError::invalid("the records of a conditional append must have different IDs"));
     }
+
     let max_bytes = topic.config.max_message_bytes as usize;
     let in_parallel = lifecycle.is_some() && !is_conditional;
     let chunks = split(&unique, if in_parallel { max_bytes.min(SMALL_BATCH_BYTES) } else { max_bytes });
@@ -153,10 +167,11 @@ pub(super) async fn append_records(
             format!("the records of a conditional append must fit into max.message.bytes={max_bytes}");
         return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
     }
+
     queue_length::admit(broker, topic, index, unique.len() as u64)?;
     let indexed = broker.state::<Keys>().open(broker, PartitionId::new(topic.id(), index))?;
     let mut placed = Vec::new();
-    for together in chunks.chunks(if in_parallel { 64 } else { 1 }) {
+    for together in chunks.chunks(if in_parallel { PARALLEL_BATCHES } else { 1 }) {
         let appends: Vec<_> =
             together.iter().map(|chunk| append_chunk(broker, topic, &indexed, chunk)).collect();
         for result in try_join_all(appends).await? {
@@ -166,22 +181,24 @@ pub(super) async fn append_records(
             }
         }
     }
-    let of = |(at, is_repeated): (usize, bool)| {
+
+    let place = |Original { position, is_repeated }: Original| {
         if is_repeated {
-            Placed { is_known_id: true, is_known_key: lifecycle.is_some(), ..placed[at] }
+            Placed { is_known_id: true, is_known_key: lifecycle.is_some(), ..placed[position] }
         } else {
-            placed[at]
+            placed[position]
         }
     };
-    Ok(Ok(original.into_iter().map(of).collect()))
+    Ok(Ok(originals.into_iter().map(place).collect()))
 }
 
+/// Divides records into chunks of at most `max_bytes`. A larger record gets a chunk of its own.
 fn split<'a>(mut records: &'a [&'a ProducedRecord], max_bytes: usize) -> Vec<&'a [&'a ProducedRecord]> {
     let mut chunks = Vec::new();
     while !records.is_empty() {
         let mut bytes = 0;
-        let fitting = records.iter().take_while(|it| {
-            bytes += it.batch_bytes();
+        let fitting = records.iter().take_while(|record| {
+            bytes += record.batch_bytes();
             bytes <= max_bytes
         });
         let count = fitting.count().max(1);
@@ -208,9 +225,10 @@ async fn append_chunk(
         };
         let validated = batch::validate_short(batch.to_bytes(), &rules, now_ms);
         let Validated::Whole(batch) = validated.map_err(AppendError::from)? else { return Err(too_large()) };
-        let (bytes, checks) =
-            (batch.size(), checks::of_batch(broker, topic, indexed.partition.index(), &batch)?);
+        let bytes = batch.size();
+        let checks = checks::of_batch(broker, topic, indexed.partition.index(), &batch)?;
         let is_conditional = checks.iter().any(Check::is_conditional);
+
         match indexed.append(broker, Content::Batch(batch), checks).await? {
             // Dropping the duplicates would also drop their conditions.
             Decision::Duplicates(duplicates) if is_conditional && duplicates.iter().any(Option::is_none) => {

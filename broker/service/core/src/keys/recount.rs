@@ -11,12 +11,12 @@ use super::{
 use crate::error::ServiceError;
 
 pub struct Unfinished {
-    /// Of the client's record.
+    /// The offset of the client's record.
     pub offset: i64,
     pub(crate) state: KeyState,
 }
 
-/// In no order. Leaves out the keys of which only events are in `range`. Blocks.
+/// Returns the unfinished keys, in no order. Leaves out the keys of which only events are in `range`. Blocks.
 pub fn unfinished(
     partition: &Arc<Partition>,
     lifecycle: &dyn Lifecycle,
@@ -25,7 +25,7 @@ pub fn unfinished(
     let mut found = HashMap::new();
     for_each(partition, range, |scanned| {
         let Scanned::Record(record) = scanned else { return };
-        let Some(key) = record.key.map(|it| Term::Key(it).hash(partition.topic_id())) else { return };
+        let Some(key) = record.key.map(|key| Term::Key(key).hash(partition.topic_id())) else { return };
         let state = lifecycle.state_of(&record);
         if lifecycle.is_final(state) {
             found.remove(&key);

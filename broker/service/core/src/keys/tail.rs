@@ -37,14 +37,15 @@ impl Tail {
 
     /// The entries with this hash, newest first.
     pub(super) fn find(&self, hash: u128) -> impl Iterator<Item = Entry> {
-        let previous = |at: &usize| at.checked_sub(self.links[*at].distance as usize).filter(|it| it != at);
+        let previous =
+            |at: &usize| at.checked_sub(self.links[*at].distance as usize).filter(|earlier| earlier != at);
         let positions =
             std::iter::successors(self.last.get(&hash).map(|number| number - self.first), previous);
         positions.map(move |at| Entry { hash, offset: self.links[at].offset, state: self.links[at].state })
     }
 
     pub(super) fn remove_below(&mut self, offset: i64) {
-        let count = self.links.partition_point(|it| it.offset < offset);
+        let count = self.links.partition_point(|link| link.offset < offset);
         if count > 0 {
             self.links.drain(..count);
             self.first += count;
@@ -110,9 +111,9 @@ mod tests {
                 list.push(Entry::new(hash, offset));
                 if let Some(kept) = kept {
                     tail.remove_below(offset + 1 - kept);
-                    list.retain(|it| it.offset > offset - kept);
+                    list.retain(|entry| entry.offset > offset - kept);
                 }
-                prop_assert!((0..6).all(|hash| tail.find(hash).eq(list.iter().rev().copied().filter(|it| it.hash == hash))));
+                prop_assert!((0..6).all(|hash| tail.find(hash).eq(list.iter().rev().copied().filter(|entry| entry.hash == hash))));
             }
         }
     }

@@ -14,6 +14,7 @@ pub(super) struct Window {
 }
 
 impl Window {
+    /// Notes that the log has reached `end`, and advances `start`. Marks are at least 1/64 of the window's `length` apart.
     pub(super) fn note(&mut self, end: i64, length: Duration) {
         let now = Instant::now();
         match self.marks.back_mut() {

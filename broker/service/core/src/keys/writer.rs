@@ -15,7 +15,7 @@ use std::{
 use alluvium_formats::records::pack;
 use alluvium_protocol::ErrorCode;
 use log_store::RecordBatch;
-use replication::{Acks, Appended, Completion};
+use replication::{Acks, Appended, Completion, ReplicationError};
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
@@ -55,10 +55,10 @@ pub(super) async fn serve(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>)
     };
     let Err(error) = tasks::spawn(writer.run()).await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower.into()));
     indexed.close(error.clone());
-    let requests = indexed.inbox.close(error.clone());
-    for request in requests {
+    for request in indexed.inbox.close(error.clone()) {
         request.fail(indexed, error.clone());
     }
+
     if error.error == ErrorCode::KafkaStorageError {
         tracing::warn!(partition = ?indexed.partition, "failed to load the key index: {}", error.reason);
         // Keep the failed index registered for a while, so that retries do not read the log again and again.
@@ -75,6 +75,9 @@ struct Writer {
     totals: Totals,
     window: Window,
 }
+
+/// The last committed entry of each hash that the waiting requests depend on.
+type LastEntries = HashMap<u128, Entry>;
 
 /// The requests that are checked and appended together, by what happens to them.
 #[derive(Default)]
@@ -100,17 +103,19 @@ impl Writer {
             let topic = topic.ok_or(ErrorCode::UnknownTopicId)?;
             topic.require_unmirrored()?;
             let end = self.catch_up(&topic).await?;
+
             let mut requests = self.indexed.inbox.take();
             if requests.is_empty() {
                 let _ = timeout(REFRESH_INTERVAL, self.indexed.inbox.arrived.notified()).await;
                 continue;
             }
+
             let hashes: Vec<_> =
                 requests.iter().flat_map(|request| &request.checks).flat_map(Check::reads).collect();
             let writable = check_writable(&self.broker, &topic, &self.indexed.partition, Acks::All);
             match writable.map_err(ServiceError::from).and(self.indexed.last(&hashes).await) {
                 Ok(found) => {
-                    let last = found.into_iter().flatten().map(|it| (it.hash, it)).collect();
+                    let last = found.into_iter().flatten().map(|entry| (entry.hash, entry)).collect();
                     let plan = self.plan(&topic, end, &last, &mut requests);
                     self.indexed.inbox.put_back(requests);
                     self.commit(&topic, plan).await;
@@ -137,10 +142,11 @@ impl Writer {
                 sleep(Duration::from_millis(5)).await;
                 continue;
             }
+
             match self.end {
                 Some(end) => {
-                    let (indexed, range) =
-                        (Arc::clone(&self.indexed), end.max(offsets.log_start)..offsets.high_watermark);
+                    let indexed = Arc::clone(&self.indexed);
+                    let range = end.max(offsets.log_start)..offsets.high_watermark;
                     run_blocking(&self.indexed.partition, move |_| indexed.read(range)).await?;
                 }
                 None => self.load(offsets.log_start..offsets.high_watermark).await?,
@@ -157,7 +163,8 @@ impl Writer {
     async fn load(&self, log: Range<i64>) -> Result<(), ServiceError> {
         let account = Arc::clone(&self.account);
         let load = run_blocking(&self.indexed.partition, move |_| {
-            account.indexed.read(account.indexed.refresh(None)?.max(log.start)..log.end)?;
+            let files_end = account.indexed.refresh(None)?;
+            account.indexed.read(files_end.max(log.start)..log.end)?;
             // After a failover, many indexes load before `maintain` has run. It repeats this if it fails.
             let _ = account.reduce();
             Ok(())
@@ -168,7 +175,7 @@ impl Writer {
     fn publish(&mut self, topic: &Topic) {
         let end = self.end.unwrap_or_default();
         self.window.note(end, Duration::from_millis(topic.config.dedupe_window_ms.unsigned_abs()));
-        self.indexed.indexed.send_modify(|it| *it = Ok(Some(Indexed { end, totals: self.totals })));
+        self.indexed.indexed.send_modify(|state| *state = Ok(Some(Indexed { end, totals: self.totals })));
     }
 
     /// Takes the requests for one plan from the front of `requests`.
@@ -176,35 +183,48 @@ impl Writer {
         &self,
         topic: &Topic,
         end: i64,
-        last: &HashMap<u128, Entry>,
+        last: &LastEntries,
         requests: &mut VecDeque<Request>,
     ) -> AppendPlan {
         let (mut plan, mut written, mut event_bytes) = (AppendPlan::default(), HashSet::new(), 0);
-        let mut unfinished = self.indexed.lifecycle.map_or(0, |it| self.totals.unfinished(it, end));
+        let mut unfinished =
+            self.indexed.lifecycle.map_or(0, |lifecycle| self.totals.unfinished(lifecycle, end));
         let limit = self.indexed.lifecycle.and_then(|_| queue_length::limit(&self.broker, topic.name()));
+
         while let Some(request) = requests.pop_front_if(|next| {
             let is_first = plan.batches.is_empty() && plan.events.is_empty();
-            let depends = |it: &Check| it.expect_end.is_some() || it.reads().any(|it| written.contains(&it));
-            is_first || event_bytes < MAX_EVENT_BYTES && !next.checks.iter().any(depends)
+            let depends_on_plan = |check: &Check| {
+                check.expect_end.is_some() || check.reads().any(|hash| written.contains(&hash))
+            };
+            is_first || (event_bytes < MAX_EVENT_BYTES && !next.checks.iter().any(depends_on_plan))
         }) {
             let rejection = match &request.content {
                 // The partition answers a producer's retry with the offset of the original.
                 Content::Batch(batch) if self.indexed.partition.is_duplicate(&batch.header()) => None,
-                Content::Batch(_) => self.reject(topic, end, last, &request.checks).map(Ok).or_else(|| {
-                    let added = request.checks.len() as u64;
-                    let room = queue_length::check(topic.name(), limit, unfinished, added);
-                    room.inspect(|()| unfinished += added).err().map(Err)
-                }),
+                Content::Batch(_) => match self.reject(topic, end, last, &request.checks) {
+                    Some(decision) => Some(Ok(decision)),
+                    None => {
+                        let added = request.checks.len() as u64;
+                        let room = queue_length::check(topic.name(), limit, unfinished, added);
+                        if room.is_ok() {
+                            unfinished += added;
+                        }
+                        room.err().map(Err)
+                    }
+                },
                 Content::Event(..) => self.reject(topic, end, last, &request.checks).map(Ok),
             };
             if let Some(rejection) = rejection {
                 // The producer's later batches, in this plan too, must not overtake its retry.
-                if let (Content::Batch(batch), Err(_)) = (&request.content, &rejection) {
+                if rejection.is_err()
+                    && let Content::Batch(batch) = &request.content
+                {
                     self.indexed.partition.note_rejection(&batch.header());
                 }
                 plan.rejected.push((request, rejection));
                 continue;
             }
+
             written.extend(request.checks.iter().flat_map(Check::writes));
             match &request.content {
                 Content::Batch(_) => plan.batches.push(request),
@@ -218,49 +238,40 @@ impl Writer {
     }
 
     /// Checks records against the log. Duplicates come first, so that a retry does not conflict with its original.
-    fn reject(
-        &self,
-        topic: &Topic,
-        end: i64,
-        last: &HashMap<u128, Entry>,
-        checks: &[Check],
-    ) -> Option<Decision> {
-        let is_recent = |it: &&Entry| {
-            let age_ms = self.broker.clock.now_ms() - self.indexed.partition.appended_ms(it.offset);
-            it.offset >= self.window.start && age_ms <= topic.config.dedupe_window_ms
-        };
-        let duplicate = |check: &Check| {
-            let by_id = check.id.and_then(|id| last.get(&id)).filter(is_recent);
-            let is_taken = |it: &&Entry| {
-                check.replaces.is_some_and(|states| !states.contains(&it.state))
-                    || check.replaces_offset.is_some_and(|offset| offset != it.offset)
-            };
-            let by_key = check.key.and_then(|key| last.get(&key)).filter(is_taken);
-            by_id.or(by_key).map(|it| Duplicate { offset: it.offset, is_key: by_id.is_none() })
-        };
+    fn reject(&self, topic: &Topic, end: i64, last: &LastEntries, checks: &[Check]) -> Option<Decision> {
+        let duplicate = |check: &Check| self.find_duplicate(topic, last, check);
         if checks.iter().any(|check| duplicate(check).is_some()) {
             return Some(Decision::Duplicates(checks.iter().map(duplicate).collect()));
         }
-        let mut conditions = checks.iter().flat_map(|check| {
-            let actual = check.key.and_then(|key| last.get(&key)).map_or(-1, |it| it.offset);
-            let on_key = check.expect.map(|expected| Conflict { is_end: false, expected, actual });
-            on_key.into_iter().chain(check.expect_end.map(|expected| Conflict {
-                is_end: true,
-                expected,
-                actual: end,
-            }))
-        });
-        conditions.find(|it| it.expected != it.actual).map(Decision::Conflict)
+
+        checks.iter().find_map(|check| find_conflict(end, last, check)).map(Decision::Conflict)
     }
 
+    /// Finds the record that has the same ID within `dedupe.window.ms`, or else the one that keeps the key in use.
+    fn find_duplicate(&self, topic: &Topic, last: &LastEntries, check: &Check) -> Option<Duplicate> {
+        if let Some(entry) = check.id.and_then(|id| last.get(&id)) {
+            let age_ms = self.broker.clock.now_ms() - self.indexed.partition.appended_ms(entry.offset);
+            if entry.offset >= self.window.start && age_ms <= topic.config.dedupe_window_ms {
+                return Some(Duplicate { offset: entry.offset, is_key: false });
+            }
+        }
+
+        let entry = last.get(&check.key?)?;
+        let is_taken = check.replaces.is_some_and(|states| !states.contains(&entry.state))
+            || check.replaces_offset.is_some_and(|offset| offset != entry.offset);
+        is_taken.then_some(Duplicate { offset: entry.offset, is_key: true })
+    }
+
+    /// Appends what a plan accepted, indexes it, and replies to all of the plan's requests.
     async fn commit(&mut self, topic: &Topic, AppendPlan { batches, events, rejected }: AppendPlan) {
         let (event_batch, totals) = self.pack_events(&events);
         let event_bytes = event_batch.as_ref().map_or(0, RecordBatch::size);
-        let contents = batches.iter().filter_map(|it| match &it.content {
+        let client_batches = batches.iter().filter_map(|request| match &request.content {
             Content::Batch(batch) => Some(batch.clone()),
             Content::Event(..) => None,
         });
-        let appends = contents.chain(event_batch).map(|batch| {
+
+        let appends = client_batches.chain(event_batch).map(|batch| {
             let (sender, receiver) = oneshot::channel();
             self.indexed.partition.append_in_epoch(self.indexed.epoch, batch, Completion::Once(sender), None);
             receiver
@@ -269,9 +280,10 @@ impl Writer {
         let appends: Vec<_> = appends.collect();
         let mut results = Vec::new();
         for append in appends {
-            results.push(append.await.unwrap_or(Err(replication::ReplicationError::NotLeader)));
+            results.push(append.await.unwrap_or(Err(ReplicationError::NotLeader)));
         }
-        let before = self.end;
+
+        let end_before = self.end;
         let mut replies = Vec::new();
         for (request, result) in batches.into_iter().zip(&results) {
             if let Ok(appended) = result {
@@ -279,23 +291,30 @@ impl Writer {
             }
             replies.push((request.reply, result.clone().map(Decision::Stored).map_err(ServiceError::from)));
         }
+
+        // The events' batch was appended last.
         if let Some(result) = results.get(replies.len()) {
-            if result.as_ref().is_ok_and(|appended| self.index(appended, &events)) {
+            if let Ok(appended) = result
+                && self.index(appended, &events)
+            {
                 self.totals = totals;
                 TopicCounters::add(&topic.counters.messages_in, events.len() as u64);
                 TopicCounters::add(&topic.counters.bytes_in, event_bytes as u64);
             }
             replies.extend((0..).zip(events).map(|(at, request)| {
-                let own = result.clone().map(|it| Appended { base_offset: it.base_offset + at, ..it });
+                let own =
+                    result.clone().map(|batch| Appended { base_offset: batch.base_offset + at, ..batch });
                 (request.reply, own.map(Decision::Stored).map_err(ServiceError::from))
             }));
         }
+
         self.publish(topic);
         for (reply, result) in replies {
             reply(result);
         }
+
         // A commit in this epoch confirms the leadership too.
-        let confirmed = if rejected.is_empty() || self.end > before {
+        let confirmed = if rejected.is_empty() || self.end > end_before {
             Ok(())
         } else {
             self.indexed.confirm_leadership().await
@@ -317,11 +336,13 @@ impl Writer {
                 records.push(record);
             }
         }
+
         let Some(mut last) = records.pop().cloned() else { return (None, totals) };
-        last.headers.extend(
-            self.indexed.lifecycle.map(|it| (it.totals_header().into(), Some(it.encode_totals(&totals)))),
-        );
-        (pack(records.into_iter().chain([&last]), 1 << 30, None, self.broker.clock.now_ms()).pop(), totals)
+        if let Some(lifecycle) = self.indexed.lifecycle {
+            last.headers.push((lifecycle.totals_header().into(), Some(lifecycle.encode_totals(&totals))));
+        }
+        let batch = pack(records.into_iter().chain([&last]), 1 << 30, None, self.broker.clock.now_ms()).pop();
+        (batch, totals)
     }
 
     /// Adds a committed batch to the index, if it directly follows the indexed part. Otherwise `catch_up` reads it.
@@ -329,6 +350,7 @@ impl Writer {
         if self.end != Some(appended.base_offset) {
             return false;
         }
+
         let (mut entries, mut offset) = (Vec::new(), appended.base_offset);
         for request in requests {
             let state = if let Content::Event(_, _, to) = request.content { to } else { INITIAL };
@@ -340,10 +362,19 @@ impl Writer {
         if matches!(requests, [Request { content: Content::Event(..), .. }, ..]) {
             entries.push(Entry::new(self.indexed.hash(Term::Totals), offset - 1));
         }
+
         self.indexed.add(&entries);
         self.end = Some(offset);
         true
     }
+}
+
+/// The first condition of a record that does not hold, in a log that ends at `end`.
+fn find_conflict(end: i64, last: &LastEntries, check: &Check) -> Option<Conflict> {
+    let last_offset = check.key.and_then(|key| last.get(&key)).map_or(-1, |entry| entry.offset);
+    let on_key = check.expect.map(|expected| Conflict { is_end: false, expected, actual: last_offset });
+    let on_end = check.expect_end.map(|expected| Conflict { is_end: true, expected, actual: end });
+    on_key.into_iter().chain(on_end).find(|condition| condition.expected != condition.actual)
 }
 
 /// Keeps the index's memory low. Ends when the index is idle or its epoch is over.

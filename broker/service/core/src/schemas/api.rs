@@ -58,10 +58,10 @@ impl From<SchemaError> for ServiceError {
     fn from(error: SchemaError) -> Self {
         match error {
             SchemaError::Service(error) => error,
-            SchemaError::Registry(it) if it.code.status() == 404 => {
-                Self::new(ErrorCode::ResourceNotFound, it.message)
+            SchemaError::Registry(error) if error.code.status() == 404 => {
+                Self::new(ErrorCode::ResourceNotFound, error.message)
             }
-            SchemaError::Registry(it) => Self::invalid(it.message),
+            SchemaError::Registry(error) => Self::invalid(error.message),
         }
     }
 }
@@ -70,19 +70,19 @@ fn resource_of(subject: &str) -> Resource<'_> {
     (ResourceType::Topic, topic_of(subject))
 }
 
+/// Requires an operation on a subject. Without a subject, requires ALTER on the cluster instead.
 fn require(caller: &Caller, operation: Operation, subject: Option<&str>) -> Result<(), ServiceError> {
-    let (operation, resource) =
-        subject.map_or((Operation::Alter, CLUSTER), |it| (operation, resource_of(it)));
-    AccessCheck::new(&caller.broker, &caller.context).require(operation, resource).map_err(|code| {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    let Some(subject) = subject else {
+        let allowed = access.require(Operation::Alter, CLUSTER);
+        return allowed.map_err(|code| ServiceError::new(code, "this needs ALTER on the cluster"));
+    };
+
+    access.require(operation, resource_of(subject)).map_err(|code| {
+        let (operation, topic) = (operation.name(), topic_of(subject));
         ServiceError::new(
             code,
-            subject.map_or("this needs ALTER on the cluster".to_owned(), |subject| {
-                format!(
-                    "subject '{subject:.300}' needs {} on the topic '{:.300}'",
-                    operation.name(),
-                    resource.1
-                )
-            }),
+            format!("subject '{subject:.300}' needs {operation} on the topic '{topic:.300}'"),
         )
     })
 }
@@ -150,7 +150,9 @@ pub(super) fn authorize_change(caller: &Caller, change: &Change) -> Result<(), S
             require(caller, Operation::Write, Some(subject))?;
             authorize_references(caller, schema)?;
             // An ID is shared by all subjects, and the highest one could use up the rest.
-            schema.id.map_or(Ok(()), |_| require(caller, Operation::Alter, None))?;
+            if schema.id.is_some() {
+                require(caller, Operation::Alter, None)?;
+            }
         }
         Change::Delete { subject, .. } => require(caller, Operation::AlterConfigs, Some(subject))?,
         Change::Configure { subject, .. } | Change::SetMode { subject, .. } => {
@@ -162,7 +164,7 @@ pub(super) fn authorize_change(caller: &Caller, change: &Change) -> Result<(), S
 }
 
 fn authorize_references(caller: &Caller, schema: &NewSchema) -> Result<(), ServiceError> {
-    schema.references.iter().try_for_each(|it| authorize_subject(caller, &it.subject))
+    schema.references.iter().try_for_each(|reference| authorize_subject(caller, &reference.subject))
 }
 
 /// The registry as one client may see it, at one moment.
@@ -208,7 +210,7 @@ impl<'a> Registry<'a> {
 
     /// The visible schemas with an ID or a GUID.
     pub fn entries(&self, key: SchemaKey) -> impl Iterator<Item = &Arc<Entry>> {
-        self.image.entries(key).filter(|it| self.uses(it).next().is_some())
+        self.image.entries(key).filter(|entry| self.uses(entry).next().is_some())
     }
 
     pub fn entry(&self, key: SchemaKey) -> Result<Arc<Entry>, RegistryError> {
@@ -218,19 +220,21 @@ impl<'a> Registry<'a> {
 
     /// The visible versions that have this schema, soft-deleted ones too.
     pub fn uses(&self, entry: &Entry) -> impl Iterator<Item = &Version> + use<'_, 'a> {
-        self.image.uses(entry.id).filter(|it| self.is_visible(&it.subject))
+        self.image.uses(entry.id).filter(|version| self.is_visible(&version.subject))
     }
 
     pub fn referrers(&self, version: &Version) -> impl Iterator<Item = &Version> {
-        self.image.referrers(version).filter(|it| !it.is_deleted && self.is_visible(&it.subject))
+        self.image
+            .referrers(version)
+            .filter(|referrer| !referrer.is_deleted && self.is_visible(&referrer.subject))
     }
 
     /// The versions of each visible subject, soft-deleted ones too.
     pub fn subjects(&self) -> impl Iterator<Item = Vec<&Version>> {
         self.image
             .subjects()
-            .filter(|it| self.is_visible(it))
-            .map(|it| self.image.versions(it, true).collect())
+            .filter(|subject| self.is_visible(subject))
+            .map(|subject| self.image.versions(subject, true).collect())
     }
 
     pub fn versions(&self, subject: &str, with_deleted: bool) -> Result<Vec<&Version>, SchemaError> {
@@ -260,24 +264,29 @@ impl<'a> Registry<'a> {
 
     /// The settings in effect, and whether the subject has its own. Every client may read those of the whole registry.
     pub fn config(&self, subject: Option<&str>) -> Result<(Config, bool), ServiceError> {
-        subject.filter(|it| !self.is_visible(it)).map_or(Ok(()), |it| authorize_subject(self.caller, it))?;
+        if let Some(subject) = subject
+            && !self.is_visible(subject)
+        {
+            authorize_subject(self.caller, subject)?;
+        }
         Ok((self.image.config(subject), self.image.own_config(subject).is_some()))
     }
 
     /// Like `config`. A registry that does not own its topic is read-only.
     pub fn mode(&self, subject: Option<&str>) -> Result<(Mode, bool), ServiceError> {
-        subject.map_or(Ok(()), |it| authorize_subject(self.caller, it))?;
+        if let Some(subject) = subject {
+            authorize_subject(self.caller, subject)?;
+        }
+
         let broker = &self.caller.broker;
         let is_foreign = broker.partitions.topic(ownership::registry_topic(broker)).is_some_and(|topic| {
             !topic.config.schemas.is_owned && !super::follower::is_unused(broker, &topic)
         });
-        Ok((
-            if is_foreign { Mode::ReadOnly } else { self.image.mode(subject) },
-            self.image.own_mode(subject).is_some(),
-        ))
+        let mode = if is_foreign { Mode::ReadOnly } else { self.image.mode(subject) };
+        Ok((mode, self.image.own_mode(subject).is_some()))
     }
 
-    /// Gives another spelling of a Protobuf version its ID, if the caller may register it.
+    /// Finds a schema in a subject. Another spelling of a Protobuf version gets its ID, if the caller may register it.
     pub async fn look_up(
         &self,
         subject: &str,
@@ -286,12 +295,14 @@ impl<'a> Registry<'a> {
     ) -> Result<Version, SchemaError> {
         authorize_subject(self.caller, subject)?;
         authorize_references(self.caller, &schema)?;
+
         let request = Arc::new((subject.to_owned(), schema));
         let shared = Arc::clone(&request);
         let find = move |image: &Image| {
             let (subject, schema) = &*shared;
             let exact = image.look_up(subject, schema, with_deleted).cloned();
-            let is_final = schema.format != Format::Protobuf || exact.as_ref().is_ok_and(|it| !it.is_deleted);
+            let is_final =
+                schema.format != Format::Protobuf || exact.as_ref().is_ok_and(|found| !found.is_deleted);
             let with_deleted = with_deleted && exact.is_err();
             (exact, if is_final { None } else { image.look_up_spelling(subject, schema, with_deleted) })
         };
@@ -305,7 +316,8 @@ impl<'a> Registry<'a> {
             let schema = NewSchema { id: None, version: Some(spelling.original.number), ..request.1.clone() };
             let register = Change::Register { subject: subject.to_owned(), schema };
             if schemas::change(self.caller, Arc::clone(&self.image), register).await?.is_ok() {
-                spelling = Self::current(self.caller).await?.compute(find).await?.1.unwrap_or(spelling);
+                let (_, registered) = Self::current(self.caller).await?.compute(find).await?;
+                spelling = registered.unwrap_or(spelling);
             }
         }
         Ok(stored_version(spelling)?)
@@ -371,6 +383,7 @@ pub async fn encoder(
             .into());
         }
     };
+
     let encoder =
         registry.parse(&entry).await?.and_then(|schema| Encoder::new(entry.id, schema, message, style));
     Ok(encoder.map_err(ServiceError::invalid)?)
@@ -385,13 +398,14 @@ pub async fn encode(
     if encoders.key.is_none() && encoders.value.is_none() {
         return Ok(records);
     }
+
     let encode = move || {
         let mut bytes = 0;
         let started = Stopwatch::start();
         for (at, record) in records.iter_mut().enumerate() {
-            encoders
-                .encode(record)
-                .map_err(|it| ServiceError::new(ErrorCode::InvalidRecord, format!("records[{at}]: {it}")))?;
+            encoders.encode(record).map_err(|reason| {
+                ServiceError::new(ErrorCode::InvalidRecord, format!("records[{at}]: {reason}"))
+            })?;
             // Defaults can make a record far larger than its JSON.
             bytes += record.batch_bytes();
             if bytes > ENCODED_BYTES || started.elapsed() > ENCODING_TIME {

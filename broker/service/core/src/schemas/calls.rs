@@ -29,7 +29,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<CatchUp>(broker);
 }
 
-/// To the leader. Returns `None` if the log no longer has what the caller read in `epoch`.
+/// Reads the topic from its leader. Returns `None` if the log no longer has what the caller read in `epoch`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ReadSchemas {
     pub(super) topic: Uuid,
@@ -61,7 +61,7 @@ impl Call for ReadSchemas {
     }
 }
 
-/// To the leader.
+/// Asks the topic's leader to make a change.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct WriteSchemas {
     pub(super) topic: Uuid,

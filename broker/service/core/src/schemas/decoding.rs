@@ -37,32 +37,34 @@ pub(crate) async fn fold<S: Send + 'static>(
     let mut decoder = kept.clone();
     let mut keys = BTreeSet::new();
     bounded::for_each(batch, |record| {
-        keys.extend(
-            record
-                .into_iter()
-                .filter(|it| offsets.contains(&it.offset))
-                .flat_map(|it| decoder.missing(it.into())),
-        );
+        if let Ok(record) = record
+            && offsets.contains(&record.offset)
+        {
+            keys.extend(decoder.missing(record.into()));
+        }
         if keys.len() < MAX_SCHEMAS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })
     .map_err(corrupt)?;
+
     let _memory = look_up(caller, &mut decoder, keys).await?;
     if decoder.memory() <= KEPT_BYTES {
         kept.clone_from(&decoder);
     } else {
         kept.clear();
     }
+
     let batch = batch.clone();
     let decode = move || {
         let (started, mut is_first, mut stopped_at) = (Instant::now(), true, None);
         let read = bounded::for_each(&batch, |stored| {
-            let Some(stored) = stored.ok().filter(|it| offsets.contains(&it.offset)) else {
+            let Some(stored) = stored.ok().filter(|record| offsets.contains(&record.offset)) else {
                 return ControlFlow::Continue(());
             };
             if !std::mem::take(&mut is_first) && started.elapsed() > time {
                 stopped_at = Some(stored.offset);
                 return ControlFlow::Break(());
             }
+
             let ([key, value], notes) = decoder.decode(stored.into());
             let decoded = Record {
                 key: key.as_deref().or(stored.key),
@@ -73,15 +75,11 @@ pub(crate) async fn fold<S: Send + 'static>(
         });
         read.map(|()| (state, stopped_at)).map_err(corrupt)
     };
-    caller
-        .broker
-        .state::<Schemas>()
-        .threads
-        .run(Work::Decoding, &caller.context.user_or_address(), decode)
-        .await?
+    let threads = &caller.broker.state::<Schemas>().threads;
+    threads.run(Work::Decoding, &caller.context.user_or_address(), decode).await?
 }
 
-/// Charges the schemas to the user while the result is held.
+/// Adds the schemas of `keys` to the decoder. They are charged to the user while the result is held.
 async fn look_up(
     caller: &Caller,
     decoder: &mut Decoder,
@@ -92,13 +90,14 @@ async fn look_up(
     if keys.iter().any(|key| registry.entry(*key).is_err()) {
         registry = Registry::current(caller).await?;
     }
+
     for key in keys {
         let found = match registry.entry(key) {
             _ if decoder.is_full() => break,
             Ok(entry) => registry.parse(&entry).await?.map(|schema| (entry.id, schema)),
             Err(_) => Err(format!("{key} is not registered, or not visible to this user")),
         };
-        memory.charge(found.as_ref().map_or(0, |it| it.1.memory()));
+        memory.charge(found.as_ref().map_or(0, |(_, schema)| schema.memory()));
         decoder.insert(key, found);
     }
     Ok(memory)
@@ -112,6 +111,7 @@ pub async fn decode(caller: &Caller, records: Vec<&mut ConsumedRecord>) -> Vec<N
     let mut decoder = Decoder::new(JsonStyle::Plain);
     let copies: Vec<_> = records.iter().map(|record| (**record).clone()).collect();
     let keys: BTreeSet<_> = copies.iter().flat_map(|record| decoder.missing(record.into())).collect();
+
     let decoded = async {
         let _memory = look_up(caller, &mut decoder, keys.into_iter().take(MAX_SCHEMAS).collect()).await?;
         let decode = move || {
@@ -126,13 +126,10 @@ pub async fn decode(caller: &Caller, records: Vec<&mut ConsumedRecord>) -> Vec<N
             }
             decoded
         };
-        caller
-            .broker
-            .state::<Schemas>()
-            .threads
-            .run(Work::Decoding, &caller.context.user_or_address(), decode)
-            .await
+        let threads = &caller.broker.state::<Schemas>().threads;
+        threads.run(Work::Decoding, &caller.context.user_or_address(), decode).await
     };
+
     let (mut decoded, reason) = match decoded.await {
         Ok(decoded) => (
             decoded.into_iter(),

@@ -87,19 +87,21 @@ pub(crate) async fn current_within(
     broker: &Arc<Broker>,
     limit: Duration,
 ) -> Result<Arc<Image>, ServiceError> {
-    let (retries, mut last) = (RetryBackoff::new(), ServiceError::from(ErrorCode::RequestTimedOut));
+    let retries = RetryBackoff::new();
+    let mut last_error = ServiceError::from(ErrorCode::RequestTimedOut);
     let attempts = async {
         loop {
             match catch_up(broker, true).await {
                 Ok(loaded) => return Ok(Arc::clone(&loaded.image)),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
-            retries.back_off(last.clone()).await?;
+            retries.back_off(last_error.clone()).await?;
         }
     };
-    let result = timeout(limit, attempts).await.unwrap_or_else(|_| Err(last));
-    result.map_err(|it| {
-        it.of(format_args!("the schema registry's topic '{}' is unavailable", registry_topic(broker)))
+
+    let result = timeout(limit, attempts).await.unwrap_or_else(|_| Err(last_error));
+    result.map_err(|error| {
+        error.of(format_args!("the schema registry's topic '{}' is unavailable", registry_topic(broker)))
     })
 }
 
@@ -110,7 +112,7 @@ pub(super) fn is_unused(broker: &Broker, topic: &Topic) -> bool {
     is_empty && topic.info.is_automatic() && topic.info.configs.is_empty()
 }
 
-/// One attempt. Callers that arrive during a read share the next one.
+/// Makes one attempt to read the topic to its end. Callers that arrive during a read share the next one.
 pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc<Loaded>, ServiceError> {
     let (asked, follower) = (Instant::now(), &broker.state::<Schemas>().follower);
     let mut last = Arc::clone(&follower.reading).lock_owned().await;
@@ -120,7 +122,8 @@ pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc
         // A long load goes on even if its caller gives up.
         let own = Arc::clone(broker);
         let read = tasks::spawn(async move {
-            let (started, result) = (Instant::now(), load(&own, confirms).await);
+            let started = Instant::now();
+            let result = load(&own, confirms).await;
             if confirms {
                 *last = Some((started, result.clone()));
             }
@@ -132,10 +135,12 @@ pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc
 }
 
 async fn load(broker: &Arc<Broker>, confirms: bool) -> Result<(), ServiceError> {
-    let (slot, mut loaded) = (&broker.state::<Schemas>().follower.loaded, Loaded::default());
+    let slot = &broker.state::<Schemas>().follower.loaded;
     let before = slot.load_full();
     let topic =
         if confirms { super::topic(broker).await? } else { broker.partitions.topic(registry_topic(broker)) };
+
+    let mut loaded = Loaded::default();
     if let Some(topic) = topic {
         let limits = MemoryLimits {
             stored_bytes: broker.pools.limit(Pool::Schemas),
@@ -143,13 +148,15 @@ async fn load(broker: &Arc<Broker>, confirms: bool) -> Result<(), ServiceError> 
         };
         let empty =
             || Loaded { topic: topic.id(), image: Arc::new(Image::with_limits(limits)), ..Loaded::default() };
-        let known = before.as_deref().filter(|it| it.topic == topic.id()).cloned();
+        let known = before.as_deref().filter(|before| before.topic == topic.id()).cloned();
         loaded = match extend(broker, &topic, known.unwrap_or_else(empty), confirms).await? {
             Some(loaded) => loaded,
             None => extend(broker, &topic, empty(), confirms).await?.ok_or(ErrorCode::NotLeaderOrFollower)?,
         };
     }
-    let skipped = loaded.image.skipped.saturating_sub(before.as_ref().map_or(0, |it| it.image.skipped));
+
+    let skipped =
+        loaded.image.skipped.saturating_sub(before.as_ref().map_or(0, |before| before.image.skipped));
     if skipped > 0 {
         tracing::warn!(
             topic = registry_topic(broker),
@@ -157,6 +164,7 @@ async fn load(broker: &Arc<Broker>, confirms: bool) -> Result<(), ServiceError> 
             "skipped schema records that are unreadable or reuse an ID"
         );
     }
+
     slot.store(Some(Arc::new(loaded)));
     if before.is_none() {
         tasks::spawn(refresh(Arc::downgrade(broker)));
@@ -179,18 +187,16 @@ async fn extend(
         let Some(Chunk { batches, end, epoch }) = read else {
             return Ok(None);
         };
+
         let has_gap;
         (loaded, has_gap) = if batches.is_empty() {
             (Loaded { offset: end, ..loaded }, end > loaded.offset)
         } else {
-            broker
-                .state::<Schemas>()
-                .threads
-                .run(Work::Loading, "", move || apply(loaded, batches))
-                .await?
-                .map_err(corrupt)?
+            let threads = &broker.state::<Schemas>().threads;
+            threads.run(Work::Loading, "", move || apply(loaded, batches)).await?.map_err(corrupt)?
         };
         loaded.epoch = epoch;
+
         if has_gap && !allows_gaps {
             return Ok(None);
         }
@@ -200,7 +206,7 @@ async fn extend(
     }
 }
 
-/// Also returns whether offsets were missing.
+/// Applies batches to the image. Also returns whether offsets were missing.
 fn apply(mut loaded: Loaded, batches: Bytes) -> Result<(Loaded, bool), String> {
     let (image, mut has_gap) = (Arc::make_mut(&mut loaded.image), false);
     for (batch, is_visible) in records::batches(batches, Vec::new())? {
@@ -209,7 +215,7 @@ fn apply(mut loaded: Loaded, batches: Bytes) -> Result<(Loaded, bool), String> {
             loaded.tail_epoch = batch.leader_epoch();
             records::bounded::for_each(&batch, |record| {
                 let (key, value, mut headers) = match record {
-                    Ok(it) => (it.key, it.value, Some(it.headers)),
+                    Ok(record) => (record.key, record.value, Some(record.headers)),
                     Err(_) => (None, None, None),
                 };
                 image.apply(key, value);
@@ -231,7 +237,7 @@ fn refresh(broker: Weak<Broker>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
             sleep(REFRESH_INTERVAL).await;
-            let Some(broker) = broker.upgrade().filter(|it| !it.stopping.is_set()) else { return };
+            let Some(broker) = broker.upgrade().filter(|broker| !broker.stopping.is_set()) else { return };
             // The next request that needs a current image reports any error.
             let _ = catch_up(&broker, false).await;
         }

@@ -16,7 +16,7 @@ use crate::{error::ServiceError, lock};
 
 /// The jobs of one kind that run at once. No user gets the last slot.
 const SLOTS: usize = 3;
-/// For one job. Loops over records and versions have shorter limits of their own.
+/// The time limit of one job. Loops over records and versions have shorter limits of their own.
 const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -64,6 +64,7 @@ impl Threads {
         let thread = thread.map_or_else(start, Ok)?;
         let cancellation = Cancellation::default();
         let _guard = CancelOnDrop(cancellation.clone());
+
         let idle = Arc::clone(&self.idle);
         let (sender, result) = oneshot::channel();
         let _ = thread.clone().send(Box::new(move || {
@@ -72,6 +73,7 @@ impl Threads {
             drop(turn);
             let _ = sender.send(result.ok().flatten());
         }));
+
         let result = match kind {
             Work::Loading => result.await,
             _ => timeout(self.time_limit, result).await.map_err(|_| too_slow())?,
@@ -123,8 +125,9 @@ mod tests {
     #[tokio::test]
     async fn one_user_leaves_a_thread_to_others_and_abandoned_work_stops() {
         let threads = Threads::default();
-        let mut jobs = Vec::from_iter((0..10).map(|_| threads.run(Work::Parsing, "ann", endless).boxed()));
-        assert!(jobs.iter_mut().all(|it| it.now_or_never().is_none()));
+        let mut jobs =
+            (0..10).map(|_| threads.run(Work::Parsing, "ann", endless).boxed()).collect::<Vec<_>>();
+        assert!(jobs.iter_mut().all(|job| job.now_or_never().is_none()));
         timeout(TIME_LIMIT, threads.run(Work::Parsing, "bob", || ())).await.unwrap().unwrap();
         drop(jobs);
         timeout(TIME_LIMIT, threads.run(Work::Parsing, "ann", || ())).await.unwrap().unwrap();

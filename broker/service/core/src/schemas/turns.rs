@@ -26,20 +26,23 @@ impl Turns {
     }
 
     pub(super) async fn take(&self, user: &str) -> Turn {
-        let own = self.of(user).acquire_owned().await.ok();
-        Turn { _permits: [Arc::clone(&self.slots).acquire_owned().await.ok(), own] }
+        let own = self.semaphore_of(user).acquire_owned().await.ok();
+        let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
+        Turn { _permits: [slot, own] }
     }
 
-    fn of(&self, user: &str) -> Arc<Semaphore> {
+    fn semaphore_of(&self, user: &str) -> Arc<Semaphore> {
         let mut users = lock(&self.users);
-        users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-            if users.len() == users.capacity() {
-                users.retain(|_, it| it.strong_count() > 0);
-            }
-            let own = Arc::new(Semaphore::new(self.per_user));
-            users.insert(user.to_owned(), Arc::downgrade(&own));
-            own
-        })
+        if let Some(own) = users.get(user).and_then(Weak::upgrade) {
+            return own;
+        }
+
+        if users.len() == users.capacity() {
+            users.retain(|_, semaphore| semaphore.strong_count() > 0);
+        }
+        let own = Arc::new(Semaphore::new(self.per_user));
+        users.insert(user.to_owned(), Arc::downgrade(&own));
+        own
     }
 }
 
@@ -53,9 +56,9 @@ mod tests {
     fn a_user_passes_the_backlog_of_another() {
         let turns = Turns::new(1, 1);
         let first = turns.take("ann").now_or_never().unwrap();
-        let mut waiting = ["ann", "ann", "bob"].map(|it| turns.take(it).boxed());
-        assert!(waiting.iter_mut().all(|it| it.now_or_never().is_none()));
+        let mut waiting = ["ann", "ann", "bob"].map(|user| turns.take(user).boxed());
+        assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));
         drop(first);
-        assert_eq!(waiting.each_mut().map(|it| it.now_or_never().is_some()), [false, false, true]);
+        assert_eq!(waiting.each_mut().map(|turn| turn.now_or_never().is_some()), [false, false, true]);
     }
 }

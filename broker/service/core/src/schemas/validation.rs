@@ -27,17 +27,27 @@ const MAX_INVALID: usize = 100;
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 /// The clock is read after this much data.
 const UNTIMED_BYTES: usize = 4096;
+/// What each record adds to that data, so that empty ones count too.
+const RECORD_OVERHEAD: usize = 100;
 /// How long a producer waits for the registry before it is told to retry.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A schema that was found in its subject.
+struct Accepted {
+    key: SchemaKey,
+    /// The parsed schema, if the rules need it.
+    schema: Option<Arc<Schema>>,
+}
+
+/// Checks the records of one batch, in order, against one image.
 struct Checker {
     image: Arc<Image>,
     topic: Arc<str>,
     rules: SchemaRules,
     /// False on a thread that serves clients.
     may_parse: bool,
-    /// For keys and values, the last schema that was found in its subject, and the parsed one if it is needed.
-    last: [Option<(SchemaKey, Option<Arc<Schema>>)>; 2],
+    /// The last accepted schema of keys, and that of values.
+    last: [Option<Accepted>; 2],
     /// The subjects that were checked, where the subject depends on the record's name.
     subjects: HashMap<(SchemaKey, String), bool>,
     /// The position and the reason of each invalid record.
@@ -51,48 +61,43 @@ struct Checker {
 
 impl Checker {
     fn new(image: Arc<Image>, topic: &Topic, may_parse: bool) -> Self {
-        let (last, subjects, invalid) = Default::default();
-        let rules = topic.config.schemas;
-        let topic = Arc::clone(topic.name());
-        let started = Stopwatch::start();
         Self {
             image,
-            topic,
-            rules,
+            topic: Arc::clone(topic.name()),
+            rules: topic.config.schemas,
             may_parse,
-            last,
-            subjects,
-            invalid,
+            last: [None, None],
+            subjects: HashMap::new(),
+            invalid: Vec::new(),
             may_be_stale: false,
             position: 0,
+            started: Stopwatch::start(),
             untimed_bytes: 0,
-            started,
         }
     }
 
-    /// `None` is a record that is too large to decompress.
+    /// Checks the next record. `None` is a record that is too large to decompress.
     fn record(&mut self, record: Option<Parts<'_>>) -> ControlFlow<()> {
         let is_due = self.untimed_bytes > UNTIMED_BYTES;
         let is_late = is_due && self.may_parse && self.started.elapsed() > TIME_LIMIT;
-        self.untimed_bytes =
-            if is_due { 0 } else { self.untimed_bytes } + 100 + record.map_or(0, |it| it.bytes());
+        if is_due {
+            self.untimed_bytes = 0;
+        }
+        self.untimed_bytes += RECORD_OVERHEAD + record.map_or(0, |record| record.bytes());
+
         let result = match record {
             _ if is_late => Err(format!("the batch takes more than {} s to validate", TIME_LIMIT.as_secs())),
             None => Err(format!(
                 "it has more than {} MiB, which is too much to validate",
                 bounded::MAX_RECORD_BYTES >> 20
             )),
-            Some(record) => {
-                Part::BOTH.into_iter().zip(self.rules.validates()).filter(|it| it.1).try_for_each(
-                    |(part, _)| {
-                        let checked = record.framed(part).map_or(Ok(()), |framed| self.part(part, &framed?));
-                        checked.map_err(|reason| format!("invalid {}: {reason}", part.name()))
-                    },
-                )
-            }
+            Some(record) => self.check_parts(record),
         };
-        self.invalid.extend(result.err().map(|reason| (self.position, reason)));
+        if let Err(reason) = result {
+            self.invalid.push((self.position, reason));
+        }
         self.position += 1;
+
         if is_late || self.invalid.len() >= MAX_INVALID {
             ControlFlow::Break(())
         } else {
@@ -100,50 +105,74 @@ impl Checker {
         }
     }
 
-    fn part(&mut self, part: Part, framed: &Framed<'_>) -> Result<(), String> {
-        let (key, strategy) = (framed.key, self.rules.strategies[part as usize]);
-        if self.last[part as usize].as_ref().is_none_or(|it| it.0 != key) {
-            let Some(entry) = self.image.entries(key).next().cloned() else {
-                self.may_be_stale = true;
-                return Err(format!("{key} is not registered"));
-            };
-            if strategy == SubjectStrategy::Topic {
-                self.require_subject(key, part.subject_of(&self.topic))?;
+    fn check_parts(&mut self, record: Parts<'_>) -> Result<(), String> {
+        for (part, is_validated) in Part::BOTH.into_iter().zip(self.rules.validates()) {
+            if is_validated && let Some(framed) = record.framed(part) {
+                let checked = framed.map_err(String::from).and_then(|framed| self.check_part(part, &framed));
+                checked.map_err(|reason| format!("invalid {}: {reason}", part.name()))?;
             }
-            let needs_schema = self.rules.validates_payload || strategy != SubjectStrategy::Topic;
-            let schema = if !needs_schema {
-                None
-            } else if self.may_parse {
-                Some(self.image.parse(&entry)?)
-            } else {
-                Some(self.image.cached(&entry).ok_or("the schema is not parsed yet")?)
-            };
-            self.last[part as usize] = Some((key, schema));
         }
-        let Some((_, Some(schema))) = &self.last[part as usize] else { return Ok(()) };
+        Ok(())
+    }
+
+    fn check_part(&mut self, part: Part, framed: &Framed<'_>) -> Result<(), String> {
+        let (key, strategy) = (framed.key, self.rules.strategies[part as usize]);
+        if self.last[part as usize].as_ref().is_none_or(|last| last.key != key) {
+            self.last[part as usize] = Some(self.accept(part, key, strategy)?);
+        }
+        let Some(Accepted { schema: Some(schema), .. }) = &self.last[part as usize] else { return Ok(()) };
+
         let subject = match strategy {
             SubjectStrategy::Topic => None,
             SubjectStrategy::Record => Some(schema.record_name(framed)?),
             SubjectStrategy::TopicRecord => Some(format!("{}-{}", self.topic, schema.record_name(framed)?)),
         };
         let fits = if self.rules.validates_payload { schema.validate(framed) } else { Ok(()) };
-        // The producer may not be allowed to see the schema, and so its record name.
-        let unnamed = |_| format!("{key} is not a version of the subject that its record name leads to");
-        subject.map_or(Ok(()), |it| self.require_subject(key, it)).map_err(unnamed)?;
+
+        if let Some(subject) = subject
+            && self.require_subject(key, subject).is_err()
+        {
+            // The producer may not be allowed to see the schema, and so its record name.
+            return Err(format!("{key} is not a version of the subject that its record name leads to"));
+        }
         fits.map_err(|reason| format!("it does not match {key}: {reason}"))
     }
 
-    /// A soft-deleted version counts, because producers cache its ID.
-    fn require_subject(&mut self, key: SchemaKey, subject: String) -> Result<(), String> {
-        let (image, place) = (&self.image, (key, subject));
-        if !self.subjects.contains_key(&place) {
-            self.subjects
-                .insert(place.clone(), image.entries(key).any(|it| image.is_in_subject(it.id, &place.1)));
+    /// Makes the checks that depend on the schema alone, and not on the record's data.
+    fn accept(&mut self, part: Part, key: SchemaKey, strategy: SubjectStrategy) -> Result<Accepted, String> {
+        let Some(entry) = self.image.entries(key).next().cloned() else {
+            self.may_be_stale = true;
+            return Err(format!("{key} is not registered"));
+        };
+        if strategy == SubjectStrategy::Topic {
+            self.require_subject(key, part.subject_of(&self.topic))?;
         }
-        self.may_be_stale |= !self.subjects[&place];
-        self.subjects[&place]
-            .then_some(())
-            .ok_or_else(|| format!("{key} is not a version of subject '{:.300}'", place.1))
+
+        let needs_schema = self.rules.validates_payload || strategy != SubjectStrategy::Topic;
+        let schema = if !needs_schema {
+            None
+        } else if self.may_parse {
+            Some(self.image.parse(&entry)?)
+        } else {
+            Some(self.image.cached(&entry).ok_or("the schema is not parsed yet")?)
+        };
+        Ok(Accepted { key, schema })
+    }
+
+    /// Fails unless the schema is a version of the subject. A soft-deleted version counts, because producers cache its ID.
+    fn require_subject(&mut self, key: SchemaKey, subject: String) -> Result<(), String> {
+        let place = (key, subject);
+        if !self.subjects.contains_key(&place) {
+            let is_version =
+                self.image.entries(key).any(|entry| self.image.is_in_subject(entry.id, &place.1));
+            self.subjects.insert(place.clone(), is_version);
+        }
+
+        if !self.subjects[&place] {
+            self.may_be_stale = true;
+            return Err(format!("{key} is not a version of subject '{:.300}'", place.1));
+        }
+        Ok(())
     }
 }
 
@@ -164,7 +193,8 @@ pub(crate) fn passes_at_once(broker: &Broker, topic: &Topic, batch: &RecordBatch
         return false;
     }
 
-    let (mut checker, validates) = (Checker::new(image, topic, false), topic.config.schemas.validates());
+    let mut checker = Checker::new(image, topic, false);
+    let validates = topic.config.schemas.validates();
     let is_by_topic = topic.config.schemas.strategies == [SubjectStrategy::Topic; 2];
     let mut passed = None;
     let read = records::for_each(batch, |record| {
@@ -194,15 +224,17 @@ async fn check(
         });
         checked
             .await
-            .map_err(|it| AppendError::new(it.error, it.reason))?
-            .map_err(|it| AppendError::new(ErrorCode::InvalidRecord, it))
+            .map_err(|error| AppendError::new(error.error, error.reason))?
+            .map_err(|reason| AppendError::new(ErrorCode::InvalidRecord, reason))
     };
+
     let (mut invalid, may_be_stale) = run(broker.state::<Schemas>().known().unwrap_or_default()).await?;
     if may_be_stale {
         let current = super::current_within(broker, LOOKUP_TIMEOUT).await;
-        invalid =
-            run(current.map_err(|it| AppendError::new(ErrorCode::NotEnoughReplicas, it.reason))?).await?.0;
+        let image = current.map_err(|error| AppendError::new(ErrorCode::NotEnoughReplicas, error.reason))?;
+        (invalid, _) = run(image).await?;
     }
+
     let Some((position, reason)) = invalid.first() else { return Ok(()) };
     let error = AppendError::new(ErrorCode::InvalidRecord, format!("record {position}: {reason}"));
     Err(AppendError {
@@ -232,7 +264,7 @@ pub async fn check_records(
 ) -> Result<(), ServiceError> {
     let records = Arc::<[ProducedRecord]>::from(records);
     let visit = move |checker: &mut Checker| {
-        let _ = records.iter().try_for_each(|it| checker.record(Some(it.into())));
+        let _ = records.iter().try_for_each(|record| checker.record(Some(record.into())));
         Ok(())
     };
     Ok(check(&caller.broker, &caller.context.user_or_address(), topic, visit).await?)

@@ -65,15 +65,14 @@ async fn decide(
 pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Change) -> Changed {
     let broker = &caller.broker;
     // Most registrations repeat an earlier one, and neither these nor rejected ones need the leader.
-    let (expected, bytes) = match decide(broker, &caller.context.user_or_address(), image, change.clone())
-        .await?
-    {
-        Ok(Decision { records, outcome }) if !records.is_empty() => {
-            let sizes = records.iter().map(|it| it.key.len() + it.value.as_deref().map_or(0, <[u8]>::len));
-            (outcome, sizes.sum())
-        }
-        settled => return Ok(settled.map(|it| it.outcome)),
-    };
+    let (expected, bytes) =
+        match decide(broker, &caller.context.user_or_address(), image, change.clone()).await? {
+            Ok(Decision { records, outcome }) if !records.is_empty() => {
+                (outcome, records.iter().map(record_bytes).sum())
+            }
+            settled => return Ok(settled.map(|decision| decision.outcome)),
+        };
+
     byte_rate::admit(caller, Quota::Produce, bytes).await;
     // A permission may have been revoked during that wait.
     super::api::authorize_change(caller, &change)?;
@@ -81,6 +80,7 @@ pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Chang
         Ok(topic) => topic,
         Err(error) => return Ok(Err(error)),
     };
+
     let (retries, mut is_retry) = (RetryBackoff::new(), false);
     let result = loop {
         let call = WriteSchemas { topic: topic.id(), change: change.clone() };
@@ -95,20 +95,19 @@ pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Chang
             *last = versions.last().copied();
         }
     };
+
     if result.is_ok() && matches!(change, Change::Delete { is_permanent: true, .. }) {
         // Nodes answer for a known ID without asking the leader.
-        let nodes: Vec<_> = broker
-            .node
-            .metadata()
-            .brokers
-            .keys()
-            .copied()
-            .filter(|node| broker.node.is_alive(*node))
-            .collect();
+        let mut nodes: Vec<_> = broker.node.metadata().brokers.keys().copied().collect();
+        nodes.retain(|node| broker.node.is_alive(*node));
         let calls = nodes.into_iter().map(|node| CatchUp.send(broker, RouteTarget::Node(node)));
         join_all(calls.collect::<Vec<_>>()).await;
     }
     Ok(result)
+}
+
+fn record_bytes(record: &Record) -> usize {
+    record.key.len() + record.value.as_deref().map_or(0, <[u8]>::len)
 }
 
 fn is_gone(code: Code) -> bool {
@@ -122,11 +121,13 @@ async fn owned_topic(
     adopts: bool,
 ) -> Result<Result<Arc<Topic>, RegistryError>, ServiceError> {
     let (name, retries) = (registry_topic(broker), RetryBackoff::new());
-    if let Some(topic) =
-        broker.partitions.topic(name).filter(|it| it.config.schemas.is_owned && it.partition_count() == 1)
+    if let Some(topic) = broker.partitions.topic(name)
+        && topic.config.schemas.is_owned
+        && topic.partition_count() == 1
     {
         return Ok(Ok(topic));
     }
+
     let prepare = async || {
         broker.node.confirmed_metadata().await?;
         match broker.partitions.topic(name) {
@@ -167,7 +168,9 @@ fn require_owned(topic: &Topic) -> Result<(), RegistryError> {
 /// Serves `WriteSchemas` on the leader.
 pub(super) async fn write(broker: &Arc<Broker>, user: &str, topic: Uuid, change: Change) -> Changed {
     let turn = timeout(REQUEST_TIMEOUT / 2, broker.state::<Schemas>().writing.take(user)).await;
-    let (turn, broker) = (turn.map_err(|_| ErrorCode::RequestTimedOut)?, Arc::clone(broker));
+    let turn = turn.map_err(|_| ErrorCode::RequestTimedOut)?;
+    let broker = Arc::clone(broker);
+
     // The task keeps its turn until the append has ended, even if the caller gives up.
     let written = tasks::spawn(async move {
         let is_new = end_offset(&broker, topic) == Some(0);
@@ -205,15 +208,18 @@ async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Cha
             "kafkastore.topic differs between the nodes",
         ));
     }
+
     let partition = broker.partitions.replica(&topic, 0)?;
     loop {
         check_writable(broker, &topic, &partition, Acks::All)?;
-        let (epoch, loaded) = (partition.offsets()?.epoch, follower::catch_up(broker, true).await?);
+        let epoch = partition.offsets()?.epoch;
+        let loaded = follower::catch_up(broker, true).await?;
         let offsets = partition.offsets()?;
         // The decision must rest on the whole log that it is appended to.
         if (loaded.topic, loaded.offset, epoch) != (topic.id(), offsets.log_end, offsets.epoch) {
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
+
         let adopts_first = loaded.may_lack_ids() && !matches!(change, Change::Adopt);
         let next = if adopts_first { Change::Adopt } else { change.clone() };
         // All changes wait for this one, so it must not queue behind its user's other work.
@@ -221,8 +227,9 @@ async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Cha
             Ok(decision) => decision,
             Err(error) => return Ok(Err(error)),
         };
+
         if !records.is_empty() {
-            let (mut batch, (sender, committed)) = (BatchBuilder::default(), oneshot::channel());
+            let mut batch = BatchBuilder::default();
             for Record { key, value } in &records {
                 batch.append(
                     broker.clock.now_ms(),
@@ -231,6 +238,7 @@ async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Cha
                     &[(OWN_RECORD, Some(loaded.topic.as_bytes()))],
                 );
             }
+            let (sender, committed) = oneshot::channel();
             partition.append_in_epoch(epoch, batch.build(), Completion::Once(sender), None);
             committed.await.map_err(|_| ReplicationError::NotLeader)??;
         }

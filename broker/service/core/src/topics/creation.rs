@@ -55,6 +55,7 @@ pub fn create_within_limits(
             Err(limit) => Box::pin(std::future::ready(vec![Err(limit); count])),
         };
     }
+
     let (response, created) = oneshot::channel();
     let uncommitted = vec![Arc::clone(&broker.state::<Creations>().uncommitted); count];
     broker.state::<GroupCommit<Request>>().submit(Request { topics, response, uncommitted });
@@ -67,13 +68,14 @@ pub fn create_within_limits(
 
 async fn commit(broker: Arc<Broker>, requests: Vec<Request>) {
     let _guard = broker.state::<Creations>().limits.lock().await;
-    let partitions = |topics: &[NewTopic]| topics.iter().map(|it| it.partitions.len()).sum::<usize>();
+    let partitions = |topics: &[NewTopic]| topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
+
     let mut requests = requests.into_iter().peekable();
     while requests.peek().is_some() {
         let mut topics = Vec::new();
         let mut admitted = Vec::new();
-        while let Some(request) = requests.next_if(|it| {
-            topics.is_empty() || partitions(&topics) + partitions(&it.topics) <= SHARED_PARTITIONS
+        while let Some(request) = requests.next_if(|next| {
+            topics.is_empty() || partitions(&topics) + partitions(&next.topics) <= SHARED_PARTITIONS
         }) {
             match check_topics(&broker, &topics, &request.topics) {
                 Ok(()) => {
@@ -83,6 +85,7 @@ async fn commit(broker: Arc<Broker>, requests: Vec<Request>) {
                 Err(limit) => _ = request.response.send(vec![Err(limit); request.topics.len()]),
             }
         }
+
         let mut results = broker.node.commit_topics(topics).await.into_iter();
         for request in admitted {
             drop(request.uncommitted);
@@ -93,17 +96,15 @@ async fn commit(broker: Arc<Broker>, requests: Vec<Request>) {
 
 /// Whether the names of `topics` are free, and they fit in addition to the `admitted` ones.
 fn check_topics(broker: &Broker, admitted: &[NewTopic], topics: &[NewTopic]) -> Result<(), MetadataError> {
-    for name in topics.iter().filter(|it| it.is_automatic).map(|it| &it.name) {
-        if let Some(claimant) =
-            broker.extensions::<dyn NameClaim>().iter().find_map(|it| it.claimant(broker, name))
-        {
+    for NewTopic { name, .. } in topics.iter().filter(|topic| topic.is_automatic) {
+        let claims = broker.extensions::<dyn NameClaim>();
+        if let Some(claimant) = claims.iter().find_map(|claim| claim.claimant(broker, name)) {
+            let code = ErrorCode::UnknownTopicOrPartition.number();
             let reason = format!("topic '{name}' is not created automatically, because {claimant} copies it");
-            return Err(MetadataError::Rejected {
-                code: ErrorCode::UnknownTopicOrPartition.number(),
-                reason,
-            });
+            return Err(MetadataError::Rejected { code, reason });
         }
     }
+
     let is_offsets = topics.iter().any(|new| [CONSUMER_OFFSETS, TRANSACTION_STATE].contains(&&*new.name));
     check_limits(broker, admitted.iter().chain(topics).flat_map(|new| &new.partitions), is_offsets)
 }
@@ -137,14 +138,16 @@ pub fn check_limits<'a>(
     for node in partitions.flatten() {
         *added.entry(*node).or_insert(0) += 1;
     }
+
     let reserved = if is_offsets || image.topics.contains_key(CONSUMER_OFFSETS) {
         0
     } else {
         broker.limits.reserved_for_offsets(broker.config().offsets_topic_partitions.unsigned_abs().into())
     };
-    added.into_iter().try_for_each(|(node, more)| {
+    for (node, more) in added {
         let held = image.replica_count(node) + reserved;
         let limit = broker.node.replica_limit(node);
-        replication::cluster::placement::check_replica_limit(node, held, more, limit)
-    })
+        replication::cluster::placement::check_replica_limit(node, held, more, limit)?;
+    }
+    Ok(())
 }

@@ -142,11 +142,13 @@ pub async fn replace_configs(
     let authorize = |(resource, changes): &Alteration| {
         // An omitted setting is reset to its default, so the omission must be authorized as a change.
         let guarded = [COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY].into_iter();
-        let omitted =
-            guarded.filter(|name| changes.iter().all(|it| *it.name != **name)).map(|name| (name, None));
+        let omitted = guarded
+            .filter(|name| changes.iter().all(|change| *change.name != **name))
+            .map(|name| (name, None));
         authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value).chain(omitted))
     };
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
+
     let request = || remote::replace(&resources, validate_only);
     let local = alter_locally(broker, context, &resources, validate_only, safeguards);
     let mut results = on_controller(broker, context, request, remote::replaced, local).await;
@@ -167,7 +169,7 @@ fn safeguards(current: &Configs) -> Configs {
     kept.retain(|name, _| {
         [DELETION_PROTECTION, PAUSED, "node.state", "feature.levels.hold"].contains(&name.as_str())
             || decides_about_access(name)
-            || MIRROR_SETTINGS.iter().any(|it| it.name == name)
+            || MIRROR_SETTINGS.iter().any(|setting| setting.name == name)
     });
     kept
 }
@@ -194,12 +196,15 @@ async fn alter_locally(
                 return Err(duplicate_resource());
             }
             check_keys(changes)?;
-            let editor = (!context.is_broker_request).then(|| Editor {
-                author: Author::of(broker, context),
-                sets_destination: changes
-                    .iter()
-                    .any(|it| it.kind == SET && DESTINATION.contains(&it.name.as_str())),
-            });
+
+            let sets_destination = changes
+                .iter()
+                .any(|change| change.kind == SET && DESTINATION.contains(&change.name.as_str()));
+            let editor = if context.is_broker_request {
+                None
+            } else {
+                Some(Editor { author: Author::of(broker, context), sets_destination })
+            };
             let changes = changes.clone();
             let apply_all = move |current: &Configs, find: Find| {
                 let mut next = base(current);
@@ -236,6 +241,7 @@ pub fn authorize_changes<'a>(
     } else {
         access.require(AlterConfigs, resource)?;
     }
+
     let mut next = now.own();
     for (name, value) in changes {
         match value {
@@ -254,9 +260,7 @@ pub fn authorize_changes<'a>(
             access.require(Operation::Read, resource)?;
         }
     }
-    access
-        .broker
-        .extensions::<dyn PolicySource>()
-        .iter()
-        .try_for_each(|it| it.authorize(access, resource.1, &next))
+
+    let sources = access.broker.extensions::<dyn PolicySource>();
+    sources.iter().try_for_each(|source| source.authorize(access, resource.1, &next))
 }

@@ -95,6 +95,7 @@ fn topic_entry(
     if let Some((name, _)) = setting.synonyms.first() {
         synonyms.extend(dynamic_values(broker, name));
     }
+
     // Some broker settings have a variant with a coarser unit, such as `log.retention.hours`. Kafka lists only the
     // primary setting as a synonym. A value that comes from such a variant is reported as a default.
     let of_broker = setting.broker_value(configured);
@@ -112,12 +113,13 @@ fn topic_entry(
     {
         synonyms.push((Str::from_static(name), Str::from_static(setting.default), Source::Default));
     }
+
     let (mut value, source) = match (synonyms.first(), coarse) {
         // A job topic does not inherit compaction.
         (Some((_, value, _)), _)
             if value.contains("compact")
                 && setting.name == "cleanup.policy"
-                && own.get("jobs.enable").is_some_and(|it| it == "true") =>
+                && own.get("jobs.enable").is_some_and(|enabled| enabled == "true") =>
         {
             ("delete".to_owned(), Source::Default)
         }
@@ -182,7 +184,11 @@ pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<
             kind: topic_type(setting.kind),
         }
     };
-    settings.settings().filter(|it| keys.is_none_or(|keys| keys.contains(it.name))).map(entry).collect()
+    settings
+        .settings()
+        .filter(|setting| keys.is_none_or(|keys| keys.contains(setting.name)))
+        .map(entry)
+        .collect()
 }
 
 /// Returns Kafka's `ConfigType` ID for a topic setting.
@@ -228,11 +234,11 @@ pub(super) fn broker_entries(broker: &Broker, keys: Option<&HashSet<&str>>) -> V
     // Aliases have no default value.
     let aliases = config::ALIASES.iter().filter_map(|(alias, own)| Some((*alias, config::find(own)?, "")));
     let is_selected = |name: &str| keys.is_none_or(|keys| keys.contains(name));
-    let states = NODE_SETTINGS.iter().filter(|it| config::find(it.name).is_none());
+    let states = NODE_SETTINGS.iter().filter(|setting| config::find(setting.name).is_none());
     own.chain(aliases)
         .filter(|(name, ..)| is_selected(name))
         .map(|(name, setting, default)| broker_entry(broker, name, setting, default))
-        .chain(states.filter(|it| is_selected(it.name)).map(|setting| node_entry(broker, setting)))
+        .chain(states.filter(|setting| is_selected(setting.name)).map(|setting| node_entry(broker, setting)))
         .collect()
 }
 

@@ -218,7 +218,8 @@ fn check_node_settings(
                 image.may_leave(node, &topic_names::INTERNAL)?;
             }
             ("node.state", Some(node))
-                if value == "maintenance" && current.get(setting.name).is_some_and(|it| it == "leaves") =>
+                if value == "maintenance"
+                    && current.get(setting.name).is_some_and(|state| state == "leaves") =>
             {
                 return reject(format!(
                     "broker {node} is being decommissioned; to keep it, run 'alluvium cluster decommission {node} --cancel'"
@@ -227,7 +228,7 @@ fn check_node_settings(
             ("leader.preferred.rack", None)
                 if !value.is_empty()
                     && current.get(setting.name) != Some(value)
-                    && image.brokers.values().all(|it| it.rack.as_ref() != Some(value)) =>
+                    && image.brokers.values().all(|info| info.rack.as_ref() != Some(value)) =>
             {
                 return reject(format!(
                     "no broker is in rack '{value}'; 'alluvium cluster info -O wide' shows the racks"

@@ -12,10 +12,10 @@ use super::{ConfigChange, ConfigResource, alter::Alteration};
 use crate::{error::ServiceError, items::Results};
 
 pub(super) fn alter(resources: &[Alteration], validate_only: bool) -> IncrementalAlterConfigsRequest {
-    let config = |it: ConfigChange| incremental::AlterableConfig {
-        name: it.name,
-        config_operation: it.kind.0,
-        value: it.value,
+    let config = |change: ConfigChange| incremental::AlterableConfig {
+        name: change.name,
+        config_operation: change.kind.0,
+        value: change.value,
     };
     let resources = resources.iter().cloned().map(|(resource, changes)| incremental::AlterConfigsResource {
         resource_type: resource.kind.0,
@@ -26,15 +26,16 @@ pub(super) fn alter(resources: &[Alteration], validate_only: bool) -> Incrementa
 }
 
 pub(super) fn altered(response: IncrementalAlterConfigsResponse) -> Results<ConfigResource> {
-    let results = response.responses.into_iter().map(|it| {
-        let resource = ConfigResource::new(it.resource_type, it.resource_name);
-        (resource, ServiceError::check(it.error_code, it.error_message.as_deref()))
+    let results = response.responses.into_iter().map(|result| {
+        let resource = ConfigResource::new(result.resource_type, result.resource_name);
+        (resource, ServiceError::check(result.error_code, result.error_message.as_deref()))
     });
     results.collect()
 }
 
 pub(super) fn replace(resources: &[Alteration], validate_only: bool) -> AlterConfigsRequest {
-    let config = |it: ConfigChange| alter_configs::AlterableConfig { name: it.name, value: it.value };
+    let config =
+        |change: ConfigChange| alter_configs::AlterableConfig { name: change.name, value: change.value };
     let resources =
         resources.iter().cloned().map(|(resource, changes)| alter_configs::AlterConfigsResource {
             resource_type: resource.kind.0,
@@ -45,9 +46,9 @@ pub(super) fn replace(resources: &[Alteration], validate_only: bool) -> AlterCon
 }
 
 pub(super) fn replaced(response: AlterConfigsResponse) -> Results<ConfigResource> {
-    let results = response.responses.into_iter().map(|it| {
-        let resource = ConfigResource::new(it.resource_type, it.resource_name);
-        (resource, ServiceError::check(it.error_code, it.error_message.as_deref()))
+    let results = response.responses.into_iter().map(|result| {
+        let resource = ConfigResource::new(result.resource_type, result.resource_name);
+        (resource, ServiceError::check(result.error_code, result.error_message.as_deref()))
     });
     results.collect()
 }

@@ -51,15 +51,9 @@ pub async fn describe_cluster(broker: &Broker, context: &Context, query: Cluster
     let (access, image) = (AccessCheck::new(broker, context), broker.node.metadata());
     let mut listed = brokers(broker, &image, context);
     if query.include_fenced {
-        let missing = image.brokers.values().filter(|info| listed.iter().all(|it| it.node_id != info.id));
-        let missing = missing.filter(|it| !broker.node.is_alive(it.id)).map(|it| {
-            let rack = it.rack.as_deref().map(Str::from);
-            let unknown = BrokerAddress { node_id: it.id, host: Str::default(), port: -1, rack };
-            broker.address_of(it, context.listener).unwrap_or(unknown)
-        });
-        listed.extend(missing.collect::<Vec<_>>());
-        listed.sort_by_key(|it| it.node_id);
+        add_fenced(broker, &image, context, &mut listed);
     }
+
     let brokers = listed.into_iter().map(|address| BrokerDescription {
         is_fenced: query.include_fenced && !broker.node.is_alive(address.node_id),
         state: query.include_health.then(|| health::state(broker, &image, address.node_id)),
@@ -78,6 +72,18 @@ pub async fn describe_cluster(broker: &Broker, context: &Context, query: Cluster
         health,
         authorized_operations: query.include_operations.then(|| authorized_operations(&access)),
     }
+}
+
+/// Adds the brokers that are down. One that lacks the client's listener gets an empty address.
+fn add_fenced(broker: &Broker, image: &MetadataImage, context: &Context, listed: &mut Vec<BrokerAddress>) {
+    for info in image.brokers.values() {
+        if listed.iter().all(|address| address.node_id != info.id) && !broker.node.is_alive(info.id) {
+            let rack = info.rack.as_deref().map(Str::from);
+            let unknown = BrokerAddress { node_id: info.id, host: Str::default(), port: -1, rack };
+            listed.push(broker.address_of(info, context.listener).unwrap_or(unknown));
+        }
+    }
+    listed.sort_by_key(|address| address.node_id);
 }
 
 pub struct ClusterStatus {
@@ -107,16 +113,18 @@ pub async fn cluster_status(caller: &Caller) -> Result<ClusterStatus, ServiceErr
     let Caller { broker, context } = caller;
     let (topics, image) = (super::list(caller).await?.topics, broker.node.metadata());
     let assessment = health::assess(broker).await;
+
     let partitions = || topics.iter().flat_map(|topic| &topic.partitions);
     let nodes = image.brokers.values().map(|info| NodeStatus {
         id: info.id,
-        address: broker.address_of(info, context.listener).map(|it| (it.host, it.port)),
+        address: broker.address_of(info, context.listener).map(|address| (address.host, address.port)),
         rack: info.rack.clone(),
         is_alive: broker.node.is_alive(info.id),
         state: health::state(broker, &image, info.id),
-        leaders: partitions().filter(|it| it.leader == Some(info.id)).count(),
-        replicas: partitions().filter(|it| it.replicas.contains(&info.id)).count(),
+        leaders: partitions().filter(|partition| partition.leader == Some(info.id)).count(),
+        replicas: partitions().filter(|partition| partition.replicas.contains(&info.id)).count(),
     });
+
     let visible: HashSet<&str> = topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
     let is_visible = |(topic, _): &PartitionName| visible.contains(&**topic);
     Ok(ClusterStatus {
@@ -175,16 +183,18 @@ pub(super) fn add_recently_stopped(
     /// The same for a broker that is silent, and may only be paused: Kafka's `broker.session.timeout.ms`. It is shorter, because
     /// the client keeps its connection to a listed broker, and with it the requests that get no response.
     const SILENT_FOR: Duration = Duration::from_secs(9);
+
     let image = broker.node.metadata();
     if !image.topics.contains_key(TRANSACTION_STATE) {
         return;
     }
-    let stopped = image.brokers.values().filter(|it| {
+
+    let stopped = image.brokers.values().filter(|info| {
         let limit =
-            if names_topics && broker.node.ended_ago(it.id).is_some() { STOPPED_FOR } else { SILENT_FOR };
-        broker.node.last_heard_ago(it.id).is_some_and(|ago| ago < limit)
+            if names_topics && broker.node.ended_ago(info.id).is_some() { STOPPED_FOR } else { SILENT_FOR };
+        broker.node.last_heard_ago(info.id).is_some_and(|ago| ago < limit)
     });
     listed.extend(stopped.filter_map(|other| broker.address_of(other, context.listener)));
-    listed.sort_by_key(|it| it.node_id);
-    listed.dedup_by_key(|it| it.node_id);
+    listed.sort_by_key(|address| address.node_id);
+    listed.dedup_by_key(|address| address.node_id);
 }

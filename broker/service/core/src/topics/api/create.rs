@@ -73,8 +73,8 @@ pub async fn create(caller: &Caller, mut topic: TopicSpec) -> Result<CreatedTopi
         single(create_topics(&broker, &context, vec![topic], false, MutationOptions::default()).await.results)
     };
     match with_api(caller, "CreateTopics", 7).run(operation).await {
-        Err(it)
-            if it.error == ErrorCode::ThrottlingQuotaExceeded
+        Err(error)
+            if error.error == ErrorCode::ThrottlingQuotaExceeded
                 && exists_on_controller(caller, &name).await? =>
         {
             Err(already_exists(&name))
@@ -101,7 +101,8 @@ pub async fn create_topics(
         let is_new = !validate_only && access.partitions_of(&topic.name).is_none();
         mutation::charge(&access, is_new.then(|| requested_partitions(broker, topic)), options.strict_quota)
     };
-    let (topics, denied) = split_denied(topics, |it| it.name.clone(), authorize);
+    let (topics, denied) = split_denied(topics, |topic| topic.name.clone(), authorize);
+
     let request = || remote::create_topics(&topics, validate_only, options.timeout_ms);
     let local = create_locally(broker, context, &topics, validate_only, options.timeout_ms);
     let mut results = on_controller(broker, context, request, remote::created_topics, local).await;
@@ -191,11 +192,13 @@ fn check(broker: &Broker, context: &Context, topic: &TopicSpec) -> Result<NewTop
     if image.topics.contains_key(topic.name.as_str()) {
         return Err(already_exists(&topic.name));
     }
+
     let partitions = if topic.assignments.is_empty() {
         assign_replicas(broker, topic)?
     } else {
         manual_assignment(broker, topic)?
     };
+
     let mut configs = BTreeMap::new();
     for (name, value) in &topic.configs {
         let Some(value) = value else {
@@ -205,15 +208,16 @@ fn check(broker: &Broker, context: &Context, topic: &TopicSpec) -> Result<NewTop
     }
     let configs = normalized(&configs)
         .map_err(|error| ServiceError::new(ErrorCode::InvalidConfig, error.to_string()))?;
+
     topic_settings::check_settings(None, &configs)?;
     topic_settings::check_caching(&topic.name, &configs)?;
     tiering::check_topic(broker, &topic.name, None, &configs)?;
-    if topic_names::is_internal(&topic.name) && JOB_SETTINGS.iter().any(|it| configs.contains_key(it.name)) {
-        return Err(ServiceError::new(
-            ErrorCode::InvalidConfig,
-            "an internal topic cannot have a key index or a queue",
-        ));
+    let has_job_setting = JOB_SETTINGS.iter().any(|setting| configs.contains_key(setting.name));
+    if topic_names::is_internal(&topic.name) && has_job_setting {
+        let reason = "an internal topic cannot have a key index or a queue";
+        return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
     }
+
     Ok(NewTopic {
         name: topic.name.to_string(),
         partitions,
@@ -314,7 +318,7 @@ fn details(broker: &Broker, topic: &NewTopic) -> TopicDetails {
     TopicDetails {
         num_partitions: i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX),
         replication_factor: topic.partitions.first().map_or(1, |replicas| replicas.len() as i16),
-        configs: configs.map(|it| (it.name, it.value, it.source)).collect(),
+        configs: configs.map(|entry| (entry.name, entry.value, entry.source)).collect(),
     }
 }
 

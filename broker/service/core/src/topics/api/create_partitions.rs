@@ -55,7 +55,8 @@ pub async fn create_partitions(
         let added = if validate_only { None } else { current.map(|count| i64::from(topic.count) - count) };
         mutation::charge(&access, added, options.strict_quota)
     };
-    let (topics, denied) = split_denied(topics, |it| it.name.clone(), authorize);
+    let (topics, denied) = split_denied(topics, |topic| topic.name.clone(), authorize);
+
     let request = || remote::create_partitions(&topics, validate_only, options.timeout_ms);
     let local = create_locally(broker, &topics, validate_only, options.timeout_ms);
     let mut results = on_controller(broker, context, request, remote::created_partitions, local).await;
@@ -94,19 +95,23 @@ async fn add(
     let info = image.topics.get(topic.name.as_str()).ok_or_else(|| {
         ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{}'", topic.name))
     })?;
-    if broker.partitions.topic_by_id(info.id).is_some_and(|it| it.config.has_key_index) {
+    if broker.partitions.topic_by_id(info.id).is_some_and(|local| local.config.has_key_index) {
         let reason = "a topic with a key index cannot get more partitions, because its keys would move";
         return Err(ServiceError::new(ErrorCode::InvalidPartitions, reason));
     }
     require_unowned(broker, info.id)?;
-    broker.partitions.topic_by_id(info.id).map_or(Ok(()), |it| it.require_unmirrored())?;
+    if let Some(local) = broker.partitions.topic_by_id(info.id) {
+        local.require_unmirrored()?;
+    }
     if info.configs.contains_key(log_store::config::RETURN_STATE) {
         return Err(replication::ReplicationError::Returned.into());
     }
+
     let added = assign_replicas(broker, info, topic)?;
     if validate_only {
         return Ok(());
     }
+
     // Spawn a task so that creation continues if the client disconnects or the request times out.
     let addition = tasks::spawn({
         let (broker, id, total) = (Arc::clone(broker), info.id, info.partitions.len() + added.len());

@@ -60,7 +60,8 @@ pub async fn delete_topics(
 ) -> Mutations<TopicRef> {
     let access = AccessCheck::new(broker, context);
     let (topics, denied) =
-        split_denied(topics, TopicRef::clone, |it| authorize(&access, it, options.strict_quota));
+        split_denied(topics, TopicRef::clone, |topic| authorize(&access, topic, options.strict_quota));
+
     let request = || remote::delete_topics(&topics, options.timeout_ms, is_final);
     let local = delete_locally(broker, context, &topics, options.timeout_ms, is_final);
     let mut results = on_controller(broker, context, request, remote::deleted_topics, local).await;
@@ -81,6 +82,7 @@ fn authorize(access: &AccessCheck<'_>, topic: &TopicRef, strict_quota: bool) -> 
         }
         (None, None) => return Ok(()),
     };
+
     access.require_or_cluster(Describe, (Topic, name), Delete)?;
     queue_policy::require_not_denied(access, Delete, (Group, name))?;
     match (access.require_or_cluster(Delete, (Topic, name), Delete), access.partitions_of(name)) {
@@ -99,11 +101,12 @@ async fn delete_locally(
     let deadline = deadline_after(timeout_ms);
     let image = broker.node.metadata();
     let identity =
-        |topic: &TopicRef| find(&image, topic).map_or_else(|_| topic.clone(), |it| name_and_id(&it));
+        |topic: &TopicRef| find(&image, topic).map_or_else(|_| topic.clone(), |info| name_and_id(&info));
     let mut entries: HashMap<_, Vec<_>> = HashMap::new();
     for topic in topics {
         entries.entry(identity(topic)).or_default().push(topic);
     }
+
     let mut lookups = Vec::new();
     for topic in topics {
         // A topic listed twice (even once by name and once by ID) gets only one result.
@@ -119,6 +122,7 @@ async fn delete_locally(
         // If the request lists a topic once by name and once by ID, the result has both the name and the ID.
         lookups.push((if same.iter().any(|other| *other != topic) { key } else { topic.clone() }, found));
     }
+
     let found = lookups.iter().filter_map(|(_, found)| found.as_ref().ok()).cloned().collect();
     let mut deleted = delete_all(broker, context, found, deadline, is_final).await.into_iter();
     let results = lookups.into_iter().map(|(topic, found)| {
@@ -189,6 +193,7 @@ async fn delete_all(
             };
             let deleted: Vec<Result<(), ServiceError>> = topics.iter().map(result_of).collect();
             safekeeping::after_deletion(&broker, &topics).await;
+
             // Clean up even after an error, because the deletion may already have been written to the metadata log.
             let image = broker.node.metadata();
             for info in topics.iter().filter(|info| !image.topics_by_id.contains_key(&info.id)) {
@@ -209,6 +214,7 @@ async fn delete_all(
             deleted
         }
     });
+
     let error = match tokio::time::timeout_at(deadline, deletion).await {
         Ok(Ok(deleted)) => return deleted,
         Err(_) => ServiceError::new(

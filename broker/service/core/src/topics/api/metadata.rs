@@ -121,7 +121,7 @@ pub fn all_metadata(broker: &Broker, context: &Context) -> (Metadata, Option<Met
     let visible = image.topics.values().filter(|info| access.may_describe_topic(&info.name));
     let topics: Vec<_> = visible.map(|info| TopicMetadata::of(&access, info, false)).collect();
     let is_cacheable = !access.is_checked()
-        && topics.iter().flat_map(|topic| &topic.partitions).all(|it| it.leader.is_some());
+        && topics.iter().flat_map(|topic| &topic.partitions).all(|partition| partition.leader.is_some());
     let live_brokers = cluster::live_brokers(broker, &image).count();
     let metadata = Metadata::new(broker, context, &image, topics);
     (metadata, is_cacheable.then_some(MetadataVersion { image, leaders, live_brokers }))
@@ -183,7 +183,7 @@ fn charge_creation(access: &AccessCheck<'_>, strict: bool) -> Result<(), ErrorCo
 
 async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceError> {
     with_api(caller, "Metadata", 12)
-        .run(|it| async move { Ok(metadata(&it.broker, &it.context, &query).await) })
+        .run(|caller| async move { Ok(metadata(&caller.broker, &caller.context, &query).await) })
         .await
 }
 
@@ -225,9 +225,10 @@ pub async fn metadata(broker: &Arc<Broker>, context: &Context, query: &MetadataQ
             yield_if_due(&mut described).await;
         }
     }
+
     let mut metadata = Metadata::new(broker, context, &broker.node.metadata(), results);
     if query.include_recently_stopped {
-        let names_topics = query.topics.as_ref().is_some_and(|it| !it.is_empty());
+        let names_topics = query.topics.as_ref().is_some_and(|topics| !topics.is_empty());
         cluster::add_recently_stopped(broker, context, names_topics, &mut metadata.brokers);
     }
     let authorized_operations =

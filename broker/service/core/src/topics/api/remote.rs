@@ -43,7 +43,9 @@ pub(super) fn created_topics(response: CreateTopicsResponse) -> Results<Str, Cre
         let details = (topic.topic_config_error_code == 0).then(|| TopicDetails {
             num_partitions: topic.num_partitions,
             replication_factor: topic.replication_factor,
-            configs: configs.map(|it| (it.name, it.value, Source::from_id(it.config_source))).collect(),
+            configs: configs
+                .map(|config| (config.name, config.value, Source::from_id(config.config_source)))
+                .collect(),
         });
         let result = ServiceError::check(topic.error_code, topic.error_message.as_deref());
         (topic.name, result.map(|()| CreatedTopic { id: topic.topic_id, details }))
@@ -66,29 +68,30 @@ pub(super) fn create_partitions(
 }
 
 pub(super) fn created_partitions(response: CreatePartitionsResponse) -> Results<Str> {
-    response
-        .results
-        .into_iter()
-        .map(|it| (it.name, ServiceError::check(it.error_code, it.error_message.as_deref())))
-        .collect()
+    let results = response.results.into_iter().map(|topic| {
+        let result = ServiceError::check(topic.error_code, topic.error_message.as_deref());
+        (topic.name, result)
+    });
+    results.collect()
 }
 
 pub(super) fn delete_topics(topics: &[TopicRef], timeout_ms: i32, is_final: bool) -> DeleteTopicsRequest {
     // Fill in both `topics` and `topic_names`: each DeleteTopics version encodes only one of them.
     DeleteTopicsRequest {
-        topics: topics.iter().map(|it| DeleteTopicState { name: it.name.clone(), topic_id: it.id }).collect(),
-        topic_names: topics.iter().map(|it| it.name.clone().unwrap_or_default()).collect(),
+        topics: topics
+            .iter()
+            .map(|topic| DeleteTopicState { name: topic.name.clone(), topic_id: topic.id })
+            .collect(),
+        topic_names: topics.iter().map(|topic| topic.name.clone().unwrap_or_default()).collect(),
         timeout_ms,
         is_final,
     }
 }
 
 pub(super) fn deleted_topics(response: DeleteTopicsResponse) -> Results<TopicRef> {
-    let results = response.responses.into_iter().map(|it| {
-        (
-            TopicRef { name: it.name, id: it.topic_id },
-            ServiceError::check(it.error_code, it.error_message.as_deref()),
-        )
+    let results = response.responses.into_iter().map(|topic| {
+        let result = ServiceError::check(topic.error_code, topic.error_message.as_deref());
+        (TopicRef { name: topic.name, id: topic.topic_id }, result)
     });
     results.collect()
 }
