@@ -2,12 +2,8 @@
 
 pub mod cutover;
 pub mod definitions;
-pub mod host;
-pub mod replica;
 pub mod returns;
 pub mod reverse;
-pub mod source;
-pub mod stopped;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -36,13 +32,13 @@ use super::{
     Mirrors,
     calls::{ChangeMirror, CompareMirror, DescribeMirrors},
     changes::{self, Change},
+    copying::requests::unusable,
     settings::needs_level_2,
     start::StoreStarts,
     topics, view,
 };
 pub use super::{
     copying::start as start_copying,
-    exclusions::TEMPORARY_SETTING,
     group_notes::{GroupNote, GroupNotes},
     groups::{GroupKind, GroupOffset, GroupOffsets, HeldOffset},
     progress::{PartitionProgress, Progress, SourceReport},
@@ -73,24 +69,28 @@ pub async fn create(
     check_name(name)?;
     let parsed = Arc::new(Settings::parse(&settings)?);
     super::acls::authorize(caller, settings.get(super::acls::SETTING))?;
+
     caller.confirm_metadata().await?;
-    if view::current(broker).mirrors.get(name).is_some_and(|it| it.stored.settings != settings) {
+    if view::current(broker).mirrors.get(name).is_some_and(|mirror| mirror.stored.settings != settings) {
         return Err(super::changes::already_exists(name));
     }
+
     audit::change_requested(context, "connect to a mirror's source", parsed.bootstrap_servers.join(","));
-    let mut survey = Mirrors::source(broker)?.survey(Arc::clone(&parsed)).await.map_err(source::unusable)?;
+    let mut survey = Mirrors::source(broker)?.survey(Arc::clone(&parsed)).await.map_err(unusable)?;
     super::exclusions::leave_out(&parsed, &mut survey);
     if survey.cluster_id == broker.node().metadata().cluster_id {
         return Err(ServiceError::invalid("the source is this cluster: give the address of the other one"));
     }
+
     let mut plan = topics::plan(broker, name, survey);
     let mut starts = None;
     if parsed.start != StartPosition::Start && !view::current(broker).mirrors.contains_key(name) {
         let names = plan.topics.iter().map(|topic| topic.name.clone()).collect();
-        let found = Mirrors::source(broker)?.find_starts(parsed, names).await.map_err(source::unusable)?;
+        let found = Mirrors::source(broker)?.find_starts(parsed, names).await.map_err(unusable)?;
         plan.warnings.extend(found.warnings);
         starts = Some(StoreStarts { mirror: name.to_owned(), topics: found.topics });
     }
+
     if !is_dry_run {
         if settings.keys().any(|setting| needs_level_2(setting)) {
             feature_levels::raise(broker, (MIRRORS, 2)).await?;
@@ -105,7 +105,7 @@ pub async fn create(
 }
 
 pub(super) fn check_name(name: &str) -> Result<(), ServiceError> {
-    let is_legal = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+    let is_legal = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
     if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with('.') || !name.chars().all(is_legal)
     {
         return Err(ServiceError::invalid(format!(
@@ -220,17 +220,19 @@ async fn check_nothing_left(caller: &Caller, name: &str) -> Result<(), ServiceEr
     if !mirror.adds_topics() || mirror.copied().next().is_some() {
         return Ok(());
     }
+
     changes::require_unpaused(&mirror)?;
     let settings = mirror.settings.clone().map_err(ServiceError::invalid)?;
-    let survey = Mirrors::source(&caller.broker)?.survey(settings).await.map_err(source::unusable)?;
+    let survey = Mirrors::source(&caller.broker)?.survey(settings).await.map_err(unusable)?;
     if survey.cluster_id != mirror.source_cluster_id() {
-        return Err(source::unusable(format!(
+        return Err(unusable(format!(
             "its address leads to cluster {} instead of {}: correct bootstrap.servers, or fail over",
             survey.cluster_id,
             mirror.source_cluster_id()
         )));
     }
-    let Some(missing) = survey.topics.iter().find(|it| mirror.wants(&it.name)) else { return Ok(()) };
+
+    let Some(missing) = survey.topics.iter().find(|topic| mirror.wants(&topic.name)) else { return Ok(()) };
     let reason =
         format!("the source's topic '{}' is not copied yet: wait for it, or exclude it", missing.name);
     Err(ServiceError::new(ErrorCode::PolicyViolation, reason))
@@ -263,6 +265,7 @@ pub async fn verify(
     let broker = &caller.broker;
     AccessCheck::new(broker, &caller.context).require(Alter, CLUSTER)?;
     caller.confirm_metadata().await?;
+
     let source = view::current(broker).mirror(name)?.source_of(topic)?;
     let local = broker.partitions().topic_by_id(source.id).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = local.check_partition(partition)?;

@@ -17,9 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Mirrors,
-    api::{replica::LocalLog, source::CompareRequest},
     changes::{self, Change},
+    copying::requests::CompareRequest,
     groups::{self, GroupOffsets, HeldOffset},
+    local_log::LocalLog,
     progress::{self, PartitionProgress},
     readiness::CheckReadiness,
     report::{Comparison, MirrorStatus},
@@ -78,7 +79,7 @@ impl Call for DescribeMirrors {
         }
         let view = view::current(broker);
         let wanted =
-            view.mirrors.values().filter(|it| self.name.as_ref().is_none_or(|name| *name == it.name));
+            view.mirrors.values().filter(|mirror| self.name.as_ref().is_none_or(|name| *name == mirror.name));
         let statuses: Vec<_> = wanted.map(|mirror| status::of(broker, mirror)).collect();
         Ok(join_all(statuses).await)
     }
@@ -99,15 +100,16 @@ impl Call for PullProgress {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         for (PartitionId { topic_id: topic, index }, start) in self.starts {
-            broker.node().partition(topic, index).inspect(|it| it.mirroring().note_source_start(start));
+            if let Some(partition) = broker.node().partition(topic, index) {
+                partition.mirroring().note_source_start(start);
+            }
         }
+
         let mut all = Vec::new();
         for topic in view::current(broker).mirror(&self.mirror)?.topics.values() {
-            all.extend(
-                progress::local(broker, topic)
-                    .into_iter()
-                    .map(|(index, it)| (PartitionId::new(topic.id(), index), it)),
-            );
+            for (index, progress) in progress::local(broker, topic) {
+                all.push((PartitionId::new(topic.id(), index), progress));
+            }
         }
         Ok(all)
     }
@@ -254,7 +256,7 @@ impl Call for CompareMirror {
         let copy_end = mirror
             .stopped
             .get(&self.topic)
-            .map(|it| it.ends.get(self.partition as usize).copied().unwrap_or(0));
+            .map(|stopped| stopped.ends.get(self.partition as usize).copied().unwrap_or(0));
         let request = CompareRequest {
             topic: Arc::clone(topic.name()),
             source_id: ids.source_id,

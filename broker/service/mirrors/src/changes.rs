@@ -23,7 +23,7 @@ use super::{
     view::{self, Mirror, MirroredTopic, View},
 };
 
-/// Each has its own connections and polls its source.
+/// The limit for a cluster. Each mirror has its own connections and polls its source.
 pub(super) const MAX_MIRRORS: usize = 64;
 
 /// An operator's request.
@@ -47,7 +47,7 @@ pub(super) async fn commit(broker: &Broker, plan: Plan) -> Result<(), ServiceErr
         let mut edits = MirrorEdits::default();
         match plan(image, &View::of(image, &earlier), &mut edits) {
             Ok(()) => Ok(edits),
-            Err(it) => Err(MetadataError::Rejected { code: it.error.number(), reason: it.reason }),
+            Err(error) => Err(MetadataError::Rejected { code: error.error.number(), reason: error.reason }),
         }
     };
     Ok(broker.node().change_mirrors(Box::new(plan)).await?)
@@ -61,6 +61,7 @@ pub(super) async fn apply(
 ) -> Result<Vec<String>, ServiceError> {
     let state = broker.state::<Mirrors>();
     let _changing = state.changing.lock().await;
+
     let stopping = match &change {
         Change::Promote { topics, .. } | Change::FailOver { topics } => {
             let view = view::current(broker);
@@ -71,6 +72,7 @@ pub(super) async fn apply(
         }
         _ => Vec::new(),
     };
+
     let now_ms = broker.clock.now_ms();
     commit(broker, Box::new(move |image, view, edits| plan(&name, change, now_ms, image, view, edits)))
         .await?;
@@ -104,50 +106,63 @@ fn plan(
                 edits.stored.push(stored::entry(stored::mirror_key(name), &new));
             }
         },
-        Change::Alter(changes) => {
-            let mirror = mirror?;
-            let mut settings = mirror.stored.settings.clone();
-            super::settings::check_changes(&settings, &changes)?;
-            for (name, value) in changes {
-                if !SETTING_NAMES.contains(&&*name) {
-                    return Err(ServiceError::new(ErrorCode::InvalidConfig, unknown_setting(&name)));
-                }
-                match value {
-                    Some(value) => settings.insert(name, value),
-                    None => settings.remove(&name),
-                };
-            }
-            Settings::parse(&settings)?;
-            store_mirror(mirror, edits, |it| it.settings = settings);
-        }
-        Change::Pause(is_paused) => store_mirror(mirror?, edits, |it| it.is_paused = is_paused),
-        Change::Delete => {
-            let mirror = mirror?;
-            super::returns::forget(image, mirror, edits)?;
-            if let Some(topic) = mirror.topics.keys().next() {
-                return Err(rejected(format!(
-                    "topic '{topic}' is still mirrored: promote the topics, fail them over, or pause the mirror and delete them"
-                )));
-            }
-            super::reverse::plan_deletion(image, view.mirror(name)?, edits)?;
-            let prefix = stored::stopped_key(name, "");
-            edits.removed.extend(stored::under(image, &prefix).map(|(topic, _)| format!("{prefix}{topic}")));
-            group_notes::replace(image, name, &GroupNotes::new(), edits);
-            super::copied::forget(image, name, edits);
-            edits.removed.extend(super::start::keys(image, name));
-            edits.removed.push(stored::mirror_key(name));
-        }
+        Change::Alter(changes) => alter(mirror?, changes, edits)?,
+        Change::Pause(is_paused) => store_mirror(mirror?, edits, |stored| stored.is_paused = is_paused),
+        Change::Delete => delete(image, mirror?, edits)?,
         Change::Promote { topics, timeout_ms } => promote(mirror?, &topics, now_ms + timeout_ms, edits)?,
         Change::FailOver { topics } => {
             let mirror = mirror?;
             if topics.is_empty() {
-                store_mirror(mirror, edits, |it| it.is_closed = true);
+                store_mirror(mirror, edits, |stored| stored.is_closed = true);
             }
             for topic in chosen(mirror, &topics)? {
                 set_state(topic, MirrorState::Stopping, edits);
             }
         }
     }
+    Ok(())
+}
+
+fn alter(
+    mirror: &Mirror,
+    changes: BTreeMap<String, Option<String>>,
+    edits: &mut MirrorEdits,
+) -> Result<(), ServiceError> {
+    let mut settings = mirror.stored.settings.clone();
+    super::settings::check_changes(&settings, &changes)?;
+
+    for (name, value) in changes {
+        if !SETTING_NAMES.contains(&&*name) {
+            return Err(ServiceError::new(ErrorCode::InvalidConfig, unknown_setting(&name)));
+        }
+        match value {
+            Some(value) => settings.insert(name, value),
+            None => settings.remove(&name),
+        };
+    }
+
+    Settings::parse(&settings)?;
+    store_mirror(mirror, edits, |stored| stored.settings = settings);
+    Ok(())
+}
+
+/// Removes a mirror and its entries, unless it still has a mirrored topic.
+fn delete(image: &MetadataImage, mirror: &Mirror, edits: &mut MirrorEdits) -> Result<(), ServiceError> {
+    super::returns::forget(image, mirror, edits)?;
+    if let Some(topic) = mirror.topics.keys().next() {
+        return Err(rejected(format!(
+            "topic '{topic}' is still mirrored: promote the topics, fail them over, or pause the mirror and delete them"
+        )));
+    }
+    super::reverse::plan_deletion(image, mirror, edits)?;
+
+    let name = mirror.name.as_str();
+    let prefix = stored::stopped_key(name, "");
+    edits.removed.extend(stored::under(image, &prefix).map(|(topic, _)| format!("{prefix}{topic}")));
+    group_notes::replace(image, name, &GroupNotes::new(), edits);
+    super::copied::forget(image, name, edits);
+    edits.removed.extend(super::start::keys(image, name));
+    edits.removed.push(stored::mirror_key(name));
     Ok(())
 }
 
@@ -158,12 +173,13 @@ fn promote(
     edits: &mut MirrorEdits,
 ) -> Result<(), ServiceError> {
     let mut topics = chosen(mirror, names)?;
-    topics.retain(|it| it.state.is_copying());
+    topics.retain(|topic| topic.state.is_copying());
     if topics.is_empty() && mirror.stopped.is_empty() && mirror.topics.is_empty() {
         return Err(rejected(format!("mirror '{}' has no topics yet", mirror.name)));
     }
+
     if topics.is_empty() && names.is_empty() {
-        store_mirror(mirror, edits, |it| it.is_closed = true);
+        store_mirror(mirror, edits, |stored| stored.is_closed = true);
     }
     for topic in topics {
         require_unpaused(mirror)?;
@@ -183,8 +199,10 @@ pub(super) fn begin_promotion(
     closes_mirror: bool,
     edits: &mut MirrorEdits,
 ) {
-    store_topic(topic, edits, |it| {
-        *it = StoredTopic { promotion_ms: deadline_ms, closes_mirror, note: None, ..it.clone() }
+    store_topic(topic, edits, |stored| {
+        stored.promotion_ms = deadline_ms;
+        stored.closes_mirror = closes_mirror;
+        stored.note = None;
     });
     set_state(topic, MirrorState::Promoting, edits);
 }
@@ -198,14 +216,15 @@ pub(super) fn finish_promotion(
 ) {
     let topics: Vec<_> =
         mirror.topics.values().filter(|topic| topic.promotion() == Some(promotion)).collect();
-    if !topics.iter().all(|it| checked.get(&it.id()) == Some(&it.indexes().len())) {
+    if !topics.iter().all(|topic| checked.get(&topic.id()) == Some(&topic.indexes().len())) {
         return;
     }
-    if topics.iter().any(|it| it.closes_mirror()) {
+
+    if topics.iter().any(|topic| topic.closes_mirror()) {
         if mirror.copied().count() > topics.len() {
             return;
         }
-        store_mirror(mirror, edits, |it| it.is_closed = true);
+        store_mirror(mirror, edits, |stored| stored.is_closed = true);
     }
     for topic in topics {
         set_state(topic, MirrorState::Stopping, edits);
@@ -214,9 +233,12 @@ pub(super) fn finish_promotion(
 
 /// The named topics that are not stopped, or all of those if there is no name.
 fn chosen<'a>(mirror: &'a Mirror, names: &[String]) -> Result<Vec<&'a Arc<MirroredTopic>>, ServiceError> {
-    names.iter().try_for_each(|name| mirror.source_of(name).map(drop))?;
-    let names = HashSet::<&str>::from_iter(names.iter().map(String::as_str));
-    Ok(mirror.topics.values().filter(|it| names.is_empty() || names.contains(&**it.name())).collect())
+    for name in names {
+        mirror.source_of(name)?;
+    }
+
+    let names: HashSet<&str> = names.iter().map(String::as_str).collect();
+    Ok(mirror.topics.values().filter(|topic| names.is_empty() || names.contains(&**topic.name())).collect())
 }
 
 fn store_mirror(mirror: &Mirror, edits: &mut MirrorEdits, change: impl FnOnce(&mut StoredMirror)) {

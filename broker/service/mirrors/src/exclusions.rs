@@ -5,10 +5,10 @@ use alluvium_config::{mirror::PROVIDER_PREFIXES, topic_names};
 use alluvium_service_amqp as amqp;
 use alluvium_service_core::broker::Broker;
 
-use super::{api::source::Survey, settings::Settings, view::Mirror};
+use super::{copying::requests::Survey, settings::Settings, view::Mirror};
 
 /// DescribeConfigs returns this for the topic of a temporary queue, if the request names it.
-pub const TEMPORARY_SETTING: &str = "internal.mirror.temporary";
+pub(crate) const TEMPORARY_SETTING: &str = "internal.mirror.temporary";
 
 /// Whether the topic ends with an exclusive, server-named or auto-delete queue.
 pub(crate) fn is_temporary(broker: &Broker, topic: &str) -> bool {

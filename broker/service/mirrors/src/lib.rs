@@ -1,9 +1,9 @@
 //! Mirrors: read-only copies of another cluster's topics and group offsets, until a promotion or a failover.
 //!
 //! ```text
-//!  crate `mirror`   talks to the source      copier (every node)          supervisor (the controller's node)
-//!                                                 │ `api::replica`             │ `api::host`
-//!  this module      changes this cluster     appends, `progress`  <────  `topics`, `groups`, `changes`, `status`
+//!  `api`        the operations ──> `calls` to the controller and the leaders ──> `changes`, `status`, `readiness`
+//!  `copying`    reads the source:  its copier (every node) ──> appends, `progress`
+//!                                  its supervisor (the controller) ──> `topics`, `groups`, `definitions`, `acls`
 //! ```
 //! A topic's mirror and state are among its settings, so that they are created with it and reach each replica's guard.
 //! `stored` has the rest of the metadata, and `view` joins both. `stopping` needs no source, so a hung one cannot delay a
@@ -29,6 +29,7 @@ mod exclusions;
 mod facts;
 pub mod group_notes;
 mod groups;
+mod local_log;
 pub mod progress;
 mod readiness;
 mod report;
@@ -61,7 +62,7 @@ use tokio::sync::Notify;
 
 pub use self::report::Severity;
 use self::{
-    api::source::Source,
+    copying::requests::SourceRequests,
     progress::{Progress, SourceReport},
     view::View,
 };
@@ -80,7 +81,8 @@ pub fn register(broker: &mut Broker) {
 #[derive(Default)]
 pub struct Mirrors {
     view: Mutex<Arc<View>>,
-    source: OnceLock<Box<dyn Source>>,
+    /// Set when `copying` starts.
+    source: OnceLock<SourceRequests>,
     /// Of the partitions that this node leads or has led.
     progress: Mutex<HashMap<PartitionId, Arc<Mutex<Progress>>>>,
     /// On the controller, by the name of the mirror.
@@ -94,8 +96,8 @@ pub struct Mirrors {
 }
 
 impl Mirrors {
-    fn source(broker: &Broker) -> Result<&dyn Source, ServiceError> {
-        let source = broker.state::<Self>().source.get().map(|it| &**it);
+    fn source(broker: &Broker) -> Result<&SourceRequests, ServiceError> {
+        let source = broker.state::<Self>().source.get();
         source.ok_or_else(|| ServiceError::new(ErrorCode::LeaderNotAvailable, "this node is starting"))
     }
 }

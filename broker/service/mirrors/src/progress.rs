@@ -147,7 +147,8 @@ pub(super) fn forget_unused(broker: &Broker) {
     lock(&state.progress).retain(|PartitionId { topic_id: topic, index }, progress| {
         let replica = || broker.node().partition(*topic, *index);
         Arc::strong_count(progress) > 1
-            || replica().is_some_and(|it| it.mirroring().state().is_some() && it.offsets().is_ok())
+            || replica()
+                .is_some_and(|partition| partition.mirroring().state().is_some() && partition.is_leader())
     });
     let view = view::current(broker);
     lock(&state.copied_bytes).retain(|name, _| view.mirrors.contains_key(name));
@@ -164,21 +165,22 @@ pub fn local(broker: &Broker, topic: &MirroredTopic) -> Vec<(i32, PartitionProgr
         let offsets = replica.offsets().ok()?;
         let known =
             lock(&broker.state::<Mirrors>().progress).get(&PartitionId::new(topic.id(), index)).cloned();
-        let known = known.map(|it| lock(&it).clone()).unwrap_or_default();
+        let known = known.map(|shared| lock(&shared).clone()).unwrap_or_default();
+
         let diverged = topic.divergence(index).map(|reason| (Severity::Diverged, reason.to_owned()));
         let progress = PartitionProgress {
             high_watermark: offsets.high_watermark,
             last_stable: offsets.last_stable,
             open_transactions: replica.open_transactions().len(),
             source_end: known.source_end,
-            behind_ms: known.caught_up_ms.map(|it| (now_ms - it).max(0)),
+            behind_ms: known.caught_up_ms.map(|time_ms| (now_ms - time_ms).max(0)),
             problem: diverged.or_else(|| known.problem()),
             is_uncopyable: known
                 .problem
                 .as_ref()
                 .is_some_and(|(_, severity, _)| *severity >= Severity::Failed),
             new_start: Some(known.source_start)
-                .filter(|it| *it > replica.mirroring().source_start().max(offsets.log_start)),
+                .filter(|start| *start > replica.mirroring().source_start().max(offsets.log_start)),
         };
         Some((index, progress))
     });
@@ -201,7 +203,7 @@ pub(super) async fn gather(
     let responses = join_all(calls.collect::<Vec<_>>()).await;
     let mut all: Vec<_> = responses.into_iter().flatten().flatten().collect();
     // A deposed leader may report too. The last entry of a partition wins.
-    all.sort_by_key(|(_, it)| (it.high_watermark, it.problem.is_none()));
+    all.sort_by_key(|(_, progress)| (progress.high_watermark, progress.problem.is_none()));
     all.into_iter().collect()
 }
 

@@ -22,17 +22,17 @@ use super::{
 /// Where the copy of a topic begins.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct TopicStart {
-    pub source_id: Uuid,
+pub(crate) struct TopicStart {
+    pub(crate) source_id: Uuid,
     /// For each partition that the source had at the creation.
-    pub offsets: Vec<i64>,
+    pub(crate) offsets: Vec<i64>,
 }
 
 #[derive(Default)]
-pub struct Starts {
-    pub topics: BTreeMap<String, TopicStart>,
+pub(crate) struct Starts {
+    pub(crate) topics: BTreeMap<String, TopicStart>,
     /// The topics that are copied whole, and the groups that would skip records.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Mirror {

@@ -14,10 +14,11 @@ use super::{
     progress::{self, PartitionProgress, SourceReport},
     report::{MirrorStatus, PartitionProblem, Severity, TopicState, TopicStatus},
     settings,
+    stored::StoppedTopic,
     view::{self, Mirror, MirroredTopic},
 };
 
-/// As in the alert `AlluviumMirrorOffsetsStale`.
+/// The age at which offsets that are held up count as stale, as in the alert `AlluviumMirrorOffsetsStale`.
 const STALE_AFTER: Duration = Duration::from_secs(300);
 
 pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
@@ -28,32 +29,18 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
     };
     let report = lock(&broker.state::<Mirrors>().reports).get(&mirror.name).cloned().unwrap_or_default();
     let now_ms = broker.clock.now_ms();
+
     let mut topics: Vec<_> =
         mirror.topics.values().map(|topic| mirrored(topic, &progress, &report, now_ms)).collect();
-    topics.extend(mirror.stopped.iter().map(|(name, stopped)| {
-        TopicStatus {
-            name: name.clone(),
-            state: TopicState::Stopped,
-            partitions: stopped.ends.len(),
-            lag: report.later_writes.get(name).copied().filter(|_| !mirror.excludes(name)),
-            behind_ms: None,
-            missed: stopped.missed,
-            open_transactions: 0,
-            note: report
-                .unchecked
-                .get(name)
-                .filter(|_| !mirror.is_paused() && !mirror.excludes(name))
-                .map(|reason| format!("it cannot be checked for late writes: {reason}")),
-            problems: Vec::new(),
-            ends: None,
-        }
-    }));
+    topics.extend(mirror.stopped.iter().map(|(name, topic)| stopped(mirror, name, topic, &report)));
     super::returns::add_to_status(&broker.node().metadata(), mirror, &mut topics);
     topics.sort_by(|one, next| one.name.cmp(&next.name));
+
     let is_held_up = report.offsets_problem.is_some() && mirror.copied().next().is_some();
     let mut skipped = report.skipped;
     skipped.retain(|name, _| mirror.wants(name));
     super::reverse::explain_skipped(broker, mirror, &mut skipped);
+
     MirrorStatus {
         name: mirror.name.clone(),
         settings: settings::shown(&mirror.stored.settings),
@@ -61,9 +48,9 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
         is_paused: mirror.is_paused(),
         adds_topics: mirror.adds_topics(),
         source_error: mirror.settings.clone().err().or(report.error),
-        offsets_age_ms: report.offsets_read.map(|it| it.elapsed().as_millis() as i64),
+        offsets_age_ms: report.offsets_read.map(|read| read.elapsed().as_millis() as i64),
         are_offsets_stale: is_held_up
-            && report.offsets_read.or(report.since).is_some_and(|it| it.elapsed() > STALE_AFTER),
+            && report.offsets_read.or(report.since).is_some_and(|since| since.elapsed() > STALE_AFTER),
         offsets_problem: if mirror.copied().next().is_some() { report.offsets_problem } else { None },
         groups: report.groups,
         topics,
@@ -93,8 +80,10 @@ fn mirrored(
     now_ms: i64,
 ) -> TopicStatus {
     let partitions = || topic.indexes().map(|index| progress.get(&PartitionId::new(topic.id(), index)));
-    let stored_behind_ms = topic.caught_up_ms().map(|it| (now_ms - it).max(0));
-    let behind_ms = partitions().map(|it| it.and_then(|it| it.behind_ms).or(stored_behind_ms));
+    let stored_behind_ms = topic.caught_up_ms().map(|time_ms| (now_ms - time_ms).max(0));
+    let behind_ms =
+        partitions().map(|progress| progress.and_then(|known| known.behind_ms).or(stored_behind_ms));
+
     let problems = topic.indexes().zip(partitions()).filter_map(|(partition, progress)| {
         let (severity, reason) = match (progress, topic.divergence(partition)) {
             (None, None) => (Severity::Retrying, "the partition has no leader in this cluster".to_owned()),
@@ -104,6 +93,7 @@ fn mirrored(
         };
         Some(PartitionProblem { partition, severity, reason })
     });
+
     let (state, note) = match topic.state {
         MirrorState::Mirroring => {
             (TopicState::Mirroring, topic.stored.note.as_ref().or(report.notes.get(&**topic.name())))
@@ -111,16 +101,39 @@ fn mirrored(
         MirrorState::Promoting => (TopicState::Promoting, report.promotions.get(&topic.stored.promotion_ms)),
         MirrorState::Stopping => (TopicState::Stopping, None),
     };
+
     TopicStatus {
         name: topic.name().to_string(),
         state,
         partitions: topic.indexes().len(),
-        lag: partitions().map(|it| Some((it?.source_end? - it?.high_watermark).max(0))).sum(),
+        lag: partitions()
+            .map(|progress| Some((progress?.source_end? - progress?.high_watermark).max(0)))
+            .sum(),
         behind_ms: behind_ms.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max()),
         missed: topic.missed(),
-        open_transactions: partitions().flatten().map(|it| it.open_transactions).sum(),
+        open_transactions: partitions().flatten().map(|progress| progress.open_transactions).sum(),
         note: note.cloned(),
         problems: problems.collect(),
+        ends: None,
+    }
+}
+
+/// The status of a stopped topic. Its lag is what was written at the source after the stop.
+fn stopped(mirror: &Mirror, name: &str, topic: &StoppedTopic, report: &SourceReport) -> TopicStatus {
+    let is_checked = !mirror.excludes(name);
+    let lag = if is_checked { report.later_writes.get(name).copied() } else { None };
+    let obstacle = if is_checked && !mirror.is_paused() { report.unchecked.get(name) } else { None };
+
+    TopicStatus {
+        name: name.to_owned(),
+        state: TopicState::Stopped,
+        partitions: topic.ends.len(),
+        lag,
+        behind_ms: None,
+        missed: topic.missed,
+        open_transactions: 0,
+        note: obstacle.map(|reason| format!("it cannot be checked for late writes: {reason}")),
+        problems: Vec::new(),
         ends: None,
     }
 }

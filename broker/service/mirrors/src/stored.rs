@@ -133,7 +133,7 @@ pub(super) fn entry(key: String, value: &impl Serialize) -> (String, Bytes) {
 }
 
 pub(super) fn decode<T: DeserializeOwned + Default>(value: Option<&Bytes>) -> T {
-    value.and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default()
+    value.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
 }
 
 /// An entry as the bucket stores it. A mirror has no secrets there, and is paused, so that a restore drill does not read

@@ -28,7 +28,7 @@ use uuid::Uuid;
 
 use super::{
     Mirrors,
-    api::source::Survey,
+    copying::requests::Survey,
     report::{Plan, PlannedTopic},
     safeguards,
     settings::Settings,
@@ -68,10 +68,11 @@ impl NameClaim for WantedNames {
     fn claimant(&self, broker: &Broker, topic: &str) -> Option<String> {
         let view = view::current(broker);
         let reports = lock(&broker.state::<Mirrors>().reports);
-        let claims = |it: &&Arc<Mirror>| {
-            it.wants(topic) && reports.get(&it.name).is_some_and(|it| it.wanted.contains(topic))
+        let claims = |mirror: &&Arc<Mirror>| {
+            mirror.wants(topic)
+                && reports.get(&mirror.name).is_some_and(|report| report.wanted.contains(topic))
         };
-        view.mirrors.values().find(claims).map(|it| format!("mirror '{}'", it.name))
+        view.mirrors.values().find(claims).map(|mirror| format!("mirror '{}'", mirror.name))
     }
 }
 
@@ -86,39 +87,25 @@ impl Followed {
     fn new(broker: &Broker, source: &SourceTopic, current: &Configs) -> Self {
         let effective = mirrored::effective(broker, current);
         let mut configs = current.clone();
+
         // A source lists Alluvium's own settings only while they are set.
-        let is_own = |name: &str| log_store::config::extra_settings().any(|it| it.name == name);
+        let is_own = |name: &str| log_store::config::extra_settings().any(|setting| setting.name == name);
         configs.retain(|name, _| {
             !mirrored::is_copied(name) || !is_own(name) || source.settings.contains_key(name)
         });
+
         let mut unsupported = Vec::new();
         for (name, value) in &source.settings {
             let is_overridden = source.overridden.contains(name);
-            match TopicSetting::find(name).and_then(|it| it.normalize(value)) {
+            match TopicSetting::find(name).and_then(|setting| setting.normalize(value)) {
                 Ok(value)
                     if mirrored::is_copied(name)
                         && (is_overridden || effective.get(name) != Some(&value)) =>
                 {
                     configs.insert(name.clone(), value);
                 }
-                Ok(value)
-                    if is_overridden
-                        && tiering::enables(name, Some(&value))
-                        && !broker.config().has_bucket() =>
-                {
-                    unsupported.push(format!("{name}={value}"))
-                }
-                // The copy syncs unless an operator chooses otherwise here.
-                Ok(value)
-                    if is_overridden
-                        && name == WRITE_CACHING
-                        && value == "true"
-                        && !current.contains_key(name) =>
-                {
-                    unsupported.push(format!("{name}={value}"))
-                }
-                Ok(value) if is_overridden && TopicSetting::find(name).is_ok_and(|it| !it.is_stored()) => {
-                    unsupported.push(format!("{name}={value}"))
+                Ok(value) if is_overridden && is_unsupported(broker, current, name, &value) => {
+                    unsupported.push(format!("{name}={value}"));
                 }
                 Ok(_) | Err(SettingError::Removed { .. }) => {}
                 Err(_) if is_overridden || mirrored::is_copied(name) => {
@@ -127,13 +114,24 @@ impl Followed {
                 Err(_) => {}
             }
         }
+
         Self { configs, unsupported }
     }
 
     fn note(&self) -> Option<String> {
-        (!self.unsupported.is_empty())
-            .then(|| format!("unsupported settings are not copied: {}", self.unsupported.join(", ")))
+        if self.unsupported.is_empty() {
+            return None;
+        }
+        Some(format!("unsupported settings are not copied: {}", self.unsupported.join(", ")))
     }
+}
+
+/// Whether an override of the source, which is not among the copied settings, deserves a note.
+fn is_unsupported(broker: &Broker, current: &Configs, name: &str, value: &str) -> bool {
+    let lacks_bucket = tiering::enables(name, Some(value)) && !broker.config().has_bucket();
+    // The copy syncs unless an operator chooses otherwise here.
+    let keeps_syncing = name == WRITE_CACHING && value == "true" && !current.contains_key(name);
+    lacks_bucket || keeps_syncing || TopicSetting::find(name).is_ok_and(|setting| !setting.is_stored())
 }
 
 /// Checks that a topic can be created, and returns its overrides.
@@ -151,6 +149,7 @@ fn prepare(broker: &Broker, source: &SourceTopic) -> Result<Followed, String> {
     if !(1..=10 * MAX_PARTITIONS as usize).contains(&source.partitions) {
         return Err(format!("the source reports {} partitions", source.partitions));
     }
+
     let followed = Followed::new(broker, source, &Configs::new());
     normalized(&followed.configs).map_err(|error| error.to_string())?;
     Ok(followed)
@@ -160,42 +159,58 @@ fn prepare(broker: &Broker, source: &SourceTopic) -> Result<Followed, String> {
 pub(super) fn plan(broker: &Broker, name: &str, survey: Survey) -> Plan {
     let Survey { cluster_id, topics, groups, mut warnings, principals, .. } = survey;
     let view = view::current(broker);
+
     let mut planned = Vec::new();
-    for topic in topics.iter().filter(|it| !topic_names::is_listed_as_internal(&it.name)) {
-        let is_known = view.mirrors.get(name).is_some_and(|it| it.source_of(&topic.name).is_ok());
+    for topic in topics.iter().filter(|topic| !topic_names::is_listed_as_internal(&topic.name)) {
+        let is_known = view.mirrors.get(name).is_some_and(|mirror| mirror.source_of(&topic.name).is_ok());
         let prepared = prepare(broker, topic);
         warnings.extend(
             prepared.iter().filter_map(Followed::note).map(|note| format!("topic '{}': {note}", topic.name)),
         );
-        let setting = |name: &str| topic.settings.get(name).map_or("", String::as_str);
-        if let Ok(retention_ms @ ..SHORT_TOMBSTONE_RETENTION_MS) =
-            setting("delete.retention.ms").parse::<i64>()
-            && setting("cleanup.policy").contains("compact")
-        {
-            warnings.push(format!(
-                "topic '{}' has delete.retention.ms={retention_ms}, and fails if its copy takes longer: raise that at the \
-                 source, or set tombstone.check.enable=false",
-                topic.name
-            ));
-        }
+        warnings.extend(warn_of_tombstones(topic));
+
         let problem = if is_known { None } else { prepared.err() };
         planned.push(PlannedTopic { name: topic.name.clone(), partitions: topic.partitions, problem });
     }
+
     if planned.is_empty() {
         warnings.push("no topic that the source shows to this user matches the patterns".to_owned());
     }
+    warnings.extend(warn_of_missing_users(broker, &principals));
+
+    Plan { source_cluster_id: cluster_id, topics: planned, groups, warnings }
+}
+
+/// Warns if the source may drop a compacted topic's tombstones before they are copied.
+fn warn_of_tombstones(topic: &SourceTopic) -> Option<String> {
+    let setting = |name: &str| topic.settings.get(name).map_or("", String::as_str);
+    let retention_ms: i64 = setting("delete.retention.ms").parse().ok()?;
+    if retention_ms >= SHORT_TOMBSTONE_RETENTION_MS || !setting("cleanup.policy").contains("compact") {
+        return None;
+    }
+
+    Some(format!(
+        "topic '{}' has delete.retention.ms={retention_ms}, and fails if its copy takes longer: raise that at the \
+         source, or set tombstone.check.enable=false",
+        topic.name
+    ))
+}
+
+/// Warns if the source's ACLs name users that this cluster lacks.
+fn warn_of_missing_users(broker: &Broker, principals: &[String]) -> Option<String> {
     let image = broker.node().metadata();
     let users: BTreeSet<_> = image.access.users.keys().map(|(user, _)| &**user).collect();
-    let names = principals.iter().filter_map(|it| it.strip_prefix("User:"));
+    let names = principals.iter().filter_map(|principal| principal.strip_prefix("User:"));
     let missing: Vec<_> =
         names.filter(|name| !users.contains(name) && !["*", "ANONYMOUS"].contains(name)).collect();
-    if !missing.is_empty() {
-        warnings.push(format!(
-            "the source has ACLs for principals without a user here, and passwords cannot be copied: {}",
-            missing.join(", ")
-        ));
+    if missing.is_empty() {
+        return None;
     }
-    Plan { source_cluster_id: cluster_id, topics: planned, groups, warnings }
+
+    Some(format!(
+        "the source has ACLs for principals without a user here, and passwords cannot be copied: {}",
+        missing.join(", ")
+    ))
 }
 
 /// The result of following the source's topics, by topic.
@@ -205,6 +220,7 @@ pub(super) struct Synced {
     pub(super) notes: BTreeMap<String, String>,
 }
 
+/// Updates the existing copies, and creates the missing ones in steps.
 pub(super) async fn sync(broker: &Arc<Broker>, name: &str, sources: &[SourceTopic]) -> Synced {
     let mut synced = Synced::default();
     // A lower retention must not arrive before the groups that it waits for.
@@ -225,18 +241,20 @@ pub(super) async fn sync(broker: &Arc<Broker>, name: &str, sources: &[SourceTopi
             None => new.push(source),
         }
     }
+
     let mut rest = &new[..];
     while !rest.is_empty() {
         let mut partitions = 0;
-        let fitting = rest.iter().take_while(|it| {
-            partitions += it.partitions;
+        let fitting = rest.iter().take_while(|source| {
+            partitions += source.partitions;
             partitions <= PARTITIONS_AT_A_TIME
         });
         let (step, later) = rest.split_at(fitting.count().max(1));
         rest = later;
+
         let _changing = broker.state::<Mirrors>().changing.lock().await;
         let Some(mirror) = view::current(broker).mirrors.get(name).cloned() else { break };
-        let wanted = step.iter().filter(|it| mirror.wants(&it.name) && !mirror.is_paused());
+        let wanted = step.iter().filter(|source| mirror.wants(&source.name) && !mirror.is_paused());
         let creations: Vec<_> = wanted
             .map(|source| async { (source.name.clone(), create(broker, &mirror, source).await) })
             .collect();
@@ -264,6 +282,7 @@ async fn create(broker: &Broker, mirror: &Mirror, source: &SourceTopic) -> Resul
     configs.insert(MIRROR_SINCE.to_owned(), broker.clock.now_ms().to_string());
     configs.insert(MIRROR_SOURCE_ID.to_owned(), source.id.to_string());
     configs.insert(MIRROR_STATE.to_owned(), MirrorState::Mirroring.name().to_owned());
+
     let factor = topic_settings::default_factor(broker);
     let partitions =
         topics::place_topic(broker, source.partitions as i32, factor).map_err(|error| error.to_string())?;
@@ -285,32 +304,34 @@ async fn follow(
         let current = broker
             .partitions()
             .topic_by_id(topic.id())
-            .filter(|it| it.config.mirror.is_some_and(MirrorState::is_copying));
+            .filter(|local| local.config.mirror.is_some_and(MirrorState::is_copying));
         let Some(current) = current else { return Ok(None) };
+
         let total = source.partitions.min(current.partition_count() + MAX_PARTITIONS as usize);
         let added = topics::place_added(broker, &current.info, total as i32)?;
         creation::add_partitions_within_limits(broker, topic.id(), total, added, false).await?;
     }
+
     if source.problem.is_some() {
         return Ok(source.problem.clone());
     }
+
     let followed = Followed::new(broker, source, &topic.info.configs);
     if followed.configs != topic.info.configs {
         let releases = ReleaseSurvey::of_topic(broker, &topic.info, &followed.configs).await;
         let own = Arc::clone(broker);
         let source = source.clone();
         let change = move |current: &Configs| -> Result<Configs, ServiceError> {
-            if !current
-                .get(MIRROR_STATE)
-                .and_then(|it| MirrorState::parse(it))
-                .is_some_and(MirrorState::is_copying)
-            {
+            let state = current.get(MIRROR_STATE).and_then(|state| MirrorState::parse(state));
+            if !state.is_some_and(MirrorState::is_copying) {
                 return Ok(current.clone());
             }
+
             let mut next = Followed::new(&own, &source, current).configs;
             // It is fixed at creation.
             next.remove(KEY_INDEX);
             next.extend(current.get_key_value(KEY_INDEX).map(|(name, value)| (name.clone(), value.clone())));
+
             topic_settings::check_settings(Some(current), &next)?;
             protection::check_topic(&own, &source.name, current, &next)?;
             tiering::check_topic(&own, &source.name, Some(current), &next)?;

@@ -67,7 +67,7 @@ impl MirroredTopic {
             info: Arc::clone(info),
             stored: stored::decode(image.mirrors.get(&stored::topic_key(info.id))),
             partitions: partitions
-                .filter_map(|(index, it)| Some((index.parse().ok()?, stored::decode(Some(it)))))
+                .filter_map(|(index, value)| Some((index.parse().ok()?, stored::decode(Some(value)))))
                 .collect(),
         })
     }
@@ -109,7 +109,7 @@ impl MirroredTopic {
     }
 
     pub fn missed(&self) -> i64 {
-        self.partitions.values().map(|it| it.missed).sum()
+        self.partitions.values().map(|partition| partition.missed).sum()
     }
 }
 
@@ -132,12 +132,20 @@ impl Mirror {
 
     /// The topics that are being copied.
     pub fn copied(&self) -> impl Iterator<Item = &Arc<MirroredTopic>> {
-        self.topics.values().filter(|it| it.state.is_copying())
+        self.topics.values().filter(|topic| topic.state.is_copying())
+    }
+
+    /// The mirrored topics that are job queues at the source.
+    pub(crate) fn job_queues(&self) -> impl Iterator<Item = &str> {
+        let queues = self
+            .copied()
+            .filter(|topic| topic.stored.safeguards.as_ref().is_some_and(|known| known.has_jobs));
+        queues.map(|topic| &**topic.name())
     }
 
     /// The name of each stopped topic, its ID at the source, and where the copy of each partition ends.
     pub fn stopped(&self) -> impl Iterator<Item = (&str, Uuid, &[i64])> {
-        self.stopped.iter().map(|(name, it)| (name.as_str(), it.source_id, &it.ends[..]))
+        self.stopped.iter().map(|(name, topic)| (name.as_str(), topic.source_id, &topic.ends[..]))
     }
 
     /// Whether the mirror copies a topic of this name, or would if the source had one.
@@ -147,14 +155,19 @@ impl Mirror {
             None => {
                 self.adds_topics()
                     && !self.stopped.contains_key(topic)
-                    && self.settings.as_ref().is_ok_and(|it| super::topics::is_selected(it, topic))
+                    && self
+                        .settings
+                        .as_ref()
+                        .is_ok_and(|settings| super::topics::is_selected(settings, topic))
             }
         }
     }
 
     pub(super) fn source_of(&self, topic: &str) -> Result<TopicIds, ServiceError> {
-        let mirrored = self.topics.get(topic).map(|it| TopicIds { id: it.id(), source_id: it.source_id });
-        let stopped = || self.stopped.get(topic).map(|it| TopicIds { id: it.id, source_id: it.source_id });
+        let mirrored =
+            self.topics.get(topic).map(|copy| TopicIds { id: copy.id(), source_id: copy.source_id });
+        let stopped =
+            || self.stopped.get(topic).map(|copy| TopicIds { id: copy.id, source_id: copy.source_id });
         mirrored.or_else(stopped).ok_or_else(|| {
             let reason = format!("mirror '{}' has no topic '{topic}'", self.name);
             ServiceError::new(ErrorCode::UnknownTopicOrPartition, reason)
@@ -163,7 +176,8 @@ impl Mirror {
 }
 
 impl View {
-    /// Takes time linear in the number of topics, if there is a mirror. `earlier` saves parsing the settings again.
+    /// Builds the view of an image, in time linear in the number of topics if there is a mirror.
+    /// `earlier` saves parsing the settings again.
     pub(super) fn of(image: &Arc<MetadataImage>, earlier: &Self) -> Self {
         let mut topics: BTreeMap<&str, BTreeMap<_, _>> = BTreeMap::new();
         if !image.mirrors.is_empty() {
@@ -175,22 +189,27 @@ impl View {
                 }
             }
         }
+
         let mirrors = stored::under(image, stored::MIRRORS).map(|(name, value)| {
             let stored: StoredMirror = stored::decode(Some(value));
-            let settings = match earlier.mirrors.get(name).filter(|it| it.stored == stored) {
+            let settings = match earlier.mirrors.get(name).filter(|mirror| mirror.stored == stored) {
                 Some(unchanged) => unchanged.settings.clone(),
                 None => Settings::parse(&stored.settings).map(Arc::new).map_err(|error| error.reason),
             };
+
             let topics = topics.remove(name).unwrap_or_default();
             let prefix = stored::stopped_key(name, "");
             let stopped = stored::under(image, &prefix).filter(|(topic, _)| !topics.contains_key(*topic));
-            let stopped = stopped.map(|(topic, it)| (topic.to_owned(), stored::decode(Some(it)))).collect();
+            let stopped =
+                stopped.map(|(topic, value)| (topic.to_owned(), stored::decode(Some(value)))).collect();
+
             let starts =
                 settings.as_ref().map(|parsed| start::load(image, name, parsed.start)).unwrap_or_default();
             let returns = super::returns::states(image, name);
             let mirror = Mirror { name: name.to_owned(), settings, topics, stored, stopped, returns, starts };
             (name.to_owned(), Arc::new(mirror))
         });
+
         Self { mirrors: mirrors.collect(), image: Arc::clone(image) }
     }
 
@@ -199,6 +218,7 @@ impl View {
     }
 }
 
+/// The view of this node's metadata. It is built again only if the topics or the mirrors have changed.
 pub fn current(broker: &Broker) -> Arc<View> {
     let mut view = lock(&broker.state::<Mirrors>().view);
     let image = broker.node().metadata();

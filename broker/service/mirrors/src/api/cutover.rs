@@ -17,10 +17,10 @@ use alluvium_service_core::{
 use replication::metadata::access::acl::Operation::Alter;
 use tokio::time::timeout;
 
-use super::{source, stopped::StoppedCopies};
 use crate::{
     Mirrors,
     calls::CopyOffsets,
+    copying::{requests::unusable, stopped::StoppedCopies},
     readiness::{CheckReadiness, Goal, Obstacle, ObstacleKind, Readiness},
     view::{self, Mirror},
 };
@@ -64,9 +64,7 @@ pub async fn recopy(
             matches!(obstacle.kind, ObstacleKind::Source | ObstacleKind::UncopiedGroup)
         };
         return match readiness.obstacles.iter().find(is_unknown) {
-            Some(obstacle) if obstacle.kind == ObstacleKind::Source => {
-                Err(source::unusable(obstacle.reason.clone()))
-            }
+            Some(obstacle) if obstacle.kind == ObstacleKind::Source => Err(unusable(obstacle.reason.clone())),
             Some(_) => Err(ServiceError::new(
                 ErrorCode::OffsetNotAvailable,
                 format!(
@@ -121,7 +119,7 @@ pub async fn late_writes(caller: &Caller, name: &str) -> Result<BTreeMap<String,
 
     let counted = Mirrors::source(&caller.broker)?.late_writes(mirror, copies);
     let counted = timeout(LATE_WRITES_TIMEOUT, counted).await;
-    counted.unwrap_or_else(|_| Err("it did not respond in time".to_owned())).map_err(source::unusable)
+    counted.unwrap_or_else(|_| Err("it did not respond in time".to_owned())).map_err(unusable)
 }
 
 async fn authorized_mirror(caller: &Caller, name: &str) -> Result<Arc<Mirror>, ServiceError> {

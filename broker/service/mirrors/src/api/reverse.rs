@@ -1,10 +1,3 @@
-//! The operations that reverse a mirror, and what they need from the `mirror` crate.
+//! The operations that reverse a mirror after a failover.
 
-pub use crate::reverse::{
-    logs::ClusterLog,
-    origin::ORIGIN_SETTING,
-    plan::{
-        Action, ForkRequest, FoundFork, Lineage, Reversal, ReversedPartition, ReversedTopic, SourceOffset,
-        adopt, reverse,
-    },
-};
+pub use crate::reverse::plan::{Action, Reversal, ReversedPartition, ReversedTopic, adopt, reverse};

@@ -20,7 +20,7 @@ use alluvium_service_core::error::ServiceError;
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{Comparison, source::CompareRequest};
+use crate::{copying::requests::CompareRequest, report::Comparison};
 
 /// One call returns after this time, well within the timeout of a call between nodes.
 const WORK_TIME: Duration = Duration::from_secs(2);

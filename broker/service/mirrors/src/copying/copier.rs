@@ -8,18 +8,22 @@ use std::{
 
 use alluvium_client::lock;
 use alluvium_protocol::ErrorCode;
+use consumer_groups::assigned::PartitionId;
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
-    api::{Divergence, MirroredTopic, PartitionId, Severity, replica::Replica},
     copying::{
         Context, TICK, Task,
         follower::{self, End, Follower},
+        replica::Replica,
         session,
         source::{Source, Unavailable, explain},
         throttle::Throttle,
     },
+    report::Severity,
+    stored::Divergence,
+    view::MirroredTopic,
 };
 
 /// The pause after an error doubles up to this.
@@ -57,8 +61,7 @@ impl Lease {
 
     /// The offset at which the mirror's start position lets the copy begin.
     pub(crate) fn start_offset(&self, topic: &MirroredTopic) -> Option<i64> {
-        let Context { host, name, .. } = &*self.0.shared.context;
-        host.mirror(name)?.start_offset(topic.name(), self.replica().id().index)
+        self.0.shared.context.mirror()?.start_offset(topic.name(), self.replica().id().index)
     }
 
     pub(crate) fn succeed(&self) {
@@ -70,6 +73,7 @@ impl Lease {
         let limit = if severity == Severity::Retrying { MAX_BACKOFF } else { MAX_FAILED_BACKOFF };
         retry.at = Some(Instant::now() + (TICK / 2 * (1 << retry.failures.min(10))).min(limit));
         retry.failures += 1;
+
         let replica = self.replica();
         if replica.progress().fail(severity, reason.clone()) && severity != Severity::Retrying {
             tracing::warn!(topic = %replica.topic(), partition = replica.id().index, "the partition is not being mirrored: {reason}");
@@ -103,32 +107,38 @@ pub(crate) async fn run(context: Arc<Context>) {
 }
 
 impl Copier {
+    /// Keeps a slot for each partition to copy that this node leads, and drops the sessions that have ended.
     async fn follow_leadership(&mut self) {
-        let Context { host, name, .. } = &*self.shared.context;
-        let mirror = host.mirror(name);
+        let context = &*self.shared.context;
+        let mirror = context.mirror();
         self.slots.retain(|partition, slot| {
-            let topic = mirror.as_ref().and_then(|it| it.topics.get(slot.replica.topic()));
-            slot.replica.is_current() && topic.is_some_and(|it| it.divergence(partition.index).is_none())
+            let topic = mirror.as_ref().and_then(|mirror| mirror.topics.get(slot.replica.topic()));
+            slot.replica.is_current()
+                && topic.is_some_and(|topic| topic.divergence(partition.index).is_none())
         });
         self.sessions.retain(|_, (sender, _)| !sender.is_closed());
+
         let slots = &self.slots;
         // Without a controller, the next attempt follows.
-        let opened = host.open_replicas(name, &|id| slots.contains_key(&id)).await.unwrap_or_default();
+        let opened = Replica::open_led(&context.broker, &context.name, &|id| slots.contains_key(&id))
+            .await
+            .unwrap_or_default();
         for replica in opened {
             let slot = Slot { shared: Arc::clone(&self.shared), replica, retry: Mutex::default() };
             self.slots.insert(slot.replica.id(), Arc::new(slot));
         }
     }
 
+    /// Hands each partition that has no lease, and whose backoff is over, to a session.
     async fn place(&mut self) {
         let now = Instant::now();
         let idle = self
             .slots
             .values()
-            .filter(|it| Arc::strong_count(it) == 1 && lock(&it.retry).at.is_none_or(|at| at <= now));
-        let leases: Vec<_> = idle.map(|follower| Lease(Arc::clone(follower))).collect();
+            .filter(|slot| Arc::strong_count(slot) == 1 && lock(&slot.retry).at.is_none_or(|at| at <= now));
+        let leases: Vec<_> = idle.map(|slot| Lease(Arc::clone(slot))).collect();
         let shared = Arc::clone(&self.shared);
-        let Some(mirror) = shared.context.host.mirror(&shared.context.name) else { return };
+        let Some(mirror) = shared.context.mirror() else { return };
         if leases.is_empty() {
             return;
         }
@@ -143,10 +153,12 @@ impl Copier {
                 return;
             }
         };
+
         let mut openings = Vec::new();
         for lease in leases {
             let PartitionId { topic_id: id, index } = lease.replica().id();
-            let Some(topic) = mirror.topics.get(lease.replica().topic()).filter(|it| it.id() == id).cloned()
+            let Some(topic) =
+                mirror.topics.get(lease.replica().topic()).filter(|topic| topic.id() == id).cloned()
             else {
                 continue;
             };
@@ -156,7 +168,7 @@ impl Copier {
                     let source_id = cluster.topics[topic.name()].id;
                     openings.push(
                         Follower::open(lease, topic, source_id, leader.epoch)
-                            .map(|it| Some((address, it?)))
+                            .map(|follower| Some((address, follower?)))
                             .boxed(),
                     );
                 }
@@ -171,6 +183,7 @@ impl Copier {
                 Err(Unavailable::Error(code)) => follower::conclude(lease, topic, NO_EPOCH, End::of(code)),
             }
         }
+
         let opened: Vec<_> = stream::iter(openings).buffer_unordered(CONCURRENT_OPENS).collect().await;
         for (address, follower) in opened.into_iter().flatten() {
             let (sender, _) = self.sessions.entry(address).or_insert_with_key(|address| {

@@ -8,14 +8,18 @@ use std::{
     sync::Arc,
 };
 
+use consumer_groups::assigned::PartitionId;
 use uuid::Uuid;
 
 use crate::{
-    api::{GroupNote, GroupNotes, GroupOffset, GroupOffsets, HeldGroup, HeldOffset, Mirror, PartitionId},
     copying::{
         groups::Group,
         readings::{Progress, Reading},
     },
+    group_notes::{GroupNote, GroupNotes},
+    groups::{GroupOffset, GroupOffsets, HeldOffset},
+    readiness::HeldGroup,
+    view::Mirror,
 };
 
 /// Stands for a sum of the source's offsets that is unknown, but was not the current one.

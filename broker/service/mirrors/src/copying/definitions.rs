@@ -7,17 +7,17 @@ use alluvium_protocol::{
     ErrorCode,
     messages::{describe_configs::DescribeConfigsResult, relay_http::RelayHttpRequest},
 };
+use alluvium_service_core::broker::BrokerInternals;
+use futures_util::FutureExt;
 
 use crate::{
-    api::{
-        Mirror,
-        definitions::{Definitions, DefinitionsRequest, DefinitionsResponse},
-    },
     copying::{
         Context,
         source::{Source, explain},
         topics,
     },
+    definitions::{Definitions, DefinitionsRequest, DefinitionsResponse, reconcile},
+    view::Mirror,
 };
 
 const TARGET: &str = "/v1/declarations/export";
@@ -62,8 +62,9 @@ impl DefinitionCopier {
         source: &Source,
         mirror: &Mirror,
     ) -> Result<Vec<String>, String> {
-        let metadata_offset = context.host.metadata_offset();
-        let request = context.host.definitions_request(mirror);
+        let metadata_offset = context.broker.node().metadata().next_offset;
+        let share_groups = context.read_report(|report| report.share_groups.clone()).unwrap_or_default();
+        let request = DefinitionsRequest::new(&context.broker, mirror, share_groups);
         let known_digest = self.last.as_ref().and_then(|last| last.digest.clone());
 
         let (definitions, digest) = match export(source, &request, known_digest).await? {
@@ -79,7 +80,8 @@ impl DefinitionCopier {
             }
         };
 
-        let followed = context.host.follow_definitions(&context.name, &request, &definitions).await;
+        let followed =
+            reconcile::follow(&context.broker, &context.name, &request, &definitions).boxed().await;
         let problems = followed.map_err(|error| error.reason)?;
         self.last =
             Some(Round { request, definitions, digest, metadata_offset, is_complete: problems.is_empty() });

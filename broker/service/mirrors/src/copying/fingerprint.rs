@@ -51,9 +51,9 @@ pub(crate) fn of_range(
     while reached < range.end
         && let Some(batch) = RecordBatch::take_first(&mut bytes)?
     {
-        of_batch(&batch, &mut |it| {
-            if range.contains(&it.offset) {
-                visit(it);
+        of_batch(&batch, &mut |fingerprint| {
+            if range.contains(&fingerprint.offset) {
+                visit(fingerprint);
             }
         })?;
         reached = reached.max(batch.next_offset());

@@ -12,13 +12,16 @@ use log_store::{RecordBatch, mirror::Continuation};
 use uuid::Uuid;
 
 use crate::{
-    api::{Divergence, MirroredTopic, Severity, replica::Replica},
     copying::{
         append_times::AppendTimes,
         copier::Lease,
         fingerprint::{self, Fingerprint},
+        replica::Replica,
         source::{Cluster, Key, explain},
     },
+    report::Severity,
+    stored::Divergence,
+    view::MirroredTopic,
 };
 
 /// Why a follower ends.
@@ -93,7 +96,7 @@ impl Follower {
             read => read.map_err(|error| error.reason),
         };
         let read = read.and_then(|batch| {
-            let visit = |batch| fingerprint::of_batch(&batch, &mut |it| last = Some(it));
+            let visit = |batch| fingerprint::of_batch(&batch, &mut |record| last = Some(record));
             batch.map_or(Ok(()), visit).map_err(|error| error.to_string())
         });
         if let Err(reason) = read {
@@ -127,7 +130,7 @@ impl Follower {
     /// A source whose high watermark is below the last local record may only have a new leader. Fetching at the local log
     /// end tells that from a loss, because it is out of range only after a loss.
     pub(crate) fn fetch_offset(&self) -> i64 {
-        let last = self.unverified.map(|it| it.offset);
+        let last = self.unverified.map(|record| record.offset);
         last.filter(|last| self.source_end.is_none_or(|end| end > *last)).unwrap_or(self.next_offset)
     }
 
@@ -163,7 +166,7 @@ impl Follower {
             return Fetched { batches: Vec::new(), end: Some(End::Error(Severity::Failed, reason)) };
         }
         self.next_offset = copy.next_offset;
-        self.has_records = self.has_records || copy.batches.iter().any(|it| it.record_count() > 0);
+        self.has_records = self.has_records || copy.batches.iter().any(|batch| batch.record_count() > 0);
         Fetched {
             batches: copy.batches,
             end: copy.error.map(|error| End::Error(Severity::Failed, error.to_string())),
@@ -174,7 +177,7 @@ impl Follower {
     fn verify(&self, last: Fingerprint, records: Bytes, checks_tombstones: bool) -> Result<bool, End> {
         let offset = last.offset;
         let mut found = None;
-        let reached = fingerprint::of_range(records, offset..offset + 1, &mut |it| found = Some(it));
+        let reached = fingerprint::of_range(records, offset..offset + 1, &mut |record| found = Some(record));
         let reached = reached.map_err(|error| {
             End::Error(
                 Severity::Failed,

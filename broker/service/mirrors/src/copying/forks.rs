@@ -14,15 +14,17 @@ use futures_util::{FutureExt, StreamExt, stream};
 use log_store::{Marker, RecordBatch};
 
 use crate::{
-    api::{
-        GroupKind, Settings,
-        reverse::{ForkRequest, FoundFork, Lineage, ORIGIN_SETTING, SourceOffset},
-    },
     copying::{
         fingerprint::{self, Fingerprint},
         groups,
         source::{Cluster, EARLIEST, LATEST, Source, Unavailable, describe, explain, list_offsets},
     },
+    groups::GroupKind,
+    reverse::{
+        origin::ORIGIN_SETTING,
+        plan::{ForkRequest, FoundFork, Lineage, SourceOffset},
+    },
+    settings::Settings,
 };
 
 /// Kafka's ID of a topic as a config resource.

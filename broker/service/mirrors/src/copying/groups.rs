@@ -19,11 +19,12 @@ use futures_util::future::join_all;
 use replication::metadata::access::acl::Operation;
 
 use crate::{
-    api::{GroupKind, Settings},
     copying::{
         source::{Cluster, Key, Source, explain},
         survey::denies,
     },
+    groups::GroupKind,
+    settings::Settings,
 };
 
 const GROUPS_PER_REQUEST: usize = 200;
@@ -128,13 +129,13 @@ async fn read_broker(
     let problem = (listed.error_code != 0).then(|| {
         format!("{} does not list all groups: {}", connection.address(), explain(listed.error_code))
     });
-    let wanted = listed.groups.into_iter().filter(|it| settings.groups.contains(&it.group_id));
-    let all = wanted.map(|it| Group {
-        kind: if &*it.protocol_type == "share" { GroupKind::Share } else { GroupKind::Consumer },
-        is_streams: &*it.protocol_type == "streams",
-        is_active: !["Empty", "Dead"].iter().any(|state| it.group_state.eq_ignore_ascii_case(state)),
-        is_simple: it.protocol_type.is_empty(),
-        id: it.group_id,
+    let wanted = listed.groups.into_iter().filter(|group| settings.groups.contains(&group.group_id));
+    let all = wanted.map(|group| Group {
+        kind: if &*group.protocol_type == "share" { GroupKind::Share } else { GroupKind::Consumer },
+        is_streams: &*group.protocol_type == "streams",
+        is_active: !["Empty", "Dead"].iter().any(|state| group.group_state.eq_ignore_ascii_case(state)),
+        is_simple: group.protocol_type.is_empty(),
+        id: group.group_id,
         offsets: Vec::new(),
         behind_start: HashMap::new(),
         unfinished: HashMap::new(),
@@ -180,13 +181,13 @@ async fn fetch_together(
         }
         for topic in group.topics {
             let name = Arc::<str>::from(&*topic.name);
-            for it in topic.partitions {
+            for partition in topic.partitions {
                 groups.add(
                     at,
-                    (Arc::clone(&name), it.partition_index),
-                    it.error_code,
-                    it.committed_offset,
-                    it.metadata,
+                    (Arc::clone(&name), partition.partition_index),
+                    partition.error_code,
+                    partition.committed_offset,
+                    partition.metadata,
                 );
             }
         }
@@ -215,13 +216,13 @@ async fn fetch_one_by_one(
         }
         for topic in response.topics {
             let name = Arc::<str>::from(&*topic.name);
-            for it in topic.partitions {
+            for partition in topic.partitions {
                 groups.add(
                     at,
-                    (Arc::clone(&name), it.partition_index),
-                    it.error_code,
-                    it.committed_offset,
-                    it.metadata,
+                    (Arc::clone(&name), partition.partition_index),
+                    partition.error_code,
+                    partition.committed_offset,
+                    partition.metadata,
                 );
             }
         }
@@ -246,12 +247,12 @@ async fn fetch_start_offsets(
         }
         for topic in group.topics {
             let name = Arc::<str>::from(&*topic.topic_name);
-            for it in topic.partitions {
-                let key = (Arc::clone(&name), it.partition_index);
-                if it.lag >= 0 {
-                    groups.all[at].unfinished.insert(key.clone(), it.lag);
+            for partition in topic.partitions {
+                let key = (Arc::clone(&name), partition.partition_index);
+                if partition.lag >= 0 {
+                    groups.all[at].unfinished.insert(key.clone(), partition.lag);
                 }
-                groups.add(at, key, it.error_code, it.start_offset, None);
+                groups.add(at, key, partition.error_code, partition.start_offset, None);
             }
         }
     }

@@ -15,16 +15,19 @@ use alluvium_protocol::{
     messages::fetch::{FetchPartition, FetchRequest, FetchTopic},
 };
 use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::{
-    api::{Mirror, PartitionId, Settings, stopped::StoppedCopies},
     copying::{
         Context,
         fingerprint::{self, Fingerprint},
         source::{Cluster, Key, Leader, Source},
+        stopped::StoppedCopies,
     },
+    settings::Settings,
+    view::Mirror,
 };
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -39,8 +42,8 @@ pub(crate) async fn watch(context: &Context) {
     let source = context.source();
     let mut following = HashSet::new();
     loop {
-        if let Some(mirror) = context.host.mirror(&context.name) {
-            let copies = context.host.stopped_copies(&mirror);
+        if let Some(mirror) = context.mirror() {
+            let copies = StoppedCopies::of(&context.broker, &mirror);
             let counted = count(&source, &copies, &mut following).await;
             // A source that is down takes no writes. That is how a migration or a failover ends.
             let obstacle = match &counted {
@@ -48,7 +51,7 @@ pub(crate) async fn watch(context: &Context) {
                 Err(reason) => is_up(&context.settings).await.then_some(reason.as_str()),
             };
 
-            context.host.report(&context.name, |report| {
+            context.report(|report| {
                 let earlier = std::mem::take(&mut report.later_writes);
                 report.unchecked.clear();
                 for name in copies.topics.iter().map(|topic| &*topic.name) {

@@ -11,11 +11,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use alluvium_service_core::broker::BrokerInternals;
+use consumer_groups::assigned::PartitionId;
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    api::{Findings, GroupOffsets, Mirror, Obstacle, PartitionId},
     copying::{
         Context, TICK,
         copies::Copies,
@@ -24,6 +25,11 @@ use crate::{
         readings::{Arrived, Cause, Local, Progress, Reading, Readings},
         source::Source,
     },
+    group_notes,
+    groups::GroupOffsets,
+    progress,
+    readiness::{Findings, Obstacle},
+    view::Mirror,
 };
 
 /// Unchanged offsets are sent again this often, because their group may have had members here, or they were deleted.
@@ -45,7 +51,7 @@ struct OffsetCopier<'a> {
 }
 
 pub(crate) async fn run(context: &Context) {
-    let Context { host, name, settings, .. } = context;
+    let settings = &context.settings;
     let mut copier = OffsetCopier {
         context,
         source: context.source(),
@@ -56,9 +62,9 @@ pub(crate) async fn run(context: &Context) {
         starts: Vec::new(),
     };
     loop {
-        let is_requested = host.take_reading_request(name);
+        let is_requested = context.take_reading_request();
         let began = Instant::now();
-        let mirror = host.mirror(name).filter(|mirror| is_requested || mirror.copied().next().is_some());
+        let mirror = context.mirror().filter(|mirror| is_requested || mirror.copied().next().is_some());
         let is_idle = mirror.is_none();
         if let Some(mirror) = mirror
             && let Err(reason) = copier.run_round(mirror, is_requested).await
@@ -69,8 +75,8 @@ pub(crate) async fn run(context: &Context) {
         loop {
             sleep(TICK).await;
             let is_due = began.elapsed() + TICK / 2 >= settings.offset_sync_interval;
-            let is_promoting = host.mirror(name).is_some_and(|mirror| has_promotion(&mirror));
-            if is_idle || is_due || is_promoting || host.is_reading_requested(name) {
+            let is_promoting = context.mirror().is_some_and(|mirror| has_promotion(&mirror));
+            if is_idle || is_due || is_promoting || context.is_reading_requested() {
                 break;
             }
         }
@@ -107,7 +113,7 @@ impl OffsetCopier<'_> {
         }
         let due = self.copies.due(resends_all);
         let mut definitions_error = None;
-        context.host.report(&context.name, |report| {
+        context.report(|report| {
             report.share_groups = latest.share_groups();
             definitions_error = report.definitions_error.clone().or_else(|| report.acls_error.clone());
         });
@@ -160,12 +166,12 @@ impl OffsetCopier<'_> {
 
     /// Gives the records of the latest reading a moment to arrive, as they usually do.
     async fn wait_for_records(&self, latest: &Reading) -> Result<Local, String> {
-        let Context { host, name, .. } = self.context;
+        let context = self.context;
         let mut interval = TICK / 10;
         loop {
             let asked = Instant::now();
-            let progress = host.progress(name).await;
-            let mirror = host.mirror(name).ok_or("the mirror is deleted")?;
+            let progress = progress::gather(&context.broker, &context.name, &[]).boxed().await;
+            let mirror = context.mirror().ok_or("the mirror is deleted")?;
             self.store_caught_up(&mirror, &progress).await;
 
             let local = Local { mirror, progress, asked };
@@ -179,7 +185,7 @@ impl OffsetCopier<'_> {
     }
 
     async fn approve(&mut self, arrived: &Arrived, latest: &Reading, local: &Local) -> Result<(), String> {
-        self.copies.notes = self.context.host.group_notes(&self.context.name);
+        self.copies.notes = group_notes::read(&self.context.broker.node().metadata(), &self.context.name);
         if let Some(reading) = &arrived.consistent {
             self.copies.approve(reading, &local.progress);
         }
@@ -196,15 +202,16 @@ impl OffsetCopier<'_> {
     }
 
     async fn store_notes(&self) -> Result<(), String> {
-        let stored = self.context.host.store_group_notes(&self.context.name, self.copies.notes.clone()).await;
+        let notes = self.copies.notes.clone();
+        let stored = group_notes::store(&self.context.broker, &self.context.name, notes).boxed().await;
         stored.map_err(|error| format!("the state of the groups cannot be stored: {}", error.reason))
     }
 
     /// Reports on the round. If it has copied all offsets of a reading, the logs may follow the source's starts.
     async fn conclude(&self, arrived: Arrived, error: Option<String>) {
-        let Context { host, name, .. } = self.context;
+        let context = self.context;
         let copied = arrived.consistent.filter(|reading| error.is_none() && reading.groups.problem.is_none());
-        host.report(name, |report| {
+        context.report(|report| {
             report.groups = self.copies.count();
             if let Some(reading) = &copied {
                 report.offsets_read = Some(reading.began);
@@ -217,7 +224,8 @@ impl OffsetCopier<'_> {
         if let Some(reading) = copied
             && !reading.starts.is_empty()
         {
-            host.follow_starts(name, &reading.starts).await;
+            // This lets retention delete the records below them. A replica that misses it reports its start again.
+            progress::gather(&context.broker, &context.name, &reading.starts).boxed().await;
         }
     }
 
@@ -226,18 +234,18 @@ impl OffsetCopier<'_> {
         let held =
             groups.iter().filter_map(|group| Some((group.clone(), self.copies.held(group)?))).collect();
         let findings = Findings { began: latest.began, obstacles, groups, held };
-        self.context.host.report(&self.context.name, |report| report.findings = Some(Arc::new(findings)));
+        self.context.report(|report| report.findings = Some(Arc::new(findings)));
     }
 
     fn report_failure(&self, began: Instant, reason: String) {
-        let Context { host, name, .. } = self.context;
-        let promotions: Vec<_> = host
-            .mirror(name)
+        let context = self.context;
+        let promotions: Vec<_> = context
+            .mirror()
             .iter()
             .flat_map(|mirror| mirror.copied())
             .filter_map(|topic| topic.promotion())
             .collect();
-        host.report(name, |report| {
+        context.report(|report| {
             report.promotions = promotions.into_iter().map(|id| (id, reason.clone())).collect();
             report.findings = Some(Arc::new(Findings::failed(began, reason.clone())));
             report.offsets_problem = Some(reason);
@@ -255,16 +263,16 @@ impl OffsetCopier<'_> {
             Some((&**topic, now_ms - behind.into_iter().max()?))
         });
         // The next round tries again.
-        let _ = self.context.host.store_caught_up(&self.context.name, times.collect()).await;
+        let _ = self.context.store_caught_up(times.collect()).await;
     }
 
     /// Returns the reason of each failure, by group.
     async fn commit(&mut self, copies: Vec<GroupOffsets>) -> BTreeMap<String, String> {
-        let host = &self.context.host;
+        let broker = &self.context.broker;
         let mut commits = Vec::new();
         for copy in copies {
             let commit = async move {
-                let result = host.commit(&copy).await;
+                let result = crate::groups::send(broker, &copy).boxed().await;
                 (copy, result)
             };
             commits.push(commit.boxed());

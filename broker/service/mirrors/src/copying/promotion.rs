@@ -9,10 +9,10 @@ use std::{
     time::Duration,
 };
 
+use consumer_groups::assigned::PartitionId;
 use tokio::time::Instant;
 
 use crate::{
-    api::{MirroredTopic, Obstacle, ObstacleKind, PartitionId, PartitionProgress},
     copying::{
         Context,
         copies::{Copies, differing_topics},
@@ -21,6 +21,9 @@ use crate::{
         repeats,
         source::Key,
     },
+    progress::PartitionProgress,
+    readiness::{Obstacle, ObstacleKind, schedule_obstacles},
+    view::MirroredTopic,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
@@ -85,12 +88,12 @@ pub(crate) async fn advance(context: &Context, reading: &Reading, obstacles: &[O
         } else {
             let checked =
                 promotion.topics.values().map(|topic| (topic.id(), topic.indexes().len())).collect();
-            if let Err(error) = context.host.finish_promotion(&context.name, id, checked).await {
+            if let Err(error) = context.finish_promotion(id, checked).await {
                 waits.insert(id, error.reason);
             }
         }
     }
-    context.host.report(&context.name, |report| report.promotions = waits);
+    context.report(|report| report.promotions = waits);
 }
 
 impl Promotions {
@@ -148,7 +151,7 @@ impl Promotions {
         for group in &reading.groups.all {
             obstacles.extend(self.check_group(group, reading));
         }
-        obstacles.extend(context.host.schedule_obstacles(&reading.mirror));
+        obstacles.extend(schedule_obstacles(&context.broker, &reading.mirror));
         obstacles.extend(repeats::warnings(reading));
         obstacles
     }
@@ -226,10 +229,10 @@ fn missing_topics(context: &Context, reading: &Reading) -> Vec<Obstacle> {
         if topic.is_internal || !mirror.wants(name) || mirror.topics.contains_key(name) {
             continue;
         }
-        if context.host.is_temporary(&context.name, name) {
+        if context.is_temporary(name) {
             continue;
         }
-        let reason = match context.host.skip_reason(&context.name, name) {
+        let reason = match context.skip_reason(name) {
             Some(reason) => format!("topic '{name}' is not copied: {reason}"),
             None => format!("topic '{name}' is not copied yet"),
         };

@@ -15,14 +15,17 @@ use std::{
     time::Duration,
 };
 
+use consumer_groups::assigned::PartitionId;
 use tokio::time::Instant;
 
 use crate::{
-    api::{GroupKind, Mirror, MirroredTopic, PartitionId, PartitionProgress},
     copying::{
         groups::Groups,
         source::{Cluster, Key},
     },
+    groups::GroupKind,
+    progress::PartitionProgress,
+    view::{Mirror, MirroredTopic},
 };
 
 /// A coordinator that responds writes a transaction's markers within this time.

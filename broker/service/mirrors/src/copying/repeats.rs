@@ -1,8 +1,8 @@
 //! Counts the records that a queue has finished at the source, and would deliver again here. Only start offsets are copied.
 
 use crate::{
-    api::{Obstacle, ObstacleKind},
     copying::readings::Reading,
+    readiness::{Obstacle, ObstacleKind},
 };
 
 /// The counts are right only while nothing is written.

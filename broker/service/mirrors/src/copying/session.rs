@@ -95,7 +95,7 @@ pub(crate) async fn run(
     mut incoming: mpsc::UnboundedReceiver<Follower>,
 ) {
     let mut session = Session {
-        budget: shared.context.host.budget(),
+        budget: shared.context.budget(),
         shared,
         members: HashMap::new(),
         changed: HashSet::new(),
@@ -113,7 +113,7 @@ pub(crate) async fn run(
     let Err(reason) = session.serve(&address, &mut incoming).await else { return };
     incoming.close();
     let waiting = std::iter::from_fn(|| incoming.try_recv().ok());
-    for follower in session.members.into_values().map(|it| it.follower).chain(waiting) {
+    for follower in session.members.into_values().map(|member| member.follower).chain(waiting) {
         follower.end(End::retry(reason.clone()));
     }
 }
@@ -331,7 +331,9 @@ impl Session {
                 bytes += partition.records.len();
                 let key = (Arc::clone(&name), partition.partition_index);
                 let member = self.members.get_mut(&key);
-                let Some(member) = member.filter(|it| it.sent == Some(it.follower.fetch_offset())) else {
+                let Some(member) =
+                    member.filter(|member| member.sent == Some(member.follower.fetch_offset()))
+                else {
                     continue;
                 };
                 match partition.error_code {
@@ -430,7 +432,7 @@ impl Session {
                 continue;
             };
             copied += if result.is_ok() { bytes } else { 0 };
-            let Some(member) = self.members.get_mut(&key).filter(|it| it.number == follower) else {
+            let Some(member) = self.members.get_mut(&key).filter(|member| member.number == follower) else {
                 continue;
             };
             match result {
@@ -438,7 +440,7 @@ impl Session {
                 Err(error) => self.end(&key, End::retry(format!("cannot append here: {error}"))),
             }
         }
-        self.shared.context.host.count_copied(&self.shared.context.name, copied);
+        self.shared.context.count_copied(copied);
     }
 
     /// Now and then, reports the progress of all partitions, and drops those that this node no longer copies.

@@ -23,7 +23,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use replication::Isolation;
 use uuid::Uuid;
 
-use crate::api::Settings;
+use crate::settings::Settings;
 
 /// Above Kafka's default limit for a request, and so for a batch, plus a full fetch.
 const MAX_RESPONSE_BYTES: usize = 128 << 20;
@@ -79,19 +79,23 @@ pub(crate) enum Unavailable {
 
 impl Cluster {
     fn of(response: MetadataResponse) -> Self {
-        let brokers =
-            response.brokers.iter().map(|it| (it.node_id, format!("{}:{}", bracketed(&it.host), it.port)));
-        let topics = response.topics.iter().filter_map(|it| {
-            let leaders =
-                it.partitions.iter().map(|it| (it.partition_index, (it.leader_id, it.leader_epoch)));
+        let brokers = response
+            .brokers
+            .iter()
+            .map(|broker| (broker.node_id, format!("{}:{}", bracketed(&broker.host), broker.port)));
+        let topics = response.topics.iter().filter_map(|described| {
+            let leaders = described
+                .partitions
+                .iter()
+                .map(|partition| (partition.partition_index, (partition.leader_id, partition.leader_epoch)));
             let topic = Topic {
-                id: it.topic_id,
-                error: it.error_code,
-                is_internal: it.is_internal,
+                id: described.topic_id,
+                error: described.error_code,
+                is_internal: described.is_internal,
                 leaders: leaders.collect(),
-                operations: it.topic_authorized_operations,
+                operations: described.topic_authorized_operations,
             };
-            Some((Arc::from(it.name.as_deref()?), topic))
+            Some((Arc::from(described.name.as_deref()?), topic))
         });
         Self {
             id: response.cluster_id.as_deref().unwrap_or_default().to_owned(),
@@ -150,7 +154,7 @@ impl Source {
             ..Default::default()
         };
         let found = connection.request(&request).await.map_err(describe)?.cluster_id.unwrap_or_default();
-        match self.cluster_id.as_ref().filter(|it| ***it != *found) {
+        match self.cluster_id.as_ref().filter(|expected| ***expected != *found) {
             Some(expected) => Err(format!(
                 "{address} belongs to another cluster: its ID is {found}, and the source's is {expected}"
             )),
@@ -160,7 +164,7 @@ impl Source {
 
     /// The shared connection to an address.
     pub(crate) async fn connection(&self, address: &str) -> Result<Arc<Connection>, String> {
-        if let Some(open) = lock(&self.connections).get(address).filter(|it| it.is_open()) {
+        if let Some(open) = lock(&self.connections).get(address).filter(|connection| connection.is_open()) {
             return Ok(Arc::clone(open));
         }
         let connection = Arc::new(Box::pin(self.connect(address)).await?);
@@ -184,11 +188,13 @@ impl Source {
 
     /// A connection to whichever broker responds first.
     pub(crate) async fn any_broker(&self) -> Result<Arc<Connection>, String> {
-        if let Some(open) = lock(&self.connections).values().find(|it| it.is_open()) {
+        if let Some(open) = lock(&self.connections).values().find(|connection| connection.is_open()) {
             return Ok(Arc::clone(open));
         }
         let mut addresses = self.options.brokers.clone();
-        addresses.extend(lock(&self.known).iter().filter(|it| !self.options.brokers.contains(it)).cloned());
+        addresses.extend(
+            lock(&self.known).iter().filter(|address| !self.options.brokers.contains(address)).cloned(),
+        );
         let mut untried = addresses.iter();
         let mut attempts = FuturesUnordered::new();
         let mut first_error = None;
@@ -219,7 +225,7 @@ impl Source {
         let connection = self.any_broker().await?;
         let cluster = Cluster::of(self.request(&connection, &request).await?);
         lock(&self.connections).retain(|address, _| {
-            address == connection.address() || cluster.brokers.values().any(|it| it == address)
+            address == connection.address() || cluster.brokers.values().any(|known| known == address)
         });
         if !cluster.brokers.is_empty() {
             *lock(&self.known) = cluster.brokers.values().cloned().collect();

@@ -9,15 +9,16 @@ use alluvium_protocol::ErrorCode;
 use replication::Isolation;
 
 use crate::{
-    api::{
-        GroupKind, Mirror, Settings, SourceTopic, StartPosition,
-        source::{Starts, TopicStart},
-    },
     copying::{
         groups::{self, Groups},
         source::{Cluster, Key, LATEST, Source, Unavailable, describe, explain, list_visible_offsets},
         topics,
     },
+    groups::GroupKind,
+    settings::Settings,
+    start::{StartPosition, Starts, TopicStart},
+    topics::SourceTopic,
+    view::Mirror,
 };
 
 pub(crate) async fn find(settings: Arc<Settings>, names: BTreeSet<String>) -> Result<Starts, String> {

@@ -6,10 +6,10 @@ use futures_util::{FutureExt, future::join_all};
 use tokio::time::Instant;
 
 use crate::{
-    api::MirroredTopic,
     copying::{
         Context, TICK, acls, definitions::DefinitionCopier, late_writes, offsets, source::Source, topics,
     },
+    view::MirroredTopic,
 };
 
 const TOPICS_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ async fn follow_topics(context: &Context) {
     loop {
         let error = topics::follow(context, &source).await.err();
         let interval = if error.is_some() { RETRY_INTERVAL } else { TOPICS_INTERVAL };
-        context.host.report(&context.name, |report| {
+        context.report(|report| {
             match (&report.error, &error) {
                 (None, Some(reason)) => {
                     tracing::warn!(mirror = context.name, "the source cannot be read: {reason}")
@@ -53,14 +53,14 @@ async fn follow_definitions(context: &Context) {
     let mut copier = DefinitionCopier::default();
     loop {
         let subjects = Subjects::of(context);
-        let problems = match context.host.mirror(&context.name).filter(|mirror| mirror.follows_source()) {
+        let problems = match context.mirror().filter(|mirror| mirror.follows_source()) {
             Some(mirror) => copier.follow(context, &source, &mirror).await,
             None => Ok(Vec::new()),
         };
 
         let error = problems.as_ref().err().map(|reason| format!("definitions are not copied: {reason}"));
         let problems = problems.unwrap_or_else(|_| error.iter().cloned().collect());
-        context.host.report(&context.name, |report| {
+        context.report(|report| {
             warn_of_new(context, &report.definition_problems, &problems);
             report.definition_problems = problems;
             report.definitions_error = error;
@@ -71,7 +71,7 @@ async fn follow_definitions(context: &Context) {
 
 async fn follow_acls(context: &Context) {
     if !context.settings.follows_acls {
-        return context.host.report(&context.name, |report| {
+        return context.report(|report| {
             report.acl_problems.clear();
             report.acls_error = None;
         });
@@ -84,7 +84,7 @@ async fn follow_acls(context: &Context) {
 
         let error = problems.as_ref().err().map(|reason| format!("ACLs are not copied: {reason}"));
         let problems = problems.unwrap_or_else(|_| error.iter().cloned().collect());
-        context.host.report(&context.name, |report| {
+        context.report(|report| {
             warn_of_new(context, &report.acl_problems, &problems);
             report.acl_problems = problems;
             report.acls_error = error;
@@ -95,12 +95,15 @@ async fn follow_acls(context: &Context) {
 
 /// Returns what cannot be copied.
 async fn copy_acls(context: &Context, source: &Source) -> Result<Vec<String>, String> {
-    if !context.host.mirror(&context.name).is_some_and(|mirror| mirror.follows_source()) {
+    if !context.mirror().is_some_and(|mirror| mirror.follows_source()) {
         return Ok(Vec::new());
     }
 
     let acls = acls::read(source).await?;
-    context.host.follow_acls(&context.name, acls.valid).await.map_err(|error| error.reason)?;
+    crate::acls::follow(&context.broker, &context.name, acls.valid)
+        .boxed()
+        .await
+        .map_err(|error| error.reason)?;
     Ok(acls.problems)
 }
 
@@ -122,10 +125,10 @@ struct Subjects {
 
 impl Subjects {
     fn of(context: &Context) -> Self {
-        let Some(mirror) = context.host.mirror(&context.name) else { return Self::default() };
+        let Some(mirror) = context.mirror() else { return Self::default() };
         let is_promoting = |topic: &&Arc<MirroredTopic>| topic.promotion().is_some();
         let mut share_groups = 0;
-        context.host.report(&context.name, |report| share_groups = report.share_groups.len());
+        context.report(|report| share_groups = report.share_groups.len());
         Self {
             topics: mirror.topics.len(),
             promoting: mirror.copied().filter(is_promoting).count(),

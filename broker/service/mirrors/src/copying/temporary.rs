@@ -5,11 +5,11 @@ use std::collections::HashSet;
 use alluvium_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 
 use crate::{
-    api::TEMPORARY_SETTING,
     copying::{
         source::Source,
         topics::{RESOURCES_PER_REQUEST, TOPIC},
     },
+    exclusions::TEMPORARY_SETTING,
 };
 
 /// Those of `topics` that are temporary. Kafka and earlier releases know of none.

@@ -7,12 +7,12 @@ use alluvium_protocol::messages::describe_configs::{
 };
 
 use crate::{
-    api::SourceTopic,
     copying::{
         Context,
         source::{Cluster, Source, explain},
         temporary,
     },
+    topics::SourceTopic,
 };
 
 /// Kafka's IDs of config resources, and of the source of a value that is set on the topic itself.
@@ -24,16 +24,16 @@ pub(crate) const RESOURCES_PER_REQUEST: usize = 500;
 /// Makes this cluster's topics follow the source's.
 pub(crate) async fn follow(context: &Context, source: &Source) -> Result<(), String> {
     let cluster = source.metadata(None, false).await?;
-    let Some(mirror) = context.host.mirror(&context.name) else { return Ok(()) };
+    let Some(mirror) = context.mirror() else { return Ok(()) };
     let mut topics = describe(source, &cluster, &|name| mirror.wants(name)).await?;
 
     let names = topics.iter().map(|topic| topic.name.as_str());
     let new: Vec<_> = names.filter(|name| !mirror.topics.contains_key(*name)).collect();
     let temporary = temporary::among(source, &new).await?;
     topics.retain(|topic| !temporary.contains(&topic.name));
-    context.host.report(&context.name, |report| report.temporary = temporary);
+    context.report(|report| report.temporary = temporary);
 
-    context.host.sync_topics(&context.name, &topics).await;
+    context.sync_topics(&topics).await;
     Ok(())
 }
 
@@ -44,7 +44,7 @@ pub(crate) async fn describe(
     is_wanted: &(dyn Fn(&str) -> bool + Sync),
 ) -> Result<Vec<SourceTopic>, String> {
     let mut topics = BTreeMap::new();
-    for (name, topic) in cluster.topics.iter().filter(|(name, it)| !it.is_internal && is_wanted(name)) {
+    for (name, topic) in cluster.topics.iter().filter(|(name, topic)| !topic.is_internal && is_wanted(name)) {
         // Until its settings have arrived.
         let problem = Some(if topic.error == 0 {
             "the source does not describe the topic".to_owned()

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::oneshot, time::Instant};
 
 use super::is_held;
-use crate::api::replica::LocalLog;
+use crate::local_log::LocalLog;
 
 const CONCURRENT_MEASUREMENTS: usize = 32;
 const CHUNK_BYTES: usize = 1 << 20;
@@ -92,7 +92,7 @@ impl Call for MeasureLog {
 }
 
 /// A partition of this cluster, whichever node leads it.
-pub struct ClusterLog {
+pub(crate) struct ClusterLog {
     pub(super) broker: Arc<Broker>,
     pub(super) topic: Arc<TopicInfo>,
     pub(super) index: i32,
@@ -100,7 +100,7 @@ pub struct ClusterLog {
 
 impl ClusterLog {
     /// The last batch below `end` that has a record.
-    pub async fn last_records(&self, end: i64) -> Result<Option<RecordBatch>, ServiceError> {
+    pub(crate) async fn last_records(&self, end: i64) -> Result<Option<RecordBatch>, ServiceError> {
         let call = ReadLastRecords { partition: PartitionId::new(self.topic.id, self.index), end };
         let leader = RouteTarget::Leader(&self.topic, self.index);
         let mut batch = call.send_with_retries(&self.broker, leader).await?;

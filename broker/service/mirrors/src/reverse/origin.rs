@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A read-only topic setting, which is described only if a request names it. Its value is an `Origin` in JSON.
-pub const ORIGIN_SETTING: &str = "internal.mirror.origin";
+pub(crate) const ORIGIN_SETTING: &str = "internal.mirror.origin";
 const ORIGINS: &str = "origin/";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

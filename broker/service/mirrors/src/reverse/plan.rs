@@ -40,47 +40,48 @@ use super::{
 };
 use crate::{
     Mirrors, acls,
-    api::{self, GroupKind, Settings, SourceTopic, source::unusable},
+    api::{self, GroupKind, Settings, SourceTopic},
+    copying::requests::unusable,
     settings::needs_level_2,
     topics, view,
 };
 
 /// What the source says about the topics that both clusters have.
 #[derive(Default)]
-pub struct Lineage {
+pub(crate) struct Lineage {
     /// The values of `ORIGIN_SETTING`, by topic.
-    pub origins: HashMap<String, String>,
+    pub(crate) origins: HashMap<String, String>,
     /// The offsets of its groups, by topic.
-    pub offsets: HashMap<String, Vec<SourceOffset>>,
+    pub(crate) offsets: HashMap<String, Vec<SourceOffset>>,
     /// Its share groups, also those without offsets.
-    pub share_groups: Vec<String>,
+    pub(crate) share_groups: Vec<String>,
 }
 
-pub struct SourceOffset {
-    pub group: String,
-    pub kind: GroupKind,
-    pub partition: i32,
-    pub offset: i64,
+pub(crate) struct SourceOffset {
+    pub(crate) group: String,
+    pub(crate) kind: GroupKind,
+    pub(crate) partition: i32,
+    pub(crate) offset: i64,
 }
 
 /// Asks up to where a partition's logs agree.
-pub struct ForkRequest {
-    pub topic: Arc<str>,
-    pub source_id: uuid::Uuid,
-    pub partition: i32,
+pub(crate) struct ForkRequest {
+    pub(crate) topic: Arc<str>,
+    pub(crate) source_id: uuid::Uuid,
+    pub(crate) partition: i32,
     /// Where the source's copy ended, or the log here if that is earlier.
-    pub end: i64,
-    pub is_compacted: bool,
-    pub log: ClusterLog,
+    pub(crate) end: i64,
+    pub(crate) is_compacted: bool,
+    pub(crate) log: ClusterLog,
 }
 
 #[derive(Clone, Copy, Default)]
-pub struct FoundFork {
-    pub offset: i64,
+pub(crate) struct FoundFork {
+    pub(crate) offset: i64,
     /// The start of the first transaction that is open at `offset`, or `offset`.
-    pub unstable: i64,
-    pub source_start: i64,
-    pub source_end: i64,
+    pub(crate) unstable: i64,
+    pub(crate) source_start: i64,
+    pub(crate) source_end: i64,
 }
 
 pub struct Reversal {

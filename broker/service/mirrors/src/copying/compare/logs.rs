@@ -20,12 +20,10 @@ use log_store::producer_state::AbortedTransaction;
 use replication::Isolation;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    api::source::{CompareRequest, unusable},
-    copying::{
-        fingerprint::Fingerprint,
-        source::{EARLIEST, LATEST, Source, Unavailable, explain, list_visible_offsets},
-    },
+use crate::copying::{
+    fingerprint::Fingerprint,
+    requests::{CompareRequest, unusable},
+    source::{EARLIEST, LATEST, Source, Unavailable, explain, list_visible_offsets},
 };
 
 const CHUNK_BYTES: usize = 1 << 20;

@@ -20,7 +20,7 @@ use super::{
     last_values::{LastValues, Suspect},
     logs::{Chunk, Entry, Logs, Side, passing},
 };
-use crate::api::{Comparison, source::CompareRequest};
+use crate::{copying::requests::CompareRequest, report::Comparison};
 
 /// Compares the records within `wanted` that both clusters can have, and reports to `result`.
 pub(super) async fn run(

@@ -14,22 +14,22 @@ use uuid::Uuid;
 
 use crate::{calls::ReadOwnBatch, view::Mirror};
 
-pub struct StoppedCopy {
-    pub name: Arc<str>,
-    pub id: Uuid,
-    pub source_id: Uuid,
+pub(crate) struct StoppedCopy {
+    pub(crate) name: Arc<str>,
+    pub(crate) id: Uuid,
+    pub(crate) source_id: Uuid,
     /// Where the copy of each partition ends.
-    pub ends: Vec<i64>,
+    pub(crate) ends: Vec<i64>,
 }
 
-pub struct StoppedCopies {
+pub(crate) struct StoppedCopies {
     broker: Arc<Broker>,
     /// Those that clients use here. A topic that is deleted, excluded, returned or in a mirror's hands again is left out.
-    pub topics: Vec<StoppedCopy>,
+    pub(crate) topics: Vec<StoppedCopy>,
 }
 
 impl StoppedCopies {
-    pub(super) fn of(broker: &Arc<Broker>, mirror: &Mirror) -> Self {
+    pub(crate) fn of(broker: &Arc<Broker>, mirror: &Mirror) -> Self {
         let mut topics = Vec::new();
         for (name, source_id, ends) in mirror.stopped() {
             let id = mirror.stopped[name].id;
@@ -44,7 +44,11 @@ impl StoppedCopies {
     }
 
     /// This cluster's first batch from `offset` on. `None` if its log does not contain that offset.
-    pub async fn batch_at(&self, partition: PartitionId, offset: i64) -> Result<Option<Bytes>, ServiceError> {
+    pub(crate) async fn batch_at(
+        &self,
+        partition: PartitionId,
+        offset: i64,
+    ) -> Result<Option<Bytes>, ServiceError> {
         let topic =
             self.broker.partitions().topic_by_id(partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         if topic.check_partition(partition.index).is_err() {

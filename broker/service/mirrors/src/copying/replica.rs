@@ -1,90 +1,31 @@
-//! A mirrored partition that this node leads, for the copier.
+//! A mirrored partition that this node leads. The copier appends to it, and records its losses.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use alluvium_formats::records;
 use alluvium_protocol::ErrorCode;
 use alluvium_service_core::{
     admission::replicas::check_writable,
     broker::{Broker, BrokerInternals},
     error::ServiceError,
     lock,
-    partitions::{
-        Topic, TopicCounters,
-        downloads::{DOWNLOAD_TIMEOUT, require_ready},
-        local_log::{corrupt, run_downloading},
-    },
+    partitions::{Topic, TopicCounters, downloads::DOWNLOAD_TIMEOUT},
     rpc::{Call, routing::RouteTarget},
 };
-use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
-use log_store::{LeaderEpoch, RecordBatch, log::Waiting, producer_state::AbortedTransaction};
-use replication::{Acks, Completion, CopiedBatch, Isolation, Offsets, Partition};
+use log_store::LeaderEpoch;
+use replication::{Acks, Completion, CopiedBatch, Offsets, Partition};
 
-use super::{Divergence, MirroredTopic, Progress};
 use crate::{
     calls::{Loss, NoteLoss},
-    progress,
+    local_log::LocalLog,
+    progress::{self, Progress},
+    report::Severity,
+    stored::Divergence,
+    view::{self, MirroredTopic},
 };
 
-/// Reads a local log with its markers and aborted records.
-#[derive(Clone)]
-pub struct LocalLog(pub(crate) Arc<Partition>);
-
-impl LocalLog {
-    /// At least one whole batch from `offset` on, unless that is the high watermark.
-    pub async fn read(&self, offset: i64, max_bytes: usize) -> Result<Bytes, ServiceError> {
-        run_downloading(&self.0, DOWNLOAD_TIMEOUT, move |partition| read(partition, offset, max_bytes)).await
-    }
-
-    /// Like [`LocalLog::read`], up to the last stable offset, and with the aborted transactions among the batches.
-    pub async fn read_stable(
-        &self,
-        offset: i64,
-        max_bytes: usize,
-    ) -> Result<(Bytes, Vec<AbortedTransaction>), ServiceError> {
-        let read = move |partition: &Arc<Partition>| {
-            let read = partition.read(offset, max_bytes, true, Isolation::ReadCommitted, Waiting::ForDisk)?;
-            let read = require_ready(read)?;
-            Ok((records::joined(&read.slices).map_err(corrupt)?, read.aborted.unwrap_or_default()))
-        };
-        run_downloading(&self.0, DOWNLOAD_TIMEOUT, read).await
-    }
-
-    pub fn offsets(&self) -> Result<Offsets, ServiceError> {
-        Ok(self.0.offsets()?)
-    }
-
-    /// The last batch below `end` that has a record. If it has been released, waits up to `wait` for the bucket.
-    pub async fn last_records(
-        &self,
-        mut end: i64,
-        wait: Duration,
-    ) -> Result<Option<RecordBatch>, ServiceError> {
-        let search = move |partition: &Arc<Partition>| {
-            while end > partition.offsets()?.log_start {
-                let batch = RecordBatch::take_first(&mut read(partition, end - 1, 1)?).map_err(corrupt)?;
-                match batch.ok_or(ErrorCode::NotLeaderOrFollower)? {
-                    batch if batch.record_count() > 0 => return Ok(Some(batch)),
-                    empty => end = empty.base_offset(),
-                }
-            }
-            Ok(None)
-        };
-        run_downloading(&self.0, wait, search).await
-    }
-}
-
-fn read(partition: &Arc<Partition>, offset: i64, max_bytes: usize) -> Result<Bytes, ServiceError> {
-    let read = partition.read(offset, max_bytes, true, Isolation::ReadUncommitted, Waiting::ForDisk)?;
-    records::joined(&require_ready(read)?.slices).map_err(corrupt)
-}
-
 /// Valid for one leader epoch.
-pub struct Replica {
+pub(crate) struct Replica {
     broker: Arc<Broker>,
     partition: Arc<Partition>,
     epoch: LeaderEpoch,
@@ -92,45 +33,81 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Opens the mirror's partitions to copy that this node leads, except those for which `is_open` holds.
+    pub(crate) async fn open_led(
+        broker: &Arc<Broker>,
+        mirror: &str,
+        is_open: &(dyn Fn(PartitionId) -> bool + Sync),
+    ) -> Result<Vec<Self>, ServiceError> {
+        let mut led = Vec::new();
+        for topic in view::current(broker).mirror(mirror)?.copied() {
+            let Some(local) = broker.partitions().topic_by_id(topic.id()) else { continue };
+            for index in topic.indexes() {
+                if !is_open(PartitionId::new(topic.id(), index))
+                    && topic.divergence(index).is_none()
+                    && let Ok(partition) = broker.partitions().replica(&local, index)
+                    && let Ok(offsets) = partition.offsets()
+                {
+                    led.push((offsets.epoch, partition));
+                }
+            }
+        }
+        if led.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        broker.node().confirmed_metadata().await?;
+        let confirmed = Arc::clone(view::current(broker).mirror(mirror)?);
+        led.retain(|(_, partition)| {
+            confirmed.topics.get(partition.topic()).is_some_and(|topic| {
+                topic.id() == partition.topic_id()
+                    && topic.state.is_copying()
+                    && topic.divergence(partition.index()).is_none()
+            })
+        });
+
+        Ok(led.into_iter().map(|(epoch, partition)| Self::new(broker, partition, epoch)).collect())
+    }
+
     /// The caller must have confirmed the metadata since `epoch` began, and found the topic still mirrored.
-    pub(super) fn new(broker: &Arc<Broker>, partition: Arc<Partition>, epoch: LeaderEpoch) -> Self {
+    fn new(broker: &Arc<Broker>, partition: Arc<Partition>, epoch: LeaderEpoch) -> Self {
         let progress = progress::of(broker, PartitionId::new(partition.topic_id(), partition.index()));
         Self { broker: Arc::clone(broker), partition, epoch, progress }
     }
 
-    pub fn id(&self) -> PartitionId {
+    pub(crate) fn id(&self) -> PartitionId {
         PartitionId::new(self.partition.topic_id(), self.partition.index())
     }
 
-    pub fn topic(&self) -> &Arc<str> {
+    pub(crate) fn topic(&self) -> &Arc<str> {
         self.partition.topic()
     }
 
-    pub fn log(&self) -> LocalLog {
+    pub(crate) fn log(&self) -> LocalLog {
         LocalLog(Arc::clone(&self.partition))
     }
 
-    pub fn progress(&self) -> MutexGuard<'_, Progress> {
+    pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
         lock(&self.progress)
     }
 
     /// Whether this node still leads in the epoch, and the topic is being copied.
-    pub fn is_current(&self) -> bool {
-        self.partition.offsets().is_ok_and(|it| it.epoch == self.epoch)
-            && self.partition.mirroring().state().is_some_and(|it| it.is_copying())
+    pub(crate) fn is_current(&self) -> bool {
+        self.partition.offsets().is_ok_and(|offsets| offsets.epoch == self.epoch)
+            && self.partition.mirroring().state().is_some_and(|state| state.is_copying())
     }
 
     /// `None` while appends are in flight.
-    pub fn settled_offsets(&self) -> Option<Offsets> {
+    pub(crate) fn settled_offsets(&self) -> Option<Offsets> {
         self.partition.settled_offsets(self.epoch).ok()
     }
 
-    pub fn max_batch_bytes(&self) -> usize {
+    pub(crate) fn max_batch_bytes(&self) -> usize {
         self.partition.max_batch_bytes()
     }
 
     /// The topic's `delete.retention.ms`, if it is compacted.
-    pub fn tombstone_retention_ms(&self) -> Option<i64> {
+    pub(crate) fn tombstone_retention_ms(&self) -> Option<i64> {
         let topic = self.local_topic().ok()?;
         topic.config.cleanup_policy.compact.then_some(topic.config.delete_retention_ms)
     }
@@ -144,9 +121,14 @@ impl Replica {
     }
 
     /// See [`replication::MirrorWriter::append_dated`].
-    pub fn append(&self, batches: Vec<CopiedBatch>, completion: Completion) -> Result<(), ServiceError> {
+    pub(crate) fn append(
+        &self,
+        batches: Vec<CopiedBatch>,
+        completion: Completion,
+    ) -> Result<(), ServiceError> {
         let topic = self.local_topic()?;
         check_writable(&self.broker, &topic, &self.partition, Acks::All)?;
+
         TopicCounters::add(
             &topic.counters.messages_in,
             batches.iter().map(|copied| copied.batch.record_count() as u64).sum(),
@@ -155,6 +137,7 @@ impl Replica {
             &topic.counters.bytes_in,
             batches.iter().map(|copied| copied.batch.size() as u64).sum(),
         );
+
         self.partition.mirror_writer(self.epoch).append_dated(batches, completion);
         Ok(())
     }
@@ -162,7 +145,7 @@ impl Replica {
     /// Lets retention follow the source's log start without waiting for the group offsets, if those have taken too long
     /// or full disks stop the appends. Call this only while the source responds: after its loss, a failover needs the
     /// records.
-    pub fn limit_start_delay(&self) {
+    pub(crate) fn limit_start_delay(&self) {
         let is_full = self.partition.is_disk_full() || self.broker.node().followers_are_full(&self.partition);
         let mut progress = self.progress();
         let overdue =
@@ -175,7 +158,7 @@ impl Replica {
 
     /// Continues at the source's log start offset, which is above the log end. The offsets in between count as missed,
     /// unless the copy is just beginning.
-    pub async fn skip_to(&self, topic: &MirroredTopic, start: i64) -> Result<(), ServiceError> {
+    pub(crate) async fn skip_to(&self, topic: &MirroredTopic, start: i64) -> Result<(), ServiceError> {
         let from = self.partition.settled_offsets(self.epoch)?.log_end;
         let has_begun = topic.caught_up_ms().is_some() || self.progress().caught_up_ms.is_some();
         if from < start && (has_begun || self.log().last_records(from, DOWNLOAD_TIMEOUT).await?.is_some()) {
@@ -183,6 +166,7 @@ impl Replica {
             self.note(Loss::Missed { from, until: start }).await?;
             tracing::warn!(partition = ?self.partition, from, until = start, "the source deleted offsets before the mirror copied them");
         }
+
         // The skip is an append, for which retention may have to make room first.
         self.progress().source_start = start;
         self.limit_start_delay();
@@ -190,14 +174,14 @@ impl Replica {
     }
 
     /// Whether [`Replica::skip_to`] fails until an operator acts, because it would have to delete protected records.
-    pub fn protects_open_transaction(&self) -> bool {
-        self.local_topic().is_ok_and(|it| it.config.is_protected)
+    pub(crate) fn protects_open_transaction(&self) -> bool {
+        self.local_topic().is_ok_and(|topic| topic.config.is_protected)
             && !self.partition.open_transactions().is_empty()
     }
 
     /// Ends the copying of this partition for good.
-    pub async fn diverge(&self, divergence: Divergence) -> Result<(), ServiceError> {
-        self.progress().fail(super::Severity::Failed, divergence.reason());
+    pub(crate) async fn diverge(&self, divergence: Divergence) -> Result<(), ServiceError> {
+        self.progress().fail(Severity::Failed, divergence.reason());
         self.note(Loss::Diverged(divergence)).await?;
         tracing::error!(partition = ?self.partition, "the partition is no longer mirrored: {}", divergence.reason());
         Ok(())
