@@ -2,7 +2,6 @@
 
 use alluvium_api::{
     UnknownFields,
-    forwarding::Route,
     queue_descriptions::{
         AmqpName, DeadLetterTarget, Declaration, DeclaredAttribute, ListedQueue, Queue, QueueBinding,
         QueueKind, QueueSetting, Queues,
@@ -14,7 +13,7 @@ use alluvium_service::{
     operations::{
         amqp,
         groups::{pauses, routed},
-        queues::{self, routes::RouteKind},
+        queues,
     },
 };
 use axum::Json;

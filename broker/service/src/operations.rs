@@ -128,6 +128,10 @@ pub mod mirrors {
         pub use alluvium_service_mirrors::api::cutover::{late_writes, obstacles, recopy};
     }
 
+    pub mod definitions {
+        pub use alluvium_service_mirrors::api::definitions::{DefinitionsResponse, export_definitions};
+    }
+
     pub mod returns {
         pub use alluvium_service_mirrors::api::returns::{
             ReturnProducer, ReturnStep, ReturnTopic, change, copied_offsets, describe, final_ends,
