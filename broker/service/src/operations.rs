@@ -42,7 +42,7 @@ pub mod clients {
 }
 
 pub mod cluster {
-    pub use alluvium_service_core::admin::api::cluster::{
+    pub use alluvium_service_operator::admin::api::cluster::{
         CoordinatorType, ElectionResult, ElectionType, FeatureUpdate, OwnLogDir, QuorumMember, Reassignment,
         ReplicaUsage, StopCheck, Survival, WaitingMove, Warning, alter_reassignments, check_stop,
         describe_log_dir, describe_quorum, elect_leaders, find_coordinators, free_bytes, health_warnings,
@@ -51,7 +51,7 @@ pub mod cluster {
     };
 
     pub mod status {
-        pub use alluvium_service_core::admin::api::cluster::status::{
+        pub use alluvium_service_operator::admin::api::cluster::status::{
             feature_levels, flusher_stats, has_identity, has_majority_exited, has_stale_view, has_withdrawn,
             pacer,
         };
@@ -245,14 +245,14 @@ pub mod schemas {
 }
 
 pub mod security {
-    pub use alluvium_service_core::admin::api::security::{
+    pub use alluvium_service_operator::admin::api::security::{
         AclBinding, AclFilter, EntityComponent, EntityQuotas, QuotaAlteration, QuotaChange, QuotaFilter,
         alter_credentials, alter_quotas, create_acls, delete_acls, describe_acls, describe_credentials,
         describe_quotas,
     };
 
     pub mod routed {
-        pub use alluvium_service_core::admin::api::security::routed::{
+        pub use alluvium_service_operator::admin::api::security::routed::{
             alter_quotas, check, create_acls, delete_acl, delete_user, has_permissions, own_groups,
             preview_lockouts, preview_quotas, set_password,
         };

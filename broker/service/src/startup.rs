@@ -6,16 +6,16 @@ mod peer_tls;
 use std::sync::Arc;
 
 use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
-pub use alluvium_service_core::{
-    admin::first_user::{AdminSetup, check_secure_is_not_omitted, report_lockout},
-    cluster_settings::state_settings,
-    fitness::{report_listener_error, start_checks},
-};
+pub use alluvium_service_core::cluster_settings::state_settings;
 use alluvium_service_core::{
     broker::{Broker, BrokerInternals},
     coordinators,
     limits::Limits,
     memory::pools::{Pool, Pools},
+};
+pub use alluvium_service_operator::{
+    admin::first_user::{AdminSetup, check_secure_is_not_omitted, report_lockout},
+    fitness::{report_listener_error, start_checks},
 };
 use replication::TierOptions;
 
@@ -28,7 +28,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     alluvium_service_core::admission::register,
     alluvium_service_core::coordinators::register,
     alluvium_service_core::cluster_settings::register,
-    alluvium_service_core::fitness::register,
+    alluvium_service_operator::fitness::register,
     alluvium_service_core::topics::register,
     alluvium_service_core::keys::register,
     alluvium_service_core::schemas::register,
@@ -36,7 +36,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     alluvium_service_core::groups::register,
     alluvium_service_core::transactions::register,
     alluvium_service_core::append::register,
-    alluvium_service_core::admin::register,
+    alluvium_service_operator::admin::register,
     alluvium_service_queues::queues::register,
     alluvium_service_mirrors::register,
     alluvium_service_operator::tier::register,

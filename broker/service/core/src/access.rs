@@ -1,5 +1,6 @@
 //! Authentication, authorization, quotas and the audit log.
 
+pub mod acl_copier;
 pub mod audit;
 pub mod author;
 pub mod authorization;
@@ -99,7 +100,7 @@ impl<'a> AccessCheck<'a> {
     }
 
     /// Whether any ACL or setting lets the client do something. Visits all ACLs.
-    pub(crate) fn allows_anything(&self) -> bool {
+    pub fn allows_anything(&self) -> bool {
         self.rules
             .as_ref()
             .is_none_or(|(authorizer, access)| authorizer.allows_anything(&access.acls, self.requester()))

@@ -200,7 +200,7 @@ async fn follow(broker: Weak<Broker>) {
     }
 }
 
-pub(crate) fn describe(Difference { node, name, stated, of_cluster }: &Difference) -> String {
+pub fn describe(Difference { node, name, stated, of_cluster }: &Difference) -> String {
     format!(
         "broker {node} states {name}={stated}, but the cluster's value is '{of_cluster}', which changes only when all \
          brokers state the same"

@@ -64,6 +64,14 @@ impl Context {
         }
     }
 
+    pub fn is_forwarded(&self) -> bool {
+        self.is_forwarded
+    }
+
+    pub fn is_broker_request(&self) -> bool {
+        self.is_broker_request
+    }
+
     /// Makes a forwarded context count as a client's own request again.
     pub fn charge_quotas(&mut self) {
         self.is_forwarded = false;

@@ -38,7 +38,7 @@ pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Resul
 }
 
 /// An older controller says only that a new feature or setting does not exist. This adds the node to upgrade.
-pub(crate) fn name_older_controller(broker: &Broker, error: &mut ServiceError) {
+pub fn name_older_controller(broker: &Broker, error: &mut ServiceError) {
     use ErrorCode::{InvalidConfig, InvalidRequest, InvalidUpdateVersion, UnsupportedVersion};
     if matches!(error.error, InvalidConfig | InvalidRequest | InvalidUpdateVersion | UnsupportedVersion)
         && let Some(node) = broker.node.controller()
@@ -72,7 +72,7 @@ async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Resul
 /// Converts the error of a feature update that a broker requested. A broker needs to know when to retry, so it gets
 /// BROKER_NOT_AVAILABLE if some node has not yet confirmed support for the feature. Clients instead get
 /// INVALID_UPDATE_VERSION for every rejected update, as in Kafka.
-pub(crate) fn error_for_broker(error: MetadataError) -> ServiceError {
+pub fn error_for_broker(error: MetadataError) -> ServiceError {
     match error {
         MetadataError::FeatureUnconfirmed(reason) => ServiceError::new(ErrorCode::BrokerNotAvailable, reason),
         other => other.into(),

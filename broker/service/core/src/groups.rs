@@ -664,7 +664,7 @@ impl StateMachine for PartitionGroups {
     }
 }
 
-pub(crate) async fn create_offsets_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
+pub async fn create_offsets_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
     if broker.partitions.topic(CONSUMER_OFFSETS).is_some() {
         return Ok(());
     }

@@ -106,9 +106,9 @@ pub(crate) async fn assess_now(broker: &Broker) -> Assessment {
     assessment
 }
 
-pub(crate) const BROKERS_CHECK: &str = "brokers that answer";
-pub(crate) const IN_SYNC_CHECK: &str = "partitions with all replicas in sync";
-pub(crate) const FAULTS_CHECK: &str = "brokers without faults";
+pub const BROKERS_CHECK: &str = "brokers that answer";
+pub const IN_SYNC_CHECK: &str = "partitions with all replicas in sync";
+pub const FAULTS_CHECK: &str = "brokers without faults";
 
 /// Builds all checks. Counts include every partition, but only partitions of `visible` topics are listed by name.
 pub fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
@@ -177,7 +177,7 @@ impl Failures {
 }
 
 /// Counts all `partitions`, and names the first of those whose topics are `visible`: "7 partitions: a-0, a-1 and 5 more".
-pub(crate) fn list_partitions(partitions: &[PartitionName], visible: impl Fn(&str) -> bool) -> String {
+pub fn list_partitions(partitions: &[PartitionName], visible: impl Fn(&str) -> bool) -> String {
     let count = partitions.len();
     let noun = if count == 1 { "partition" } else { "partitions" };
 
@@ -190,7 +190,7 @@ pub(crate) fn list_partitions(partitions: &[PartitionName], visible: impl Fn(&st
 }
 
 /// Joins the first `names`, and says how many of `count` are left out.
-pub(crate) fn list_names(names: &[String], count: usize) -> String {
+pub fn list_names(names: &[String], count: usize) -> String {
     let shown = &names[..names.len().min(MAX_LISTED)];
     match count - shown.len() {
         0 => shown.join(", "),

@@ -4,7 +4,6 @@
 
 pub mod access;
 pub mod accounting;
-pub mod admin;
 pub mod admission;
 pub mod append;
 pub mod broker;
@@ -16,7 +15,6 @@ pub mod context;
 pub mod coordinators;
 pub mod error;
 pub mod feature_levels;
-pub mod fitness;
 pub mod group_commit;
 pub mod groups;
 pub mod health;

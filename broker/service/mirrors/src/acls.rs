@@ -10,12 +10,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
+use alluvium_security::acl_binding::AclBinding;
 use alluvium_service_core::{
     access::{
         AccessCheck, CLUSTER,
+        acl_copier::AclCopier,
         trail::{self, Actor, Change},
     },
-    admin::api::security::{AclBinding, AclCopier},
     broker::{Broker, BrokerInternals},
     caller::Caller,
     error::ServiceError,

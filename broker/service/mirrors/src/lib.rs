@@ -51,7 +51,7 @@ use std::{
 pub use alluvium_config::mirror as settings;
 use alluvium_protocol::ErrorCode;
 use alluvium_service_core::{
-    admin::api::security::AclCopier,
+    access::acl_copier::AclCopier,
     broker::{Broker, BrokerInternals},
     configs::api::TopicFacts,
     error::ServiceError,

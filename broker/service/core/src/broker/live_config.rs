@@ -81,12 +81,12 @@ impl LiveConfig {
         self.node.upgrade().map_or_else(|| self.current.load(), |node| self.current(&node))
     }
 
-    pub(crate) fn without_dynamic(&self, node: &Node) -> Arc<Config> {
+    pub fn without_dynamic(&self, node: &Node) -> Arc<Config> {
         drop(self.current(node));
         Arc::clone(&lock(&self.basis).without_dynamic)
     }
 
-    pub(crate) fn error(&self) -> Option<String> {
+    pub fn error(&self) -> Option<String> {
         lock(&self.basis).error.clone()
     }
 

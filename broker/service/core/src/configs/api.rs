@@ -23,7 +23,7 @@ pub use describe::TopicFacts;
 pub use describe::{DescribeOptions, describe, describe_configs, differences};
 pub(crate) use entries::topic_entries;
 pub use entries::{ConfigEntry, Source};
-pub(crate) use overrides::set_node_state;
+pub use overrides::set_node_state;
 use replication::metadata::access::acl::{Operation::DescribeConfigs, ResourceType};
 pub use routed::describe_broker;
 

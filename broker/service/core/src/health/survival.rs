@@ -74,7 +74,7 @@ pub fn survival(
     rows
 }
 
-pub(crate) fn restart_risks(broker: &Broker, node: i32) -> Vec<String> {
+pub fn restart_risks(broker: &Broker, node: i32) -> Vec<String> {
     let faults = broker.node.restart_faults(node).into_iter();
     faults.map(|fault| format!("broker {node} might not return: {fault}")).collect()
 }

@@ -71,7 +71,7 @@ pub fn client_id_for(context: &Context) -> Result<Str, ReplicationError> {
 ///
 /// # Errors
 /// No controller is found in time, or its response cannot be decoded.
-pub(crate) async fn send_to_controller<R: Request>(
+pub async fn send_to_controller<R: Request>(
     broker: &Broker,
     request: &R,
     version: i16,
@@ -128,7 +128,7 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs a metadata operation on the controller. If this node is the controller, awaits `local`. Otherwise forwards
 /// `request()` and converts the response with `read`. If no controller is reached, falls back to `local`, which fails
 /// with a retriable error.
-pub(crate) async fn on_controller<R: Request, T>(
+pub async fn on_controller<R: Request, T>(
     broker: &Broker,
     context: &Context,
     request: impl FnOnce() -> R,

@@ -6,7 +6,7 @@ use alluvium_protocol::{
     ErrorCode,
     messages::{describe_acls::DescribeAclsRequest, describe_cluster::DescribeClusterRequest},
 };
-use alluvium_service_core::admin::api::security::{AclBinding, AclFilter};
+use alluvium_security::acl_binding::{AclBinding, AclFilter};
 use replication::metadata::access::acl::{Acl, Operation};
 
 use crate::copying::source::{Source, explain};

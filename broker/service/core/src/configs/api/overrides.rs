@@ -173,7 +173,7 @@ pub(super) async fn update(
 ///
 /// # Errors
 /// The broker cannot be decommissioned.
-pub(crate) async fn set_node_state(
+pub async fn set_node_state(
     broker: &Arc<Broker>,
     node: i32,
     state: &'static str,

@@ -14,12 +14,10 @@ use alluvium_service_core::{
         AccessCheck, CLUSTER,
         trail::{self, Actor, Change},
     },
-    admin::api::cluster::check_stop,
     broker::{Broker, BrokerInternals},
     caller::Caller,
     cluster_settings::awaiting_restart,
     error::ServiceError,
-    fitness,
     launch::Program,
     rpc::{self, Call, CallId, routing::RouteTarget},
     stopping::Stopping,
@@ -29,6 +27,7 @@ use replication::metadata::access::acl::Operation::Alter;
 use serde::{Deserialize, Serialize};
 
 use super::{operator::Operator, shutdown};
+use crate::{admin::api::cluster::check_stop, fitness};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Restart { run: format!("{:016x}", entropy()), requested: Stopping::default() });

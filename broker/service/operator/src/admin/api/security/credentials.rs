@@ -11,19 +11,19 @@ use alluvium_security::{
     StoredUser,
     sasl::scram::{self, ITERATIONS},
 };
-use bytes::Bytes;
-use replication::metadata::access::{Access, AccessChange, Credential, Scram, Secret, acl::Operation};
-
-use super::remote;
-use crate::{
+use alluvium_service_core::{
     access::{
         AccessCheck, CLUSTER, audit,
         trail::{self, Actor, Change},
     },
-    broker::Broker,
+    broker::{Broker, BrokerInternals},
     context::Context,
     error::ServiceError,
 };
+use bytes::Bytes;
+use replication::metadata::access::{Access, AccessChange, Credential, Scram, Secret, acl::Operation};
+
+use super::remote;
 
 pub struct CredentialDeletion {
     pub name: Str,
@@ -53,7 +53,7 @@ pub fn describe_credentials(
     for user in users {
         *occurrences.entry(user).or_default() += 1;
     }
-    let access = &broker.node.metadata().access;
+    let access = &broker.node().metadata().access;
     if occurrences.is_empty() {
         occurrences.extend(access.users.keys().map(|(user, _)| (Str::from(&**user), 1)));
     }
@@ -87,7 +87,7 @@ pub async fn alter_credentials(
     }
 
     let local = async {
-        let earlier = Arc::clone(&broker.node.metadata().access);
+        let earlier = Arc::clone(&broker.node().metadata().access);
         let results = commit(broker, by_user(deletions, upsertions)).await;
         record(broker, context, &earlier, deletions, upsertions, &results);
         Ok(results)
@@ -143,7 +143,7 @@ type CredentialChange = Result<(Scram, Option<Credential>), ServiceError>;
 
 async fn commit(broker: &Broker, requested: BTreeMap<Arc<str>, CredentialChange>) -> UserResults<()> {
     let users: Vec<Str> = requested.keys().map(|user| Str::from(&**user)).collect();
-    let committed = broker.node.change_access(|access| {
+    let committed = broker.node().change_access(|access| {
         let mut changes = Vec::new();
         let results = requested.into_iter().map(|(user, requested)| {
             let (scram, credential) = requested?;

@@ -4,28 +4,23 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 pub use alluvium_security::acl_binding::{AclBinding, AclFilter};
-use futures_util::future::BoxFuture;
-use replication::metadata::access::{
-    AccessChange,
-    acl::{Acl, Operation, Permission},
-};
-
-use super::remote;
-use crate::{
+use alluvium_service_core::{
     access::{
-        AccessCheck, CLUSTER, audit,
+        AccessCheck, CLUSTER,
+        acl_copier::AclCopier,
+        audit,
         trail::{self, Actor, Change},
     },
     broker::{Broker, BrokerInternals},
     context::Context,
     error::ServiceError,
 };
+use replication::metadata::access::{
+    AccessChange,
+    acl::{Acl, Operation, Permission},
+};
 
-/// Adds ACLs of its own accord, and removes them later.
-pub trait AclCopier: Sync {
-    /// On the controller, when a client has created these. From then on, only a client removes them.
-    fn disown<'a>(&self, broker: &'a Broker, acls: &'a [Acl]) -> BoxFuture<'a, Result<(), ServiceError>>;
-}
+use super::remote;
 
 /// Returns the matching ACLs, sorted by resource pattern. Requires DESCRIBE on the cluster.
 pub fn describe_acls(
@@ -34,7 +29,7 @@ pub fn describe_acls(
     filter: &AclFilter,
 ) -> Result<Result<Vec<Acl>, ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).manages_acls(Operation::Describe)?;
-    let image = broker.node.metadata();
+    let image = broker.node().metadata();
     let matching = image.access.acls.iter().filter(|acl| filter.matches(acl));
     Ok(filter.validate().map(|()| matching.cloned().collect()).map_err(ServiceError::from))
 }
@@ -51,9 +46,9 @@ pub async fn create_acls(
         audit::change_requested(context, "create an ACL", acl);
     }
     let local = async {
-        let earlier = Arc::clone(&broker.node.metadata().access);
+        let earlier = Arc::clone(&broker.node().metadata().access);
         let changes = acls.iter().flatten().cloned().map(AccessChange::AclAdded).collect();
-        let mut committed = broker.node.change_access(|_| (changes, ())).await.map_err(ServiceError::from);
+        let mut committed = broker.node().change_access(|_| (changes, ())).await.map_err(ServiceError::from);
 
         if committed.is_ok() {
             let mut denials: BTreeSet<&Acl> =
@@ -83,12 +78,12 @@ pub async fn delete_acls(
     filters: &[AclFilter],
 ) -> Result<Vec<Result<Vec<Acl>, ServiceError>>, ErrorCode> {
     AccessCheck::new(broker, context).manages_acls(Operation::Alter)?;
-    for acl in broker.node.metadata().access.acls.iter().filter(|acl| any_matches(filters, acl)) {
+    for acl in broker.node().metadata().access.acls.iter().filter(|acl| any_matches(filters, acl)) {
         audit::change_requested(context, "delete an ACL", acl);
     }
     let local = async {
         let owned_filters = filters.to_vec();
-        let removed = broker.node.change_access(move |access| {
+        let removed = broker.node().change_access(move |access| {
             let found = access.acls.iter().filter(|acl| any_matches(&owned_filters, acl));
             found.map(|acl| (AccessChange::AclRemoved(acl.clone()), acl.clone())).unzip()
         });

@@ -4,7 +4,7 @@ pub mod api;
 mod disk_waits;
 pub mod first_user;
 
-use crate::{
+use alluvium_service_core::{
     broker::{Broker, BrokerInternals},
     rpc,
 };

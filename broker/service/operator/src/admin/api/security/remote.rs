@@ -14,16 +14,16 @@ use alluvium_protocol::{
         describe_client_quotas::EntityData,
     },
 };
+use alluvium_service_core::{
+    broker::Broker, context::Context, error::ServiceError, rpc::kafka::on_controller,
+};
 use replication::metadata::access::acl::Acl;
 
 use super::{
     AclBinding, AclFilter, CredentialDeletion, CredentialUpsertion, EntityComponent, QuotaAlteration,
     QuotaChange, UserResults,
 };
-use crate::{
-    admin::api::cluster::controller_result, broker::Broker, context::Context, error::ServiceError,
-    rpc::kafka::on_controller,
-};
+use crate::admin::api::cluster::controller_result;
 
 pub(super) async fn create_acls(
     broker: &Broker,

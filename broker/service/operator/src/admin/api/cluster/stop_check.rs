@@ -3,21 +3,20 @@
 use std::time::Duration;
 
 use alluvium_protocol::ErrorCode;
-use replication::{
-    Shortfall,
-    metadata::access::acl::Operation::{AlterConfigs, Describe},
-};
-use tokio::time::timeout;
-
-use crate::{
+use alluvium_service_core::{
     access::{AccessCheck, CLUSTER},
-    broker::Broker,
+    broker::{Broker, BrokerInternals},
     context::Context,
     health::{
         self, list_partitions,
         survival::{self, Survival},
     },
 };
+use replication::{
+    Shortfall,
+    metadata::access::acl::Operation::{AlterConfigs, Describe},
+};
+use tokio::time::timeout;
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,16 +39,16 @@ pub async fn check_stop(broker: &Broker, context: &Context, node: i32) -> Result
     }
 
     // Stale metadata could lack a new topic, or another broker's maintenance.
-    let confirmed = timeout(CONTROLLER_TIMEOUT, broker.node.confirmed_metadata()).await;
+    let confirmed = timeout(CONTROLLER_TIMEOUT, broker.node().confirmed_metadata()).await;
     let mut risks = Vec::new();
     let image = match confirmed {
         Ok(Ok(image)) => image,
         Ok(Err(_)) | Err(_) => {
             risks.push("the controller cannot be reached".to_owned());
-            broker.node.metadata()
+            broker.node().metadata()
         }
     };
-    let check = broker.node.check_stop(&image, node).await;
+    let check = broker.node().check_stop(&image, node).await;
 
     if let Some(shortfall) = check.quorum {
         let cause = match shortfall {

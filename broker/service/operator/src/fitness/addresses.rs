@@ -4,6 +4,13 @@ use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 
 use alluvium_clock::entropy;
 use alluvium_protocol::ErrorCode;
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals, Endpoint},
+    context::Context,
+    lock,
+    rpc::{Call, routing::RouteTarget},
+    tasks::blocking::run_cancellable,
+};
 use futures_util::future::join_all;
 use log_store::{
     data_directory::REACHED_ADDRESSES,
@@ -15,13 +22,6 @@ use tokio::time::Instant;
 use super::{
     Fitness, Round,
     probe::{Failure, OwnListener, ProbeListeners, is_private},
-};
-use crate::{
-    broker::{Broker, BrokerInternals, Endpoint},
-    context::Context,
-    lock,
-    rpc::{Call, routing::RouteTarget},
-    tasks::blocking::run_cancellable,
 };
 
 const PROBERS: usize = 2;
@@ -35,8 +35,8 @@ pub fn note_arrival(broker: &Broker, context: &Context) {
     // A client on this machine says nothing about an address that only this machine reaches.
     let host = broker.endpoints.get(context.listener).map_or("", |endpoint| &endpoint.host);
     let is_local =
-        context.peer.ip().is_loopback() && is_private(&broker.node.metadata(), broker.node_id, host);
-    if !context.is_forwarded && !is_local {
+        context.peer.ip().is_loopback() && is_private(&broker.node().metadata(), broker.node_id, host);
+    if !context.is_forwarded() && !is_local {
         lock(&broker.state::<Fitness>().arrivals).insert(context.listener);
     }
 }
@@ -59,7 +59,7 @@ struct Failing {
 
 impl Addresses {
     pub(super) async fn check(&mut self, broker: &Arc<Broker>) {
-        self.is_alone = broker.node.metadata().brokers.len() < 2;
+        self.is_alone = broker.node().metadata().brokers.len() < 2;
         let has_passed = self.failing.as_ref().is_some_and(BTreeMap::is_empty);
         if self.is_alone || has_passed {
             return;
@@ -128,14 +128,14 @@ async fn probe(broker: &Arc<Broker>) -> Option<BTreeMap<usize, Failing>> {
     });
     let call = ProbeListeners {
         node: broker.node_id,
-        is_new: broker.node.is_unproven(),
+        is_new: broker.node().is_unproven(),
         listeners: listeners.collect(),
     };
 
     let mut probers = broker.live_peers();
     let first = entropy() as usize % probers.len().max(1);
     probers.rotate_left(first);
-    probers.sort_by_key(|node| !broker.node.is_fit(*node));
+    probers.sort_by_key(|node| !broker.node().is_fit(*node));
     let calls = probers.iter().take(PROBERS).map(|node| call.clone().send(broker, RouteTarget::Node(*node)));
 
     let mut reports = Vec::new();

@@ -3,18 +3,18 @@
 use std::{collections::HashSet, net::IpAddr};
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::metadata::access::{Access, AccessChange, Entity, Part, Quota, Rate, acl::Operation};
-
-use super::remote;
-use crate::{
+use alluvium_service_core::{
     access::{
         AccessCheck, CLUSTER, audit,
         trail::{self, Actor, Change},
     },
-    broker::Broker,
+    broker::{Broker, BrokerInternals},
     context::Context,
     error::ServiceError,
 };
+use replication::metadata::access::{Access, AccessChange, Entity, Part, Quota, Rate, acl::Operation};
+
+use super::remote;
 
 const USER: &str = "user";
 const CLIENT_ID: &str = "client-id";
@@ -68,7 +68,7 @@ pub fn describe_quotas(
     strict: bool,
 ) -> Result<Result<Vec<EntityQuotas>, ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::DescribeConfigs, CLUSTER)?;
-    Ok(validate_filters(filters).map(|()| matching(&broker.node.metadata().access, filters, strict)))
+    Ok(validate_filters(filters).map(|()| matching(&broker.node().metadata().access, filters, strict)))
 }
 
 /// Returns one result per entry. Requires ALTER_CONFIGS on the cluster.
@@ -130,7 +130,7 @@ async fn commit(
         Ok(())
     });
     let checked: Vec<_> = checked.collect();
-    let committed = broker.node.change_access(|_| (all, ())).await.map_err(ServiceError::from);
+    let committed = broker.node().change_access(|_| (all, ())).await.map_err(ServiceError::from);
     checked.into_iter().map(|checked| checked.map_err(ServiceError::invalid).and(committed.clone())).collect()
 }
 

@@ -3,13 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use alluvium_security::Principal;
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    broker::Broker,
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
     error::ServiceError,
     rpc::{Call, CallId, routing::RouteTarget},
 };
+use serde::{Deserialize, Serialize};
 
 /// See `replication::cluster::placement::DiskWaits`.
 #[derive(Default, Serialize, Deserialize)]
@@ -35,7 +34,7 @@ impl Call for PullDiskWaits {
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<DiskWaits, ServiceError> {
-        let waits = broker.node.disk_waits().await;
+        let waits = broker.node().disk_waits().await;
         let moves = waits.moves.into_iter().map(|waiting| WaitingReplica {
             topic: waiting.topic.to_string(),
             partition: waiting.partition,
@@ -48,6 +47,6 @@ impl Call for PullDiskWaits {
 
 /// Empty if there is no controller, or if it does not respond.
 pub(super) async fn current(broker: &Arc<Broker>) -> DiskWaits {
-    let Some(controller) = broker.node.active_controller() else { return DiskWaits::default() };
+    let Some(controller) = broker.node().active_controller() else { return DiskWaits::default() };
     PullDiskWaits.send(broker, RouteTarget::Node(controller)).await.unwrap_or_default()
 }

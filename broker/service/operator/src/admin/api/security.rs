@@ -10,7 +10,6 @@ mod quotas;
 mod remote;
 pub mod routed;
 
-pub use acls::AclCopier;
 pub use acls::{AclBinding, AclFilter, create_acls, delete_acls, describe_acls};
 pub use credentials::{
     CredentialDeletion, CredentialUpsertion, UserResults, alter_credentials, describe_credentials,

@@ -3,17 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use alluvium_security::Principal;
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
+    error::ServiceError,
+    rpc::{Call, CallId, routing::RouteTarget},
+};
 use futures_util::future::join_all;
 use replication::NodeFault;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::Round;
-use crate::{
-    broker::{Broker, BrokerInternals},
-    error::ServiceError,
-    rpc::{Call, CallId, routing::RouteTarget},
-};
 
 const TIMEOUT: Duration = Duration::from_secs(8);
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -30,10 +30,10 @@ pub(super) struct BucketAccess {
 
 impl BucketAccess {
     pub(super) async fn check(&mut self, broker: &Arc<Broker>) {
-        let tier = broker.node.tier();
+        let tier = broker.node().tier();
         let is_suspect =
-            broker.node.is_unproven() || tier.has_fault() || self.failure.is_some() || self.is_outage;
-        if !tier.is_in_use() || !is_suspect || broker.node.metadata().brokers.len() < 2 {
+            broker.node().is_unproven() || tier.has_fault() || self.failure.is_some() || self.is_outage;
+        if !tier.is_in_use() || !is_suspect || broker.node().metadata().brokers.len() < 2 {
             *self = Self::default();
             return;
         }
@@ -63,13 +63,13 @@ impl BucketAccess {
 }
 
 async fn try_bucket(broker: &Broker) -> Result<(), String> {
-    let checked = timeout(TIMEOUT, broker.node.tier().check_access()).await;
+    let checked = timeout(TIMEOUT, broker.node().tier().check_access()).await;
     checked.map_err(|_| "it does not respond".to_owned())?.map_err(|error| error.to_string())
 }
 
 async fn works_elsewhere(broker: &Arc<Broker>) -> bool {
     let mut others = broker.live_peers();
-    others.retain(|node| broker.node.is_fit(*node));
+    others.retain(|node| broker.node().is_fit(*node));
     let calls =
         others.iter().take(ASKED_NODES).map(|node| CheckBucket.send(broker, RouteTarget::Node(*node)));
     join_all(calls).await.into_iter().any(|response| response.unwrap_or(false))

@@ -19,18 +19,18 @@ use alluvium_protocol::{
         update_features::{self, UpdateFeaturesRequest, UpdateFeaturesResponse},
     },
 };
+use alluvium_service_core::{
+    broker::{Broker, Endpoint},
+    context::Context,
+    error::ServiceError,
+    rpc::kafka::{on_controller, send_to_controller},
+};
 use log_store::LeaderEpoch;
 use replication::{Loss, UncleanElection, cluster::placement::Pinning, metadata::METADATA_TOPIC};
 
 use super::{
     ByTopic, ElectionResult, FeatureUpdate, QuorumDescription, QuorumMember, Reassignment,
     ReassignmentResult, loss_name,
-};
-use crate::{
-    broker::{Broker, Endpoint},
-    context::Context,
-    error::ServiceError,
-    rpc::kafka::{on_controller, send_to_controller},
 };
 
 /// The results of unclean elections are returned in tagged fields, which require ElectLeaders v2.

@@ -1,6 +1,16 @@
 //! Moves replicas between brokers (KIP-455).
 
 use alluvium_protocol::{ErrorCode, Str};
+use alluvium_service_core::{
+    access::{
+        AccessCheck, CLUSTER,
+        trail::{self, Actor, Change},
+    },
+    broker::{Broker, BrokerInternals},
+    configs::topic_settings::replicas,
+    context::Context,
+    error::ServiceError,
+};
 use replication::{
     cluster::placement::{Move, Pinning},
     metadata::{
@@ -10,16 +20,6 @@ use replication::{
 };
 
 use super::{ByTopic, remote};
-use crate::{
-    access::{
-        AccessCheck, CLUSTER,
-        trail::{self, Actor, Change},
-    },
-    broker::Broker,
-    configs::topic_settings::replicas,
-    context::Context,
-    error::ServiceError,
-};
 
 pub struct Reassignment {
     pub partition: i32,
@@ -59,7 +59,7 @@ pub fn list_reassignments(
     topics: Option<ByTopic<i32>>,
 ) -> Result<ByTopic<OngoingReassignment>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
-    let image = broker.node.metadata();
+    let image = broker.node().metadata();
     Ok(match topics {
         None => image.topics.values().filter_map(|topic| ongoing(topic, None)).collect(),
         Some(topics) => topics
@@ -76,7 +76,7 @@ async fn commit(
     pinning: Pinning,
     allow_replication_factor_change: bool,
 ) -> ByTopic<ReassignmentResult> {
-    let image = broker.node.metadata();
+    let image = broker.node().metadata();
     let mut moves = Vec::new();
     let mut plan = |name: &str, Reassignment { partition, replicas: target }: &Reassignment| {
         let topic = image.topics.get(name).ok_or(MetadataError::UnknownTopic)?;
@@ -92,7 +92,7 @@ async fn commit(
     for (name, partitions) in topics {
         results.push((name.clone(), partitions.iter().map(|it| (it.partition, plan(name, it))).collect()));
     }
-    let committed = broker.node.reassign(moves).await;
+    let committed = broker.node().reassign(moves).await;
     let planned =
         results.iter_mut().flat_map(|(_, partitions)| partitions).filter(|(_, result)| result.is_ok());
     for ((_, result), committed) in planned.zip(committed) {

@@ -14,6 +14,11 @@ use alluvium_security::{
     Principal,
     tls::{Flaw, inspect_server},
 };
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals, Endpoint},
+    error::ServiceError,
+    rpc::{Call, CallId},
+};
 use futures_util::future::join_all;
 use replication::metadata::{BrokerInfo, MetadataImage};
 use serde::{Deserialize, Serialize};
@@ -21,12 +26,6 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     time::timeout,
-};
-
-use crate::{
-    broker::{Broker, BrokerInternals, Endpoint},
-    error::ServiceError,
-    rpc::{Call, CallId},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,13 +93,13 @@ impl ProbeListeners {
             return self.is_new.then_some(Failure { is_certain: true, ..failure });
         }
 
-        let image = broker.node.metadata();
+        let image = broker.node().metadata();
         let prober = Prober { image: &image, listener };
         let target = Endpoint { listener: probed.name.clone(), host: probed.host.clone(), port: probed.port };
         let failure = prober.connect(self.node, &target).await.err()?;
 
         let mut others = broker.live_peers();
-        others.retain(|node| *node != self.node && broker.node.is_fit(*node));
+        others.retain(|node| *node != self.node && broker.node().is_fit(*node));
         others.truncate(COMPARED_NODES);
         if others.is_empty() && !is_loopback(&listener.advertised_host) {
             others.push(broker.node_id);

@@ -23,19 +23,19 @@ use alluvium_security::{
     Principal, StoredUser,
     sasl::scram::{self, ITERATIONS},
 };
-use replication::metadata::access::{Access, AccessChange, Credential, Scram, Secret};
-use serde::{Deserialize, Serialize};
-
-use self::last_password::LastPassword;
-use crate::{
+use alluvium_service_core::{
     access::{
         CLUSTER,
         trail::{self, Actor, Change},
     },
-    broker::Broker,
+    broker::{Broker, BrokerInternals},
     error::ServiceError,
     rpc::{Call, CallId, routing::RouteTarget},
 };
+use replication::metadata::access::{Access, AccessChange, Credential, Scram, Secret};
+use serde::{Deserialize, Serialize};
+
+use self::last_password::LastPassword;
 
 const SALT_PREFIX: &str = "node-";
 const CREATED_BY_SECURE: u64 = 0x5ec0_ad31;
@@ -119,7 +119,7 @@ impl Call for SetAdminPassword {
             (changes, is_stored)
         };
 
-        let is_stored = broker.node.change_access(plan).await?;
+        let is_stored = broker.node().change_access(plan).await?;
         if is_stored && is_replacement {
             let what = format!("changed the password of user '{ADMIN}'");
             let actor = Actor::Broker("a node started with another admin.password");
@@ -180,7 +180,7 @@ impl AdminSetup {
         let mut has_warned = false;
         let access = loop {
             let broker = broker.upgrade()?;
-            let access = Arc::clone(&broker.node.metadata().access);
+            let access = Arc::clone(&broker.node().metadata().access);
             // Once accepted, the call is not repeated: two nodes with different passwords would take turns for ever.
             if !self.is_needed(&access) || is_accepted {
                 break access;
@@ -196,7 +196,7 @@ impl AdminSetup {
                 tracing::warn!("the password of the user {ADMIN} cannot be stored yet: {}", error.reason);
                 has_warned = true;
             }
-            is_accepted = broker.node.confirmed_metadata().await.is_ok() && matches!(sent, Ok(true));
+            is_accepted = broker.node().confirmed_metadata().await.is_ok() && matches!(sent, Ok(true));
             drop(broker);
             if !is_accepted {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -268,9 +268,9 @@ pub fn check_secure_is_not_omitted(config: &Config, access: &Access) -> Result<(
 /// the first step of a rolling restart into an outage.
 pub(super) async fn watch_for_omitted_secure(broker: Weak<Broker>) {
     while let Some(broker) = broker.upgrade() {
-        if let Err(reason) = check_secure_is_not_omitted(&broker.config(), &broker.node.metadata().access) {
+        if let Err(reason) = check_secure_is_not_omitted(&broker.config(), &broker.node().metadata().access) {
             tracing::error!("{reason}");
-            broker.node.report_unsecured();
+            broker.node().report_unsecured();
             return;
         }
 
@@ -283,11 +283,11 @@ pub(super) async fn watch_for_omitted_secure(broker: Weak<Broker>) {
 pub async fn report_lockout(broker: Weak<Broker>) {
     // The local copy of the metadata may lack the first user, so a lockout has to be confirmed.
     while let Some(broker) = broker.upgrade() {
-        if broker.config().lockout(&broker.node.metadata().access).is_none() {
+        if broker.config().lockout(&broker.node().metadata().access).is_none() {
             return;
         }
 
-        if let Ok(image) = broker.node.confirmed_metadata().await {
+        if let Ok(image) = broker.node().confirmed_metadata().await {
             if let Some(lockout) = broker.config().lockout(&image.access) {
                 tracing::warn!("{lockout}");
             }

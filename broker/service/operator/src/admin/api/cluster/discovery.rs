@@ -2,6 +2,14 @@
 
 use alluvium_config::topic_names::{CONSUMER_OFFSETS, TRANSACTION_STATE};
 use alluvium_protocol::{ErrorCode, Str};
+use alluvium_service_core::{
+    access::{AccessCheck, authorize_each},
+    broker::{Broker, BrokerAddress, BrokerInternals},
+    context::Context,
+    error::ServiceError,
+    groups::create_offsets_topic,
+    transactions::Transactions,
+};
 use consumer_groups::partition_for;
 use replication::metadata::{
     MetadataImage,
@@ -9,15 +17,6 @@ use replication::metadata::{
         Operation::Describe,
         ResourceType::{Group, TransactionalId},
     },
-};
-
-use crate::{
-    access::{AccessCheck, authorize_each},
-    broker::{Broker, BrokerAddress, BrokerInternals},
-    context::Context,
-    error::ServiceError,
-    groups::create_offsets_topic,
-    transactions::Transactions,
 };
 
 #[derive(Clone, Copy)]
@@ -49,7 +48,7 @@ pub async fn find_coordinators(
             }
         };
         let created = created.map_err(|(code, message)| ServiceError::new(code, message));
-        let image = broker.node.metadata();
+        let image = broker.node().metadata();
         for key in keys {
             let address = created.clone().and_then(|()| leader_of(broker, &image, context, topic, &key));
             results.push((key, address));
@@ -71,9 +70,9 @@ fn leader_of(
     };
     let topic = image.topics.get(topic).ok_or_else(unknown)?;
     let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
-    let leader = broker.node.leader(topic, partition_for(id, count)).ok_or_else(unknown)?;
+    let leader = broker.node().leader(topic, partition_for(id, count)).ok_or_else(unknown)?;
     // A dead broker stays listed as leader until a new leader is elected. Do not return the dead broker, because
     // clients would wait for it to respond.
-    let info = image.brokers.get(&leader.node).filter(|info| broker.node.is_alive(info.id));
+    let info = image.brokers.get(&leader.node).filter(|info| broker.node().is_alive(info.id));
     info.and_then(|info| broker.address_of(info, context.listener)).ok_or_else(unknown)
 }

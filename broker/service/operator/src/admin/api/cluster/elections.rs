@@ -3,6 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, Str};
+use alluvium_service_core::{
+    access::{
+        AccessCheck, CLUSTER,
+        trail::{self, Actor, Change},
+    },
+    broker::{Broker, BrokerInternals},
+    context::Context,
+    error::ServiceError,
+};
 use futures_util::{StreamExt, stream};
 use replication::{
     Loss, NotElected, NotMoved, UncleanElection,
@@ -13,15 +22,6 @@ use replication::{
 };
 
 use super::{ByTopic, remote};
-use crate::{
-    access::{
-        AccessCheck, CLUSTER,
-        trail::{self, Actor, Change},
-    },
-    broker::Broker,
-    context::Context,
-    error::ServiceError,
-};
 
 /// Maximum number of concurrent preferred leader elections.
 const MAX_CONCURRENT: usize = 32;
@@ -90,14 +90,14 @@ async fn elect(
     timeout: Duration,
 ) -> Result<ByTopic<(i32, ElectionResult)>, ErrorCode> {
     if let ElectionType::Unclean { is_preview, ignores_bucket } = kind
-        && !context.is_forwarded
-        && broker.node.controller_guard().await.is_none()
+        && !context.is_forwarded()
+        && broker.node().controller_guard().await.is_none()
         && let Some(results) =
             remote::elect_unclean(broker, topics.clone(), is_preview, ignores_bucket, timeout).await
     {
         return results;
     }
-    let image = broker.node.metadata();
+    let image = broker.node().metadata();
     let all = topics.is_none();
     let topics = topics.unwrap_or_else(|| {
         let topics = image.topics.values();
@@ -121,9 +121,9 @@ async fn elect(
                 .into_iter()
                 .map(|(topic, index)| (topic.map(|it| it.id).unwrap_or_default(), index));
             let elections = if ignores_bucket {
-                broker.node.elect_unclean_ignoring_bucket(ids.collect(), is_preview).await
+                broker.node().elect_unclean_ignoring_bucket(ids.collect(), is_preview).await
             } else {
-                broker.node.elect_unclean(ids.collect(), is_preview).await
+                broker.node().elect_unclean(ids.collect(), is_preview).await
             };
             elections.into_iter().map(unclean_result).collect()
         }
@@ -154,7 +154,7 @@ async fn elect_preferred(broker: &Broker, topic: Option<Arc<TopicInfo>>, partiti
     let Some((topic, preferred)) = topic.as_ref().zip(preferred) else {
         return failed(ErrorCode::UnknownTopicOrPartition, "there is no such partition");
     };
-    match broker.node.move_leader(topic, partition, *preferred).await {
+    match broker.node().move_leader(topic, partition, *preferred).await {
         Ok(()) => Ok(None),
         Err(NotMoved::AlreadyLeader) => {
             failed(ErrorCode::ElectionNotNeeded, "the preferred replica is already the leader")

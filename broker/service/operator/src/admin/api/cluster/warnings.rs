@@ -3,6 +3,16 @@
 use std::sync::Arc;
 
 use alluvium_config::topic_names::INTERNAL;
+use alluvium_service_core::{
+    access::{AccessCheck, CLUSTER},
+    broker::{Broker, BrokerInternals},
+    cluster_settings,
+    context::Context,
+    health::{
+        BROKERS_CHECK, FAULTS_CHECK, IN_SYNC_CHECK, list_names, list_partitions,
+        survival::{Survival, Trouble, racks},
+    },
+};
 use replication::{
     PartitionName,
     cluster::placement::NodeState,
@@ -14,18 +24,7 @@ use replication::{
 };
 
 use super::disks::megabytes;
-use crate::{
-    access::{AccessCheck, CLUSTER},
-    admin::disk_waits,
-    broker::Broker,
-    cluster_settings,
-    context::Context,
-    fitness,
-    health::{
-        BROKERS_CHECK, FAULTS_CHECK, IN_SYNC_CHECK, list_names, list_partitions,
-        survival::{Survival, Trouble, racks},
-    },
-};
+use crate::{admin::disk_waits, fitness};
 
 pub struct Warning {
     /// The name of the check that it belongs to.
@@ -41,7 +40,7 @@ pub async fn health_warnings(broker: &Arc<Broker>, context: &Context, survival: 
     let mut of_replicas: Vec<String> = two_replicas(broker, &access).into_iter().collect();
     let mut of_brokers = Vec::new();
 
-    let image = broker.node.metadata();
+    let image = broker.node().metadata();
     if access.is_allowed(Describe, CLUSTER) {
         of_brokers = broker_states(broker, &image);
         of_faults.extend(full_disks(broker).await);
@@ -83,7 +82,7 @@ fn broker_states(broker: &Broker, image: &MetadataImage) -> Vec<String> {
                 .push(format!("broker {node} has no broker.rack, so two replicas may share its real rack"));
         }
 
-        let was_never_heard = !broker.node.is_alive(node) && broker.node.last_heard_ago(node).is_none();
+        let was_never_heard = !broker.node().is_alive(node) && broker.node().last_heard_ago(node).is_none();
         if let Some(peer) = image.peer(node).filter(|_| was_never_heard && image.replica_count(node) == 0) {
             warnings.push(format!(
                 "broker {node} has registered, but has never answered at its peer address {}: read its log",
@@ -108,7 +107,7 @@ fn needed_racks(survival: &[Survival]) -> Vec<String> {
 }
 
 fn two_replicas(broker: &Broker, access: &AccessCheck<'_>) -> Option<String> {
-    let image = broker.node.metadata();
+    let image = broker.node().metadata();
     let mut names = Vec::new();
     for topic in image.topics.values() {
         if topic.has_two_replicas() && access.may_describe_topic(&topic.name) {
@@ -127,17 +126,17 @@ fn two_replicas(broker: &Broker, access: &AccessCheck<'_>) -> Option<String> {
 }
 
 fn failing_writes(broker: &Broker, access: &AccessCheck<'_>) -> Option<String> {
-    if broker.node.tier().is_superseded() {
+    if broker.node().tier().is_superseded() {
         return Some(format!("writes fail: {SUPERSEDED}"));
     }
 
-    let image = broker.node.metadata();
+    let image = broker.node().metadata();
     let mut failing: Vec<PartitionName> = Vec::new();
 
     // The coordinators' topics may use the reserved space.
     for topic in image.topics.values().filter(|topic| !INTERNAL.contains(&&*topic.name)) {
         for index in 0..topic.partitions.len() as i32 {
-            if broker.node.lacks_space(topic.id, index) {
+            if broker.node().lacks_space(topic.id, index) {
                 failing.push((Arc::clone(&topic.name), index));
             }
         }
@@ -152,7 +151,7 @@ fn failing_writes(broker: &Broker, access: &AccessCheck<'_>) -> Option<String> {
 
 async fn full_disks(broker: &Broker) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (node, disk) in broker.node.disks().await {
+    for (node, disk) in broker.node().disks().await {
         if disk.full {
             let missing = megabytes(disk.required_bytes().saturating_sub(disk.free_bytes));
             warnings.push(format!("broker {node} rejects writes until {missing} of its disk are freed"));
@@ -172,7 +171,7 @@ async fn waiting_moves(broker: &Arc<Broker>, access: &AccessCheck<'_>) -> Option
         names.dedup();
 
         let partitions = list_partitions(&names, |topic| access.may_describe_topic(topic));
-        let limit = broker.node.metadata().disk_limit_percent(broker.node_id);
+        let limit = broker.node().metadata().disk_limit_percent(broker.node_id);
         return Some(format!(
             "new replicas wait for {size} of disk space, for {partitions}; automatic moves fill a disk to at most \
              {limit} % (replica.moves.disk.max.percent); see 'alluvium cluster moves'"

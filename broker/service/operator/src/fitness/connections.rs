@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use alluvium_service_core::broker::{Broker, BrokerInternals};
 use futures_util::future::join_all;
 use replication::NodeFault;
 use tokio::time::Instant;
 
 use super::Round;
-use crate::broker::{Broker, BrokerInternals};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// A first failure is tried again after this time, by which a node that was stopping counts as down.
@@ -33,10 +33,10 @@ impl NewConnections {
             return;
         }
 
-        let attempt = |node| async move { Some((node, broker.node.try_new_connection(node).await?)) };
+        let attempt = |node| async move { Some((node, broker.node().try_new_connection(node).await?)) };
         let mut failures: Vec<_> =
             join_all(broker.live_peers().into_iter().map(attempt)).await.into_iter().flatten().collect();
-        failures.retain(|(node, _)| broker.node.is_alive(*node));
+        failures.retain(|(node, _)| broker.node().is_alive(*node));
 
         let before = std::mem::replace(&mut self.failed, failures.iter().map(|(node, _)| *node).collect());
         self.due = Instant::now() + if failures.is_empty() { INTERVAL } else { RETRY };

@@ -16,6 +16,9 @@ mod stop_check;
 mod warnings;
 
 use alluvium_protocol::Str;
+pub use alluvium_service_core::health::survival::Survival;
+
+pub use crate::fitness::note_arrival;
 pub use discovery::{CoordinatorType, find_coordinators};
 pub use disks::{WaitingMove, free_bytes, waiting_moves};
 pub use elections::{ElectionResult, ElectionType, elect_leaders, loss_name};
@@ -28,8 +31,6 @@ pub use reassignments::{
 pub(super) use remote::controller_result;
 pub use stop_check::{StopCheck, check_stop, survival};
 pub use warnings::{Warning, health_warnings};
-
-pub use crate::{fitness::note_arrival, health::survival::Survival};
 
 /// Per-partition items, grouped by topic name.
 pub type ByTopic<T> = Vec<(Str, Vec<T>)>;

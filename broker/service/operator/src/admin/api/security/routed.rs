@@ -9,21 +9,21 @@ use alluvium_security::{
     lockout::{Administrator, Change, Rules},
     sasl::scram::{self, ITERATIONS},
 };
-use replication::metadata::access::{
-    AccessChange, Rate, Scram,
-    acl::{Acl, Acls, Operation},
-};
-
-use super::{AclBinding, AclFilter, CredentialDeletion, CredentialUpsertion, QuotaAlteration};
-use crate::{
+use alluvium_service_core::{
     access::{AccessCheck, CLUSTER, Resource},
-    broker::Broker,
+    broker::{Broker, BrokerInternals},
     caller::{Caller, only},
     context::Context,
     error::ServiceError,
     items::with_api,
     tasks::blocking::run_cancellable,
 };
+use replication::metadata::access::{
+    AccessChange, Rate, Scram,
+    acl::{Acl, Acls, Operation},
+};
+
+use super::{AclBinding, AclFilter, CredentialDeletion, CredentialUpsertion, QuotaAlteration};
 
 /// Creates a user or replaces its password, for all SCRAM mechanisms. Requires ALTER on the cluster.
 pub async fn set_password(caller: &Caller, user: &str, password: &str) -> Result<(), ServiceError> {
@@ -58,7 +58,7 @@ pub async fn delete_user(caller: &Caller, user: &str) -> Result<(), ServiceError
     let name = alluvium_protocol::Str::from(user);
     let operation = |Caller { broker, context }| async move {
         let credentials = only(super::describe_credentials(&broker, &context, [name.clone()])?)?.1?;
-        let access = Arc::clone(&broker.node.metadata().access);
+        let access = Arc::clone(&broker.node().metadata().access);
         let acls: Vec<&Acl> = access.acls.iter().filter(|acl| acl.allows_user(&name)).collect();
         check_removal(&broker, &context, &access.acls, &acls)?;
 
@@ -160,7 +160,7 @@ pub fn check(
     let Some(authorizer) = &caller.broker.config().security.authorizer else {
         return Ok((true, "ACLs are not enabled".to_owned()));
     };
-    let image = caller.broker.node.metadata();
+    let image = caller.broker.node().metadata();
     let decision = authorizer.decide(&image.access.acls, requester, operation, resource);
     Ok((decision.allows(), decision.to_string()))
 }
@@ -202,7 +202,7 @@ pub fn preview_quotas(caller: &Caller, alteration: &QuotaAlteration) -> Result<V
 }
 
 fn lockouts(caller: &Caller, changes: &[Change]) -> Vec<String> {
-    let image = caller.broker.node.metadata();
+    let image = caller.broker.node().metadata();
     let rules = Rules {
         authorizer: caller.broker.config().security.authorizer.clone(),
         acls: image.access.acls.clone(),

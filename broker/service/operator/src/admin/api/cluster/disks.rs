@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use replication::metadata::access::acl::Operation::Describe;
-
-use crate::{
+use alluvium_service_core::{
     access::{AccessCheck, CLUSTER},
-    admin::disk_waits,
-    broker::Broker,
+    broker::{Broker, BrokerInternals},
     context::Context,
 };
+use replication::metadata::access::acl::Operation::Describe;
+
+use crate::admin::disk_waits;
 
 pub struct WaitingMove {
     pub topic: String,
@@ -23,7 +23,7 @@ pub async fn free_bytes(broker: &Broker, context: &Context) -> BTreeMap<i32, u64
         return BTreeMap::new();
     }
 
-    let disks = broker.node.disks().await;
+    let disks = broker.node().disks().await;
     disks.into_iter().map(|(node, disk)| (node, disk.free_bytes)).collect()
 }
 

@@ -4,19 +4,19 @@ use alluvium_protocol::{
     ErrorCode, Str,
     apis::{METADATA_LEVEL, METADATA_VERSION},
 };
+use alluvium_service_core::{
+    access::{AccessCheck, CLUSTER, audit},
+    broker::{Broker, BrokerInternals},
+    context::Context,
+    error::ServiceError,
+    feature_levels::{error_for_broker, name_older_controller},
+};
 use replication::metadata::{
     access::acl::Operation,
     features::{Cause, FEATURES, FeatureChange},
 };
 
 use super::remote;
-use crate::{
-    access::{AccessCheck, CLUSTER, audit},
-    broker::Broker,
-    context::Context,
-    error::ServiceError,
-    feature_levels::{error_for_broker, name_older_controller},
-};
 
 /// Applies all updates or none. Requires ALTER on the cluster.
 pub async fn update_features(
@@ -87,7 +87,7 @@ async fn commit(
     }
     let mut changes = updates.iter().map(FeatureUpdate::parse).collect::<Result<Vec<_>, _>>()?;
     changes.retain(|it| it.name != METADATA_VERSION);
-    let convert = if context.is_broker_request { error_for_broker } else { ServiceError::from };
-    let cause = if context.is_broker_request { Cause::FirstUse } else { Cause::Request };
-    broker.node.change_features(changes, cause, validate_only).await.map_err(convert)
+    let convert = if context.is_broker_request() { error_for_broker } else { ServiceError::from };
+    let cause = if context.is_broker_request() { Cause::FirstUse } else { Cause::Request };
+    broker.node().change_features(changes, cause, validate_only).await.map_err(convert)
 }

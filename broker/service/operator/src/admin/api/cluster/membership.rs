@@ -3,21 +3,21 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
+use alluvium_service_core::{
+    access::{
+        AccessCheck, CLUSTER,
+        trail::{self, Actor, Change},
+    },
+    broker::{Broker, BrokerInternals, Endpoint},
+    configs::api::set_node_state,
+    context::Context,
+    error::ServiceError,
+};
 use log_store::LeaderEpoch;
 use replication::{cluster::placement::NodeState, metadata::access::acl::Operation};
 use uuid::Uuid;
 
 use super::remote;
-use crate::{
-    access::{
-        AccessCheck, CLUSTER,
-        trail::{self, Actor, Change},
-    },
-    broker::{Broker, Endpoint},
-    configs::api::set_node_state,
-    context::Context,
-    error::ServiceError,
-};
 
 pub struct QuorumDescription {
     pub leader: i32,
@@ -53,7 +53,7 @@ pub async fn unregister_broker(
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let local = async {
-        let image = broker.node.metadata();
+        let image = broker.node().metadata();
         if !image.brokers.contains_key(&node) {
             return Ok(Err(ServiceError::new(
                 ErrorCode::BrokerIdNotRegistered,
@@ -73,7 +73,7 @@ pub async fn unregister_broker(
 }
 
 fn local_quorum(broker: &Broker) -> Result<QuorumDescription, ErrorCode> {
-    let quorum = broker.node.quorum().ok_or(ErrorCode::NotLeaderOrFollower)?;
+    let quorum = broker.node().quorum().ok_or(ErrorCode::NotLeaderOrFollower)?;
     let (leader, now) = (broker.node_id, broker.clock.now_ms());
     let now_if = |condition: bool| if condition { now } else { -1 };
     let members = |is_voter: bool| {
@@ -82,12 +82,12 @@ fn local_quorum(broker: &Broker) -> Result<QuorumDescription, ErrorCode> {
             node: replica.node,
             directory: replica.directory,
             log_end_offset: replica.log_end,
-            last_fetch_ms: now_if(replica.node != leader && broker.node.is_alive(replica.node)),
+            last_fetch_ms: now_if(replica.node != leader && broker.node().is_alive(replica.node)),
             last_caught_up_ms: now_if(replica.log_end >= quorum.high_watermark),
         });
         members.collect()
     };
-    let image = broker.node.metadata();
+    let image = broker.node().metadata();
     let endpoints = image.brokers.values().map(|node| {
         let endpoints = node.endpoints.iter().cloned();
         (node.id, endpoints.map(|(listener, host, port)| Endpoint { listener, host, port }).collect())

@@ -22,14 +22,7 @@ use std::{
 };
 
 use alluvium_security::{Principal, tls::Tls};
-use futures_util::future::join_all;
-use replication::{NodeFault, supervise};
-use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
-
-pub use self::addresses::note_arrival;
-use self::{addresses::Addresses, bucket::BucketAccess, connections::NewConnections};
-use crate::{
+use alluvium_service_core::{
     broker::{Broker, BrokerInternals},
     cluster_settings,
     error::ServiceError,
@@ -37,6 +30,13 @@ use crate::{
     rpc::{self, Call, CallId, routing::RouteTarget},
     tasks,
 };
+use futures_util::future::join_all;
+use replication::{NodeFault, supervise};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+pub use self::addresses::note_arrival;
+use self::{addresses::Addresses, bucket::BucketAccess, connections::NewConnections};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval until all checks have a result.
@@ -87,7 +87,7 @@ pub async fn start_checks(broker: &Arc<Broker>, certificates: Vec<Arc<Tls>>) {
     tasks::spawn(supervise("fitness", move || run(Weak::clone(&weak))));
 
     let checked = async {
-        while broker.node.is_unproven() && !own_findings(broker).is_complete {
+        while broker.node().is_unproven() && !own_findings(broker).is_complete {
             sleep(FIRST_INTERVAL / 5).await;
         }
     };
@@ -121,11 +121,11 @@ pub fn report_listener_error(broker: &Broker, error: Option<String>) {
 
 fn add_local_checks(broker: &Broker, round: &mut Round) {
     let listener_error = lock(&broker.state::<Fitness>().listener_error).clone();
-    if let Some(error) = broker.live_config.error().or(listener_error) {
+    if let Some(error) = broker.live_config().error().or(listener_error) {
         round.faults.push((NodeFault::Settings, format!("it cannot apply the cluster's settings: {error}")));
     }
-    let stated = &broker.node.metadata().stated;
-    if let Some(reason) = broker.live_config.without_dynamic(&broker.node).open_listener(stated) {
+    let stated = &broker.node().metadata().stated;
+    if let Some(reason) = broker.live_config().without_dynamic(&broker.node()).open_listener(stated) {
         round.faults.push((NodeFault::OpenListener, reason));
     }
     for name in cluster_settings::awaiting_restart(broker) {
@@ -159,7 +159,7 @@ fn publish(broker: &Broker, round: Round) {
     }
 
     let has_passed = findings.is_complete && !faults.iter().any(|fault| fault.makes_unfit());
-    broker.node.report_checks(faults, has_passed);
+    broker.node().report_checks(faults, has_passed);
 
     let before = std::mem::replace(&mut *lock(&broker.state::<Fitness>().findings), findings.clone());
     for text in findings.faults.iter().chain(&findings.doubts) {

@@ -7,15 +7,15 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
+use alluvium_service_core::{
+    access::{AccessCheck, CLUSTER},
+    broker::{Broker, BrokerInternals},
+    context::Context,
+};
 use log_store::log::Compacted;
 use replication::metadata::access::acl::Operation;
 
 use super::ByTopic;
-use crate::{
-    access::{AccessCheck, CLUSTER},
-    broker::Broker,
-    context::Context,
-};
 
 pub struct LogDir {
     pub path: PathBuf,
@@ -88,8 +88,8 @@ impl<'a> OwnLogDir<'a> {
     /// Succeeds if the partition has a replica here. `kafka-reassign-partitions` retries after REPLICA_NOT_AVAILABLE,
     /// until the reassignment has created the replica.
     pub fn check_replica(&self, topic: &str, partition: i32) -> Result<(), ErrorCode> {
-        let topic = self.broker.partitions.topic(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-        match self.broker.partitions.replica(&topic, partition) {
+        let topic = self.broker.partitions().topic(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        match self.broker.partitions().replica(&topic, partition) {
             Ok(_) => Ok(()),
             Err(ErrorCode::NotLeaderOrFollower) => Err(ErrorCode::ReplicaNotAvailable),
             Err(code) => Err(code),
@@ -110,12 +110,12 @@ fn replicas(broker: &Broker, selected: Option<ByTopic<i32>>) -> BTreeMap<Arc<str
             .collect()
     });
     let mut topics: BTreeMap<Arc<str>, Vec<ReplicaUsage>> = BTreeMap::new();
-    for (topic, index, partition) in broker.node.partitions() {
+    for (topic, index, partition) in broker.node().partitions() {
         if selected.as_ref().is_some_and(|selected| !selected.contains(&(&*topic.name, index))) {
             continue;
         }
         let compacted = partition.compacted();
-        let behind = broker.node.bytes_behind(&topic, &partition).into_iter().map(|(_, bytes)| bytes);
+        let behind = broker.node().bytes_behind(&topic, &partition).into_iter().map(|(_, bytes)| bytes);
         topics.entry(Arc::clone(&topic.name)).or_default().push(ReplicaUsage {
             partition: index,
             size_bytes: partition.size(),
