@@ -2,10 +2,12 @@
 
 use std::io::Cursor;
 
+pub use alluvium_cli_connection::properties::fuzz as properties;
+use alluvium_cli_records::table;
 use alluvium_formats::text_input::TextInput;
 
-pub use crate::{commands::cluster::fuzz as definitions, connection::properties::fuzz as properties};
-use crate::{commands::seek::file::parse_offsets, records::table};
+pub use crate::commands::cluster::fuzz as definitions;
+use crate::commands::seek::file::parse_offsets;
 
 /// Reads `TABLE \0 SCHEMA` as CSV, as JSON objects and as a file of offsets.
 pub fn tables(input: &[u8]) {

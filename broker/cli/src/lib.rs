@@ -3,7 +3,7 @@
 //! ```text
 //! arguments -> Command (clap) -> Settings (flags, -X, environment, files) -> a command -> Report -> stdout, exit code
 //! ```
-//! Each folder imports only those below it:
+//! This crate has the commands. The three crates in its directory serve them, and each depends only on those below it:
 //!
 //! ```text
 //! commands     one file or folder per command
@@ -19,7 +19,7 @@
 //! command.
 
 pub mod commands;
-pub mod connection;
 pub mod fuzz;
-mod records;
-pub mod terminal;
+
+pub use alluvium_cli_connection as connection;
+pub use alluvium_cli_terminal as terminal;

@@ -6,6 +6,13 @@ mod parse;
 
 use std::{net::IpAddr, sync::Arc};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     connection::succeeded,
@@ -30,15 +37,6 @@ use serde_json::json;
 
 pub(crate) use self::parse::parse_enum_name;
 use self::{check::CheckArgs, parse::Resource};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report},
-    },
-};
 
 #[derive(Subcommand)]
 #[command(after_help = "\

@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use alluvium_cli_connection::{context::Context, settings::parse_brokers};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client, Options,
     connection::{Connection, ConnectionError},
@@ -9,14 +14,6 @@ use alluvium_client::{
 };
 use clap::{Args, Subcommand};
 use serde_json::json;
-
-use crate::{
-    connection::{context::Context, settings::parse_brokers},
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 /// Kafka API names indexed by API key, as of Kafka 4.4.
 const NAMES: [&str; 95] = [

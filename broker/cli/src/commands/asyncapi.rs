@@ -2,17 +2,14 @@
 
 use std::io::{self, Write};
 
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::error::CommandError;
 use alluvium_client::failure::Exit;
 use clap::Args;
 use hyper::Method;
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::error::CommandError,
-};
 
 /// Describe topics, their schemas and their consumer groups as an AsyncAPI 3 document
 #[derive(Args)]

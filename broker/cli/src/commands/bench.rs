@@ -11,6 +11,12 @@ mod stats;
 
 use std::time::Duration;
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{OutputMode, Progress, Report},
+    signals::interrupted,
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -23,14 +29,6 @@ use serde_json::json;
 use tokio::task::JoinError;
 
 use self::stats::{COLUMNS, Measurement};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{OutputMode, Progress, Report},
-        signals::interrupted,
-    },
-};
 
 #[derive(Subcommand)]
 pub(crate) enum BenchCommand {

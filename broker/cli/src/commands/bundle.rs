@@ -13,6 +13,14 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::{
+    context::Context,
+    settings::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, SECURITY_KEYS, Settings},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -23,17 +31,6 @@ use serde_json::json;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
-};
-
-use crate::{
-    connection::{
-        context::Context,
-        settings::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, SECURITY_KEYS, Settings},
-    },
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
 };
 
 /// The commands to run, as (file name in the archive, command line).

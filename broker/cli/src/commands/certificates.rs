@@ -8,6 +8,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
@@ -16,13 +21,6 @@ use serde_json::json;
 use self::{
     authority::{Authority, AuthorityFiles, Lifetime},
     files::{PemFile, failed},
-};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
 };
 
 #[derive(Args)]

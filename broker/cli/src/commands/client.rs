@@ -1,23 +1,20 @@
 //! `alluvium client`: lists and closes client connections.
 
 use alluvium_api::clients::{Client, Clients};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, OutputMode, Report},
+};
 use alluvium_client::failure::Exit;
 use alluvium_config::reports::PROTOCOLS;
 use alluvium_formats::time::Rfc3339;
 use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        error::CommandError,
-        output::{Column, OutputMode, Report},
-    },
-};
 
 /// List and close the client connections of all protocols
 #[derive(Subcommand)]

@@ -25,6 +25,8 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::{context::Context, http::UrlArgs};
+use alluvium_cli_terminal::error::CommandError;
 use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
@@ -37,10 +39,6 @@ use alluvium_protocol::{
 use clap::Subcommand;
 
 pub use self::definitions::fuzz;
-use crate::{
-    connection::{context::Context, http::UrlArgs},
-    terminal::error::CommandError,
-};
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {

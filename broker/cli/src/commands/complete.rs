@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
+use alluvium_cli_connection::settings::{GlobalArgs, Settings};
+use alluvium_cli_terminal::output::process_env;
 use alluvium_client::{Client, failure::Failure};
 use alluvium_config::config_files;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
-
-use crate::{
-    connection::settings::{GlobalArgs, Settings},
-    terminal::output::process_env,
-};
 
 /// Kept short because the user's shell blocks during completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);

@@ -9,6 +9,14 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::{context::Context, http::UrlArgs};
+use alluvium_cli_records::record_output::{PrintArgs, Sink, schema_of};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::Terminal,
+    signals::interrupted,
+};
 use alluvium_client::{
     Client, TopicPartition,
     consumer::{FetchOptions, Fetched, Fetcher},
@@ -26,17 +34,7 @@ use clap::Args;
 use tokio::time::Instant;
 
 use self::group::Membership;
-use crate::{
-    commands::{schema::codecs::Decoding, topic::resolve_topics},
-    connection::{context::Context, http::UrlArgs},
-    records::record_output::{PrintArgs, Sink, schema_of},
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::Terminal,
-        signals::interrupted,
-    },
-};
+use crate::commands::{schema::codecs::Decoding, topic::resolve_topics};
 
 #[derive(Args)]
 #[command(

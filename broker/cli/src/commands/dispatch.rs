@@ -5,16 +5,14 @@
 
 #![expect(private_interfaces, reason = "other crates parse and run a command, but never read its arguments")]
 
+use alluvium_cli_connection::{context::Context, diagnosis, settings::GlobalArgs};
+use alluvium_cli_terminal::{error::CommandError, signals::interruptible};
 use alluvium_client::failure::Exit;
 use clap::Subcommand;
 
 use super::{
     acl, api, asyncapi, bench, bundle, client, cluster, consume, exchange, generate, group, job, login,
     mirror, produce, profile, queue, quota, schema, search, seek, tier, topic, transactions, user, work,
-};
-use crate::{
-    connection::{context::Context, diagnosis, settings::GlobalArgs},
-    terminal::{error::CommandError, signals::interruptible},
 };
 
 /// The environment variables that `alluvium work` sets for its children, which may run `alluvium` in turn.

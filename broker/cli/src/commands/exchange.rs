@@ -1,21 +1,18 @@
 //! `alluvium exchange`: lists AMQP's exchanges and bindings.
 
 use alluvium_api::exchanges::{Exchange, Exchanges};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, OutputMode, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::{
-        error::CommandError,
-        output::{Column, OutputMode, Report},
-    },
-};
 
 /// List AMQP's exchanges and bindings
 #[derive(Subcommand)]

@@ -5,20 +5,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use clap::{Args, Subcommand};
 use clap_complete::{Shell, env::Shells};
 use clap_mangen::Man;
 use serde_json::json;
 
-use crate::{
-    commands::certificates::{self, CertsArgs},
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
+use crate::commands::certificates::{self, CertsArgs};
 
 #[derive(Subcommand)]
 pub(crate) enum GenerateCommand {

@@ -14,6 +14,12 @@ mod progress;
 mod trend;
 pub(crate) mod uncommitted;
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+    signals::interruptible,
+};
 use alluvium_client::{Client, failure::Exit};
 use clap::Subcommand;
 use serde_json::json;
@@ -23,15 +29,7 @@ pub(crate) use self::{
     details::{described, known},
 };
 use self::{insight::Insight, pause_status::PAUSED};
-use crate::{
-    commands::seek,
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-        signals::interruptible,
-    },
-};
+use crate::commands::seek;
 
 #[derive(Subcommand)]
 pub(crate) enum GroupCommand {

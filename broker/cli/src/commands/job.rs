@@ -11,23 +11,21 @@ use std::{
 };
 
 use alluvium_api::jobs::{Job, JobState};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::time::Rfc3339;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::{
-    commands::produce::positive_duration,
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
+use crate::commands::produce::positive_duration;
 
 const COLUMNS: [Column; 6] = [
     Column::left("ID", "id"),

@@ -5,6 +5,19 @@
 use std::time::Duration;
 
 use alluvium_api::users::Session;
+use alluvium_cli_connection::{
+    context::Context,
+    diagnosis,
+    http::{Api, Request, UrlArgs},
+    identity_provider::{self, Provider, Refusal},
+    logins::{self, Login},
+    settings::{GlobalArgs, ProfileUse, Settings},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report, process_env},
+};
 use alluvium_client::{
     Options,
     connection::{Connection, ConnectionError},
@@ -23,22 +36,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    commands::profile,
-    connection::{
-        context::Context,
-        diagnosis,
-        http::{Api, Request, UrlArgs},
-        identity_provider::{self, Provider, Refusal},
-        logins::{self, Login},
-        settings::{GlobalArgs, ProfileUse, Settings},
-    },
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report, process_env},
-    },
-};
+use crate::commands::profile;
 
 const DEFAULT_SCOPES: &str = "openid profile offline_access";
 /// What `slow_down` adds to the interval of polls (RFC 8628, 3.5).

@@ -18,21 +18,19 @@ mod waiting_notes;
 
 use std::{path::PathBuf, time::Duration};
 
+use alluvium_cli_connection::{context::Context, http::UrlArgs};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
 use self::endpoints::Mirror;
-use crate::{
-    commands::produce::positive_duration,
-    connection::{context::Context, http::UrlArgs},
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
+use crate::commands::produce::positive_duration;
 
 /// Copy topics and group offsets from Kafka or another Alluvium, at the same offsets
 #[derive(Subcommand)]

@@ -3,6 +3,11 @@
 use std::time::Duration;
 
 use alluvium_api::pauses::{PauseRequest, PauseState, ResumeRequest, Uncommitted};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, encoded},
+};
+use alluvium_cli_terminal::{notice::note, output::count_of};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::pause::{Pause, Pauses, Scope};
@@ -10,14 +15,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    commands::group::uncommitted::Place,
-    connection::{
-        context::Context,
-        http::{Api, Request, encoded},
-    },
-    terminal::{notice::note, output::count_of},
-};
+use crate::commands::group::uncommitted::Place;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// With default settings, members give up a partition sooner than this.

@@ -4,17 +4,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 pub(crate) use alluvium_api::preview::{Edits, PlannedChange as Change};
 use alluvium_api::preview::{LossPreview, PlannedChanges};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request},
+};
+use alluvium_cli_terminal::{confirmation::Consent, notice::warn};
 use alluvium_client::{TopicPartition, failure::Failure};
 use hyper::Method;
 use serde_json::json;
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request},
-    },
-    terminal::{confirmation::Consent, notice::warn},
-};
 
 /// A preview of many topics, or of one whose leader is down, takes longer than other requests.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,6 +11,18 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_records::{
+    encoding,
+    record_format::RecordFormat,
+    table::{self, TableArgs},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report},
+    signals::interrupted,
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -32,21 +44,7 @@ use self::{
     input::{Input, Reader},
     stream::produce_stream,
 };
-use crate::{
-    commands::schema::codecs::{EncodeArgs, with_stack},
-    connection::context::Context,
-    records::{
-        encoding,
-        record_format::RecordFormat,
-        table::{self, TableArgs},
-    },
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report},
-        signals::interrupted,
-    },
-};
+use crate::commands::schema::codecs::{EncodeArgs, with_stack};
 
 #[derive(Args)]
 #[command(

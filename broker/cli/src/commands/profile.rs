@@ -3,6 +3,21 @@
 
 pub(crate) mod for_login;
 
+use alluvium_cli_connection::{
+    context::Context,
+    logins,
+    profiles::{Store, Values},
+    settings::{
+        COMMAND_CONFIG_VARIABLE, GlobalArgs, Layer, NO_PROFILE, PROFILE_VARIABLE, Settings, is_inline_pem,
+        is_secret, known,
+    },
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report, process_env},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{
     BROKERS, CA, CERTIFICATE, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD, TIMEOUT,
@@ -11,24 +26,7 @@ use alluvium_config::{
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::{
-    commands::user,
-    connection::{
-        context::Context,
-        logins,
-        profiles::{Store, Values},
-        settings::{
-            COMMAND_CONFIG_VARIABLE, GlobalArgs, Layer, NO_PROFILE, PROFILE_VARIABLE, Settings,
-            is_inline_pem, is_secret, known,
-        },
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report, process_env},
-    },
-};
+use crate::commands::user;
 
 const MAX_NAME_BYTES: usize = 64;
 

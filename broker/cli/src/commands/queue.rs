@@ -15,6 +15,11 @@ mod seek;
 use std::collections::BTreeMap;
 
 use alluvium_api::queue_descriptions::Queue;
+use alluvium_cli_connection::{context::Context, http::UrlArgs};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, OutputMode, Report},
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -25,14 +30,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use self::names::VhostArgs;
-use crate::{
-    commands::group::config,
-    connection::{context::Context, http::UrlArgs},
-    terminal::{
-        error::CommandError,
-        output::{Column, OutputMode, Report},
-    },
-};
+use crate::commands::group::config;
 
 type Offsets = BTreeMap<TopicPartition, ResponsePartition>;
 

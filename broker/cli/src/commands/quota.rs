@@ -1,5 +1,13 @@
 //! `alluvium quota`: manages per-broker quotas for users, client IDs and IP addresses.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report},
+    units::plain_value,
+};
 use alluvium_client::{
     Client,
     connection::succeeded,
@@ -15,17 +23,7 @@ use alluvium_protocol::{
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::{
-    commands::acl::lockout,
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report},
-        units::plain_value,
-    },
-};
+use crate::commands::acl::lockout;
 
 /// Denotes the default entity, whose quota applies to every name without its own.
 const DEFAULT: &str = "*";

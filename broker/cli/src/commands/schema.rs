@@ -10,6 +10,16 @@ mod source_registry;
 use std::io::{self, IsTerminal, Write};
 
 use alluvium_api::registry::{Compatibility, SchemaReference, SchemaVersion, Subjects};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded, failure},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::printable;
 use alluvium_schemas::registry::{Code, SchemaValue};
@@ -23,18 +33,6 @@ use self::{
     import::ImportArgs,
     registry::{adopt, get, has_code, versions_path},
     settings::{ConfigArgs, ModeArgs},
-};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded, failure},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report, count_of},
-    },
 };
 
 /// Register, read and check schemas in the schema registry

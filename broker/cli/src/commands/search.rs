@@ -4,6 +4,20 @@ mod pages;
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, UrlArgs},
+};
+use alluvium_cli_records::{
+    record_filter::FilterArgs,
+    record_output::{PrintArgs, Sink, schema_of},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Progress, count_of},
+    signals::interrupted,
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure, exit_of},
@@ -12,23 +26,7 @@ use alluvium_formats::offset_spec::{Bound, OffsetSpec};
 use clap::Args;
 
 use self::pages::{Found, Pages};
-use crate::{
-    commands::consume::{parse_range, select_partitions},
-    connection::{
-        context::Context,
-        http::{Api, UrlArgs},
-    },
-    records::{
-        record_filter::FilterArgs,
-        record_output::{PrintArgs, Sink, schema_of},
-    },
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Progress, count_of},
-        signals::interrupted,
-    },
-};
+use crate::commands::consume::{parse_range, select_partitions};
 
 const PROGRESS: &str = "{spinner} searched {human_pos} of {human_len} offsets ({percent}%), {eta} left";
 /// The most records that a broker returns at once.

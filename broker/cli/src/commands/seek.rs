@@ -16,6 +16,14 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report, count_of},
+    signals::interruptible,
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -33,20 +41,10 @@ use self::{
     plan::{Destination, Plan, Planner},
     selection::Selection,
 };
-use crate::{
-    commands::{
-        group::{described, pause::warn_of_non_members, uncommitted::UncommittedArgs},
-        preview,
-        produce::positive_duration,
-    },
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report, count_of},
-        signals::interruptible,
-    },
+use crate::commands::{
+    group::{described, pause::warn_of_non_members, uncommitted::UncommittedArgs},
+    preview,
+    produce::positive_duration,
 };
 
 type Offsets = BTreeMap<TopicPartition, i64>;

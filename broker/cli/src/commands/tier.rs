@@ -9,6 +9,16 @@ mod task;
 use std::time::Duration;
 
 use alluvium_api::tier::TierOutcome;
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Request, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::{Exit, Failure};
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -16,18 +26,6 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::task::{Results, Task, Tasks};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Request, UrlArgs},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
-};
 
 /// Show, flush and verify what the cluster keeps in its bucket
 #[derive(Subcommand)]

@@ -19,16 +19,14 @@ mod trim;
 mod undelete;
 pub(crate) mod undo;
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{error::CommandError, output::Column};
 use alluvium_client::failure::Exit;
 use clap::Subcommand;
 
 pub(crate) use self::{
     config::parse_changes,
     named::{matches_pattern, resolve_topics},
-};
-use crate::{
-    connection::context::Context,
-    terminal::{error::CommandError, output::Column},
 };
 
 /// The size in the bucket. The other sizes are those of the replicas' disks.

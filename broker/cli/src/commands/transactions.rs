@@ -5,6 +5,12 @@ mod hanging;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     connection::kafka_failure,
@@ -22,15 +28,7 @@ use alluvium_protocol::{
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::{
-    commands::topic::matches_pattern,
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
+use crate::commands::topic::matches_pattern;
 
 /// The only transaction state in which commit or abort is still undecided.
 const ONGOING: &str = "Ongoing";

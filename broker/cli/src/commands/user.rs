@@ -5,6 +5,16 @@ mod key;
 mod password;
 mod routes;
 
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     connection::succeeded,
@@ -31,19 +41,7 @@ use metadata::access::Scram;
 use serde_json::json;
 
 pub(crate) use self::password::password;
-use crate::{
-    commands::acl::{self, lockout},
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report},
-    },
-};
+use crate::commands::acl::{self, lockout};
 
 #[derive(Subcommand)]
 pub(crate) enum UserCommand {

@@ -8,6 +8,11 @@ mod worker;
 
 use std::{ffi::OsString, pin::pin, time::Duration};
 
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, UrlArgs},
+};
+use alluvium_cli_terminal::{error::CommandError, notice, signals::interrupted};
 use alluvium_client::failure::Exit;
 use clap::Args;
 use futures_util::{
@@ -18,14 +23,7 @@ use futures_util::{
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use self::worker::Worker;
-use crate::{
-    commands::produce::positive_duration,
-    connection::{
-        context::Context,
-        http::{Api, UrlArgs},
-    },
-    terminal::{error::CommandError, notice, signals::interrupted},
-};
+use crate::commands::produce::positive_duration;
 
 /// The variables that a job's command gets: its queue, its ID, the number of the attempt, and the record's key.
 pub(crate) const VARIABLES: [&str; 4] =

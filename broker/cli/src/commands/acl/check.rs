@@ -2,6 +2,12 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::note,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -17,14 +23,6 @@ use serde_json::json;
 use super::{
     all_acls,
     parse::{self, Resource},
-};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        notice::note,
-        output::{Column, Report},
-    },
 };
 
 #[derive(Args)]

@@ -1,5 +1,6 @@
 //! Previews whether a change to ACLs, users or quotas would lock the administrator out.
 
+use alluvium_cli_connection::settings::Settings;
 use alluvium_client::{Client, failure::Failure};
 use alluvium_formats::printable;
 use alluvium_protocol::messages::{
@@ -11,7 +12,6 @@ use alluvium_security::lockout::{Administrator, Change, Rules};
 use metadata::access::{Entity, Part, Quota};
 
 use super::{all_acls, check::authorizer};
-use crate::connection::settings::Settings;
 
 pub(crate) const QUESTION: &str = "Continue, although access may be lost?";
 

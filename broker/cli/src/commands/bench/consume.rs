@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
+use alluvium_cli_connection::settings::Settings;
 use alluvium_client::{
     Client, TopicPartition,
     consumer::{FetchOptions, Fetcher},
@@ -14,7 +15,6 @@ use super::{
     stats::{Measurement, Stats},
     task_failure,
 };
-use crate::connection::settings::Settings;
 
 pub(super) async fn measure(benchmark: &Benchmark<'_>) -> Result<Measurement, Failure> {
     let Benchmark { context, arguments, topic, duration } = *benchmark;

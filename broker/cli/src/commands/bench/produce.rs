@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use alluvium_cli_connection::settings::Settings;
 use alluvium_client::{
     Client,
     failure::Failure,
@@ -20,7 +21,6 @@ use super::{
     stats::{Measurement, Stats, micros},
     task_failure,
 };
-use crate::connection::settings::Settings;
 
 /// How long an unthrottled producer waits to fill a batch.
 const LINGER: Duration = Duration::from_millis(5);

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use alluvium_cli_terminal::output::Column;
 use alluvium_client::failure::{Exit, Failure};
 use hdrhistogram::Histogram;
 use serde::Serialize;
-
-use crate::terminal::output::Column;
 
 pub(super) const COLUMNS: [Column; 9] = [
     Column::right("RECORDS", "records"),

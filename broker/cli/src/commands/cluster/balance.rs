@@ -1,16 +1,13 @@
 //! `alluvium cluster balance`: enables, disables or pauses the automatic moves of replicas.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{Client, failure::Exit};
 use clap::{Args, ValueEnum};
 use serde_json::json;
-
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 const MOVES_ENABLED: &str = "replica.moves.enable";
 pub(super) const MOVES_PAUSED: &str = "replica.moves.paused";

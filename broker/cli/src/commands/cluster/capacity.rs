@@ -1,21 +1,18 @@
 //! `alluvium cluster capacity`: shows how close each broker is to its limits.
 
 use alluvium_api::operations::ClusterCapacity;
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report},
+};
 use alluvium_client::failure::Exit;
 use hyper::Method;
 use serde_json::json;
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::{
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report},
-    },
-};
 
 const COLUMNS: [Column; 10] = [
     Column::right("BROKER", "broker"),

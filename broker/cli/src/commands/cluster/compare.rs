@@ -8,6 +8,15 @@ mod topics;
 
 use std::{path::PathBuf, sync::Arc};
 
+use alluvium_cli_connection::{
+    context::Context,
+    settings::{GlobalArgs, Layer, Settings},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::note,
+    output::{Column, Progress, Report},
+};
 use alluvium_client::{
     Client, TopicPartition,
     failure::{Exit, Failure},
@@ -16,18 +25,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::definitions::{all_topics, check_all_visible};
-use crate::{
-    commands::topic::{matches_pattern, resolve_topics},
-    connection::{
-        context::Context,
-        settings::{GlobalArgs, Layer, Settings},
-    },
-    terminal::{
-        error::CommandError,
-        notice::note,
-        output::{Column, Progress, Report},
-    },
-};
+use crate::commands::topic::{matches_pattern, resolve_topics};
 
 /// MirrorMaker's own topics, which differ between the clusters.
 const MIRROR_TOPICS: [&str; 3] = ["mm2-*.internal", "*.checkpoints.internal", "heartbeats"];

@@ -2,6 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -18,18 +25,9 @@ use super::{
     definitions::settings::Family,
     node_state::{NODE_STATE, NodeState},
 };
-use crate::{
-    commands::{
-        preview::{self, Change},
-        topic::{parse_changes, undo::Undo},
-    },
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report},
-    },
+use crate::commands::{
+    preview::{self, Change},
+    topic::{parse_changes, undo::Undo},
 };
 
 // Kafka's config source codes. The lowest code takes precedence.
@@ -63,7 +61,7 @@ pub(crate) struct GetArgs {
 #[derive(Args)]
 pub(crate) struct SetArgs {
     /// Settings, such as replica.absence.max.ms=1h
-    #[arg(required = true, value_name = "KEY=VALUE", value_parser = crate::terminal::units::plain_pair)]
+    #[arg(required = true, value_name = "KEY=VALUE", value_parser = alluvium_cli_terminal::units::plain_pair)]
     settings: Vec<String>,
     #[command(flatten)]
     scope: Scope,

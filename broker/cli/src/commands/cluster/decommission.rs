@@ -5,6 +5,13 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -21,16 +28,7 @@ use super::{
     node_state::{NODE_STATE, NodeState, is_in_state},
     partitions,
 };
-use crate::{
-    commands::preview::{self, Change},
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report},
-    },
-};
+use crate::commands::preview::{self, Change};
 
 /// How long `--wait` goes without progress before it prints the reason for the stall.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

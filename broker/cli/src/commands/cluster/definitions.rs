@@ -30,6 +30,13 @@ use std::{
     path::PathBuf,
 };
 
+use alluvium_cli_connection::{context::Context, http::UrlArgs};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, OutputMode, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure, exit_of},
@@ -48,16 +55,7 @@ use self::{
     plan::Plan,
     sections::Kind,
 };
-use crate::{
-    commands::preview,
-    connection::{context::Context, http::UrlArgs},
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, OutputMode, Report},
-    },
-};
+use crate::commands::preview;
 
 #[derive(Args)]
 pub(crate) struct Scope {

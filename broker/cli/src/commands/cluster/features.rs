@@ -1,5 +1,10 @@
 //! `alluvium cluster features`: shows the feature levels, and raises one.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -8,14 +13,6 @@ use alluvium_protocol::apis::METADATA_VERSION;
 use clap::Args;
 use metadata::features::FEATURES;
 use serde_json::json;
-
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 #[derive(Args)]
 pub(crate) struct FeaturesArgs {

@@ -3,6 +3,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -20,14 +26,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{POLL_INTERVAL, parse_max_wait, partitions};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report},
-    },
-};
 
 /// How often `--wait` says what it waits for.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(10);

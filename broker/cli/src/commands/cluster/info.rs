@@ -1,5 +1,10 @@
 //! `alluvium cluster info`: lists the brokers with their state. For Apache Kafka, it shows what a Metadata response has.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{Client, bracketed, failure::Exit};
 use alluvium_protocol::{
     Str,
@@ -11,13 +16,6 @@ use alluvium_protocol::{
 use serde_json::json;
 
 use super::count_leaders;
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 const COLUMNS: [Column; 9] = [
     Column::right("BROKER", "broker"),

@@ -2,6 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -14,14 +20,6 @@ use tokio::time::{Instant, sleep};
 use super::{
     count_leaders,
     node_state::{NODE_STATE, NodeState, is_in_state},
-};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

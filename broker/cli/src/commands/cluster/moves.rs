@@ -3,6 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -16,15 +23,6 @@ use clap::Args;
 use serde_json::json;
 
 use super::redundancy::Reductions;
-use crate::{
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report},
-    },
-};
 
 #[derive(Args)]
 pub(crate) struct ReassignArgs {

@@ -3,6 +3,11 @@
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt, path::Path, time::Duration};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client, Options, bracketed,
     connection::Connection,
@@ -15,14 +20,6 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
 use tokio::net::TcpStream;
 use ureq::tls::TlsConfig;
-
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 #[derive(Args)]
 #[command(

@@ -1,15 +1,12 @@
 //! `alluvium cluster quorum`: shows the voters and observers of the metadata quorum, and how far each lags.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{Client, failure::Exit};
 use serde_json::json;
-
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 pub(super) async fn run(context: &Context) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;

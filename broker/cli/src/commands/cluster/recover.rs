@@ -2,6 +2,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client,
     connection::{kafka_failure, succeeded},
@@ -17,15 +24,6 @@ use clap::Args;
 use serde_json::json;
 
 use super::select_partitions;
-use crate::{
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report, count_of},
-    },
-};
 
 /// How long an election may take with tiered storage: the controller checks the objects in the bucket before it prefers
 /// them to a surviving replica.

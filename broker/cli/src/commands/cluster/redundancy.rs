@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::terminal::output::count_of;
+use alluvium_cli_terminal::output::count_of;
 
 /// Counts the partitions that lose replicas.
 #[derive(Default)]

@@ -1,18 +1,16 @@
 //! `alluvium cluster release`: returns explicitly assigned partitions to the balancer's control.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
 use alluvium_protocol::messages::alter_partition_reassignments::RELEASE;
 use clap::Args;
 use serde_json::json;
 
 use super::select_partitions;
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 #[derive(Args)]
 pub(crate) struct ReleaseArgs {

@@ -4,6 +4,16 @@
 use std::time::Duration;
 
 use alluvium_api::operations::{RestartProgress, RestartRequest, RestartState};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -14,19 +24,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    commands::preview::{self, Change},
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report},
-    },
-};
+use crate::commands::preview::{self, Change};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the command says what it waits for.

@@ -3,24 +3,21 @@
 use std::time::Duration;
 
 use alluvium_api::operations::{ClusterTop, FrequentKey, TopEntry};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report},
+};
 use alluvium_client::failure::Exit;
 use alluvium_config::reports::KINDS;
 use clap::Args;
 use hyper::Method;
 use serde::Serialize;
 use serde_json::json;
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::{
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report},
-    },
-};
 
 /// Enough for the longest measurement, and a broker that is slow to report it.
 const TIMEOUT: Duration = Duration::from_secs(20);

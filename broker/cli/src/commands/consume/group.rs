@@ -6,6 +6,12 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{waiting_for, warn},
+    output::count_of,
+    signals::interrupted,
+};
 use alluvium_client::{
     BACKOFF, Client, TopicPartition,
     connection::kafka_failure,
@@ -18,12 +24,6 @@ use alluvium_protocol::ErrorCode;
 use tokio::time::Instant;
 
 use super::{ConsumeArgs, ConsumeState};
-use crate::terminal::{
-    error::CommandError,
-    notice::{waiting_for, warn},
-    output::count_of,
-    signals::interrupted,
-};
 
 /// How often a group's progress is committed.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,6 +6,11 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    signals::interrupted,
+};
 use alluvium_client::{
     BACKOFF, Client,
     connection::{Connection, ConnectionError, is_retriable, succeeded, wait_for_throttle},
@@ -29,14 +34,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{ConsumeArgs, ConsumeState};
-use crate::{
-    commands::group::{config::alter, settings_of},
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        signals::interrupted,
-    },
-};
+use crate::commands::group::{config::alter, settings_of};
 
 /// The total time that the fetches of one poll may wait. The brokers are polled one after another, so this time is
 /// divided among them.

@@ -1,5 +1,13 @@
 //! `alluvium group config`: manages a group's settings. The group does not have to exist yet.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report},
+    units::plain_value,
+};
 use alluvium_client::{
     Client,
     connection::succeeded,
@@ -12,19 +20,9 @@ use alluvium_protocol::messages::{
 use clap::Args;
 use serde_json::json;
 
-use crate::{
-    commands::{
-        hazards,
-        preview::{self, Change, Edits},
-    },
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report},
-        units::plain_value,
-    },
+use crate::commands::{
+    hazards,
+    preview::{self, Change, Edits},
 };
 
 /// Kafka's codes for the GROUP resource type and the DYNAMIC_GROUP_CONFIG source.

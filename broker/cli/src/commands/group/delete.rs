@@ -1,5 +1,11 @@
 //! `alluvium group delete`: deletes groups after confirmation.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::confirm,
+    error::CommandError,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client,
     connection::kafka_failure,
@@ -10,15 +16,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::known;
-use crate::{
-    commands::preview::{self, Change},
-    connection::context::Context,
-    terminal::{
-        confirmation::confirm,
-        error::CommandError,
-        output::{Column, Report, count_of},
-    },
-};
+use crate::commands::preview::{self, Change};
 
 #[derive(Args)]
 pub(crate) struct DeleteArgs {

@@ -2,6 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::confirm,
+    error::CommandError,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -16,17 +22,9 @@ use clap::Args;
 use serde_json::json;
 
 use super::{details::GroupDetails, known};
-use crate::{
-    commands::{
-        preview::{self, Change},
-        topic::matches_pattern,
-    },
-    connection::context::Context,
-    terminal::{
-        confirmation::confirm,
-        error::CommandError,
-        output::{Column, Report, count_of},
-    },
+use crate::commands::{
+    preview::{self, Change},
+    topic::matches_pattern,
 };
 
 #[derive(Args)]

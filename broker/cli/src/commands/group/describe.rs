@@ -2,6 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::note,
+    output::{Column, Report, Terminal},
+};
 use alluvium_client::{Client, TopicPartition, failure::Exit, group_member::decode_assignment};
 use alluvium_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
 use clap::Args;
@@ -13,14 +19,6 @@ use super::{
     lag::{Lag, lags},
     pause_status::PAUSED,
     progress::{Facts, Progress},
-};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        notice::note,
-        output::{Column, Report, Terminal},
-    },
 };
 
 const COLUMNS: [Column; 12] = [

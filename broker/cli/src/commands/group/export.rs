@@ -2,6 +2,11 @@
 
 use std::io::{self, Write};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, OutputMode, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -10,13 +15,6 @@ use clap::Args;
 use serde_json::json;
 
 use super::known;
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, OutputMode, Report},
-    },
-};
 
 #[derive(Args)]
 #[command(

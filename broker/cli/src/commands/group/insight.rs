@@ -5,18 +5,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use alluvium_api::history::{Event, EventKind, Events, History};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, encoded, failure},
+};
+use alluvium_cli_terminal::{notice::warn, output::OutputMode};
 use futures_util::{StreamExt, stream};
 use hyper::Method;
 use serde::de::DeserializeOwned;
 
 use super::pause_status::PauseStatus;
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, encoded, failure},
-    },
-    terminal::{notice::warn, output::OutputMode},
-};
 
 const CONCURRENT_REQUESTS: usize = 16;
 /// The most topics of a group that the broker reports on.

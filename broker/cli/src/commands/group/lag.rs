@@ -6,6 +6,12 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, OutputMode, Report, RowStream, Terminal},
+    signals::{interrupted, interruptible},
+};
 use alluvium_client::{
     Client, TopicPartition,
     failure::{Exit, Failure},
@@ -14,14 +20,6 @@ use clap::Args;
 use serde_json::json;
 
 use super::{details::GroupDetails, insight::Insight, known, pause_status::PAUSED};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, OutputMode, Report, RowStream, Terminal},
-        signals::{interrupted, interruptible},
-    },
-};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";

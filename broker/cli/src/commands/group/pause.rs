@@ -2,6 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -13,18 +19,10 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::uncommitted::{Uncommitted, UncommittedArgs};
-use crate::{
-    commands::{
-        pauses::{PauseClient, PauseStatus, cannot_be_paused},
-        produce::positive_duration,
-        seek::selection::Selection,
-    },
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report},
-    },
+use crate::commands::{
+    pauses::{PauseClient, PauseStatus, cannot_be_paused},
+    produce::positive_duration,
+    seek::selection::Selection,
 };
 
 #[derive(Args)]

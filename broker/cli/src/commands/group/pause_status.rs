@@ -1,12 +1,11 @@
 //! Shows a group's pauses in `group list`, `group describe` and `group lag`.
 
 use alluvium_api::pauses::{PauseEntry, PauseState};
+use alluvium_cli_terminal::output::{Column, Terminal};
 use alluvium_client::TopicPartition;
 use alluvium_formats::time::Rfc3339;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use crate::terminal::output::{Column, Terminal};
 
 pub(super) const PAUSED: Column = Column::left("PAUSED", "pause").optional();
 /// A cell or a note names this many pauses or members, and counts the others.

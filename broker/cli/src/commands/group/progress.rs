@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_terminal::output::count_of;
 use alluvium_client::TopicPartition;
 use alluvium_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
 use serde_json::{Value, json};
@@ -12,7 +13,6 @@ use super::{
     pause_status::PauseStatus,
     trend::{Direction, Trend},
 };
-use crate::terminal::output::count_of;
 
 /// This many rebalances within `STORM_MS` keep a group from working.
 const STORM_REBALANCES: usize = 5;

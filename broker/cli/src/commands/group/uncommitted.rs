@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_terminal::{notice::warn, output::count_of};
 use alluvium_client::{Client, TopicPartition, failure::Failure};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
-
-use crate::terminal::{notice::warn, output::count_of};
 
 /// The number of partitions that a warning names.
 const MAX_NAMED: usize = 5;

@@ -1,22 +1,20 @@
 //! `alluvium job list`: lists the jobs of a queue, or the job queues.
 
 use alluvium_api::jobs::{JobQueue, JobQueues, Jobs};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::failure::Exit;
 use clap::Args;
 use hyper::Method;
 use serde_json::json;
 
 use super::report;
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 /// The HTTP API's limit for one page.
 const MAX_PAGE_JOBS: usize = 1000;

@@ -4,22 +4,20 @@ use alluvium_api::{
     raw_json::raw_json,
     schedules::{NewSchedule, Schedule, Schedules},
 };
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::failure::Exit;
 use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
 
 use super::{format_time, submit::call_creating};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 const COLUMNS: [Column; 6] = [
     Column::left("NAME", "name"),

@@ -8,6 +8,11 @@ use std::{
 };
 
 use alluvium_api::{jobs::Job, topics::Topics};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{error::CommandError, notice::note};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
@@ -15,13 +20,6 @@ use log_store::config::closest;
 use serde::de::DeserializeOwned;
 
 use super::{report, wait};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{error::CommandError, notice::note},
-};
 
 /// The HTTP API's limit for a body.
 const MAX_PAYLOAD_BYTES: u64 = 16 << 20;

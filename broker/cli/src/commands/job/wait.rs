@@ -6,19 +6,17 @@ use std::{
 };
 
 use alluvium_api::jobs::{Job, JobState};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request},
+};
+use alluvium_cli_terminal::error::CommandError;
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::{printable, records::json::json_to_bytes};
 use hyper::Method;
 use tokio::time::Instant;
 
 use super::{check_id, job_path, report};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request},
-    },
-    terminal::error::CommandError,
-};
 
 /// The length of one long poll.
 const POLL: Duration = Duration::from_secs(20);

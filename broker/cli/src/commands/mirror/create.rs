@@ -3,6 +3,11 @@
 use std::{path::PathBuf, time::Duration};
 
 use alluvium_api::mirrors::MirrorPlan;
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::Failure;
 use alluvium_config::mirror::StartPosition;
 use alluvium_formats::{
@@ -17,13 +22,6 @@ use super::{
     Mirror, Target, not_copied,
     settings::{Values, addresses, initial_settings, parse_pairs, read_source_config},
     unhealthy,
-};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
 };
 
 /// The settings of all topics can take minutes on a slow link. The broker gives up sooner if no bytes arrive.

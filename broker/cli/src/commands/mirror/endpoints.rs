@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use alluvium_api::mirrors::{Mirror as MirrorStatus, MirrorTopic};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, encoded},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_protocol::ErrorCode;
 use hyper::Method;
@@ -10,10 +14,6 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use super::Target;
-use crate::connection::{
-    context::Context,
-    http::{Api, Request, encoded},
-};
 
 /// For a request that the broker answers only after it has asked the source.
 pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use alluvium_api::mirrors::{MirrorTopic, TopicState, cutover::MirrorLateWrites};
+use alluvium_cli_terminal::{confirmation::Consent, notice::warn, output::Report};
 use alluvium_client::failure::{Exit, Failure};
 use hyper::Method;
 
 use super::{Mirror, result_report, status::offsets, unhealthy};
-use crate::terminal::{confirmation::Consent, notice::warn, output::Report};
 
 #[derive(Default)]
 struct LateWrites {

@@ -1,6 +1,12 @@
 //! `alluvium mirror recopy`: gives groups that have committed here back to the mirror.
 
 use alluvium_api::mirrors::cutover::{MirrorOffsetChange, MirrorOffsetChanges, MirrorRecopy};
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::note,
+    output::{Column, Report},
+};
 use alluvium_client::failure::Failure;
 use alluvium_formats::printable;
 use clap::Args;
@@ -9,14 +15,6 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{Mirror, Target};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        notice::note,
-        output::{Column, Report},
-    },
-};
 
 const COLUMNS: [Column; 6] = [
     Column::left("GROUP", "group"),

@@ -25,6 +25,15 @@ mod transfer;
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use alluvium_api::mirrors::Mirror as MirrorStatus;
+use alluvium_cli_connection::{
+    context::Context,
+    settings::{GlobalArgs, Layer, Settings},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::{note, warn},
+    output::{Column, Progress, Report, count_of},
+};
 use alluvium_client::{
     Client,
     connection::is_retriable,
@@ -44,17 +53,6 @@ use super::{
     Mirror, Selection,
     settings::{Values, addresses},
     unhealthy,
-};
-use crate::{
-    connection::{
-        context::Context,
-        settings::{GlobalArgs, Layer, Settings},
-    },
-    terminal::{
-        confirmation::Consent,
-        notice::{note, warn},
-        output::{Column, Progress, Report, count_of},
-    },
 };
 
 /// How many partitions or groups are handled at a time. This bounds the memory, and the bytes in flight.

@@ -11,6 +11,12 @@ use alluvium_api::mirrors::{
     TopicState,
     reverse::{MirrorAdoption, MirrorReversal, MirrorReversalTopic, ReversalAction},
 };
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client, TopicPartition,
     failure::{Exit, Failure},
@@ -27,14 +33,6 @@ use super::{
     tails::{self, Scanned, Tail},
     unhealthy,
     waiting_notes::WaitingNotes,
-};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
 };
 
 /// The broker compares a batch of each partition with the source.

@@ -6,18 +6,16 @@ use std::{
 };
 
 use alluvium_api::mirrors::MirrorSettings;
+use alluvium_cli_connection::{context::Context, properties, settings::parse_brokers};
+use alluvium_cli_terminal::{
+    output::{Column, Report, count_of},
+    units::plain_value,
+};
 use alluvium_client::failure::Failure;
 use hyper::Method;
 use serde_json::json;
 
 use super::{Mirror, Target};
-use crate::{
-    connection::{context::Context, properties, settings::parse_brokers},
-    terminal::{
-        output::{Column, Report, count_of},
-        units::plain_value,
-    },
-};
 
 /// Values by setting name.
 pub(super) type Values = BTreeMap<String, String>;

@@ -3,22 +3,20 @@
 use alluvium_api::mirrors::{
     Mirror as MirrorStatus, MirrorProblem, MirrorTopic, MirrorUncopiedGroup, Mirrors, Severity, TopicState,
 };
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::Failure;
 use hyper::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{late_writes, not_copied, unhealthy};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
-};
 
 const COLUMNS: [Column; 14] = [
     Column::left("MIRROR", "mirror"),

@@ -6,6 +6,11 @@ use alluvium_api::mirrors::{
     Mirror as MirrorStatus, MirrorFailover, MirrorPromotion, MirrorSwitch, MirrorTopic, MirrorUncopiedGroup,
     TopicState,
 };
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::printable;
 use hyper::Method;
@@ -18,11 +23,6 @@ use super::{
     unhealthy,
     wait::warn_before_promotion,
     waiting_notes::WaitingNotes,
-};
-use crate::terminal::{
-    confirmation::Consent,
-    notice::{note, warn},
-    output::{Column, Report, count_of},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

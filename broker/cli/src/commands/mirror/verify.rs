@@ -1,19 +1,17 @@
 //! `alluvium mirror verify`: has each partition's leader compare its records with the source, a part at a time.
 
 use alluvium_api::mirrors::{MirrorComparison, MirrorTopic};
+use alluvium_cli_connection::http::encoded;
+use alluvium_cli_terminal::{
+    notice::warn,
+    output::{Column, Progress, Report},
+};
 use alluvium_client::failure::Failure;
 use futures_util::{StreamExt, stream};
 use hyper::Method;
 use serde_json::json;
 
 use super::{Mirror, endpoints::SOURCE_TIMEOUT, not_copied, unhealthy};
-use crate::{
-    connection::http::encoded,
-    terminal::{
-        notice::warn,
-        output::{Column, Progress, Report},
-    },
-};
 
 const CONCURRENT_PARTITIONS: usize = 4;
 const COLUMNS: [Column; 5] = [

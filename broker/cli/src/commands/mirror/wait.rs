@@ -6,6 +6,11 @@
 use std::time::Duration;
 
 use alluvium_api::mirrors::cutover::{MirrorGoal, MirrorObstacle, MirrorReadiness, ObstacleKind};
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
@@ -13,14 +18,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Mirror, Target, unhealthy, waiting_notes::WaitingNotes};
-use crate::{
-    commands::produce::positive_duration,
-    connection::context::Context,
-    terminal::{
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
-};
+use crate::commands::produce::positive_duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const NOTE_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use alluvium_cli_terminal::notice::note;
 use tokio::time::Instant;
-
-use crate::terminal::notice::note;
 
 /// Prints a note if it differs from the last one, and at most one in each interval, because a note may hold a figure
 /// that changes at every poll.

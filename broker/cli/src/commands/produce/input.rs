@@ -6,6 +6,11 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_records::{
+    record_format::RecordReader,
+    table::{self, Notes, TableReader},
+};
+use alluvium_cli_terminal::notice::warn;
 use alluvium_client::{failure::Failure, lock};
 use alluvium_formats::{
     records::json::{JsonReader, ProducedRecord},
@@ -13,14 +18,6 @@ use alluvium_formats::{
 };
 use alluvium_schemas::limits::STACK_BYTES;
 use tokio::sync::Notify;
-
-use crate::{
-    records::{
-        record_format::RecordReader,
-        table::{self, Notes, TableReader},
-    },
-    terminal::notice::warn,
-};
 
 /// Waking a thread costs more than parsing a record, so records gather for this long, or until they have this size.
 const CHUNK_TIME: Duration = Duration::from_millis(1);

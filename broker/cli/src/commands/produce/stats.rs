@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_terminal::{notice::warn, output::Report};
 use alluvium_client::{
     failure::{Exit, Failure},
     producer::{Delivery, NOT_CONFIRMED},
@@ -12,7 +13,6 @@ use alluvium_client::{
 use serde_json::json;
 
 use super::input::Input;
-use crate::terminal::{notice::warn, output::Report};
 
 /// Input line numbers of in-flight records, in send order.
 #[derive(Default)]

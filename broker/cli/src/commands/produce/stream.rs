@@ -2,6 +2,14 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_records::record_format::UNSPLIT_LINES;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Progress, Report},
+    signals::interrupted,
+};
 use alluvium_client::{
     failure::{Exit, Failure},
     producer::{Delivery, Producer},
@@ -15,16 +23,6 @@ use super::{
     input::{Input, Parsed, input_format_warning},
     pace,
     stats::DeliveryStats,
-};
-use crate::{
-    connection::context::Context,
-    records::record_format::UNSPLIT_LINES,
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Progress, Report},
-        signals::interrupted,
-    },
 };
 
 const SPLITS_KEY: &str = "the record names another partition than Kafka's default partitioner chooses for its key, so later \

@@ -1,16 +1,14 @@
 //! Chooses the profile that a login belongs to.
 
+use alluvium_cli_connection::{
+    profiles::{Store, Values},
+    settings::{GlobalArgs, NO_PROFILE, ProfileUse, Settings, are_among},
+};
+use alluvium_cli_terminal::{notice::note, output::process_env};
 use alluvium_client::failure::Failure;
 use alluvium_config::{BROKERS, CA, CERTIFICATE, MECHANISM, SECURITY, TOKEN, USER};
 
 use super::{MAX_NAME_BYTES, put, warn_of_variables};
-use crate::{
-    connection::{
-        profiles::{Store, Values},
-        settings::{GlobalArgs, NO_PROFILE, ProfileUse, Settings, are_among},
-    },
-    terminal::{notice::note, output::process_env},
-};
 
 /// The room in a name for the number that makes it unique.
 const SUFFIX_BYTES: usize = 8;

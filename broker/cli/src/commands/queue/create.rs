@@ -4,6 +4,16 @@ use alluvium_api::{
     named_queues::{NamedQueue, NewQueue},
     raw_json::raw_json,
 };
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::topic_names::creation_error;
 use alluvium_formats::time::parse_seconds_or_duration;
@@ -12,19 +22,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::names::{self, QueueName};
-use crate::{
-    commands::preview::{self, Change, Edits},
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report},
-    },
-};
+use crate::commands::preview::{self, Change, Edits};
 
 const COLUMNS: [Column; 4] = [
     Column::left("QUEUE", "name").in_csv("name"),

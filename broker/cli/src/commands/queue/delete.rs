@@ -1,6 +1,16 @@
 //! `alluvium queue delete`: deletes a queue with the topics that it owns.
 
 use alluvium_api::named_queues::DeletedQueue;
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::note,
+    output::{Column, Report},
+};
 use alluvium_client::failure::Exit;
 use clap::Args;
 use hyper::Method;
@@ -11,19 +21,7 @@ use super::{
     names::{self, VhostArgs},
     purge::show_losses,
 };
-use crate::{
-    commands::{preview::Change, topic::undo::Undo},
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::note,
-        output::{Column, Report},
-    },
-};
+use crate::commands::{preview::Change, topic::undo::Undo};
 
 const COLUMNS: [Column; 3] =
     [Column::left("QUEUE", "queue"), Column::left("TOPICS", "topics"), Column::left("RESULT", "result")];

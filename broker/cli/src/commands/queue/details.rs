@@ -3,22 +3,20 @@
 use std::{io::Write, time::Duration};
 
 use alluvium_api::queue_descriptions::{DeadLetterTarget, Queue, QueueSetting, SettingSource};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded, failure},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, OutputMode, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use hyper::Method;
 use serde::Serialize;
 use serde_json::json;
 
 use super::pause;
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded, failure},
-    },
-    terminal::{
-        error::CommandError,
-        output::{Column, OutputMode, Report},
-    },
-};
 
 /// The counts are shown even if the HTTP API does not respond.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,6 +17,16 @@ use alluvium_api::{
     queue_descriptions::{QueueKind, Queues},
     topics::Topics,
 };
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::printable;
 use clap::Args;
@@ -24,18 +34,6 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use self::{declare::Outcome, plan::Item};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report, count_of},
-    },
-};
 
 /// What can be declared, in the order of its dependencies.
 const KINDS: [&str; 3] = ["exchange", "queue", "binding"];

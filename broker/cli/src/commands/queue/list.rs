@@ -3,6 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 
 use alluvium_api::queue_descriptions::{ListedQueue, Queues};
+use alluvium_cli_connection::{context::Context, http::Request};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -12,14 +18,6 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{COUNTS, names, pause, with_counts};
-use crate::{
-    connection::{context::Context, http::Request},
-    terminal::{
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report},
-    },
-};
 
 #[derive(Args)]
 pub(crate) struct ListArgs {

@@ -7,18 +7,15 @@
 use std::{collections::HashMap, time::Duration};
 
 use alluvium_api::exchanges::{AmqpQueue, AmqpQueues};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::notice::note;
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
 use serde::de::DeserializeOwned;
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::notice::note,
-};
 
 /// A command that has a Kafka API continues without the HTTP API after this long.
 const TIMEOUT: Duration = Duration::from_secs(5);

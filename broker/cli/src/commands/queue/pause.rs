@@ -3,6 +3,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use alluvium_api::{pauses::PauseEntry, queue_descriptions::Queue};
+use alluvium_cli_connection::{context::Context, http::Api};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -16,18 +22,10 @@ use super::{
     details::{self, Lookup},
     names::{self, QueueName, VhostArgs},
 };
-use crate::{
-    commands::{
-        group::pause::{scopes_of, start},
-        pauses::PauseClient,
-        produce::positive_duration,
-    },
-    connection::{context::Context, http::Api},
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report},
-    },
+use crate::commands::{
+    group::pause::{scopes_of, start},
+    pauses::PauseClient,
+    produce::positive_duration,
 };
 
 pub(super) const PAUSED: Column = Column::left("PAUSED", "pause").optional();

@@ -1,25 +1,23 @@
 //! `alluvium queue purge`: drops the records that wait in a queue.
 
 use alluvium_api::named_queues::Purged;
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
 use serde_json::json;
 
 use super::names::{self, QueueName, VhostArgs};
-use crate::{
-    commands::preview::{self, Change},
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report},
-    },
-};
+use crate::commands::preview::{self, Change};
 
 const COLUMNS: [Column; 3] =
     [Column::left("QUEUE", "queue"), Column::right("PURGED", "purged"), Column::left("RESULT", "result")];

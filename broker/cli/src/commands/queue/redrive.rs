@@ -3,6 +3,15 @@
 use std::time::Duration;
 
 use alluvium_api::redrive::{Redriven, Selected};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -17,18 +26,7 @@ use super::{
     names::{self, QueueName, VhostArgs},
     offsets_of,
 };
-use crate::{
-    commands::group::settings_of,
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report},
-    },
-};
+use crate::commands::group::settings_of;
 
 /// The broker responds only when it has sent all records back.
 const REDRIVE_TIMEOUT: Duration = Duration::from_secs(3600);

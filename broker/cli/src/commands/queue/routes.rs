@@ -3,23 +3,21 @@
 use std::collections::HashMap;
 
 use alluvium_api::forwarding::{Route, Routes};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::names::{self, VhostArgs};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 const COLUMNS: [Column; 8] = [
     Column::left("SOURCE", "source"),

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{confirmation::Consent, notice::note};
 use alluvium_client::{Client, TopicPartition, failure::Failure};
 use alluvium_formats::offset_spec::OffsetSpec;
 use alluvium_protocol::messages::alter_share_group_offsets::{
@@ -10,11 +12,7 @@ use alluvium_protocol::messages::alter_share_group_offsets::{
 use clap::Args;
 
 use super::names::{QueueName, VhostArgs};
-use crate::{
-    commands::seek::{accept_skips, selection::Selection},
-    connection::context::Context,
-    terminal::{confirmation::Consent, notice::note},
-};
+use crate::commands::seek::{accept_skips, selection::Selection};
 
 #[derive(Args)]
 pub(crate) struct SeekArgs {

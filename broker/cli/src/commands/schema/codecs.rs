@@ -5,6 +5,11 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, UrlArgs, failure},
+};
+use alluvium_cli_terminal::notice::warn;
 use alluvium_client::failure::Failure;
 use alluvium_formats::records::json::ConsumedRecord;
 use alluvium_schemas::{
@@ -17,13 +22,6 @@ use clap::Args;
 use serde_json::Value;
 
 use super::registry::{get, has_code, versions_path};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, UrlArgs, failure},
-    },
-    terminal::notice::warn,
-};
 
 /// `consume` warns about this many records that it cannot decode.
 const MAX_WARNINGS: usize = 3;

@@ -6,12 +6,12 @@ use std::{
     path::PathBuf,
 };
 
+use alluvium_cli_connection::http::UrlArgs;
+use alluvium_cli_terminal::notice::note;
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::text_input::decode_text;
 use alluvium_schemas::{Format, Reference, SchemaRequest, limits::SCHEMA_BYTES};
 use clap::Args;
-
-use crate::{connection::http::UrlArgs, terminal::notice::note};
 
 /// Room for the largest schema in UTF-16, and with the escapes of an export.
 const FILE_BYTES: usize = 4 * SCHEMA_BYTES;

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 
 use alluvium_api::registry::{ModeInEffect, NewMode, RegistryMode, SchemaVersion};
+use alluvium_cli_connection::http::{Api, Request, UrlArgs, failure};
+use alluvium_cli_terminal::{notice::warn, output::Report};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_schemas::registry::Code;
 use clap::Args;
@@ -16,10 +18,6 @@ use super::{
     registry::{adopt, get, is_deleted, message_of, versions_path},
     source_registry::{Config, Contents, SourceRegistry, Version, VersionKey},
     versions_report,
-};
-use crate::{
-    connection::http::{Api, Request, UrlArgs, failure},
-    terminal::{notice::warn, output::Report},
 };
 
 #[derive(Args)]

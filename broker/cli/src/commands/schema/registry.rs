@@ -1,13 +1,12 @@
 //! The paths, requests and error responses of the schema registry's API that several commands use.
 
 use alluvium_api::registry::{RegistryFailure, Subjects};
+use alluvium_cli_connection::http::{Api, Request, encoded};
 use alluvium_client::failure::Failure;
 use alluvium_schemas::registry::Code;
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::connection::http::{Api, Request, encoded};
 
 pub(super) fn versions_path(subject: &str) -> String {
     format!("subjects/{}/versions", encoded(subject))

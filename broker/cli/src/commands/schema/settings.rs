@@ -1,6 +1,8 @@
 //! `alluvium schema config` and `mode`: each changes a setting if that is asked for, and shows what is then in effect.
 
 use alluvium_api::registry::{ConfigInEffect, ModeInEffect, NewConfig, NewMode};
+use alluvium_cli_connection::http::{Api, Request, UrlArgs, encoded, failure};
+use alluvium_cli_terminal::output::{Column, Report};
 use alluvium_client::failure::Failure;
 use clap::Args;
 use hyper::Method;
@@ -8,10 +10,6 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use super::registry::{get, is_deleted};
-use crate::{
-    connection::http::{Api, Request, UrlArgs, encoded, failure},
-    terminal::output::{Column, Report},
-};
 
 const SUBJECT: Column = Column::left("SUBJECT", "subject");
 

@@ -7,6 +7,8 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::http::encoded;
+use alluvium_cli_terminal::notice::warn;
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_schemas::registry::is_in_context;
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -15,7 +17,6 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use super::registry::versions_path;
-use crate::{connection::http::encoded, terminal::notice::warn};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: u64 = 64 << 20;

@@ -3,6 +3,11 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use alluvium_api::search::{FoundRecord, Record, Records, SearchPage, SearchRequest, TransactionOutcome};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, encoded},
+};
+use alluvium_cli_terminal::notice::note;
 use alluvium_client::{
     BACKOFF, Client, TopicPartition,
     failure::{Exit, Failure},
@@ -19,13 +24,6 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::SearchArgs;
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, encoded},
-    },
-    terminal::notice::note,
-};
 
 /// A page normally takes a second, but it may wait for downloads from tiered storage, or for a quota.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);

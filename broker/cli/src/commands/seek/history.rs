@@ -1,6 +1,14 @@
 //! `group seek --to-committed` and `--undo`: the offsets that a group had earlier.
 
 use alluvium_api::groups::{EarlierOffset, EarlierOffsets};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, encoded},
+};
+use alluvium_cli_terminal::{
+    notice::{note, warn},
+    output::count_of,
+};
 use alluvium_client::{
     TopicPartition,
     failure::{Exit, Failure},
@@ -12,16 +20,6 @@ use alluvium_formats::{
 use hyper::Method;
 
 use super::{Offsets, selection::Selection};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, encoded},
-    },
-    terminal::{
-        notice::{note, warn},
-        output::count_of,
-    },
-};
 
 /// The number of partitions that a warning names.
 const MAX_NAMED: usize = 5;

@@ -2,6 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    notice::{note, warn},
+    output::count_of,
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -19,14 +24,7 @@ use super::{
     Offsets, SeekArgs,
     commit::{Codes, commit_offsets},
 };
-use crate::{
-    commands::pauses::{PauseClient, PauseStatus, cannot_be_paused},
-    connection::context::Context,
-    terminal::{
-        notice::{note, warn},
-        output::count_of,
-    },
-};
+use crate::commands::pauses::{PauseClient, PauseStatus, cannot_be_paused};
 
 /// How long a seek's own pause outlasts its wait, for the commit.
 const COMMIT_MARGIN: Duration = Duration::from_secs(30);

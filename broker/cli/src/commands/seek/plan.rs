@@ -1,5 +1,6 @@
 //! Works out the offsets to which a seek moves a group.
 
+use alluvium_cli_terminal::notice::warn;
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -8,15 +9,12 @@ use alluvium_formats::offset_spec::{Bound, SeekTarget, timestamp_hint};
 use consumer_groups::pause::Scope;
 
 use super::{Offsets, SeekArgs, live, selection::Selection};
-use crate::{
-    commands::{
-        group::{
-            known,
-            uncommitted::{Place, Uncommitted, UncommittedArgs},
-        },
-        topic::resolve_topics,
+use crate::commands::{
+    group::{
+        known,
+        uncommitted::{Place, Uncommitted, UncommittedArgs},
     },
-    terminal::notice::warn,
+    topic::resolve_topics,
 };
 
 /// The source of the new offsets: `--to`, `--to-group`, or a list from a file or from the group's history.

@@ -3,22 +3,20 @@
 use std::collections::BTreeMap;
 
 use alluvium_api::tier::{TierDetach, TierDetachment, TierStatus};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::Failure;
 use hyper::Method;
 use serde_json::json;
 
 use super::{RESULT, WithResult, post};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::{
-        confirmation::Consent,
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
-};
 
 const COLUMNS: [Column; 3] =
     [Column::left("FORMER-ID", "former_cluster_id"), Column::left("CLUSTER-ID", "cluster_id"), RESULT];

@@ -1,6 +1,15 @@
 //! `alluvium tier pause`, `resume` and `remove`: the steps that move a cluster to another bucket, or away from its bucket.
 
 use alluvium_api::tier::{TierPause, TierRemoval, TierRemove};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, UrlArgs},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::failure::Failure;
 use serde_json::json;
 
@@ -8,17 +17,6 @@ use super::{
     RESULT, Selection, WithResult, post,
     task::{Task, Tasks},
     verification_report,
-};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, UrlArgs},
-    },
-    terminal::{
-        confirmation::Consent,
-        notice::{note, warn},
-        output::{Column, Report},
-    },
 };
 
 const URL: Column = Column::left("URL", "url");

@@ -3,6 +3,11 @@
 use std::ops::Range;
 
 use alluvium_api::tier::TierOutcome;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use serde::Serialize;
 use serde_json::json;
@@ -10,11 +15,6 @@ use serde_json::json;
 use super::{
     BYTES, OBJECTS, PARTITION, RESULT, TOPIC,
     task::{Results, Row, Task, Tasks},
-};
-use crate::terminal::{
-    confirmation::Consent,
-    notice::{note, warn},
-    output::{Column, Report},
 };
 
 const COLUMNS: [Column; 8] = [

@@ -1,21 +1,19 @@
 //! `alluvium tier status`: shows what is local and what is uploaded. It is also the health check of tiered storage.
 
 use alluvium_api::tier::{TierPartition, TierProblem, TierStatus};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request},
+};
+use alluvium_cli_terminal::{
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{OBJECTS, PARTITION, Selection, TOPIC, UPLOADED_END, unhealthy};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request},
-    },
-    terminal::{
-        notice::{note, warn},
-        output::{Column, Report},
-    },
-};
 
 const COLUMNS: [Column; 14] = [
     TOPIC,

@@ -3,6 +3,11 @@
 use std::time::Duration;
 
 use alluvium_api::tier::{TierOutcome, TierProgress, TierResult, TierResume, TierTask};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, error_code},
+};
+use alluvium_cli_terminal::{notice::warn, output::Progress};
 use alluvium_client::failure::Failure;
 use alluvium_protocol::ErrorCode;
 use serde::Serialize;
@@ -10,13 +15,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{Selection, post};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, error_code},
-    },
-    terminal::{notice::warn, output::Progress},
-};
 
 const BACKOFF: Duration = Duration::from_millis(200);
 

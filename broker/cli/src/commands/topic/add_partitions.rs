@@ -2,6 +2,12 @@
 
 use std::{collections::BTreeSet, str::FromStr, sync::Arc, time::Duration};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::note,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client,
     connection::kafka_failure,
@@ -12,15 +18,7 @@ use futures_util::{StreamExt, stream};
 use serde_json::json;
 
 use super::named::resolve_or_report;
-use crate::{
-    commands::group::settings_of,
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        notice::note,
-        output::{Column, Report, count_of},
-    },
-};
+use crate::commands::group::settings_of;
 
 const FROM_START: &str = "offsets.new.partitions.from.start";
 /// The search for groups is only for a hint, so it must not hold up the command.

@@ -4,6 +4,12 @@ mod change;
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     connection::kafka_failure,
@@ -17,14 +23,6 @@ use serde_json::json;
 
 use self::change::Alteration;
 use super::named::resolve_or_report;
-use crate::{
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 // Kafka's codes for the source of a setting's value.
 const DYNAMIC_TOPIC_CONFIG: i8 = 1;
@@ -66,7 +64,7 @@ pub(crate) struct SetArgs {
     #[arg(value_name = "TOPIC")]
     topic: String,
     /// Settings, such as retention.ms=30d or retention.bytes=5GiB
-    #[arg(required = true, value_name = "KEY=VALUE", value_parser = crate::terminal::units::plain_pair)]
+    #[arg(required = true, value_name = "KEY=VALUE", value_parser = alluvium_cli_terminal::units::plain_pair)]
     settings: Vec<String>,
     #[command(flatten)]
     consent: Consent,

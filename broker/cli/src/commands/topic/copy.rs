@@ -28,6 +28,14 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::{context::Context, http::UrlArgs};
+use alluvium_cli_records::record_filter::FilterArgs;
+use alluvium_cli_terminal::{
+    confirmation::confirm,
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     connection::is_retriable,
@@ -42,16 +50,6 @@ use self::{
     checkpoint::{Checkpoint, Range, Store},
     partitioner::Partitioner,
     topics::Topics,
-};
-use crate::{
-    connection::{context::Context, http::UrlArgs},
-    records::record_filter::FilterArgs,
-    terminal::{
-        confirmation::confirm,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report},
-    },
 };
 
 /// Begins the name of each copy's group and transactional ID.

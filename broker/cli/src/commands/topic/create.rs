@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     connection::kafka_failure,
@@ -16,13 +21,6 @@ use clap::Args;
 use serde_json::json;
 
 use super::{config::warn_if_discarded, replication::warn_if_two_replicas};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 /// As a number of partitions or replicas: the broker's default.
 const BROKER_DEFAULT: i16 = -1;
@@ -47,7 +45,7 @@ pub(crate) struct CreateArgs {
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(i16).range(1..))]
     replication_factor: Option<i16>,
     /// A setting of the topic, such as -c retention.ms=30d; may be repeated
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = crate::terminal::units::plain_pair)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = alluvium_cli_terminal::units::plain_pair)]
     config: Vec<String>,
     /// Succeed if the topic already exists
     #[arg(long)]

@@ -2,6 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::confirm,
+    error::CommandError,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -17,15 +23,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{named::resolve_or_report, purge, undo::Undo};
-use crate::{
-    commands::preview::{self, Change},
-    connection::context::Context,
-    terminal::{
-        confirmation::confirm,
-        error::CommandError,
-        output::{Column, Report, count_of},
-    },
-};
+use crate::commands::preview::{self, Change};
 
 const COLUMNS: [Column; 4] = [
     Column::left("NAME", "name"),

@@ -1,17 +1,15 @@
 //! `alluvium topic describe`: shows the partitions of topics, with their replicas and sizes.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
 use clap::Args;
 use serde_json::json;
 
 use super::{REMOTE_BYTES, config, named::resolve_or_report};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, Report},
-    },
-};
 
 const COLUMNS: [Column; 14] = [
     Column::left("TOPIC", "topic"),

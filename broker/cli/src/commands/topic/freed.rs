@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use alluvium_cli_terminal::{notice::note, output::Column};
 use alluvium_client::{Client, TopicPartition};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::position::Watermarks;
-use crate::terminal::{notice::note, output::Column};
 
 pub(super) const FIELD: &str = "freed_bytes";
 pub(super) const COLUMN: Column = Column::right("FREED-BYTES", FIELD);

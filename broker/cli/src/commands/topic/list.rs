@@ -1,5 +1,10 @@
 //! `alluvium topic list`.
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    output::{Column, OutputMode, Report},
+};
 use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
 use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_protocol::messages::metadata::MetadataTopic;
@@ -10,13 +15,6 @@ use super::{
     REMOTE_BYTES,
     named::{matches_pattern, matches_topic, no_matching_topic},
     undelete,
-};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        output::{Column, OutputMode, Report},
-    },
 };
 
 const COLUMNS: [Column; 7] = [

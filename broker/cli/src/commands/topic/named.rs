@@ -4,13 +4,12 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use alluvium_cli_terminal::output::Report;
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
 };
 use alluvium_protocol::messages::metadata::MetadataTopic;
-
-use crate::terminal::output::Report;
 
 /// Whether `name` matches `pattern`, which may be an exact name.
 pub(crate) fn matches_pattern(pattern: &str, name: &str) -> bool {

@@ -2,6 +2,12 @@
 
 use std::sync::Arc;
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::note,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -13,14 +19,6 @@ use serde_json::json;
 use super::{
     named::resolve_or_report,
     position::{check_reached, parse_position, watermarks_or_report},
-};
-use crate::{
-    connection::context::Context,
-    terminal::{
-        error::CommandError,
-        notice::note,
-        output::{Column, Report},
-    },
 };
 
 #[derive(Args)]

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_terminal::{notice::note, output::Report};
 use alluvium_client::{Client, TopicPartition, failure::Failure};
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec, timestamp_hint},
     time::UTC_ASSUMED,
 };
-
-use crate::terminal::{notice::note, output::Report};
 
 /// The log start offset and the end offset of each partition.
 pub(super) type Watermarks = BTreeMap<TopicPartition, (i64, i64)>;

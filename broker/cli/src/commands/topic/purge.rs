@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_api::deleted_topics::DeletedTopic;
+use alluvium_cli_terminal::output::Report;
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
@@ -15,7 +16,6 @@ use super::{
     named::{has_wildcard, matches_pattern, matches_topic},
     undo::Undo,
 };
-use crate::terminal::output::Report;
 
 /// What a command's arguments name.
 pub(super) struct Selection {

@@ -8,6 +8,13 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -26,16 +33,7 @@ use tokio::time::Instant;
 
 use self::plan::Planner;
 use super::named::resolve_or_report;
-use crate::{
-    commands::cluster::{moves::waiting_moves, redundancy::Reductions},
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
-};
+use crate::commands::cluster::{moves::waiting_moves, redundancy::Reductions};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often `--wait` reports its progress.

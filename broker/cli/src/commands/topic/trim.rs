@@ -2,6 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::confirm,
+    error::CommandError,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -23,15 +29,7 @@ use super::{
     purge,
     undo::Undo,
 };
-use crate::{
-    commands::preview,
-    connection::context::Context,
-    terminal::{
-        confirmation::confirm,
-        error::CommandError,
-        output::{Column, Report, count_of},
-    },
-};
+use crate::commands::preview;
 
 const COLUMNS: [Column; 7] = [
     Column::left("TOPIC", "topic"),

@@ -1,6 +1,15 @@
 //! `alluvium topic list --deleted` and `alluvium topic undelete`.
 
 use alluvium_api::deleted_topics::{DeletedKind, DeletedTopic, Undelete, Undeletion};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request},
+};
+use alluvium_cli_terminal::{
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::time::Rfc3339;
 use alluvium_protocol::ErrorCode;
@@ -13,17 +22,6 @@ use uuid::Uuid;
 use super::{
     named::{has_wildcard, matches_pattern},
     undo::{REQUEST_TIMEOUT, Undo},
-};
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request},
-    },
-    terminal::{
-        error::CommandError,
-        notice::{note, warn},
-        output::{Column, Report, count_of},
-    },
 };
 
 const LIST_COLUMNS: [Column; 7] = [

@@ -3,6 +3,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use alluvium_api::deleted_topics::{DeletedTopic, DeletedTopics, UndeletePolicy};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, failure},
+};
+use alluvium_cli_terminal::{
+    notice::{note, warn},
+    output::count_of,
+};
 use alluvium_client::{
     TopicPartition,
     failure::{Exit, Failure},
@@ -12,16 +20,6 @@ use hyper::Method;
 use tokio::time::timeout;
 
 use super::undelete::missing;
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, failure},
-    },
-    terminal::{
-        notice::{note, warn},
-        output::count_of,
-    },
-};
 
 /// A broker retries for the time of a failover, and then waits for the work.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

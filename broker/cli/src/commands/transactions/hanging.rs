@@ -7,6 +7,11 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::warn,
+    output::{Column, Report, count_of},
+};
 use alluvium_client::{
     Client,
     connection::{ConnectionError, kafka_failure, succeeded},
@@ -26,11 +31,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{OPEN, describe_one};
-use crate::terminal::{
-    confirmation::Consent,
-    notice::warn,
-    output::{Column, Report, count_of},
-};
 
 /// How long to wait for leaderless partitions. Just after a recovery, a broker may not know the new leaders yet.
 const LEADER_WAIT: Duration = Duration::from_secs(3);

@@ -1,25 +1,22 @@
 //! `alluvium user key`: manages access keys.
 
 use alluvium_api::users::{AccessKey, AccessKeys, NewAccessKey};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs, encoded},
+};
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    notice::warn,
+    output::{Column, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::{printable, time::Rfc3339};
 use alluvium_security::sasl::scram::random_text;
 use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs, encoded},
-    },
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        notice::warn,
-        output::{Column, Report},
-    },
-};
 
 const ID_PREFIX: &str = "ALVK";
 const ID_RANDOM_CHARACTERS: usize = 16;

@@ -3,16 +3,13 @@
 use std::time::Duration;
 
 use alluvium_api::forwarding::{Route, Routes};
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
+use alluvium_cli_terminal::{notice, output::count_of};
 use alluvium_client::failure::Failure;
 use hyper::Method;
-
-use crate::{
-    connection::{
-        context::Context,
-        http::{Api, Request, UrlArgs},
-    },
-    terminal::{notice, output::count_of},
-};
 
 /// The deletion does not wait longer for an HTTP port that cannot be reached from here.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);

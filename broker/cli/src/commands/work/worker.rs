@@ -6,6 +6,7 @@ use alluvium_api::{
     queues::{Delivery, Receipts, Received},
     raw_json::raw_json,
 };
+use alluvium_cli_connection::http::{Api, Request, encoded, failure};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::records::json::{bytes_to_json, json_to_bytes};
 use hyper::Method;
@@ -19,7 +20,6 @@ use super::{
     VARIABLES, WorkArgs, note,
     process::{Ending, Process},
 };
-use crate::connection::http::{Api, Request, encoded, failure};
 
 /// The record's trace context, in the variables from which OpenTelemetry's tools take it.
 const TRACE_VARIABLES: [&str; 3] = ["TRACEPARENT", "TRACESTATE", "BAGGAGE"];

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use alluvium_cli_connection::settings::Settings;
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_protocol::messages::{
     alter_client_quotas::{OpData, QuotaAlteration},
@@ -25,12 +26,9 @@ use super::{
     sections::Kind,
     settings::Family,
 };
-use crate::{
-    commands::acl::{
-        lockout::{administrator, entity, quota_changes},
-        parse_enum_name,
-    },
-    connection::settings::Settings,
+use crate::commands::acl::{
+    lockout::{administrator, entity, quota_changes},
+    parse_enum_name,
 };
 
 /// A quota's fields, and their entity types.

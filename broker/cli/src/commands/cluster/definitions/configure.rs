@@ -1,5 +1,6 @@
 //! Plans new topics, and the settings and partitions of topics, groups, queues and the cluster.
 
+use alluvium_cli_terminal::output::count_of;
 use alluvium_config::group::DEAD_LETTERS;
 use alluvium_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig};
 use log_store::config::TOPIC_SETTINGS;
@@ -13,7 +14,6 @@ use super::{
     sections::Kind,
     settings::{DELIVERY_LIMIT, Family},
 };
-use crate::terminal::output::count_of;
 
 /// A queue sets these on its topic, and relies on them.
 const QUEUE_STORAGE: [&str; 3] = ["max.message.bytes", "segment.bytes", "segment.ms"];

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use alluvium_cli_connection::http::Api;
+use alluvium_cli_terminal::output::Progress;
 use alluvium_client::{
     Client,
     connection::succeeded,
@@ -23,11 +25,7 @@ use super::{
     change::{Action, Change, Edits, Phase, Status, Step},
     settings::Family,
 };
-use crate::{
-    commands::{acl::exact_filter, user},
-    connection::http::Api,
-    terminal::output::Progress,
-};
+use crate::commands::{acl::exact_filter, user};
 
 const CONCURRENT_REQUESTS: usize = 8;
 

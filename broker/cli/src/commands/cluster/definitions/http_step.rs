@@ -7,6 +7,7 @@ use alluvium_api::{
     named_queues::NewQueue,
     sqs_queues::NewSqsQueue,
 };
+use alluvium_cli_connection::http::{Api, Request, encoded};
 use alluvium_client::failure::Failure;
 use hyper::Method;
 use metadata::Configs;
@@ -14,7 +15,6 @@ use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::model::Entry;
-use crate::connection::http::{Api, Request, encoded};
 
 /// A declaration may wait for the concurrent ones, and for the user's quota.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_cli_connection::{context::Context, http::UrlArgs};
 use alluvium_client::{
     Client,
     connection::succeeded,
@@ -33,7 +34,6 @@ use super::{
     sections::Kind,
     settings::{AWAITED_GROUPS, Family, is_state},
 };
-use crate::connection::{context::Context, http::UrlArgs};
 
 /// Keeps a response far below a broker's memory limit.
 const RESOURCES_PER_REQUEST: usize = 200;

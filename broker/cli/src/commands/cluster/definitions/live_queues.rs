@@ -5,6 +5,10 @@ use alluvium_api::{
     queue_descriptions::QueueKind,
     topics::Cluster,
 };
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, Request, UrlArgs},
+};
 use alluvium_client::{Client, failure::Failure};
 use alluvium_config::group::DEAD_LETTERS;
 use hyper::Method;
@@ -15,10 +19,6 @@ use super::{
     model::{Entry, Key},
     sections::Kind,
     settings::Family,
-};
-use crate::connection::{
-    context::Context,
-    http::{Api, Request, UrlArgs},
 };
 
 /// The sections that Kafka does not have.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_connection::settings::Settings;
 use alluvium_client::failure::{Exit, Failure};
 use metadata::Configs;
 
@@ -15,7 +16,6 @@ use super::{
     sections::Kind,
     settings::Family,
 };
-use crate::connection::settings::Settings;
 
 /// The fields that are fixed once a queue or an exchange exists.
 const IMMUTABLE_FIELDS: [&str; 6] = ["jobs", "type", "durable", "auto_delete", "internal", "arguments"];

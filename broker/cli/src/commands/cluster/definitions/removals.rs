@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_cli_connection::settings::Settings;
 use alluvium_config::{
     group::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
     sqs as attributes,
@@ -16,7 +17,6 @@ use super::{
     sections::Kind,
     settings::{AWAITED_GROUPS, Family, PROTECTION},
 };
-use crate::connection::settings::Settings;
 
 /// What must stay, and why.
 type Needed = BTreeMap<Key, String>;

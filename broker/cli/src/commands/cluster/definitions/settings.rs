@@ -1,5 +1,6 @@
 //! Which settings are definitions, and their normal form.
 
+use alluvium_cli_terminal::units::plain_value;
 use alluvium_config::group;
 use log_store::config::{SCHEMA_OWNER, TopicSetting};
 use metadata::access::{Quota, Rate};
@@ -7,10 +8,7 @@ use metadata::access::{Quota, Rate};
 pub(super) use crate::commands::hazards::{
     AWAITED_GROUPS, DELIVERY_LIMIT, PROTECTION, REDRIVE, SQS_RETENTION, TIME_TO_LIVE,
 };
-use crate::{
-    commands::{acl::parse_enum_name, hazards},
-    terminal::units::plain_value,
-};
+use crate::commands::{acl::parse_enum_name, hazards};
 
 /// What a table of settings belongs to, which decides the names and values that it may have.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

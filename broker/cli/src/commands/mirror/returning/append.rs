@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_terminal::output::Progress;
 use alluvium_client::{
     BACKOFF,
     connection::{ConnectionError, Pending, kafka_failure, wait_for_throttle},
@@ -29,7 +30,6 @@ use super::{
     state::Producer,
     transfer::{Cursor, Transfer, sequence},
 };
-use crate::terminal::output::Progress;
 
 const BATCH_BYTES: usize = 128 << 10;
 /// A broker recognizes a repetition of a producer's last five batches.

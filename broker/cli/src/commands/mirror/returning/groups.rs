@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_cli_terminal::notice::warn;
 use alluvium_client::{Client, TopicPartition, failure::Failure};
 use alluvium_config::mirror::Settings;
 use alluvium_protocol::{ErrorCode, messages::list_groups::ListedGroup};
@@ -19,7 +20,7 @@ use super::{
     state::{self, Topic},
     transfer::Transfer,
 };
-use crate::{commands::mirror::unhealthy, terminal::notice::warn};
+use crate::commands::mirror::unhealthy;
 
 /// What a return does with a group that has offsets in its topics.
 pub(super) struct Move {

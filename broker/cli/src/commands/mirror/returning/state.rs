@@ -7,6 +7,12 @@ use alluvium_api::mirrors::returns::{
     MirrorReturnTopic,
 };
 pub(super) use alluvium_api::mirrors::returns::{MirrorReturnProducer as Producer, ReturnState as State};
+use alluvium_cli_connection::http::Request;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    notice::note,
+    output::{Column, Report},
+};
 use alluvium_client::{
     BACKOFF, TopicPartition,
     connection::kafka_failure,
@@ -19,15 +25,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{Job, RETRY_TIME, is_transient, transfer::Transfer};
-use crate::{
-    commands::mirror::{Mirror, unhealthy},
-    connection::http::Request,
-    terminal::{
-        confirmation::Consent,
-        notice::note,
-        output::{Column, Report},
-    },
-};
+use crate::commands::mirror::{Mirror, unhealthy};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NOTE_AFTER: Duration = Duration::from_secs(3);

@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_cli_terminal::notice::warn;
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -24,7 +25,7 @@ use super::{
     state::{State, Topic},
     transfer,
 };
-use crate::{commands::mirror::unhealthy, terminal::notice::warn};
+use crate::commands::mirror::unhealthy;
 
 /// Bits of a resource's authorized operations.
 pub(super) const READ: i32 = 1 << 3;

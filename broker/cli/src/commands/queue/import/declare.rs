@@ -6,6 +6,11 @@ use alluvium_api::{
     exchanges::DeclaredAmqpQueue,
     queue_descriptions::{Queue, SettingSource},
 };
+use alluvium_cli_connection::http::{Api, Request, encoded};
+use alluvium_cli_terminal::{
+    notice::warn,
+    output::{Progress, Report},
+};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::printable;
 use futures_util::{StreamExt, stream};
@@ -16,14 +21,7 @@ use super::{
     KINDS,
     plan::{Declaration, Item},
 };
-use crate::{
-    commands::queue::details,
-    connection::http::{Api, Request, encoded},
-    terminal::{
-        notice::warn,
-        output::{Progress, Report},
-    },
-};
+use crate::commands::queue::details;
 
 const CONCURRENT_REQUESTS: usize = 32;
 /// A declaration may wait for the concurrent ones, and for the user's quota.

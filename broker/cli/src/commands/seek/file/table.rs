@@ -2,13 +2,13 @@
 //!
 //! A spreadsheet may have formatted the numbers. A row is rejected if a thousands separator may have cut its offset in two.
 
-use alluvium_client::TopicPartition;
-
-use super::OffsetsOfGroups;
-use crate::records::table::{
+use alluvium_cli_records::table::{
     numbers::{Mark, Number, are_digits, may_be_cut},
     rows::Rows,
 };
+use alluvium_client::TopicPartition;
+
+use super::OffsetsOfGroups;
 
 /// What the lines so far have shown about a table's layout.
 #[derive(Default)]

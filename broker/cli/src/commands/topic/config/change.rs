@@ -3,6 +3,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use alluvium_cli_connection::context::Context;
+use alluvium_cli_terminal::{
+    confirmation::Consent,
+    error::CommandError,
+    output::{Column, Report},
+};
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
@@ -14,21 +20,13 @@ use alluvium_protocol::messages::{
 use serde_json::json;
 
 use super::{DYNAMIC_TOPIC_CONFIG, Setting, TopicSettings, fetch_settings, warn_if_discarded};
-use crate::{
-    commands::{
-        hazards,
-        preview::{self, Change},
-        topic::{
-            freed::{self, SpaceWatch},
-            purge,
-            undo::Undo,
-        },
-    },
-    connection::context::Context,
-    terminal::{
-        confirmation::Consent,
-        error::CommandError,
-        output::{Column, Report},
+use crate::commands::{
+    hazards,
+    preview::{self, Change},
+    topic::{
+        freed::{self, SpaceWatch},
+        purge,
+        undo::Undo,
     },
 };
 

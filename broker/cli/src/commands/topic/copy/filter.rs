@@ -1,5 +1,7 @@
 //! Applies the filter to a batch, as it is stored or, with `--decode`, as JSON.
 
+use alluvium_cli_records::record_output::schema_of;
+use alluvium_cli_terminal::notice::note;
 use alluvium_client::{
     TopicPartition,
     failure::{Exit, Failure},
@@ -8,7 +10,7 @@ use alluvium_formats::records::{self, json::ConsumedRecord};
 use log_store::{RecordBatch, batch::record::Record};
 
 use super::Job;
-use crate::{commands::schema::codecs::Decoding, records::record_output::schema_of, terminal::notice::note};
+use crate::commands::schema::codecs::Decoding;
 
 pub(super) struct Filter<'a> {
     job: &'a Job<'a>,

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_terminal::notice::{note, warn};
 use alluvium_client::{
     consumer::{FetchOptions, Fetcher},
     failure::Failure,
@@ -18,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use super::Job;
-use crate::terminal::notice::{note, warn};
 
 /// The sample is the last `SAMPLE_OFFSETS` of the first `SAMPLE_PARTITIONS`, as far as they are read in `SAMPLE_TIME`.
 const SAMPLE_OFFSETS: i64 = 100;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_terminal::notice::{note, warn};
 use alluvium_client::failure::Failure;
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec},
@@ -15,10 +16,7 @@ use super::{
     partitioner,
     topics::Topics,
 };
-use crate::{
-    commands::topic::position::{Watermarks, check_reached},
-    terminal::notice::{note, warn},
-};
+use crate::commands::topic::position::{Watermarks, check_reached};
 
 pub(super) fn parse(offset: Option<&str>, now_ms: i64) -> Result<OffsetSpec, Failure> {
     let text = offset.unwrap_or("start");

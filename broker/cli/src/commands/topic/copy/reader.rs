@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_terminal::notice::warn;
 use alluvium_client::{
     consumer::{FetchOptions, Fetched, Fetcher},
     failure::Failure,
@@ -25,7 +26,6 @@ use log_store::batch::{compression::Codec, record::Record};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Job, checkpoint::Plan, filter::Filter, is_transient};
-use crate::terminal::notice::warn;
 
 /// Reading pauses when the selected records take this much memory. A merge then reads on for the partitions that have
 /// less than their share of it, until each has a record.

@@ -2,6 +2,11 @@
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
+use alluvium_cli_terminal::{
+    notice::{note, waiting_for},
+    output::Progress,
+    signals::interrupted,
+};
 use alluvium_client::failure::{Exit, Failure};
 use tokio::time::Instant;
 
@@ -10,11 +15,6 @@ use super::{
     checkpoint::{Checkpoint, Plan, Store},
     reader::{Reader, Selected},
     writer::{self, Batches, Writer},
-};
-use crate::terminal::{
-    notice::{note, waiting_for},
-    output::Progress,
-    signals::interrupted,
 };
 
 /// The largest batch before compression, unless it has only one record.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use alluvium_cli_terminal::notice::warn;
 use alluvium_client::{
     BACKOFF,
     connection::{ConnectionError, kafka_failure, wait_for_throttle},
@@ -22,7 +23,6 @@ use log_store::{
 use tokio::time::Instant;
 
 use super::{CONTINUE, Job, RETRY_TIME, Tally, checkpoint::Intent, is_transient, reader::Selected};
-use crate::terminal::notice::warn;
 
 /// How many skipped records a run names.
 const MAX_WARNINGS: u64 = 10;

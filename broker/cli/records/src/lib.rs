@@ -1,0 +1,7 @@
+//! Records as text: the formats that the commands read and print, and the filters.
+
+pub mod encoding;
+pub mod record_filter;
+pub mod record_format;
+pub mod record_output;
+pub mod table;
