@@ -39,11 +39,12 @@ fn every_metric_is_documented() {
     let scraped = scrape.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let mut metrics: Names = scraped.map(str::to_owned).collect();
 
-    let service = Path::new(env!("CARGO_MANIFEST_DIR")).join("service/src");
-    let submodules = fs::read_dir(service.join("monitoring/scrape"))
+    let service = Path::new(env!("CARGO_MANIFEST_DIR")).join("service");
+    let submodules = fs::read_dir(service.join("operator/src/monitoring/scrape"))
         .expect("the module")
         .map(|entry| entry.expect("an entry").path());
-    for file in submodules.chain(["metrics.rs", "monitoring/scrape.rs"].map(|it| service.join(it))) {
+    let modules = ["core/src/metrics.rs", "operator/src/monitoring/scrape.rs"].map(|file| service.join(file));
+    for file in submodules.chain(modules) {
         let source = fs::read_to_string(file).expect("a source file");
         metrics.extend(source.split('"').filter(|text| is_metric_name(text)).map(str::to_owned));
     }

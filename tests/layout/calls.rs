@@ -1,21 +1,49 @@
 //! Nodes of earlier versions rely on the ID, the fields and the response type of each call. They also rely on the
 //! definitions of the named types, which only the mixed-version tests check.
 
-use std::{fs, path::Path};
+use std::fs;
 
-use super::source::Source;
+use super::{repository, source::Source};
 
-/// The tokens between `start` and the first of `ends`, as text.
+/// The crates whose modules are features. Each other crate in `broker/service` is one feature.
+const CRATES_OF_SEVERAL_FEATURES: [&str; 3] = ["core", "operator", "queues"];
+
+/// The sources of the service's crates. The first part of a source's module is its feature.
+fn service_sources() -> Vec<Source> {
+    let service = repository().join("broker/service");
+    let mut sources = Source::read_all(&service.join("src"), &[]);
+
+    for entry in fs::read_dir(&service).expect("a folder") {
+        let entry = entry.expect("an entry");
+        if !entry.path().join("Cargo.toml").exists() {
+            continue;
+        }
+
+        let name = entry.file_name().into_string().expect("a name");
+        for mut source in Source::read_all(&entry.path().join("src"), &[]) {
+            if !CRATES_OF_SEVERAL_FEATURES.contains(&name.as_str()) {
+                source.module.insert(0, name.clone());
+            }
+            sources.push(source);
+        }
+    }
+    sources
+}
+
+/// The tokens between `start` and the first of `ends`, as text without visibilities.
 fn between(tokens: &[String], start: &[&str], ends: &[&str]) -> Option<String> {
     let rest = &tokens[tokens.windows(start.len()).position(|it| it == start)? + start.len()..];
-    let text = rest.split(|it| ends.contains(&&**it)).next()?.concat();
-    Some(text.replace("pub(crate)", "").replace("pub(super)", "").trim_matches(['{', ',']).replace(',', ", "))
+    let mut text = rest.split(|token| ends.contains(&token.as_str())).next()?.join(" ");
+    for visibility in ["pub ( crate )", "pub ( super )"] {
+        text = text.replace(visibility, "");
+    }
+    let text: String = text.split_whitespace().filter(|token| *token != "pub").collect();
+    Some(text.trim_matches(['{', ',']).replace(',', ", "))
 }
 
 #[test]
 fn the_calls_between_nodes_are_unchanged() {
-    let broker = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let sources = Source::read_all(&broker.join("service/src"), &[]);
+    let sources = service_sources();
     let mut lines = Vec::new();
     for source in &sources {
         for (at, head) in
@@ -36,7 +64,7 @@ fn the_calls_between_nodes_are_unchanged() {
         }
     }
     lines.sort();
-    let path = broker.join("../tests/layout/calls.txt");
+    let path = repository().join("tests/layout/calls.txt");
     let listed = fs::read_to_string(&path).expect("the list");
     for line in listed.split_inclusive('\n') {
         assert!(

@@ -1,6 +1,7 @@
-//! The imports of `service` and `replication` follow the diagrams in `deploy/manual/contributing/architecture.md`.
+//! The crates, and the modules of the layered ones, follow the diagrams in `deploy/manual/contributing/architecture.md`.
 
 mod calls;
+mod crates;
 mod source;
 
 use std::{collections::BTreeMap, path::Path};
@@ -8,6 +9,18 @@ use std::{collections::BTreeMap, path::Path};
 use self::source::Source;
 
 const ARCHITECTURE: &str = include_str!("../../deploy/manual/contributing/architecture.md");
+
+/// The sources that have a diagram of their modules.
+const LAYERED_FOLDERS: [&str; 4] = [
+    "broker/service/core/src",
+    "broker/service/queues/src",
+    "broker/service/operator/src",
+    "replication/src",
+];
+
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace")
+}
 
 /// The lines after `title`, to the end of their code block.
 fn diagram(title: &str) -> &'static str {
@@ -66,8 +79,8 @@ fn violations(diagram: &str, sources: &[Source]) -> Vec<String> {
 
 #[test]
 fn imports_point_down() {
-    for folder in ["broker/service/src", "replication/src"] {
-        let sources = Source::read_all(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder), &[]);
+    for folder in LAYERED_FOLDERS {
+        let sources = Source::read_all(&repository().join(folder), &[]);
         let found = violations(diagram(folder), &sources);
         assert!(
             found.is_empty(),
