@@ -58,19 +58,9 @@ impl Caller {
     pub fn is_local(&self, node: i32) -> bool {
         node == self.broker.node_id
     }
-
-    /// Sends a request to another node, once. That node authorizes it with this caller's identity.
-    pub async fn send<R: Request>(
-        &self,
-        node: i32,
-        request: &R,
-        version: i16,
-    ) -> Result<R::Response, ServiceError> {
-        Ok(kafka::forward_as(&self.broker, &self.context, node, request, version).await?)
-    }
 }
 
-/// The ways to get a caller with more rights than a client has. `alluvium_service` does not export this trait, so a front
+/// The ways to act with more rights than a client has. `alluvium_service` does not export this trait, so a front
 /// end cannot call these methods.
 pub trait CallerInternals {
     /// A caller that acts as the broker itself and bypasses ACLs.
@@ -82,6 +72,14 @@ pub trait CallerInternals {
 
     /// Returns a copy of this caller that bypasses ACLs, but keeps its identity and quotas.
     fn without_acls(&self) -> Self;
+
+    /// Sends a request to another node, once. That node authorizes it with this caller's identity, but charges no quota.
+    fn send<R: Request>(
+        &self,
+        node: i32,
+        request: &R,
+        version: i16,
+    ) -> impl Future<Output = Result<R::Response, ServiceError>>;
 }
 
 impl CallerInternals for Caller {
@@ -100,6 +98,15 @@ impl CallerInternals for Caller {
         let mut caller = self.clone();
         caller.context.is_broker_request = true;
         caller
+    }
+
+    async fn send<R: Request>(
+        &self,
+        node: i32,
+        request: &R,
+        version: i16,
+    ) -> Result<R::Response, ServiceError> {
+        Ok(kafka::forward_as(&self.broker, &self.context, node, request, version).await?)
     }
 }
 

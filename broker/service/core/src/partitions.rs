@@ -72,7 +72,8 @@ impl TopicCounters {
     }
 }
 
-/// A handle to a topic. Outside this crate it reveals only what DESCRIBE allows.
+/// A handle to a topic. It gives no access to records. A front end that shows its settings must use `configs::describe`,
+/// which checks DESCRIBE_CONFIGS.
 #[derive(Debug)]
 pub struct Topic {
     pub info: Arc<TopicInfo>,

@@ -24,7 +24,7 @@ pub struct Definition {
     pub is_adopted: bool,
     /// Who has set the redrive policy. From `route.version` 1 on, it may follow the other fields.
     #[serde(skip)]
-    pub author: Option<Author>,
+    pub(crate) author: Option<Author>,
 }
 
 impl Definition {
@@ -48,4 +48,13 @@ impl Definition {
 
 pub(crate) fn dead_letter_queue<'a>(image: &'a MetadataImage, queue: &str) -> Option<&'a str> {
     postcard::from_bytes(image.catalog.get(image.topics.get(queue)?.id, ENTRY)?).ok()?
+}
+
+/// Who has set the redrive policy. This and [`with_author`] are no methods, because front ends hold definitions too.
+pub fn author_of(definition: &Definition) -> Option<&Author> {
+    definition.author.as_ref()
+}
+
+pub fn with_author(definition: &Definition, author: Option<Author>) -> Definition {
+    Definition { author, ..definition.clone() }
 }

@@ -17,7 +17,7 @@ use alluvium_service_core::{
     rpc::kafka::context_of,
 };
 use alluvium_service_queues::jobs::schedules::{Stored, is_schedule};
-use alluvium_service_sqs::definition::Definition;
+use alluvium_service_sqs::definition::{Definition, author_of};
 use replication::metadata::{
     MetadataImage, TopicInfo,
     access::acl::{
@@ -113,7 +113,7 @@ fn of_topic(
     definitions.amqp = queue.map(|queue| PortableQueue::of(broker, topology, queue));
 
     definitions.sqs = Definition::of(image, topic.id).map(|definition| SqsQueue {
-        author: definition.author.as_ref().map(|author| PortableAuthor::of(broker, author)),
+        author: author_of(&definition).map(|author| PortableAuthor::of(broker, author)),
         definition,
     });
 

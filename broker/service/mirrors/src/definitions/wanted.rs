@@ -21,7 +21,7 @@ use alluvium_service_core::{
     rpc::kafka::client_id_for,
 };
 use alluvium_service_queues::jobs::schedules::{Stored, Ticks, is_schedule};
-use alluvium_service_sqs::definition::{Definition, ENTRY as SQS_ENTRY};
+use alluvium_service_sqs::definition::{ENTRY as SQS_ENTRY, with_author};
 use bytes::Bytes;
 use replication::metadata::{
     Configs, MetadataImage, TopicInfo,
@@ -179,7 +179,7 @@ impl Translator<'_> {
         }
 
         let author = queue.author.as_ref().map(|author| self.users.author(author));
-        let value = Definition { author, ..queue.definition.clone() }.encode();
+        let value = with_author(&queue.definition, author).encode();
         self.wanted
             .add(Item::CatalogEntry { topic: topic.to_owned(), name: SQS_ENTRY.to_owned() }, Ok(value));
     }

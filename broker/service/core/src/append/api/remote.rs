@@ -5,7 +5,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use crate::{
-    caller::{Caller, only},
+    caller::{Caller, CallerInternals, only},
     error::ServiceError,
     rpc::routing::REQUEST_TIMEOUT,
 };

@@ -9,7 +9,7 @@ use replication::metadata::access::acl::Operation::DescribeConfigs;
 use super::{BROKER, ConfigEntry, Source, describe};
 use crate::{
     access::{AccessCheck, CLUSTER},
-    caller::{Caller, only},
+    caller::{Caller, CallerInternals, only},
     error::ServiceError,
 };
 

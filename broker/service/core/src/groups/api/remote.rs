@@ -19,7 +19,7 @@ use super::{
     routed::{Commits, GroupListing, GroupSummary, MemberSummary, classic_assignment},
 };
 use crate::{
-    caller::{Caller, only},
+    caller::{Caller, CallerInternals, only},
     error::ServiceError,
 };
 

@@ -14,7 +14,7 @@ use super::{
     routed::{LoadedPartition, NodeFetch},
 };
 use crate::{
-    caller::{Caller, only},
+    caller::{Caller, CallerInternals, only},
     error::ServiceError,
 };
 

@@ -17,7 +17,7 @@ use crate::{
         trail::{self, Actor, Change},
     },
     broker::Broker,
-    caller::{Caller, only},
+    caller::{Caller, CallerInternals, only},
     configs::{
         protection::{self, confirm_unprotected},
         queue_policy,

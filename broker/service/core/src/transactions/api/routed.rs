@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 
 use super::{ListFilter, TRANSACTION_STATE};
 use crate::{
-    caller::{Caller, only},
+    caller::{Caller, CallerInternals, only},
     error::ServiceError,
     items::{truncated, with_api},
     rpc::routing::{RetryBackoff, RouteTarget, by_leader},

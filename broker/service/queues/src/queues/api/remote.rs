@@ -10,7 +10,7 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service_core::{
-    caller::{Caller, only},
+    caller::{Caller, CallerInternals, only},
     error::ServiceError,
 };
 use consumer_groups::share::queue::Counts;
