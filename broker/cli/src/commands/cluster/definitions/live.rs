@@ -6,6 +6,7 @@ use std::{
 };
 
 use alluvium_cli_connection::{context::Context, http::UrlArgs};
+use alluvium_cli_terminal::output::count_of;
 use alluvium_client::{
     Client,
     connection::succeeded,
@@ -118,7 +119,7 @@ impl Live {
             if has_queues {
                 (queue_kinds, live.read_queues(context, client, urls).await)
             } else {
-                (vec![Kind::Group], live.read_groups(client).await)
+                (vec![Kind::Group], live.read_groups(client, is_finalized("group.version")).await)
             },
             (vec![Kind::User], live.read_users(client).await),
             (vec![Kind::Quota], live.read_quotas(client).await),
@@ -287,10 +288,26 @@ impl Live {
         Ok(in_file)
     }
 
-    async fn read_groups(&mut self, client: &Client) -> Result<(), Failure> {
+    async fn read_groups(&mut self, client: &Client, has_settings: bool) -> Result<(), Failure> {
         let names = match names_with_settings(client, Family::Group).await {
-            // Kafka lists the settings of groups only since 4.1.
-            Err(failure) if failure.name == "UNSUPPORTED_API" => Vec::new(),
+            Err(failure) if failure.name == "UNSUPPORTED_API" && !has_settings => Vec::new(),
+            // Kafka has settings of groups since 4.0, but lists them only since 4.1.
+            Err(failure) if failure.name == "UNSUPPORTED_API" => {
+                let (groups, mut failures) = client.groups().await?;
+                if let Some(failure) = failures.pop() {
+                    return Err(failure);
+                }
+
+                let in_use = count_of(groups.len(), "group");
+                self.omit(
+                    Kind::Group,
+                    format!(
+                        "any settings beyond those of the {in_use} in use, which this broker cannot list"
+                    ),
+                );
+                self.definitions.complete.remove(&Kind::Group);
+                groups.into_keys().collect()
+            }
             listed => listed?,
         };
         self.read_settings(client, Family::Group, &names).await
