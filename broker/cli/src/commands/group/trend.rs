@@ -52,7 +52,8 @@ fn latest<T>(series: &[T], steps: usize) -> &[T] {
 
 /// The mean of the rates that were measured, if there are any.
 fn mean(series: &[Option<f32>]) -> Option<f64> {
-    let rates: Vec<f64> = series.iter().flatten().copied().map(f64::from).collect();
+    // Through its decimal form, because `f64::from` would turn 150000.1 into 150000.09375.
+    let rates: Vec<f64> = series.iter().flatten().filter_map(|rate| rate.to_string().parse().ok()).collect();
     if rates.is_empty() {
         return None;
     }
