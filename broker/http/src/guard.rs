@@ -82,7 +82,7 @@ pub(super) async fn admit(
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     }
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.append(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
     // A 429 response may mean that the user has too many connections. An unauthenticated client is not subject to
     // any per-user connection limit. Close the connection in both cases.
