@@ -88,7 +88,7 @@ mod tests {
         for level in [
             "info",
             "warn,alluvium=info,alluvium::connection=warn,audit=off",
-            "info,alluvium_service::groups=off,replication::tier=warn,log_store=error,openraft=warn",
+            "info,alluvium_service_core::groups=off,replication::tier=warn,log_store=error,openraft=warn",
             "warn,[request]=info,replication[request]=info",
         ] {
             assert_eq!(warnings(level), Vec::<String>::new(), "{level}");
