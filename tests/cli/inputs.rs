@@ -111,6 +111,19 @@ fn a_line_that_is_not_utf8_stops_the_input_until_its_encoding_is_named() {
     assert_eq!(pairs(&topic), ["on time", "Zürich", "Comé"].map(|value| (Value::Null, value.into())));
 }
 
+#[test]
+fn binary_lines_are_sent_unchanged() {
+    let lines = b"caf\xc3\xa9 \xff\n\x00\x01\n";
+    let input = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&input, lines).expect("its lines");
+    run_ok("topic create binary-lines --partitions 1");
+
+    let produce = format!("produce binary-lines --encoding binary -F {}", input.path().display());
+    assert_eq!(run(&format!("{produce} --jsonl")).code, 2);
+    run_ok(&produce);
+    assert_eq!(run_ok(r"consume binary-lines -e -f %v{hex}\n").stdout, "636166c3a920ff\n0001\n");
+}
+
 /// By default, `produce` reads an empty key as null, so that records without a key are spread over the partitions. With
 /// `--null`, null and empty stay distinct in both input and output.
 #[test]

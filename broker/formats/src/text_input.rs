@@ -103,6 +103,11 @@ impl TextInput {
         self
     }
 
+    /// Yields the lines as they are, whether or not they are text.
+    pub fn unconverted(self) -> Self {
+        Self { is_decoded: true, ..self }
+    }
+
     /// The file's name as it was given, or `standard input`.
     pub fn name(&self) -> &str {
         &self.name
@@ -248,7 +253,9 @@ impl EncodingFlag {
     fn advice(self) -> &'static str {
         match self {
             Self::Unavailable => "save it as UTF-8",
-            Self::Omitted => "name its encoding with --encoding, such as windows-1252, utf-16le or utf-8",
+            Self::Omitted => {
+                "name its encoding with --encoding, such as windows-1252, utf-16le or utf-8 (binary sends lines unchanged)"
+            }
             Self::Stated(_) => "check --encoding",
         }
     }

@@ -2,8 +2,23 @@
 
 use encoding_rs::Encoding;
 
+/// A value of `--encoding`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum InputEncoding {
+    /// The bytes are neither converted nor checked.
+    Binary,
+    Text(&'static Encoding),
+}
+
+pub fn parse(text: &str) -> Result<InputEncoding, &'static str> {
+    if text.eq_ignore_ascii_case("binary") {
+        return Ok(InputEncoding::Binary);
+    }
+    parse_label(text).map(InputEncoding::Text)
+}
+
 /// Finds an encoding by name. Takes the labels of the WHATWG Encoding Standard, and the spellings of Python and Windows.
-pub fn parse_label(text: &str) -> Result<&'static Encoding, &'static str> {
+fn parse_label(text: &str) -> Result<&'static Encoding, &'static str> {
     let label = text.to_ascii_lowercase().replace('_', "-");
     let label = match label.as_str() {
         "cp932" => "shift_jis",

@@ -13,7 +13,7 @@ use std::{
 
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_records::{
-    encoding,
+    encoding::{self, InputEncoding},
     record_format::RecordFormat,
     table::{self, TableArgs},
 };
@@ -88,9 +88,9 @@ pub(crate) struct ProduceArgs {
     pub(crate) table: TableArgs,
     #[command(flatten)]
     schemas: EncodeArgs,
-    /// The input's character encoding, such as windows-1251 or shift_jis [default: by its byte-order mark, or else UTF-8]
-    #[arg(long, value_name = "NAME", value_parser = encoding::parse_label, conflicts_with_all = ["values", "tombstone"])]
-    encoding: Option<&'static encoding_rs::Encoding>,
+    /// The input's character encoding, such as windows-1251 or shift_jis, or binary to send lines unchanged [default: by its byte-order mark, or else UTF-8]
+    #[arg(long, value_name = "NAME", value_parser = encoding::parse, conflicts_with_all = ["values", "tombstone"])]
+    encoding: Option<InputEncoding>,
     /// In lines, formats and CSV, the text that stands for null, as `consume --null` writes it
     #[arg(long, value_name = "TEXT", conflicts_with = "jsonl")]
     null: Option<String>,
@@ -213,6 +213,12 @@ fn parse_headers(arguments: &ProduceArgs) -> Result<Vec<(Bytes, Option<Bytes>)>,
 
 /// The parser that the flags select for the input.
 fn choose_reader(arguments: &ProduceArgs) -> Result<Reader, Failure> {
+    if arguments.encoding == Some(InputEncoding::Binary) && (arguments.table.is_table() || arguments.jsonl) {
+        return Err(Failure::usage(
+            "--encoding",
+            "tables and JSON are text, so they cannot have --encoding binary",
+        ));
+    }
     if arguments.table.is_table() {
         return Ok(Reader::Table(Box::new(table::Options {
             arguments: arguments.table.clone(),
@@ -229,7 +235,7 @@ fn choose_reader(arguments: &ProduceArgs) -> Result<Reader, Failure> {
     let reader = RecordFormat::parse(format)
         .and_then(|format| format.with_null(arguments.null.as_deref()).reader())
         .map_err(|reason| Failure::usage("--format", format!("--format {format}: {reason}")))?;
-    if arguments.encoding.is_some() && reader.is_binary() {
+    if matches!(arguments.encoding, Some(InputEncoding::Text(_))) && reader.is_binary() {
         let message = "--encoding cannot convert a --format with lengths or binary numbers";
         return Err(Failure::usage("--encoding", message));
     }
@@ -283,7 +289,11 @@ fn open_input(arguments: &ProduceArgs) -> Result<TextInput, Failure> {
             Failure::usage(&name, format!("{name}: {error}"))
         })?,
     };
-    Ok(text.with_encoding(arguments.encoding))
+    Ok(match arguments.encoding {
+        None => text.with_encoding(None),
+        Some(InputEncoding::Text(encoding)) => text.with_encoding(Some(encoding)),
+        Some(InputEncoding::Binary) => text.unconverted(),
+    })
 }
 
 /// Produces the values given as arguments, and prints one row per record.
