@@ -328,7 +328,7 @@ mod tests {
         fs::write(folder.path().join("secrets"), "password=hunter2").unwrap();
 
         let value = provided("${env:CARGO_PKG_NAME} has ${file:secrets:password}.", folder.path());
-        assert_eq!(value.as_deref(), Ok("alluvium-cli has hunter2."));
+        assert_eq!(value.as_deref(), Ok("alluvium-cli-connection has hunter2."));
     }
 
     #[test]
