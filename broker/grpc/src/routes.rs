@@ -75,8 +75,10 @@ where
     outbox.send(response).await
 }
 
-/// Runs `poll`, and releases `CALL_BYTES` of the call's memory meanwhile, because the charge of a long poll covers its
-/// call.
+/// Runs `poll`, and returns the call's `CALL_BYTES` to the user's request budget until it ends.
+///
+/// While a poll waits, the service charges it to the `connections` pool (`Charge::for_poll`), and that charge stands for
+/// the whole call. Keeping `CALL_BYTES` too would count the call twice, and let idle polls use up the request budget.
 async fn long_poll<T>(call_memory: &mut Share, poll: impl Future<Output = T>) -> T {
     drop(call_memory.split_off(CALL_BYTES));
     let result = poll.await;

@@ -52,8 +52,10 @@ impl SchemaRequest {
         let uncommented = without_comments(without_bom(text));
         let Ok(json) = tree::parse(&uncommented) else { return Self::from_schema(text, extension, stated) };
 
-        let command_data = if json.get("command").is_some() { json["data"].as_array() } else { None };
-        if let Some(exports) = json.as_array().or(command_data)
+        // A list of exports is a bare array, or is inside the envelope of the CLI's JSON output:
+        // `{"command": <the command's name>, "data": [<its results>]}`.
+        let cli_results = if json.get("command").is_some() { json["data"].as_array() } else { None };
+        if let Some(exports) = json.as_array().or(cli_results)
             && exports.first().is_some_and(is_export)
         {
             if exports.len() > 1 {

@@ -22,7 +22,8 @@ use tokio::{sync::oneshot, task::JoinSet};
 use super::{DemoArgs, Failure, device, ports, storage::Storage};
 use crate::Server;
 
-/// WAL file size when the data directory is temporary, or when the burst would leave large files behind.
+/// WAL file size when the data directory is temporary, or when the burst would leave large files behind. The burst is the
+/// million events that the demo writes and deletes at its start (`super::burst`).
 const WAL_FILE_BYTES: &str = "4194304";
 /// How long child processes with kept data may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -137,7 +138,7 @@ impl Brokers {
                 let _ = child.wait();
                 error.join().ok().flatten()
             }
-            handle => handle.join().err(),
+            handle => handle.join_or_kill().err(),
         };
         error.unwrap_or_else(|| "it exited before it was ready".to_owned())
     }
@@ -149,12 +150,14 @@ impl Brokers {
     }
 
     fn stop_and_wait(mut self, mut exit: Exit) -> Exit {
+        // Ask every broker to stop before waiting for any.
         let mut handles = Vec::new();
         for member in &mut self.members {
             handles.push(match std::mem::replace(&mut member.handle, BrokerHandle::Ended) {
                 BrokerHandle::Thread { stop, thread } => {
                     // The broker may have stopped already.
                     let _ = stop.send(());
+                    // Sending consumed `stop`. A sender that nobody listens to fills its place.
                     BrokerHandle::Thread { stop: oneshot::channel().0, thread }
                 }
                 BrokerHandle::Process(process) => {
@@ -165,7 +168,8 @@ impl Brokers {
             });
         }
 
-        // A broker that stops cleanly shrinks its write-ahead log, which the burst has grown.
+        // If the data is kept, give child processes time to exit before they are killed below. A clean stop shrinks the
+        // write-ahead log, which the demo's opening burst of events has grown.
         let deadline = Instant::now() + STOP_TIMEOUT;
         while self.temporary.is_none()
             && handles.iter_mut().any(BrokerHandle::is_running_process)
@@ -175,7 +179,7 @@ impl Brokers {
         }
 
         for handle in handles {
-            if let Err(reason) = handle.join() {
+            if let Err(reason) = handle.join_or_kill() {
                 eprintln!("error: a broker did not stop cleanly: {reason}");
                 exit = Exit::Failed;
             }
@@ -190,7 +194,8 @@ impl BrokerHandle {
         matches!(process.child.try_wait(), Ok(None))
     }
 
-    fn join(self) -> Result<(), String> {
+    /// Waits for a thread to end, but kills a child process that is still running.
+    fn join_or_kill(self) -> Result<(), String> {
         match self {
             Self::Ended => Ok(()),
             Self::Thread { thread, .. } => match thread.join() {

@@ -1,9 +1,15 @@
-//! What definitions and ACLs share: the metadata entries that mark them as a mirror's copies, and their problems.
+//! What the copying of definitions and of ACLs has in common: marking the copies, and reporting what was not copied.
+//!
+//! Definitions are what makes a topic a queue: its group's settings, its schedules, and its AMQP and SQS declarations.
+//! A mark is a metadata entry which says that a definition or an ACL is a mirror's copy:
 //!
 //! ```text
 //!  copied/NAME/definition/DIGEST    `definitions::item::Mark`, until the mirror is deleted
 //!  copied/NAME/acl/DIGEST           `acls::Mark`, likewise
 //! ```
+//!
+//! NAME is the mirror's. DIGEST is the [`digest`] of the JSON that identifies the copy: a definition's `Item` (not its
+//! content), or an ACL's whole `Mark`.
 
 use std::sync::Arc;
 
@@ -27,9 +33,10 @@ use super::{
 };
 
 pub(super) const ROOT: &str = "copied/";
-/// A commit has at most this many copies, and ends once it has this many bytes. It then fits into one metadata batch, so
-/// that a copy and its mark are never apart.
+/// The most copies in one step. Copies are written in steps, each of which is one metadata commit. A step must fit into
+/// one metadata batch, so that a copy and its mark are never apart.
 pub(super) const MAX_STEP_ITEMS: usize = 200;
+/// A step also ends once it has this many bytes.
 pub(super) const MAX_STEP_BYTES: usize = 128 << 10;
 /// The status lists this many problems of each kind, and counts the others.
 const MAX_LISTED_PROBLEMS: usize = 20;
@@ -57,7 +64,9 @@ impl Mirror {
     }
 }
 
-/// To the controller. Returns why some definitions or ACLs of a mirror are not copied.
+/// Asks the controller why some definitions or ACLs of a mirror are not copied.
+///
+/// Despite its name, it returns no definitions, only a message for each problem, up to `MAX_LISTED_PROBLEMS` of each kind.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct DescribeDefinitions {
     mirror: String,

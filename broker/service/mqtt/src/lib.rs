@@ -1,10 +1,17 @@
-//! MQTT on three topics with one partition each. A message is stored once, and a session is a position in that log.
+//! MQTT's state and message routing, on three topics with one partition each (`logs::Log`):
+//!
+//! - The messages topic has each published message once. A session is a position in that log.
+//! - The retained topic has the messages that were published with the RETAIN flag. `retained` indexes it.
+//! - The sessions topic has a record for each session, which `sessions` replaces by conditional appends.
 //!
 //! ```text
-//!  PUBLISH ──> `retained`, if it is ──> the messages (`logs`) ──> `hub`: each node tails them, and matches subscriptions
-//!                                                           └──> `scans`: each node reads them for its clients that are behind
-//!  CONNECT ──> `sessions`: one record per session, replaced by conditional appends <── `coordinator`: wills and expiry
+//!  PUBLISH ──> retained topic (only with RETAIN) ──> messages topic ──> `hub` or `scans` ──> subscribers
+//!  CONNECT ──> sessions topic <── `coordinator`
 //! ```
+//!
+//! On each node, `hub` tails the messages and matches them with subscriptions, and `scans` reads older messages for the
+//! clients that are behind. `coordinator` publishes wills and expires sessions.
+//!
 //! Invariants:
 //! 1. A session has one owner. Each change is conditional on the last record, so a former owner can store nothing.
 //! 2. A retained message is committed before its copy among the messages. A subscriber first fixes its position, and then reads the
@@ -66,6 +73,7 @@ pub fn register(broker: &mut Broker) {
     broker.extend::<dyn QueueOwner>(&owner::SharedSubscriptions);
     broker.extend::<dyn Subscribers>(&retention::Sessions);
     broker.add_task("MQTT sessions", coordinator::run);
+    // MQTT's state may borrow memory that other pools do not use. This task gives it back when they need it.
     broker.add_task("MQTT memory", borrowing::reclaim);
     calls::register(broker);
 }
@@ -81,6 +89,8 @@ pub(crate) struct Mqtt {
     pub(crate) member_budget: Budget,
     /// The memory of the list of sessions, while this node is their coordinator.
     session_bytes: AtomicUsize,
+    /// Requests that wait to learn which messages persistent sessions have yet to receive, so that retention keeps those.
+    /// `coordinator` answers them once it has caught up with the sessions topic.
     retention_questions: std::sync::Mutex<Vec<retention::Question>>,
     published: IntCounter,
     delivered: IntCounter,

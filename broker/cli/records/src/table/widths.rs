@@ -26,7 +26,7 @@ impl Widths {
     pub(super) fn is_unsettled(&self, cells: &[String], header: &Header, separator: u8) -> bool {
         self.has_numbers.is_empty()
             && cells.len() > header.names.len()
-            && cuts(cells, separator).next().is_some()
+            && possible_cuts(cells, separator).next().is_some()
     }
 
     /// Rejects a row whose cells do not fit the header, and warns about one that may not.
@@ -37,16 +37,19 @@ impl Widths {
         separator: u8,
         notes: &mut Notes,
     ) -> Result<(), String> {
-        let Header { names, named } = header;
+        // `names` also covers the columns at the end that the file leaves unnamed: `a,b,` has 3 columns, and 2 are named.
+        let columns = header.names.len();
+        let named_columns = header.named;
+
         let has_text_from = |at: usize| cells.iter().skip(at).any(|cell| !cell.trim().is_empty());
-        let counts = || format!("the row has {} cells, and the header {named}", cells.len());
-        let is_wide = cells.len() > names.len();
+        let counts = || format!("the row has {} cells, and the header {named_columns}", cells.len());
+        let is_wide = cells.len() > columns;
         let is_shifted = self.is_shifted(cells, separator);
 
-        if has_text_from(names.len()) || (is_wide && is_shifted) {
+        if has_text_from(columns) || (is_wide && is_shifted) {
             let reason = if cells.iter().any(|cell| cell.starts_with(" \"")) {
                 format!("{}; a quote counts only right after the separator", counts())
-            } else if cuts(cells, separator).next().is_some() {
+            } else if possible_cuts(cells, separator).next().is_some() {
                 format!("{}; {CUT_NUMBER}", counts())
             } else {
                 counts()
@@ -54,15 +57,15 @@ impl Widths {
             return Err(reason);
         }
 
-        if (is_wide || is_shifted || has_text_from(*named))
-            && let Some(at) = cuts(cells, separator).last()
+        if (is_wide || is_shifted || has_text_from(named_columns))
+            && let Some(at) = possible_cuts(cells, separator).last()
         {
             notes.warn("cut", || {
                 format!("'{:.40},{:.40}' is taken as two cells; {CUT_NUMBER}", cells[at - 1], cells[at])
             });
         }
 
-        if cells.len() < *named {
+        if cells.len() < named_columns {
             notes.warn("short", || {
                 format!("{}; here and below, missing cells at the end are taken as empty", counts())
             });
@@ -72,15 +75,21 @@ impl Widths {
 
     /// Whether cut numbers explain both why the row is the widest, and why it has digits where no other row has.
     fn is_shifted(&self, cells: &[String], separator: u8) -> bool {
+        // The width of the widest other row, or 0 if none has been observed.
         let widest = self.has_numbers.len();
+
+        // There is another row, and this one is wider. It has a possible cut for each extra cell, and one of the cuts
+        // puts digits into a column that has had no number.
         (1..cells.len()).contains(&widest)
-            && cuts(cells, separator).count() >= cells.len() - widest
-            && cuts(cells, separator).any(|at| self.has_numbers.get(at) != Some(&true))
+            && possible_cuts(cells, separator).count() >= cells.len() - widest
+            && possible_cuts(cells, separator).any(|at| self.has_numbers.get(at) != Some(&true))
     }
 }
 
-/// The cells that could be the rest of a number in the cell before. A cell with a comma had quotes, so it is whole.
-fn cuts(cells: &[String], separator: u8) -> impl Iterator<Item = usize> {
+/// Where the separator may have cut a number in two: the index of each cell like the `200` of an unquoted `1,200`.
+///
+/// A cell that contains a comma had quotes, so it is whole.
+fn possible_cuts(cells: &[String], separator: u8) -> impl Iterator<Item = usize> {
     (1..cells.len()).filter(move |at| {
         separator == b','
             && !cells[at - 1..=*at].iter().any(|cell| cell.contains(','))

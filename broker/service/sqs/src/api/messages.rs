@@ -36,7 +36,11 @@ use crate::{
 /// For each receipt: INVALID_REQUEST if it is of another queue, and INVALID_RECORD_STATE if its lock has ended.
 type Results = Vec<Result<(), ServiceError>>;
 
-/// Sends one call for the receipts that have the same member, partition and value. The call returns the offsets that failed.
+/// Settles receipts, each paired with its new visibility timeout in seconds.
+///
+/// Receipts with the same holder, partition and timeout share one call, which `call` builds and which returns the offsets
+/// that failed. The holder is a receipt's `member` field: the share group's member ID, which may have a leader epoch in
+/// front. [`Holder::parse`] separates the two.
 async fn settle<C: Call<Response = Vec<i64>>>(
     caller: &Caller,
     queue: &Queue,
@@ -46,17 +50,17 @@ async fn settle<C: Call<Response = Vec<i64>>>(
     authorize(caller, queue.name(), queue.id())?;
 
     let mut groups = BTreeMap::<_, Vec<usize>>::new();
-    for (at, (Receipt { member, partition, .. }, value)) in receipts.iter().enumerate() {
+    for (at, (Receipt { member: holder, partition, .. }, seconds)) in receipts.iter().enumerate() {
         if partition.topic_id == queue.id() && queue.topic.check_partition(partition.index).is_ok() {
-            groups.entry((member, *partition, *value)).or_default().push(at);
+            groups.entry((holder, *partition, *seconds)).or_default().push(at);
         }
     }
 
-    let calls = groups.iter().map(|((member, partition, value), positions)| {
+    let calls = groups.iter().map(|((holder, partition, seconds), positions)| {
         let mut offsets: Vec<_> = positions.iter().map(|at| receipts[*at].0.offset).collect();
         offsets.sort_unstable();
         offsets.dedup();
-        call(member.to_string(), *partition, offsets, *value)
+        call(holder.to_string(), *partition, offsets, *seconds)
             .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, partition.index))
     });
 
@@ -82,10 +86,12 @@ pub async fn delete_messages(
     queue: &Queue,
     receipts: Vec<Receipt>,
 ) -> Result<Results, ServiceError> {
+    // A deletion has no timeout. Giving every receipt the same one, 0, keeps it from splitting the calls.
     let receipts: Vec<_> = receipts.into_iter().map(|receipt| (receipt, 0)).collect();
-    settle(caller, queue, &receipts, |member, partition, offsets, _| DeleteMessages {
+    settle(caller, queue, &receipts, |holder, partition, offsets, _seconds| DeleteMessages {
         partition,
-        member,
+        // The leader needs the epoch too, so it parses the holder itself.
+        member: holder,
         offsets,
     })
     .await

@@ -13,9 +13,9 @@ const MAX_KEYS: usize = 500_000;
 /// A key's last record in one cluster.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Last {
-    /// There is none, or the other cluster has it too.
+    /// Nothing that could be a difference: the key has no record in this cluster, or both clusters have its last one.
     #[default]
-    Shared,
+    NoneOrShared,
     Value {
         offset: i64,
     },
@@ -34,8 +34,10 @@ impl Doubt {
     /// If the key ends with a tombstone in only one cluster: its offset, and the key's last record in the other.
     fn lone_tombstone(&mut self) -> Option<(i64, &mut Last)> {
         match (self.source, self.here) {
-            (Last::Tombstone { offset }, Last::Shared | Last::Value { .. }) => Some((offset, &mut self.here)),
-            (Last::Shared | Last::Value { .. }, Last::Tombstone { offset }) => {
+            (Last::Tombstone { offset }, Last::NoneOrShared | Last::Value { .. }) => {
+                Some((offset, &mut self.here))
+            }
+            (Last::NoneOrShared | Last::Value { .. }, Last::Tombstone { offset }) => {
                 Some((offset, &mut self.source))
             }
             _ => None,
@@ -93,8 +95,9 @@ impl LastValues {
         let last = if update.is_tombstone { Last::Tombstone { offset } } else { Last::Value { offset } };
         let doubt = self.doubts.entry(hash).or_default();
         // The source lacks a value and its tombstone, so it has compacted the key away.
-        let is_compacted_away =
-            update.is_tombstone && doubt.source == Last::Shared && matches!(doubt.here, Last::Value { .. });
+        let is_compacted_away = update.is_tombstone
+            && doubt.source == Last::NoneOrShared
+            && matches!(doubt.here, Last::Value { .. });
         match side {
             Side::Source => doubt.source = last,
             Side::Here if is_compacted_away => _ = self.doubts.remove(&hash),
@@ -106,22 +109,26 @@ impl LastValues {
         }
     }
 
-    /// The offset of the last tombstone that only one cluster has. A value before it, which both have, would be the last in
-    /// the other cluster. [`LastValues::recall`] finds those.
+    /// The offset of the last tombstone that only one cluster has, which is how far [`LastValues::recall`] must read.
     pub(super) fn last_lone_tombstone(&mut self) -> Option<i64> {
         self.doubts.values_mut().filter_map(|doubt| Some(doubt.lone_tombstone()?.0)).max()
     }
 
-    /// Notes a record of the log here, which is read again from its start.
+    /// Notes a record of the log here, which is read again to find the value that a lone tombstone deletes.
+    ///
+    /// The cluster without the tombstone may still end the key with that value, but the first reading keeps no record
+    /// that both clusters have. That cluster can be the source: the offsets are the same, so the record here stands in for
+    /// the source's. This only yields a [`Suspect`], which is later looked up in its own cluster.
     pub(super) fn recall(&mut self, entry: &Entry) {
         let Some(update) = entry.update else { return };
         let doubt = self.doubts.get_mut(&update.key_hash);
-        let Some((tombstone_offset, other)) = doubt.and_then(Doubt::lone_tombstone) else { return };
+        let Some((tombstone_offset, undeleted_side)) = doubt.and_then(Doubt::lone_tombstone) else { return };
 
         let offset = entry.offset();
-        let has_later_value = matches!(*other, Last::Value { offset: known } if known > offset);
+        let has_later_value = matches!(*undeleted_side, Last::Value { offset: known } if known > offset);
         if offset < tombstone_offset && !has_later_value {
-            *other = if update.is_tombstone { Last::Shared } else { Last::Value { offset } };
+            // An earlier tombstone deletes the values before it, so it leaves none to suspect.
+            *undeleted_side = if update.is_tombstone { Last::NoneOrShared } else { Last::Value { offset } };
         }
     }
 
