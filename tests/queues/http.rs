@@ -144,7 +144,7 @@ fn json_keeps_its_text() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn invalid_requests_are_explained_and_change_nothing() {
     let broker = start(&["num.partitions=2", "http.allowed.origins=http://localhost:*"]);
     let base = &broker.http;
