@@ -176,7 +176,7 @@ impl TableReader {
     }
 
     /// The next record and the line on which it begins; `None` at the end.
-    pub fn next(&mut self) -> Result<Option<(u64, ProducedRecord)>, InputError> {
+    pub fn next_record(&mut self) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         let Some(row) = self.next_row().transpose()? else { return Ok(None) };
 
         self.context.can_read_ahead = true;
@@ -251,7 +251,7 @@ pub fn fuzz(input: &[u8]) {
         let encoders = Encoders { key: None, value: encoder.clone() };
         let options = Options { arguments, encoders, ..Options::default() };
         let Ok(mut reader) = TableReader::start(text(), &options, Notes::to(|_, _| {})) else { continue };
-        for (_, record) in std::iter::from_fn(|| reader.next().transpose()).flatten() {
+        for (_, record) in std::iter::from_fn(|| reader.next_record().transpose()).flatten() {
             let value = record.value.unwrap_or_default();
             serde_json::from_slice::<serde::de::IgnoredAny>(&value).expect("a value must be JSON");
         }

@@ -125,7 +125,7 @@ fn add_local_checks(broker: &Broker, round: &mut Round) {
         round.faults.push((NodeFault::Settings, format!("it cannot apply the cluster's settings: {error}")));
     }
     let stated = &broker.node().metadata().stated;
-    if let Some(reason) = broker.live_config().without_dynamic(&broker.node()).open_listener(stated) {
+    if let Some(reason) = broker.live_config().without_dynamic(broker.node()).open_listener(stated) {
         round.faults.push((NodeFault::OpenListener, reason));
     }
     for name in cluster_settings::awaiting_restart(broker) {

@@ -40,7 +40,7 @@ fn load(flags: &str, schema: Option<(Format, &str)>, input: impl AsRef<[u8]>) ->
     let text =
         TextInput::new(String::new(), Box::new(Cursor::new(input.as_ref().to_vec()))).with_encoding(None);
     let result = TableReader::start(text, &options, notes).and_then(|mut reader| {
-        while let Some((line, mut record)) = reader.next()? {
+        while let Some((line, mut record)) = reader.next_record()? {
             options.encoders.encode(&mut record).map_err(|it| row_error(line, it))?;
             let [_, decoded] = decoder.decode((&record).into()).0;
             let value = serde_json::from_slice(decoded.as_deref().or(record.value.as_deref()).unwrap());

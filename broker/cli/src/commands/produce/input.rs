@@ -44,7 +44,7 @@ impl Reader {
             Self::Table(options) => {
                 let notes = Notes::to_stderr(text.name().to_owned());
                 match TableReader::start(text, &options, notes) {
-                    Ok(mut reader) => Box::new(move || reader.next()),
+                    Ok(mut reader) => Box::new(move || reader.next_record()),
                     Err(invalid) => Box::new(move || Err(invalid.clone())),
                 }
             }

@@ -25,6 +25,7 @@ pub struct RetryBackoff {
 }
 
 impl RetryBackoff {
+    #[expect(clippy::new_without_default, reason = "it starts a deadline, which is no default value")]
     pub fn new() -> Self {
         Self { deadline: Instant::now() + RETRY_PERIOD }
     }
