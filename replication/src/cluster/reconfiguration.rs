@@ -184,7 +184,7 @@ pub struct QuorumReplica {
     pub node: i32,
     /// The ID of the node's data directory.
     pub directory: Uuid,
-    /// Whether the replica is a voter rather than a learner.
+    /// Whether the replica is a voter. It is not until its promotion is committed.
     pub votes: bool,
     /// The log end offset, or -1 if unknown.
     pub log_end: i64,
@@ -582,7 +582,7 @@ impl Reconfiguration {
         }
 
         let image = self.context.metadata();
-        let voters = self.context.metadata.voters();
+        let voters = self.context.metadata.established_voters();
         let log = self.context.metadata.log();
         let progress = self.context.metadata.progress().unwrap_or_default().match_indexes;
         let end_of = |replica: ReplicaId| {

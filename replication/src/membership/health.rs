@@ -199,7 +199,8 @@ impl Membership {
 
     /// The nodes that do not vote, in a cluster that has the nodes for three voters but fewer voters.
     pub(super) fn pending_voters(&self, image: &MetadataImage) -> Vec<i32> {
-        let voters = self.context.metadata.voters();
+        let voter_sets = self.context.metadata.electoral_sets();
+        let voters = voter_sets.into_iter().min_by_key(|voters| voters.len()).unwrap_or_default();
         let mut nodes = image.eligible_nodes();
         if voters.len() >= STANDARD_REPLICATION_FACTOR || nodes.len() < STANDARD_REPLICATION_FACTOR {
             return Vec::new();

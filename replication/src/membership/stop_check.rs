@@ -172,7 +172,7 @@ impl Membership {
         let metadata = &self.context.metadata;
         let node_of = |voter: &u64| self.node_of_metadata_replica(ReplicaId(*voter));
         let voter_sets =
-            metadata.voter_sets().iter().map(|voters| voters.iter().map(node_of).collect()).collect();
+            metadata.electoral_sets().iter().map(|voters| voters.iter().map(node_of).collect()).collect();
         let voters = metadata.voters().len();
         let needs_all = voters == majority(voters) && self.pending_voters(image).is_empty();
         let quorum_cause = if needs_all { Shortfall::TooFewReplicas } else { Shortfall::OthersUnavailable };

@@ -341,6 +341,27 @@ impl Partition {
         metrics.membership_config.membership().get_joint_config().clone()
     }
 
+    /// The voter sets that an election may need a majority of. Until a change of the voters is committed, some replicas
+    /// may not have it, so the sets from before it count too.
+    pub(crate) fn electoral_sets(&self) -> Vec<BTreeSet<u64>> {
+        let mut sets = self.voter_sets();
+        if let Some(raft_handle) = self.raft_handle() {
+            let committed = Arc::clone(&raft_handle.metrics().borrow_watched().committed_membership_config);
+            for voters in committed.membership().get_joint_config() {
+                if !voters.is_empty() && !sets.contains(voters) {
+                    sets.push(voters.clone());
+                }
+            }
+        }
+        sets
+    }
+
+    /// The replicas whose votes count in any election. One that is still being promoted does not help the group to
+    /// survive a failure.
+    pub(crate) fn established_voters(&self) -> BTreeSet<u64> {
+        self.electoral_sets().into_iter().reduce(|all, voters| &all & &voters).unwrap_or_default()
+    }
+
     /// On the leader: the followers that have not responded within `time`.
     pub(crate) fn silent_for(&self, time: Duration) -> Vec<ReplicaId> {
         let followers = self.followers().unwrap_or_default();

@@ -800,6 +800,43 @@ impl Cluster {
     }
 }
 
+/// While a node rejoins, the metadata has two voters, and both are needed until the third one's promotion is committed.
+#[test]
+fn the_controller_may_fail_as_soon_as_a_rejoined_node_is_listed_as_a_voter() {
+    for seed in 0..4 {
+        on_virtual_time(async {
+            let mut cluster = Cluster::found(60 + seed, 3, Mutation::None).await;
+            let at = seed as usize % 3;
+            let kept = cluster.back_up(at).await;
+            for sequence in 0..40 {
+                send(&cluster.network, cluster.topics[0].id, 7, sequence).await;
+            }
+            cluster.agree().await;
+            let old_replica = cluster.node(at).context.metadata.replica();
+            cluster.restore_backup(at, &kept).await;
+            cluster.heal().await;
+            assert_ne!(cluster.node(at).context.metadata.replica(), old_replica, "seed {seed}: it rejoins");
+
+            let lists_three_voters = |at: &usize| {
+                let quorum = cluster.node(*at).quorum();
+                quorum.is_some_and(|quorum| quorum.replicas.iter().all(|replica| replica.votes))
+            };
+            let mut attempts = 0..60_000;
+            let controller = loop {
+                if let Some(controller) = (0..3).find(lists_three_voters) {
+                    break controller;
+                }
+                attempts.next().expect("the node is promoted");
+                sleep_ms(1).await;
+            };
+
+            cluster.crash_node(controller, CrashKind::Killed).await;
+            cluster.elected().await;
+            cluster.end().await;
+        });
+    }
+}
+
 /// A node restarts from an old backup. In a partition with three replicas, the node's replica is replaced. With two
 /// replicas, the lost records are replicated to the node again. With one replica, the partition stays as it was in the
 /// backup.
