@@ -19,6 +19,11 @@ pub(crate) struct Fingerprint {
 }
 
 impl Fingerprint {
+    #[cfg(test)]
+    pub(crate) fn at(offset: i64) -> Self {
+        Self { offset, digest: 0 }
+    }
+
     pub(crate) fn of(record: Record<'_>) -> Self {
         let mut hasher = DefaultHasher::new();
         (record.timestamp, record.key, record.value).hash(&mut hasher);

@@ -28,6 +28,8 @@ enum Last {
 struct Doubt {
     source: Last,
     here: Last,
+    /// Whether [`LastValues::recall`] has set one of the two.
+    is_recalled: bool,
 }
 
 impl Doubt {
@@ -121,14 +123,17 @@ impl LastValues {
     /// the source's. This only yields a [`Suspect`], which is later looked up in its own cluster.
     pub(super) fn recall(&mut self, entry: &Entry) {
         let Some(update) = entry.update else { return };
-        let doubt = self.doubts.get_mut(&update.key_hash);
-        let Some((tombstone_offset, undeleted_side)) = doubt.and_then(Doubt::lone_tombstone) else { return };
+        let Some(doubt) = self.doubts.get_mut(&update.key_hash) else { return };
+        let was_recalled = doubt.is_recalled;
+        let Some((tombstone_offset, undeleted_side)) = doubt.lone_tombstone() else { return };
 
+        // A value from the first reading is certainly that cluster's last one.
+        let is_certain = *undeleted_side != Last::NoneOrShared && !was_recalled;
         let offset = entry.offset();
-        let has_later_value = matches!(*undeleted_side, Last::Value { offset: known } if known > offset);
-        if offset < tombstone_offset && !has_later_value {
+        if offset < tombstone_offset && !is_certain {
             // An earlier tombstone deletes the values before it, so it leaves none to suspect.
             *undeleted_side = if update.is_tombstone { Last::NoneOrShared } else { Last::Value { offset } };
+            doubt.is_recalled = true;
         }
     }
 
@@ -149,5 +154,45 @@ impl LastValues {
         }
         suspects.sort_unstable_by_key(|suspect| suspect.offset);
         suspects
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::copying::{compare::logs::Update, fingerprint::Fingerprint};
+
+    fn entry(offset: i64, is_tombstone: bool) -> Entry {
+        Entry { fingerprint: Fingerprint::at(offset), update: Some(Update { key_hash: 7, is_tombstone }) }
+    }
+
+    fn suspects_in_source(values: LastValues) -> Vec<i64> {
+        let suspects = values.into_suspects().into_iter();
+        suspects
+            .filter(|suspect| matches!(suspect.side, Side::Source))
+            .map(|suspect| suspect.offset)
+            .collect()
+    }
+
+    #[test]
+    fn a_value_that_only_the_source_has_is_not_replaced_by_one_that_it_lacks() {
+        let mut values = LastValues::from_hash(0);
+        values.doubt(Side::Source, &entry(1, false));
+        values.doubt(Side::Here, &entry(2, false));
+        values.doubt(Side::Here, &entry(3, true));
+
+        values.recall(&entry(2, false));
+        values.recall(&entry(3, true));
+        assert_eq!(suspects_in_source(values), [1]);
+    }
+
+    #[test]
+    fn the_last_shared_value_before_a_lone_tombstone_is_the_suspect() {
+        let mut values = LastValues::from_hash(0);
+        values.doubt(Side::Here, &entry(3, true));
+
+        values.recall(&entry(1, false));
+        values.recall(&entry(2, false));
+        assert_eq!(suspects_in_source(values), [2]);
     }
 }
