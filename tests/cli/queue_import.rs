@@ -184,6 +184,28 @@ fn declarations_need_the_acls_of_amqp() {
 }
 
 #[test]
+fn an_import_that_cannot_read_a_queues_settings_does_not_overwrite_them() {
+    let broker = start_secured(&[]);
+    let admin = |line: &str, input: &str| {
+        let ran = run_with(&broker.bootstrap, line, input);
+        assert_eq!(ran.code, 0, "{ran:?}");
+        ran.stdout
+    };
+    let export = r#"{"queues": [{"vhost": "/", "name": "q"}],
+        "policies": [{"vhost": "/", "name": "p", "pattern": "q", "definition": {"max-length": 5}}]}"#;
+    admin("queue import - --yes", export);
+    admin("group config q amqp.max.length=99", "");
+    admin("user create ann", PASSWORD);
+    admin("acl create ann all cluster topic:* group:*", "");
+    admin("acl create ann describe group:q --deny", "");
+
+    let as_ann = format!("--yes --url {} -X user=ann -X password={PASSWORD}", broker.http);
+    let ran = import(&broker, &as_ann, export);
+    assert!(admin("group config q -O csv", "").contains("amqp.max.length,99"), "{ran:?}");
+    assert!(ran.code != 0 && ran.stderr.contains("without its policy"), "{ran:?}");
+}
+
+#[test]
 #[ignore = ".ci/run long"]
 fn two_thousand_queues_are_imported() {
     let broker = Broker::ephemeral_with(&SETTINGS);

@@ -139,12 +139,14 @@ async fn declare(api: &Api, item: &Item) -> Result<Option<String>, Failure> {
 
 /// Stores the settings that the queue does not have yet. An operator may have changed the others since an earlier import.
 async fn apply_settings(api: &Api, item: &Item, topic: &str) -> Result<(), Failure> {
-    // An error response has no settings, and does not stop the import.
-    let (_, body) = api.send(&details::request(topic)).await?;
-    let current = serde_json::from_value::<Queue>(body).map(|queue| queue.settings).unwrap_or_default();
+    let without_policy = |failure: Failure| {
+        let message = format!("declared, but without its policy: {}", failure.message);
+        failure.with_message(message)
+    };
+    let queue: Queue = api.call_for(&item.name, details::request(topic)).await.map_err(without_policy)?;
 
     let mut settings = item.settings.clone();
-    for own in current.iter().filter(|setting| setting.source == SettingSource::Queue) {
+    for own in queue.settings.iter().filter(|setting| setting.source == SettingSource::Queue) {
         let imported = settings.remove(own.name.as_str());
         if imported.is_some_and(|value| value != own.value) {
             let line = format!("queue {} keeps its {}={}", item.label(), own.name, json!(own.value));
@@ -153,9 +155,6 @@ async fn apply_settings(api: &Api, item: &Item, topic: &str) -> Result<(), Failu
     }
 
     let request = Request::new(Method::PATCH, format!("groups/{}/settings", encoded(topic)));
-    api.call(&item.name, request.body(json!(settings).to_string())).await.map_err(|failure| {
-        let message = format!("declared, but without its policy: {}", failure.message);
-        failure.with_message(message)
-    })?;
+    api.call(&item.name, request.body(json!(settings).to_string())).await.map_err(without_policy)?;
     Ok(())
 }
