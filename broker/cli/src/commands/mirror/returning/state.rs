@@ -176,7 +176,10 @@ pub(super) async fn read_ends(
     for transfer in transfers {
         let TopicPartition { topic, partition } = &transfer.partition;
         let index = partition.unsigned_abs() as usize;
-        let end = ends.get(&**topic).and_then(|ends| ends.get(index)).copied().unwrap_or(0);
+        let Some(&end) = ends.get(&**topic).and_then(|ends| ends.get(index)) else {
+            let message = format!("the broker did not say where {topic}-{partition} ends");
+            return Err(Failure::local(Exit::Failed, "MALFORMED_ANSWER", &job.mirror.name, message));
+        };
 
         has_changed |= end != transfer.end;
         transfer.end = end;
