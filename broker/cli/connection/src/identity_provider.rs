@@ -124,26 +124,23 @@ impl Provider {
         let form =
             [("scope", &*self.scopes), ("code_challenge", &challenge), ("code_challenge_method", "S256")];
         let body = self.client.post(&self.device_endpoint, &form, &self.trusted, TIMEOUT)?;
-        let response: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let response: DeviceResponse = serde_json::from_slice(&body).unwrap_or_default();
 
-        // Google calls the address a URL.
-        let urls = ["verification_uri_complete", "verification_uri", "verification_url"];
-        let url = urls.into_iter().find_map(|name| response[name].as_str());
-        let (Some(code), Some(user_code), Some(url)) =
-            (response["device_code"].as_str(), response["user_code"].as_str(), url)
-        else {
+        let url =
+            response.verification_uri_complete.or(response.verification_uri).or(response.verification_url);
+        let (Some(code), Some(user_code), Some(url)) = (response.device_code, response.user_code, url) else {
             return Err(Refusal::Denied(format!("{} responds without a code", self.device_endpoint)));
         };
 
-        let seconds = |name: &str, default: u64| {
-            Duration::from_secs(response[name].as_u64().unwrap_or(default).clamp(1, MAX_SECONDS))
+        let seconds = |given: &Value, default: u64| {
+            Duration::from_secs(given.as_u64().unwrap_or(default).clamp(1, MAX_SECONDS))
         };
         Ok(Device {
-            code: code.to_owned(),
-            user_code: user_code.to_owned(),
-            url: url.to_owned(),
-            interval: seconds("interval", DEFAULT_POLL_SECONDS),
-            lifetime: seconds("expires_in", DEFAULT_CODE_SECONDS),
+            code,
+            user_code,
+            url,
+            interval: seconds(&response.interval, DEFAULT_POLL_SECONDS),
+            lifetime: seconds(&response.expires_in, DEFAULT_CODE_SECONDS),
         })
     }
 
@@ -176,11 +173,11 @@ impl Client {
         let token = token_of(200, &body, now_seconds)
             .map_err(|reason| Refusal::Denied(format!("{}: {reason}", self.token_endpoint)))?;
 
-        let response: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let response: TokenResponse = serde_json::from_slice(&body).unwrap_or_default();
         Ok(Issued {
             access_token: String::from_utf8_lossy(&token.value.0).into_owned(),
             lifetime: token.lifetime,
-            refresh_token: response["refresh_token"].as_str().map(str::to_owned),
+            refresh_token: response.refresh_token,
         })
     }
 
@@ -212,9 +209,37 @@ impl Client {
     }
 }
 
+/// RFC 8628, section 3.2.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DeviceResponse {
+    device_code: Option<String>,
+    user_code: Option<String>,
+    verification_uri_complete: Option<String>,
+    verification_uri: Option<String>,
+    /// Google's name for `verification_uri`.
+    verification_url: Option<String>,
+    /// In seconds, like `expires_in`. A value that is no number counts as absent.
+    interval: Value,
+    expires_in: Value,
+}
+
+/// What `token_of` does not read of a token response.
+#[derive(Default, Deserialize)]
+struct TokenResponse {
+    refresh_token: Option<String>,
+}
+
+/// RFC 6749, section 5.2.
+#[derive(Default, Deserialize)]
+struct ErrorResponse {
+    error: String,
+    error_description: Option<String>,
+}
+
 fn refusal_of(url: &str, status: u16, body: &[u8], form: &[(&str, &str)]) -> Refusal {
-    let response: Value = serde_json::from_slice(body).unwrap_or_default();
-    let error = response["error"].as_str().unwrap_or_default();
+    let response: ErrorResponse = serde_json::from_slice(body).unwrap_or_default();
+    let error = response.error.as_str();
     match error {
         "authorization_pending" => return Refusal::Pending,
         "slow_down" => return Refusal::TooFast,
@@ -224,7 +249,7 @@ fn refusal_of(url: &str, status: u16, body: &[u8], form: &[(&str, &str)]) -> Ref
         _ => {}
     }
 
-    let mut reason = match response["error_description"].as_str() {
+    let mut reason = match response.error_description {
         Some(description) => format!("{description} ({error})"),
         None => error.to_owned(),
     };

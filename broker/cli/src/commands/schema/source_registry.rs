@@ -14,6 +14,7 @@ use alluvium_schemas::registry::is_in_context;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::Uri;
 use percent_encoding::percent_decode_str;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::registry::versions_path;
@@ -35,9 +36,10 @@ pub(super) struct Contents {
     pub(super) configs: Vec<Config>,
 }
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(super) struct VersionKey {
     pub(super) subject: String,
+    #[serde(rename = "version")]
     pub(super) number: i64,
 }
 
@@ -114,7 +116,11 @@ impl SourceRegistry {
             fields.insert("deleted".to_owned(), is_deleted.into());
 
             let document = Value::Object(fields);
-            let version = Version { references: references_of(&document), document, is_deleted };
+            let References { references } = References::deserialize(&document).map_err(|error| {
+                let message = format!("{}/{path}/{number}: a reference is malformed: {error}", self.url);
+                Failure::local(Exit::Failed, "IMPORT", &*self.url, message)
+            })?;
+            let version = Version { references: references.unwrap_or_default(), document, is_deleted };
             versions.insert(VersionKey { subject: subject.to_owned(), number }, version);
         }
         Ok(())
@@ -165,20 +171,22 @@ impl SourceRegistry {
             status @ (401 | 403) => Err(failed(Exit::Denied, format!("HTTP status {status}"))
                 .hint("--from-credentials USER:PASSWORD")),
             status => {
-                let message = json.map(|error| error["message"].to_string()).unwrap_or_default();
+                let error = json.and_then(serde_json::from_value::<ErrorBody>);
+                let message = error.map(|error| error.message.to_string()).unwrap_or_default();
                 Err(failed(Exit::Failed, format!("HTTP status {status} {message:.300}")))
             }
         }
     }
 }
 
-fn references_of(document: &Value) -> Vec<VersionKey> {
-    let mut keys = Vec::new();
-    for reference in document["references"].as_array().into_iter().flatten() {
-        keys.push(VersionKey {
-            subject: reference["subject"].as_str().unwrap_or_default().to_owned(),
-            number: reference["version"].as_i64().unwrap_or(0),
-        });
-    }
-    keys
+/// The part of a version's document that decides the order of the import.
+#[derive(Deserialize)]
+struct References {
+    references: Option<Vec<VersionKey>>,
+}
+
+#[derive(Deserialize)]
+struct ErrorBody {
+    #[serde(default)]
+    message: Value,
 }
