@@ -22,7 +22,7 @@ use crate::settings::{ProfileUse, Settings};
 /// The first bytes of a TLS alert: its content type and the major version.
 const TLS_ALERT: [u8; 2] = [0x15, 0x03];
 const DEFAULT_MECHANISM: &str = "SCRAM-SHA-256";
-const SAVE: &str = "`alluvium profile create NAME` with the same flags stores them";
+const SAVE_HINT: &str = "`alluvium profile create NAME` with the same flags stores them";
 
 /// How the client's settings differ from the listener's.
 enum Mismatch {
@@ -34,7 +34,7 @@ enum Mismatch {
     HasNoSasl,
 }
 
-/// Adds to a failure what is wrong with the settings, and which profile they come from.
+/// Adds to a failure what is wrong with the settings, and which profile (a saved set of settings) they come from.
 pub async fn explain(settings: &Settings, mut failure: Failure) -> Failure {
     let limit = Duration::from_millis(settings.timeout_ms);
     let mismatch = timeout(limit, find_mismatch(settings, &failure, limit)).await.ok().flatten();
@@ -45,7 +45,7 @@ pub async fn explain(settings: &Settings, mut failure: Failure) -> Failure {
     match &settings.profile {
         ProfileUse::InUse(name) if matches!(failure.exit(), Exit::Unreachable | Exit::Denied) => {
             failure.message = format!("profile '{name}': {}", failure.message);
-            // -B alone would set the profile aside.
+            // A hint may suggest another address with -B. The profile applies to that only if --profile names it.
             failure.hint = failure.hint.map(|hint| hint.replace("-B ", &format!("--profile {name} -B ")));
         }
         ProfileUse::Skipped(name) if mismatch.is_some() => {
@@ -64,6 +64,7 @@ async fn find_mismatch(settings: &Settings, failure: &Failure, limit: Duration) 
         return Some(Mismatch::HasNoSasl);
     }
 
+    // The item of a connection failure is the broker's address.
     let address = &failure.item;
     let anonymous = Options { credentials: None, ..Options::from(settings) };
     if failure.name == "BROKER_UNREACHABLE" && failure.message.contains("TLS handshake") {
@@ -97,6 +98,7 @@ async fn find_mismatch(settings: &Settings, failure: &Failure, limit: Duration) 
 
 async fn responds_with_tls_alert(address: &str) -> io::Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
+    // Any plaintext request will do, so its version and correlation ID are 0.
     stream.write_all(&encode_request(&versions_request(), 0, 0, &Str::from_static("alluvium-cli"))).await?;
 
     let mut start = [0; TLS_ALERT.len()];
@@ -108,12 +110,12 @@ fn describe(mismatch: &Mismatch, failure: Failure) -> Failure {
     let address = failure.item.clone();
     match mismatch {
         Mismatch::NeedsTls => failure.with_message(format!("{address} requires TLS, and closed the connection")).hint(
-            format!("-X ca=FILE, or -X security=SSL for a public CA; for SASL, also -X user=NAME; {SAVE}"),
+            format!("-X ca=FILE, or -X security=SSL for a public CA; for SASL, also -X user=NAME; {SAVE_HINT}"),
         ),
         Mismatch::HasNoTls => failure
             .with_message(format!("cannot connect to {address}: this listener does not use TLS"))
             .hint("pass the address of a TLS listener, or connect without -X ca, -X certificate and -X security"),
-        Mismatch::UnknownCa => failure.hint(format!("-X ca=FILE, with the CA that issued the broker's certificate; {SAVE}")),
+        Mismatch::UnknownCa => failure.hint(format!("-X ca=FILE, with the CA that issued the broker's certificate; {SAVE_HINT}")),
         Mismatch::OtherHost => failure.hint(
             "connect by a name that the certificate has, or add this one: alluvium generate certs DIR --renew --host NAME",
         ),
@@ -125,7 +127,7 @@ fn describe(mismatch: &Mismatch, failure: Failure) -> Failure {
                 format!("{address} requires SASL authentication ({}), and closed the connection", mechanisms.join(", "));
             let has_tokens = mechanisms.iter().any(|mechanism| mechanism == "OAUTHBEARER");
             let login = if has_tokens { "; with single sign-on, run `alluvium login`" } else { "" };
-            failure.with_message(message).hint(format!("{}; {SAVE}{login}", credential_flags(mechanisms)))
+            failure.with_message(message).hint(format!("{}; {SAVE_HINT}{login}", credential_flags(mechanisms)))
         }
     }
 }

@@ -36,7 +36,7 @@ use crate::{context::Context, settings::Settings};
 /// While no broker responds, the brokers are asked for their addresses this often.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// A request that breaks after this long was a long poll that the broker served.
+/// If a connection breaks this long into a request, the request was a long poll, and the broker was working until then.
 const SERVED_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Args, Clone, Default)]
@@ -97,7 +97,7 @@ impl From<ConnectionError> for AttemptError {
 
 /// A client for the HTTP API of one cluster.
 pub struct Api {
-    /// Never empty. Either all are relays, or none is.
+    /// Never empty. Either all are relays (Kafka listeners, as `kafka://HOST:PORT`), or all are from `--url`.
     urls: RefCell<Vec<Uri>>,
     settings: Settings,
     /// When the brokers were last asked for their addresses. `None` if the user gave the URLs.
@@ -138,7 +138,7 @@ impl Api {
     fn new(settings: &Settings, urls: Vec<Uri>, discovered: Option<Instant>) -> Result<Self, Failure> {
         let tls = settings.tls.as_ref().map(tls::ClientTls::load).transpose();
 
-        // Only the first relay is known to be reachable from here.
+        // The first relay is the bootstrap broker, and only that is known to be reachable from here.
         let is_relayed = relay::is_relay(&urls[0]);
         let first = if is_relayed { 0 } else { alluvium_clock::entropy() as usize % urls.len() };
 
@@ -223,7 +223,7 @@ impl Api {
         self.urls.borrow()[self.current.get()] == *url
     }
 
-    /// Asks the brokers for their addresses again. A worker runs for months, during which the nodes may be replaced.
+    /// Asks the brokers for their addresses again. A command that works on jobs may run for months, and outlive the nodes.
     async fn discover_again(&self) {
         let Some(last) = &self.discovered else { return };
         if last.get().elapsed() < DISCOVERY_INTERVAL {

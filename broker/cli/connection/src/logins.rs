@@ -1,5 +1,7 @@
-//! The file of logins: `logins.toml`, beside the profiles. Commands renew its tokens under a lock, because a provider may
-//! accept each refresh token only once.
+//! Stores the OAuth tokens that `alluvium login` gets from an identity provider, in `logins.toml` beside the profiles.
+//! Commands renew the tokens under a lock, because a provider may accept each refresh token only once.
+//!
+//! `trusted` is always the CA certificates with which the provider is verified.
 
 use std::{
     collections::BTreeMap,
@@ -31,12 +33,13 @@ type Logins = BTreeMap<String, Login>;
 
 #[derive(Clone, Deserialize, Serialize)]
 pub struct Login {
-    /// The profile's addresses at the login. The tokens go to no others.
+    /// The broker addresses that the profile had when the user logged in. The tokens are sent to no others.
     brokers: String,
     access_token: String,
     refresh_token: Option<String>,
     renew_at_ms: i64,
     expires_ms: i64,
+    /// The OAuth client to which the tokens were issued, and which renews them.
     client: Client,
 }
 

@@ -1,4 +1,5 @@
-//! The file of profiles: `profiles.toml`, beside the user's `alluvium.toml`.
+//! Stores profiles in `profiles.toml`, beside the user's `alluvium.toml`. A *profile* is a named set of client settings,
+//! such as a cluster's addresses and credentials.
 
 use std::{
     collections::BTreeMap,
@@ -25,6 +26,7 @@ pub type Values = BTreeMap<String, String>;
 pub struct Store {
     #[serde(skip)]
     path: PathBuf,
+    /// The profile that applies when a command names none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selected: Option<String>,
     #[serde(default)]
@@ -122,6 +124,7 @@ pub fn write_privately(path: &Path, text: &str) -> io::Result<()> {
 
 /// The path of the file; `None` for a user without a home directory.
 pub fn location(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    // The user's configuration file is the one that is listed only if the environment has a home directory.
     let for_everybody = config_files(&|_| None);
     let of_user = config_files(env).into_iter().find(|file| !for_everybody.contains(file))?;
     Some(of_user.with_file_name("profiles.toml"))

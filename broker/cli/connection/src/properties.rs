@@ -1,8 +1,8 @@
 //! Reads a Java or librdkafka `client.properties`, for a mirror or for a command's own connection.
 //!
-//! The result has the names of a mirror's settings. For a mirror, the files that it names are read here, because a broker
-//! opens no file for a client. A private key goes only to `ssl.keystore.key`, which responses hide. No message quotes a
-//! password or a key.
+//! In both cases, the properties are converted to the settings that a mirror has (`SETTING_NAMES`). For a mirror, the PEM
+//! files that they name are read here, because a broker opens no file for a client. A private key goes only to
+//! `ssl.keystore.key`, which the broker's responses hide. No message quotes a password or a key.
 
 mod jaas;
 mod login_module;
@@ -34,8 +34,9 @@ type Settings = BTreeMap<String, String>;
 pub const TRUSTED: &str = "ssl.truststore.certificates";
 pub const CHAIN: &str = "ssl.keystore.certificate.chain";
 pub const KEY: &str = "ssl.keystore.key";
-/// Comma-separated absolute paths. Only a command gets these two.
+/// A command's settings keep the paths of PEM files, absolute and comma-separated: here those of the CAs.
 pub const TRUSTED_FILES: &str = "ssl.truststore.location";
+/// Likewise, the files of the client's own certificate and key.
 pub const OWN_FILES: &str = "ssl.keystore.location";
 const SUPPORTED: &str = "use PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER or a client certificate";
 const CLIENT_ID: &str = "sasl.oauthbearer.client.credentials.client.id";
@@ -194,11 +195,11 @@ fn convert(text: &str, folder: &Path, purpose: Purpose) -> Result<(Settings, Vec
 
         let invalid = |reason| format!("{name}: {reason}");
         let value = if has_providers && (is_sasl || is_ssl) {
-            provided(value, folder).map_err(invalid)?
+            fill_placeholders(value, folder).map_err(invalid)?
         } else {
             value.clone()
         };
-        if let Some(reason) = add(&mut settings, name, &value, folder, purpose).map_err(invalid)? {
+        if let Some(reason) = add_property(&mut settings, name, &value, folder, purpose).map_err(invalid)? {
             warnings.push(format!("{name} is ignored: {reason}"));
         }
     }
@@ -220,7 +221,7 @@ fn convert(text: &str, folder: &Path, purpose: Purpose) -> Result<(Settings, Vec
 }
 
 /// Fills in `${env:NAME}` and `${file:PATH:KEY}`, the placeholders of Kafka's config providers.
-fn provided(mut rest: &str, folder: &Path) -> Result<String, String> {
+fn fill_placeholders(mut rest: &str, folder: &Path) -> Result<String, String> {
     let mut value = String::new();
     while let Some((before, after)) = rest.split_once("${")
         && let Some((placeholder, after)) = after.split_once('}')
@@ -248,8 +249,8 @@ fn resolve_placeholder(placeholder: &str, folder: &Path) -> Result<String, Strin
     }
 }
 
-/// Adds what a property means. Returns why it is ignored, if the user should know.
-fn add(
+/// Adds the settings that correspond to one property. If it is ignored and the user should know, returns the reason.
+fn add_property(
     settings: &mut Settings,
     name: &str,
     value: &str,
@@ -327,7 +328,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("secrets"), "password=hunter2").unwrap();
 
-        let value = provided("${env:CARGO_PKG_NAME} has ${file:secrets:password}.", folder.path());
+        let value = fill_placeholders("${env:CARGO_PKG_NAME} has ${file:secrets:password}.", folder.path());
         assert_eq!(value.as_deref(), Ok("alluvium-cli-connection has hunter2."));
     }
 

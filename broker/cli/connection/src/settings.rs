@@ -4,8 +4,8 @@
 //! flag > -X key=value > --command-config or --profile > ALLUVIUM_* variable > ALLUVIUM_COMMAND_CONFIG
 //!      > ALLUVIUM_PROFILE > ./alluvium.toml > selected profile > user's config > /etc/alluvium/alluvium.toml > default
 //! ```
-//! In a file they go in the `[client]` table; the rest of the file configures the server. `sources` decides which of the
-//! sources apply.
+//! In a file they go in the `[client]` table; the rest of the file configures the server. A *profile* is a saved set of
+//! settings, and a `Layer` holds the settings of one source. `sources` decides which of the sources apply.
 
 mod client_table;
 mod layer;
@@ -137,6 +137,7 @@ impl Settings {
         files: &[PathBuf],
     ) -> Result<Self, Failure> {
         let Sources { layers, profile, variables, warnings } = Sources::gather(flags, env, files)?;
+        // A failure that names OAUTHBEARER means that there is no token.
         let mut settings = Self::of(&layers).map_err(|failure| match &profile {
             ProfileUse::InUse(name) if failure.item == Mechanism::OauthBearer.name() => {
                 failure.hint(format!("a login goes only to the addresses of profile '{name}': leave out -B"))
@@ -167,6 +168,7 @@ impl Settings {
         Ok(Self { profile, ..Self::of(&layers)? })
     }
 
+    /// Whether the command authenticates with the tokens that `alluvium login` stored for the profile.
     pub fn uses_login(&self) -> bool {
         let has_tokens = self.credentials.as_ref().is_some_and(|credentials| credentials.tokens.is_some());
         has_tokens && matches!(self.profile, ProfileUse::InUse(_))

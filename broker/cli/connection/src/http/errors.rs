@@ -10,6 +10,7 @@ use serde_json::Value;
 pub fn failure(item: &str, status: u16, body: &Value) -> Failure {
     let ErrorBody { error: name, message } = error_body(body);
     let message = message.unwrap_or_else(|| format!("HTTP status {status}"));
+    // For a path that it does not know, a broker's message refers to its OpenAPI document.
     if status == 404 && message.contains("/v1/openapi.json") {
         let message = "the broker does not have this feature, or --url is not its HTTP address";
         return Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", item, message)
@@ -33,6 +34,7 @@ pub fn error_code(body: &Value) -> Option<ErrorCode> {
 }
 
 fn code_named(name: &str) -> Option<ErrorCode> {
+    // The range covers all of Kafka's error codes.
     (-1..200).filter_map(ErrorCode::from_number).find(|code| code.name() == name)
 }
 

@@ -1,4 +1,5 @@
-//! Sends requests of the HTTP API through a Kafka connection, so that a command needs no other port.
+//! Sends requests of the HTTP API through a Kafka connection, so that a command needs no other port. A *relay* is
+//! a Kafka listener that is used in this way.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ pub(super) fn address(url: &Uri) -> String {
     url.authority().map(ToString::to_string).unwrap_or_default()
 }
 
-/// The brokers' addresses, of which there is at least one. `None` for Kafka, which does not relay.
+/// The brokers' addresses, of which there is at least one. `None` if the broker is Apache Kafka, which does not relay.
 ///
 /// The bootstrap broker comes first, because its address works even if the advertised ones do not.
 pub(super) async fn discover(settings: &Settings) -> Result<Option<Vec<Uri>>, Failure> {

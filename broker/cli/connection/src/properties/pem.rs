@@ -9,7 +9,8 @@ use super::{CHAIN, KEY, OWN_FILES, Purpose, Settings, TRUSTED, TRUSTED_FILES, lo
 const MALFORMED: &str = "a block between BEGIN and END is malformed";
 const LINE_LENGTH: usize = 64;
 
-/// Sets a value. PEM text is added block by block: certificates where they were given, and keys only to `KEY`.
+/// Sets a value. PEM text for `TRUSTED` (the CAs), `CHAIN` (the client's certificate) or `KEY` (its private key) is split
+/// into blocks, and each is appended to the setting for its kind.
 pub fn insert(settings: &mut Settings, name: &str, value: &str) -> Result<(), String> {
     if ![TRUSTED, CHAIN, KEY].contains(&name) || value.trim().is_empty() {
         settings.insert(name.to_owned(), value.to_owned());
@@ -51,6 +52,7 @@ pub(super) fn add_file(
     let path = locate(path, folder)?;
     let text = String::from_utf8_lossy(&Pem::File(path.clone()).read()?).into_owned();
     let absolute = std::path::absolute(&path).map_err(|error| error.to_string())?.display().to_string();
+    // A broker opens no file for a mirror, and a path with a comma does not fit into the list of paths.
     if purpose == Purpose::Mirror || absolute.contains(',') {
         return insert(settings, name, &text);
     }

@@ -1,4 +1,5 @@
-//! The client settings of one source, as text.
+//! Reads each source of client settings (the flags, the environment, a file or a profile) into a `Layer` of unparsed
+//! values. A list of layers is in descending precedence.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -33,7 +34,7 @@ pub struct Given {
     /// The flag, variable or file, for error messages.
     pub origin: String,
     pub value: String,
-    /// With the mechanism OAUTHBEARER, the tokens that the same source provides.
+    /// Set only on the setting `mechanism`: supplies OAUTHBEARER tokens from this source's login or token endpoint.
     pub tokens: Option<Tokens>,
 }
 
@@ -54,7 +55,7 @@ impl Given {
 pub struct Layer(BTreeMap<&'static str, Given>);
 
 impl Layer {
-    /// The flags, and below them `-X`.
+    /// The flags and `-X`. A flag overrides `-X`.
     pub fn of_flags(flags: &GlobalArgs) -> Result<Self, Failure> {
         let mut layer = Self::default();
         for setting in &flags.setting {
@@ -138,6 +139,7 @@ impl Layer {
                 layer.set(key, origin(key), values.join(","));
             }
         };
+        // A setting's alias is its name in Kafka.
         for key in [&BROKERS, &TIMEOUT, &CLIENT_ID, &SECURITY, &USER, &PASSWORD, &MECHANISM] {
             add(key, &[key.alias]);
         }

@@ -1,4 +1,5 @@
-//! Resolves the TLS and SASL settings.
+//! Resolves the TLS and SASL settings. Each of the `layers` has the settings of one source, such as the flags or a file,
+//! and the first that has a setting decides it.
 
 use alluvium_client::{failure::Failure, sasl::Credentials};
 use alluvium_config::{CA, CERTIFICATE, ClientSetting, MECHANISM, PASSWORD, SECURITY, TOKEN, USER};

@@ -1,4 +1,5 @@
-//! Decides which sources of client settings apply, and in which order.
+//! Decides which sources of client settings apply, and in which order. A `Layer` has the settings of one source. A
+//! *profile* is a saved set of settings, and its *login* is the OAuth tokens that `alluvium login` stored for it.
 //!
 //! Invariants:
 //! - a profile's settings go only to its own addresses, unless `--profile` names it;
@@ -32,6 +33,7 @@ pub enum ProfileUse {
 enum Choice {
     Flag,
     Variable,
+    /// `alluvium profile use`.
     Selection,
 }
 
@@ -53,7 +55,7 @@ pub(super) struct Sources {
     /// In descending precedence. The first has the flags.
     pub(super) layers: Vec<Layer>,
     pub(super) profile: ProfileUse,
-    /// See `Settings::source_variables`.
+    /// The environment variables that make an `alluvium` in a child process choose the same sources.
     pub(super) variables: Vec<(&'static str, String)>,
     pub(super) warnings: Vec<String>,
 }
@@ -96,6 +98,7 @@ impl Sources {
         Ok(sources)
     }
 
+    /// Adds a `client.properties` and the variables. The file overrides them only if a flag named it (`is_flag`).
     fn add_properties(
         &mut self,
         path: PathBuf,
@@ -116,6 +119,7 @@ impl Sources {
         Ok(())
     }
 
+    /// Adds the variables, and the profile unless it is skipped. A profile overrides the variables only if a flag chose it.
     fn add_profile(
         &mut self,
         mut profile: Profile,
@@ -179,6 +183,7 @@ impl Sources {
     ) -> Option<String> {
         let mut above = vec![&self.layers[0], variables];
         if profile.choice == Choice::Selection {
+            // Only `./alluvium.toml` has a relative path.
             above.extend(files.iter().filter(|file| file.path.is_relative()).map(|file| &file.layer));
         }
 
@@ -279,6 +284,7 @@ fn drop_other_credentials(profile: &mut Layer, above: &[Layer]) {
     if token.is_some_and(|token| !token.is_empty()) {
         profile.remove(&[&USER, &PASSWORD, &MECHANISM]);
     } else if user.is_some() && user != profile.value(&USER) {
+        // A profile without a user has a mechanism for tokens, which does not suit a user.
         if profile.get(&USER).is_none() {
             profile.remove(&[&MECHANISM]);
         }
