@@ -80,6 +80,7 @@ enum Piece {
 }
 
 impl Piece {
+    /// Whether the piece is a length or a binary integer. Input with either must not be converted as text.
     fn is_binary(&self) -> bool {
         matches!(self, Self::Field(Field::TopicLength | Field::KeyLength | Field::ValueLength, _))
             || matches!(self, Self::Field(_, Style::Big(_) | Style::Little(_)))
@@ -205,9 +206,9 @@ fn parse_piece(specifier: char, braces: Option<&str>) -> Result<Piece, String> {
 }
 
 /// Parses the modifier in the braces after a field.
-fn parse_style(specifier: char, field: Field, style: &str) -> Result<Style, String> {
+fn parse_style(specifier: char, field: Field, modifier: &str) -> Result<Style, String> {
     let is_text = matches!(field, Field::Topic | Field::Key | Field::Value);
-    let width = |prefix: &str| match style.strip_prefix(prefix) {
+    let width = |prefix: &str| match modifier.strip_prefix(prefix) {
         Some("8") => Some(1),
         Some("16") => Some(2),
         Some("32") => Some(4),
@@ -215,7 +216,7 @@ fn parse_style(specifier: char, field: Field, style: &str) -> Result<Style, Stri
         _ => None,
     };
 
-    let parsed = match style {
+    let parsed = match modifier {
         "hex" if is_text => Some(Style::Hex),
         "base64" if is_text => Some(Style::Base64),
         "ascii" if !is_text => Some(Style::Plain),
@@ -235,7 +236,7 @@ fn parse_style(specifier: char, field: Field, style: &str) -> Result<Style, Stri
             Field::Timestamp => "ms, s, rfc3339, big64, little64, hex64",
             _ => "ascii, big8 to big64, little8 to little64, hex8 to hex64",
         };
-        format!("%{specifier} cannot be written as '{style}' ({choices})")
+        format!("%{specifier} cannot be written as '{modifier}' ({choices})")
     })
 }
 
@@ -418,7 +419,7 @@ mod tests {
             let format = RecordFormat::parse(r"%k\t%v\n").unwrap().with_null(Some("NULL"));
             let mut out = Vec::new();
             for (key, value) in records.iter().cloned() {
-                let (key, value) = (key.map(Bytes::from), value.map(Bytes::from));
+                let key = key.map(Bytes::from); let value = value.map(Bytes::from);
                 format.write(&ConsumedRecord { key, value, ..record() }, &mut out);
             }
             let read = read(r"%k\t%v\n", Some("NULL"), &out).unwrap();

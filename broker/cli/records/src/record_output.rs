@@ -89,6 +89,7 @@ pub enum Sink<'a> {
 }
 
 impl Sink<'_> {
+    /// Buffers a record. `notes` say how `--decode` decoded it.
     pub fn record(&mut self, record: &ConsumedRecord, notes: &Notes) -> Result<(), CommandError> {
         match self {
             Sink::Rows(rows, is_hex) => {
@@ -127,7 +128,8 @@ impl Sink<'_> {
     }
 }
 
-/// The schema that a record names. Binary integers also begin with a zero byte, but their ID would be 0.
+/// The registry's schema that a record's value, or else its key, refers to. ID 0 does not count: a small binary integer
+/// looks like the zero byte and the schema ID that begin an encoded value.
 pub fn schema_of(record: &ConsumedRecord) -> Option<SchemaKey> {
     let named = Part::BOTH.into_iter().filter_map(|part| Parts::from(record).framed(part)?.ok());
     named.map(|framed| framed.key).rfind(|key| *key != SchemaKey::Id(0))

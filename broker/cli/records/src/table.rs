@@ -1,11 +1,10 @@
 //! Turns tables into records: the rows of a CSV file, or plain JSON objects. `deploy/manual/reference/file-formats.md` states the rules.
 //!
-//! ```text
-//! rows -> csv (header, text) ─┐
-//! objects ────────────────────┴> Row -> columns (fields of the schema) -> cells (numbers, dates) -> record
-//! ```
-//! A cell such as `2/1/2024` or `1,200` has two readings. Its column's other cells decide (`convention`), so the reader
-//! may have to read ahead. Every guess is announced.
+//! `csv` or `objects` reads each `Row`. `columns` assigns its cells to the key, the timestamp and the fields of the value,
+//! and `cells` converts them to the types of the schema.
+//!
+//! A cell such as `2/1/2024` or `1,200` has two readings. The column's other cells show which *convention* it follows, such
+//! as day first or a decimal comma, so the reader may have to read ahead. `Notes` tells the user of every guess.
 
 mod cells;
 mod columns;
@@ -156,6 +155,7 @@ pub struct TableReader {
 impl TableReader {
     /// Reads the header.
     pub fn start(text: TextInput, options: &Options, mut notes: Notes) -> Result<Self, InputError> {
+        // The decimal separator that is likely in this file.
         let mut usual_mark = Mark::Point;
         let (source, columns) = if !options.arguments.csv {
             (Source::Objects(Box::new(Objects::new(text, options))), Columns::of_objects(options))
@@ -245,6 +245,7 @@ pub fn fuzz(input: &[u8]) {
     let encoder = schema.and_then(|schema| Encoder::new(1, schema, None, JsonStyle::Plain).ok());
 
     for csv in [true, false] {
+        // A flag may give a column by its number.
         let column = Some("1".to_owned());
         let arguments =
             TableArgs { csv, key_column: column.clone(), timestamp_column: column, ..TableArgs::default() };

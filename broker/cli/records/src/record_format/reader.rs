@@ -1,4 +1,5 @@
 //! Parses input in a `RecordFormat` into records: line by line if the format allows it, and otherwise field by field.
+//! A format such as `%k\t%v\n` is a list of *pieces*: fields (`%k`, `%v`) and the literals between them.
 
 use std::io::{self, BufRead, Read};
 
@@ -34,8 +35,10 @@ pub const UNSPLIT_LINES: &str =
 #[derive(Debug)]
 pub struct RecordReader {
     pieces: Vec<Piece>,
+    /// The text that represents null (`--null`).
     null: Option<Vec<u8>>,
     framing: Framing,
+    /// The buffer that is reused for each line.
     line: Vec<u8>,
     /// Number of records started; used instead of line numbers with `Framing::Bytes`.
     records: u64,
@@ -140,6 +143,7 @@ impl RecordReader {
             Framing::Bytes => (self.records, self.next_piecewise(text.bytes())),
             _ => {
                 let number = text.number() + 1;
+                // Peek at the input, so that an error in decoding it is reported with its own message.
                 text.piece().map_err(|reason| InputError { number, reason, hint: None, last: true })?;
                 (number, self.next_piecewise(text))
             }
@@ -157,7 +161,8 @@ impl RecordReader {
                 return Ok(None);
             }
             let number = text.number();
-            let read = match self.parse_line(&line, || text.piece().is_ok_and(<[u8]>::is_empty)) {
+            let is_last_line = || text.piece().is_ok_and(<[u8]>::is_empty);
+            let read = match self.parse_line(&line, is_last_line) {
                 // Skip a blank line that does not match the format.
                 Err(_) if line.trim_ascii().is_empty() => continue,
                 Err(reason) => Err(InputError { number, reason, hint: None, last: false }),
@@ -248,6 +253,7 @@ impl RecordReader {
                 record.timestamp = Some(time.ms);
                 record.remark = time.remark;
             }
+            // Only the partition is left: `reader` has rejected the offset, and lengths are not stored.
             _ => {
                 let number = parse_number(text).and_then(|number| i32::try_from(number).ok());
                 let partition = number.filter(|number| *number >= 0);
@@ -274,7 +280,7 @@ impl RecordReader {
                 Piece::Headers(_) => return Err("headers cannot be read by a format".to_owned()),
                 Piece::Field(field, style @ (Style::Big(width) | Style::Little(width))) => {
                     let number = read_binary(input, *width, matches!(style, Style::Little(_)))?;
-                    if let Some(length) = lengths.set_by(*field) {
+                    if let Some(length) = lengths.slot_for(*field) {
                         *length = Some(binary_length(number, *width));
                     } else if *field == Field::Timestamp {
                         record.timestamp = Some(number);
@@ -303,7 +309,7 @@ impl RecordReader {
                     };
                     let text = self.read_text(input, delimiter, is_last, &mut record)?;
 
-                    if let Some(length) = lengths.set_by(*field) {
+                    if let Some(length) = lengths.slot_for(*field) {
                         let invalid = || format!("'{}' is not a valid length", text.escape_ascii());
                         *length = Some(parse_number(&text).ok_or_else(invalid)?);
                     } else {
@@ -348,6 +354,7 @@ struct Lengths {
 }
 
 impl Lengths {
+    /// The length of a topic, key or value field, if it was given.
     fn of(&self, field: Field) -> Option<i64> {
         match field {
             Field::Topic => self.topic,
@@ -357,8 +364,8 @@ impl Lengths {
         }
     }
 
-    /// The length that `field` gives, if it is a length field.
-    fn set_by(&mut self, field: Field) -> Option<&mut Option<i64>> {
+    /// Where to store the length that `field` gives, if it is a length field.
+    fn slot_for(&mut self, field: Field) -> Option<&mut Option<i64>> {
         match field {
             Field::TopicLength => Some(&mut self.topic),
             Field::KeyLength => Some(&mut self.key),

@@ -1,4 +1,8 @@
 //! Converts a cell to the JSON for its field's type. A value is converted exactly, or with a note, or not at all.
+//!
+//! A type has one or more *branches*, as a union does, and the first that accepts the cell is used. A cell such as `1,200` or
+//! `2/1/2024` depends on a *convention*: the decimal separator (`Mark`), or the `Order` of day and month. `Evidence` collects
+//! the conventions that unambiguous cells have shown, for each column and for the whole file.
 
 mod numeric;
 mod temporal;
@@ -29,6 +33,7 @@ pub(super) struct Context {
     usual_mark: Mark,
     marks: Evidence<Mark>,
     orders: Evidence<Order>,
+    /// False once no further row can be read to settle the current one.
     pub(super) can_read_ahead: bool,
     pub(super) notes: Notes,
 }
@@ -54,7 +59,7 @@ pub(super) struct Converter {
     label: String,
     field_type: FieldType,
     marks: Evidence<Mark>,
-    /// Of dates without and with points, which follow different customs.
+    /// Index 0 is for dates such as `2/1/2024`, and 1 for dates with points, `2.1.2024`, which usually have the day first.
     orders: [Evidence<Order>; 2],
 }
 
@@ -162,9 +167,9 @@ struct Cell<'a> {
 enum Fallback<C> {
     /// The standard notation, which needs no note.
     Standard(C),
-    /// The custom, for which no later rows are read.
+    /// Guess this at once, with a note.
     Customary(C),
-    /// Read ahead, and then guess this, or fail.
+    /// Read ahead. If no row decides, guess this, or fail if it is `None`.
     ReadAhead(Option<C>),
 }
 
@@ -205,6 +210,7 @@ impl Cell<'_> {
             Reading::Only(shown, value) => {
                 column.add(shown, line);
                 file.add(shown, line);
+                // It is an error if an earlier, ambiguous cell was read by the other convention.
                 let Some(FirstUse { convention: other, line: earlier }) =
                     applied.filter(|applied| applied.convention != shown)
                 else {
@@ -266,6 +272,7 @@ impl Cell<'_> {
         Ok(chosen)
     }
 
+    /// Tells the user about this cell, once for each column and `subject`.
     fn note(&mut self, subject: &'static str, clause: impl FnOnce() -> String) {
         self.context.notes.note(subject, Some(self.at), || sentence(self.label, self.text, &clause()));
     }

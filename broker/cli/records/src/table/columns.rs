@@ -1,4 +1,7 @@
 //! Assigns a table's columns to the key, the timestamp and the fields of the value, and builds a record from each row.
+//!
+//! A `Converter` turns one column's cells into JSON of a `FieldType`, whose *branches* are the types that it accepts, as in
+//! a union. `at` is always a column's position.
 
 use alluvium_formats::records::json::ProducedRecord;
 use alluvium_schemas::{
@@ -48,7 +51,7 @@ impl Columns {
                 .as_ref()
                 .map(|name| Key::new(KEY_CELL, name, format!("field '{name}'"), options)),
             timestamp: arguments.timestamp_column.as_ref().map(|name| {
-                Converter::new(TIMESTAMP_CELL, format!("field '{name}'"), only(Kind::TimestampText))
+                Converter::new(TIMESTAMP_CELL, format!("field '{name}'"), nullable(Kind::TimestampText))
             }),
         }
     }
@@ -73,17 +76,18 @@ impl Columns {
             let is_trailing = at >= header.named;
             let (field, field_type) = match schema.as_mut().map(|schema| schema.take(name)) {
                 Some(Ok(found)) => found,
+                // The column of the key or the timestamp need not be a field of the value.
                 Some(Err(_)) if [key, timestamp].contains(&Some(at)) => continue,
                 Some(Err(reason)) if !is_trailing => {
                     return Err(format!("{reason}; --skip-columns {} leaves the column out", at + 1));
                 }
-                _ => (name.clone(), only(Kind::Text)),
+                _ => (name.clone(), nullable(Kind::Text)),
             };
 
             if key == Some(at)
                 && let [Branch { kind: kind @ Kind::Integer(_), .. }] = &field_type.branches[..]
             {
-                integer_key = Some(only(kind.clone()));
+                integer_key = Some(nullable(kind.clone()));
             }
             if field != *name {
                 notes.note("renamed", Some(at), || format!("{} fills the field '{field:.100}'", label(at)));
@@ -104,7 +108,7 @@ impl Columns {
         Ok(Self {
             fields,
             key,
-            timestamp: timestamp.map(|at| Converter::new(at, label(at), only(Kind::TimestampText))),
+            timestamp: timestamp.map(|at| Converter::new(at, label(at), nullable(Kind::TimestampText))),
         })
     }
 
@@ -114,7 +118,7 @@ impl Columns {
             || matches!(&self.key, Some(Key::Typed(key)) if key.has_dates())
     }
 
-    /// Records the conventions that a row shows. Returns whether any is new for its column.
+    /// Records the conventions that a row shows, such as a decimal comma. Returns whether any is new for its column.
     pub(super) fn observe(&mut self, row: &Row, context: &mut Context) -> bool {
         let key = match &mut self.key {
             Some(Key::Typed(converter) | Key::Field(converter)) => Some(converter),
@@ -198,6 +202,7 @@ fn key_type(encoder: &Encoder, column: &str) -> Option<FieldType> {
         let field = &fields[index];
         for branch in encoder.field_type(Some(field))?.branches {
             if branch.wrapper.is_none() {
+                // With a wrapper, the cell becomes `{"FIELD": CELL}`.
                 whole.branches.push(Branch { wrapper: Some(field.clone()), ..branch });
             }
         }
@@ -211,6 +216,7 @@ struct SchemaFields<'a> {
     declared: Vec<String>,
     /// The declared fields that have no column yet.
     unfilled: Vec<String>,
+    /// Whether a required field has no column of exactly its name.
     lacks_required: bool,
 }
 
@@ -248,7 +254,7 @@ impl<'a> SchemaFields<'a> {
 }
 
 /// A nullable type with one branch.
-fn only(kind: Kind) -> FieldType {
+fn nullable(kind: Kind) -> FieldType {
     FieldType { branches: vec![kind.into()], is_nullable: true, presence: Presence::Required }
 }
 

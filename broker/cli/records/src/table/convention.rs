@@ -3,7 +3,7 @@
 /// One of two ways to write a value.
 pub(crate) trait Convention: Copy + PartialEq {
     const BOTH: [Self; 2];
-    /// The flags that state either.
+    /// The command-line flags with which the user can choose one, for messages.
     const FLAGS: &str;
 
     fn describe(self) -> &'static str;
@@ -13,7 +13,7 @@ pub(crate) trait Convention: Copy + PartialEq {
 pub(crate) enum Reading<C, T> {
     Invalid,
     Same(T),
-    /// The text shows its convention.
+    /// The text is valid under this convention alone.
     Only(C, T),
     Ambiguous,
 }

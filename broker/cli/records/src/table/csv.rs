@@ -42,15 +42,17 @@ struct Cells {
 pub(super) struct Csv {
     text: Chain<Cursor<Vec<u8>>, TextInput>,
     rows: Rows,
+    /// Judges rows that have more or fewer cells than the header.
     widths: Widths,
     pub(super) header: Header,
     null: Option<String>,
+    /// `--from-line`: earlier rows are read, but not sent.
     from_line: u64,
     /// The first row of a file without a header, or one that was read ahead.
     unread: Option<Result<Cells, InputError>>,
     /// Whether the last row was the header.
     follows_header: bool,
-    /// The row after the header if it has no number, until the next row is read.
+    /// The row after the header, if it has no number and so may be a second header. The next row decides.
     possible_header: Option<Cells>,
 }
 
@@ -62,7 +64,7 @@ impl Csv {
         notes: &mut Notes,
     ) -> Result<Option<Self>, InputError> {
         let arguments = &options.arguments;
-        let mut first = first_row(&mut text)?;
+        let mut first = read_row(&mut text)?;
         if JSON_STARTS.iter().any(|start| first.trim_ascii_start().starts_with(start)) {
             return Err(fatal_error(1, "the input looks like JSON; use --jsonl".to_owned()));
         }
@@ -71,7 +73,7 @@ impl Csv {
         if declared.is_some() {
             // The line break stays, so that the lines keep their numbers.
             first.retain(|byte| b"\r\n".contains(byte));
-            first.extend(first_row(&mut text)?);
+            first.extend(read_row(&mut text)?);
         }
 
         let has_header = !arguments.no_header && arguments.columns.is_empty();
@@ -124,7 +126,7 @@ impl Csv {
         }
 
         notes.line = line;
-        // A warning is given once, so a row that is not sent must not take it.
+        // Each warning is given only once, so those about rows that are not sent are discarded.
         let mut unsent = (line < self.from_line).then(|| Notes::to(|_, _| {}));
         self.widths
             .check(&cells, &self.header, self.separator(), unsent.as_mut().unwrap_or(&mut *notes))
@@ -159,7 +161,7 @@ impl Csv {
         }
     }
 
-    /// Warns about a second header row. Such a row has no numbers, and has text above a number or below a gap in the first.
+    /// Warns about a second header row. It has no numbers, and has text above a number or below an empty header cell.
     fn check_second_header(&mut self, line: u64, cells: &[String], notes: &mut Notes) {
         if let Some(Cells { line: earlier, cells: above }) = self.possible_header.take() {
             let is_label = |(at, (label, cell)): (usize, (&String, &String))| {
@@ -244,7 +246,7 @@ fn check_header(cells: &[String], notes: &mut Notes) {
 }
 
 /// Reads through the first row that is not blank, including its line terminator.
-fn first_row(text: &mut TextInput) -> Result<Vec<u8>, InputError> {
+fn read_row(text: &mut TextInput) -> Result<Vec<u8>, InputError> {
     let first_line = text.number() + 1;
     let mut row: Vec<u8> = Vec::new();
     let mut is_quoted = false;
@@ -266,21 +268,24 @@ fn first_row(text: &mut TextInput) -> Result<Vec<u8>, InputError> {
     Ok(row)
 }
 
-/// The text outside quotes of the rows that show the separator. With `--columns`, the rows that `--from-line` skips may be
-/// titles, so these are the first and the last row up to there that have enough cells. Further rows are appended to `read`.
+/// Returns two rows in which to look for the separator, without their quoted text. Usually both are the first row, which
+/// is in `read`.
+///
+/// With `--columns`, the rows before `--from-line` may be titles. The rows up to that line are then appended to `read`, and
+/// the samples are the first and the last of them that have enough cells.
 fn sample_rows(
     read: &mut Vec<u8>,
     text: &mut TextInput,
     options: &Options,
 ) -> Result<[Vec<u8>; 2], InputError> {
-    let bare = |row: &[u8]| row.split(|byte| *byte == b'"').step_by(2).collect::<Vec<_>>().join(&b'"');
+    let unquoted = |row: &[u8]| row.split(|byte| *byte == b'"').step_by(2).collect::<Vec<_>>().join(&b'"');
     let columns = options.arguments.columns.len();
-    let mut rows = vec![bare(read)];
+    let mut rows = vec![unquoted(read)];
     if columns > 0 {
         for _ in 1..options.from_line.min(MAX_TITLE_ROWS) {
-            let row = first_row(text)?;
+            let row = read_row(text)?;
             if !row.trim_ascii().is_empty() {
-                rows.push(bare(&row));
+                rows.push(unquoted(&row));
             }
             read.extend(row);
         }
@@ -328,11 +333,11 @@ fn detect_separator(
 }
 
 /// Picks the separator that occurs most often in a row's text outside quotes. In data, commas between digits count last.
-fn separator_of(bare: &[u8], is_header: bool) -> u8 {
+fn separator_of(unquoted: &[u8], is_header: bool) -> u8 {
     let in_numbers =
-        bare.windows(3).filter(|bytes| matches!(bytes, [b'0'..=b'9', b',', b'0'..=b'9'])).count();
+        unquoted.windows(3).filter(|bytes| matches!(bytes, [b'0'..=b'9', b',', b'0'..=b'9'])).count();
     let rank = |separator: &u8| {
-        let count = bare.iter().filter(|byte| *byte == separator).count();
+        let count = unquoted.iter().filter(|byte| *byte == separator).count();
         let outside_numbers = if *separator == b',' && !is_header { count - in_numbers } else { count };
         (outside_numbers, count > 0)
     };
@@ -340,9 +345,12 @@ fn separator_of(bare: &[u8], is_header: bool) -> u8 {
 }
 
 /// Whether a space follows every separator, as in `id, name`. `None` if only the first cell has text.
-fn is_spaced(bare: &[u8], separator: u8) -> Option<bool> {
-    let mut later =
-        bare.split(|byte| *byte == separator).skip(1).filter(|cell| !cell.trim_ascii().is_empty()).peekable();
+fn is_spaced(unquoted: &[u8], separator: u8) -> Option<bool> {
+    let mut later = unquoted
+        .split(|byte| *byte == separator)
+        .skip(1)
+        .filter(|cell| !cell.trim_ascii().is_empty())
+        .peekable();
     later.peek()?;
     Some(later.all(|cell| cell.starts_with(b" ")))
 }

@@ -40,6 +40,7 @@ pub(super) enum DateFormat {
 
 impl DateFormat {
     pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+        // A pattern is valid if it can read back a time that it has formatted. Any time will do.
         let sample = Timestamp::constant(1_358_244_000, 0).to_zoned_datetime(TimeZone::UTC);
         match text.to_ascii_lowercase().as_str() {
             "dmy" => Ok(Self::Order(Order::DayFirst)),
@@ -155,6 +156,7 @@ fn date(text: &str, order: Order) -> Option<(Date, bool)> {
     let words: Vec<_> = words.skip_while(|word| position_in(WEEKDAYS, word).is_some()).take(4).collect();
     let (year, month, day) = match words[..] {
         _ if text.starts_with('-') => return None,
+        // `YYYYMMDD`, from 1900 to 2199.
         [all] if all.len() == 8 && are_digits(all) && ("19".."22").contains(&all) => {
             (&all[..4], &all[4..6], &all[6..])
         }

@@ -14,7 +14,7 @@ type Sink = Box<dyn FnMut(Severity, String)>;
 pub struct Notes {
     /// The line that messages name.
     pub(super) line: u64,
-    /// Subjects, with their columns.
+    /// What has been reported. A subject is an arbitrary name for a kind of message, and may concern one column.
     told: HashSet<(&'static str, Option<usize>)>,
     sink: Sink,
 }

@@ -125,6 +125,7 @@ impl Number {
     /// Whether `nearest`, which is this number in floating point, has all its significant digits.
     pub(super) fn is_kept_by(&self, nearest: f64) -> bool {
         let digits = self.digits.trim_end_matches('0');
+        // No double has more than 800 significant digits.
         let shown = format!("{:.*e}", digits.len().clamp(1, 800) - 1, nearest.abs());
         shown.replace('.', "").starts_with(digits)
     }

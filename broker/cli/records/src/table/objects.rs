@@ -19,6 +19,7 @@ type Object<'a> = BTreeMap<String, &'a RawValue>;
 pub(super) struct Objects {
     text: TextInput,
     reader: JsonReader,
+    /// The text that represents null (`--null`).
     null: Option<String>,
     /// The fields of the key and of the timestamp, if the flags name them.
     fields: [Option<Field>; 2],
@@ -87,6 +88,7 @@ fn find<'a>(object: &Object<'a>, name: &str) -> Option<&'a RawValue> {
 
 /// A string's text, or the JSON of any other value but null.
 fn text_of(json: &RawValue) -> Result<Option<String>, &'static str> {
+    // A string, or `null`.
     if json.get().starts_with(['"', 'n']) {
         serde_json::from_str(json.get()).map_err(|_| "a field contains an unpaired Unicode surrogate")
     } else {

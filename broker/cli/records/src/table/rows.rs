@@ -1,4 +1,4 @@
-//! Reads the rows of CSV with `csv_core`. It accepts unclosed and stray quotes, and so would change cells without an error.
+//! Reads the rows of CSV with `csv_core`, which accepts unclosed and stray quotes, and so would change cells without an error.
 //! Each quoted cell is therefore compared with its text in the file, which the `csv` crate's own reader does not expose.
 
 use std::io::{self, BufRead};
@@ -46,7 +46,7 @@ impl Rows {
         }
 
         let mut cells = Vec::new();
-        let mut room = MAX_ROW_BYTES;
+        let mut bytes_left = MAX_ROW_BYTES;
         while cells.len() < MAX_CELLS {
             let mut is_indented = false;
             while self.skips_spaces && text.fill_buf()?.starts_with(b" ") {
@@ -54,7 +54,7 @@ impl Rows {
                 is_indented = true;
             }
 
-            let (cell, is_last) = self.read_cell(text, &mut room)?;
+            let (cell, is_last) = self.read_cell(text, &mut bytes_left)?;
             cells.push(self.checked(cell, is_indented).map_err(io::Error::other)?);
             if is_last {
                 self.next_line += 1 + cells.iter().flatten().filter(|byte| **byte == b'\n').count() as u64;
@@ -81,7 +81,7 @@ impl Rows {
     }
 
     /// Returns a cell, and whether it ends its row.
-    fn read_cell(&mut self, text: &mut impl BufRead, room: &mut usize) -> io::Result<(Vec<u8>, bool)> {
+    fn read_cell(&mut self, text: &mut impl BufRead, bytes_left: &mut usize) -> io::Result<(Vec<u8>, bool)> {
         let mut cell = Vec::new();
         let mut output = [0; 128];
         self.written.clear();
@@ -91,7 +91,7 @@ impl Rows {
             self.written.extend_from_slice(&piece[..read]);
             cell.extend_from_slice(&output[..length]);
             text.consume(read);
-            *room = room.checked_sub(read).ok_or_else(|| io::Error::other(TOO_LONG))?;
+            *bytes_left = bytes_left.checked_sub(read).ok_or_else(|| io::Error::other(TOO_LONG))?;
 
             match result {
                 ReadFieldResult::InputEmpty | ReadFieldResult::OutputFull => {}

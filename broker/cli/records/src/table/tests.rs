@@ -41,7 +41,7 @@ fn load(flags: &str, schema: Option<(Format, &str)>, input: impl AsRef<[u8]>) ->
         TextInput::new(String::new(), Box::new(Cursor::new(input.as_ref().to_vec()))).with_encoding(None);
     let result = TableReader::start(text, &options, notes).and_then(|mut reader| {
         while let Some((line, mut record)) = reader.next_record()? {
-            options.encoders.encode(&mut record).map_err(|it| row_error(line, it))?;
+            options.encoders.encode(&mut record).map_err(|reason| row_error(line, reason))?;
             let [_, decoded] = decoder.decode((&record).into()).0;
             let value = serde_json::from_slice(decoded.as_deref().or(record.value.as_deref()).unwrap());
             loaded.borrow_mut().values.push(value.unwrap());
@@ -49,7 +49,8 @@ fn load(flags: &str, schema: Option<(Format, &str)>, input: impl AsRef<[u8]>) ->
         }
         Ok(())
     });
-    let error = result.err().map(|it| format!("line {}: {}", it.number, it.reason)).unwrap_or_default();
+    let error =
+        result.err().map(|error| format!("line {}: {}", error.number, error.reason)).unwrap_or_default();
     Loaded { error, ..loaded.take() }
 }
 
@@ -67,7 +68,7 @@ impl Loaded {
     }
 
     fn column(&self) -> Value {
-        self.values.iter().map(|it| it.get("v").cloned().unwrap_or(json!("absent"))).collect()
+        self.values.iter().map(|value| value.get("v").cloned().unwrap_or(json!("absent"))).collect()
     }
 }
 
@@ -82,7 +83,7 @@ fn typed(format: Format, of: &str, flags: &str, cells: &str) -> Loaded {
             message R {{ {of} v = 1; }} enum State {{ NEW = 0; PAID = 1; }}"#
         ),
     };
-    let rows: String = cells.split('|').map(|it| format!("0\t{it}\n")).collect();
+    let rows: String = cells.split('|').map(|cell| format!("0\t{cell}\n")).collect();
     load(&format!("--csv --skip-columns n {flags}"), Some((format, &schema)), format!("n\tv\n{rows}"))
 }
 
@@ -252,7 +253,7 @@ fn dates_are_read_by_flags_or_by_their_column() {
     ] {
         dated(flags, cells).assert_error(words);
     }
-    assert!(["MM/DD/YYYY", "%H:%M", "%"].into_iter().all(|it| DateFormat::parse(it).is_err()));
+    assert!(["MM/DD/YYYY", "%H:%M", "%"].into_iter().all(|text| DateFormat::parse(text).is_err()));
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Converts the cells of numeric fields.
+//! Converts the cells of numeric fields to JSON. A `Mark` is a decimal separator. A number such as `1,200` is valid with
+//! either, and `settle` then reads it as the column's other cells suggest.
 
 use alluvium_formats::records::json::encode_base64;
 use alluvium_schemas::fields::Kind;
@@ -39,6 +40,7 @@ impl Cell<'_> {
         })
     }
 
+    /// Whether any of the types that the field accepts has fractions.
     fn takes_fractions(&self) -> bool {
         self.field_type.branches.iter().any(|branch| has_fraction(&branch.kind))
     }
@@ -60,10 +62,12 @@ impl Cell<'_> {
 
     /// How to read this number if it is ambiguous, and its column has shown no decimal separator.
     fn fallback_mark(&self) -> Fallback<Mark> {
+        // The mark that goes with the file's field separator, and the one on which all its numbers so far agree.
         let usual = self.context.usual_mark;
         let in_file = self.context.marks.unanimous();
 
         if !self.takes_fractions() {
+            // In a whole number, the character can only separate thousands.
             let guess = self.text.contains(usual.thousands()).then_some(usual);
             Fallback::ReadAhead(in_file.or(guess))
         } else if !self.text.contains('.') {
@@ -85,6 +89,7 @@ impl Cell<'_> {
             _ => ("double", plain.parse::<f64>()),
         };
 
+        // A number that is too large becomes infinite, and one that is too small becomes 0.
         let Some(nearest) =
             nearest.ok().filter(|nearest| nearest.is_finite() && (*nearest == 0.0) == number.is_zero())
         else {

@@ -1,5 +1,7 @@
 //! Converts the cells of date and time fields, and of the timestamp column. Times are counted in nanoseconds, because jiff's `Timestamp`
 //! ends before 9999-12-31, which databases use for "never".
+//!
+//! A cell is either `Written` as a date and time, or is a plain count of units since 1970 or since midnight.
 
 use std::ops::Range;
 
@@ -41,6 +43,7 @@ fn since_epoch(civil: DateTime) -> i128 {
 impl Cell<'_> {
     pub(super) fn timestamp_ms(&mut self) -> Converted<i64> {
         let arguments = &self.context.arguments;
+        // `standard` is a form that all commands accept. It yields to the flags if it names no zone, or if --date-format fits.
         let standard = Instant::parse(self.text)
             .filter(|instant| !instant.utc_assumed() || !arguments.describes_times());
         if (standard.is_none() || !arguments.date_format.is_empty())
@@ -95,7 +98,7 @@ impl Cell<'_> {
             Kind::Time { unit_ns } | Kind::Timestamp { unit_ns } | Kind::LocalTimestamp { unit_ns } => {
                 *unit_ns
             }
-            // This type has no unit, so the number of digits gives it, as in `time::from_epoch`.
+            // This type has no unit, so the number of digits decides between seconds, milli-, micro- and nanoseconds.
             Kind::TimestampText => match count.checked_ilog10()? + 1 {
                 ..9 => return None,
                 9 | 10 => SECOND,
@@ -123,7 +126,7 @@ impl Cell<'_> {
         Some(if *kind == Kind::TimestampText { rfc3339(nanos) } else { count.to_string() })
     }
 
-    /// Parses the date and time by `--date-format`, or else by the column's convention.
+    /// Parses the date and time by `--date-format`, or else in the order of day and month that the column's cells show.
     fn written(&mut self) -> Converted<Written> {
         let text = self.text;
         let formats = &self.context.arguments.date_format;
@@ -196,6 +199,7 @@ impl Cell<'_> {
         nanos.div_euclid(unit_ns).to_string()
     }
 
+    /// Returns the milliseconds, and tells the user of any assumption that was made in parsing them.
     fn announced(&mut self, instant: Instant) -> i64 {
         if let Some(remark) = instant.remark {
             self.remark(remark);
