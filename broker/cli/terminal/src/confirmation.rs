@@ -10,7 +10,7 @@ use clap::Args;
 
 use crate::{notice, output::count_of};
 
-/// The profile that the command connects with.
+/// The name of the profile (the saved connection settings) that the command connects with.
 static PROFILE: OnceLock<String> = OnceLock::new();
 
 /// Makes every prompt name the profile, because the command line may not show which cluster it changes.
@@ -71,7 +71,7 @@ impl Consent {
 
 /// Lists the affected items on stderr and prompts for confirmation. Ctrl-C still works during the prompt.
 ///
-/// Fails if the user declines or standard input is not a terminal.
+/// Fails if the user declines or standard input is not a terminal. `what` is the item that the failure names.
 pub async fn confirm(affected: Vec<String>, question: String, what: &str) -> Result<(), Failure> {
     let question = match PROFILE.get() {
         Some(profile) => format!("Profile '{profile}': {question}"),

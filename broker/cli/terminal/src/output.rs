@@ -1,10 +1,8 @@
 //! Command output: a complete report or a stream of rows, printed as a table, JSON, JSON lines, CSV or names.
 //!
-//! ```text
-//! command -> Report { columns, rows (JSON objects), failures } -> table | wide | json | jsonl | csv | name
-//!         -> RowStream: the same modes, row by row, for commands with unbounded output
-//! ```
-//! Only data goes to stdout. In `json` failures are in the document, in every other mode they go to stderr.
+//! A row is a JSON object. A command collects its rows and failures in a `Report`, or, if its output is unbounded, prints
+//! them one by one through a `RowStream`. Only data goes to stdout. In `json` mode, failures are in the document. In every
+//! other mode, they go to stderr.
 //!
 //! This file has the output settings, and prints errors.
 

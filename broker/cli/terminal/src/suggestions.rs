@@ -53,7 +53,7 @@ const DESTRUCTIVE_WORDS: [&str; 43] = [
     "yes",
 ];
 
-/// Flags with such a word that only choose a number.
+/// Flags that contain such a word, but are not destructive.
 const HARMLESS: [&str; 1] = ["--replication-factor"];
 
 fn is_destructive(name: &str) -> bool {

@@ -8,7 +8,7 @@ use std::{
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::task::JoinHandle;
 
-/// A command that ends sooner timer no indicator.
+/// A command that ends sooner shows no indicator.
 const DELAY: Duration = Duration::from_secs(1);
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -60,7 +60,7 @@ impl Report {
         self.total = Some(total);
     }
 
-    /// Adds a second table. `json` has its rows under the name of its command, and the modes for rows omit it.
+    /// Adds a second table. `json` has its rows under the name of its command, and `jsonl`, `csv` and `name` omit it.
     pub fn section(&mut self, section: Self) {
         self.sections.push(section);
     }

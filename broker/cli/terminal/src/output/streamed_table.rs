@@ -37,6 +37,7 @@ impl StreamedTable {
         out: &mut dyn Write,
     ) -> io::Result<()> {
         let widths = (0..columns.len()).map(|index| self.width_of(columns, index)).collect();
+        // Takes the held rows and the old widths, and leaves only the new widths.
         let earlier = std::mem::replace(self, Self { widths, ..Self::default() });
 
         let columns: Vec<_> = columns.iter().collect();
