@@ -70,7 +70,7 @@ pub(crate) fn command_line() -> clap::Command {
     with_variables(Arguments::command())
 }
 
-/// Parses the arguments. The stored name of a queue is accepted even if it begins with a hyphen.
+/// Parses the arguments. If that fails, it retries in case an argument that begins with a hyphen is an AMQP queue's name.
 pub(crate) fn parse(parser: clap::Command, arguments: &[OsString]) -> Result<Arguments, clap::Error> {
     let matches = parser
         .try_get_matches_from(arguments)

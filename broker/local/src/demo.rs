@@ -1,23 +1,18 @@
-//! `alluvium demo`: runs a local cluster, measures a burst of a million events, and then keeps sample traffic running.
-//! It prints a summary with example commands (the "card") and a status line.
+//! `alluvium demo`: runs a local cluster, times the writing and reading of a million events (the *burst*), and then keeps
+//! sample traffic running. It prints a summary with example commands (the *card*) and a status line.
 //!
-//! ```text
-//! ports, storage -> brokers    threads, or child processes with --chaos
-//! burst        producer -> a temporary topic -> two groups
-//! traffic      producer -> orders -> group dashboard (two members at the tail)
-//!                                 -> group replay (rereads everything)
-//!                                 -> group analytics (falls behind, then catches up)
-//! tally                           -> with --chaos, a consumer that counts lost and duplicated records
-//! queue        producer -> emails -> share group mailers -> emails.dead
-//! payments     HTTP -> card-payments, which has a schema
-//! reports      HTTP and a schedule -> job queue sales-reports -> worker
-//! parcels      AMQP -> exchange logistics -> two queues -> consumer
-//! device       MQTT -> mqtt
-//! user         a user with a quota
-//! api, amqp, mqtt, failover    the clients for these protocols
-//! card, status                 the output
-//! ```
-//! The names differ from those in the manual's examples, so that users can run these against the demo.
+//! The brokers are threads, or with `--chaos` child processes, which are killed in turn. These modules make the traffic:
+//!
+//! - `traffic`: a producer for the topic `orders`, and the groups `dashboard`, `replay` and `analytics`.
+//! - `tally`: with `--chaos`, a consumer that counts lost and duplicated orders.
+//! - `queue`: a share group with a dead-letter topic.
+//! - `payments`: a topic with a schema.
+//! - `reports`: a job queue with a schedule.
+//! - `parcels`: an AMQP exchange with two queues.
+//! - `device`: an MQTT publisher.
+//! - `user`: a user with a quota.
+//!
+//! The names of topics and groups differ from those in the manual, so that users can run its examples against the demo.
 
 mod amqp;
 mod api;
@@ -133,14 +128,17 @@ struct Endpoints {
 struct Counters {
     produced: AtomicU64,
     dashboard: AtomicU64,
+    /// Records that the group `replay` has read.
     replayed: AtomicU64,
+    /// Its passes through the whole topic.
     replays: AtomicU64,
-    /// Jobs that the queue's worker has processed.
+    /// Records that the worker of `queue` has processed.
     jobs: AtomicU64,
     payments: AtomicU64,
-    /// Attempts that the job queue's worker has made.
+    /// Attempts that the worker of `reports` has made.
     reports: AtomicU64,
     parcels: AtomicU64,
+    /// A message that was published over MQTT and read over Kafka, which the card shows.
     round_trip: OnceLock<device::RoundTrip>,
     /// Next offset of the `dashboard` group in each partition.
     positions: Mutex<BTreeMap<TopicPartition, i64>>,

@@ -72,6 +72,7 @@ pub(crate) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     let node_id = meta.ok_or_else(|| not_a_data_directory(&config))?.node_id;
 
     let now_ms = context.clock.now_ms();
+    // `log_store` does the repair, but cannot read Raft's state or the metadata. It gets functions for that.
     let replicas = |log: &log_store::Log, is_in_cluster| replicas_of(log, node_id, is_in_cluster);
     let rebuild_topic_records = |replicas: &[GroupState]| rebuild_topic_records(replicas, node_id, now_ms);
     let target = RepairTarget {
@@ -88,6 +89,7 @@ pub(crate) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     };
 
     let found = doctor::examine(&target).map_err(|error| unreadable(&config, &error))?;
+    // A directory is whole if the node would start and serve all its records.
     if !arguments.repair || found.is_whole() {
         return print_findings(context, &found);
     }
@@ -116,6 +118,7 @@ fn print_findings(context: &Context, found: &Found) -> Result<Exit, CommandError
 }
 
 async fn confirm_loss(found: &Found) -> Result<(), Failure> {
+    // Partitions that other nodes also have are not repaired, so they do not count.
     let unreplicated = found.partitions.iter().filter(|partition| !partition.is_replicated);
     let lost: i64 = unreplicated.map(lost_records).sum();
 

@@ -219,7 +219,7 @@ fn batch_row(file: &Path, stored: &StoredBatch) -> Value {
 }
 
 fn records_of(file: &Path, stored: &StoredBatch, rows: &mut RowStream<'_>) -> Result<(), CommandError> {
-    // The body of an empty batch may be a hole, where deleted records were.
+    // The body of an empty batch may be a hole in the file where deleted records were, so it is not parsed.
     if stored.batch.header().record_count == 0 {
         return Ok(());
     }

@@ -37,6 +37,7 @@ const PROGRAM: Program = Program { command_line, server_config: server::config_o
 
 /// Runs the command that the process's arguments name.
 pub fn main(server: Server) -> ExitCode {
+    // If a shell is asking for completions, this prints them and exits.
     clap_complete::CompleteEnv::with_factory(|| complete::with_candidates(command_line())).complete();
 
     let words: Vec<OsString> = std::env::args_os().collect();
@@ -93,6 +94,7 @@ fn print_usage(mut error: clap::Error) -> Exit {
 /// Warns of misspelled environment variables, which could send the command to the wrong broker.
 fn warn_of_misspelled_variables(mut known_variables: Vec<String>) {
     let Ok(sources) = Sources::from_environment() else { return };
+    // `alluvium work` sets these for its child processes, which may run `alluvium` in turn.
     known_variables.extend(WORK_VARIABLES.iter().map(ToString::to_string));
 
     for variable in unknown_variables(&Sources { known_variables, ..sources }) {

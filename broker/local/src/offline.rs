@@ -54,7 +54,8 @@ pub(crate) fn load_config(
     }
     sources.set = parse_settings(pairs)?;
 
-    // Only a server creates the administrator. Its environment may have the password, and its command line `--secure`.
+    // Clear the administrator's password, which only a server needs. The environment may have it while `--secure`, which it
+    // requires, is only on the server's command line.
     for setting in ["admin.password", "admin.password.file"] {
         sources.set.push((setting.to_owned(), String::new()));
     }
@@ -77,7 +78,9 @@ pub(crate) fn offline_options(
     let limits = Limits::raise();
     let tier = if uses_bucket { tier_options(config, &limits)? } else { None };
 
-    let options = node_options(config, disk, &Clock::system(), &[], |_| {}, &limits, fsync_seconds);
+    let no_endpoints = &[];
+    let options =
+        node_options(config, disk, &Clock::system(), no_endpoints, |_progress| {}, &limits, fsync_seconds);
     Ok(NodeOptions {
         broker: BrokerInfo { id: node_id, ..options.broker },
         cluster_id: None,
@@ -90,6 +93,7 @@ pub(crate) fn offline_options(
 pub(crate) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
     let Some(settings) = &config.security.peer_tls else { return Ok(None) };
 
+    // `Tls` reports the certificate's expiry to a gauge, which nothing reads here.
     let expiry = IntGauge::new("expiry", "unused").map_err(|error| error.to_string())?;
     let tls = Tls::start(settings, config.peer_audience(), expiry, &tokio::runtime::Handle::current())?;
     Ok(Some(peer_encryption(tls, config.security.is_peer_tls_required)))
@@ -109,7 +113,8 @@ pub(crate) fn restore_ownership(folder: &Path) -> io::Result<()> {
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder)? {
             let entry = entry?;
-            let (path, found) = (entry.path(), entry.metadata()?);
+            let path = entry.path();
+            let found = entry.metadata()?;
             if found.uid() != owner.uid() {
                 lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
             }

@@ -1,5 +1,5 @@
-//! `alluvium recover`: offline recovery after a majority of the cluster is lost. The preview runs the full recovery on
-//! an overlay disk that discards writes.
+//! `alluvium recover`: offline recovery after a majority of the cluster is lost. It runs on each *survivor*, a node that is
+//! left. A preview comes first, which runs the full recovery on an overlay disk that discards writes.
 
 use std::{fmt::Display, sync::Arc};
 
@@ -234,7 +234,9 @@ fn report(result: &recover::Report) -> Report {
 
     for partition in &result.partitions {
         let (loss, state) = match partition.outcome {
+            // Only lost replicas may have had the last records.
             Outcome::Served | Outcome::FromBucket => ("possible", "online"),
+            // A peer has reported that this node lost acknowledged records, and the partition has a replica here.
             Outcome::Complete | Outcome::KeepsMajority
                 if result.known_loss.is_some() && partition.end_offset.is_some() =>
             {

@@ -1,4 +1,8 @@
-//! `alluvium restore`: builds the data directory of one node from a bucket.
+//! `alluvium restore`: builds the data directory of one node from a cluster's archive in a bucket.
+//!
+//! The result is a *clone* with a new cluster ID, or a *take-over*, which replaces the original cluster. A partition has a
+//! *manifest* if any of its records were uploaded. The archive's *checkpoint* is a time at which its group offsets and its
+//! records agree.
 
 mod if_new;
 
@@ -195,7 +199,7 @@ fn describe_offsets(restored: &Restored) {
         Rfc3339(checkpoint_ms)
     ));
 
-    // A copy of the bucket may have older manifests than metadata.
+    // In a copy of a bucket, the manifests may be older than the checkpoint, and so end before it.
     let is_short = |partition: &&RestoredPartition| {
         partition.is_uploaded
             && !is_internal(&partition.topic)

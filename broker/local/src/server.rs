@@ -38,7 +38,7 @@ pub struct Server {
     pub run_until: fn(Arc<Sockets>, ServerOptions, oneshot::Receiver<()>, OnReady) -> anyhow::Result<()>,
 }
 
-/// The `switch` file of `--simulate-power-cuts`.
+/// For tests: the file that controls the disk faults of `--simulate-power-cuts` (its `switch=FILE`).
 type FaultSwitch = Option<PathBuf>;
 /// Called once the broker serves clients.
 type OnReady = Box<dyn FnOnce(&Addresses)>;
@@ -254,7 +254,7 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
 
     for (flag, setting) in SETTING_FLAGS {
         let variable = variable(flag);
-        // The loader reads a setting's own variable.
+        // The loader reads the variable that is named after the setting. Add the one that is named after the flag.
         if variable != environment_name(setting)
             && let Some(value) = sources.environment.get(&variable).cloned()
         {

@@ -1,5 +1,7 @@
 //! As much of an AMQP 0-9-1 client as the demo needs: one channel, with one request at a time.
 //!
+//! The fields of a frame, and of a method frame's payload, with their sizes in bytes:
+//!
 //! ```text
 //! frame   type 1, channel 2, size 4, payload, 0xCE
 //! method  class 2, method 2, arguments
@@ -43,6 +45,9 @@ const BASIC_GET_EMPTY: Method = (BASIC, 72);
 const BASIC_ACK: Method = (BASIC, 80);
 const CONFIRM_SELECT: Method = (85, 10);
 
+/// The number of the only channel. The methods of the connection itself use channel 0.
+const CHANNEL: u16 = 1;
+
 const RESERVED: &[u8] = &[0; 2];
 const NO_FLAGS: &[u8] = &[0];
 const DURABLE: &[u8] = &[0b10];
@@ -60,7 +65,8 @@ impl Channel {
         let mut channel = Self { stream: BufReader::new(stream) };
         channel.stream.write_all(b"AMQP\x00\x00\x09\x01").await?;
         channel.expect(CONNECTION_START).await?;
-        let login = [EMPTY_TABLE, &short("PLAIN"), &long(b"\0guest\0guest"), &short("en_US")];
+        let login =
+            [EMPTY_TABLE, &short_string("PLAIN"), &long_string(b"\0guest\0guest"), &short_string("en_US")];
         channel.send(CONNECTION_START_OK, &login).await?;
         channel.expect(CONNECTION_TUNE).await?;
         let max_channels = 1_u16.to_be_bytes();
@@ -68,36 +74,47 @@ impl Channel {
         channel
             .send(CONNECTION_TUNE_OK, &[&max_channels, &MAX_FRAME_BYTES.to_be_bytes(), &no_heartbeats])
             .await?;
-        channel.call(CONNECTION_OPEN, &[&short("/"), &short(""), NO_FLAGS]).await?;
-        channel.call(CHANNEL_OPEN, &[&short("")]).await?;
+        channel.call(CONNECTION_OPEN, &[&short_string("/"), &short_string(""), NO_FLAGS]).await?;
+        channel.call(CHANNEL_OPEN, &[&short_string("")]).await?;
         channel.call(CONFIRM_SELECT, &[NO_FLAGS]).await?;
         Ok(channel)
     }
 
     pub(super) async fn declare_topic_exchange(&mut self, name: &str) -> anyhow::Result<()> {
-        self.call(EXCHANGE_DECLARE, &[RESERVED, &short(name), &short("topic"), DURABLE, EMPTY_TABLE]).await
+        self.call(
+            EXCHANGE_DECLARE,
+            &[RESERVED, &short_string(name), &short_string("topic"), DURABLE, EMPTY_TABLE],
+        )
+        .await
     }
 
     pub(super) async fn declare_queue(&mut self, name: &str) -> anyhow::Result<()> {
-        self.call(QUEUE_DECLARE, &[RESERVED, &short(name), DURABLE, EMPTY_TABLE]).await
+        self.call(QUEUE_DECLARE, &[RESERVED, &short_string(name), DURABLE, EMPTY_TABLE]).await
     }
 
     pub(super) async fn bind(&mut self, queue: &str, exchange: &str, key: &str) -> anyhow::Result<()> {
         self.call(
             QUEUE_BIND,
-            &[RESERVED, &short(queue), &short(exchange), &short(key), NO_FLAGS, EMPTY_TABLE],
+            &[
+                RESERVED,
+                &short_string(queue),
+                &short_string(exchange),
+                &short_string(key),
+                NO_FLAGS,
+                EMPTY_TABLE,
+            ],
         )
         .await
     }
 
     /// Publishes a message that fits into one frame, and waits for its confirm.
     pub(super) async fn publish(&mut self, exchange: &str, key: &str, body: &[u8]) -> anyhow::Result<()> {
-        self.send(BASIC_PUBLISH, &[RESERVED, &short(exchange), &short(key), NO_FLAGS]).await?;
+        self.send(BASIC_PUBLISH, &[RESERVED, &short_string(exchange), &short_string(key), NO_FLAGS]).await?;
         let no_properties = [0; 2];
         let header =
             [&BASIC.to_be_bytes(), RESERVED, &(body.len() as u64).to_be_bytes(), &no_properties].concat();
         self.stream
-            .write_all(&[frame(HEADER_FRAME, 1, &header), frame(BODY_FRAME, 1, body)].concat())
+            .write_all(&[frame(HEADER_FRAME, CHANNEL, &header), frame(BODY_FRAME, CHANNEL, body)].concat())
             .await?;
         self.expect(BASIC_ACK).await
     }
@@ -105,7 +122,7 @@ impl Channel {
     /// Gets and acknowledges messages until the queue is empty.
     pub(super) async fn drain(&mut self, queue: &str) -> anyhow::Result<()> {
         loop {
-            self.send(BASIC_GET, &[RESERVED, &short(queue), NO_FLAGS]).await?;
+            self.send(BASIC_GET, &[RESERVED, &short_string(queue), NO_FLAGS]).await?;
             match self.receive().await? {
                 (BASIC_GET_EMPTY, _) => return Ok(()),
                 (BASIC_GET_OK, mut arguments) => {
@@ -125,7 +142,8 @@ impl Channel {
 
     async fn send(&mut self, (class, id): Method, arguments: &[&[u8]]) -> anyhow::Result<()> {
         let payload = [&class.to_be_bytes()[..], &id.to_be_bytes(), &arguments.concat()].concat();
-        Ok(self.stream.write_all(&frame(METHOD_FRAME, u16::from(class != CONNECTION), &payload)).await?)
+        let channel = if class == CONNECTION { 0 } else { CHANNEL };
+        Ok(self.stream.write_all(&frame(METHOD_FRAME, channel, &payload)).await?)
     }
 
     async fn expect(&mut self, expected: Method) -> anyhow::Result<()> {
@@ -163,13 +181,13 @@ impl Channel {
 }
 
 fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
-    [&[kind][..], &channel.to_be_bytes(), &long(payload), &[FRAME_END]].concat()
+    [&[kind][..], &channel.to_be_bytes(), &long_string(payload), &[FRAME_END]].concat()
 }
 
-fn short(text: &str) -> Vec<u8> {
+fn short_string(text: &str) -> Vec<u8> {
     [&[u8::try_from(text.len()).expect("the demo's names are short")], text.as_bytes()].concat()
 }
 
-fn long(bytes: &[u8]) -> Vec<u8> {
+fn long_string(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes(), bytes].concat()
 }

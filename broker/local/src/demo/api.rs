@@ -58,7 +58,7 @@ impl Api {
     }
 }
 
-/// The records in a response to `receive`. One with status 409 has none.
+/// The records in the response of a queue's `receive` endpoint. An error body (status 409, see `exchange`) has none.
 pub(super) fn deliveries(response: Value) -> Vec<Delivery> {
     serde_json::from_value(response).map(|received: Received| received.records).unwrap_or_default()
 }

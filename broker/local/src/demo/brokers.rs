@@ -235,7 +235,7 @@ fn settings_of(
 
     if peers.len() > 1 {
         settings.extend([("peer.listen", peers[index].clone()), ("peer.seeds", peers.join(","))]);
-        // The default would delay the start by two seconds, for the sake of disks that are lost.
+        // The default, `all`, delays the start by two seconds. It only matters for a cluster whose nodes have lost their data.
         settings.push(("cluster.bootstrap", "majority".to_owned()));
     }
     if arguments.keep.is_none() || arguments.has_burst() {

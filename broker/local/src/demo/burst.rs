@@ -81,7 +81,7 @@ fn mismatch(item: impl ToString, message: String) -> Failure {
     )
 }
 
-/// What an acknowledgement meant.
+/// Describes how durable an event was when it was acknowledged.
 fn durability(replicas: usize, is_in_memory: bool) -> String {
     let copies = match replicas {
         1 => "to one replica".to_owned(),

@@ -16,7 +16,7 @@ use super::{
 
 const COLUMNS: usize = 80;
 
-/// The first lines, which are printed before the burst.
+/// The first lines, which are printed before the results of the demo's opening benchmark (the burst).
 pub(super) fn heading(endpoints: &Endpoints) -> String {
     let bootstrap: Vec<_> = endpoints.brokers.iter().map(|node| node.bootstrap.as_str()).collect();
     let brokers = match bootstrap.len() {
@@ -54,7 +54,7 @@ pub(super) fn card(
 
     [
         addresses(endpoints) + &data(arguments, storage.is_in_memory()),
-        traffic(arguments.rate) + &round_trip.map(crossing).unwrap_or_default(),
+        traffic(arguments.rate) + &round_trip.map(round_trip_rows).unwrap_or_default(),
         commands(&program, is_default, first),
         footer(arguments),
     ]
@@ -104,7 +104,7 @@ fn traffic(rate: u64) -> String {
 }
 
 /// One message that went in by one protocol and came out by another.
-fn crossing(RoundTrip { payload, offset, key, value }: &RoundTrip) -> String {
+fn round_trip_rows(RoundTrip { payload, offset, key, value }: &RoundTrip) -> String {
     row("In:", &format!("MQTT publish to {}: {payload}", device::MQTT_TOPIC))
         + &row("Out:", &format!("Kafka fetch from {}, offset {offset}: {key} {value}", device::TOPIC))
 }
@@ -113,7 +113,7 @@ fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
     let bootstrap = &first.bootstrap;
     let address = (!is_default).then(|| format!("-B {bootstrap}"));
     let no_profile = profile::is_selected().then_some("--profile none");
-    let ours = |arguments: &str| {
+    let our_command = |arguments: &str| {
         wrap(
             "  ",
             [program].into_iter().chain(arguments.split(' ')).chain(address.as_deref()).chain(no_profile),
@@ -121,20 +121,20 @@ fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
             " \\",
         )
     };
-    let other = |words: &[&str]| wrap("  ", words.iter().copied(), 6, " \\");
+    let other_tool = |words: &[&str]| wrap("  ", words.iter().copied(), 6, " \\");
 
     let http = first.http.as_deref().unwrap_or_default();
     [
-        ours(&format!("consume {TOPIC} -o -5 -n 5")),
-        ours("group lag dashboard"),
-        ours(&format!("group seek dashboard --topics {TOPIC} --to @-1m --live")),
-        ours(&format!(r#"produce {TOPIC} '{{"hello":"world"}}' -k me"#)),
-        ours(&format!("queue describe {GROUP}")),
-        ours(&format!("consume {DEAD_LETTER_TOPIC} -n 1 --jsonl")),
-        other(&["curl", &format!("'{http}/v1/topics/{TOPIC}/records?offset=-1&limit=3'")]),
-        other(&[&format!("kcat -b {bootstrap} -t {TOPIC} -C -o -5 -c 5")]),
+        our_command(&format!("consume {TOPIC} -o -5 -n 5")),
+        our_command("group lag dashboard"),
+        our_command(&format!("group seek dashboard --topics {TOPIC} --to @-1m --live")),
+        our_command(&format!(r#"produce {TOPIC} '{{"hello":"world"}}' -k me"#)),
+        our_command(&format!("queue describe {GROUP}")),
+        our_command(&format!("consume {DEAD_LETTER_TOPIC} -n 1 --jsonl")),
+        other_tool(&["curl", &format!("'{http}/v1/topics/{TOPIC}/records?offset=-1&limit=3'")]),
+        other_tool(&[&format!("kcat -b {bootstrap} -t {TOPIC} -C -o -5 -c 5")]),
         // The shell removes a backslash and newline inside double quotes too, so Python sees one line.
-        other(&[
+        other_tool(&[
             "python3 -c \"from confluent_kafka import Consumer;",
             &format!("c = Consumer({{'bootstrap.servers': '{bootstrap}',"),
             "'group.id': 'me'});",
@@ -162,7 +162,8 @@ fn footer(arguments: &DemoArgs) -> String {
 /// A word is never split, so a path that is longer than a line exceeds [`COLUMNS`].
 fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, indent: usize, continuation: &str) -> String {
     let mut words = words.peekable();
-    let (mut text, mut line) = (String::new(), format!("{prefix}{}", words.next().unwrap_or_default()));
+    let mut text = String::new();
+    let mut line = format!("{prefix}{}", words.next().unwrap_or_default());
     while let Some(word) = words.next() {
         let reserved = if words.peek().is_some() { continuation.len() } else { 0 };
         if line.chars().count() + 1 + word.chars().count() + reserved <= COLUMNS {
@@ -212,7 +213,8 @@ mod tests {
         for (nodes, length) in (1..=7).flat_map(|nodes| (1..=69).map(move |length| (nodes, length))) {
             let brokers: Vec<_> = (1..=i32::from(nodes)).map(node).collect();
             let path = "p".repeat(length);
-            let (keep, chaos) = (Some(PathBuf::from(&path)), nodes > 3);
+            let keep = Some(PathBuf::from(&path));
+            let chaos = nodes > 3;
             let arguments = DemoArgs {
                 rate: u64::MAX,
                 keep,
@@ -245,7 +247,8 @@ mod tests {
     fn the_program_is_named_as_a_shell_finds_it() {
         let folder = tempfile::tempdir().expect("a folder");
         let root = folder.path().canonicalize().expect("its path");
-        let (bin, other) = (root.join("bin"), root.join("it's mine"));
+        let bin = root.join("bin");
+        let other = root.join("it's mine");
         for folder in [&bin, &other] {
             std::fs::create_dir(folder).expect("a folder");
             std::fs::write(folder.join("alluvium"), "").expect("a file");

@@ -30,6 +30,7 @@ impl Publisher {
         let body =
             [&string("MQTT")[..], &flags, &KEEP_ALIVE_SECONDS.to_be_bytes(), &string(client_id)].concat();
         let response = publisher.request(CONNECT, &body).await?;
+        // The bytes are the type, the remaining length, flags, and the return code, which is 0 for success.
         ensure!(matches!(response, [CONNACK, 2, _, 0]), "the response to CONNECT is {response:02x?}");
         Ok(publisher)
     }

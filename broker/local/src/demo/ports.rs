@@ -36,10 +36,12 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
 
     // Use the default HTTP, AMQP and MQTT ports only with the default Kafka port. Otherwise leave them for another broker that may run
     // on this machine.
-    let others = |first| {
+    let protocol_range = |first| {
         if port.is_none_or(|port| port == KAFKA) { preferred_range(first, count) } else { free_range(count) }
     };
-    let (http, amqp, mqtt) = (others(HTTP)?, others(AMQP)?, others(MQTT)?);
+    let http = protocol_range(HTTP)?;
+    let amqp = protocol_range(AMQP)?;
+    let mqtt = protocol_range(MQTT)?;
 
     let mut default_admin = if port.is_none() { listen(ADMIN).ok() } else { None };
     let mut sockets = Vec::new();

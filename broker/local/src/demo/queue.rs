@@ -78,6 +78,7 @@ async fn produce(client: Arc<Client>, clock: Clock) -> Result<(), Failure> {
 }
 
 fn job(number: u64) -> ProducedRecord {
+    // An invalid address lacks the @.
     let at = if number.is_multiple_of(INVALID_EVERY) { "." } else { "@" };
     let value = json!({"job": number, "to": format!("customer-{:03}{at}example.com", number % 400)});
     ProducedRecord { value: Some(Bytes::from(value.to_string())), ..Default::default() }

@@ -1,4 +1,5 @@
-//! The demo's live status line.
+//! The demo's live status line. It shows the producer of the sample orders, and two of their consumer groups: `dashboard`,
+//! which follows the end of the topic, and `replay`, which rereads all of it. With `--chaos`, it shows the lost records.
 
 use std::{
     io::{self, IsTerminal, Write},

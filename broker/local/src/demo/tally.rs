@@ -38,6 +38,7 @@ impl Tally {
         if self.read.contains_key(&event) {
             self.confirmed += 1;
         } else if position.is_some_and(|position| *position > location.offset) {
+            // The consumer has passed the event's offset without seeing it.
             self.lost += 1;
         } else {
             self.awaited.insert(event, location);

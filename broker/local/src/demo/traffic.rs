@@ -23,7 +23,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{Counters, PARTITIONS, TOPIC, tally::Location};
 
-/// With a batch for each order, a debug build would keep most of a core busy.
+/// The producer's linger time. With a batch for each order, a debug build would keep most of a core busy.
 const LINGER: Duration = Duration::from_millis(100);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const REPLAY_PAUSE: Duration = Duration::from_secs(5);
@@ -48,6 +48,7 @@ pub(super) fn order(number: u64, now_ms: i64) -> ProducedRecord {
         ("beans 250 g", 1190),
     ];
 
+    // Each choice uses other bits of one random number.
     let random = entropy();
     let pick = |shift: u32, sides: u64| usize::try_from((random >> shift) % sides).unwrap_or(0);
     let (item, price) = ITEMS[pick(0, 6)];

@@ -12,7 +12,7 @@ const BYTES_PER_SECOND: f64 = 1024.0 * 1024.0;
 pub(super) async fn create(urls: &[String]) -> Result<(), Failure> {
     let mut api = Api::new(USER, urls);
 
-    // Nobody learns the password, so the user is no way into a kept cluster that is secured later.
+    // Nobody learns the password, so nobody can log in as this user if the data is kept and secured later.
     let password = uuid::Uuid::new_v4().to_string();
     api.call("POST", "/v1/users", &NewUser { name: USER.to_owned(), password }).await?;
 

@@ -13,6 +13,7 @@ use crate::offline::peer_tls;
 /// Why this node needs no restore; `None` if it does. Does not contact the bucket.
 pub(super) async fn reason_to_skip(config: &Config) -> Result<Option<String>, String> {
     let directory = &config.data_dir;
+    // A restore keeps the file `RESTORING` until it is complete.
     let was_interrupted = directory.join(RESTORING).exists();
     if !was_interrupted && identity(&RealDisk, directory).map_err(|error| error.to_string())?.is_some() {
         return Ok(Some(format!("{} is the data directory of a node already", directory.display())));

@@ -1,5 +1,5 @@
-//! The burst's events: sample orders with distinct numbers. An event's partition and offset determine its contents, so
-//! a consumer can check each one without a copy of what was written.
+//! The events that the demo writes and replays at its start (the burst): sample orders with distinct numbers. An event's
+//! partition and offset determine its contents, so a consumer can check each one without a copy of what was written.
 
 use crate::demo::{PARTITIONS, traffic::order};
 
@@ -22,11 +22,13 @@ pub(super) struct Events {
 #[derive(Clone)]
 struct Sample {
     json: Vec<u8>,
+    /// Where the order's number begins in `json`.
     number_position: usize,
 }
 
 /// The number of events in a partition.
 pub(super) fn end_offset(partition: i32) -> i64 {
+    // The partition gets the batch with its own number, and every `PARTITIONS`th of the later ones.
     let later_batches = EVENTS / BATCH_EVENTS - 1 - i64::from(partition);
     (later_batches / i64::from(PARTITIONS) + 1) * BATCH_EVENTS
 }
@@ -46,9 +48,9 @@ impl Events {
         self.samples.iter().map(|sample| sample.json.len()).sum::<usize>() / SAMPLES
     }
 
-    /// The value of the record at `offset`.
+    /// The value of the record at `offset`: a sample, with the event's number written over the sample's own.
     ///
-    /// This runs three million times without optimization, so it avoids iterators and formatting.
+    /// This runs three million times, also in a debug build, so it avoids iterators and formatting.
     pub(super) fn at(&mut self, partition: i32, offset: i64) -> &[u8] {
         let batch = offset / BATCH_EVENTS * PARTITIONS as i64 + partition as i64;
         let mut number = (FIRST_NUMBER + batch * BATCH_EVENTS + offset % BATCH_EVENTS) as usize;

@@ -1,4 +1,5 @@
-//! Replays the burst as the only member of a consumer group, and compares each record with the event that was written.
+//! Replays the burst, the million events that the demo writes at its start. It reads them as the only member of a consumer
+//! group, and compares each record with the event that was written.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -72,6 +73,7 @@ fn check(
     mut position: i64,
     events: &mut Events,
 ) -> Result<i64, Failure> {
+    // Timestamps are not compared, so their base does not matter.
     for record in Records::new(&batch.records, batch.base_offset(), 0, None) {
         let expected = events.at(partition.partition, position);
         match record {

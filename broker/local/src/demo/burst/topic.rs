@@ -1,4 +1,4 @@
-//! Creates and deletes the burst's topic and groups.
+//! Creates and deletes the topic and groups of the burst: the million events that the demo writes and replays at its start.
 //!
 //! The topic has a random name, which is stored in a file before the topic is created. The demo deletes only the topic
 //! that this file names, so it finds what a killed run has left, and never takes a user's topic for its own.
@@ -84,6 +84,7 @@ pub(in crate::demo) async fn delete(settings: &Settings, storage: &Storage) -> R
     // The file is empty if the demo was killed while creating it.
     if name.starts_with(PREFIX) {
         let client = Client::connect(settings).await?;
+        // Delete the records without waiting for any upload to a bucket.
         let is_final = true;
         for deleted in client.delete_topics([name.as_str()], is_final).await? {
             if deleted.error_code != ErrorCode::UnknownTopicOrPartition.number() {

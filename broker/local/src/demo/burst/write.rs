@@ -1,4 +1,5 @@
-//! Writes the burst as an idempotent producer with `acks=all` and one batch in flight per partition.
+//! Writes the burst, the million events with which the demo begins. Each partition has an idempotent producer with
+//! `acks=all` and one batch in flight.
 
 use alluvium_client::{
     BACKOFF, Client, TopicPartition,
