@@ -1,7 +1,8 @@
 //! Decides whether there is memory for another call of a connection.
 //!
-//! A call is charged to its client's address until it has authenticated and reserved its own memory. The bytes on the
-//! wire are no measure of that memory: with HPACK, a call takes a dozen of them, and a header one.
+//! Until a call has authenticated and reserved memory as its user, it counts against the memory `Budget` of its client's
+//! address. A `Share` is a reservation in that budget. The size on the wire is no measure of a call's memory: HTTP/2's header
+//! compression can reduce a call to a dozen bytes, and a header to one.
 
 use alluvium_service::memory::{Budget, Share};
 use http::HeaderMap;
@@ -14,9 +15,9 @@ pub(crate) const CALL_BYTES: usize = 32 << 10;
 const WAITING_CALL_BYTES: usize = 8 << 10;
 /// The memory of an entry of a `HeaderMap`, with its share of the spare capacity.
 const HEADER_BYTES: usize = 400;
-/// h2's tables never shrink, so a connection keeps this much for each call at its peak.
+/// The memory of a stream in the tables of the `h2` crate. They never shrink, so the peak number of streams is charged.
 const STREAM_BYTES: usize = 1 << 10;
-/// This many streams count as part of their connection.
+/// This many streams are not charged here, because they count as part of their connection's memory.
 const EXEMPT_STREAMS: usize = 16;
 
 pub(crate) struct Admission {

@@ -21,7 +21,8 @@ use crate::{
 
 const MAX_TIMEOUT_DIGITS: usize = 8;
 
-/// Runs a call. `admission_memory` covers it until it has authenticated, and reserved memory as its user.
+/// Runs a call. `admission_memory` covers it until it has authenticated, and reserved memory as its user. `busy` tells the
+/// connection's memory accounting that the call may have data which it has not read.
 pub(crate) async fn run(
     connection: Arc<Connection>,
     busy: Busy,
@@ -44,7 +45,7 @@ pub(crate) async fn run(
     count_call(&connection, code);
 }
 
-/// Ends a call that was not admitted.
+/// Ends a call for which there is no memory.
 pub(crate) fn reject_for_memory(connection: &Connection, respond: SendResponse<Bytes>) {
     let status = Status::from(connection.caller.budget().reject());
     outbox::reject(respond, &status);
@@ -84,7 +85,7 @@ async fn handle(
     let path = head.uri.path();
 
     let mut user = User { caller: connection.caller.clone(), expires_ms: None };
-    // Probes send no credentials.
+    // Health probes send no credentials.
     if path != HEALTH_CHECK {
         let authenticator = connection.authenticator.as_ref();
         let authorization = metadata_text(&head.headers, header::AUTHORIZATION.as_str());

@@ -25,8 +25,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the calls that remain after GOAWAY may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to check that the client is still there. A worker's records are released only once its connection is known
-/// to be dead.
+/// How often to check that the client is still there. The queue records that a client holds are released only once its
+/// connection is known to be dead.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// The flow control window of a call. It is smaller than the connection's, so that a throttled call does not block the
@@ -39,6 +39,7 @@ pub(crate) struct Connection {
     pub(crate) caller: Caller,
     pub(crate) authenticator: Option<Arc<Authenticator>>,
     pub(crate) user: ConnectionUser,
+    /// Charges the memory budget for data that has arrived, and that no call has read yet.
     pub(crate) inflow: Arc<Inflow>,
 }
 
@@ -89,6 +90,7 @@ pub(crate) async fn serve(
                         let busy = connection.inflow.mark_busy();
                         calls.spawn(call::run(Arc::clone(&connection), busy, memory, request, respond));
                     }
+                    // Rejected calls take memory too, so a client that is far over its budget loses the connection.
                     None if admission.is_overdrawn() => break,
                     None => call::reject_for_memory(&connection, respond),
                 }

@@ -1,7 +1,8 @@
-//! Charges the memory budget for the headers that h2 decodes and keeps without announcing a call: those of a block whose
-//! last frame has not arrived, and trailers. It finds them by following the frames in the bytes that h2 is about to read.
+//! Charges the memory budget for headers that the `h2` crate decodes and keeps without announcing a call: trailers, and a
+//! header *block* (one list of headers, in one or more HTTP/2 frames) whose last frame has not arrived. It finds them by
+//! following the frames in the bytes that h2 is about to read.
 //!
-//! Ordinary gRPC clients are not charged: they send no trailers, and split a block into frames only beyond 16 KiB.
+//! Ordinary gRPC clients are not charged: they send no trailers, and split a block into frames only beyond 16 KiB. A frame is:
 //!
 //! ```text
 //!  u24 length | u8 type | u8 flags | 1 reserved bit, u31 stream | payload

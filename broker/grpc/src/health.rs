@@ -50,7 +50,7 @@ pub(crate) async fn watch(user: &User, inbox: Inbox, outbox: &Outbox) -> Result<
 
     let mut last_reported = None;
     loop {
-        // Checked before the status is read, so that a call that ends because the broker stops has reported that.
+        // This fails once the broker is stopping. The error is returned below, after NOT_SERVING has been sent.
         let may_continue = user.check();
 
         let status = status_of(user, &service);

@@ -1,4 +1,4 @@
-//! Reads the messages of a call from its DATA frames, within the memory budget.
+//! Reads the messages of a call from its DATA frames, within the memory budget. Each message is:
 //!
 //! ```text
 //!  u8 whether it is compressed | u32 length | that many bytes of Protobuf
@@ -26,7 +26,7 @@ pub(crate) const UNCOMPRESSED: u8 = 0;
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// How long a call waits for the rest of a message that has begun, and for a message that it cannot go on without.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A message's buffer grows to this many times the bytes that have arrived.
+/// A full buffer grows to this many times the bytes that have arrived, but not beyond its message's length.
 const GROWTH_FACTOR: usize = 4;
 
 pub(crate) struct Inbox {
@@ -34,8 +34,9 @@ pub(crate) struct Inbox {
     frames: Option<RecvStream>,
     /// The part of the last frame that has not been read.
     chunk: Bytes,
+    /// The connection's account of the data that waits in the `h2` crate's buffers.
     inflow: Arc<Inflow>,
-    /// `None` while the call is known to have no data waiting in h2.
+    /// Tells `inflow` that this call may have such data. `None` while it is known to have none.
     busy: Option<Busy>,
     budget: Budget,
     max_message_bytes: usize,

@@ -1,8 +1,8 @@
 //! Charges the memory budget for the data that a connection has received, and that no call has taken from h2 yet.
 //!
-//! h2 does not tell how much that is, but there are two upper bounds: the flow control window, and the bytes that were
-//! read and not taken since the last moment at which every call was waiting for data. While the budget does not grant
-//! the lower of them, the socket is not read.
+//! The `h2` crate does not tell how much of this *untaken* data it buffers, so an upper bound is charged: the bytes read from
+//! the socket, minus those that calls have taken, and at most the flow control window. The count restarts at 0 whenever
+//! every call is waiting for data. While the budget does not grant the charge, the socket is not read.
 
 use std::{
     io::{self, IoSlice},
@@ -25,7 +25,7 @@ use crate::header_blocks::HeaderBlocks;
 
 /// The flow control window of a connection.
 pub(crate) const CONNECTION_WINDOW: u32 = 2 << 20;
-/// This much untaken data counts as part of its connection.
+/// This much untaken data is not charged here, because it counts as part of its connection's memory.
 const EXEMPT_BYTES: usize = 64 << 10;
 /// How often a connection that waits for memory tries again.
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -65,9 +65,9 @@ impl Inflow {
         state.untaken_bytes = state.untaken_bytes.saturating_sub(bytes);
     }
 
-    /// If no call is busy, forgets the bytes that are left, because they were not data for a call.
+    /// If no call is busy, forgets the bytes that are left, because they were headers and control frames, not data.
     ///
-    /// The calls must have had the time to notice their data.
+    /// Do not call this right after a read: a call becomes busy only once it has been polled and has seen its data.
     pub(crate) fn reset_if_idle(&self) {
         let mut state = lock(&self.state);
         if state.busy_calls == 0 {
@@ -89,7 +89,7 @@ impl Inflow {
             return true;
         }
 
-        // The calls need memory too, in order to take the bytes.
+        // `for_records` is the memory that this client may still use. The calls need some of it to take the bytes.
         let kept_for_calls = state.budget.total() / 8;
         uncharged + kept_for_calls <= state.budget.for_records() && state.memory.try_grow(uncharged)
     }
@@ -102,7 +102,7 @@ impl Drop for Busy {
     }
 }
 
-/// A socket whose reads are charged to an `Inflow` and to its `HeaderBlocks`. Writes pass through.
+/// A socket whose reads are charged: data to an `Inflow`, and buffered headers to `HeaderBlocks`. Writes pass through.
 pub(crate) struct MeteredSocket<S> {
     socket: S,
     inflow: Arc<Inflow>,

@@ -81,7 +81,8 @@ pub(crate) async fn retry(user: &User, request: JobRequest) -> Result<Job, Servi
     let producer_id = producer_id_for(user, &request.idempotency_key, request.id.as_bytes(), "retry");
     jobs::retry(user, &topic, &request.id, producer_id).await?;
 
-    let job = jobs::get(user, &topic, &request.id, Duration::ZERO, || false).await?;
+    let may_keep_waiting = || false;
+    let job = jobs::get(user, &topic, &request.id, Duration::ZERO, may_keep_waiting).await?;
     Ok(full_job(request.id, job))
 }
 
@@ -129,7 +130,8 @@ fn take_record(request: &mut SubmitRequest) -> ProducedRecord {
     }
 }
 
-/// The producer ID that makes a repetition of a request store nothing, if the request has an idempotency key.
+/// The producer ID that makes a repetition of a request store nothing, if the request has an idempotency key. It is a hash
+/// of the arguments, in which `format` keeps different kinds of request apart.
 fn producer_id_for(user: &User, idempotency_key: &str, content: &[u8], format: &str) -> Option<i64> {
     if idempotency_key.is_empty() {
         return None;

@@ -26,7 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a call that has ended tries to write the rest of a message. The client cannot get the status before that.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Ends a call that has not begun.
+/// Answers a call with only a status, without running it.
 pub(crate) fn reject(mut respond: SendResponse<Bytes>, status: &Status) {
     _ = respond.send_response(response_head(status.trailers()), true);
 }

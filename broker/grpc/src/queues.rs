@@ -1,4 +1,5 @@
-//! `Receive` and `Settle` of the service `Queues`. `work` has its third method.
+//! Two methods of the service `Queues`. `Receive` locks records for the client, and `Settle` applies its *verdicts* on
+//! them: acknowledge, release, reject or renew. The third method is in `work`.
 
 use alluvium_schemas::Notes;
 use alluvium_service::{

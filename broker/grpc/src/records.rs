@@ -60,6 +60,7 @@ impl Header {
     }
 }
 
+/// A gap is a range of offsets that a read has skipped.
 impl From<&read::Gap> for Gap {
     fn from(gap: &read::Gap) -> Self {
         Self { partition: gap.partition, from: gap.from, to: gap.to, reason: gap.reason().to_owned() }

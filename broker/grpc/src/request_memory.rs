@@ -19,7 +19,7 @@ const ITEM_BYTES: usize = 600;
 const HEADER_BYTES: usize = 220;
 /// The field number of `Record::headers`.
 const HEADERS_FIELD: u32 = 3;
-/// The limit on records, with room for a request's other fields.
+/// A request may have 250,000 records. The other 10 are for its other fields, which count as items too.
 const MAX_ITEMS: usize = 250_010;
 /// The limit on the fields within items, besides a key and a value for each.
 const MAX_NESTED_FIELDS: usize = 1_000_000;

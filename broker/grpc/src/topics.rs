@@ -54,6 +54,7 @@ pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
         let max_records = records_left.min(MAX_RESPONSE_RECORDS as u64) as usize;
         let records = cursor.next(user, max_records, max_wait).await?;
 
+        // The cursor can advance without returning records: over those that the filter drops, and over gaps in the log.
         let has_moved = cursor.positions != positions_before || !cursor.gaps.is_empty();
         if has_moved {
             records_left -= records.len() as u64;
@@ -109,6 +110,7 @@ async fn append_records(
     for (index, (partition, result)) in appended.results.into_iter().enumerate() {
         let offset = match result {
             Ok(offset) => offset,
+            // The condition of a conditional append did not hold, so no record was stored.
             Err(error) if appended.conflict.is_some() => {
                 return Err(Code::FailedPrecondition.because(error.reason));
             }
@@ -121,7 +123,8 @@ async fn append_records(
 }
 
 async fn open_cursor(user: &User, request: ReadRequest) -> Result<Cursor, Status> {
-    let topic = find(user, &request.topic, false).await?;
+    let may_create = false;
+    let topic = find(user, &request.topic, may_create).await?;
     let start = if request.offset.is_empty() { "start" } else { request.offset.as_str() };
     let read_committed = request.read_committed.unwrap_or(true);
 
@@ -142,7 +145,7 @@ fn read_response(cursor: &mut Cursor, records: Vec<ConsumedRecord>) -> ReadRespo
     let records =
         records.into_iter().map(|record| Record::new(record, notes.next().unwrap_or_default())).collect();
 
-    // From here on, the outbox charges the records.
+    // Release the cursor's memory reservation for the records. The outbox makes its own when it sends them.
     cursor.memory = None;
 
     let gaps = cursor.gaps.iter().map(Gap::from).collect();

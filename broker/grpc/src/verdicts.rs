@@ -1,4 +1,5 @@
 //! Checks and applies verdicts: a client's acknowledgements, releases, rejections and renewals of the records of a queue.
+//! A verdict names its record by the *receipt* of the delivery. Verdicts that are alike are applied in one operation.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
@@ -219,7 +220,7 @@ fn ack_type_of(verdict: &Verdict) -> Result<AckType, &'static str> {
     Ok(ack_type)
 }
 
-/// The part of a receipt that names its partition. It stands between the member and the offset.
+/// The part of a receipt, `MEMBER.PARTITION.OFFSET`, that names its partition.
 fn partition_of(receipt_text: &str) -> Option<&str> {
     let (_member, rest) = receipt_text.split_once('.')?;
     let (partition, _offset) = rest.rsplit_once('.')?;

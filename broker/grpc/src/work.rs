@@ -1,4 +1,6 @@
-//! `Queues/Work`: a worker's stream, for which the broker holds the locks on the delivered records.
+//! `Queues/Work`: a worker's stream, for which the broker holds the locks on the delivered records. The *worker* is a client
+//! that processes a queue's records. It sends *credit*, the number of further records that it takes, and *verdicts*, which
+//! acknowledge, release, reject or renew a record.
 //!
 //! The call runs five loops side by side, until one of them ends:
 //!
@@ -7,11 +9,11 @@
 //! deliver   receives as many records as there is credit for, and sends them
 //! renew     extends the locks on the records that the worker holds
 //! report    tells the worker about the locks that could not be renewed
-//! fence     reminds the leaders of the records that this stream has resumed
+//! fence     keeps telling the partition leaders which records this stream has resumed (see below)
 //! ```
 //! The locks are ordinary ones, so they expire if this node fails. When the stream ends, the held records are released,
-//! unless the node or the token has failed. The worker then *resumes* them with a RENEW on another stream, which fences
-//! this one.
+//! unless the node or the token has failed. A worker that loses its stream *resumes* its records with a RENEW on another
+//! one. That *fences* the old stream: it does not release a record for as long as the leader is told that it is resumed.
 
 mod requests;
 
@@ -104,7 +106,7 @@ impl Worker<'_> {
     async fn run(&self, first_request: Requests, topic: String, inbox: Inbox) -> Result<(), Status> {
         self.handle(first_request).await?;
 
-        // A renewal can wait for a failover, and a report for the worker. Neither may hold up the other.
+        // A renewal may have to wait for a failover, and a report for the worker to read. The channel keeps them independent.
         let (report_sender, reports) = mpsc::unbounded_channel();
         tokio::select! {
             result = self.listen(inbox) => result,
@@ -138,8 +140,8 @@ impl Worker<'_> {
                 continue;
             };
 
-            // The worker has been authorized. It is registered as a consumer, because it does not poll while it has no
-            // credit.
+            // The receive succeeded, so the worker is authorized. Register it as a consumer of the queue, because while
+            // it has no credit, no poll shows that it is one.
             consumer_registration
                 .get_or_insert_with(|| self.user.context.connection.consume_queue(&self.queue));
 
@@ -184,6 +186,7 @@ impl Worker<'_> {
     }
 
     async fn renew(&self, reports: mpsc::UnboundedSender<WorkResponse>) -> Result<(), Status> {
+        // The stream ends if no renewal at all gets an answer until this time.
         let mut give_up_at = Instant::now() + RENEW_TIMEOUT;
 
         loop {
@@ -243,8 +246,8 @@ impl Worker<'_> {
 impl Drop for Worker<'_> {
     /// Returns the held records to the queue.
     ///
-    /// Each release of a record that the worker has got counts as a delivery attempt, because the record may be what
-    /// ended the worker.
+    /// A record that reached the worker uses up a delivery attempt, because it may be what ended the worker. An unsent one
+    /// does not.
     fn drop(&mut self) {
         let unsent = mem::take(&mut lock(&self.state).unsent);
         for record_lock in &unsent {

@@ -1,4 +1,8 @@
 //! Handles the requests of a worker's stream: adds their credit, applies their verdicts, and reports the results.
+//!
+//! The worker is a client of a queue. *Credit* is the number of further records that it takes. A *verdict* acknowledges,
+//! releases, rejects or renews the record that its *receipt* names. The stream *holds* a record while this node renews its
+//! lock. A RENEW of a record from another stream *resumes* it: this stream takes it over.
 
 use std::collections::{HashMap, HashSet};
 
@@ -26,7 +30,7 @@ const MAX_MERGED_BYTES: usize = 256 << 10;
 /// What each request counts against that size, besides its bytes.
 const REQUEST_OVERHEAD_BYTES: usize = 100;
 
-/// Requests that have arrived together, merged so that they share their commits.
+/// Requests that have arrived together, merged so that their verdicts are applied together.
 #[derive(Default)]
 pub(super) struct Requests {
     pub(super) credit: u32,
@@ -95,6 +99,7 @@ impl Worker<'_> {
             return Ok(());
         }
 
+        // A verdict that ends a lock replaces the RENEW of the same receipt. That RENEW is needed only if the verdict fails.
         let replaced_renewals = renewals_among(&verdicts, &ending);
         let (mut failed_verdicts, _memory) = self.apply_in_task(verdicts, memory).await?;
         let mut renewed = self.apply_replaced_renewals(replaced_renewals, &mut failed_verdicts).await?;
@@ -110,6 +115,7 @@ impl Worker<'_> {
         }
         self.resume(renewed).await;
 
+        // `settled` has the receipts of all verdicts that succeeded, and `finished` those whose locks have ended.
         let finished =
             ending.into_iter().filter(|&receipt| !failed.contains_key(receipt)).map(str::to_owned).collect();
         let settled = receipts.into_iter().filter(|receipt| !failed.contains_key(receipt.as_str())).collect();
@@ -195,7 +201,8 @@ impl Worker<'_> {
         }
     }
 
-    /// Takes over the renewed records that another stream holds: those that it has delivered, or resumed from this one.
+    /// Takes over the renewed records that this stream did not hold, or that another stream has resumed from it meanwhile.
+    /// Tells their partition leaders, so that the other stream does not release them when it ends.
     async fn resume(&self, renewed: HashSet<String>) {
         let RenewedLocks { newly_held: mut taken_over, already_held } = self.hold_renewed(&renewed);
         let resumed_elsewhere = find_resumed(self.user, &self.queue, receipts_of(&already_held)).await;
