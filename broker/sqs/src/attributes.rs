@@ -37,6 +37,7 @@ pub(crate) fn describe(
     queue: &Queue,
     attributes: &Attributes,
 ) -> BTreeMap<&'static str, String> {
+    // The definition is what the cluster's metadata stores about the queue.
     let definition = &queue.definition;
     let mut described = BTreeMap::from([
         ("QueueArn", request.arn(queue.name())),

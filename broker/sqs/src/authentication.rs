@@ -32,12 +32,14 @@ pub(crate) async fn authenticate(
     authenticator: Option<&Arc<Authenticator>>,
 ) -> Result<(Bytes, Vec<Share>), Error> {
     let Some(authenticator) = authenticator.filter(|authenticator| authenticator.sasl.is_some()) else {
+        // There are no credentials to check, so this only counts the connection against its user's limit.
         connection.authenticate(None, caller, "").await?;
         return Ok(body.await?);
     };
 
     let authorization = authorization.ok_or_else(|| not_signed(head))?;
     if let Err(error) = authorization.check(head, caller.broker.clock.now_ms()) {
+        // Audits the failure, and delays the response.
         authenticator.reject(caller, &error.message).await;
         return Err(error);
     }

@@ -1,9 +1,9 @@
 //! The front end for Amazon SQS's JSON protocol. It serves the requests that the HTTP port hands over.
 //! `deploy/manual/guides/sqs.md` is the manual.
 //!
-//! ```text
-//! `server` ──> `authentication` ──> `actions` ──> `queues`, `sending`, `receiving`, `receipts` ──> service operations
-//! ```
+//! `server` authenticates a request, and finds its action in `actions`. The actions are in `queues`, `sending`, `receiving`
+//! and `receipts`, and call the service's operations.
+//!
 //! Each action parses its parameters from a `Request`, and returns the JSON that `response` sends. The names of the
 //! structs that hold parameters appear in the errors for invalid JSON.
 

@@ -1,4 +1,7 @@
 //! The actions on queues, their attributes and their tags.
+//!
+//! A queue's `definition` has the attributes and tags that SQS clients have declared. `Queue::attributes` are those in effect,
+//! which an operator's settings may override. `Given` is a map of names to values, as a client sends it.
 
 use std::sync::Arc;
 
@@ -218,7 +221,7 @@ fn check_same_attributes(request: &Request, queue: &Queue, given: &Given) -> Res
     let in_effect = attributes::describe(request, queue, &queue.attributes);
 
     for name in given.keys().map(String::as_str) {
-        // Either value matches, so that an operator's settings do not break the declaration.
+        // Accept the declared value as well as the one in effect, so that an override does not make `CreateQueue` fail.
         let value = wanted.get(name);
         if value != declared.get(name) && value != in_effect.get(name) {
             return Err(Kind::QueueNameExists.because(format!(

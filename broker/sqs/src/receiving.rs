@@ -81,7 +81,7 @@ pub(crate) async fn receive(request: &Request) -> Result<Value> {
     }
 
     if visibility_seconds == 0 {
-        // The records were locked for a second. If this fails, they become visible when that has passed.
+        // A timeout of 0 leaves the messages visible, so end their one-second locks. If that fails, the locks expire.
         _ = sqs::change_visibility(request, &queue, &releases).await;
     }
 

@@ -93,7 +93,8 @@ async fn run(
 ) -> Result<Value, Error> {
     let mut memory = budget.reserve(working_memory(&request.body)? + body_memory_bytes).await?;
     if target == "AmazonSQS.ReceiveMessage" {
-        // `acquire` charges this part itself, to another pool while it waits.
+        // This may be a long poll. While it waits, the service charges its fixed overhead to the memory for connections.
+        // Return that part here, so that idle polls do not use up the memory for requests.
         drop(memory.split_off(REQUEST_BYTES));
     }
 

@@ -107,8 +107,12 @@ pub(crate) fn parse_time_ms(text: &str) -> Option<i64> {
     }
 
     let two_digits = |start: usize| i8::try_from(parse_digits(text, start..start + 2)?).ok();
-    let (year, month, day) = (parse_digits(text, 0..4)?, two_digits(4)?, two_digits(6)?);
-    let (hour, minute, second) = (two_digits(9)?, two_digits(11)?, two_digits(13)?);
+    let year = parse_digits(text, 0..4)?;
+    let month = two_digits(4)?;
+    let day = two_digits(6)?;
+    let hour = two_digits(9)?;
+    let minute = two_digits(11)?;
+    let second = two_digits(13)?;
 
     let time = DateTime::new(year, month, day, hour, minute, second, 0).ok()?;
     Some(Offset::UTC.to_timestamp(time).ok()?.as_millisecond())
