@@ -25,19 +25,22 @@ use crate::{
     reply::Reply,
 };
 
-/// Up to this many commands that have arrived together are handled together, so that consumers get their credit in one
-/// piece.
-const COMMANDS_PER_ROUND: usize = 256;
+/// Up to this many waiting commands are handled before consumers fetch again, so that a run of acknowledgements leads
+/// to one large fetch.
+const MAX_COMMANDS_AT_ONCE: usize = 256;
 
+/// What the connection passes to a channel's task.
 pub(crate) enum Command {
     /// The permit counts the message against the connection's limit of unconfirmed bytes.
     Publish(Box<Publish>, Option<OwnedSemaphorePermit>),
+    /// Acknowledges or rejects the delivery `tag`, and with `is_multiple` all earlier ones too.
     Settle {
         id: MethodId,
         tag: u64,
         is_multiple: bool,
         disposition: Disposition,
     },
+    /// A method that has an answer, which `no_wait` suppresses.
     Request {
         id: MethodId,
         request: Box<Request>,
@@ -75,6 +78,7 @@ pub(crate) async fn run(
             closed?;
             close
         }
+        // A soft error closes only the channel.
         Err(fault) if fault.error.code.is_soft() => {
             closed?;
             channel.send(&Reply::Close(&fault));
@@ -153,7 +157,7 @@ impl Channel {
             let Some(first) = received else { return Ok(None) };
 
             let queued = iter::from_fn(|| commands.try_recv().ok());
-            for command in iter::once(first).chain(queued).take(COMMANDS_PER_ROUND) {
+            for command in iter::once(first).chain(queued).take(MAX_COMMANDS_AT_ONCE) {
                 if let Command::Close(close) = command {
                     return Ok(Some(close));
                 }
@@ -187,7 +191,7 @@ impl Channel {
         mut publish: Publish,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<(), AmqpError> {
-        // For a direct reply, the pseudo-queue stands for the address of this channel's reply consumer.
+        // RabbitMQ's direct reply-to: `REPLY_QUEUE` is not a queue, but stands for this channel's consumer of replies.
         if let Some(reply_to) = &mut publish.message.properties.reply_to
             && *reply_to == REPLY_QUEUE
         {
@@ -226,7 +230,8 @@ impl Channel {
 
     /// Waits until the earlier publishes and acknowledgements are stored.
     ///
-    /// Also delivers the messages that have left their queues, so that a count or a cancellation does not overtake them.
+    /// Also delivers the messages that consumers are just taking from their queues, so that the client gets them before
+    /// the answer to its next request.
     async fn flush(&mut self) -> Result<(), AmqpError> {
         self.publisher.flush().await?;
         self.consumers.finish_takes().await?;

@@ -21,5 +21,6 @@ pub(crate) struct Client {
     pub(crate) blocked_channels: Option<Mutex<usize>>,
     /// Set once the broker has stopped reading from the connection.
     pub(crate) has_ended: SetOnce<()>,
+    /// Counts the connection against its user's connection limit.
     pub(crate) _user_slot: Option<UserConnectionSlot>,
 }

@@ -42,7 +42,7 @@ const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\0\0\x09\x01";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the server waits for its channels before it closes a connection, and then for the client.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a message may take to arrive. It holds its memory meanwhile, and may first have to wait for it.
+/// How long the frames of one message may take to arrive, including up to `MEMORY_TIMEOUT` of waiting for memory.
 const MESSAGE_TIMEOUT: Duration = MEMORY_TIMEOUT.saturating_mul(2);
 const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
 const SHUTDOWN_REASON: &str = "broker forced connection closure with reason 'shutdown'";
@@ -120,14 +120,14 @@ async fn serve_channels(
         client.outbox.close();
     }
 
-    // This is a task of its own, because the channels handle the commands that they have received even if nobody waits
-    // for that.
+    // This is a task of its own, so that the channels finish their commands even after the timeout below.
     let session_closed = tokio::spawn(close_session(Arc::clone(&client), channel_tasks));
     if matches!(end, End::Closed) {
         // `close-ok` promises that the acknowledgements are stored, so wait for them and report a failure.
         _ = session_closed.await;
         first_fault.try_recv().map_or(end, End::Fault)
     } else {
+        // Fails the declarations that still wait for their quota.
         client.session.abandon();
         _ = timeout(CLOSE_TIMEOUT, session_closed).await;
         end

@@ -65,6 +65,7 @@ impl PartialMessage {
                 }
                 let body_bytes = body_bytes as usize;
 
+                // The message's text headers become headers of its record, each with a fixed overhead.
                 let record_bytes = body_bytes + HEADER_MEMORY * properties.text_header_count();
                 let memory = reserve(budget, frame.payload_bytes, record_bytes).await?;
 

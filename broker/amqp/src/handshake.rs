@@ -59,6 +59,7 @@ pub(crate) async fn open(
     mut caller: Caller,
     authenticator: Option<Arc<Authenticator>>,
 ) -> Result<Client, End> {
+    // A listener without SASL accepts any credentials.
     let authenticator = authenticator.filter(|authenticator| authenticator.sasl.is_some());
     let mechanisms = offered_mechanisms(&caller, authenticator.is_some());
     outbox.send(CONNECTION_CHANNEL, &Reply::Start { properties: &server_properties(), mechanisms });
@@ -94,6 +95,7 @@ pub(crate) async fn open(
         outbox: Arc::clone(outbox),
         max_channel,
         accepts_cancel: has_capability(&properties, "consumer_cancel_notify"),
+        // py-amqp is the client of Celery, which expects `basic.qos` to change its existing consumers.
         qos_changes_consumers: properties.text("product") == Some("py-amqp"),
         blocked_channels: has_capability(&properties, "connection.blocked").then(Mutex::default),
         has_ended: SetOnce::new(),
@@ -107,6 +109,7 @@ fn offered_mechanisms(caller: &Caller, requires_password: bool) -> &'static str 
     } else if caller.context.principal.is_anonymous() {
         "PLAIN AMQPLAIN ANONYMOUS"
     } else {
+        // The client's TLS certificate has authenticated it.
         "PLAIN AMQPLAIN EXTERNAL"
     }
 }

@@ -115,7 +115,7 @@ impl FrameReader {
             return false;
         }
 
-        // The buffer is reused if the frame fits, and at least three quarters of its size are usable.
+        // The buffer is reused if the frame fits, and if it can still hold three quarters of `wanted_size`.
         let spare_bytes = frame_bytes.max(wanted_size * 3 / 4) - self.buffer.len();
         if wanted_size != current_size || !self.buffer.try_reclaim(spare_bytes) {
             self.replace_buffer(wanted_size);
@@ -124,7 +124,7 @@ impl FrameReader {
     }
 
     fn buffer_size_for(&self, frame_bytes: usize) -> usize {
-        // Buffers that are larger than their frames must not cause the memory pressure that makes frames wait.
+        // A busy connection gets a large buffer only while memory is plentiful, or frames would have to wait for it.
         let has_plenty = |budget: &Budget| budget.for_records() >= budget.total() / 8;
 
         if self.is_busy && self.budget.as_ref().is_some_and(has_plenty) {

@@ -1,9 +1,9 @@
 //! The AMQP 0-9-1 front end, for RabbitMQ's clients. `deploy/manual/guides/amqp.md` is the manual.
 //!
-//! ```text
-//!  socket ──> `connection`: `frame`s, `method`s, `content` ──> one `channel` task each ──> service operations
-//!  socket <── `outbox` <── `reply` ─────────────────────────────────┘
-//! ```
+//! `connection` reads a socket's bytes, which `frame`, `method` and `content` decode. It passes the results as commands
+//! to one task per `channel`, which calls the service's operations. `reply` encodes the answers, and `outbox` writes
+//! them to the socket.
+//!
 //! Invariants:
 //! - a channel handles its commands in order;
 //! - a method that has an answer waits for the channel's earlier publishes and acknowledgements;

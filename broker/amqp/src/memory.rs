@@ -12,8 +12,8 @@ use tokio::time::timeout;
 pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The memory of a command besides its frames.
 const COMMAND_BYTES: usize = 1024;
-/// How many copies of a frame can exist at once: the frame itself, its table without `BCC`, the record's envelope, and
-/// the batch.
+/// How many copies of a frame's data can exist at once: the frame itself, its headers after `BCC` is removed from them,
+/// the record's header that stores the properties, and the record batch.
 const FRAME_COPIES: usize = 4;
 
 /// Waits for the memory of a method or header frame, and of the record that it announces.

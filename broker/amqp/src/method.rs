@@ -164,7 +164,7 @@ fn decode_fields(id: MethodId, input: &mut Bytes) -> Result<Option<Method>, Malf
         ids::CHANNEL_CLOSE => Method::CloseChannel,
         ids::CHANNEL_CLOSE_OK => Method::CloseChannelOk,
         ids::BASIC_PUBLISH => {
-            let exchange = first_name(input)?;
+            let exchange = name_after_reserved(input)?;
             let routing_key = text(input)?;
             let [is_mandatory, is_immediate] = bits(input)?;
             Method::Publish { exchange, routing_key, is_mandatory, is_immediate }
@@ -198,7 +198,7 @@ fn decode_request(id: MethodId, input: &mut Bytes) -> Result<Option<Method>, Mal
         }
         ids::EXCHANGE_DECLARE => decode_exchange_declare(input)?,
         ids::EXCHANGE_DELETE => {
-            let name = first_name(input)?;
+            let name = name_after_reserved(input)?;
             let [if_unused, no_wait] = bits(input)?;
             answered_unless(no_wait, Request::DeleteExchange { name, if_unused })
         }
@@ -207,12 +207,12 @@ fn decode_request(id: MethodId, input: &mut Bytes) -> Result<Option<Method>, Mal
         }
         ids::QUEUE_DECLARE => decode_queue_declare(input)?,
         ids::QUEUE_PURGE => {
-            let name = first_name(input)?;
+            let name = name_after_reserved(input)?;
             let no_wait = bit(input)?;
             answered_unless(no_wait, Request::PurgeQueue { name })
         }
         ids::QUEUE_DELETE => {
-            let name = first_name(input)?;
+            let name = name_after_reserved(input)?;
             let [if_unused, if_empty, no_wait] = bits(input)?;
             answered_unless(no_wait, Request::DeleteQueue { name, if_unused, if_empty })
         }
@@ -223,7 +223,7 @@ fn decode_request(id: MethodId, input: &mut Bytes) -> Result<Option<Method>, Mal
             always_answered(Request::Qos { prefetch_bytes, prefetch, is_global })
         }
         ids::BASIC_CONSUME => {
-            let queue = first_name(input)?;
+            let queue = name_after_reserved(input)?;
             let tag = text(input)?;
             let [_no_local, no_ack, is_exclusive, no_wait] = bits(input)?;
             answered_unless(no_wait, Request::Consume { queue, tag, no_ack, is_exclusive })
@@ -234,7 +234,7 @@ fn decode_request(id: MethodId, input: &mut Bytes) -> Result<Option<Method>, Mal
             answered_unless(no_wait, Request::Cancel { tag })
         }
         ids::BASIC_GET => {
-            let queue = first_name(input)?;
+            let queue = name_after_reserved(input)?;
             let no_ack = bit(input)?;
             always_answered(Request::Get { queue, no_ack })
         }
@@ -255,7 +255,7 @@ fn decode_request(id: MethodId, input: &mut Bytes) -> Result<Option<Method>, Mal
 }
 
 fn decode_exchange_declare(input: &mut Bytes) -> Result<Method, Malformed> {
-    let name = first_name(input)?;
+    let name = name_after_reserved(input)?;
     let kind = text(input)?;
     let [is_passive, is_durable, is_auto_delete, is_internal, no_wait] = bits(input)?;
     let arguments = Table::decode(input)?;
@@ -266,7 +266,7 @@ fn decode_exchange_declare(input: &mut Bytes) -> Result<Method, Malformed> {
 }
 
 fn decode_queue_declare(input: &mut Bytes) -> Result<Method, Malformed> {
-    let name = first_name(input)?;
+    let name = name_after_reserved(input)?;
     let [is_passive, is_durable, is_exclusive, is_auto_delete, no_wait] = bits(input)?;
     let arguments = Table::decode(input)?;
 
@@ -275,7 +275,7 @@ fn decode_queue_declare(input: &mut Bytes) -> Result<Method, Malformed> {
 }
 
 fn decode_bind(id: MethodId, input: &mut Bytes) -> Result<Method, Malformed> {
-    let destination = first_name(input)?;
+    let destination = name_after_reserved(input)?;
     let source = text(input)?;
     let routing_key = text(input)?;
     // `queue.unbind` lacks this field.
@@ -312,7 +312,7 @@ fn bits<const N: usize>(input: &mut Bytes) -> Result<[bool; N], Malformed> {
 }
 
 /// Reads a method's first name, after the reserved field that precedes it in most methods.
-fn first_name(input: &mut Bytes) -> Result<String, Malformed> {
+fn name_after_reserved(input: &mut Bytes) -> Result<String, Malformed> {
     let _reserved = input.try_get_u16()?;
     text(input)
 }

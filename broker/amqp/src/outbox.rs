@@ -167,6 +167,7 @@ impl Outbox {
 /// Appends the header frame and the body frames of `message`.
 fn put_content(out: &mut Vec<u8>, channel: u16, message: &Message, max_frame_bytes: usize) {
     put_frame(out, HEADER, channel, |out| {
+        // AMQP does not use this field.
         let weight = 0;
         out.put_u16(ids::BASIC);
         out.put_u16(weight);

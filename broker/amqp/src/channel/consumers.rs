@@ -1,4 +1,7 @@
-//! A channel's consumers, and the messages that its client has not acknowledged. `delivery` gets them their messages.
+//! A channel's consumers, and the messages that its client has not acknowledged.
+//!
+//! `delivery` gets the consumers their messages. It runs one *fetch* task per consumer, which is either a *wait* until
+//! the queue may have messages, or a *take*, which locks some and returns them.
 
 mod delivery;
 
@@ -33,7 +36,7 @@ pub(super) struct Consumers {
     /// The consumers of queues. The one that has waited longest for messages comes first.
     consumers: VecDeque<Consumer>,
     reply_consumer: Option<ReplyConsumer>,
-    /// By the name of their queue.
+    /// By the name of their queue. A reader takes a queue's messages, and keeps them locked until they are settled.
     readers: HashMap<String, Arc<Reader>>,
     fetch_tasks: JoinSet<Fetched>,
     /// Signals that the state of a subscription, or the client's permissions, may have changed.
@@ -44,9 +47,9 @@ pub(super) struct Consumers {
     /// When to look for messages whose consumer timeout has passed. Set once the channel reads a queue that has one.
     next_timeout_check: Option<Instant>,
     channel_unacked: UnackedCounter,
-    /// The limit that each new consumer gets.
+    /// The most unacknowledged messages that each new consumer may have. 0 means no limit.
     consumer_prefetch: u16,
-    /// The limit that all consumers share.
+    /// The same limit for all consumers together.
     channel_prefetch: u16,
     /// Set by `channel.flow`.
     pub(super) is_paused: bool,
@@ -64,7 +67,7 @@ struct Consumer {
     fetch: Fetch,
 }
 
-/// The consumer of direct replies.
+/// The consumer of `REPLY_QUEUE`. With RabbitMQ's direct reply-to, replies reach its mailbox without a queue.
 struct ReplyConsumer {
     tag: String,
     mailbox: Mailbox,
@@ -227,7 +230,7 @@ impl Consumers {
         }
     }
 
-    /// Waits until the dispositions so far are stored.
+    /// Waits until the acknowledgements and rejections so far are stored.
     pub(super) async fn flush(&self) -> Result<(), AmqpError> {
         for reader in self.readers.values() {
             reader.flush().await?;
@@ -247,7 +250,7 @@ impl Consumers {
         self.requeue_all();
         self.flush().await?;
 
-        // A registration that cannot be removed here is removed in the background.
+        // A subscription that cannot be removed here is removed in the background.
         _ = self.cancel(|_| true).await;
         Ok(())
     }
@@ -290,7 +293,8 @@ impl Consumers {
         Ok(reader)
     }
 
-    /// Cancels the consumers whose queue was deleted, and activates those whose turn has come.
+    /// Cancels the consumers whose queue was deleted, and activates those that have become their queue's single active
+    /// consumer.
     fn update_subscriptions(&mut self) {
         self.consumers.retain_mut(|consumer| {
             consumer.state = consumer.subscription.state();

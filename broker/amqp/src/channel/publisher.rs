@@ -40,6 +40,7 @@ enum Mode {
 struct Pending {
     publication: Publication,
     _memory: Share,
+    /// Counts the message against the connection's limit of unconfirmed bytes.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -67,7 +68,8 @@ impl Publisher {
 
     /// Routes a message and starts to store it.
     ///
-    /// Fails if a suspended route has not forwarded the message, and nothing else would tell the client.
+    /// A binding is suspended, and forwards nothing, if its user was deleted or lacks a permission. This fails if the
+    /// message has met such a binding, and nothing else would tell the client.
     pub(super) async fn publish(
         &mut self,
         publish: Publish,
@@ -165,6 +167,7 @@ impl Publisher {
             if let Some(oldest) = self.pending.pop_front()
                 && matches!(self.mode, Mode::Unconfirmed)
             {
+                // The client is not told that a full queue has rejected the message, so it counts as dropped.
                 self.client.session.count_overflows(&oldest.publication);
             }
 

@@ -118,7 +118,7 @@ impl Channel {
         let session = &self.client.session;
 
         let destination = if is_queue {
-            // If both are empty, the routing key is the name of the last declared queue too.
+            // If the queue's name is empty, an empty routing key also stands for the last declared queue.
             if destination.is_empty() {
                 routing_key = self.resolve_queue(routing_key)?;
             }
@@ -137,7 +137,7 @@ impl Channel {
         arguments: Table,
     ) -> Result<QueueState, AmqpError> {
         let state = match flags {
-            // The address of a direct reply is not a queue, so there is nothing to create.
+            // An address of RabbitMQ's direct reply-to names one consumer and no queue, so there is nothing to create.
             Some(_) if name.starts_with(REPLY_QUEUE) => QueueState { name, messages: 0, consumers: 1 },
             Some(flags) => self.client.session.declare_queue(&name, flags, arguments).await?,
             None => {

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 pub(super) struct Unacked {
     reader: Arc<Reader>,
+    /// Keeps the queue from giving the message to another consumer.
     lock: Lock,
     /// Set if the queue has a consumer timeout.
     deadline: Option<Instant>,
@@ -20,6 +21,7 @@ impl Unacked {
         Self { reader, lock, deadline, _counters: counters }
     }
 
+    /// Acknowledges, rejects or requeues the message.
     pub(super) fn settle(self, disposition: Disposition) {
         self.reader.settle_held(self.lock, disposition);
     }

@@ -100,6 +100,7 @@ impl<'a> Dispatcher<'a> {
             }
             *lock(self.oldest_message_start) = self.incoming.values().map(|message| message.start).min();
 
+            // A body frame whose memory is reserved already is read without waiting for more.
             let reserved_bytes = self.incoming.values().map(|message| message.partial.reserved_bytes()).max();
             frames.fill(reserved_bytes.unwrap_or(0)).await?;
         }

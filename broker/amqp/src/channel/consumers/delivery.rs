@@ -1,7 +1,8 @@
 //! Fetches messages from queues, and delivers them to a channel's consumers.
 //!
-//! A consumer with credit has one task, which either waits for its queue or takes messages from it. A wait holds no
-//! credit and may be aborted. A take must finish, because its messages are locked.
+//! *Credit* is the number of further messages that a prefetch limit allows. A consumer with credit has one task, which
+//! either waits for its queue or takes messages from it. A wait holds no credit and may be aborted. A take must finish,
+//! because its messages are locked.
 
 use std::sync::Arc;
 
@@ -143,6 +144,7 @@ impl Consumers {
         Ok(())
     }
 
+    /// Sends a message of RabbitMQ's direct reply-to, which comes from no queue and needs no acknowledgement.
     pub(super) fn deliver_reply(&mut self, consumer_tag: &str, message: &Message) -> Result<(), AmqpError> {
         self.client.session.authorize_reply()?;
 
