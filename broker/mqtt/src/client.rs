@@ -24,7 +24,8 @@ use crate::{
     window::Window,
 };
 
-/// The most QoS 2 messages that a client may leave unreleased. CONNACK announces it as the receive maximum.
+/// The most QoS 2 messages that a client may leave *unreleased*, that is, without their PUBREL. CONNACK announces it as
+/// the receive maximum.
 pub(crate) const MAX_UNRELEASED: u16 = 1024;
 /// How long a change of a persistent session may stay in memory, if no packet promises that it is durable.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
@@ -39,6 +40,7 @@ pub(crate) struct Login {
 
 pub(crate) struct Client {
     pub(crate) caller: Caller,
+    /// Counts the connection against its user's connection limit.
     _user: ConnectionUser,
     login_expires_ms: Option<i64>,
     pub(crate) session: Session,
@@ -46,10 +48,13 @@ pub(crate) struct Client {
     pub(crate) publisher: Publisher<Option<Response>>,
     /// Finds the messages for the client's subscriptions.
     pub(crate) feed: Feed,
+    /// The encoded packets that wait to be sent.
     pub(crate) replies: Replies,
+    /// The deliveries that the client has not acknowledged completely.
     window: Window,
     /// The client's QoS 2 messages that it has not released, by packet ID.
     unreleased: BTreeMap<u16, Incoming>,
+    /// The client's QoS 2 messages that are appended only after the next save of the session.
     held: Held,
     /// `None` if the client has no keep alive.
     pub(crate) max_silence: Option<Duration>,
@@ -57,7 +62,7 @@ pub(crate) struct Client {
     pub(crate) save_at: Option<Instant>,
     /// Whether the session has to be saved before `replies` may be sent.
     pub(crate) must_save: bool,
-    /// Whether the will is published when the connection ends.
+    /// Whether the will, the message that the client has left in CONNECT, is published when the connection ends.
     keeps_will: bool,
     pub(crate) will_memory: Option<Share>,
     /// Set by DISCONNECT.
@@ -206,7 +211,8 @@ impl Client {
         }
     }
 
-    /// Notes a change that a persistent session must store before the next packet is sent, because a packet promises it.
+    /// Notes a change that a persistent session must store before the replies are sent, because one of them confirms
+    /// it.
     fn save_before_replies(&mut self) {
         self.save_soon();
         if self.is_persistent() {
@@ -214,14 +220,15 @@ impl Client {
         }
     }
 
-    /// Has even a session that is not persistent saved if one of `filters` is shared. The coordinator keeps a share group
-    /// only while a stored session uses it.
+    /// Requires a save if one of `filters` is a shared subscription, even if the session is not persistent. Such a
+    /// subscription is a share group, which the coordinator keeps only while a stored session uses it.
     fn require_save_if_shared(&mut self, filters: &[String]) {
         if filters.iter().any(|filter| filter.starts_with(SHARED)) {
             self.must_save = true;
         }
     }
 
+    /// The unfinished QoS 1 and 2 exchanges in both directions, which the session stores.
     fn exchanges(&self) -> Exchanges {
         Exchanges { outgoing: self.window.to_store(), incoming: self.unreleased.clone() }
     }

@@ -50,6 +50,7 @@ pub(crate) fn decode(mut input: Bytes) -> (Version, Result<Connect, Reason>) {
     let version = match (protocol_name.as_deref(), level) {
         (Some(b"MQTT"), Some(V3_LEVEL | BRIDGE_LEVEL)) => Version::V3,
         (Some(b"MQTT"), Some(V5_LEVEL)) => Version::V5,
+        // `MQIsdp` is the name in version 3.1.
         (Some(b"MQTT" | b"MQIsdp"), _) => {
             return (Version::V3, Err(Code::UnsupportedVersion.because("use MQTT 3.1.1 or 5")));
         }
@@ -76,6 +77,7 @@ fn decode_after_level(version: Version, is_bridge: bool, input: &mut Bytes) -> R
         return Err(Code::Malformed.because("CONNECT has trailing bytes"));
     }
 
+    // Version 3.1.1 has no expiry interval: a session is either clean, and ends with its connection, or never expires.
     let default_expiry = if version == Version::V3 && !flags.is_clean { NO_EXPIRY } else { 0 };
     let session = mqtt::Connect {
         client_id,
@@ -88,13 +90,13 @@ fn decode_after_level(version: Version, is_bridge: bool, input: &mut Bytes) -> R
     Ok(Connect { session, keep_alive_seconds, user, password, properties })
 }
 
-/// Reads the will, and returns it with its delay in seconds.
+/// Reads the will, the message to publish if the connection is lost. Returns it with its delay in seconds.
 fn read_will(version: Version, flags: &Flags, input: &mut Bytes) -> Result<(Message, u32), Reason> {
     let properties = read_properties(version, input, WILL_PROPERTIES)?;
     let delay_seconds = properties.number(WILL_DELAY).unwrap_or(0);
-    let subject = wire::string(input)?;
+    let topic_name = wire::string(input)?;
     let payload = wire::binary(input)?;
-    let mut message = build_message(subject, payload, flags.will_qos, flags.will_retain, properties)?;
+    let mut message = build_message(topic_name, payload, flags.will_qos, flags.will_retain, properties)?;
 
     // Slices would keep the whole packet alive for as long as the connection lasts.
     message.payload = Bytes::copy_from_slice(&message.payload);

@@ -30,7 +30,7 @@ const MAX_UNSENT_DELIVERY_BYTES: usize = 64 << 10;
 const MAX_UNSENT_BYTES: usize = 2 << 20;
 /// How long a packet may take to arrive, and how long a client may read nothing of what is sent to it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often an idle connection checks its user and its position.
+/// How often an idle connection runs a turn, which checks its credentials and may save its position in the log.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// After handling packets for this long, a connection attends to its output.
 const MAX_TURN: Duration = Duration::from_millis(10);
@@ -38,11 +38,11 @@ const MAX_TURN: Duration = Duration::from_millis(10);
 const YIELD_PAUSE: Duration = Duration::from_nanos(1);
 /// How long the last packets of a connection may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much more is read from a connection that the broker ends.
+/// How much input `handle_rest` still handles once the broker has decided to end a connection.
 const MAX_REST_BYTES: usize = 8 << 20;
 /// What each packet counts against `MAX_REST_BYTES`, besides its body.
 const REST_PACKET_BYTES: usize = 256;
-/// How long a connection that the broker ends waits for further bytes.
+/// How long `handle_rest` waits for further bytes.
 const REST_READ_TIMEOUT: Duration = Duration::from_millis(5);
 
 pub(crate) async fn serve(
@@ -75,6 +75,7 @@ pub(crate) async fn serve(
 
     let is_interrupted =
         ended.as_ref().is_err_and(|reason| matches!(reason.code, Code::TakenOver | Code::ShuttingDown));
+    // If `must_save` is still set, the last turn has failed to save the session, so no further packet is handled.
     if is_interrupted && !client.must_save {
         let rest = Box::pin(handle_rest(&mut client, &mut input)).await;
         if rest.is_err() || client.has_left {
@@ -92,7 +93,7 @@ struct Connection<'a> {
     input: &'a mut Input,
     output: &'a mut Output,
     budget: Budget,
-    /// The start of the client's silence. The time in which the broker does not read does not count, and moves it on.
+    /// The start of the client's silence. It moves forward by the time in which the broker does not read.
     silent_since: Instant,
 }
 
@@ -140,6 +141,7 @@ impl<'a> Connection<'a> {
             }
             if self.client.has_held() {
                 self.client.store_held().await?;
+                // This may have been the commit to wait for, so check again at once.
                 if next_read == NextRead::AfterWriteOrCommit {
                     next_read = NextRead::After(YIELD_PAUSE);
                 }
@@ -150,6 +152,8 @@ impl<'a> Connection<'a> {
 
             let delivery_room = MAX_UNSENT_DELIVERY_BYTES.saturating_sub(self.output.unsent_bytes());
             let wants_messages = self.client.deliver(delivery_room).await?;
+            // Under memory pressure, the feed frees (sheds) the messages that it has loaded for a client that takes
+            // none.
             let shed_at = if wants_messages { None } else { Some(self.client.feed.shed_if_due(turn_start)) };
 
             self.save_and_queue_replies(turn_start).await?;
@@ -291,8 +295,8 @@ fn reason_for(eviction: Eviction) -> Reason {
     }
 }
 
-/// Handles the packets that the client has already sent, whatever its quota. It may have published and disconnected, and
-/// then connected again.
+/// Handles the packets that the client has already sent, whatever its quota, after a takeover or at shutdown. A client
+/// may publish, disconnect and connect again before its first connection has been read to the end.
 async fn handle_rest(client: &mut Client, input: &mut Input) -> Result<(), Reason> {
     let start = Instant::now();
     let mut handled_bytes = 0;

@@ -29,7 +29,7 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONNECT_BYTES: usize = 256 << 10;
 const MAX_CLIENT_ID_BYTES: usize = 256;
-/// A will of up to this size counts as part of its connection.
+/// A will (the message to publish if the connection is lost) of up to this size is exempt from the memory budget.
 const EXEMPT_WILL_BYTES: usize = 4 << 10;
 const PASSWORD_ADVICE: &str = "authenticate with a user name and a password";
 
@@ -56,7 +56,8 @@ pub(crate) async fn open(
 
     let accepted = tokio::select! {
         biased;
-        // The client may have connected to another node since, and this CONNECT would take its session from it.
+        // A client that has closed the socket may have connected elsewhere. This CONNECT must not take that session
+        // over.
         () = input.abandoned() => return Err(Vec::new()),
         accepted = async { accept(decoded?, caller, authenticator, &mut replies).await } => accepted,
     };

@@ -24,10 +24,10 @@ pub(crate) const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The size of an idle connection's buffer, which is exempt from the budget.
 const IDLE_BUFFER_BYTES: usize = 512;
 /// While reads fill the buffer, it grows until it has at least this size.
-const BURST_BUFFER_BYTES: usize = 64 << 10;
-const BURST_GROWTH_FACTOR: usize = 4;
+const BUSY_BUFFER_BYTES: usize = 64 << 10;
+const BUSY_GROWTH_FACTOR: usize = 4;
 /// Only a single large packet makes a buffer grow beyond this size. Such a buffer is not kept.
-const MAX_KEPT_BUFFER_BYTES: usize = BURST_GROWTH_FACTOR * BURST_BUFFER_BYTES;
+const MAX_KEPT_BUFFER_BYTES: usize = BUSY_GROWTH_FACTOR * BUSY_BUFFER_BYTES;
 
 /// A packet that has been read, but not decoded.
 pub(crate) struct RawPacket {
@@ -99,7 +99,7 @@ impl Input {
             sleep(MEMORY_RETRY_INTERVAL).await;
         }
 
-        // A large buffer is used only for bytes that have arrived already. Waiting takes a small one.
+        // If no bytes are ready, shrink a large buffer before waiting for them.
         if self.buffer.is_empty() && self.buffer.capacity() > IDLE_BUFFER_BYTES {
             tokio::select! {
                 biased;
@@ -148,11 +148,11 @@ impl Input {
         self.buffer.drain(..self.consumed);
         self.consumed = 0;
 
-        // Buffers that are larger than their packets must not cause the memory pressure that makes packets wait.
+        // A busy connection gets a large buffer only while memory is plentiful, or packets would have to wait for it.
         let has_plenty = self.budget.for_records() >= self.budget.total() / 8;
-        if was_full && capacity < BURST_BUFFER_BYTES && has_plenty {
+        if was_full && capacity < BUSY_BUFFER_BYTES && has_plenty {
             // A read that has filled the buffer is likely to be followed by more.
-            let new_capacity = BURST_GROWTH_FACTOR * capacity;
+            let new_capacity = BUSY_GROWTH_FACTOR * capacity;
             self.memory = self.budget.charge(new_capacity);
             self.buffer.reserve_exact(new_capacity - self.buffer.len());
         } else if self.buffer.is_empty() && (capacity > MAX_KEPT_BUFFER_BYTES || !has_plenty) {
@@ -169,7 +169,7 @@ impl Input {
         // another.
         if needed > self.memory.bytes().max(IDLE_BUFFER_BYTES) {
             let transfer =
-                if needed > BURST_BUFFER_BYTES { Transfer::LargePacket } else { Transfer::SmallPacket };
+                if needed > BUSY_BUFFER_BYTES { Transfer::LargePacket } else { Transfer::SmallPacket };
             if !self.budget.has_room_for(transfer) {
                 return false;
             }
@@ -177,7 +177,7 @@ impl Input {
         }
 
         // The allocation only grows as the bytes arrive.
-        let new_capacity = (2 * self.buffer.len()).max(BURST_BUFFER_BYTES).min(needed);
+        let new_capacity = (2 * self.buffer.len()).max(BUSY_BUFFER_BYTES).min(needed);
         self.buffer.reserve_exact(new_capacity - self.buffer.len());
         true
     }

@@ -1,10 +1,8 @@
 //! The front end for MQTT 3.1.1 and 5. `deploy/manual/guides/mqtt.md` is the manual.
 //!
-//! ```text
-//!  socket ──> `input` ──> `connect`, `packet` ──> `handshake`, then `client` ──> service operations
-//!  socket <── `output` <── `reply` <───────────────────────────────────┘
-//! ```
-//! `connection` is the task that drives all these.
+//! Each connection is one task, in `connection`. `input` reads its packets. The first is decoded by `connect` and
+//! handled by `handshake`. The others are decoded by `packet` and handled by `client`, which calls the service's
+//! operations. `reply` encodes the broker's packets, and `output` writes them to the socket.
 //!
 //! Invariants:
 //! - a packet is sent only after the state that it promises is durable;

@@ -101,7 +101,7 @@ pub(crate) fn decode(version: Version, first_byte: u8, mut body: Bytes) -> Resul
 
 /// An upper bound on the memory of a packet's body, and of what it decodes to.
 pub(crate) fn memory_of(body_bytes: usize) -> usize {
-    // The limits on filters and on user properties bound the size of their lists.
+    // A list of short filters or user properties takes many times its encoded size, but its length is limited.
     let list_bytes = (1024 + 48 * body_bytes).min(96 << 10);
     2 * body_bytes + list_bytes
 }
@@ -118,7 +118,8 @@ pub(crate) fn read_properties(
     }
 }
 
-/// Builds the message of a PUBLISH or of a will, and checks its topic names.
+/// Builds the message of a PUBLISH or of a will, and checks its topic names. A *subject* is an MQTT topic name, as
+/// opposed to a Kafka topic.
 pub(crate) fn build_message(
     subject: String,
     payload: Bytes,
@@ -143,6 +144,7 @@ pub(crate) fn build_message(
         response_topic,
         correlation: properties.binary(CORRELATION),
         user_properties: properties.user,
+        // A hash of the publisher's session, for the subscription option No Local. It is not known here.
         publisher: 0,
     })
 }

@@ -63,7 +63,9 @@ impl From<ServiceError> for Reason {
             ErrorCode::ThrottlingQuotaExceeded => Code::QuotaExceeded,
             ErrorCode::InvalidTopicException => Code::InvalidFilter,
             ErrorCode::InvalidRecord => Code::InvalidPayload,
+            // The connection has lost its session.
             ErrorCode::FencedMemberEpoch => Code::TakenOver,
+            // A topic in which the broker stores MQTT's data was deleted.
             ErrorCode::ResourceNotFound => Code::Busy,
             _ if error.is_retriable() => Code::Busy,
             _ => Code::Unspecified,

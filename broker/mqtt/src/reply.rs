@@ -116,10 +116,10 @@ impl Replies {
         let flags = PublishFlags { retain: delivery.retain, qos: delivery.qos, is_duplicate };
         let properties = if self.version == Version::V5 { publish_properties(delivery) } else { Vec::new() };
 
-        let subject_length = (message.subject.len() as u16).to_be_bytes();
+        let topic_name_length = (message.subject.len() as u16).to_be_bytes();
         let packet_id = packet_id.to_be_bytes();
         let packet_id: &[u8] = if delivery.qos > 0 { &packet_id } else { &[] };
-        let head = [&subject_length[..], message.subject.as_bytes(), packet_id];
+        let head = [&topic_name_length[..], message.subject.as_bytes(), packet_id];
 
         self.put(flags.first_byte(), &head, Some(&properties), &message.payload)
     }

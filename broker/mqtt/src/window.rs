@@ -1,4 +1,4 @@
-//! The deliveries with QoS 1 and 2 that the client has not completed.
+//! The deliveries with QoS 1 and 2 that the client has not completed with PUBACK or PUBCOMP.
 
 use std::collections::VecDeque;
 
@@ -69,7 +69,7 @@ impl Window {
         sent.chain(&mut self.to_resend).find(|outgoing| outgoing.packet_id == packet_id)
     }
 
-    /// Removes a delivery that the client has completed, and accepts its claim.
+    /// Removes a delivery that the client has completed. If it has a claim, acknowledges it in its share group.
     pub(crate) fn complete(&mut self, packet_id: u16) {
         self.to_resend.retain(|outgoing| outgoing.packet_id != packet_id);
 

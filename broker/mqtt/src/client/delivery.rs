@@ -1,4 +1,8 @@
 //! Delivers messages to a client, and handles its acknowledgements of them.
+//!
+//! The *feed* finds the messages for the client's subscriptions. The *window* holds each delivery until the client has
+//! completed it: with PUBACK for QoS 1, and with PUBREC and then PUBCOMP for QoS 2. Between those two, the broker
+//! *releases* the message with PUBREL.
 
 use std::task::Poll;
 
@@ -24,6 +28,7 @@ impl Client {
             }
 
             let Some(delivery) = self.feed.pop()? else {
+                // The session's stored position keeps the log from being trimmed, so it must not fall far behind.
                 if self.session.is_position_outdated(&self.feed) {
                     self.save_soon();
                 }
@@ -69,11 +74,14 @@ impl Client {
 
     /// Sends a message for the first time. One that is larger than the client allows counts as delivered.
     fn send(&mut self, mut delivery: Delivery) {
-        let (qos, source) = (delivery.qos, delivery.source);
+        let qos = delivery.qos;
+        let source = delivery.source;
         let packet_id = if qos > 0 { self.window.next_packet_id() } else { 0 };
+        // A message of a shared subscription is locked in its share group. Accepting the claim acknowledges it there.
         let claim = delivery.claim.take();
 
-        let is_sent = self.replies.publish(&delivery, packet_id, false);
+        let is_duplicate = false;
+        let is_sent = self.replies.publish(&delivery, packet_id, is_duplicate);
         if is_sent && qos > 0 {
             self.window.add(Outgoing { packet_id, source, qos, is_released: false }, claim);
         } else if let Some(claim) = claim {
@@ -100,12 +108,13 @@ impl Client {
         let Poll::Ready(delivery) = reloaded else { return Ok(Poll::Pending) };
         self.window.remove_first_to_resend();
 
+        let is_duplicate = true;
         if let Some(delivery) = delivery
-            && self.replies.publish(&delivery, packet_id, true)
+            && self.replies.publish(&delivery, packet_id, is_duplicate)
         {
             self.window.add(outgoing, None);
         } else if qos != 1 {
-            // The message is released or gone, but the client may still hold its packet ID.
+            // The QoS 2 message is released or gone, but the client may still hold its packet ID. PUBREL frees that.
             if is_released {
                 self.save_soon();
             } else {

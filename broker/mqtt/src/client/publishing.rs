@@ -2,7 +2,7 @@
 //!
 //! A QoS 2 message of a persistent session takes two commits. The first stores an ID for it in the session, and the
 //! second appends it with that ID, so that a repetition on any node adds nothing. Such messages that arrive together are
-//! *held*, and share both commits.
+//! *held*, and share both commits. The session remembers a QoS 2 message until the client *releases* it with PUBREL.
 
 use std::{mem, time::Duration};
 
@@ -45,7 +45,7 @@ impl Response {
     }
 }
 
-/// The QoS 2 messages that wait for their IDs to be saved, in order. They follow all that the `Publisher` has.
+/// The QoS 2 messages that wait for their IDs to be saved, in order. They are newer than all in `Client::publisher`.
 #[derive(Default)]
 pub(super) struct Held {
     packet_ids: Vec<u16>,
@@ -102,6 +102,7 @@ impl Client {
             return self.enqueue(Response::for_qos(qos, packet_id, Code::Success), None).await;
         }
 
+        // Fails if this connection has lost the session.
         self.session.confirm().await?;
         let publication = match self.publisher.check(message).await.map_err(Reason::from) {
             Ok(publication) => publication,
