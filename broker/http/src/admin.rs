@@ -104,8 +104,8 @@ impl Admin {
             .is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < RUNTIME_STUCK)
     }
 
-    /// Returns a callback that records recovery progress. The broker's node owns the callback, so capturing the broker
-    /// would create a reference cycle. The callback therefore captures only the `recovery` field.
+    /// Returns a callback that records recovery progress. It captures only `recovery`: the broker owns the callback, so
+    /// capturing `self` would create a reference cycle.
     pub fn recovery_observer(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let recovery = Arc::clone(&self.recovery);
         move |progress| *lock(&recovery) = Some(progress)
@@ -203,6 +203,7 @@ async fn live(State(admin): State<Admin>) -> Response {
 async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> Response {
     let phase = admin.phase();
     let Phase::Ready(operator) = phase else { return unavailable(phase.name()) };
+    // A cluster that was restored from this one's bucket has taken over, so this one rejects all writes.
     if let Some(reason) = operator.supersession() {
         return unavailable(reason);
     }

@@ -90,7 +90,7 @@ async fn asyncapi(
     ])))
 }
 
-/// Serializes a part of the document at once. As a tree, a schema can take a hundred times its size.
+/// Serializes a part of the document early, because as a `Value`, a schema can take a hundred times its size.
 fn to_text(value: &impl serde::Serialize) -> Box<RawValue> {
     to_raw_value(value).expect("the keys are strings")
 }
@@ -101,7 +101,7 @@ fn schemas_too_large() -> ServiceError {
     ServiceError::new(ErrorCode::MessageTooLarge, reason)
 }
 
-/// Describes an operation for each group and each of the channels that it consumes.
+/// Describes an operation for each group and each of the channels (AsyncAPI's term for topics) that it consumes.
 async fn receive_operations(
     user: &User,
     channels: &Map<String, Value>,

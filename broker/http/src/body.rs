@@ -164,6 +164,7 @@ pub(super) fn estimate_working_memory(body: &[u8]) -> usize {
     if body.contains(&b'\\') {
         copies += 3;
     }
+    // These are the byte order marks of UTF-16.
     if matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
         copies += 4;
     }
@@ -220,6 +221,7 @@ pub(super) async fn parse_tree<T: DeserializeOwned>(
     body: &[u8],
     budget: &Budget,
 ) -> Result<(T, Share), ServiceError> {
+    // The number of JSON values, at any depth.
     const MAX_VALUES: usize = 20_000;
 
     let shape = Shape::of(decode_text(body).unwrap_or_default().as_bytes());

@@ -253,6 +253,7 @@ async fn change_broker(
     Path(id): Path<i32>,
     Sent(change): Sent<BrokerChange>,
 ) -> Result<StatusCode, HttpError> {
+    // The value of the setting `node.state`. `None` removes it.
     let state = match change.state {
         BrokerState::Up => None,
         BrokerState::Maintenance => Some("maintenance".into()),
@@ -286,6 +287,7 @@ fn affected_topics(topics: &[Arc<TopicStatus>]) -> Vec<AffectedTopic> {
         }
     }
 
+    // `false` sorts first, and the names of internal topics begin with `__`.
     affected.sort_by_key(|topic| (topic.partitions.offline == 0, topic.name.starts_with("__")));
     affected
 }

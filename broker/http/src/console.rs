@@ -73,14 +73,16 @@ impl File {
         monitoring::discover_peers(broker).await;
         let peers: String = monitoring::peer_urls(broker).iter().map(|(_, url)| format!(" {url}")).collect();
 
-        // A script cannot read the policy, so the page repeats which brokers it allows.
+        // A script cannot read the content security policy, so the page's `brokers` tag repeats the URLs in it.
         let attribute = peers.trim_start().replace('&', "&amp;").replace('"', "&quot;");
         let page =
             self.text.replace(r#""brokers" content="""#, &format!(r#""brokers" content="{attribute}""#));
         let mut response = ([(CONTENT_TYPE, self.content_type)], page).into_response();
 
-        let provider = crate::sign_on::provider_origins(authenticator);
-        if let Ok(policy) = HeaderValue::try_from(format!("{POLICY}; connect-src 'self'{peers}{provider}")) {
+        let identity_provider = crate::sign_on::provider_origins(authenticator);
+        if let Ok(policy) =
+            HeaderValue::try_from(format!("{POLICY}; connect-src 'self'{peers}{identity_provider}"))
+        {
             response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
         }
         response

@@ -1,4 +1,7 @@
-//! Lists what Kafka's protocol cannot describe, for `alluvium cluster export` and for the mirrors of other clusters.
+//! Lists how queues, AMQP exchanges and bindings were declared, which Kafka's protocol cannot describe.
+//!
+//! `alluvium cluster export` reads the list. The mirror of another cluster instead exports the *definitions* of its
+//! queues: their settings, schedules, and AMQP and SQS declarations.
 
 use alluvium_api::{
     UnknownFields,

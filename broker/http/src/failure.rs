@@ -111,6 +111,8 @@ pub(super) async fn with_error_body(response: Response, path: &str) -> Response 
         return (head, Json(to_failure(rejected))).into_response();
     }
 
+    // REST Proxy's error code is the status and two more digits: 40902 means that a consumer instance exists, and 40403
+    // that it does not.
     let detail = match rejected.error {
         ErrorCode::DuplicateResource => 2,
         ErrorCode::ResourceNotFound => 3,
@@ -128,5 +130,6 @@ fn needs_error_body(response: &Response) -> bool {
     response.status().as_u16() >= 400
         && !["application/json", crate::registry::CONTENT_TYPE].contains(&content_type)
         && !content_type.starts_with("text/html")
+        // `OfGuest` marks the response of another front end, such as SQS.
         && response.extensions().get::<crate::guests::OfGuest>().is_none()
 }

@@ -1,4 +1,5 @@
-//! Lists and takes over the routes that forward messages on a user's behalf.
+//! Lists and takes over *routes*: the dead-letter settings, AMQP bindings and alternate exchanges by which the broker
+//! forwards messages on a user's behalf. A route is suspended if its user was deleted or lacks a permission.
 
 use alluvium_api::{
     UnknownFields,

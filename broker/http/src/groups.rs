@@ -128,6 +128,7 @@ pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Rep
 
     for progress in routed::lag(&user, &group).await? {
         described.partitions.push(Standing {
+            // Whether one of the pauses covers the partition.
             paused: pauses.names(&progress.topic, progress.partition),
             topic: progress.topic,
             partition: progress.partition,
@@ -202,6 +203,7 @@ fn queue_counts(Counted { counts, oldest_age_ms }: Counted) -> QueueCounts {
 async fn add_queue_details(user: &User, group: &str, described: &mut Group) -> Result<(), ServiceError> {
     described.partitions = queues_of(user, group).await?;
 
+    // The kind `share` is a plain share group, which was not created or declared as a queue.
     if described.state != "Empty" && queues::kind_of(user, group) != "share" {
         // An AMQP consumer reads all partitions of the queue's own topic.
         let own_partitions = described.partitions.iter().filter(|standing| standing.topic == group);

@@ -46,6 +46,7 @@ pub(super) struct Guard {
     pub(super) is_registry_only: bool,
     authenticator: Option<Arc<Authenticator>>,
     origins: OriginPolicy,
+    /// The front ends of the other protocols on this port. The schema registry's own port has none.
     guests: Option<Guests>,
 }
 
@@ -135,6 +136,7 @@ impl Guard {
 
         describe_connection(&user, "http", &head.headers);
         if head.method == Method::GET && head.uri.path() == sign_on::PATH {
+            // This endpoint names the identity provider, so it must work before the client can authenticate.
             if let Some(authenticator) = &self.authenticator {
                 head.extensions.insert(Arc::clone(authenticator));
             }

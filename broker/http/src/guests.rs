@@ -1,4 +1,5 @@
-//! The other protocols on the HTTP port. Their crates do not depend on this one, so startup code connects them.
+//! The *guests*: the other protocols on the HTTP port, which are gRPC, MQTT and SQS. Their crates do not depend on this
+//! one, so startup code connects them.
 
 use std::sync::Arc;
 

@@ -60,17 +60,17 @@ async fn history(user: User, Query(query): Query<HistoryParams>) -> Reply<Histor
         .map(|(name, series)| TopicSeries { name: name.to_string(), traffic: traffic_series(series) });
     let groups = timeline.groups.into_iter().map(|(name, series)| GroupSeries {
         name,
-        lag: column(&series, |sample| sample.lag.round() as i64),
-        behind_ms: column(&series, |sample| sample.behind_ms as i64),
-        consumed: column(&series, |sample| rounded(sample.consumed)),
+        lag: figure_series(&series, |sample| sample.lag.round() as i64),
+        behind_ms: figure_series(&series, |sample| sample.behind_ms as i64),
+        consumed: figure_series(&series, |sample| rounded(sample.consumed)),
     });
 
     Ok(Json(History {
         start_ms: timeline.start_ms,
         step_ms: timeline.step_ms,
         total: traffic_series(&timeline.total),
-        produce_p50_ms: column(&timeline.produce_latency, |(p50, _)| rounded(*p50)),
-        produce_p99_ms: column(&timeline.produce_latency, |(_, p99)| rounded(*p99)),
+        produce_p50_ms: figure_series(&timeline.produce_latency, |(p50, _)| rounded(*p50)),
+        produce_p99_ms: figure_series(&timeline.produce_latency, |(_, p99)| rounded(*p99)),
         topics: topics.collect(),
         groups: groups.collect(),
     }))
@@ -127,16 +127,16 @@ pub(super) fn rounded(value: f32) -> f32 {
 }
 
 /// One figure of each sample. It is `None` where nothing was measured.
-fn column<T, V>(series: &[Option<T>], figure: impl Fn(&T) -> V) -> Vec<Option<V>> {
+fn figure_series<T, V>(series: &[Option<T>], figure: impl Fn(&T) -> V) -> Vec<Option<V>> {
     series.iter().map(|sample| sample.as_ref().map(&figure)).collect()
 }
 
 fn traffic_series(series: &[Option<Traffic>]) -> TrafficSeries {
     TrafficSeries {
-        records_in: column(series, |traffic| rounded(traffic.records_in)),
-        records_out: column(series, |traffic| rounded(traffic.records_out)),
-        bytes_in: column(series, |traffic| traffic.bytes_in.round()),
-        bytes_out: column(series, |traffic| traffic.bytes_out.round()),
+        records_in: figure_series(series, |traffic| rounded(traffic.records_in)),
+        records_out: figure_series(series, |traffic| rounded(traffic.records_out)),
+        bytes_in: figure_series(series, |traffic| traffic.bytes_in.round()),
+        bytes_out: figure_series(series, |traffic| traffic.bytes_out.round()),
     }
 }
 

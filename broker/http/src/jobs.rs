@@ -123,6 +123,8 @@ async fn submit_job(
     }
 
     let record_headers = query.record_headers()?;
+    // A repeated request hashes to the same producer ID, so its record is not appended twice. The label keeps a
+    // submission apart from other requests with the same key.
     let producer = idempotency_key(&headers)
         .map(|key| single_use_producer_id(&user, key, [&body[..], raw_query.as_bytes()], Some("job")));
     let record = ProducedRecord {
@@ -224,7 +226,8 @@ async fn retry_job(user: User, Path((queue, id)): Path<(String, String)>, header
         .map(|key| single_use_producer_id(&user, key, [id.as_bytes()], Some("retry")));
     jobs::retry(&user, &topic, &id, producer).await?;
 
-    let job = jobs::get(&user, &topic, &id, Duration::ZERO, || false).await?;
+    let may_keep_waiting = || false;
+    let job = jobs::get(&user, &topic, &id, Duration::ZERO, may_keep_waiting).await?;
     Ok(Json(described_job(id, job)))
 }
 

@@ -39,13 +39,14 @@ pub(super) async fn read(
     decodes: bool,
 ) -> Result<Response, ServiceError> {
     let from = parse_start(offset.unwrap_or_default())?;
-    let topic = find(user, topic, false).await?;
+    let topic = find(user, topic, /* auto_create */ false).await?;
     let mut history = read_key(user, &topic, key.into(), from, limit).await?;
 
     let to_decode = if decodes { history.records.iter_mut().collect() } else { Vec::new() };
+    // Decodes in place. Each note has a record's schema IDs, or why it could not be decoded.
     let notes = schemas::decode(user, to_decode).await;
 
-    // A client that has not seen the whole history must not be able to append to it.
+    // An incomplete page gets an earlier offset as its ETag, so that a conditional append with that ETag fails.
     let is_complete = history.next > history.last;
     let last_seen = if is_complete { history.last } else { history.next - 1 };
 
@@ -72,6 +73,7 @@ pub(super) fn add_precondition(
     let Some(expected) = expected_offset(headers)? else { return Ok(false) };
     match records {
         [first, rest @ ..] if first.key.is_some() && rest.iter().all(|record| record.key == first.key) => {
+            // With the header `alluvium-expect`, the append succeeds only if the key's last record has this offset.
             first.headers.push((EXPECT.into(), Some(expected.to_string().into())));
             Ok(true)
         }

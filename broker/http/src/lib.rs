@@ -1,12 +1,12 @@
 //! The HTTP API, for programs without a Kafka client, and the web console.
 //!
-//! ```text
-//! port (TLS) -> guard (origin, authentication, authorization, body) -> handler -> service operation
-//! ```
+//! `port` accepts connections and runs TLS. `guard` checks each request's origin, authenticates and authorizes it, and
+//! reads its body. A handler then calls a service operation.
+//!
 //! The HTTP server has threads of its own, so that JSON processing does not delay Kafka clients. Any node serves
 //! requests for the whole cluster. `deploy/manual/guides/http.md` is the manual.
 //!
-//! Start with `port` and `guard`. Each module that `routes!` lists below has the handlers of one subject.
+//! Each module that `routes!` lists below has the handlers of one subject.
 
 mod access_keys;
 mod acls;

@@ -1,4 +1,5 @@
-//! Endpoints for the checks before and after a mirror's cutover.
+//! Endpoints for the checks before and after a *cutover*, in which clients move from a mirror's source to this cluster.
+//! A topic is *stopped* once the mirror has ceased to copy it.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
-//! Endpoints for the return of topics to a mirror's source. `alluvium mirror return` uses them, and copies the records.
+//! Endpoints for a *return*, which moves topics back to a mirror's source after clients have written to them here.
+//!
+//! `alluvium mirror return` blocks the topics, gets their final end offsets, copies the new records and the group
+//! offsets to the source itself, and then finishes the return.
 
 use alluvium_api::mirrors::returns::{
     MirrorCopiedOffsets, MirrorReturn, MirrorReturnBlock, MirrorReturnEnds, MirrorReturnProducer,

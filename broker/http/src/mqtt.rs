@@ -73,7 +73,7 @@ async fn pump(socket: WebSocket, pipe: DuplexStream, user: &User) {
             }
         }
 
-        // The front end sees the end of its input, and the outbound half ends when it has closed the pipe.
+        // Tell the front end that its input has ended. Then let `outbound` run until the front end closes the pipe.
         let _ = writer.shutdown().await;
         std::future::pending().await
     };
@@ -81,6 +81,7 @@ async fn pump(socket: WebSocket, pipe: DuplexStream, user: &User) {
     let outbound = async {
         let mut bytes = Vec::with_capacity(MIN_READ_BYTES);
         while let Ok(count @ 1..) = reader.read_buf(&mut bytes).await {
+            // The next buffer's size follows the traffic, so that an idle connection keeps a small one.
             let next = Vec::with_capacity((2 * count).clamp(MIN_READ_BYTES, PIPE_BYTES));
             let message = Message::Binary(std::mem::replace(&mut bytes, next).into());
             if sink.send(message).await.is_err() {

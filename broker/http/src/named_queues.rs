@@ -1,4 +1,4 @@
-//! Creates, purges and deletes queues.
+//! Creates, purges and deletes queues. A queue is a share group with a topic, so a path's `{group}` is its name.
 
 use std::time::Duration;
 
@@ -50,9 +50,11 @@ async fn create_queue(
 ) -> Result<(StatusCode, Json<NamedQueue>), HttpError> {
     let spec = queue_spec(&new)?;
 
+    // An AMQP or SQS queue is first declared as that protocol's clients do. `create` then applies the settings.
     let is_newly_declared = match (new.protocol.as_deref(), new.vhost) {
         (Some("amqp"), Some(vhost)) => {
-            queues::check_declared_spec(&user, &spec, true)?;
+            let check_as_new = true;
+            queues::check_declared_spec(&user, &spec, check_as_new)?;
             let declared = declare_amqp(&user, vhost, &group).await?;
             group = declared.topic;
             declared.is_new
@@ -76,6 +78,7 @@ async fn create_queue(
 
 fn queue_spec(new: &NewQueue) -> Result<QueueSpec, ServiceError> {
     let delivery_limit = new.attempts.map(|attempts| match attempts {
+        // 0 asks for no limit.
         0 => i16::MAX.to_string(),
         limit => limit.to_string(),
     });
@@ -131,7 +134,8 @@ async fn declare_sqs(user: &User, name: &str) -> Result<(), ServiceError> {
     }
 
     let fifo = fifo_stem.is_some().then(Default::default);
-    sqs::create(user, name, sqs::Attributes { fifo, ..Default::default() }, Default::default()).await?;
+    let no_tags = Default::default();
+    sqs::create(user, name, sqs::Attributes { fifo, ..Default::default() }, no_tags).await?;
     Ok(())
 }
 
@@ -149,7 +153,8 @@ async fn declare_amqp(user: &User, vhost: String, name: &str) -> Result<Declared
     let is_new = session.topic_of(name).await.is_err();
     if is_new {
         let flags = amqp::QueueFlags { is_durable: true, is_exclusive: false, is_auto_delete: false };
-        session.declare_queue(name, flags, Default::default()).await?;
+        let no_arguments = Default::default();
+        session.declare_queue(name, flags, no_arguments).await?;
     }
     Ok(DeclaredQueue { topic: session.topic_of(name).await?, is_new })
 }

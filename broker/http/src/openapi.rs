@@ -82,7 +82,8 @@ pub(crate) mod generator {
         for (name, scheme) in [("password", HttpAuthScheme::Basic), ("token", HttpAuthScheme::Bearer)] {
             let components = document.components.get_or_insert_default();
             components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
-            requirements.push(SecurityRequirement::new(name, [""; 0]));
+            let no_scopes: [&str; 0] = [];
+            requirements.push(SecurityRequirement::new(name, no_scopes));
         }
         document.security = Some(requirements);
     }

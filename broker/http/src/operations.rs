@@ -171,6 +171,7 @@ fn top_entry(row: TopRow) -> TopEntry {
 }
 
 fn rack_traffic(row: ZoneRow) -> RackTraffic {
+    // Bytes per second within a rack, between racks, and with an end whose rack is unknown.
     let [within, between, unknown] = row.bytes.map(|rate| rate.ceil() as u64);
     RackTraffic {
         traffic: row.purpose.to_owned(),

@@ -20,7 +20,7 @@ routes! {
     post "/v1/groups/{group}/resume" => resume_group,
 }
 
-/// More than the setting `paused` can hold.
+/// The most partitions or pauses in a request. The group setting `paused`, which stores the pauses, holds fewer.
 const MAX_ENTRIES: usize = 10_000;
 
 pub(crate) fn pause_entries(pauses: &Pauses) -> Vec<PauseEntry> {
@@ -71,6 +71,7 @@ async fn resume_group(
 ) -> Reply<PauseState> {
     match resume.entries {
         None => pauses::resume(&user, &group, parse_scopes(&resume.partitions)?).await?,
+        // Ends exactly these pauses, so that others of the same partitions continue.
         Some(entries) if resume.partitions.is_empty() => {
             check_count(&entries)?;
             let entries = entries.join(",").parse().map_err(ServiceError::invalid)?;
@@ -83,6 +84,7 @@ async fn resume_group(
 }
 
 async fn pause_state(user: &User, group: &str) -> Result<PauseState, ServiceError> {
+    // `release` says whether the members have given up the paused partitions.
     let PauseStatus { pauses, release } = pauses::status(user, group).await?;
     Ok(PauseState {
         pauses: pause_entries(&pauses),

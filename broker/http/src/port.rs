@@ -60,6 +60,8 @@ impl Port {
     /// Binds the address in `http.listen`. Two special rules apply if that setting is left at its default. If the
     /// broker has security enabled, HTTP is disabled unless `http.bind` says otherwise. If the default port is busy,
     /// an ephemeral port is bound instead.
+    ///
+    /// `given` is a socket that is bound already, to use in place of the address.
     pub fn bind(
         config: &Config,
         given: Option<&std::net::TcpListener>,
@@ -131,8 +133,9 @@ impl Port {
         let listener = &config.listeners[self.listener];
         let host = &listener.advertised_host;
         let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        // A local host name is typical of a container, whose port the host may publish under another number. But with
-        // `http.bind=listener`, the one container that has the host's usual Kafka port has its HTTP port too.
+        // A broker that advertises a local name is typically in a container, whose HTTP port may be published under
+        // another number, so its URL is unknown. If it advertises 9092 and leaves `http.listen` at its default, the
+        // port is assumed to keep its number.
         let has_usual_ports =
             config.values[HTTP_LISTEN].1 == Origin::Default && listener.advertised_port == USUAL_KAFKA_PORT;
         if host.is_empty() || (is_local && !has_usual_ports) {

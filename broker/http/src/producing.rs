@@ -181,7 +181,7 @@ async fn produce(
     let mut records = schemas::encode(&user, encoders, records).await?;
 
     let is_conditional = add_precondition(&headers, &mut records)?;
-    // The same records under another condition are another request.
+    // The condition is part of the producer ID's hash, so the same records with another condition are not a retry.
     let condition = if is_conditional { condition_of(&records) } else { None };
     let producer = producer_id(&user, &headers, &body, default_key.as_deref(), condition.or(format));
 

@@ -91,6 +91,7 @@ async fn group_state(user: &User, group: &str, kind: &QueueKind) -> Result<Strin
     match routed::describe(user, group).await {
         Ok(described) if described.kind.is_some_and(|kind| kind.name() == "share") => Ok(described.state),
         Err(error) if error.error != ErrorCode::GroupIdNotFound => Err(error),
+        // `QueueKind::Share` is a plain share group, which was neither created nor declared as a queue.
         Err(_) if *kind != QueueKind::Share => Ok("Empty".to_owned()),
         _ => Err(ServiceError::new(ErrorCode::GroupIdNotFound, format!("there is no queue '{group:.200}'"))),
     }

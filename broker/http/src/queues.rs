@@ -93,6 +93,7 @@ async fn receive(
     } else {
         Vec::new()
     };
+    // Decodes in place. Each note has a record's schema IDs, or why it could not be decoded.
     let notes = schemas::decode(&user, to_decode).await;
 
     // Records that are left in `received` count as undelivered.
@@ -204,7 +205,7 @@ fn delay_or_lock_ms(sent: &Receipts) -> Result<Option<i64>, ServiceError> {
     sent.lock.as_ref().map(|lock| duration_ms("lock", lock.get())).transpose()
 }
 
-/// Parses the receipts, and gives each one its result and a copy of the progress.
+/// Parses the receipts. For job queues, each one also carries its job's result and a copy of the reported progress.
 fn parse_receipts(sent: &Receipts) -> Result<Vec<Receipt>, String> {
     let progress = parse_optional_value("progress", sent.progress.as_deref())?;
     let progress = progress.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());

@@ -68,7 +68,8 @@ pub(super) struct Record {
     value_error: Option<String>,
 }
 
-/// Pairs records with their notes, which may be missing.
+/// Pairs records with their notes: the IDs of the schemas that decoded them, or why decoding failed. Without decoding,
+/// `notes` is empty.
 pub(super) fn with_notes<T>(records: Vec<T>, notes: Vec<Notes>) -> impl Iterator<Item = (T, Notes)> {
     records.into_iter().zip(notes.into_iter().chain(std::iter::repeat_with(Notes::default)))
 }
@@ -162,7 +163,7 @@ impl ReadParams {
         }
         let reads_committed = reads_committed(self.isolation.as_deref())?;
 
-        let topic = find(user, topic, false).await?;
+        let topic = find(user, topic, /* auto_create */ false).await?;
         let start = self.offset.as_deref().filter(|offset| !offset.is_empty()).unwrap_or(default_offset);
         let cursor = Cursor::open(user, topic, self.partition, start, reads_committed).await?;
         Ok(Cursor {

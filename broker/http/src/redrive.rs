@@ -19,6 +19,7 @@ routes! {
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/queues/{group}/redrive", request_body = Option<Selected>,
     responses((status = 200, body = Redriven), (status = "default", body = crate::Failure))))]
 async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Selected>) -> Reply<Redriven> {
+    // An empty list selects no dead letter, whereas a missing list does not restrict the selection.
     if selected.letters.as_ref().is_some_and(Vec::is_empty) {
         return Ok(Json(Redriven::default()));
     }

@@ -47,7 +47,7 @@ crate::openapi::routes! {
 }
 
 pub(super) fn routes() -> Router {
-    // Serializers ask for associations, and go on without them after this response.
+    // Confluent's serializers call the API `/associations`, which is not implemented. They go on after this response.
     let no_associations = any(async || error_response(StatusCode::NOT_FOUND, 404, "HTTP 404 Not Found"));
 
     Router::new()
@@ -55,6 +55,7 @@ pub(super) fn routes() -> Router {
         .merge(schemas::routes())
         .merge(server::routes())
         .merge(settings::routes())
+        // A context is a namespace of subjects. Only the default one, `.`, exists here.
         .route("/contexts", get(async || Json(["."])))
         .route("/associations", no_associations.clone())
         .route("/associations/{*rest}", no_associations)

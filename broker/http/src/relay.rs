@@ -1,5 +1,5 @@
-//! Serves the requests that arrive inside Kafka's protocol, whether or not the HTTP port is open. The Kafka listener has
-//! authenticated their client already.
+//! Serves the HTTP requests that arrive inside a `RelayHttp` request of Kafka's protocol, whether or not the HTTP port
+//! is open. The Kafka listener has authenticated their client already.
 
 use std::sync::{
     Arc, LazyLock,
@@ -66,6 +66,7 @@ async fn serve(caller: Caller, request: RelayHttpRequest) -> RelayHttpResponse {
 
 async fn respond(mut caller: Caller, relayed: RelayHttpRequest) -> Result<Response, HttpError> {
     caller.context.api = "HTTP";
+    // As for any HTTP request, operations that are forwarded to other nodes use Kafka's latest API versions.
     caller.context.version = i16::MAX;
 
     let request = Request::builder()

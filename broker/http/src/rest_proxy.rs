@@ -1,5 +1,5 @@
-//! Endpoints compatible with Confluent REST Proxy v2, in all its embedded formats. This file has the routes, and the
-//! types that their handlers share.
+//! Endpoints compatible with Confluent REST Proxy v2, with all its formats of keys and values. This file has the
+//! routes, and the types that their handlers share.
 
 mod consumers;
 mod format;

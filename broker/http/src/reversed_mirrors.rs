@@ -1,4 +1,8 @@
-//! Endpoints that reverse a mirror: this cluster follows the one that took over from it, and keeps the records of both.
+//! Endpoints that reverse a mirror after a failover, so that this cluster follows the one that took over from it.
+//!
+//! The first request blocks writes, and finds each partition's *fork*, the offset up to which both logs agree. The
+//! client saves the records beyond the forks. The second request has the mirror *adopt* the topics: it truncates them
+//! at their forks, and copies from there on.
 
 use alluvium_api::mirrors::reverse::{
     MirrorAdoption, MirrorReversal, MirrorReversalPartition, MirrorReversalTopic, ReversalAction,

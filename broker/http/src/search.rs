@@ -73,7 +73,7 @@ async fn search_records(
     Path(topic): Path<String>,
     Sent(request): Sent<SearchRequest>,
 ) -> Reply<SearchPage> {
-    let topic = find(&user, &topic, false).await?;
+    let topic = find(&user, &topic, /* auto_create */ false).await?;
     let search = Search {
         matcher: matcher_of(&request).map_err(ServiceError::invalid)?.into(),
         decodes: request.decode,

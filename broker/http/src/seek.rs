@@ -113,6 +113,7 @@ impl Seek {
     ) -> Result<Positions, ServiceError> {
         let mut positions = starts;
         for (index, offset) in &mut positions {
+            // `End` says that the group does not continue at the log start offset, so the count cannot begin there.
             if self.uncommitted == Some(Uncommitted::End) && !current.contains_key(index) {
                 let reason =
                     format!("group '{group}' has no committed offset in {topic}-{index} to count from");
@@ -126,7 +127,7 @@ impl Seek {
         Ok(positions)
     }
 
-    /// Moves each listed offset into its partition's range.
+    /// Returns the request's `offsets`, each clamped between its partition's log start offset and end offset.
     async fn listed_offsets(&self, user: &User) -> Result<Offsets, ServiceError> {
         if self.offsets.is_empty() || self.to.is_some() || self.by.is_some() || self.partition.is_some() {
             return Err(no_single_target());
@@ -138,7 +139,7 @@ impl Seek {
         }
 
         for (name, positions) in &mut offsets {
-            let topic = find(user, name, false).await?;
+            let topic = find(user, name, /* auto_create */ false).await?;
             let starts = locate(user, &topic, None, "start").await?;
             let ends = locate(user, &topic, None, "end").await?;
             for (index, offset) in positions {
@@ -185,7 +186,7 @@ async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Se
     let offsets = seek.resolve(&user, &group).await?;
     let (name, positions) = only_topic(offsets, "a preview")?;
 
-    let topic = find(&user, &name, false).await?;
+    let topic = find(&user, &name, /* auto_create */ false).await?;
     let starts = locate(&user, &topic, seek.partition, "start").await?;
     let current = offsets_in(&described, &name);
 
@@ -247,11 +248,11 @@ async fn seek_queue(
 
 /// Pauses the partitions, seeks, and ends that pause whether or not the seek succeeded.
 async fn seek_live(user: User, group: String, seek: Seek, planned: Offsets) -> Result<(), ServiceError> {
-    let added = seek::pause(&user, &group, &planned, seek.max_wait(), seek.uncommitted).await?;
+    let added_pauses = seek::pause(&user, &group, &planned, seek.max_wait(), seek.uncommitted).await?;
     let result = seek_paused(&user, &group, &seek, &planned).await;
 
     // A failure here must not look like one of the seek, which the client would repeat. The pause expires by itself.
-    if let Err(error) = pauses::end(&user, &group, &added).await {
+    if let Err(error) = pauses::end(&user, &group, &added_pauses).await {
         tracing::warn!(
             group,
             reason = error.reason,
@@ -266,7 +267,7 @@ async fn seek_paused(user: &User, group: &str, seek: &Seek, planned: &Offsets) -
     let deadline = Instant::now() + seek.max_wait();
     seek::wait_for_release(user, group, planned, deadline).await?;
 
-    // The members have read on, and made their last commits.
+    // Resolve the target again, because the members may have committed since `planned` was computed.
     let offsets = seek.resolve(user, group).await?;
     seek::commit(user, group, &offsets, deadline).await
 }

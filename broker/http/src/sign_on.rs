@@ -34,6 +34,7 @@ struct Login {
 /// Show the identity provider at which people sign in. This needs no credentials
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/login", security(()), responses((status = 200, body = Login), (status = "default", body = crate::Failure))))]
 async fn describe_login(request: Request) -> Reply<Login> {
+    // `guard` adds the port's authenticator to the requests for `PATH`.
     let authenticator = request.extensions().get::<Arc<Authenticator>>().cloned();
     let sasl = authenticator.and_then(|authenticator| authenticator.current_sasl());
     let issuer = sasl.as_ref().and_then(|sasl| sasl.issuer()).ok_or_else(not_configured)?;

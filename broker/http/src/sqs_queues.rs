@@ -32,6 +32,7 @@ async fn declare_sqs_queue(
     let given = parse_map("attributes", new.attributes.as_deref())?;
     let wanted = attributes::parse(&name, &given, &tags).map_err(ServiceError::invalid)?;
 
+    // If the queue exists, this returns it unchanged.
     let current = sqs::create(&user, &name, wanted.clone(), tags.clone()).await?.definition;
     if current.attributes == wanted && current.tags == tags {
         return Ok(StatusCode::NO_CONTENT);

@@ -379,7 +379,7 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
             continue;
         }
 
-        // Nothing is expected to consume dead letters, so the progress of their redrives is not lag.
+        // A redrive group's offsets only record which dead letters were sent back to their queue, so it has no lag.
         let is_redrive = !is_queue(&status) && status.members == 0 && redrive_groups.contains(&name);
         let lags = if is_redrive { &[] } else { &status.lags[..] };
         groups.push(GroupStats {

@@ -58,8 +58,8 @@ routes! {
     get "/v1/topics/{topic}/socket" => socket,
 }
 
-/// A stream event. It holds a record or a gap, and the cursor from which to resume the stream after that. The first event of
-/// a stream has neither.
+/// A stream event. It holds a record or a gap (offsets that were passed without being read), and the cursor from which
+/// to resume the stream after that. The first event of a stream has only the cursor.
 #[derive(Serialize)]
 struct Streamed {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -196,7 +196,11 @@ async fn append_message(user: &User, topic: &str, message: Message) -> Result<St
     let memory = user.budget().reserve(estimate_working_memory(&message)).await?;
     let records = from_json(&message)?;
 
-    let appended = append(user, within_quota, &*find(user, topic, false).await?, &records, None).await?;
+    // There is no idempotency key, and hence no producer ID.
+    let producer = None;
+    let appended =
+        append(user, within_quota, &*find(user, topic, /* auto_create */ false).await?, &records, producer)
+            .await?;
     let (_, Json(produced)) = Produced::of(appended, warnings_of(&records));
     let response = to_text(&produced);
 
@@ -235,6 +239,7 @@ fn follow(user: User, cursor: Cursor) -> Result<Stream, ServiceError> {
 
 /// The events of a read that began at `positions`: first its gaps, then its records.
 fn events(mut positions: Positions, cursor: &mut Cursor, records: Vec<ConsumedRecord>) -> Stream {
+    // Where a partition can lose records, an offset identifies a position only together with its leader epoch.
     let epochs = cursor.shown_epochs();
 
     positions.extend(cursor.gaps.iter().map(|gap| (gap.partition, gap.to)));

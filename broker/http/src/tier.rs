@@ -113,7 +113,8 @@ async fn remove_tier(user: User, Sent(request): Sent<TierRemove>) -> Reply<TierR
     Ok(Json(TierRemoval { url, archive: archive.to_string(), nodes_with_url, unknown: UnknownFields::new() }))
 }
 
-/// Starts or continues a task. The handler has taken its task's option out of `request`, so any other is an error.
+/// Starts or continues a task. The handler has taken `records` or `dry_run` out of `request` if its task has that
+/// option, so one that is left is an error.
 async fn run_task(user: User, task: Task, request: TierTask) -> Reply<TierProgress> {
     if request.records.is_some() || request.dry_run.is_some() {
         let reason = "only a verification has 'records', and only a reset 'dry_run'";
@@ -168,6 +169,7 @@ fn to_progress(id: Uuid, progress: tier::Progress) -> TierProgress {
 
 fn to_result(item: tier::Item) -> TierResult {
     let (topic, partition) = item.partition.map(|(topic, index)| (topic.to_string(), index)).unzip();
+    // The result is `Ok(None)` until the work has ended.
     let done = !matches!(item.result, Ok(None));
 
     let (outcome, cause) = match item.result {

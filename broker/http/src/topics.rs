@@ -181,7 +181,7 @@ async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim
         topic_id: topic.id().to_string(),
     };
 
-    // A preview trims no partition, but is rejected for the same reasons.
+    // A preview calls `trim` without partitions, so that it fails wherever the real request would.
     if trim.preview {
         new_starts.clear();
     }
@@ -220,7 +220,7 @@ async fn describe_cluster(user: User) -> Reply<Cluster> {
 
 /// Describes each partition of a topic, with its replicas and offsets.
 pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, ServiceError> {
-    let topic = find(caller, name, false).await?;
+    let topic = find(caller, name, /* auto_create */ false).await?;
     let described = topics::describe(caller, name).await?.partitions;
 
     let offsets_at = |bound| read::offsets(caller, &topic, (0..described.len() as i32).collect(), bound);
@@ -244,7 +244,7 @@ pub(super) async fn previewed(
     name: &str,
     previewed_id: Option<&str>,
 ) -> Result<Arc<topics::Topic>, ServiceError> {
-    let topic = find(user, name, false).await?;
+    let topic = find(user, name, /* auto_create */ false).await?;
     if previewed_id.is_some_and(|id| id != topic.id().to_string()) {
         let message = format!("topic '{name}' has been replaced since the preview: preview again");
         return Err(ServiceError::invalid(message));

@@ -57,6 +57,7 @@ struct ListedUser {
 /// List the users that have a stored password
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/users", responses((status = 200, body = Users), (status = "default", body = crate::Failure))))]
 async fn list_users(user: User) -> Reply<Users> {
+    // An empty list selects all users.
     let users = security::describe_credentials(&user.broker, &user.context, [])?.into_iter();
     let users = users.map(|(name, credentials)| ListedUser {
         name: name.to_string(),
@@ -120,6 +121,7 @@ struct QuotaList {
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/quotas", responses((status = 200, body = QuotaList), (status = "default", body = crate::Failure))))]
 async fn list_quotas(user: User) -> Reply<QuotaList> {
     let mut quotas = Vec::new();
+    // Without filters and without strict matching, all entities are listed.
     for described in security::describe_quotas(&user.broker, &user.context, &[], false)?? {
         let entity = described.entity.iter().map(|component| {
             (component.entity_type.to_string(), component.entity_name.as_deref().map(str::to_owned))

@@ -106,7 +106,7 @@ struct Frames {
     /// The bytes of an incomplete header.
     header: Vec<u8>,
     /// The part of the current payload that has not arrived.
-    missing: usize,
+    missing_payload_bytes: usize,
 }
 
 impl Frames {
@@ -114,21 +114,21 @@ impl Frames {
     fn longest_in(&mut self, mut bytes: &[u8]) -> usize {
         let mut longest = 0;
         // Skip the rest of the payload, and take the next header one byte at a time.
-        while let Some((byte, rest)) = bytes.get(self.missing..).and_then(<[u8]>::split_first) {
+        while let Some((byte, rest)) = bytes.get(self.missing_payload_bytes..).and_then(<[u8]>::split_first) {
             bytes = rest;
             self.header.push(*byte);
-            self.missing = 0;
+            self.missing_payload_bytes = 0;
 
             // An invalid header ends the connection when tungstenite reads it.
             let parsed = FrameHeader::parse(&mut Cursor::new(&self.header[..]));
             if let Ok(Some((_, length))) = parsed {
                 self.header.clear();
-                self.missing = usize::try_from(length).unwrap_or(usize::MAX);
-                longest = longest.max(self.missing);
+                self.missing_payload_bytes = usize::try_from(length).unwrap_or(usize::MAX);
+                longest = longest.max(self.missing_payload_bytes);
             }
         }
 
-        self.missing -= bytes.len();
+        self.missing_payload_bytes -= bytes.len();
         longest
     }
 }
@@ -143,7 +143,7 @@ mod tests {
         for size in 1..=stream.len() {
             let mut frames = Frames::default();
             assert_eq!(stream.chunks(size).map(|chunk| frames.longest_in(chunk)).max(), Some(4096));
-            assert_eq!(frames.missing, 4092);
+            assert_eq!(frames.missing_payload_bytes, 4092);
         }
     }
 }

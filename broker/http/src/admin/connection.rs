@@ -83,6 +83,8 @@ impl Buffered {
 }
 
 /// A socket whose writes time out, and whose reads are charged to `buffered`.
+///
+/// The admin port has no `buffered`, because it is outside the memory budget.
 pub struct Timed {
     stream: Box<dyn Stream>,
     write_timeout: Duration,

@@ -29,6 +29,7 @@ pub fn is_browser_request(headers: &HeaderMap) -> bool {
         || has("referer")
         || has("sec-fetch-site")
         || (has("accept-language") && !has("sec-fetch-mode"))
+        // PowerShell's user agent also begins with `Mozilla/`.
         || (agent.starts_with("Mozilla/") && !agent.contains("PowerShell"))
 }
 

@@ -7,10 +7,10 @@ use serde_json::{Map, Value as JsonValue, value::RawValue};
 
 use super::check_length;
 
-/// Parsed JSON takes many times its size in memory. A stored definition has at most 4 KiB.
+/// Limits the JSON text, which takes many times its size once it is parsed. The limit for what is stored is 4 KiB.
 const MAX_ARGUMENT_BYTES: usize = 32 << 10;
 
-/// Converts a table to a JSON object. `None` unless a declaration with that JSON has equivalent arguments.
+/// Converts a table to a JSON object. Returns `None` if converting that back would not give equivalent arguments.
 pub(crate) fn arguments_as_json(table: &Table) -> Option<JsonValue> {
     let mut fields = Map::new();
     for (name, value) in table.iter() {

@@ -74,8 +74,8 @@ async fn delete_binding(user: User, Sent(binding): Sent<NewAmqpBinding>) -> Resu
     set_binding(user, binding, false).await
 }
 
-/// Adds the binding if `exists`, and removes it otherwise.
-async fn set_binding(user: User, new: NewAmqpBinding, exists: bool) -> Result<StatusCode, HttpError> {
+/// Adds the binding if `should_exist`, and removes it otherwise.
+async fn set_binding(user: User, new: NewAmqpBinding, should_exist: bool) -> Result<StatusCode, HttpError> {
     let routing_key = new.routing_key.unwrap_or_default();
     check_length("source", &new.source, 1)?;
     check_length("destination", &new.destination, 1)?;
@@ -90,7 +90,7 @@ async fn set_binding(user: User, new: NewAmqpBinding, exists: bool) -> Result<St
     };
 
     let binding = Binding { source: session.name(&new.source), destination, routing_key, arguments };
-    session.set_binding(binding, exists).await.map_err(service_error)?;
+    session.set_binding(binding, should_exist).await.map_err(service_error)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -104,7 +104,8 @@ async fn delete_exchange(
     check_length("name", &exchange.name, 1)?;
 
     let session = open_session(&user, exchange.vhost).await?;
-    session.delete_exchange(&exchange.name, false).await.map_err(service_error)?;
+    let if_unused = false;
+    session.delete_exchange(&exchange.name, if_unused).await.map_err(service_error)?;
     Ok(StatusCode::NO_CONTENT)
 }
 

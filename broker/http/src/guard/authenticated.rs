@@ -42,6 +42,7 @@ pub(crate) async fn run_authenticated(
     let producer = if content == Content::Records { Some(user.caller.clone()) } else { None };
     head.extensions.insert(user);
     if let Some(producer) = &producer {
+        // The handler needs the result, a `WithinQuota`, to append.
         head.extensions.insert(append::wait_for_quota(producer).await);
     }
 
@@ -66,6 +67,7 @@ pub(crate) async fn run_authenticated(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
     Records,
+    /// The tokens that acknowledge a queue's records.
     Receipts,
     Schema,
     Other,
@@ -93,12 +95,14 @@ async fn authorize(user: &User, head: &mut Parts) -> Result<Content, ServiceErro
         |wanted: &str| parameters.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value);
     let path = head.uri.path();
     if let Some(subject) = parameter("subject") {
+        // `:.:` is Confluent's prefix for the default context.
         schemas::authorize_subject(user, subject.strip_prefix(":.:").unwrap_or(subject))?;
         return Ok(Content::Schema);
     }
 
     let is_produce = path.starts_with("/topics/") || path.ends_with("/records");
     let topic = if is_produce { parameter("topic") } else { None };
+    // `/v1/jobs/{queue}` submits a job, which appends to the queue's topic. A path with an `{id}` has no large body.
     let job_queue = if parameter("id").is_none() { parameter("queue") } else { None };
     if let Some(topic) = topic.or(job_queue) {
         append::authorize_append(user, topic)
@@ -106,6 +110,7 @@ async fn authorize(user: &User, head: &mut Parts) -> Result<Content, ServiceErro
         return Ok(Content::Records);
     }
 
+    // `/v1/queues/{group}/{verb}` acknowledges, releases, rejects or renews records.
     if let Some(group) = parameter("group")
         && parameter("verb").is_some()
     {

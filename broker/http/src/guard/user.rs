@@ -25,9 +25,11 @@ pub(crate) struct User {
 /// Per-connection state, shared by the connection's requests and streams. The connection counts against the connection
 /// limits until the last reference to this struct is dropped.
 pub(crate) struct Connection {
-    /// `None` for a Kafka connection, which has its own.
+    /// The place within the connection limits. `None` for a request relayed by a Kafka connection, which has its own.
     _slot: Option<ConnectionSlot>,
+    /// Counts the connection against the limit of the user of its latest request.
     pub(super) user: ConnectionUser,
+    /// Charges the connection's read buffer to the memory budget.
     pub(crate) buffered: Arc<Buffered>,
 }
 

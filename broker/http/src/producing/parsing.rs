@@ -25,7 +25,7 @@ const MIN_HEADER_BYTES: usize = 5;
 #[serde(bound = "")]
 struct RecordArray<T: DeserializeOwned>(#[serde(deserialize_with = "bounded")] Vec<T>);
 
-/// `NewRecords`, if all of them are valid.
+/// The body `{"records": [..]}` with its records parsed. `NewRecords` is the same body with each record as raw JSON.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ValidRecords {
@@ -52,7 +52,7 @@ pub(crate) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError
         }
     }
 
-    // One record at a time, which takes another pass, but names an invalid one.
+    // Otherwise, or after an error, parse one record at a time. That is slower, but can name the invalid record.
     let listed = if is_list {
         parse::<RecordArray<Box<RawValue>>>(body)?.0
     } else {

@@ -104,7 +104,8 @@ impl Options {
 
     /// Applies `normalize` to a schema.
     ///
-    /// Layout never tells schemas apart, so this affects only the message indexes of Protobuf. An import keeps those.
+    /// The registry always ignores layout when it compares schemas. So this matters only for Protobuf, where it can
+    /// change the indexes by which records name their message type. An imported schema must keep those.
     pub(super) async fn normalized(
         &self,
         user: &User,

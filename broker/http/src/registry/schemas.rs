@@ -74,7 +74,7 @@ async fn list(user: User, Query(options): Query<Options>) -> Result<Json<Vec<Box
 
     let mut listed = Vec::new();
     for version in page {
-        // Each version is serialized at once, because as a tree, metadata can take a hundred times its size.
+        // Each version is serialized right away, because as a `Value`, its metadata can take a hundred times its size.
         let described = options.describe(&registry, version).await?;
         listed.push(to_raw_value(&described).expect("a value has a JSON form"));
         tokio::task::yield_now().await;
@@ -89,7 +89,8 @@ async fn schema(user: User, Path(id): Path<String>, Query(options): Query<Option
     };
     let (registry, entry) = Registry::find(&user, parse_key(&id)?).await?;
 
-    // Deserializers send the subject that they expect, which is no condition: with other naming strategies, it is wrong.
+    // A deserializer sends the subject that it expects, which may be wrong under another subject name strategy. So a
+    // version of that subject is preferred, but any version with the schema will do.
     let in_expected_subject =
         registry.uses(&entry).find(|version| Some(&*version.subject) == expected_subject);
     let version = in_expected_subject.or(registry.uses(&entry).next());

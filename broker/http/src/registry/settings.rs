@@ -54,7 +54,7 @@ async fn configure(user: User, Target { subject, .. }: Target, body: Bytes) -> R
     let config = Value::from(fields.clone()).to_string();
     change(&user, Change::Configure { subject, config: Some(config) }).await?;
 
-    // A request and its response have another name for the level than the stored settings.
+    // The stored settings say `compatibilityLevel`, but this request and its response say `compatibility`.
     if let Some(level) = fields.remove("compatibilityLevel") {
         fields.insert("compatibility".to_owned(), level);
     }

@@ -106,7 +106,8 @@ async fn referenced_by(user: User, target: Target, Query(options): Query<Options
     let wanted = target.version()?.unwrap_or(Wanted::Latest);
     let registry = Registry::current(&user).await?;
 
-    let referrers = registry.referrers(registry.version(target.subject(), wanted, true)?);
+    let with_deleted = true;
+    let referrers = registry.referrers(registry.version(target.subject(), wanted, with_deleted)?);
     let ids: BTreeSet<_> = referrers.map(|referrer| referrer.entry.id).collect();
     Ok(Json(options.page(ids).collect()))
 }
@@ -121,7 +122,7 @@ async fn register(
     let subject = target.subject().to_owned();
     let schema = options.normalized(&user, &target, new_schema(&body, &options)?).await?;
 
-    // Python's client caches the response, and its deserializer expects the form that its serializer sent.
+    // Python's client caches the response. If it has sent a Protobuf descriptor in base64, it expects that form back.
     let client = headers.get("confluent-client-version");
     let is_python = client.is_some_and(|name| name.as_bytes().starts_with(b"python/"));
     if is_python
@@ -151,7 +152,8 @@ async fn describe_registered(
     number: i32,
 ) -> Option<Value> {
     let (registry, entry) = Registry::find(user, SchemaKey::Id(id)).await.ok()?;
-    let stored = registry.version(subject, Wanted::Number(number), true);
+    let with_deleted = true;
+    let stored = registry.version(subject, Wanted::Number(number), with_deleted);
     let is_deleted = stored.is_ok_and(|version| version.is_deleted);
 
     let registered = Version { subject: subject.into(), number, entry, is_deleted };
@@ -185,7 +187,7 @@ async fn check(
 /// Deletes a version, or a subject if the path has no version.
 async fn delete(user: User, target: Target, Query(options): Query<Options>) -> Result<Response, Rejection> {
     let version = match target.version()? {
-        // A retry of the change must not take the next version for the latest.
+        // Resolve `latest` here, or a retry of the change would delete a second version.
         Some(Wanted::Latest) => {
             let registry = Registry::current(&user).await?;
             Some(registry.version(target.subject(), Wanted::Latest, options.permanent)?.number)
@@ -198,6 +200,7 @@ async fn delete(user: User, target: Target, Query(options): Query<Options>) -> R
         subject: target.subject().to_owned(),
         version,
         is_permanent: options.permanent,
+        // The service sets this for a retry, to spare the versions that were added meanwhile.
         last: None,
     };
     Ok(match change(&user, deletion).await? {

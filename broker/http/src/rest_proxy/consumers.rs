@@ -121,7 +121,7 @@ impl PartitionEntry {
         }
     }
 
-    /// The entry's timestamp or else its offset, in the form that `locate` takes.
+    /// The entry's timestamp or else its offset, in the form that `locate` takes: `@TIME` or a number.
     fn position(&self) -> Result<String, ServiceError> {
         let Some(timestamp) = &self.timestamp else { return Ok(self.offset()?.to_string()) };
 
@@ -144,7 +144,7 @@ async fn assign(
 
     let mut wanted = BTreeSet::new();
     for entry in list.partitions.into_iter().flatten() {
-        let topic = find(&instance.caller, &entry.topic, false).await?;
+        let topic = find(&instance.caller, &entry.topic, /* auto_create */ false).await?;
         wanted.insert(PartitionId::new(topic.id(), topic.check_partition(entry.partition.0)?));
     }
 
@@ -179,7 +179,7 @@ async fn commit(LockedInstance { mut instance, .. }: LockedInstance, body: Bytes
 
     let mut by_topic: BTreeMap<_, Commits> = BTreeMap::new();
     for entry in &entries {
-        let topic = find(&instance.caller, &entry.topic, false).await?;
+        let topic = find(&instance.caller, &entry.topic, /* auto_create */ false).await?;
         let commit = (entry.offset()? + 1, entry.metadata.as_deref().unwrap_or_default().into());
         let partition = topic.check_partition(entry.partition.0)?;
         by_topic.entry(&entry.topic).or_default().insert(partition, commit);

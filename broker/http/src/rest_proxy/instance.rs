@@ -98,6 +98,7 @@ impl Instance {
         match consumer_heartbeat(&self.caller, &update).await {
             Ok(response) => {
                 self.member_epoch = response.epoch;
+                // Shows the connection as a consumer of the group in the list of clients.
                 self.caller.context.connection.polls(SourceKind::Group, &self.group);
                 let Some(assignment) = response.assignment else { return Ok(()) };
                 self.assign(assignment).await
@@ -173,6 +174,7 @@ impl Instance {
             self.has_uncommitted |= result.is_err();
         }
 
+        // Whether a position beyond the log end offset resets to the start, and not to the end.
         let restarts = self.reset == "start";
         let new_cursor = || Cursor { restarts, ..Cursor::new(topic, Positions::new()) };
         self.cursors.entry(topic_id).or_insert_with(new_cursor).positions.extend(positions);

@@ -1,4 +1,5 @@
-//! Creates, finds and deletes the consumer instances of this node. An instance is visible only to the user who created it.
+//! Creates, finds and deletes the consumer instances of this node. An instance is a consumer that the node runs for a
+//! REST Proxy client, and is visible only to the user who created it.
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -112,7 +112,8 @@ pub(super) async fn produce(
         };
     }
 
-    // The same body in another format is another request.
+    // With an `Idempotency-Key`, the producer ID is a hash of the request. The label is part of that hash, so that the
+    // same body in another format is not taken for a retry.
     let format_label = match format {
         Format::Binary => Some("base64"),
         Format::Json => None,
@@ -120,7 +121,7 @@ pub(super) async fn produce(
     };
     let producer = producer_id(&user, &headers, &body, None, format_label);
 
-    let topic = find(&user, &target.topic, true).await?;
+    let topic = find(&user, &target.topic, /* auto_create */ true).await?;
     for partition in records.iter().filter_map(|record| record.partition) {
         topic.check_partition(partition).map_err(no_partition)?;
     }
@@ -138,6 +139,7 @@ fn decode(
 ) -> Result<Vec<ProducedRecord>, ServiceError> {
     let decode_one = |record: NewRecord| -> Result<ProducedRecord, ServiceError> {
         Ok(ProducedRecord {
+            // A JSON key gets a canonical form, so that equal keys have equal bytes. A value is stored as it was sent.
             key: format.read(record.key, canonical_with_numbers)?,
             value: format.read(record.value, RawValue::to_string)?,
             partition: record.partition.map(|Number(partition)| partition).or(default_partition),

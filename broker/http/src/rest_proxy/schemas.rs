@@ -22,6 +22,7 @@ use crate::{
     failure::{Detail, HttpError},
 };
 
+// The last two digits of REST Proxy's error codes 42201 to 42205.
 const NO_KEY_SCHEMA: Detail = Detail(1);
 const NO_VALUE_SCHEMA: Detail = Detail(2);
 const MISMATCH: Detail = Detail(3);
