@@ -33,6 +33,7 @@ pub(super) async fn run(context: &Context, arguments: &BalanceArgs) -> Result<Ex
     if arguments.switch == Balance::Pause {
         client.set_on_broker(None, MOVES_PAUSED, Some("true")).await?;
     } else {
+        // `None` removes a setting. By default, moves are enabled and not paused.
         let enabled = if is_enabled { None } else { Some("false") };
         client.set_on_broker(None, MOVES_PAUSED, None).await?;
         client.set_on_broker(None, MOVES_ENABLED, enabled).await?;

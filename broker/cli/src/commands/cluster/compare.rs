@@ -1,7 +1,8 @@
-//! `alluvium cluster compare`: checks that a mirror has copied everything.
+//! `alluvium cluster compare`: checks that a tool such as MirrorMaker has copied everything from the cluster of `--source`
+//! to this one, the *target*.
 //!
-//! Offsets and counts prove nothing: a mirror drops transaction markers and may repeat records, and each cluster deletes and
-//! compacts on its own. So this reads both copies of each partition.
+//! Offsets and counts prove nothing: such a tool drops transaction markers and may repeat records, and each cluster deletes
+//! and compacts on its own. So this reads both copies of each partition.
 
 mod reader;
 mod topics;
@@ -75,6 +76,7 @@ pub(super) async fn run(context: &Context, arguments: &CompareArgs) -> Result<Ex
     for (group, (_, listed)) in &groups {
         let is_share_group = *listed.protocol_type == *"share";
         match comparison.check_group(group, is_share_group, &topics).await {
+            // The group has no offsets in these topics.
             Ok(0) => {}
             checked => add_outcome(&mut report, group, "group", checked),
         }
@@ -87,8 +89,8 @@ pub(super) async fn run(context: &Context, arguments: &CompareArgs) -> Result<Ex
     report.print(&context.terminal)
 }
 
-/// The client settings for the source. It must not get the credentials of this cluster, so no variable or profile
-/// applies.
+/// The client settings for the source. It must not get the credentials of this cluster, so no environment variable
+/// or profile applies.
 fn source_settings(context: &Context, arguments: &CompareArgs) -> Result<Settings, Failure> {
     let flags = GlobalArgs {
         brokers: Some(arguments.source.clone()),
@@ -137,7 +139,7 @@ async fn select_topics(
     Ok(topics)
 }
 
-/// Adds the row of a topic or group, and its failure if it has one.
+/// Adds the row of a topic or group, and its failure if it has one. `checked` counts its records or offsets.
 fn add_outcome(report: &mut Report, name: &str, kind: &str, checked: Result<usize, Failure>) {
     let result = match &checked {
         Ok(_) => "complete",
@@ -155,7 +157,7 @@ fn add_outcome(report: &mut Report, name: &str, kind: &str, checked: Result<usiz
 struct Comparison {
     source: Arc<Client>,
     target: Arc<Client>,
-    /// The value of `--last`.
+    /// `--last`: only this many offsets at the end of each source partition are checked.
     last: Option<i64>,
     now_ms: i64,
 }
@@ -193,7 +195,8 @@ async fn partitions_with_offset(
     is_share_group: bool,
 ) -> Result<Vec<TopicPartition>, Failure> {
     let partitions = if is_share_group {
-        client.share_group_offsets(group, false).await.map(|offsets| offsets.into_keys().collect())
+        let with_counts = false;
+        client.share_group_offsets(group, with_counts).await.map(|offsets| offsets.into_keys().collect())
     } else {
         client.committed(group).await.map(|offsets| offsets.into_keys().collect())
     };

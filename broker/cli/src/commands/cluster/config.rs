@@ -1,4 +1,4 @@
-//! `alluvium cluster config`: the settings of running brokers.
+//! `alluvium cluster config`: shows and changes the settings of running brokers, for all of them or for one node.
 
 use std::collections::BTreeMap;
 
@@ -226,7 +226,7 @@ fn source_name(setting: &Setting) -> &'static str {
     }
 }
 
-/// The settings for which a broker's file states another value than the cluster has.
+/// The settings whose value in a broker's configuration file differs from the cluster-wide one.
 async fn differing_files(client: &Client) -> Result<Vec<StatedSetting>, Failure> {
     let request = DescribeClusterRequest { include_differences: true, ..Default::default() };
     Ok(client.cluster_health_with(request).await?.unwrap_or_default().differences)
@@ -290,6 +290,7 @@ async fn confirm(
     let planned = [Change::BrokerSettings { node: scope.node, settings: preview::edits_of(changes) }];
     let suspected = suspected_losses(brokers, scope.source(), changes);
 
+    // The question says whether deleted records can be undeleted from the bucket. Only those of retention can.
     let is_retention = changes.iter().all(|(key, _)| key.starts_with("log.retention."));
     let purges = false;
     let undo = if is_retention { Undo::before_deletion(context, purges).await? } else { Undo::default() };
@@ -319,7 +320,8 @@ fn unchecked_node_state(changes: &[SettingChange<'_>]) -> Option<String> {
     ))
 }
 
-/// A line for each change that can delete records on one of the `brokers`.
+/// A line for each change that can delete records on one of the `brokers`, judging by the values alone. It is shown if
+/// the broker cannot preview the real loss.
 fn suspected_losses(brokers: &[BrokerSettings], source: i8, changes: &[SettingChange<'_>]) -> Vec<String> {
     let mut lines = Vec::new();
     for &(key, value) in changes {

@@ -108,6 +108,7 @@ async fn start(
 async fn cancel(client: &Client, arguments: &DecommissionArgs) -> Result<&'static str, CommandError> {
     let broker = arguments.broker;
     let is_in_maintenance = is_in_state(client, broker, NodeState::Maintenance).await?;
+    // Without a loss, this asks nothing, and is false only for `--dry-run`.
     let is_accepted = arguments.consent.accepts_loss(&[], &question(broker)).await?;
 
     // Removing the setting would end the maintenance too.

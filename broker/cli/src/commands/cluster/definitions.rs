@@ -1,11 +1,14 @@
-//! `alluvium cluster export` and `cluster apply`. `deploy/manual/operate/definitions.md` is the manual.
+//! `alluvium cluster export` and `cluster apply`: write a cluster's *definitions* to a TOML file, and change a cluster to
+//! match such a file. Definitions are its topics, settings, queues, exchanges, bindings, users, quotas and ACLs, without
+//! any records. `deploy/manual/operate/definitions.md` is the manual.
 //!
-//! ```text
-//! cluster -> `live`, `live_queues`, `live_access` -> `model` <-> `file`
-//! both models -> `plan`, with `configure`, `queues`, `access`, `removals` -> `change` -> `execute`, `http_step`
-//! ```
+//! The file has a *section* for each kind of definition, with an *entry* for each topic, queue and so on. A section is
+//! *complete* if it lists all that should exist, and `--delete` removes the others only in such sections.
 //!
-//! `sections` has the fields of a file, and `settings` its settings.
+//! 1. `file` reads a file, and `live`, `live_queues` and `live_access` read the cluster. Both yield the types of `model`,
+//!    whose fields are listed in `sections` and whose settings are checked by `settings`.
+//! 2. `plan` turns the differences into `change`s, helped by `configure`, `queues`, `access` and `removals`.
+//! 3. `execute` sends the changes, and `http_step` has the requests of those that need the HTTP API.
 //!
 //! What could not be read never counts as absent, and omitting a setting never shortens the life of a record.
 
@@ -81,6 +84,7 @@ pub(crate) struct ApplyArgs {
 
 pub(super) async fn export(context: &Context, scope: &Scope) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
+    // Gaps are what could not be read, and fail the command. Omissions are what a file cannot hold, and only warn.
     let Live { mut definitions, mut gaps, mut omissions, .. } =
         Live::read(context, &client, &scope.urls).await?;
     definitions.skip(&scope.skip);
@@ -95,6 +99,7 @@ pub(super) async fn export(context: &Context, scope: &Scope) -> Result<Exit, Com
     }
 
     let failures: Vec<_> = gaps.into_iter().map(|gap| gap.failure).collect();
+    // The modes for people print the TOML file, and the others a row for each entry.
     if matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide) {
         remarks.extend(failures.iter().map(|failure| format!("INCOMPLETE: {}", failure.message)));
         io::stdout().write_all(file::write(&definitions, &remarks).as_bytes())?;

@@ -195,6 +195,7 @@ fn health_report(checks: &[HealthCheck]) -> Report {
     report
 }
 
+/// Says for each broker and rack whether the cluster survives its loss. A check without a name is a rolling restart.
 fn survival_report(checks: &[SurvivalCheck]) -> Report {
     let columns =
         [Column::left("IF", "case"), Column::left("SURVIVES", "survives"), Column::left("WHY-NOT", "why")];

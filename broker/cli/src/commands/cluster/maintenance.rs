@@ -1,4 +1,6 @@
-//! `alluvium cluster maintenance`. Without `--force`, exit status 0 of `on` means that the broker can be stopped.
+//! `alluvium cluster maintenance`: moves all leadership off a broker before it is stopped, or returns it to service.
+//!
+//! Without `--force`, exit status 0 of `on` means that the broker can be stopped.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -60,8 +62,7 @@ struct Readiness {
     is_permanent: bool,
     /// How many partitions the broker leads that have another replica.
     leaders: usize,
-    /// The other brokers in maintenance.
-    others: BTreeSet<i32>,
+    others_in_maintenance: BTreeSet<i32>,
 }
 
 pub(super) async fn run(context: &Context, arguments: &MaintenanceArgs) -> Result<Exit, CommandError> {
@@ -109,7 +110,7 @@ pub(super) async fn run(context: &Context, arguments: &MaintenanceArgs) -> Resul
 async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failure> {
     let broker = arguments.broker;
     let maintenance = Some(NodeState::Maintenance.setting());
-    let mut progress = Progress { noticed: Instant::now() };
+    let mut progress = Progress { last_notice_at: Instant::now() };
 
     // An unknown broker or a missing permission must not cause a wait.
     let validate_only = true;
@@ -140,7 +141,7 @@ async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failu
         let is_unsafe = !arguments.force && !now.risks.is_empty();
 
         // Of two commands that run at once, at least one sees the other's change here.
-        let has_rival = !now.others.is_subset(&before.others);
+        let has_rival = !now.others_in_maintenance.is_subset(&before.others_in_maintenance);
         if is_unsafe && (has_rival || now.is_permanent) {
             if !was_in_maintenance {
                 client.set_on_broker(Some(broker), NODE_STATE, None).await?;
@@ -174,16 +175,16 @@ fn unsafe_to_stop(broker: i32, readiness: &Readiness, outcome: &str) -> Failure 
         .hint(format!("{remedy}; --force moves leadership off the broker anyway"))
 }
 
-/// A readiness whose risks take all its `others` into account. The cluster lists those after it has judged the risks, so
-/// one that has just entered maintenance needs a second look.
+/// Asks until no further broker turns up in maintenance. The cluster lists the brokers after it has judged the risks, so
+/// the risks may overlook one that has just entered maintenance.
 async fn steady_readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
     let mut known = BTreeSet::new();
     loop {
         let now = readiness(client, broker).await?;
-        if now.others.is_subset(&known) {
+        if now.others_in_maintenance.is_subset(&known) {
             return Ok(now);
         }
-        known = now.others;
+        known = now.others_in_maintenance;
     }
 }
 
@@ -191,10 +192,10 @@ async fn readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
     let request = DescribeClusterRequest { stopping_broker: broker, ..Default::default() };
     let cluster = client.cluster_health_with(request).await?.unwrap_or_default();
 
-    let mut others = BTreeSet::new();
+    let mut others_in_maintenance = BTreeSet::new();
     for other in &cluster.brokers {
         if other.broker_id != broker && NodeState::Maintenance.applies_to(other) {
-            others.insert(other.broker_id);
+            others_in_maintenance.insert(other.broker_id);
         }
     }
 
@@ -207,19 +208,19 @@ async fn readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
         risks: check.risks.iter().map(ToString::to_string).collect(),
         is_permanent: check.is_permanent,
         leaders: usize::try_from(check.leaders).unwrap_or(0),
-        others,
+        others_in_maintenance,
     })
 }
 
-/// Paces the polling, and says what it waits for once that takes longer than a normal drain.
+/// Paces the polling, and says what it waits for every `NOTICE_INTERVAL`.
 struct Progress {
-    noticed: Instant,
+    last_notice_at: Instant,
 }
 
 impl Progress {
     async fn wait(&mut self, obstacle: &str) {
-        if self.noticed.elapsed() >= NOTICE_INTERVAL {
-            self.noticed = Instant::now();
+        if self.last_notice_at.elapsed() >= NOTICE_INTERVAL {
+            self.last_notice_at = Instant::now();
             note(format!("still waiting: {obstacle}"));
         }
         sleep(POLL_INTERVAL).await;

@@ -57,6 +57,7 @@ pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Res
         return report.print(&context.terminal);
     }
 
+    // `PIN` keeps the balancer from changing these assignments.
     for (partition, code, message) in client.reassign(topic, &moves, PIN).await? {
         if code != 0 {
             let item = format!("{topic}-{partition}");
@@ -112,7 +113,7 @@ async fn report_dry_run(
     Ok(())
 }
 
-/// Compares the requested replicas with those that each partition has, or is getting from a reassignment.
+/// The warnings for partitions that would have fewer replicas than they have, or are getting from a reassignment.
 async fn lost_redundancy(
     client: &Client,
     topic: &str,
@@ -146,7 +147,7 @@ async fn lost_redundancy(
     Ok(reductions.preview())
 }
 
-/// Parses `PARTITION:BROKERS`, such as `0:1,2,3`.
+/// Parses `PARTITION:BROKERS`, such as `0:1,2,3`. Without brokers, it returns `None`, which cancels a reassignment.
 fn parse_move(text: &str) -> Result<(i32, Option<Vec<i32>>), Failure> {
     let invalid = || {
         Failure::usage(text, format!("'{text}' is not PARTITION:BROKERS"))

@@ -111,6 +111,7 @@ async fn ask_listener(
         return connection.map(drop).map_err(|error| error.into_failure().message);
     };
 
+    // The broker's own certificates are the ones to trust. Its other files hold keys.
     let certificates = keystore.iter().filter(|path| CertificateDer::from_pem_file(path).is_ok());
     let trust = ClientTls { trusted: certificates.cloned().map(Pem::File).collect(), own: Vec::new() };
     let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
@@ -127,7 +128,8 @@ fn local_host(host: &str) -> String {
     }
 }
 
-/// The configuration that the flags of process `pid` give here. If it is no broker, there are no flags.
+/// The broker's configuration, from the flags of process `pid`, this process's environment and the configuration files.
+/// If `pid` is no broker, its flags are ignored.
 fn configuration(context: &Context, pid: u32) -> Result<Config, String> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let line = line.strip_suffix(b"\0").unwrap_or(&line);

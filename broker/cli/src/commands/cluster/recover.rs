@@ -1,4 +1,5 @@
-//! `alluvium cluster recover`: unclean elections, with a preview.
+//! `alluvium cluster recover`: holds an unclean election in each partition that has lost the majority of its replicas. It
+//! first previews which replica would lead, and which records would be lost.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -59,7 +59,7 @@ pub(super) async fn run(context: &Context, arguments: &RestartArgs) -> Result<Ex
     ];
     let mut report = Report::new("cluster restart", &columns);
 
-    // A problem of the last broker must not leave the cluster half upgraded.
+    // All brokers are checked first, so that a problem of the last one does not leave the cluster half upgraded.
     let mut checked = Vec::new();
     for &node in &nodes {
         match restarter.step(node, None).await {
@@ -88,7 +88,8 @@ pub(super) async fn run(context: &Context, arguments: &RestartArgs) -> Result<Ex
 
     restarter.restart_each(checked, "restarted", &mut report).await;
     if !report.has_failures() {
-        // A value that is read at the start changes with the last broker, when the others have the old one.
+        // A cluster-wide value can change with the last broker's restart. If it is read only at startup, the brokers that
+        // restarted earlier still have the old one.
         let mut outdated = Vec::new();
         for &node in &nodes {
             let progress = restarter.step(node, None).await?;
@@ -116,8 +117,8 @@ struct Restarter<'a> {
 }
 
 impl Restarter<'_> {
-    /// Sends one restart request. Without `run`, the broker is only checked. With the `run` of that check, it restarts
-    /// once, however often the request is repeated.
+    /// Sends one restart request. Without `run`, the broker is only checked, and responds with its `run`: an ID that
+    /// differs after each start. With that ID, it restarts once, however often the request is repeated.
     async fn step(&self, node: i32, run: Option<&str>) -> Result<RestartProgress, Failure> {
         let body = json!(RestartRequest { run: run.map(str::to_owned), force: self.arguments.force });
         let mut request =
@@ -157,18 +158,18 @@ impl Restarter<'_> {
     /// Restarts one broker, waits until it is back, and returns its new version.
     async fn restart(&self, node: i32, run: Option<&str>) -> Result<Option<String>, Failure> {
         note(format!("restarting broker {node}"));
-        let begun = Instant::now();
-        let mut noticed = begun;
+        let started_at = Instant::now();
+        let mut last_notice_at = started_at;
         loop {
             let obstacle = match self.step(node, run).await {
                 Ok(progress) if progress.state == RestartState::Restarted => return Ok(progress.version),
                 Ok(progress) => progress.reason.unwrap_or_else(|| progress.state.as_str().to_owned()),
-                // This may be the only broker that the command can reach.
+                // The restarting broker may be the only one that the command can reach.
                 Err(failure) if failure.exit() == Exit::Unreachable => failure.message,
                 Err(failure) => return Err(failure),
             };
 
-            if begun.elapsed() >= self.arguments.max_wait {
+            if started_at.elapsed() >= self.arguments.max_wait {
                 let message = format!("gave up waiting for broker {node}: {obstacle}");
                 return Err(Failure::local(
                     Exit::Unhealthy,
@@ -177,8 +178,8 @@ impl Restarter<'_> {
                     message,
                 ));
             }
-            if noticed.elapsed() >= NOTICE_INTERVAL {
-                noticed = Instant::now();
+            if last_notice_at.elapsed() >= NOTICE_INTERVAL {
+                last_notice_at = Instant::now();
                 note(format!("still waiting for broker {node}: {obstacle}"));
             }
             sleep(POLL_INTERVAL).await;

@@ -14,7 +14,9 @@ pub(super) struct Reader<'a> {
     partition: &'a TopicPartition,
     /// `None` at the end.
     fetcher: Option<Fetcher>,
+    /// Fetched, but not yet returned.
     records: std::vec::IntoIter<ConsumedRecord>,
+    /// Exclusive.
     end: i64,
 }
 

@@ -1,4 +1,4 @@
-//! Checks that the target cluster has the records of a topic.
+//! Checks for `cluster compare` that the target cluster has all records that a topic has in the source cluster.
 
 use std::{
     collections::HashMap,
@@ -23,8 +23,9 @@ const CONCURRENT_PARTITIONS: usize = 8;
 /// How the two copies of a topic may differ.
 struct Tolerance {
     is_compacted: bool,
+    /// False if the target replaces timestamps with its own time (`LogAppendTime`).
     keeps_timestamps: bool,
-    /// The source is about to delete the records before this time.
+    /// The source is about to delete the records before this time. It is 0 if records do not expire.
     expiry_ms: i64,
 }
 
@@ -109,7 +110,7 @@ impl Comparison {
         let start = self.last.map_or(source_start, |last| source_start.max(source_end - last));
         let mut originals = Reader::new(&self.source, partition, start..source_end);
 
-        // A target that has deleted records may have applied retention before the source.
+        // A target that has deleted records may have applied retention before the source, so expired ones are skipped.
         let mut first = originals.next().await?;
         if target_start > 0 {
             while first.as_ref().is_some_and(|record| (0..tolerance.expiry_ms).contains(&record.timestamp)) {
@@ -139,8 +140,8 @@ impl Comparison {
     }
 }
 
-/// Reads both copies of a partition. Each comparison begins with the record that was last taken from `originals`, and
-/// returns the number of the source's records.
+/// Reads a partition at the source (`originals`) and at the target (`copies`). Each comparison gets the `first` original,
+/// which has been read already, and returns the number of originals.
 struct PartitionCheck<'a> {
     partition: &'a TopicPartition,
     originals: Reader<'a>,

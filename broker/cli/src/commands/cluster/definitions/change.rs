@@ -1,4 +1,7 @@
-//! What `cluster apply` does to one entry: a change, which consists of steps that run in phases.
+//! What `cluster apply` does to the cluster for one entry of its file, such as a topic or a queue: a `Change`.
+//!
+//! A change consists of steps, each of which is one request. Each step belongs to a `Phase`, which orders it among the steps
+//! of all changes.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +22,15 @@ use crate::commands::preview;
 
 pub(super) struct Change {
     pub(super) kind: Kind,
+    /// Names the entry for the user.
     pub(super) name: String,
     /// The topic or group that the steps concern.
     pub(super) resource: String,
     pub(super) action: Action,
     pub(super) details: Vec<String>,
     pub(super) deletes_records: bool,
-    /// Whether it changes defaults from which other changes may exempt topics first.
+    /// Whether it changes the cluster's defaults while other changes set overrides on topics. Its validation may then fail
+    /// for a protected topic, although it succeeds once that topic has its override.
     pub(super) awaits_overrides: bool,
     pub(super) steps: Vec<(Phase, Step)>,
     /// `None` until a step has run, or has failed its validation.
@@ -67,7 +72,7 @@ impl Change {
         self.steps.iter().any(|(_, step)| matches!(step, Step::Http(_)))
     }
 
-    /// Moves the edit that protects a topic into a later step of its own.
+    /// Moves `deletion.protection=true` into a later step of its own, because it can make the broker reject other edits.
     pub(super) fn defer_protection(&mut self, edits: &mut Edits) {
         if edits.get(PROTECTION).is_some_and(|value| value.as_deref() == Some("true")) {
             let protection = edits.remove_entry(PROTECTION).into_iter().collect();
@@ -75,9 +80,9 @@ impl Change {
         }
     }
 
-    /// Returns the edits that turn `before` into `after`, and adds them to the change's details and risk.
+    /// Returns the edits that turn `before` into `after`, and updates `details` and `deletes_records`.
     ///
-    /// `in_effect` is `None` where there are no records yet.
+    /// `in_effect` has the current values, including inherited ones. It is `None` if there are no records to lose yet.
     pub(super) fn edits(
         &mut self,
         family: Family,
@@ -150,20 +155,27 @@ pub(super) type Edits = BTreeMap<String, Option<String>>;
 /// The steps of all changes run phase by phase, in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
+    /// Creates topics, and changes the settings and partitions of existing ones.
     Topics,
+    /// Declares exchanges, and the queues that decide their topic's partition count.
     Declare,
+    /// Declares the other SQS queues, whose topics may have been created by now.
     AdoptForSqs,
+    /// The same for AMQP queues.
     AdoptForAmqp,
-    /// Before the queues that use these topics for dead letters.
+    /// Sets the topic settings of the declared queues, before other queues use these topics for dead letters.
     QueueTopics,
+    /// What needs the queues to exist: bindings, SQS attributes such as the redrive policy, and more partitions.
     Connect,
+    /// Changes the settings of groups and queues.
     Configure,
-    /// After the overrides that exempt topics from them.
+    /// Changes the cluster's defaults, after the overrides that exempt topics from them.
     Defaults,
-    /// After the defaults, which a protected topic may not let change.
+    /// Sets `deletion.protection`, after the defaults, which a protected topic may not let change.
     Protect,
     Unbind,
     DeleteQueues,
+    /// Deletes topics, exchanges and users.
     DeleteRest,
     /// Quotas and ACLs come last, because they also apply to this client.
     Quotas,
@@ -228,7 +240,7 @@ fn risk_of(step: &Step, name: String) -> Option<preview::Change> {
     Some(risk)
 }
 
-/// The setting of a queue that an SQS queue's retention period stands for.
+/// Converts an SQS queue's `MessageRetentionPeriod` to the group setting that implements it.
 fn time_to_live_of(attributes: &Configs) -> Option<Edits> {
     let seconds: u64 = attributes.get(SQS_RETENTION)?.parse().ok()?;
     Some(Edits::from([(TIME_TO_LIVE.to_owned(), Some(seconds.saturating_mul(1000).to_string()))]))

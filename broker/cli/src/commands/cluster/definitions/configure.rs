@@ -1,4 +1,8 @@
-//! Plans new topics, and the settings and partitions of topics, groups, queues and the cluster.
+//! The part of the plan of `cluster apply` that creates topics, and changes the settings and partitions of topics, groups,
+//! queues and the cluster.
+//!
+//! An `entry` is a table of the file, and `current` is its counterpart in the cluster, which `self.live` describes. A queue
+//! is a topic and a share group, so its entry has settings for both.
 
 use alluvium_cli_terminal::output::count_of;
 use alluvium_config::group::DEAD_LETTERS;
@@ -23,7 +27,8 @@ const TOLERANT_FACTOR: i32 = 3;
 const BROKER_DEFAULT: i32 = -1;
 
 impl Plan<'_> {
-    /// Adds the entry's settings to `given`. Two entries may concern the same topic or group, but must agree.
+    /// Adds the entry's settings to `given`, which has all that the file sets on each topic and group. Two entries may
+    /// concern the same one, but must agree.
     pub(super) fn collect_settings(&mut self, entry: &Entry) {
         for &(field, family) in config_fields(entry.kind) {
             let key = (family, self.resource_of(entry));
@@ -60,7 +65,7 @@ impl Plan<'_> {
         change.add_step(Phase::Topics, Step::CreateTopic(topic));
     }
 
-    /// Plans the partitions and configs of something that exists, or that `change` declares.
+    /// Plans the partitions and configs of something that exists, or of a queue that `change` declares.
     pub(super) fn configure(&mut self, entry: &Entry, current: Option<&Entry>, change: &mut Change) {
         let live = self.live;
         let topic = live.topics.get(&change.resource).copied();
@@ -79,7 +84,7 @@ impl Plan<'_> {
             if family == Family::Cluster
                 && let Some(current) = current
             {
-                // The brokers' files have the others.
+                // A value that the brokers' configuration files already give needs no dynamic setting.
                 after.retain(|name, value| {
                     before.contains_key(name) || current.fields[field][name] != **value
                 });
@@ -88,13 +93,14 @@ impl Plan<'_> {
             let in_effect = resource.map_or(&no_settings, |resource| &resource.in_effect);
             let mut edits = change.edits(family, before, &after, has_records.then_some(in_effect));
             if is_declared {
-                // A declaration can reset settings.
+                // Declaring a queue can reset its settings, so even the unchanged ones are set again.
                 edits.extend(entry.configs(field).into_iter().map(|(name, value)| (name, Some(value))));
             }
 
             let has_dead_letter_topic = after.get(DEAD_LETTERS).is_some_and(|name| !name.is_empty());
             if entry.kind == Kind::Queue && topic.is_none() && has_dead_letter_topic {
-                // A queue that is created without `NAME.dead` stores its limit.
+                // A queue that is created without the usual dead-letter topic, `NAME.dead`, gets a delivery limit of its
+                // own. Unless the file gives one, this removes it again.
                 edits.entry(DELIVERY_LIMIT.to_owned()).or_default();
             }
 
@@ -106,7 +112,9 @@ impl Plan<'_> {
         self.resize(entry, topic, change);
     }
 
-    /// Returns `before` with the values in the entry's `field`. With `--delete`, it lacks the exported ones that may go.
+    /// Returns the settings to end up with: `before`, overwritten by those in the entry's `field`.
+    ///
+    /// With `--delete`, a setting that the file lacks is removed, unless it decides which records are kept.
     pub(super) fn merged(&mut self, entry: &Entry, field: &str, family: Family, before: &Configs) -> Configs {
         let own = entry.configs(field);
         let given = self.given.get(&(family, self.resource_of(entry))).unwrap_or(&own);
@@ -137,6 +145,7 @@ impl Plan<'_> {
 
     /// Plans more partitions, and warns if the replication factor differs. `topic` is `None` for a new queue.
     fn resize(&mut self, entry: &Entry, topic: Option<TopicShape>, change: &mut Change) {
+        // A new queue starts with one partition. Its entry has no replication factor, so the 0 is never compared.
         let TopicShape { partitions, replication_factor } =
             topic.unwrap_or(TopicShape { partitions: 1, replication_factor: 0 });
 
@@ -150,7 +159,7 @@ impl Plan<'_> {
                 change.add_step(Phase::Topics, Step::AddPartitions(count));
             } else {
                 change.details.push(format!("partitions={count}"));
-                // Only the declaration of a named queue has a partition count.
+                // The request that declares a `[[queue]]` has the partition count, but those of AMQP and SQS do not.
                 if entry.kind != Kind::Queue {
                     change.add_step(Phase::Connect, Step::AddPartitions(count));
                 }
@@ -185,7 +194,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Warns of each default of this cluster that keeps fewer records than the standard one, which an export omits.
+    /// Warns of each default of this cluster that keeps fewer records than the built-in one. An export omits built-in
+    /// defaults, so the topic may have relied on one.
     fn warn_of_defaults(&mut self, topic: &Entry) {
         let given_defaults = self.given.get(&(Family::Cluster, String::new()));
         for setting in TOPIC_SETTINGS.iter() {
@@ -207,7 +217,7 @@ impl Plan<'_> {
     }
 }
 
-/// The fields of a kind that hold Kafka's configs.
+/// The fields of such an entry that hold Kafka's configs, each with what those are set on.
 fn config_fields(kind: Kind) -> &'static [(&'static str, Family)] {
     match kind {
         Kind::Cluster => &[("settings", Family::Cluster)],

@@ -1,4 +1,8 @@
-//! Reads definitions from TOML, and checks them. `writer` does the reverse.
+//! Parses and checks the TOML file of `cluster apply`, which has the *definitions* of topics, queues, ACLs and so on.
+//! `writer` does the reverse.
+//!
+//! Each kind of definition has a section, such as `[[topic]]`, whose tables are *entries*. A final `[file]` table has the
+//! format's version, and lists the *complete* sections: those in which `--delete` removes whatever the file lacks.
 
 mod writer;
 
@@ -164,6 +168,7 @@ fn flatten(family: Family, prefix: &str, table: &Value, settings: &mut Configs) 
     for (name, value) in table.as_object().ok_or("expected a table")? {
         let name = format!("{prefix}{name}");
         let text = match value {
+            // An SQS attribute, such as the redrive policy, may itself be a JSON object.
             Value::Object(_) if family != Family::Sqs => {
                 flatten(family, &format!("{name}."), value, settings)?;
                 continue;
@@ -180,7 +185,7 @@ fn flatten(family: Family, prefix: &str, table: &Value, settings: &mut Configs) 
     Ok(())
 }
 
-/// Applies the rules of the entry's kind.
+/// Checks the rules of the entry's kind, and normalizes a quota's address and an ACL.
 fn checked(mut entry: Entry) -> Result<Entry, String> {
     let name = entry.text("name");
     let problem = match entry.kind {
@@ -206,6 +211,7 @@ fn checked(mut entry: Entry) -> Result<Entry, String> {
             }
             access::entity_of(&entry).is_empty().then(|| "'user', 'client_id' or 'ip' is missing".to_owned())
         }
+        // Converting it to ACLs and back checks it, and normalizes its spelling.
         Kind::Acl => return Ok(access::entry_of(&access::acls_of(&entry)?)),
         Kind::Cluster | Kind::Group | Kind::User => None,
     };

@@ -1,4 +1,5 @@
-//! The steps that go through the HTTP API: those for queues, exchanges and bindings.
+//! The requests of `cluster apply` that go through the HTTP API: those for queues, exchanges and bindings. An `Entry` is
+//! the table of the applied file that describes one of these.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
-//! Reads a cluster's definitions over Kafka's protocol, and records what it could not read.
+//! Reads what `cluster export` writes and `cluster apply` compares with its file: the *definitions* of a running cluster.
+//!
+//! This file reads the topics, groups and cluster settings over Kafka's protocol, and calls `live_queues` and `live_access`
+//! for the rest. Each `Kind` of definition is a section of the file. A section with something unreadable does not count as
+//! *complete*, so that `apply --delete` removes nothing in it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,16 +78,17 @@ pub(super) struct Live {
     pub(super) definitions: Definitions,
     pub(super) gaps: Vec<Gap>,
     pub(super) omissions: Vec<Omission>,
-    /// The settings of all topics and groups, including those of queues. The cluster's name is empty.
+    /// The settings of all topics and groups by name, including those of queues. The cluster's are under the empty name.
     pub(super) resources: BTreeMap<(Family, String), Resource>,
     pub(super) topics: BTreeMap<String, TopicShape>,
     /// By topic.
     pub(super) queues: BTreeMap<String, LiveQueue>,
-    /// The topic of each declaration of a queue.
+    /// The topic of each queue's entry. A queue has an entry for each protocol that has declared it.
     pub(super) queue_topics: BTreeMap<Key, String>,
     pub(super) users: Vec<DescribeUserScramCredentialsResult>,
     /// The number of brokers, including those that are down.
     pub(super) brokers: usize,
+    /// Whether the cluster has no ACLs at all, because its authorizer is disabled.
     pub(super) lacks_authorizer: bool,
 }
 
@@ -96,6 +101,7 @@ impl Live {
                 .iter()
                 .any(|feature| *feature.name == *name && feature.max_version_level > 0)
         };
+        // Every Alluvium supports the AMQP feature, and Apache Kafka does not.
         let is_kafka = !features.supported_features.iter().any(|feature| *feature.name == *AMQP);
 
         let mut live = Self::default();
@@ -109,6 +115,7 @@ impl Live {
         };
 
         live.read_topics(client).await?;
+        // Queues are read over HTTP, which a cluster without any need not offer. Their response has the groups too.
         let has_queues = is_finalized(AMQP)
             || is_finalized(SQS)
             || live.topics.keys().any(|topic| live.looks_like_queue(topic));
@@ -160,7 +167,8 @@ impl Live {
         value.map_or("", String::as_str)
     }
 
-    /// Returns the settings that a file can have, in their normal form, and records the others as omissions of `owner`.
+    /// Returns the settings that a file can have, in their normal form. Operational state, such as a throttle, is dropped,
+    /// and the others are recorded as omissions. `owner` names their topic or group in a message.
     pub(super) fn portable(&mut self, kind: Kind, owner: &str, family: Family, all: &Configs) -> Configs {
         let has_bucket = !self.setting(Family::Cluster, "", bucket::URL).is_empty();
 
@@ -192,6 +200,7 @@ impl Live {
         self.gaps.push(Gap { kinds, failure, is_partial });
     }
 
+    /// Whether the topic has jobs, or its retention waits for a group of its own name, as that of a queue does.
     fn looks_like_queue(&self, topic: &str) -> bool {
         self.setting(Family::Topic, topic, "jobs.enable") == "true"
             || self
@@ -229,8 +238,8 @@ impl Live {
 
     /// Reads the cluster-wide settings.
     ///
-    /// A topic default in a broker's file counts as one. Otherwise, topics that rely on a long retention would get the
-    /// shorter default of another cluster.
+    /// They include the topic defaults in the brokers' files. Otherwise, topics that rely on a long retention would get
+    /// the shorter default of another cluster.
     async fn read_cluster(&mut self, client: &Client) -> Result<(), Failure> {
         let nodes: BTreeSet<_> =
             client.metadata(Some(&[])).await?.brokers.iter().map(|broker| broker.node_id).collect();
@@ -288,9 +297,9 @@ impl Live {
         Ok(in_file)
     }
 
-    async fn read_groups(&mut self, client: &Client, has_settings: bool) -> Result<(), Failure> {
+    async fn read_groups(&mut self, client: &Client, supports_settings: bool) -> Result<(), Failure> {
         let names = match names_with_settings(client, Family::Group).await {
-            Err(failure) if failure.name == "UNSUPPORTED_API" && !has_settings => Vec::new(),
+            Err(failure) if failure.name == "UNSUPPORTED_API" && !supports_settings => Vec::new(),
             // Kafka has settings of groups since 4.0, but lists them only since 4.1.
             Err(failure) if failure.name == "UNSUPPORTED_API" => {
                 let (groups, mut failures) = client.groups().await?;
@@ -425,7 +434,7 @@ pub(crate) async fn check_all_visible(
     client: &Client,
     visible: &BTreeMap<String, MetadataTopic>,
 ) -> Result<(), Failure> {
-    // Without the list, as before Kafka 4.1, a name that no ACL mentions stands for the others.
+    // Kafka before 4.1 cannot list the names. A random one is tried instead, which only an ACL for all topics allows.
     let listed = names_with_settings(client, Family::Topic).await;
     let mut names = listed.unwrap_or_else(|_| vec![uuid::Uuid::new_v4().to_string()]);
     names.retain(|name| !visible.contains_key(name) && !is_listed_as_internal(name));
@@ -446,7 +455,7 @@ async fn names_with_settings(client: &Client, family: Family) -> Result<Vec<Stri
     Ok(response.config_resources.iter().map(|resource| resource.resource_name.to_string()).collect())
 }
 
-/// The topic defaults that a broker's file changes, each under its dynamic name.
+/// The topic defaults that a broker's file changes, each under the name of its dynamic broker setting.
 fn topic_defaults(in_file: &Configs) -> Configs {
     let mut changed = Configs::new();
     for setting in TOPIC_SETTINGS.iter().filter(|setting| setting.has_effect) {

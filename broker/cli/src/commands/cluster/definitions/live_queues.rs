@@ -1,4 +1,7 @@
-//! Reads a cluster's queues, exchanges and bindings over HTTP.
+//! Reads a cluster's queues, exchanges and bindings over HTTP, as entries of the file that `cluster export` writes.
+//!
+//! A queue is a topic and a share group of the same name. Several protocols can *declare* the same queue, and it has an
+//! entry for each: `[[queue]]`, `[[amqp_queue]]` or `[[sqs_queue]]`.
 
 use alluvium_api::{
     declarations::{BindingDeclaration, Declarations, DeclaredQueue, ExchangeDeclaration},
@@ -26,8 +29,9 @@ pub(super) const KINDS: [Kind; 5] =
     [Kind::Queue, Kind::AmqpQueue, Kind::SqsQueue, Kind::Exchange, Kind::Binding];
 
 pub(super) struct LiveQueue {
-    /// One for each way in which it is declared. A temporary declaration has a key, but no entry.
+    /// Identifies each of its declarations. An exclusive or server-named AMQP queue has a key, but no entry.
     pub(super) keys: Vec<Key>,
+    /// False if the queue reads a topic that exists in its own right.
     pub(super) owns_topic: bool,
     pub(super) dead_letter_topic: String,
     pub(super) dead_letter_exchange: Key,
@@ -74,7 +78,7 @@ impl Live {
         Ok(())
     }
 
-    /// Adds an entry for each declaration of a queue. That of the protocol that created the queue gets its settings.
+    /// Adds an entry for each declaration of a queue. Only that of the protocol that created it has the settings.
     fn add_queue(&mut self, queue: &DeclaredQueue) {
         let topic = &queue.topic;
         let group = self.resources.entry((Family::Group, topic.clone())).or_default();
@@ -112,7 +116,7 @@ impl Live {
         self.queues.insert(topic.clone(), live_queue);
     }
 
-    /// Adds the partition count and the changed settings of the queue's topic to its `fields`, if the topic is its own.
+    /// If the queue owns its topic, adds the partition count to `fields`, and the settings that differ from a new queue's.
     fn add_topic_fields(&self, queue: &DeclaredQueue, fields: &mut Value) {
         let Some(changed) = &queue.topic_settings else { return };
 

@@ -1,4 +1,7 @@
-//! Definitions in one normal form, whether they come from a file or from a cluster.
+//! The *definitions* that `cluster export` and `cluster apply` work on: topics, queues, ACLs and so on. They have one normal
+//! form, whether they come from a TOML file or from a cluster, so that the two can be compared.
+//!
+//! Each `Kind` of definition is a section of the file, and has a fixed list of fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +14,7 @@ use super::sections::{Field, Kind};
 #[derive(Default, PartialEq)]
 pub(super) struct Definitions {
     pub(super) entries: BTreeMap<Key, Entry>,
-    /// The sections that have all that exists. Only these allow deletions.
+    /// The sections from which no entry is missing. `apply --delete` deletes only in these.
     pub(super) complete: BTreeSet<Kind>,
 }
 
@@ -90,6 +93,7 @@ impl Entry {
         self.fields[field].as_i64()?.try_into().ok()
     }
 
+    /// The items of a field that is a list.
     pub(super) fn words(&self, field: &str) -> impl Iterator<Item = String> {
         items_of(&self.fields[field]).iter().map(text_of)
     }
@@ -135,6 +139,7 @@ impl Entry {
                 _ => format!("{name}={}", text_of(&self.fields[name])),
             });
         }
+        // The cluster's own entry has no identifying field.
         if parts.is_empty() { "settings".to_owned() } else { parts.join(" ") }
     }
 

@@ -1,6 +1,7 @@
-//! Turns the difference between a file and a cluster into changes, without I/O.
+//! Plans `cluster apply`, without I/O: compares each entry of the file (`wanted`), such as a topic or a queue, with the
+//! cluster (`live`), and lists the changes that make the cluster match.
 //!
-//! This file visits the entries. `configure`, `queues`, `access` and `removals` plan their parts of the changes.
+//! `configure`, `queues`, `access` and `removals` have the methods of `Plan` for settings, queues, ACLs and `--delete`.
 
 use std::collections::BTreeMap;
 
@@ -21,18 +22,19 @@ use super::{
 const IMMUTABLE_FIELDS: [&str; 6] = ["jobs", "type", "durable", "auto_delete", "internal", "arguments"];
 
 pub(super) struct Plan<'a> {
-    /// The file's definitions. Its sections are complete only with `--delete`.
+    /// The file's entries. Its `complete` has the sections in which all else is deleted, and is empty without `--delete`.
     pub(super) wanted: &'a Definitions,
     pub(super) live: &'a Live,
     pub(super) changes: Vec<Change>,
     pub(super) warnings: Vec<String>,
     /// Any of these prevents all changes.
     pub(super) failures: Vec<Failure>,
-    /// What all entries together set on each topic and group.
+    /// The settings that the whole file gives each topic and group, by name.
     pub(super) given: BTreeMap<(Family, String), Configs>,
 }
 
 impl<'a> Plan<'a> {
+    /// `client` has the user who runs the command, and who must not be deleted or locked out.
     pub(super) fn new(wanted: &'a Definitions, live: &'a Live, client: &Settings) -> Self {
         let mut plan = Self {
             wanted,
@@ -68,7 +70,7 @@ impl<'a> Plan<'a> {
         self.failures.push(Failure::local(Exit::Failed, "CONFLICT", entry.label(), message));
     }
 
-    /// The topic or group that an entry has, or will most likely get.
+    /// The name of the entry's topic or group. For a new AMQP queue, this is a guess at what the broker will choose.
     pub(super) fn resource_of(&self, entry: &Entry) -> String {
         if let Some(topic) = self.live.queue_topics.get(&entry.key()) {
             return topic.clone();
@@ -79,7 +81,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Plans the change that makes the cluster match `entry`, if one is needed. ACLs are planned together, elsewhere.
+    /// Plans the change that makes the cluster match `entry`, if one is needed. `converge_acls` plans the ACLs.
     pub(super) fn converge(&mut self, entry: &Entry) {
         let current = self.live.definitions.entries.get(&entry.key());
         if let Some(current) = current {
@@ -121,6 +123,7 @@ impl<'a> Plan<'a> {
     fn check_gaps(&mut self) {
         let wanted = self.wanted;
         for gap in &self.live.gaps {
+            // Deleting needs the whole section. The file's own entries need only that it could be read at all.
             let is_needed = |kind: &Kind| {
                 let has_entries = wanted.of(*kind).next().is_some();
                 wanted.complete.contains(kind) || has_entries && !gap.is_partial
@@ -145,6 +148,7 @@ impl<'a> Plan<'a> {
         for (field, key) in [("source", source), ("destination", destination)] {
             let is_known =
                 self.wanted.entries.contains_key(&key) || self.live.definitions.entries.contains_key(&key);
+            // The exchanges named `amq.*` are built in.
             if !is_known && !entry.text(field).starts_with("amq.") {
                 self.conflict(entry, &format!("its {field} is neither in the file nor in the cluster"));
             }
@@ -152,6 +156,8 @@ impl<'a> Plan<'a> {
         change.add_step(Phase::Connect, HttpStep::bind(entry));
     }
 
+    /// Marks a change of the cluster's defaults if topics get overrides before it. Validating it without those can fail
+    /// for a protected topic that they would exempt.
     fn mark_changes_that_await_overrides(&mut self) {
         let sets_overrides =
             |change: &Change| change.steps_in(Phase::Topics).any(|step| matches!(step, Step::Alter(..)));

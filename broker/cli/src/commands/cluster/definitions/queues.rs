@@ -1,4 +1,7 @@
-//! Plans the declarations of named, AMQP and SQS queues.
+//! The part of the plan of `cluster apply` that declares queues: *named* ones (`[[queue]]`), and those of AMQP and SQS.
+//!
+//! An `entry` is a table of the file, and `current` is its counterpart in the cluster. A new queue *adopts* a topic of its
+//! name that exists already, with its records.
 
 use alluvium_api::named_queues::NewQueue;
 use alluvium_config::{group::DEAD_LETTERS, sqs as attributes};
@@ -54,10 +57,11 @@ impl Plan<'_> {
             Err(reason) => return self.conflict(entry, &reason),
         };
 
+        // Without a topic, there are no records that an edit could delete.
         let in_effect = self.live.topics.contains_key(name).then_some(&old_attributes);
         let edits = change.edits(Family::Sqs, &old_attributes, &new_attributes, in_effect);
         let tag_edits = change.edits(Family::Tags, &old_tags, &tags, None);
-        // The attribute replaces an operator's setting, which may have been longer.
+        // The retention period replaces a time to live that is set on the group, which may be longer.
         change.deletes_records |= edits.contains_key(SQS_RETENTION)
             && !self.live.setting(Family::Group, name, TIME_TO_LIVE).is_empty();
 
@@ -88,6 +92,7 @@ fn declare_amqp_queue(entry: &Entry, adopts_topic: bool, change: &mut Change) {
 }
 
 fn declare_named_queue(entry: &Entry, change: &mut Change) {
+    // A queue whose settings name another dead-letter topic does not need the usual one.
     let usual_topic = format!("{}.dead", change.resource);
     let has_other_topic =
         entry.configs("settings").get(DEAD_LETTERS).is_some_and(|topic| *topic != usual_topic);

@@ -1,4 +1,8 @@
-//! Plans `--delete`. Something that the file lacks still stays while anything else that stays depends on it.
+//! Plans `cluster apply --delete`: deletes the entries, such as topics and queues, that the cluster (`live`) has and the file
+//! (`wanted`) lacks. This concerns only the sections that the file lists as complete.
+//!
+//! An entry stays while anything else that stays depends on it, as a queue does on its dead-letter topic. A queue has an
+//! entry, or *declaration*, for each protocol that has declared it, and stays if one of those does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,9 +124,9 @@ impl Plan<'_> {
         }
 
         loop {
-            let known = needed.len();
+            let count_before = needed.len();
             for (key, entry) in &self.live.definitions.entries {
-                // A group never loses its dead-letter topic by omission.
+                // A group that the file lacks keeps its setting of a dead-letter topic, so that topic is needed too.
                 if entry.kind == Kind::Group || !self.is_unwanted(key) || needed.contains_key(key) {
                     self.add_dependencies(entry, &mut needed);
                 }
@@ -130,7 +134,7 @@ impl Plan<'_> {
             self.add_staying_queues(&mut needed);
             self.add_dead_letter_routes(&mut needed);
 
-            if needed.len() == known {
+            if needed.len() == count_before {
                 return needed;
             }
         }
@@ -171,7 +175,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Adds the bindings of the dead-letter exchanges for which the file has none. Dead letters without a route are dropped.
+    /// Keeps the bindings of a staying queue's dead-letter exchange if the file has none for it, because an exchange drops
+    /// what it cannot route.
     fn add_dead_letter_routes(&self, needed: &mut Needed) {
         let staying =
             self.live.queues.values().filter(|queue| queue.keys.iter().any(|key| needed.contains_key(key)));

@@ -1,4 +1,5 @@
-//! The sections of a definitions file, and the fields of each.
+//! The format of the TOML file of `cluster export` and `cluster apply`: its sections, such as `[[topic]]`, and the fields
+//! of each. One table in a section is an *entry*.
 
 use serde_json::{Value, json};
 
@@ -78,12 +79,15 @@ pub(super) enum Type {
     Required,
     /// A string, or absent.
     Optional,
+    /// A string, with this default.
     Text(&'static str),
+    /// A boolean, with this default.
     Flag(bool),
     /// From 1 to this number, or absent.
     Count(i32),
     /// A list that is not empty.
     Words,
+    /// A table of settings. The family decides which names and values it may have.
     Settings(Family),
     /// AMQP's arguments, which keep their types.
     Arguments,

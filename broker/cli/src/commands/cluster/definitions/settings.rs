@@ -1,4 +1,4 @@
-//! Which settings are definitions, and their normal form.
+//! Which settings the file of `cluster export` and `cluster apply` may have, their normal form, and which can delete records.
 
 use alluvium_cli_terminal::units::plain_value;
 use alluvium_config::group;
@@ -23,7 +23,8 @@ pub(in crate::commands::cluster) enum Family {
     Tags,
 }
 
-/// Whether a setting belongs to an operation in progress, or to the broker itself.
+/// Whether a setting is operational state, which a file must not have: it belongs to an operation in progress, or the
+/// broker sets it itself.
 pub(super) fn is_state(name: &str) -> bool {
     name.contains(".replication.throttled.")
         || name.starts_with("internal.")
@@ -32,7 +33,7 @@ pub(super) fn is_state(name: &str) -> bool {
 }
 
 impl Family {
-    /// Kafka's config resource type.
+    /// Kafka's config resource type: `BROKER`, `GROUP` or `TOPIC`.
     pub(super) fn resource_type(self) -> i8 {
         match self {
             Self::Cluster => 4,
@@ -57,7 +58,7 @@ impl Family {
         }
     }
 
-    /// The name and the value as a broker reports them. SQS's attributes can only be normalized together.
+    /// The name and the value as a broker reports them. SQS's attributes depend on each other, so they stay as given.
     pub(super) fn normalize(self, name: &str, value: &str) -> Result<(String, String), String> {
         let value = match self {
             Self::Sqs | Self::Tags => value.to_owned(),
@@ -67,7 +68,7 @@ impl Family {
         Ok((name.to_owned(), value))
     }
 
-    /// Whether the setting changes only if the file gives it a value.
+    /// Whether the setting decides which records are kept. `--delete` does not remove such a setting.
     pub(super) fn guards_records(self, name: &str) -> bool {
         self.hazard_name(name).is_some_and(hazards::guards_records)
     }
@@ -82,7 +83,8 @@ impl Family {
         self.hazard_name(name).is_some_and(|name| hazards::can_delete_records(name, before, after))
     }
 
-    /// The name under which `hazards` knows a setting: for a broker's default, that of the topic setting.
+    /// The name to look up in `hazards`, the list of settings that can delete records. For a broker's default, it is that
+    /// of the topic setting. A tag has none.
     fn hazard_name(self, name: &str) -> Option<&str> {
         (self != Self::Tags).then(|| self.find(name).map_or(name, |setting| setting.name))
     }

@@ -1,4 +1,4 @@
-//! Writes definitions as TOML.
+//! Writes the TOML file of `cluster export`: a table for each topic, queue, ACL and other definition of a cluster.
 
 use alluvium_formats::printable;
 use serde_json::Value;
@@ -11,7 +11,8 @@ use crate::commands::cluster::definitions::{
 
 /// Returns the text of a file, with `remarks` as comments at its top.
 ///
-/// The list of complete sections comes last, so that a file that was cut short allows no deletion.
+/// `cluster apply --delete` deletes only in the sections that the file lists as complete. That list comes last, so that a
+/// file that was cut short allows no deletion.
 pub(in crate::commands::cluster::definitions) fn write(
     definitions: &Definitions,
     remarks: &[String],
