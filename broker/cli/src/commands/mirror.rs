@@ -1,6 +1,7 @@
 //! `alluvium mirror`: copies topics and group offsets from another cluster. `deploy/manual/operate/mirrors.md` is the manual.
 //!
-//! Except in `returning`, the brokers do the work, so an interrupted command stops only its own waiting.
+//! The brokers do the work, so an interrupted command stops only its own waiting. The exception is `mirror return`, which
+//! copies records back to the source itself.
 
 mod create;
 mod endpoints;

@@ -24,7 +24,8 @@ use super::{
     unhealthy,
 };
 
-/// The settings of all topics can take minutes on a slow link. The broker gives up sooner if no bytes arrive.
+/// The broker first reads the settings of all the source's topics, which can take minutes on a slow link. It gives up
+/// sooner if no bytes arrive.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 const COLUMNS: [Column; 4] = [
@@ -113,9 +114,10 @@ impl CreateArgs {
     }
 }
 
-/// The value of `start.position`, in which a time is absolute. `None` for the default, which needs no feature level.
+/// Converts `--start` to the value of `start.position`, in which a time is absolute. `None` for the default, because
+/// setting it would need a higher feature level.
 fn start_setting(text: &str, now_ms: i64) -> Result<Option<String>, Failure> {
-    if matches!(OffsetSpec::parse(text, now_ms), Ok((_, true))) {
+    if OffsetSpec::parse(text, now_ms).is_ok_and(|(_, utc_assumed)| utc_assumed) {
         note(format!("--start {text}: {UTC_ASSUMED}"));
     }
 

@@ -1,4 +1,5 @@
-//! Records that reached the source after their topic had stopped. They fail `verify`, and make `alluvium mirror delete` ask.
+//! Finds *late writes*: records that producers wrote at the source after a promotion or failover had stopped the copying of
+//! their topic, so that they never arrive here. They make `mirror verify` fail, and `alluvium mirror delete` ask first.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +70,7 @@ pub(super) async fn delete(mirror: &Mirror, consent: &Consent) -> Result<Report,
     Ok(result_report("mirror delete", mirror, consent.result()))
 }
 
-/// Asks the source about those of `topics` that are stopped. Where it cannot tell, their last status counts.
+/// Asks the source about those of `topics` that are stopped. If it cannot tell, a topic's last known lag counts.
 async fn check(mirror: &Mirror, topics: &[&MirrorTopic]) -> Result<LateWrites, Failure> {
     let mut late = LateWrites::default();
     let stopped: Vec<_> = topics.iter().filter(|topic| topic.state == TopicState::Stopped).collect();
@@ -105,7 +106,7 @@ async fn check(mirror: &Mirror, topics: &[&MirrorTopic]) -> Result<LateWrites, F
 
 /// Returns whether to delete the mirror. Late writes need consent.
 ///
-/// A source that is gone is the usual end of a migration, so it stops no script.
+/// A source that cannot be checked needs consent only at a terminal, because a migration usually ends with it shut down.
 async fn confirm(late: &LateWrites, consent: &Consent) -> Result<bool, Failure> {
     let unchecked = late.unchecked.values().next();
     let unchecked = unchecked.map(|reason| format!("the source cannot be checked for late writes: {reason}"));

@@ -1,4 +1,5 @@
-//! `alluvium mirror recopy`: gives groups that have committed here back to the mirror.
+//! `alluvium mirror recopy`: a mirror stops copying the offsets of a group that has committed in this cluster. After a
+//! preview, this command replaces such offsets with the source's, and has the mirror copy them again.
 
 use alluvium_api::mirrors::cutover::{MirrorOffsetChange, MirrorOffsetChanges, MirrorRecopy};
 use alluvium_cli_connection::context::Context;
@@ -50,7 +51,8 @@ pub(super) async fn run(context: &Context, arguments: RecopyArgs) -> Result<Repo
     let mut plans = Vec::new();
     let mut preview = Vec::new();
     for group in &arguments.groups {
-        let changes = recopy(&mirror, group, true).await?;
+        let is_dry_run = true;
+        let changes = recopy(&mirror, group, is_dry_run).await?;
         if changes.is_empty() {
             note(format!("group '{group}' has no offsets of its own here"));
         } else {
@@ -63,7 +65,8 @@ pub(super) async fn run(context: &Context, arguments: RecopyArgs) -> Result<Repo
     let mut report = Report::new("mirror recopy", &COLUMNS);
     let result = if should_apply { "replaced" } else { "would be replaced" };
     for (group, planned) in plans {
-        let changes = if should_apply { recopy(&mirror, group, false).await } else { Ok(planned) };
+        let is_dry_run = false;
+        let changes = if should_apply { recopy(&mirror, group, is_dry_run).await } else { Ok(planned) };
         match changes {
             Ok(changes) => {
                 for change in changes {

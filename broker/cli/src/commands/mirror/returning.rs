@@ -1,11 +1,15 @@
-//! `alluvium mirror return`: takes topics back to a mirror's source. `deploy/manual/guides/return-to-kafka.md` is the manual.
+//! `alluvium mirror return`: moves topics back to a mirror's source, after this cluster (*here*) has taken them over.
+//! `deploy/manual/guides/return-to-kafka.md` is the manual.
 //!
-//! ```text
-//!  check, preview, ask ──> block writes here ──> append at the source ──> commit offsets there ──> `returned`
-//!  `topics`, `checks`      `state`               `transfer`, `append`     `groups`, `coordinator`   `state`
-//! ```
-//! This command copies, with credentials that the brokers never get. It keeps no state of its own: the brokers have the
-//! block and the producer ID, and the source's log shows how far an earlier run came.
+//! Both clusters have the same offsets up to the *copy's end*, where the mirror stopped. A return:
+//! 1. checks the topics, partitions and groups (`topics`, `checks`, `groups`), shows a preview, and asks;
+//! 2. blocks writes to the topics here (`state`);
+//! 3. appends the records after the copy's end at the source (`transfer`, `append`);
+//! 4. commits the groups' offsets at the source (`groups`, `coordinator`);
+//! 5. marks the topics as `returned` (`state`).
+//!
+//! The command does the copying itself, with credentials that the brokers never get. It keeps no state of its own: the
+//! brokers store the block and the producer ID, and the source's log shows how far an earlier run came.
 //!
 //! Invariants:
 //! 1. Nothing is blocked or written unless all selected topics and their groups pass the checks.
@@ -131,6 +135,7 @@ pub(super) async fn run(context: &Context, arguments: ReturnArgs) -> Result<Repo
     let here = Client::connect(&context.settings).await?;
     let job = Job { context, mirror: &mirror, settings: &status.settings, here, source };
 
+    // A `Transfer` plans the records of one partition, and a `Move` the offsets of one group.
     let mut refusals = Vec::new();
     let topics = topics::check(&job, pending, &mut refusals).await?;
     let mut transfers = checks::plan(&job, &topics, &mut refusals).await?;
@@ -154,12 +159,12 @@ pub(super) async fn run(context: &Context, arguments: ReturnArgs) -> Result<Repo
         result = "returned";
         match execute(&job, &topics, &mut transfers).await {
             Ok(committed) => moves = committed,
-            Err(found) => {
+            Err(errors) => {
                 note(
                     "repeat the command to continue without duplicates, or add --cancel to write here again",
                 );
                 result = "unfinished";
-                failures = found;
+                failures = errors;
             }
         }
     }
@@ -176,7 +181,7 @@ pub(super) async fn run(context: &Context, arguments: ReturnArgs) -> Result<Repo
 
 /// Connects to the source, and checks its cluster ID.
 ///
-/// The source must not get this cluster's credentials, so it takes no variable or profile.
+/// The source must not get this cluster's credentials, so no environment variable or profile applies.
 async fn connect_to_source(
     context: &Context,
     status: &MirrorStatus,
@@ -254,27 +259,29 @@ async fn execute(
     topics: &[Topic],
     transfers: &mut [Transfer<'_>],
 ) -> Result<Vec<Move>, Vec<Failure>> {
-    let alone = |failure| vec![failure];
+    let as_list = |failure| vec![failure];
     let blocked: Vec<_> = topics.iter().filter(|topic| !topic.is_mirrored()).collect();
-    state::block(job, &blocked, transfers).await.map_err(alone)?;
+    state::block(job, &blocked, transfers).await.map_err(as_list)?;
 
-    // A leader that was elected before it learned of the block may have accepted more, so the ends are read twice.
-    state::read_ends(job, &blocked, transfers).await.map_err(alone)?;
+    // A leader that was elected before it learned of the block may have accepted more, so the copying repeats until
+    // the end offsets here stay the same.
+    state::read_ends(job, &blocked, transfers).await.map_err(as_list)?;
     loop {
         copy(transfers).await?;
-        if !state::read_ends(job, &blocked, transfers).await.map_err(alone)? {
+        let has_new_end = state::read_ends(job, &blocked, transfers).await.map_err(as_list)?;
+        if !has_new_end {
             break;
         }
     }
 
     let mut refusals = Vec::new();
-    let mut moves = groups::plan(job, topics, Some(transfers), &mut refusals).await.map_err(alone)?;
+    let mut moves = groups::plan(job, topics, Some(transfers), &mut refusals).await.map_err(as_list)?;
     if !refusals.is_empty() {
         return Err(refusals);
     }
     groups::commit(job, &mut moves).await?;
 
-    state::finish(job.mirror, &blocked).await.map_err(alone)?;
+    state::finish(job.mirror, &blocked).await.map_err(as_list)?;
     Ok(moves)
 }
 

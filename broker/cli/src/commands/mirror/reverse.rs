@@ -1,5 +1,8 @@
-//! `alluvium mirror reverse`: previews what only this cluster has, blocks writes, saves those records, and has the brokers
-//! truncate them. A repeated command continues.
+//! `alluvium mirror reverse`: makes this cluster a mirror of the one that took over from it, which becomes the *source*.
+//!
+//! The mirror *adopts* the topics that exist here: it keeps each partition up to its *fork*, the offset at which the two
+//! logs diverge, and truncates the *tail* after it. The command previews the tails, blocks writes, saves the tails' records
+//! to a file, and has the brokers truncate them. A repeated command continues.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +38,7 @@ use super::{
     waiting_notes::WaitingNotes,
 };
 
-/// The broker compares a batch of each partition with the source.
+/// To find the forks, the broker compares a batch of each partition with the source.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NOTE_INTERVAL: Duration = Duration::from_secs(2);
@@ -124,16 +127,16 @@ pub(super) async fn run(context: &Context, arguments: ReverseArgs) -> Result<Rep
     }
 
     // Without a file for the tails, fail before anything is blocked.
-    preview.file(save_to.as_deref())?;
-    consent.allows("Adopt", preview.preview(), "topic").await?;
+    preview.file_for_tails(save_to.as_deref())?;
+    consent.allows("Adopt", preview.prompt_lines(), "topic").await?;
 
     let agreed_records = preview.records();
-    let blocked = async {
+    let block_and_save = async {
         let plan = Plan::request(&mirror, &client, &settings, Some(preview)).await?;
-        let file = plan.file(save_to.as_deref())?;
+        let file = plan.file_for_tails(save_to.as_deref())?;
         if plan.records() > agreed_records {
             warn("producers have written here since the preview");
-            consent.allows("Adopt", plan.preview(), "topic").await?;
+            consent.allows("Adopt", plan.prompt_lines(), "topic").await?;
         }
 
         if let Some(path) = file {
@@ -142,7 +145,7 @@ pub(super) async fn run(context: &Context, arguments: ReverseArgs) -> Result<Rep
         }
         Ok::<_, Failure>(plan)
     };
-    let plan = blocked.await.map_err(|failure| {
+    let plan = block_and_save.await.map_err(|failure| {
         failure.hint(format!(
             "nothing is truncated, but the topics may reject writes: repeat the command, or undo it with 'alluvium mirror \
              failover {}'",
@@ -215,7 +218,7 @@ impl Plan {
     }
 
     /// A line for each adopted topic.
-    fn preview(&self) -> Vec<String> {
+    fn prompt_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for MirrorReversalTopic { name, .. } in self.adopted() {
             lines.push(match self.count(name, Scanned::records) {
@@ -284,8 +287,8 @@ impl Plan {
         }
     }
 
-    /// The file for the tails. `None` if they have no records.
-    fn file<'a>(&self, save_to: Option<&'a Path>) -> Result<Option<&'a Path>, Failure> {
+    /// `None` if the tails have no records. Fails if they have some, and there is no `--save-to`.
+    fn file_for_tails<'a>(&self, save_to: Option<&'a Path>) -> Result<Option<&'a Path>, Failure> {
         match (self.records(), save_to) {
             (0, _) => Ok(None),
             (_, Some(path)) => Ok(Some(path)),
@@ -308,6 +311,7 @@ fn tails_of(reversal: &MirrorReversal) -> Vec<Tail> {
             if partition.end > partition.fork {
                 tails.push(Tail {
                     partition: TopicPartition { topic: topic.name.as_str().into(), partition: index },
+                    // The transactions that are open at the fork begin at `unstable`.
                     from: partition.unstable.max(partition.start),
                     fork: partition.fork,
                     end: partition.end,

@@ -48,10 +48,11 @@ pub(super) fn changes(
     pairs: &[String],
 ) -> Result<Changes, Failure> {
     let mut from_file = read_source_config(file.as_deref())?;
-    // The file's address may be one that only its own client can reach, which `--from` has replaced.
+    // The brokers may be unable to reach the file's address, so the one from `mirror create --from` stays.
     from_file.remove("bootstrap.servers");
 
     let mut changes = Changes::new();
+    // The file's TLS and SASL settings replace the old ones as a whole.
     if from_file.contains_key("security.protocol") {
         changes.extend(properties::security_settings().map(|name| (name.to_owned(), None)));
     }

@@ -1,4 +1,5 @@
-//! `alluvium mirror status`, which is also the health check of mirrors.
+//! `alluvium mirror status`: shows a row for each mirrored topic. It is also the health check of mirrors, and fails if
+//! something is not being copied.
 
 use alluvium_api::mirrors::{
     Mirror as MirrorStatus, MirrorProblem, MirrorTopic, MirrorUncopiedGroup, Mirrors, Severity, TopicState,
@@ -144,6 +145,7 @@ impl<'a> Assessment<'a> {
         }
     }
 
+    /// Reports the queue definitions and ACLs that do not follow the source.
     fn check_definitions(&mut self) {
         if self.standstill.is_some() {
             return;
@@ -186,7 +188,8 @@ impl<'a> Assessment<'a> {
         self.add_row(Subject::Mirrored { status: topic, topic: name, failed_partitions }, reason);
     }
 
-    /// Checks a stopped topic for late writes, and describes them if there are any.
+    /// Checks a promoted or failed-over topic for late writes, which are records that the source has received since. Describes
+    /// them if there are any.
     fn check_stopped(&mut self, topic: &MirrorTopic) -> Option<String> {
         let name = &topic.name;
         if let Some(lag @ 1..) = topic.lag {
@@ -194,6 +197,7 @@ impl<'a> Assessment<'a> {
             return Some(format!("the source has {} more: is a producer still writing there?", offsets(lag)));
         }
 
+        // A stopped topic's note says why it cannot be checked.
         if let Some(note) = &topic.note {
             let mirror = &self.mirror.name;
             let hint =
@@ -269,6 +273,7 @@ impl Row<'_> {
     }
 }
 
+/// The failure for a topic whose `mirror return`, which copies its records back to the source, has not finished.
 fn still_returning(mirror: &str, topic: &str) -> Failure {
     let message = format!("topic '{topic}' is still returning, and rejects writes");
     let hint = format!("unless it is running, repeat alluvium mirror return {mirror}, or add --cancel");

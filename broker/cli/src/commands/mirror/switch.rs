@@ -1,4 +1,7 @@
-//! `alluvium mirror promote` and `failover`: both start a change of state, and poll the status until it has ended.
+//! `alluvium mirror promote` and `failover`: both *stop* mirrored topics, which ends their copying and makes them writable.
+//!
+//! A promotion first waits until nothing is missing, and otherwise goes back to mirroring. A failover does not need the
+//! source, and loses what has not been copied. Both commands start the change, and poll the status until it has ended.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -132,7 +135,7 @@ async fn confirm_failover(
     let preview: Vec<_> =
         selected.iter().copied().filter(|topic| !topic.state.has_stopped()).map(describe_loss).collect();
     if preview.is_empty() {
-        // A mirror without such topics may still be looking for new ones.
+        // No topic is left to stop, but the failover also ends the mirror's search for new topics.
         return Ok(!consent.is_dry_run());
     }
 

@@ -1,4 +1,8 @@
-//! The records that only this cluster has, which a reversed mirror truncates: counts them, and saves them to a file.
+//! Counts the records that `mirror reverse` will truncate, and saves them to a file.
+//!
+//! That command makes this cluster a mirror of the one that took over from it, the *source*. A partition's two logs agree
+//! up to an offset, the *fork*. What only this cluster has is its *tail*: the records from the fork on, and those of
+//! transactions that were open at the fork and committed only here.
 //!
 //! The file is synced before anything is truncated. An existing file is accepted only if it has exactly the same
 //! records.
@@ -31,18 +35,18 @@ const FETCH_WAIT_MS: i32 = 500;
 /// The prefix of the headers of a job's state record. Only a broker may write a record with such a header.
 const JOB_STATE_HEADER: &[u8] = b"alluvium-job";
 
-/// The end of one partition's log.
+/// The offsets of one partition's tail.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Tail {
     pub(super) partition: TopicPartition,
     /// At or before the first record of the transactions that are open at `fork`.
     pub(super) from: i64,
-    /// The source lacks the records from this offset on, and has aborted the transactions that are open here.
+    /// The source lacks the records from this offset on, and has aborted the transactions that are open at it.
     pub(super) fork: i64,
     pub(super) end: i64,
 }
 
-/// A tail whose transactions are known.
+/// A tail that has been read once, so that the outcomes of its transactions are known.
 pub(super) struct Scanned {
     pub(super) tail: Tail,
     /// The records that the source lacks or has aborted, and that consumers could read here.
@@ -119,6 +123,7 @@ impl Scanned {
             return if is_after_fork { Outcome::Committed } else { Outcome::Shared };
         }
 
+        // The producer's next marker ends the batch's transaction.
         let later = (header.producer_id, header.base_offset)..=(header.producer_id, i64::MAX);
         match self.markers.range(later).next() {
             Some(((_, offset), true)) if *offset >= self.tail.fork => Outcome::Committed,
@@ -292,20 +297,23 @@ impl<'a> Batches<'a> {
     }
 
     async fn fetch(&self) -> Result<Bytes, Failure> {
-        let place = &self.tail.partition;
-        let leader = match self.client.known_leader(place) {
+        let topic_partition = &self.tail.partition;
+        let leader = match self.client.known_leader(topic_partition) {
             Some(leader) => leader,
-            None => self.client.leaders(std::slice::from_ref(place)).await?[place],
+            None => self.client.leaders(std::slice::from_ref(topic_partition)).await?[topic_partition],
         };
 
         let partition = FetchPartition {
-            partition: place.partition,
+            partition: topic_partition.partition,
             fetch_offset: self.next_offset,
             partition_max_bytes: FETCH_BYTES,
             ..Default::default()
         };
-        let topic =
-            FetchTopic { name: (*place.topic).into(), partitions: vec![partition], ..Default::default() };
+        let topic = FetchTopic {
+            name: (*topic_partition.topic).into(),
+            partitions: vec![partition],
+            ..Default::default()
+        };
         let request = FetchRequest {
             max_wait_ms: FETCH_WAIT_MS,
             min_bytes: 1,
@@ -317,7 +325,7 @@ impl<'a> Batches<'a> {
 
         match response.responses.into_iter().flat_map(|topic| topic.partitions).next() {
             Some(partition) if partition.error_code != 0 => {
-                Err(kafka_failure(partition.error_code, &place.topic, "fetch", None))
+                Err(kafka_failure(partition.error_code, &topic_partition.topic, "fetch", None))
             }
             partition => Ok(partition.map(|partition| partition.records.into_bytes()).unwrap_or_default()),
         }

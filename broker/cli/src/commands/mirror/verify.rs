@@ -25,8 +25,11 @@ const COLUMNS: [Column; 5] = [
 /// The result of comparing a partition or a topic.
 #[derive(Clone, Default)]
 struct Tally {
+    /// The records that both clusters have.
     equal: u64,
+    /// The records of a compacted topic that only one cluster still has.
     compacted: u64,
+    /// The source's offsets beyond this cluster's end, which are not compared.
     lag: i64,
     is_different: bool,
     /// The first error that left records uncompared.
@@ -76,7 +79,7 @@ pub(super) async fn run(mirror: &Mirror, names: &[String]) -> Result<Report, Fai
         }));
 
         match tally.error {
-            // Failures with different exit codes would hide that of a difference.
+            // The error takes the exit status of a difference, because a mix of statuses would hide that one.
             Some(error) if has_difference => {
                 report.fail(unhealthy("NOT_COMPARED", &error.item, error.message))
             }

@@ -1,4 +1,5 @@
-//! `alluvium mirror wait` and `promote --dry-run`: both ask the brokers what a cutover would still wait for.
+//! `alluvium mirror wait` and `promote --dry-run`: both ask the brokers for the *obstacles* that still keep clients
+//! from moving to this cluster, such as lag, or a group that runs at the source.
 //!
 //! `wait --group` exits with 3 if the mirror excludes the group, or the group has no offsets in the topics that are
 //! being copied.
@@ -22,7 +23,8 @@ use crate::commands::produce::positive_duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const NOTE_INTERVAL: Duration = Duration::from_secs(1);
-/// It takes 5 s to tell a quiet partition from a busy one, or an open transaction from one that is being committed.
+/// How long `promote --dry-run` watches. A broker needs 5 s to tell a quiet partition from a busy one, or an open
+/// transaction from one that is being committed.
 const OBSERVATION_TIME: Duration = Duration::from_secs(8);
 /// The kinds of obstacles that can pass within that time although nobody does anything.
 const TRANSIENT_KINDS: [ObstacleKind; 5] = [
@@ -55,7 +57,7 @@ pub(crate) struct WaitArgs {
     wait: Duration,
 }
 
-/// Something that `mirror wait` still waits for.
+/// Something that `mirror wait` still waits for: an obstacle, or a failure to ask for them.
 struct Holdup {
     /// `None` if it holds up all groups.
     group: Option<String>,
@@ -126,7 +128,7 @@ pub(super) async fn rehearse_promotion(
     Ok(report)
 }
 
-/// Names what a promotion does not wait for. If that cannot be found out, the promotion itself says why.
+/// Prints the broker's warnings about a promotion, which do not hold it up. An error is left to the promotion to report.
 pub(super) async fn warn_before_promotion(mirror: &Mirror, topics: &[String]) {
     let Ok(readiness) = check_promotion(mirror, topics, Instant::now()).await else { return };
     for warning in readiness.warnings {
@@ -134,7 +136,7 @@ pub(super) async fn warn_before_promotion(mirror: &Mirror, topics: &[String]) {
     }
 }
 
-/// Checks the groups, or the whole copy if there are none, by a reading of the source that began after `began`.
+/// Checks the groups, or the whole copy if there are none, with data from the source that is newer than `began`.
 async fn check_groups(
     mirror: &Mirror,
     groups: &[String],
@@ -144,7 +146,7 @@ async fn check_groups(
     check(mirror, MirrorGoal { groups: groups.to_vec(), promote: None, max_age_ms }).await
 }
 
-/// Checks a promotion of the topics, by a reading of the source that began after `began`.
+/// Checks a promotion of the topics, with data from the source that is newer than `began`.
 async fn check_promotion(
     mirror: &Mirror,
     topics: &[String],

@@ -1,7 +1,8 @@
-//! Appends one partition's remaining records at the source.
+//! For `mirror return`, appends at the source the records of one partition that only this cluster has.
 //!
-//! After any surprise, such as a timeout or an unexpected offset, the comparison decides what the source has. A batch of
-//! an interrupted run that arrives after the comparison has the sequence numbers of this run's, so only one is stored.
+//! The `Transfer`'s cursor has the next offset in both logs. After any surprise, such as a timeout or an unexpected offset,
+//! `Transfer::compare` reads the source's log to find out what it has, and moves the cursor there. A batch of an
+//! interrupted run may still arrive after that. It has the same sequence numbers as this run's, so only one is stored.
 
 use std::{
     collections::VecDeque,
@@ -32,7 +33,7 @@ use super::{
 };
 
 const BATCH_BYTES: usize = 128 << 10;
-/// A broker recognizes a repetition of a producer's last five batches.
+/// Must stay within the five last batches of a producer, whose repetition a broker recognizes.
 const MAX_IN_FLIGHT: usize = 4;
 /// How long the source may wait for its replicas.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -81,6 +82,7 @@ pub(super) async fn run(transfer: &mut Transfer<'_>, tally: &Tally) -> Result<()
             Err(failure) => return Err(failure),
         };
 
+        // Any progress at the source extends the deadline.
         let current = transfer.cursor.source.max(transfer.acknowledged);
         if current > reached {
             reached = current;
@@ -106,6 +108,7 @@ fn needs_comparison(failure: &Failure) -> bool {
 }
 
 enum Appended {
+    /// The source has all records already.
     Nothing,
     /// The cursor is before the last batch, so that the next comparison reads it back.
     All,
@@ -122,7 +125,8 @@ async fn append(transfer: &mut Transfer<'_>, tally: &Tally) -> Result<Appended, 
     let mut before_last = None;
     let mut in_flight = VecDeque::new();
     loop {
-        // A broker that does not know a producer accepts any sequence number, even after it has rejected the batch before.
+        // The first batch is sent alone. If a broker that does not know the producer rejected it, that broker would still
+        // accept the second, whatever its sequence number.
         let window = if before_last.is_some() { MAX_IN_FLIGHT } else { 1 };
         while in_flight.len() < window
             && let Some(batch) =
@@ -164,7 +168,8 @@ async fn confirm(transfer: &Transfer<'_>, response: Pending<ProduceRequest>) -> 
     wait_for_throttle(response.throttle_time_ms).await;
     let result = response.responses.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
 
-    let (partition, Cursor { here, source, .. }) = (&transfer.partition, transfer.cursor);
+    let partition = &transfer.partition;
+    let Cursor { here, source, .. } = transfer.cursor;
     let what = format!("appending the records of {partition} from offset {here} on at the source");
     if result.error_code != 0 {
         return Err(kafka_failure(
@@ -206,7 +211,8 @@ async fn next_batch(
     Ok(Some(builder.build()))
 }
 
-/// The size of the batch that the record, which `records` has just returned, needs if that is more than the source allows.
+/// The size of a batch with only `record`, if that exceeds the source's `max.message.bytes`. `record` must be the last one
+/// that `records` has returned, because the batch may take its codec.
 pub(super) fn excess_size(
     config: &LogConfig,
     records: &Records<'_>,

@@ -1,4 +1,7 @@
-//! Reads each partition before anything is blocked, to count its new records and to find what would stop their return.
+//! Reads each partition before `mirror return` blocks any writes. It counts the records to append at the source, and finds
+//! what would prevent that.
+//!
+//! Those records begin at the *copy's end*, the offset at which the mirror stopped copying. "Here" is this cluster.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -19,7 +22,7 @@ use super::{
 /// The search for lost tombstones reads a partition again for each this many keys, to bound its memory.
 const KEYS_PER_PASS: usize = 1 << 18;
 
-/// The keys whose hashes leave this remainder.
+/// The keys that one pass of that search handles: those whose hash leaves `remainder` when divided by `divisor`.
 #[derive(Clone, Copy)]
 struct KeyShare {
     divisor: u64,
@@ -45,17 +48,18 @@ pub(super) async fn plan<'a>(
     topics: &'a [Topic],
     refusals: &mut Vec<Failure>,
 ) -> Result<Vec<Transfer<'a>>, Failure> {
-    let own = || topics.iter().filter(|topic| !topic.is_mirrored());
-    let partitions: Vec<_> = own().flat_map(Topic::all_partitions).collect();
+    let with_own_records = || topics.iter().filter(|topic| !topic.is_mirrored());
+    let partitions: Vec<_> = with_own_records().flat_map(Topic::all_partitions).collect();
     if partitions.is_empty() {
         return Ok(Vec::new());
     }
     let watermarks = job.here.watermarks(&partitions).await?;
+    // The clients remember the leaders, which saves a request for each partition.
     job.here.leaders(&partitions).await?;
     job.source.leaders(&partitions).await?;
 
     let mut checks = Vec::new();
-    for topic in own() {
+    for topic in with_own_records() {
         for partition in topic.all_partitions() {
             let (start, end) = watermarks[&partition];
             checks.push(check(job, topic, partition, start..end));
@@ -71,10 +75,11 @@ pub(super) async fn plan<'a>(
             Err(_) => {}
         }
     }
-    transfers.sort_by(|one, next| one.partition.cmp(&next.partition));
+    transfers.sort_by(|left, right| left.partition.cmp(&right.partition));
     Ok(transfers)
 }
 
+/// Checks one partition, which holds the offsets `held` here.
 async fn check<'a>(
     job: &'a Job<'a>,
     topic: &'a Topic,
@@ -94,6 +99,7 @@ async fn check<'a>(
         return Err(refusal);
     }
 
+    // A failover ends the copy with abort markers that the source lacks, so the comparison begins before those.
     let mut first_marker = copy_end;
     while first_marker > held.start {
         let page = log::fetch(&job.here, &partition, first_marker - 1, Read::One).await?;
@@ -110,9 +116,10 @@ async fn check<'a>(
     transfer.compare().await?;
     transfer.found = transfer.cursor;
 
-    let has_holes = check_records(&mut transfer).await?;
+    let was_compacted = check_records(&mut transfer).await?;
     let age_ms = job.context.clock.now_ms() - topic.stopped_ms;
-    if has_holes && age_ms >= topic.config.delete_retention_ms {
+    // Only if compaction has run, and the topic has been writable for long enough, can a tombstone have expired.
+    if was_compacted && age_ms >= topic.config.delete_retention_ms {
         check_tombstones(&transfer, held.start).await?;
     }
     Ok(transfer)

@@ -1,4 +1,6 @@
-//! Requests to a group's coordinator, in versions that Kafka 2.8 has too.
+//! Reads and commits a group's offsets for `mirror return`, in this cluster or at the mirror's source.
+//!
+//! The source may be as old as Kafka 2.8, so each request is limited to a range of versions that it has too.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
@@ -47,7 +49,8 @@ impl Group<'_> {
     pub(super) async fn offsets(self) -> Result<Offsets, Failure> {
         let mut offsets = Offsets::new();
         if self.is_share {
-            let found = match self.client.share_group_offsets(self.id, false).await {
+            let with_counts = false;
+            let found = match self.client.share_group_offsets(self.id, with_counts).await {
                 Err(failure) if failure.error_code() == Some(ErrorCode::GroupIdNotFound) => BTreeMap::new(),
                 found => found?,
             };
@@ -128,7 +131,7 @@ impl Group<'_> {
     async fn commit_offsets(self, by_topic: OffsetsByTopic<'_>) -> Result<(), Failure> {
         let mut request = OffsetCommitRequest { group_id: Str::from(self.id), ..Default::default() };
         for (name, offsets) in by_topic {
-            // This cluster's leader epochs mean nothing there.
+            // This cluster's leader epochs mean nothing at the source.
             let partitions =
                 offsets.into_iter().map(|(partition_index, committed)| OffsetCommitRequestPartition {
                     partition_index,
@@ -170,7 +173,8 @@ impl Group<'_> {
             }
 
             sleep(BACKOFF).await;
-            // The coordinator may be a broker that has just come back. An error shows in the next attempt.
+            // Refresh the list of brokers, because the coordinator may be one that has just come back. An error shows in
+            // the next attempt.
             let _ = self.client.metadata(Some(&[])).await;
         }
     }

@@ -1,8 +1,9 @@
-//! Decides which offsets each group gets at the source, and commits them.
+//! Decides which offsets each group gets at the mirror's source in a `mirror return`, and commits them.
 //!
-//! A group that has committed here gets its translated offsets. One that has only the mirror's copies keeps its own at
-//! the source, or gets the copies if it has none. In a topic that is still mirrored, and for a share group, offsets
-//! only move forward.
+//! Records that are appended at the source may get other offsets than they have in this cluster (*here*), so a group's
+//! offsets are *translated*. An offset that a consumer has committed here replaces the source's. One that the mirror has
+//! only copied from the source is used only if the source has none any more. In a topic that is still mirrored, and for a
+//! share group, offsets only move forward.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -26,9 +27,9 @@ use crate::commands::mirror::unhealthy;
 pub(super) struct Move {
     pub(super) group: String,
     is_share: bool,
-    /// Those that change at the source.
+    /// The offsets to commit at the source, translated.
     pub(super) offsets: Offsets,
-    /// Why the group gets none.
+    /// The reason, if the group's offsets cannot return.
     left_out: Option<&'static str>,
 }
 
@@ -43,9 +44,10 @@ const NO_SHARE_GROUPS: &str = "the source cannot set a share group's start offse
 struct Planner<'a> {
     job: &'a Job<'a>,
     topics: HashMap<&'a str, &'a Topic>,
-    /// Empty for the preview, which needs to know only whether an offset changes.
+    /// These translate the offsets. Empty for the preview, which needs to know only whether an offset changes.
     transfers: HashMap<&'a TopicPartition, &'a Transfer<'a>>,
-    /// Has only the mirror's `groups.exclude`, because a group that was created here need not match its `groups`.
+    /// The mirror's settings without `groups`, so that only `groups.exclude` filters. A group that was created here need
+    /// not match `groups`.
     settings: Settings,
     at_source: BTreeMap<String, ListedGroup>,
 }
@@ -59,6 +61,7 @@ pub(super) async fn plan(
     copied: Option<&[Transfer<'_>]>,
     refusals: &mut Vec<Failure>,
 ) -> Result<Vec<Move>, Failure> {
+    // `Settings::parse` requires `bootstrap.servers`.
     let mut values = BTreeMap::new();
     for name in ["bootstrap.servers", "groups.exclude"] {
         if let Some(value) = job.settings.get(name) {
@@ -91,7 +94,7 @@ pub(super) async fn plan(
             Err(refusal) => refusals.push(refusal),
         }
     }
-    moves.sort_by(|one, next| one.group.cmp(&next.group));
+    moves.sort_by(|left, right| left.group.cmp(&right.group));
     Ok(moves)
 }
 
@@ -118,6 +121,7 @@ fn lacks_share_groups(failure: &Failure) -> bool {
 }
 
 impl Planner<'_> {
+    /// `None` if the group has no offsets in the returning topics.
     async fn plan(&self, listed: &ListedGroup) -> Result<Option<Move>, Failure> {
         let id = &*listed.group_id;
         let is_share = &*listed.protocol_type == "share";
@@ -158,6 +162,7 @@ impl Planner<'_> {
 
     /// The translated offsets that must replace the source's.
     async fn changes(&self, group: Group<'_>, own: Offsets, theirs: &Offsets) -> Result<Offsets, Failure> {
+        // The partitions in which the group's offset is still the mirror's copy.
         let mut copied_by_topic: HashMap<Arc<str>, Vec<i32>> = HashMap::new();
         let mut changes = Offsets::new();
         for (partition, Offset { offset, metadata }) in own {
@@ -175,7 +180,8 @@ impl Planner<'_> {
                     continue;
                 }
 
-                // A copy that no consumer has replaced here is older than the source's offset.
+                // An offset that the mirror has copied, and no consumer has replaced here, is older than the source's. Only
+                // one within the mirrored records can be such a copy.
                 if !group.is_share && (topic.is_mirrored() || offset <= topic.copy_end(partition.partition)) {
                     if !copied_by_topic.contains_key(&topic.name) {
                         let copied = state::copied_offsets(self.job.mirror, group.id, &topic.name).await?;

@@ -1,4 +1,5 @@
-//! Reads one partition of either cluster. Unlike a `Fetcher`, it shows the markers, and reads only when it is asked.
+//! Reads one partition for `mirror return`, in this cluster or at the source. Unlike the client's `Fetcher`, it shows the
+//! transaction markers, and does not read ahead.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -33,9 +34,10 @@ pub(super) enum Read {
 
 /// The result of one fetch.
 pub(super) struct Page {
-    /// Each with whether consumers see its records.
+    /// Each with a flag that is true if consumers see its records, and false for a marker or a batch known to be aborted.
     pub(super) batches: Vec<(RecordBatch, bool)>,
     pub(super) last_stable: i64,
+    /// The high watermark.
     pub(super) end: i64,
 }
 
@@ -75,6 +77,7 @@ async fn fetch_once(
     let wanted = FetchPartition {
         partition: partition.partition,
         fetch_offset: offset,
+        // A broker returns the first batch even if it exceeds the limit.
         partition_max_bytes: if read == Read::One { 1 } else { FETCH_BYTES },
         ..Default::default()
     };
@@ -113,8 +116,9 @@ async fn fetch_once(
         records::batches(data.records.into_bytes(), aborted).map_err(|reason| damaged(partition, &reason))?;
     batches.retain(|(batch, _)| batch.next_offset() > offset);
 
-    let is_expected = read == Read::Committed || response.throttle_time_ms > 0;
-    let is_withheld = batches.is_empty() && is_expected && offset < data.high_watermark;
+    // An empty response below the high watermark is retried if batches are known to exist, or a quota held them back.
+    let expects_batches = read == Read::Committed || response.throttle_time_ms > 0;
+    let is_withheld = batches.is_empty() && expects_batches && offset < data.high_watermark;
     if is_withheld || data.high_watermark < offset {
         return Err(not_yet());
     }
@@ -181,7 +185,8 @@ impl<'a> Records<'a> {
             let Some((batch, is_visible)) = self.batches.pop_front() else {
                 let page = fetch(self.client, &self.partition, self.unread.start, Read::Committed).await?;
                 if page.batches.is_empty() {
-                    let (partition, end) = (&self.partition, self.unread.end);
+                    let partition = &self.partition;
+                    let end = self.unread.end;
                     let message =
                         format!("{partition} has lost records: it ends at {}, not at {end}", page.end);
                     return Err(Failure::local(Exit::Failed, "TRUNCATED", partition.to_string(), message));
@@ -190,6 +195,7 @@ impl<'a> Records<'a> {
                 continue;
             };
 
+            // Offsets are missing before the batch, or within it.
             self.has_holes |=
                 batch.base_offset() > self.unread.start || batch.record_count() <= batch.last_offset_delta();
             if is_visible {

@@ -1,4 +1,5 @@
-//! Checks that each topic exists at the source with its ID and partitions, and that the user may write it there.
+//! Checks for `mirror return` that each topic exists at the mirror's source with its ID and partitions, and that the user
+//! may write it there. "Here" is this cluster. A topic that it still mirrors has no records to return, but only offsets.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -60,6 +61,7 @@ pub(super) async fn check(
     for mut topic in topics {
         let source = described.get(&*topic.name).cloned().unwrap_or_default();
         let name = &topic.name;
+        // `Local` means that the topic was created here, and not by the mirror.
         if topic.state == State::Local && source.error_code != 0 && is_unused(job, &topic).await? {
             warn(format!("topic '{name}' is left out: it was created here, and has never had a record"));
             continue;
@@ -123,7 +125,8 @@ async fn check_topic(job: &Job<'_>, topic: &Topic, source: &MetadataTopic) -> Re
     }
 
     let partitions = topic.partitions;
-    if source.error_code == ErrorCode::UnknownTopicOrPartition.number() && topic.copy_ends.is_empty() {
+    let was_never_mirrored = topic.copy_ends.is_empty();
+    if source.error_code == ErrorCode::UnknownTopicOrPartition.number() && was_never_mirrored {
         return Err(refusal("NOT_AT_SOURCE", "it was created here, and the source does not have it").hint(format!(
             "create it at the source with {partitions} partitions, or add it to the mirror's topics.exclude"
         )));
@@ -141,6 +144,7 @@ async fn check_topic(job: &Job<'_>, topic: &Topic, source: &MetadataTopic) -> Re
         return Err(refusal("PARTITIONS_ADDED", &reason)
             .hint(format!("at the source: alluvium topic add-partitions {name} -p {partitions}")));
     }
+    // Partitions that only the source has must be empty: any record there is another producer's.
     if at_source > partitions && !topic.is_mirrored() {
         let added = (partitions..at_source)
             .map(|partition| TopicPartition { topic: Arc::clone(&topic.name), partition });

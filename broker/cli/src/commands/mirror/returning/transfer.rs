@@ -1,4 +1,9 @@
-//! One partition's way to the source: how much of it is there already, and which offset there corresponds to one here.
+//! Tracks one partition during `mirror return`: which of the records of this cluster (*here*) the mirror's source has already,
+//! and which offset there corresponds to one here.
+//!
+//! Both logs have the same offsets up to the *copy's end*, where the mirror stopped. After it, a return appends only the
+//! committed records, without markers, so the offsets drift apart. It always uses the same producer ID, and numbers the
+//! records from the copy's end, so a later run can tell its batches at the source from those of other producers.
 
 use alluvium_client::{TopicPartition, failure::Failure};
 use alluvium_formats::records::json::ConsumedRecord;
@@ -12,7 +17,8 @@ use super::{
 };
 use crate::commands::mirror::unhealthy;
 
-/// The translation of an offset reads about this many records, or one appended batch.
+/// How often a comparison saves its cursor as a *waypoint*. To translate an offset, only the records since the last
+/// waypoint are read.
 const RECORDS_PER_WAYPOINT: i64 = 2048;
 
 /// Corresponding positions in both logs.
@@ -26,6 +32,7 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
+    /// Moves past a record of this cluster, which takes one offset at the source.
     pub(super) fn pass(&mut self, record: &ConsumedRecord) {
         self.here = record.offset + 1;
         self.source += 1;
@@ -43,6 +50,7 @@ pub(super) struct Transfer<'a> {
     pub(super) job: &'a Job<'a>,
     pub(super) topic: &'a Topic,
     pub(super) partition: TopicPartition,
+    /// The producer that appends at the source. `None` until a run has blocked writes here.
     pub(super) producer: Option<Producer>,
     /// Below this offset, both logs have the same offsets.
     pub(super) copy_end: i64,
@@ -50,12 +58,13 @@ pub(super) struct Transfer<'a> {
     pub(super) end: i64,
     /// The source has the records before it.
     pub(super) cursor: Cursor,
-    /// The cursor before this run appended anything, and where the preview expects it to end.
+    /// The cursor before this run appended anything.
     pub(super) found: Cursor,
+    /// Where the preview expects the cursor to end.
     pub(super) planned: Cursor,
-    /// The source has acknowledged this run's batches, at the expected offsets, up to this one.
+    /// The offset at the source up to which it has acknowledged this run's batches.
     pub(super) acknowledged: i64,
-    /// Earlier cursors, in order. Between two of them, the source has only records.
+    /// Earlier cursors, in order. Between two of them, the source has only records, and no markers.
     waypoints: Vec<Cursor>,
 }
 
@@ -99,7 +108,7 @@ impl<'a> Transfer<'a> {
         Records::new(&self.job.here, &self.partition, self.cursor.here..self.end)
     }
 
-    /// Moves the cursor in either direction.
+    /// Moves the cursor in either direction, and makes it the last waypoint.
     pub(super) fn move_to(&mut self, cursor: Cursor) {
         while self.waypoints.last().is_some_and(|last| last.source >= cursor.source) {
             self.waypoints.pop();
@@ -125,7 +134,8 @@ impl<'a> Transfer<'a> {
         Ok(cursor.source)
     }
 
-    /// Moves the cursor to the source's end. Fails unless all that it passes is what a return appends there.
+    /// Moves the cursor to the source's end. Fails if it finds anything there but abort markers and the records that a
+    /// return has appended.
     pub(super) async fn compare(&mut self) -> Result<(), Failure> {
         let job = self.job;
         let mut own = self.remaining();
@@ -133,10 +143,11 @@ impl<'a> Transfer<'a> {
         loop {
             let page = match log::fetch(&job.source, &self.partition, offset, Read::All).await {
                 Err(failure) if failure.error_code() == Some(ErrorCode::OffsetOutOfRange) => {
+                    // The source has either deleted this offset, or ends before it.
                     let held = job.source.watermarks(std::slice::from_ref(&self.partition)).await?;
                     let (start, end) = held[&self.partition];
                     if start <= offset {
-                        return Err(self.shorter(end));
+                        return Err(self.source_is_shorter(end));
                     }
                     offset = start;
                     continue;
@@ -154,11 +165,12 @@ impl<'a> Transfer<'a> {
             }
             if page.batches.is_empty() || offset >= page.end {
                 self.skip_known(page.end, &mut own).await?;
-                return if page.end < self.copy_end { Err(self.shorter(page.end)) } else { Ok(()) };
+                return if page.end < self.copy_end { Err(self.source_is_shorter(page.end)) } else { Ok(()) };
             }
         }
     }
 
+    /// Moves the cursor past a batch of the source. `own` has this cluster's records from the cursor on.
     async fn compare_batch(&mut self, batch: &RecordBatch, own: &mut Records<'_>) -> Result<(), Failure> {
         let header = batch.header();
         // Alluvium's compaction leaves such a batch in place of those that it has emptied.
@@ -177,13 +189,14 @@ impl<'a> Transfer<'a> {
 
         let is_own = self.producer.is_some_and(|producer| producer.id == header.producer_id);
         if !is_own || header.base_offset < self.copy_end {
-            return Err(self.foreign(header.base_offset.max(self.cursor.source)));
+            return Err(self.written_by_others(header.base_offset.max(self.cursor.source)));
         }
 
-        // The sequence number proves that the offsets which the source has compacted or deleted were a return's too.
+        // The source may have compacted or deleted offsets before this batch. If the sequence number counts exactly those,
+        // they were a return's too.
         self.cursor.source = self.cursor.source.max(self.copy_end);
         if header.base_sequence != sequence(self.cursor.records + header.base_offset - self.cursor.source) {
-            return Err(self.foreign(self.cursor.source));
+            return Err(self.written_by_others(self.cursor.source));
         }
 
         for theirs in log::decode(&self.partition, batch)? {
@@ -199,16 +212,18 @@ impl<'a> Transfer<'a> {
                 || ours.value != theirs.value
                 || ours.headers != theirs.headers
             {
-                return Err(self.different(theirs.offset));
+                return Err(self.source_differs(theirs.offset));
             }
         }
         self.skip_to(header.next_offset(), own).await
     }
 
-    /// Passes offsets that the source no longer has, and for which no later batch vouches.
+    /// Moves the cursor over offsets that the source no longer has, where no later sequence number shows who wrote them.
+    /// Fails unless this run wrote them itself.
     async fn skip_known(&mut self, offset: i64, own: &mut Records<'_>) -> Result<(), Failure> {
         if offset > self.cursor.source.max(self.acknowledged) {
-            let (first, last) = (self.cursor.source, offset - 1);
+            let first = self.cursor.source;
+            let last = offset - 1;
             let reason = format!(
                 "the source has had offsets {first} to {last} since the promotion, and has deleted them, so they cannot \
                  be compared"
@@ -227,9 +242,9 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Passes the record that belongs at the cursor's offset at the source.
+    /// Returns this cluster's next record, which belongs at the source's offset `cursor.source`, and moves past it.
     async fn take(&mut self, own: &mut Records<'_>) -> Result<ConsumedRecord, Failure> {
-        let record = own.next().await?.ok_or_else(|| self.different(self.cursor.source))?;
+        let record = own.next().await?.ok_or_else(|| self.source_differs(self.cursor.source))?;
         self.cursor.pass(&record);
         if self.cursor.records % RECORDS_PER_WAYPOINT == 0 {
             self.move_to(self.cursor);
@@ -241,11 +256,11 @@ impl<'a> Transfer<'a> {
         refusal(&self.partition, name, reason)
     }
 
-    fn foreign(&self, offset: i64) -> Failure {
+    fn written_by_others(&self, offset: i64) -> Failure {
         foreign(&self.partition, offset)
     }
 
-    fn different(&self, offset: i64) -> Failure {
+    fn source_differs(&self, offset: i64) -> Failure {
         let reason = format!(
             "an earlier return has appended the source's record at offset {offset}, which is no longer here; compaction \
              removes records after --cancel"
@@ -253,7 +268,7 @@ impl<'a> Transfer<'a> {
         self.refusal("SOURCE_DIFFERS", &reason)
     }
 
-    fn shorter(&self, end: i64) -> Failure {
+    fn source_is_shorter(&self, end: i64) -> Failure {
         let expected = self.cursor.source.max(self.copy_end);
         let reason = format!("the source has lost records: it ends at offset {end} instead of {expected}");
         self.refusal("SOURCE_IS_SHORTER", &reason)
