@@ -1,6 +1,7 @@
 //! `alluvium topic`: dispatches the subcommands, each of which has a module.
 //!
-//! Several of them share `named`, `position`, `freed`, `undo` and `purge`.
+//! Several of them share `named` (topic patterns), `position` (offsets and times), `freed` (freed disk space), `undo` (what
+//! can be undeleted from the bucket) and `purge` (erasing it there).
 
 mod add_partitions;
 mod config;

@@ -20,6 +20,7 @@ use serde_json::json;
 use super::named::resolve_or_report;
 use crate::commands::group::settings_of;
 
+/// The group setting that makes its consumers read an added partition from its start.
 const FROM_START: &str = "offsets.new.partitions.from.start";
 /// The search for groups is only for a hint, so it must not hold up the command.
 const GROUP_SEARCH_TIME: Duration = Duration::from_secs(3);

@@ -3,9 +3,9 @@
 //! A copy runs in rounds. A round takes a range of offsets from each source partition, and makes at most one batch
 //! for each target partition, so that each partition gets all of its share or none.
 //!
-//! ```text
-//! read -> store the round's ranges, and each batch's sequence number -> write the batches -> next round
-//! ```
+//! Before it writes a round, it stores a *checkpoint* in the offset metadata of a group: the round's ranges, and each
+//! batch's producer ID and sequence number.
+//!
 //! After a crash, only the last stored round is in doubt. The next run looks for its batches in the target, and writes
 //! the missing ones under their original producer ID and sequence numbers. If one of them is still on its way, the
 //! broker drops the duplicate. The records are written outside of transactions, because aborted ones would be
@@ -119,13 +119,16 @@ pub(crate) struct CopyArgs {
 struct Job<'a> {
     context: &'a Context,
     arguments: &'a CopyArgs,
+    /// The parsed `--offset`.
     spec: OffsetSpec,
+    /// The compiled filter flags.
     matcher: Matcher,
     topics: Topics,
-    /// The group and the transactional ID.
+    /// The ID of both the group and the transaction that store the checkpoint.
     name: String,
     /// That of `--partitioner`, or else the one that this run has detected.
     partitioner: OnceLock<Partitioner>,
+    /// Prints the suggestion of `--decode` only once.
     decoding_hint: Once,
 }
 
@@ -154,7 +157,8 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
     let job =
         Job { context, arguments, spec, matcher, topics, name, partitioner, decoding_hint: Once::new() };
 
-    // Opening the store stops a run that is under way, so everything that can refuse comes first.
+    // `Store::open` fences a run that is under way, so everything that can refuse comes first. That run may get further
+    // until then, so the checkpoint is read again afterwards.
     let mut stored = checkpoint::peek(&job).await?;
     let is_new = stored.is_none();
     let mut checkpoint = range::plan(&job, stored.clone()).await?;
@@ -176,8 +180,8 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
     print_report(&job, &checkpoint, &tally, outcome)
 }
 
-/// Names a copy after all that selects its records. A relative time counts as it was typed, and a recreated topic has
-/// another ID.
+/// Derives the copy's name from everything that selects its records, so that the same command finds its checkpoint. A
+/// relative time counts as it was typed, and a recreated topic has another ID.
 fn name_of(arguments: &CopyArgs, topics: &Topics) -> String {
     let FilterArgs { key, header, field, text, match_case } = &arguments.filter;
     let partitions: BTreeSet<i32> = arguments.partitions.iter().copied().collect();

@@ -1,4 +1,7 @@
 //! `alluvium topic delete`: deletes topics after confirmation.
+//!
+//! If the cluster has a bucket, a deleted topic can be undeleted from it for a while, and `Undo` tells the user for how
+//! long. `--purge` erases the topics from the bucket at once, and also accepts topics that were deleted earlier.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -104,6 +107,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
         report.fail(failure.hint("the bucket may still have the records: repeat the command"));
     }
 
+    // The topics that were deleted earlier.
     purge::erase(&undo, &selection, arguments.dry_run, &mut report).await;
     report.print(&context.terminal)
 }

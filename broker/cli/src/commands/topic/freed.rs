@@ -17,11 +17,13 @@ const MIN_BYTES: i64 = 1 << 20;
 /// A replica that loses this share of its records is expected to shrink.
 const LARGE_SHARE: f64 = 0.25;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The wait ends when no replica has shrunk for this long, plus the time that a broker may need to copy a segment.
+/// The wait ends when no replica has shrunk for this long, plus the time that a broker may need to copy a segment. It is
+/// also the timeout of each request.
 const QUIET: Duration = Duration::from_secs(3);
+/// A broker frees the start of a segment by copying the rest. These two estimate how long that takes.
 const COPIED_BYTES_PER_SECOND: i64 = 100 << 20;
 const MAX_COPIED_BYTES: i64 = 1 << 30;
-/// If no log start offset has moved by then, nothing is deleted.
+/// If no log start offset has moved this long after the change, it has deleted nothing.
 const RETENTION_DELAY: Duration = Duration::from_millis(1200);
 /// The same as `QUIET`, while a replica that has lost a large part of its records has not shrunk yet.
 const QUIET_WHILE_DUE: Duration = Duration::from_secs(15);
@@ -33,6 +35,7 @@ struct Replica {
     broker: i32,
 }
 
+/// Call `begin` before the change that deletes records, and `finish` after it.
 pub(super) struct SpaceWatch<'a> {
     client: &'a Client,
     brokers: Vec<i32>,

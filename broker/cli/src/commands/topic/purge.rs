@@ -1,4 +1,7 @@
-//! `--purge` for topics that are deleted already, and for removed records.
+//! Implements `--purge` for what was deleted earlier: whole topics, and the records that a trim or retention has removed.
+//!
+//! The bucket keeps those for a while, so that they can be undeleted, and a purge erases them at once. `Undo` lists and
+//! erases them over the HTTP API.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -42,17 +45,17 @@ pub(super) async fn select(
     id: Option<Uuid>,
 ) -> Result<Selection, Failure> {
     let existing = client.metadata(None).await?.topics;
-    let (mut live, others): (Vec<String>, Vec<String>) = given
+    let (mut live, unmatched): (Vec<String>, Vec<String>) = given
         .iter()
         .cloned()
         .partition(|pattern| id.is_none() && existing.iter().any(|topic| matches_topic(pattern, topic)));
-    if others.is_empty() {
+    if unmatched.is_empty() {
         return Ok(Selection { deleted: Vec::new(), live });
     }
 
-    let mut deleted = undo.list(if has_wildcard(&others) { &[] } else { &others }).await?;
+    let mut deleted = undo.list(if has_wildcard(&unmatched) { &[] } else { &unmatched }).await?;
     let is_named = |entry: &DeletedTopic, pattern: &String| matches_pattern(pattern, &entry.name);
-    deleted.retain(|entry| others.iter().any(|pattern| is_named(entry, pattern)));
+    deleted.retain(|entry| unmatched.iter().any(|pattern| is_named(entry, pattern)));
 
     if let Some(id) = id {
         deleted.retain(|entry| entry.id == id.to_string());
@@ -64,8 +67,10 @@ pub(super) async fn select(
         return Ok(Selection { deleted, live });
     }
 
-    // The lookup reports those that match nothing at all.
-    live.extend(others.into_iter().filter(|pattern| !deleted.iter().any(|entry| is_named(entry, pattern))));
+    // An argument that matches nothing at all counts as live, so that the caller's lookup reports it as missing.
+    live.extend(
+        unmatched.into_iter().filter(|pattern| !deleted.iter().any(|entry| is_named(entry, pattern))),
+    );
     Ok(Selection { deleted, live })
 }
 
@@ -103,6 +108,6 @@ async fn erase_by_topic_id(client: &Client, undo: &Undo, topics: &[Arc<str>]) ->
         names_by_id.insert(id, name);
     }
 
-    // An interrupted undelete may have copied the records.
+    // An interrupted undelete may have left a copy of the records, under an ID of its own.
     undo.purge_all(&names_by_id).await
 }

@@ -73,14 +73,14 @@ struct Change {
 
 impl Change {
     /// Whether the command has to start a reassignment that alters the replicas.
-    fn is_due(&self) -> bool {
+    fn needs_reassignment(&self) -> bool {
         !self.is_running && self.new != self.current
     }
 
     fn result(&self, arguments: &ReplicationArgs) -> &'static str {
-        if !self.is_due() && !self.is_running {
+        if !self.needs_reassignment() && !self.is_running {
             "unchanged"
-        } else if self.is_due() && arguments.consent.is_dry_run() {
+        } else if self.needs_reassignment() && arguments.consent.is_dry_run() {
             "would be reassigned"
         } else if arguments.wait {
             "reassigned"
@@ -244,7 +244,7 @@ fn warn_of_risks(context: &Context, changes: &[Change], factor: i16) {
     }
 
     let mut reductions = Reductions::default();
-    for change in changes.iter().filter(|change| change.is_due()) {
+    for change in changes.iter().filter(|change| change.needs_reassignment()) {
         reductions.add(&change.partition.topic, change.current.len(), change.new.len());
     }
     for line in reductions.preview() {
@@ -255,7 +255,7 @@ fn warn_of_risks(context: &Context, changes: &[Change], factor: i16) {
 /// A line of the prompt for each replica that the changes delete.
 fn removed_replicas(changes: &[Change]) -> Vec<String> {
     let mut removed = Vec::new();
-    for change in changes.iter().filter(|change| change.is_due()) {
+    for change in changes.iter().filter(|change| change.needs_reassignment()) {
         for node in change.current.iter().filter(|node| !change.new.contains(node)) {
             removed.push(format!("{} on broker {node}", change.partition));
         }
@@ -278,16 +278,17 @@ async fn submit(
         let topic = &of_topic[0].partition.topic;
         let moves: Vec<_> =
             of_topic.iter().map(|change| (change.partition.partition, Some(change.new.clone()))).collect();
-        let due: BTreeSet<_> = of_topic
+        let changing: BTreeSet<_> = of_topic
             .iter()
-            .filter(|change| change.is_due())
+            .filter(|change| change.needs_reassignment())
             .map(|change| change.partition.partition)
             .collect();
 
+        // `KEEP_PINNING` does not change whether the balancer may move these partitions.
         for (index, code, message) in client.reassign(topic, &moves, KEEP_PINNING).await? {
             // For a partition that keeps its replicas anyway, only an error that a retry can resolve is a failure.
             let is_retriable = ErrorCode::from_number(code).is_some_and(|error| error.is_retriable());
-            let is_rejected = code != 0 && (due.contains(&index) || is_retriable);
+            let is_rejected = code != 0 && (changing.contains(&index) || is_retriable);
             if !is_rejected {
                 continue;
             }

@@ -1,4 +1,7 @@
 //! `alluvium topic trim`: deletes the oldest records of partitions after confirmation.
+//!
+//! If the cluster has a bucket, the records can be undeleted from it for a while, and `Undo` tells the user for how long.
+//! `--purge` erases them from the bucket at once.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,4 +1,7 @@
 //! `alluvium topic list --deleted` and `alluvium topic undelete`.
+//!
+//! The bucket keeps a deleted topic for a while, and also the records that a trim or a lowered retention has removed. Each
+//! such *deletion* has an ID, and can be brought back as a topic. `Undo` lists them over the HTTP API.
 
 use alluvium_api::deleted_topics::{DeletedKind, DeletedTopic, Undelete, Undeletion};
 use alluvium_cli_connection::{
@@ -118,8 +121,10 @@ pub(super) async fn run(context: &Context, arguments: &UndeleteArgs) -> Result<E
     }
 
     let dead_letters = format!("{topic}.dead");
-    let others = undo.list(std::slice::from_ref(&dead_letters)).await.unwrap_or_default();
-    if deleted.kind == DeletedKind::Topic && others.iter().any(|other| other.kind == DeletedKind::Topic) {
+    let deleted_dead_letters = undo.list(std::slice::from_ref(&dead_letters)).await.unwrap_or_default();
+    if deleted.kind == DeletedKind::Topic
+        && deleted_dead_letters.iter().any(|entry| entry.kind == DeletedKind::Topic)
+    {
         warn(format!("its dead-letter topic is still deleted: alluvium topic undelete {dead_letters}"));
     }
 
@@ -142,7 +147,7 @@ async fn undelete_and_wait(api: &Api, topic: &str, id: &str, body: &Undelete) ->
             break;
         }
 
-        // A copy of removed records has an ID of its own.
+        // Removed records are first copied within the bucket, and the next request must name that copy's ID.
         id = progress.id;
         if attempt == 1 {
             note("waiting for the records to be copied or downloaded; the nodes' logs show any failure");
@@ -158,7 +163,8 @@ fn with_hint(failure: Failure, topic: &str) -> Failure {
     failure
 }
 
-/// The deletion to undo. A copy that was interrupted is continued only on request, because it may be out of date.
+/// The deletion to undo: that of `--id`, or else the latest. The copy that an interrupted undelete has left is listed too,
+/// but only `--id` selects it, because it may be out of date.
 async fn choose(undo: &Undo, arguments: &UndeleteArgs) -> Result<DeletedTopic, Failure> {
     let topic = &arguments.topic;
     let mut candidates = undo.list(std::slice::from_ref(topic)).await?;

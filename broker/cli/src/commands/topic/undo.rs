@@ -1,4 +1,7 @@
-//! What the commands that delete records say about undoing that, and their `--purge`.
+//! Tells the user of a command that deletes records whether that can be undone, and implements its `--purge`.
+//!
+//! A cluster with a bucket keeps deleted topics and records there for a while, so that `topic undelete` can bring them
+//! back. A *purge* erases them at once. A *removal* deletes only a topic's oldest records, by a trim or by retention.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -79,7 +82,8 @@ impl Undo {
         self.api.as_ref().ok_or_else(no_bucket)
     }
 
-    /// The end of a prompt. `subject` is what the command deletes, such as "They".
+    /// The sentence that ends a prompt, and says whether the deletion can be undone. `subject` names what is deleted,
+    /// such as "They".
     pub(crate) fn prospect(&self, subject: &str, topics: &[String], purges: bool) -> String {
         let excluded: Vec<&str> =
             topics.iter().map(String::as_str).filter(|topic| !self.covers(topic)).collect();
@@ -98,7 +102,7 @@ impl Undo {
         format!("{subject} can be undeleted until {until}, except for {}.", excluded.join(", "))
     }
 
-    /// The end of a prompt for a change of the brokers' default retention.
+    /// Like `prospect`, for a change of the brokers' default retention.
     pub(crate) fn prospect_of_defaults(&self) -> String {
         if !self.has_bucket() {
             return "Deleted records cannot be restored.".to_owned();
@@ -207,6 +211,7 @@ impl Undo {
         }
     }
 
+    /// Whether the topic is uploaded, so that its deletion can be undone.
     fn covers(&self, topic: &str) -> bool {
         self.has_bucket() && !self.excluded_topics.iter().any(|excluded| excluded == topic)
     }

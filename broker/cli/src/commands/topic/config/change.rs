@@ -45,6 +45,7 @@ pub(super) struct Alteration<'a> {
     /// New values by name. `None` removes the topic-level override.
     pub(super) changes: &'a [(&'a str, Option<&'a str>)],
     pub(super) consent: &'a Consent,
+    /// `--purge`: also erase the deleted records from the bucket, from which they could otherwise be undeleted.
     pub(super) purges: bool,
 }
 
@@ -97,6 +98,7 @@ impl Alteration<'_> {
     /// Shows what the changes delete from `topics`. Returns whether to go ahead.
     async fn accept_losses(&self, topics: &[TopicSettings], undo: &Undo) -> Result<bool, Failure> {
         let mut planned = Vec::new();
+        // Guesses from the values alone, which are shown if the broker cannot preview the real loss.
         let mut suspected = Vec::new();
         for topic in topics {
             let settings = preview::edits_of(self.changes);
@@ -119,8 +121,8 @@ impl Alteration<'_> {
         // The bucket keeps only what a lower retention deletes.
         let is_final = self.purges || !self.changes.iter().all(|(key, _)| is_retention_limit(key));
         let names: Vec<_> = topics.iter().map(|topic| topic.name.to_string()).collect();
-        let prospect = undo.prospect("Deleted records", &names, is_final);
-        self.consent.accepts_loss(&lines, &format!("Change the settings? {prospect}")).await
+        let undo_notice = undo.prospect("Deleted records", &names, is_final);
+        self.consent.accepts_loss(&lines, &format!("Change the settings? {undo_notice}")).await
     }
 
     /// Sends the changes, measures the space that they free, and purges the deleted records or says how to undelete them.

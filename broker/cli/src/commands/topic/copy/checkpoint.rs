@@ -1,7 +1,11 @@
-//! The progress of a copy, which is stored as JSON in the offset metadata of a group.
+//! Stores the progress of `topic copy`, so that an interrupted run can be continued without duplicates.
 //!
-//! Each source partition holds its `Range`, and the first also the `Plan`. Each target partition holds its last
-//! `Intent`. The offsets themselves are -1, which means none, so that the group shows no lag after the copy.
+//! A copy runs in *rounds*, each of which writes at most one batch to each target partition. Before that, it stores a
+//! checkpoint with an *intent* for each batch, by which a later run can find out whether the batch was written.
+//!
+//! A checkpoint is JSON in the offset metadata of a group. Each source partition holds its `Range`, and the first also the
+//! `Plan`. Each target partition holds its last `Intent`. The offsets themselves are -1, which means none, so that the
+//! group shows no lag after the copy.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -46,7 +50,8 @@ pub(super) struct Plan {
     pub(super) to_ms: Option<i64>,
 }
 
-/// Offsets of a source partition. The records in `next..round_end` belong to the intents.
+/// The offsets `start..end` to copy from a source partition. Those before `next` are copied, and those in
+/// `next..round_end` are in the current round's batches.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Range {
     pub(super) start: i64,
@@ -120,7 +125,7 @@ pub(super) async fn peek(job: &Job<'_>) -> Result<Option<Checkpoint>, Failure> {
 pub(super) struct Store<'a> {
     job: &'a Job<'a>,
     transaction: Transaction,
-    /// Of the last checkpoint.
+    /// The number of the last checkpoint. Each one has the next higher number.
     number: u64,
     /// The entries that were stored since `refreshed`.
     saved: BTreeMap<TopicPartition, String>,
@@ -181,7 +186,8 @@ impl<'a> Store<'a> {
         let mut entries = BTreeMap::new();
         for (&partition, &range) in &checkpoint.ranges {
             let entry = if entries.is_empty() {
-                let (ranges, intents) = (checkpoint.ranges.len(), checkpoint.intents.len());
+                let ranges = checkpoint.ranges.len();
+                let intents = checkpoint.intents.len();
                 Entry::First { number, plan: checkpoint.plan, range, ranges, intents }
             } else {
                 Entry::Range(range)
@@ -233,7 +239,7 @@ fn first_error(response: &OffsetFetchResponse) -> i16 {
     codes.find(|code| *code != 0).unwrap_or(0)
 }
 
-/// `None` if an entry is missing.
+/// Rebuilds the checkpoint from the entries of all partitions. `None` if one is missing.
 fn assemble(entries: &[(i32, Entry)]) -> Option<Stored> {
     let first = entries.iter().find(|(_, entry)| matches!(entry, Entry::First { .. }))?;
     let Entry::First { number: last, plan, ranges, intents, .. } = first.1 else { return None };
@@ -269,13 +275,15 @@ async fn pause_to_retry(job: &Job<'_>, failure: Failure, deadline: Instant) -> R
         return Ok(());
     }
 
-    let (source, target, name) = (&job.arguments.source, &job.arguments.target, &job.name);
+    let source = &job.arguments.source;
+    let target = &job.arguments.target;
+    let name = &job.name;
     Err(match failure.error_code() {
         Some(ErrorCode::GroupAuthorizationFailed) => denied(source, target, "read", &format!("group:{name}")),
         Some(ErrorCode::TransactionalIdAuthorizationFailed) => {
             denied(source, target, "write", &format!("transactional-id:{name}"))
         }
-        // A commit gets INVALID_TXN_STATE while the abort is the last thing that has happened to the ID.
+        // A commit gets INVALID_TXN_STATE if a timeout or another run has just aborted its transaction.
         Some(
             ErrorCode::ProducerFenced
             | ErrorCode::InvalidProducerEpoch

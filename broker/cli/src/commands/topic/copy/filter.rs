@@ -1,4 +1,5 @@
-//! Applies the filter to a batch, as it is stored or, with `--decode`, as JSON.
+//! Selects the records of a batch that match the filter flags of `topic copy`. With `--decode`, records that are encoded with
+//! a schema are matched as JSON, but still copied as they are stored.
 
 use alluvium_cli_records::record_output::schema_of;
 use alluvium_cli_terminal::notice::note;
@@ -14,7 +15,7 @@ use crate::commands::schema::codecs::Decoding;
 
 pub(super) struct Filter<'a> {
     job: &'a Job<'a>,
-    /// Connected when it is first needed.
+    /// Decodes records with the schema registry, to which it connects when it is first needed.
     decoding: Option<Decoding>,
 }
 
@@ -98,8 +99,8 @@ fn visit(
     })
 }
 
-/// Suggests `--decode`, once, if the parts of a record that the filter examines seem to be encoded. A condition on
-/// encoded records selects nothing, which must not pass for their absence.
+/// Suggests `--decode`, once, if the parts of a record that the filter examines seem to be encoded. A filter matches
+/// no encoded record, and the user might conclude that there are none.
 fn suggest_decoding(job: &Job<'_>, left_out: &ConsumedRecord) {
     let filter = &job.arguments.filter;
     let mut examined = left_out.clone();

@@ -1,4 +1,5 @@
-//! Finds out how the source's producers map keys to partitions, so that the copy puts each key where they will.
+//! Finds out from a sample of the source topic's records how its producers map keys to partitions. `topic copy` then puts
+//! each key into the target partition that those producers would choose.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,7 +75,8 @@ pub(super) async fn choose(job: &Job<'_>) -> Result<Partitioner, Failure> {
 }
 
 async fn detect(job: &Job<'_>) -> Result<Partitioner, Failure> {
-    let (source, target) = (&job.topics.source, &job.topics.target);
+    let source = &job.topics.source;
+    let target = &job.topics.target;
     let lead = "the partition counts differ, so the records are partitioned by key";
     if job.topics.target_config.has_key_index {
         note(format!("{lead} with murmur2, which the key index of '{}' requires", target.name));
@@ -101,7 +103,8 @@ async fn detect(job: &Job<'_>) -> Result<Partitioner, Failure> {
     Ok(Partitioner::Murmur2)
 }
 
-/// The partitioners that explain the sample. If none does, some keys may date from before partitions were added.
+/// The partitioners that put the sample's keys where they are, among `count` partitions. If none does, some keys may date
+/// from before partitions were added, so each smaller count is tried as well.
 fn fitting(sample: &BTreeSet<Placement>, count: i32) -> Vec<Partitioner> {
     let fits = |partitioner: Partitioner, earlier_count: i32| {
         let is_explained = |placement: &&Placement| {

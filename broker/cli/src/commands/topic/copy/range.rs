@@ -1,4 +1,8 @@
-//! Decides which offsets a run copies: a new range, the rest of an interrupted one, or what follows a finished one.
+//! Decides which offsets a run of `topic copy` copies: a new range, the rest of an interrupted one, or what follows a finished
+//! one.
+//!
+//! The result is a `Checkpoint`, which is also what a run stores as its progress. It has a range for each source partition,
+//! and a `Plan` with the choices that all runs of the same copy must share. `job.spec` is the parsed `--offset`.
 
 use std::collections::BTreeMap;
 
@@ -70,6 +74,7 @@ fn end_bound(job: &Job<'_>) -> Bound {
     }
 }
 
+/// The checkpoint of a new copy.
 async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
     let Topics { client, source, target, .. } = &job.topics;
     let watermarks = watermarks(job).await?;
@@ -88,7 +93,7 @@ async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
     if let Bound::Time(time) = job.spec.from
         && time > started_ms
     {
-        // No offset stands for this start yet.
+        // A start in the future has no offset yet, so the records are filtered by their timestamps.
         from_ms = Some(time);
     }
 
@@ -132,7 +137,7 @@ async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Fail
     Ok(Checkpoint { plan, ranges, intents: BTreeMap::new() })
 }
 
-/// Tells the user what the command line does not show.
+/// Tells the user if this run continues an earlier one, or otherwise copies less than its arguments suggest.
 pub(super) fn explain(job: &Job<'_>, stored: Option<&Checkpoint>, planned: &Checkpoint) {
     let Some(stored) = stored else { return explain_new(job, planned) };
 

@@ -1,4 +1,5 @@
-//! Reads ranges of the source ahead of the rounds, and keeps the committed records that the filter selects.
+//! Reads ahead in the source topic of `topic copy`, and buffers the committed records that the filter selects. The copy
+//! alternates between `Reader::fill` and `Reader::take_while`, which hands it the records of its next batches.
 //!
 //! A key can be in several source partitions, for example after partitions were added. So a copy that partitions by key
 //! merges them: the next record is the oldest of the partitions' first records. That order depends only on the ranges,
@@ -36,7 +37,7 @@ const MIN_FETCH_BYTES: usize = 64 << 10;
 const FILL_TIME: Duration = Duration::from_secs(1);
 /// How long records that are ready wait for those of other partitions.
 const LINGER: Duration = Duration::from_millis(5);
-/// A fetcher goes on beyond the end of a range. It is replaced after this many useless bytes.
+/// A fetcher keeps reading a partition beyond the end of its range. It is replaced after this many such bytes.
 const MAX_SURPLUS_BYTES: usize = 16 << 20;
 
 /// A record to copy.
@@ -148,6 +149,7 @@ impl<'a> Reader<'a> {
             if is_ready && self.buffered_bytes >= BUFFER_BYTES {
                 break;
             }
+            // If the merge waits for a partition that the fetcher leaves out, it needs a new fetcher.
             if self.merges()
                 && self.partitions.values().any(|partition| partition.is_starved() && !partition.is_fetched)
             {
@@ -198,6 +200,7 @@ impl<'a> Reader<'a> {
         self.plan.partitioner.is_some()
     }
 
+    /// Whether a merge cannot go on, because some partition's next record is unknown.
     fn is_held_up(&self) -> bool {
         self.merges() && self.partitions.values().any(PartitionReader::is_starved)
     }
@@ -261,7 +264,7 @@ impl<'a> Reader<'a> {
             for record in self.filter.apply(&fetched.partition, batch, &is_in_range).await? {
                 let mut selected = Selected::new(record, codec);
                 if !self.job.topics.target_config.has_key_index {
-                    // The source has honoured these, and the target would reject them.
+                    // The headers of a conditional append were checked at the source, and this target would reject them.
                     selected.record.headers.retain(|(name, _)| !CONDITIONS.contains(&&name[..]));
                 }
                 self.buffered_bytes += memory_of(&selected);
@@ -284,7 +287,7 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
 
-        // The fetcher may have failed in a partition that is finished, or have counted a slow round as an outage.
+        // The fetcher may have failed in a partition that is finished, or have timed out while the copy was writing.
         let may_pass = is_transient(&failure) || failure.error_code() == Some(ErrorCode::OffsetOutOfRange);
         if self.has_fetched && may_pass { Ok(()) } else { Err(failure) }
     }
@@ -302,7 +305,8 @@ impl<'a> Reader<'a> {
                 continue;
             }
 
-            let (first, last) = (deleted.start, deleted.end - 1);
+            let first = deleted.start;
+            let last = deleted.end - 1;
             warn(format!(
                 "{}-{index}: offsets {first} to {last} were deleted before they were read",
                 source.name

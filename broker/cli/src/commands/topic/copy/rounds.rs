@@ -1,4 +1,8 @@
-//! The loop of a copy: it forms rounds, stores each one's checkpoint, and then writes it.
+//! The main loop of `topic copy`, which runs in *rounds*. A round takes the next records of the source, and makes at most one
+//! batch of them for each target partition.
+//!
+//! Before it writes the batches, it stores a checkpoint with their source offsets, and with an *intent* for each: its
+//! producer ID and sequence number. After an interruption, the next run finds out from these which batches are missing.
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
@@ -21,7 +25,7 @@ use super::{
 const MAX_BATCH_BYTES: usize = 1_000_000;
 /// The same for a job queue, which reads each job with its whole batch.
 const MAX_JOB_BATCH_BYTES: usize = 16 << 10;
-/// With `--rate`, a round holds this part of a second's records.
+/// With `--rate`, a second's records are spread over this many rounds.
 const ROUNDS_PER_SECOND: u64 = 5;
 /// Records without a key change their target partition after this many source offsets.
 const STICKY_OFFSETS: i64 = 64;
@@ -62,10 +66,10 @@ async fn run_rounds(
     let mut source = Source::new(job, checkpoint);
     let mut interrupt = pin!(interrupted());
     let mut exit = Exit::Success;
-    let mut due = Instant::now();
+    let mut next_round_at = Instant::now();
     while !source.reader.is_done() {
         let ready = async {
-            tokio::time::sleep_until(due).await;
+            tokio::time::sleep_until(next_round_at).await;
             source.reader.fill().await
         };
         tokio::select! {
@@ -82,7 +86,7 @@ async fn run_rounds(
             // Time that was lost is not made up for, because that would exceed the rate.
             let records: usize = batches.values().map(Vec::len).sum();
             let nanos = (records as u64).saturating_mul(1_000_000_000) / rate;
-            due = Instant::now() + Duration::from_nanos(nanos);
+            next_round_at = Instant::now() + Duration::from_nanos(nanos);
         }
 
         job.topics.check_unchanged().await?;
@@ -99,7 +103,7 @@ async fn run_rounds(
     Ok(exit)
 }
 
-/// Writes the batches that an earlier run has announced, but not written.
+/// Writes the batches for which an earlier run has stored intents, but which are not in the target.
 async fn finish_round(
     job: &Job<'_>,
     writer: &mut Writer<'_>,
@@ -233,7 +237,7 @@ impl<'a> Source<'a> {
         batches
     }
 
-    /// Ends the round's ranges where the records have been taken.
+    /// Sets each partition's `round_end` to how far its records have been taken, and shows the progress or a stall.
     fn record_positions(&mut self, checkpoint: &mut Checkpoint) {
         let before = self.passed;
         for (index, range) in &mut checkpoint.ranges {

@@ -1,4 +1,4 @@
-//! The source and the target of a copy, and the checks that they can be used.
+//! The source and the target topic of `topic copy`, and the checks that they can be used.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -55,7 +55,7 @@ pub(super) struct Topics {
     pub(super) client: Arc<Client>,
     pub(super) source: Topic,
     pub(super) target: Topic,
-    /// Only the settings in `RULES` are the target's.
+    /// The target's values of the settings in `RULES`. The other fields have their defaults.
     pub(super) target_config: LogConfig,
 }
 

@@ -1,4 +1,7 @@
-//! Writes the batches of a round to the target, and finds those of an interrupted round there.
+//! Writes the batches of `topic copy` to the target topic, a *round* at a time: at most one batch for each partition.
+//!
+//! Each batch has an `Intent`, with its producer ID, its sequence number and the lowest offset that it can get. The copy
+//! stores the intents in its checkpoint before it writes, so that a later run can search the target for those batches.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -34,12 +37,14 @@ pub(super) struct Writer<'a> {
     job: &'a Job<'a>,
     /// What identifies this run's next batch in each partition.
     next: BTreeMap<i32, Intent>,
+    /// How many records `--skip-rejected` has left out.
     skipped: u64,
 }
 
 impl<'a> Writer<'a> {
     pub(super) async fn new(job: &'a Job<'a>) -> Result<Self, Failure> {
-        // With such an ID and `SYNCED_EPOCH`, even a topic with `write.caching` loses no batch that a checkpoint counts on.
+        // Brokers never allocate IDs from `FIRST_SINGLE_USE` up. They sync a batch with such an ID and `SYNCED_EPOCH` even in
+        // a topic with `write.caching`, so a batch that the checkpoint counts as written cannot be lost.
         let (_, random) = uuid::Uuid::new_v4().as_u64_pair();
         let producer_id = random.cast_signed() & i64::MAX | FIRST_SINGLE_USE;
 
@@ -157,7 +162,7 @@ impl<'a> Writer<'a> {
             let item = self.job.topics.target.partition(response.index).to_string();
             let what = format!("{item} rejected a batch");
             let failure = kafka_failure(code, &item, &what, response.error_message.as_deref());
-            // Another run may have written the batch with fewer records. The next one finds it.
+            // Another run may have written this batch with fewer records. Repeating the command finds that batch.
             let is_out_of_order = code == ErrorCode::OutOfOrderSequenceNumber.number();
             return Err(if is_out_of_order { failure.hint(CONTINUE) } else { failure });
         }
@@ -237,6 +242,7 @@ pub(super) fn predict_rejection(job: &Job<'_>, selected: &Selected, now_ms: i64)
     let record = &selected.record;
 
     let max_bytes = config.max_message_bytes as usize;
+    // The batch is only measured, so any intent will do.
     let intent = Intent { producer_id: 0, sequence: 0, min_offset: 0 };
     if record.batch_bytes() > max_bytes && encode(std::slice::from_ref(selected), intent).size() > max_bytes {
         return Some(rejection(job, selected, ErrorCode::MessageTooLarge.number(), None));
