@@ -1,4 +1,7 @@
-//! `alluvium tier`: shows, flushes, verifies and resets what a cluster keeps in its bucket.
+//! `alluvium tier`: administers tiered storage, in which a cluster uploads its records and metadata to a bucket.
+//!
+//! This file has `flush` and `verify`, and what the other subcommands share. `Tasks::run` has the brokers do the work, and
+//! returns a row for each partition.
 
 mod detach;
 mod location;

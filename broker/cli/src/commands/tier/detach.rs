@@ -1,4 +1,5 @@
-//! `alluvium tier detach`: after a preview, gives a superseded cluster a new ID, so that it accepts writes again.
+//! `alluvium tier detach`: after a preview, gives a *superseded* cluster a new ID, so that it accepts writes again. A cluster
+//! is superseded, and rejects writes, once `alluvium restore --take-over` has given its ID and its archive to another.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ const COLUMNS: [Column; 3] =
 
 pub(super) async fn run(context: &Context, urls: &UrlArgs, consent: &Consent) -> Result<Report, Failure> {
     let api = Api::connect(context, urls).await?;
-    let mut row = detach(&api, true).await?;
+    let mut row = detach(&api, TierDetach { dry_run: true }).await?;
     let former_id = row.former_cluster_id.clone();
 
     let result = if row.cluster_id.is_some() {
@@ -35,7 +36,7 @@ pub(super) async fn run(context: &Context, urls: &UrlArgs, consent: &Consent) ->
         }
 
         if consent.allows("Detach", vec![former_id], "cluster").await? {
-            row = detach(&api, false).await?;
+            row = detach(&api, TierDetach { dry_run: false }).await?;
             note(
                 "if the nodes have the setting cluster.id, change it to the new ID before you add or replace one",
             );
@@ -50,8 +51,8 @@ pub(super) async fn run(context: &Context, urls: &UrlArgs, consent: &Consent) ->
     Ok(report)
 }
 
-async fn detach(api: &Api, is_preview: bool) -> Result<TierDetachment, Failure> {
-    api.call_for("the cluster", post("detach", &TierDetach { dry_run: is_preview })).await
+async fn detach(api: &Api, body: TierDetach) -> Result<TierDetachment, Failure> {
+    api.call_for("the cluster", post("detach", &body)).await
 }
 
 /// The warnings of the preview.

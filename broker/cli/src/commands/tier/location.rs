@@ -31,6 +31,7 @@ pub(super) async fn pause(context: &Context, urls: &UrlArgs) -> Result<Report, F
     Ok(report)
 }
 
+/// Verifies the bucket that the nodes have now, and continues the uploads if it is complete or `is_forced`.
 pub(super) async fn resume(context: &Context, urls: UrlArgs, is_forced: bool) -> Result<Report, Failure> {
     let tasks = Tasks::connect(context, Selection { topics: Vec::new(), urls }).await?;
     let results = tasks.run(Task::Resume { is_forced }).await?;
@@ -50,7 +51,7 @@ pub(super) async fn resume(context: &Context, urls: UrlArgs, is_forced: bool) ->
 
 pub(super) async fn remove(context: &Context, urls: &UrlArgs, consent: &Consent) -> Result<Report, Failure> {
     let api = Api::connect(context, urls).await?;
-    let mut row = send_removal(&api, true).await?;
+    let mut row = send_removal(&api, TierRemove { dry_run: true }).await?;
     let directory = format!("{}/{}", row.url, row.archive);
 
     warn(
@@ -61,7 +62,7 @@ pub(super) async fn remove(context: &Context, urls: &UrlArgs, consent: &Consent)
     }
 
     let result = if consent.allows("Stop using", vec![directory.clone()], "archive").await? {
-        row = send_removal(&api, false).await?;
+        row = send_removal(&api, TierRemove { dry_run: false }).await?;
         note(format!("you can now delete {directory}"));
         "removed"
     } else {
@@ -73,6 +74,6 @@ pub(super) async fn remove(context: &Context, urls: &UrlArgs, consent: &Consent)
     Ok(report)
 }
 
-async fn send_removal(api: &Api, is_preview: bool) -> Result<TierRemoval, Failure> {
-    api.call_for("the bucket", post("remove", &TierRemove { dry_run: is_preview })).await
+async fn send_removal(api: &Api, body: TierRemove) -> Result<TierRemoval, Failure> {
+    api.call_for("the bucket", post("remove", &body)).await
 }

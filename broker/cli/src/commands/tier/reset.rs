@@ -1,4 +1,6 @@
-//! `alluvium tier reset`: after a preview, discards the objects that conflict with this cluster.
+//! `alluvium tier reset`: lets uploads continue where the bucket conflicts with this cluster, for example because it has
+//! records beyond the log's end. After a preview, it discards those objects, and deletes from the log the offsets whose
+//! objects are lost.
 
 use std::ops::Range;
 
@@ -61,7 +63,7 @@ pub(super) async fn run(tasks: &Tasks, consent: &Consent) -> Result<Report, Fail
         return Ok(report(preview, "would be reset"));
     }
 
-    // The question may have been open for long.
+    // The bucket may have changed while the user was being asked.
     let current = tasks.run(Task::Reset { is_preview: true }).await?;
     let is_agreed = |row: &Row| preview.rows.iter().any(|agreed| has_same_loss(agreed, row));
     if !current.failures.is_empty() || !current.rows.iter().all(is_agreed) {
@@ -84,7 +86,7 @@ async fn confirm(preview: &Results, consent: &Consent) -> Result<bool, Failure> 
         );
     }
 
-    // A partition whose leader returns must not be reset without a preview.
+    // A partition that failed here, for example without a leader, might succeed in the reset, with a loss nobody has seen.
     if !preview.failures.is_empty() {
         if !consent.is_dry_run() {
             note(

@@ -53,7 +53,7 @@ pub(super) async fn run(context: &Context, Selection { topics, urls }: Selection
     for TierProblem { node, problem } in status.problems.iter().chain(&status.silent_nodes) {
         report.fail(unhealthy("NODE_FAILED", &format!("node {node}"), problem));
     }
-    for of_topic in status.partitions.chunk_by(|one, next| one.topic == next.topic) {
+    for of_topic in status.partitions.chunk_by(|left, right| left.topic == right.topic) {
         if let Some(failure) = first_failure(of_topic) {
             report.fail(failure);
         }

@@ -1,4 +1,5 @@
-//! Repeats the request of a flush, verification, reset or resumption until the task has ended.
+//! Runs `tier flush`, `verify`, `reset` and `resume`. Each is a *task* in the brokers that can outlast a request, so the
+//! request is repeated with the same task ID until the task has ended in every partition.
 
 use std::time::Duration;
 
@@ -150,6 +151,7 @@ fn has_failed(result: &TierResult) -> bool {
     result.cause.error.is_some() && !awaits_failover(result)
 }
 
+/// Whether the error is that of a missing or changing leader, for which a repeated request tries again.
 fn awaits_failover(result: &TierResult) -> bool {
     error_of(result).is_some_and(|code| code.is_retriable() && code != ErrorCode::KafkaStorageError)
 }
