@@ -234,6 +234,7 @@ async fn create(
     let result = if consent.is_dry_run() { "would be created" } else { "created" };
 
     let changes: Vec<_> = acls.iter().cloned().map(Change::AddAcl).collect();
+    // Warn if the ACLs would lock the administrator out. `accepts_loss` returns false only in a dry run.
     let lockouts = lockout::preview(&context.settings, client, &changes).await;
     if !consent.accepts_loss(&lockouts, lockout::QUESTION).await? {
         for acl in &acls {
@@ -276,8 +277,8 @@ async fn delete(
     }
 
     let changes: Vec<_> = acls.iter().cloned().map(Change::RemoveAcl).collect();
-    for line in lockout::preview(&context.settings, client, &changes).await {
-        warn(line);
+    for warning in lockout::preview(&context.settings, client, &changes).await {
+        warn(warning);
     }
     if !consent.confirm_deletion(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
         for acl in &acls {

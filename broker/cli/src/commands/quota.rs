@@ -149,6 +149,7 @@ async fn alter(
         report.row(row(&alteration.entity, &operation.key, value));
     }
 
+    // Warn if the quota would lock the administrator out. `accepts_loss` returns false only in a dry run.
     let lockouts = lockout::preview(&context.settings, client, &lockout::quota_changes(&alteration)).await;
     let validate_only = !consent.accepts_loss(&lockouts, lockout::QUESTION).await?;
 

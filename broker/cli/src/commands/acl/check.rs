@@ -1,4 +1,6 @@
 //! `alluvium acl check`: runs the broker's authorizer locally, on the ACLs and settings that a broker reports.
+//!
+//! A *directory group* is a group of users at the identity provider. Its principal is `Group:NAME`.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -75,8 +77,8 @@ pub(super) async fn run(
 
 /// An authorizer with the settings that a broker reports.
 pub(super) async fn authorizer(client: &Client) -> Result<Authorizer, Failure> {
-    let node = client.metadata(Some(&[])).await?.brokers.first().map_or(-1, |broker| broker.node_id);
-    let settings = client.settings_of_broker(node).await?;
+    let any_node = client.metadata(Some(&[])).await?.brokers.first().map_or(-1, |broker| broker.node_id);
+    let settings = client.settings_of_broker(any_node).await?;
 
     let setting =
         |prefix: &str| settings.lines().find_map(|line| line.strip_prefix(prefix)).unwrap_or_default();

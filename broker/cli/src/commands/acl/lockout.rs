@@ -15,7 +15,8 @@ use super::{all_acls, check::authorizer};
 
 pub(crate) const QUESTION: &str = "Continue, although access may be lost?";
 
-/// The lines of the preview. What the user may not read is left out of the check, so that the command still works.
+/// Returns a warning for each lockout. Quotas, users and ACLs that the user may not read are left out of the check, so
+/// that the command still works.
 pub(crate) async fn preview(settings: &Settings, client: &Client, changes: &[Change]) -> Vec<String> {
     let changes_quotas = changes.iter().any(|change| matches!(change, Change::Quota { .. }));
     let changes_users =
@@ -56,7 +57,8 @@ async fn read_quotas(client: &Client, rules: &mut Rules) -> Result<(), Failure> 
     Ok(())
 }
 
-/// The user of this command, as far as the client can know it.
+/// The user of this command, as far as the client can know it. The name is `None` with a token or a certificate, from
+/// which only the broker derives it.
 pub(crate) fn administrator(settings: &Settings) -> Administrator {
     let has_certificate = settings.tls.as_ref().is_some_and(|tls| !tls.own.is_empty());
     let user = match &settings.credentials {
@@ -66,6 +68,7 @@ pub(crate) fn administrator(settings: &Settings) -> Administrator {
     Administrator { user, groups: Default::default(), host: None, client_id: settings.client_id.clone() }
 }
 
+/// Converts the entity of a quota from its form in the protocol.
 pub(crate) fn entity(parts: &[EntityData]) -> Entity {
     let part = |entity_type: &str| match parts.iter().find(|part| &*part.entity_type == entity_type) {
         Some(part) => part.entity_name.as_deref().map_or(Part::Default, |name| Part::Named(name.into())),

@@ -1,4 +1,4 @@
-//! `alluvium user key`: manages access keys.
+//! `alluvium user key`: manages the access keys with which users sign SQS requests.
 
 use alluvium_api::users::{AccessKey, AccessKeys, NewAccessKey};
 use alluvium_cli_connection::{

@@ -1,4 +1,5 @@
-//! The routes that a deletion of users would suspend.
+//! Warns of the routes that `user delete` would suspend. A *route* is a rule by which the broker forwards messages with
+//! its users' permissions, such as an AMQP binding.
 
 use std::time::Duration;
 
