@@ -132,6 +132,7 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     let is_bounded = stops.is_some();
     if let Bound::Offset(offset) = spec.from {
         note_deleted_records(offset, &watermarks);
+        // A group without a stop offset may name an offset beyond the end: it starts at its commits, or else at the end.
         if is_bounded || !is_group {
             require_offset_reached(offset, &names, &watermarks)?;
         }
@@ -169,7 +170,7 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         return shared::consume(&client, group, &names, &arguments, reading).await;
     }
 
-    // If records are about to arrive, a table's header waits for their widths.
+    // A flush prints a table's header, which fixes the column widths. If records are about to arrive, wait for them.
     let has_backlog =
         watermarks.iter().any(|(partition, (_, end))| starts.get(partition).is_some_and(|start| start < end));
     let delays_header = reading.sink.is_table() && has_backlog && (is_bounded || !is_group);
@@ -324,8 +325,10 @@ impl TimeRange {
 /// The output sink, limits and progress of a `consume` run.
 struct ConsumeState<'a> {
     sink: Sink<'a>,
-    /// Whether a table collects the rows of several fetches, to align them. Only a read that ends soon and commits nothing does.
+    /// Whether a table collects the rows of several fetches, to align them. That delays the output, so it is only for a
+    /// read that ends soon and commits nothing.
     holds_rows: bool,
+    /// Whether to suggest `--decode` at the next record that looks encoded with a schema.
     may_suggest_decoding: bool,
     decoding: Option<Decoding>,
     terminal: &'a Terminal,
@@ -384,6 +387,7 @@ impl ConsumeState<'_> {
             self.skip_offline(&fetched.partition, failure.clone());
             return Ok(());
         }
+        // A bounded read has given this partition up, even if it is back.
         if self.stops.is_some() && self.offline.contains(&fetched.partition) {
             return Ok(());
         }
@@ -408,6 +412,7 @@ impl ConsumeState<'_> {
             }
         }
 
+        // Also move past the offsets that had no record to print, such as transaction markers.
         if self.left != Some(0) {
             let reached = stop.map_or(fetched.next_offset, |stop| fetched.next_offset.min(stop));
             if self.positions.get(&fetched.partition).is_none_or(|position| position.offset < reached) {
@@ -425,7 +430,7 @@ impl ConsumeState<'_> {
         if self.holds_rows { Ok(()) } else { self.sink.flush() }
     }
 
-    /// Goes back to `end`, from where the partition has lost its records.
+    /// Moves back to `end` after a log truncation has removed the partition's records from there on.
     fn rewind(&mut self, partition: &TopicPartition, end: Position) {
         if let Some(position) = self.positions.get_mut(partition)
             && position.offset > end.offset
@@ -468,23 +473,27 @@ impl ConsumeState<'_> {
         self.stops.as_ref().map(|stops| stops.get(partition).copied().unwrap_or(0))
     }
 
-    fn is_open(&self, partition: &TopicPartition, position: Position) -> bool {
+    fn is_before_stop(&self, partition: &TopicPartition, position: Position) -> bool {
         self.stop_of(partition).is_none_or(|stop| position.offset < stop)
     }
 
     /// Positions of the partitions that have not reached their stop offset.
     fn open(&self) -> BTreeMap<TopicPartition, Position> {
         let positions = self.positions.iter().map(|(partition, position)| (partition.clone(), *position));
-        positions.filter(|(partition, position)| self.is_open(partition, *position)).collect()
+        positions.filter(|(partition, position)| self.is_before_stop(partition, *position)).collect()
     }
 
     /// Whether `--num` is reached, or every partition being read has reached its stop offset.
     fn is_done(&self) -> bool {
         self.left == Some(0)
             || self.stops.is_some()
-                && !self.positions.iter().any(|(partition, position)| self.is_open(partition, *position))
+                && !self
+                    .positions
+                    .iter()
+                    .any(|(partition, position)| self.is_before_stop(partition, *position))
     }
 
+    /// Finishes the output. If `exit` is a success, the failures of single partitions decide the exit status.
     fn finish(self, exit: Exit) -> Result<Exit, CommandError> {
         let printed = match self.sink {
             Sink::Rows(rows, _) => rows.finish()?,

@@ -69,12 +69,13 @@ pub(super) struct Membership<'a> {
     commits: bool,
     /// The group's committed offsets, as last seen by this member.
     committed: BTreeMap<TopicPartition, i64>,
-    /// The offset after the last printed record of each partition; without `commits`, also of those no longer owned.
+    /// The offset after the last printed record of each partition. With `--no-commit`, it also keeps the partitions
+    /// that this member has lost.
     printed: BTreeMap<TopicPartition, Position>,
     /// Start of the current outage, if no broker is reachable.
     unreachable_since: Option<Instant>,
     /// True if `--offset` was given and the user has not yet been warned that committed offsets override it.
-    ignores_offset: bool,
+    may_warn_of_offset: bool,
 }
 
 /// The start offset of each readable partition, and the errors of offline partitions.
@@ -99,7 +100,7 @@ impl<'a> Membership<'a> {
             committed: BTreeMap::new(),
             printed: BTreeMap::new(),
             unreachable_since: None,
-            ignores_offset: arguments.offset.is_some(),
+            may_warn_of_offset: arguments.offset.is_some(),
         }
     }
 
@@ -107,12 +108,13 @@ impl<'a> Membership<'a> {
     /// Cancel-safe.
     async fn read(&mut self, reading: &mut ConsumeState<'_>) -> Result<Exit, CommandError> {
         loop {
-            let others = format!(
+            let reason = format!(
                 "group '{}': other members are rejoining, or the coordinator is unavailable",
                 self.group
             );
-            let owned = waiting_for(others, self.member.join()).await?;
-            // A partition that returns later begins at its committed offset, which a seek may have moved back.
+            let owned = waiting_for(reason, self.member.join()).await?;
+            // Forget the lost partitions. One that is assigned again must begin at its committed offset, which a seek
+            // may have moved back.
             if self.commits {
                 let kept: BTreeSet<_> = owned.iter().collect();
                 self.printed.retain(|partition, _| kept.contains(partition));
@@ -157,11 +159,14 @@ impl<'a> Membership<'a> {
     /// Chooses each partition's start offset. A partition resumes after its last printed or committed record, whichever
     /// is later. If there is no such record, `--offset` sets the start.
     async fn start_positions(&mut self, owned: &[TopicPartition]) -> Result<StartPositions, Failure> {
-        // This waits for leaders. Only with one can the coordinator tell whether an offset is beyond a loss of records.
+        // Fetch the watermarks first, which waits for the partitions' leaders. The coordinator needs them to lower a
+        // committed offset that lies beyond a log truncation.
         let watermarks = self.client.each_watermarks(owned).await?;
         self.committed = self.client.committed(self.group).await?;
 
-        let (mut positions, mut offline) = (BTreeMap::new(), Vec::new());
+        let mut positions = BTreeMap::new();
+        let mut offline = Vec::new();
+        // The number of partitions that start elsewhere than `--offset` says.
         let mut resumed = 0;
         for (partition, limits) in watermarks {
             let (start, end) = match limits {
@@ -174,27 +179,27 @@ impl<'a> Membership<'a> {
             };
 
             let known = self.last_position(&partition, end);
-            let fresh = self.starts.get(&partition).copied().unwrap_or(start).clamp(start, end);
+            let requested = self.starts.get(&partition).copied().unwrap_or(start).clamp(start, end);
             let position = match known {
                 Some(known) if (start..=end).contains(&known.offset) => {
-                    resumed += usize::from(known.offset != fresh);
+                    resumed += usize::from(known.offset != requested);
                     known
                 }
                 Some(Position { offset: known, .. }) => {
                     let group = self.group;
-                    // The records that have outlasted the deleted ones are unread too.
-                    let fresh = if known < start { start } else { fresh };
+                    // If the position has been deleted, all remaining records are unread.
+                    let reset = if known < start { start } else { requested };
                     warn(format!(
-                        "group '{group}' is at offset {known} of {partition}, outside the range {start} to {end}: resetting to {fresh}"
+                        "group '{group}' is at offset {known} of {partition}, outside the range {start} to {end}: resetting to {reset}"
                     ));
-                    Position::at(fresh)
+                    Position::at(reset)
                 }
-                None => Position::at(fresh),
+                None => Position::at(requested),
             };
             positions.insert(partition, position);
         }
 
-        if resumed > 0 && std::mem::replace(&mut self.ignores_offset, false) {
+        if resumed > 0 && std::mem::replace(&mut self.may_warn_of_offset, false) {
             let group = self.group;
             warn(format!(
                 "group '{group}' resumes from its committed offsets in {}; -o is for partitions without a commit. To \
@@ -202,7 +207,7 @@ impl<'a> Membership<'a> {
                 count_of(resumed, "partition")
             ));
         }
-        self.ignores_offset = false;
+        self.may_warn_of_offset = false;
         Ok((positions, offline))
     }
 
@@ -211,7 +216,8 @@ impl<'a> Membership<'a> {
         let printed = self.printed.get(partition).copied();
         let Some(&committed) = self.committed.get(partition) else { return printed };
 
-        // If printed records are lost, the broker has lowered the committed offset.
+        // A printed position beyond the log end means that the log was truncated. The broker has then lowered the
+        // committed offset, so that one is right.
         match printed {
             Some(printed) if (committed..=log_end).contains(&printed.offset) => Some(printed),
             _ => Some(Position::at(committed)),

@@ -38,13 +38,15 @@ use crate::commands::group::{config::alter, settings_of};
 
 /// The total time that the fetches of one poll may wait. The brokers are polled one after another, so this time is
 /// divided among them.
-const WAIT: Duration = Duration::from_millis(300);
+const POLL_WAIT: Duration = Duration::from_millis(300);
 const MAX_RECORDS: u64 = 500;
 /// In DescribeConfigs, the source of a value that is set on the group.
 const GROUP_SOURCE: i8 = 8;
+/// In IncrementalAlterConfigs, the operation that sets a value.
+const SET: i8 = 0;
 
 /// The wait that is allowed for the response to a fetch, or to the last heartbeat.
-const RESPONSE_WAIT: Duration = WAIT.saturating_mul(10);
+const RESPONSE_WAIT: Duration = POLL_WAIT.saturating_mul(10);
 /// The member epoch with which a heartbeat leaves the group.
 const LEAVE_EPOCH: i32 = -1;
 /// The acquire mode in which a fetch acquires at most `max_records`.
@@ -60,19 +62,22 @@ const REJECT: i8 = 3;
 struct Session {
     connection: Arc<Connection>,
     epoch: i32,
+    /// The partitions to fetch. Only the first request names them, and the session remembers them.
     topics: Vec<FetchTopic>,
 }
 
 struct Member<'a> {
     client: &'a Client,
     topics: &'a [Arc<str>],
+    /// The next heartbeat, which also holds the group's ID and this member's ID and epoch.
     heartbeat: ShareGroupHeartbeatRequest,
     next_heartbeat: Instant,
     assigned: BTreeSet<(Uuid, i32)>,
-    names: HashMap<Uuid, Arc<str>>,
+    topic_names: HashMap<Uuid, Arc<str>>,
     sessions: Vec<Session>,
     /// Acknowledge type sent for each record.
     ack_type: i8,
+    /// Whether acknowledgements have been sent that the broker has not confirmed.
     has_unconfirmed_acks: bool,
     /// Whether a broker may have records that the last poll did not return, e.g. because of throttling.
     may_have_more: bool,
@@ -86,7 +91,7 @@ pub(super) async fn consume(
     mut reading: ConsumeState<'_>,
 ) -> Result<Exit, CommandError> {
     reading.sink.flush()?;
-    if client.share_group_offsets(group, false).await.is_ok_and(|queues| queues.is_empty()) {
+    if client.share_group_offsets(group, false).await.is_ok_and(|offsets| offsets.is_empty()) {
         prepare_new_group(client, group, &topics[0]).await;
     }
 
@@ -102,7 +107,7 @@ pub(super) async fn consume(
         heartbeat,
         next_heartbeat: Instant::now(),
         assigned: BTreeSet::new(),
-        names: HashMap::new(),
+        topic_names: HashMap::new(),
         sessions: Vec::new(),
         ack_type: if arguments.reject {
             REJECT
@@ -131,7 +136,8 @@ pub(super) async fn consume(
     }
 }
 
-/// A group that this command creates would have Kafka's defaults.
+/// A new share group has Kafka's defaults. Tells the user that it begins at the end of the topic, and switches it to
+/// `read_committed` unless the group has its own isolation level.
 async fn prepare_new_group(client: &Client, group: &str, topic: &str) {
     let settings = settings_of(client, group).await.unwrap_or_default();
     let find = |name: &str, value: &str| {
@@ -146,10 +152,11 @@ async fn prepare_new_group(client: &Client, group: &str, topic: &str) {
     if find(ISOLATION, "read_uncommitted").is_some_and(|setting| setting.config_source != GROUP_SOURCE) {
         let change = AlterableConfig {
             name: ISOLATION.into(),
-            config_operation: 0,
+            config_operation: SET,
             value: Some("read_committed".into()),
         };
-        if let Err(failure) = alter(client, group, vec![change], false).await {
+        let validate_only = false;
+        if let Err(failure) = alter(client, group, vec![change], validate_only).await {
             warn(format!(
                 "the new queue delivers aborted records too, because {ISOLATION} cannot be set: {}",
                 failure.message
@@ -168,14 +175,16 @@ impl Member<'_> {
         let mut last_response = Instant::now();
         while reading.left != Some(0) {
             match self.poll_brokers(reading, wait).await {
-                Ok(0) if ends_when_empty && wait == WAIT && !self.may_have_more => break,
+                // The group counts as empty only after a poll that has waited.
+                Ok(0) if ends_when_empty && wait == POLL_WAIT && !self.may_have_more => break,
                 Ok(count) => {
-                    wait = if count == 0 { WAIT } else { Duration::ZERO };
+                    wait = if count == 0 { POLL_WAIT } else { Duration::ZERO };
                     last_response = Instant::now();
                 }
                 Err(CommandError::Failure(failure))
                     if is_recoverable(&failure) && last_response.elapsed() < TIMEOUT =>
                 {
+                    // With `--num` reached, no further poll would receive the unacknowledged records again.
                     if self.has_unconfirmed_acks && reading.left == Some(0) {
                         return Err(failure.into());
                     }
@@ -200,7 +209,7 @@ impl Member<'_> {
             self.send_heartbeat().await?;
         }
         if self.assigned.is_empty() {
-            tokio::time::sleep(WAIT).await;
+            tokio::time::sleep(POLL_WAIT).await;
         }
 
         let mut sessions =
@@ -210,7 +219,7 @@ impl Member<'_> {
         let mut count = 0;
         self.may_have_more = sessions.is_empty();
         for session in &mut sessions {
-            count += self.take(session, reading, wait).await?;
+            count += self.consume_once(session, reading, wait).await?;
         }
         self.sessions = sessions;
         Ok(count)
@@ -249,7 +258,7 @@ impl Member<'_> {
                     by_leader.entry(partition.leader_id).or_default().push(id);
                 }
             }
-            self.names.insert(topic.topic_id, topic.name.as_deref().unwrap_or_default().into());
+            self.topic_names.insert(topic.topic_id, topic.name.as_deref().unwrap_or_default().into());
         }
 
         let mut sessions = Vec::new();
@@ -275,7 +284,7 @@ impl Member<'_> {
     }
 
     /// Fetches once, prints the records and acknowledges them. Returns the number of acquired offsets.
-    async fn take(
+    async fn consume_once(
         &mut self,
         session: &mut Session,
         reading: &mut ConsumeState<'_>,
@@ -374,7 +383,7 @@ impl Member<'_> {
         reading: &mut ConsumeState<'_>,
     ) -> Result<FetchPartition, CommandError> {
         let PartitionData { partition_index, records, acquired_records: ranges, .. } = response;
-        let name = self.names.get(&topic).cloned().unwrap_or_default();
+        let name = self.topic_names.get(&topic).cloned().unwrap_or_default();
         let is_acquired =
             |offset| ranges.iter().any(|range| (range.first_offset..=range.last_offset).contains(&offset));
         let corrupt = |reason| {
@@ -407,8 +416,9 @@ impl Member<'_> {
 
 /// Whether opening new sessions or rejoining the group may resolve this error.
 fn is_recoverable(failure: &Failure) -> bool {
-    let lost = [ErrorCode::UnknownMemberId, ErrorCode::FencedMemberEpoch, ErrorCode::InvalidRecordState]
-        .map(ErrorCode::number);
+    let stale_member_or_lock =
+        [ErrorCode::UnknownMemberId, ErrorCode::FencedMemberEpoch, ErrorCode::InvalidRecordState]
+            .map(ErrorCode::number);
     failure.exit() == Exit::Unreachable
-        || failure.code.is_some_and(|code| is_retriable(code) || lost.contains(&code))
+        || failure.code.is_some_and(|code| is_retriable(code) || stale_member_or_lock.contains(&code))
 }
