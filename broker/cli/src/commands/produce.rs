@@ -46,6 +46,8 @@ use self::{
 };
 use crate::commands::schema::codecs::{EncodeArgs, with_stack};
 
+const ACKS_ALL: i16 = -1;
+
 #[derive(Args)]
 #[command(
     after_help = "Without -f, --csv and --jsonl each line is a value. Lines end in \\n or \\r\\n.\nFormats \
@@ -132,7 +134,7 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
 
     let from_arguments = !arguments.values.is_empty() || arguments.tombstone;
     let opened = if from_arguments { None } else { Some(open_input(&arguments)?) };
-    if arguments.tx.is_some() && arguments.acks != -1 {
+    if arguments.tx.is_some() && arguments.acks != ACKS_ALL {
         return Err(Failure::usage("--tx", "--tx needs --acks all").into());
     }
 
@@ -140,9 +142,10 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
     if let Reader::Table(options) = &mut reader {
         options.encoders = encoders.clone();
     }
-    let (key, partition) = (arguments.key.clone().map(Bytes::from), arguments.partition);
+    let key = arguments.key.clone().map(Bytes::from);
+    let partition = arguments.partition;
     let ignores_partitions = arguments.ignore_partitions;
-    let complete = move |mut record: ProducedRecord| {
+    let apply_flags = move |mut record: ProducedRecord| {
         if ignores_partitions {
             record.partition = None;
         }
@@ -158,9 +161,10 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         .map(|value| Some(Bytes::from(value.clone())))
         .chain(arguments.tombstone.then_some(None));
     let given = values.zip(1..).map(|(value, number)| {
-        complete(ProducedRecord { value, ..Default::default() })
+        apply_flags(ProducedRecord { value, ..Default::default() })
             .map_err(|reason| Failure::usage("VALUE", format!("value {number}: {reason}; nothing was sent")))
     });
+    // Encoding with a schema may need a larger stack than this thread has.
     let given: Vec<_> = with_stack(|| given.collect::<Result<_, _>>())?;
 
     let client = Client::connect(&context.settings).await?;
@@ -185,7 +189,7 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
             if arguments.file.is_none() && io::stdin().is_terminal() && io::stderr().is_terminal() {
                 note("each line becomes a record; press Ctrl-D to finish");
             }
-            let input = Input::start(text, reader, arguments.from_line, complete);
+            let input = Input::start(text, reader, arguments.from_line, apply_flags);
             produce_stream(context, &arguments, producer, deliveries, input).await
         }
     };
@@ -317,11 +321,11 @@ async fn produce_values(
     let mut interrupt = std::pin::pin!(interrupted());
     let began = Instant::now();
     // Send one record at a time, so that the reported latency excludes client-side queueing.
-    for (token, record) in (0_u64..).zip(records) {
+    for (number, record) in (0_u64..).zip(records) {
         let sent = async {
-            pace(began, token, arguments.rate).await;
+            pace(began, number, arguments.rate).await;
             let sent_at = Instant::now();
-            producer.send(record, token).await?;
+            producer.send(record, number).await?;
             Ok::<_, Failure>((deliveries.recv().await, sent_at.elapsed()))
         };
         let (delivery, took) = tokio::select! {
@@ -337,6 +341,7 @@ async fn produce_values(
             Ok(offset) => report.row(json!({
                 "topic": arguments.topic,
                 "partition": delivery.partition,
+                // With `--acks 0`, the offset is unknown.
                 "offset": (offset >= 0).then_some(offset),
                 "latency_ms": (took.as_secs_f64() * 1e5).round() / 100.0,
             })),

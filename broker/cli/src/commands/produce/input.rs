@@ -63,12 +63,12 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// Reads on a separate thread, because standard input can block indefinitely. `complete` applies the flags to a record.
+    /// Reads on a separate thread, because standard input can block indefinitely. Skips what precedes `from_line`.
     pub(super) fn start(
         text: TextInput,
         reader: Reader,
-        from: u64,
-        complete: impl Fn(ProducedRecord) -> Result<ProducedRecord, String> + Send + 'static,
+        from_line: u64,
+        apply_flags: impl Fn(ProducedRecord) -> Result<ProducedRecord, String> + Send + 'static,
     ) -> Self {
         let unit = match &reader {
             Reader::Json(_) | Reader::Table(_) => "line",
@@ -79,23 +79,24 @@ impl Input {
         let sender = Sender(Arc::clone(&handover));
         let read_all = move || {
             let mut read = reader.into_records(text);
-            let mut is_all_skipped = from > 1;
+            let mut is_all_skipped = from_line > 1;
             loop {
                 let next = match read() {
                     Ok(None) if is_all_skipped => {
-                        return warn(format!("the input ends before --from-line {from}"));
+                        return warn(format!("the input ends before --from-line {from_line}"));
                     }
                     Ok(None) => return,
-                    Ok(Some((number, _))) if number < from => continue,
-                    Err(invalid) if invalid.number < from && !invalid.last => continue,
-                    Ok(Some((number, record))) => complete(record)
+                    Ok(Some((number, _))) if number < from_line => continue,
+                    // `last` marks an error after which the reader cannot continue, so it cannot be skipped.
+                    Err(invalid) if invalid.number < from_line && !invalid.last => continue,
+                    Ok(Some((number, record))) => apply_flags(record)
                         .map(|record| (number, record))
                         .map_err(|reason| InputError { number, reason, hint: None, last: false }),
                     Err(invalid) => Err(invalid),
                 };
                 is_all_skipped = false;
-                let last = next.is_err();
-                if !sender.send(next) || last {
+                let is_error = next.is_err();
+                if !sender.send(next) || is_error {
                     return;
                 }
             }
@@ -104,7 +105,7 @@ impl Input {
         Self { name, unit, handover }
     }
 
-    /// Waits for records, and returns all that have been read. None are returned only at the end of the input.
+    /// Waits for records, and returns all that have been read. An empty chunk means the end of the input.
     pub(super) async fn next_chunk(&self) -> VecDeque<Parsed> {
         let handover = &*self.handover;
         while !handover.queued().is_ready() {
@@ -127,11 +128,11 @@ impl Input {
     }
 
     /// Adds to `failure` the input position where sending stopped, and a hint on how to resume.
-    pub(super) fn stopped_at(&self, number: u64, last: bool, failure: Failure) -> Failure {
+    pub(super) fn stopped_at(&self, number: u64, is_fatal: bool, failure: Failure) -> Failure {
         let message =
             format!("{}: {}; nothing from there on was sent", self.position(number), failure.message);
         let failure = failure.with_message(message);
-        match (number, last) {
+        match (number, is_fatal) {
             // A fatal error on the first line means the input has the wrong format, so a resume hint would not help.
             (1, true) => failure,
             (1, false) => failure.hint("correct it, or skip it with --from-line 2"),
@@ -150,6 +151,7 @@ impl Drop for Input {
     }
 }
 
+/// The queue from the reading thread to the task that sends the records.
 #[derive(Default)]
 struct Handover {
     queued: Mutex<Queued>,
@@ -170,6 +172,7 @@ impl Queued {
         !self.records.is_empty() || self.is_closed
     }
 
+    /// Whether the chunk should be taken at once, without waiting for more records.
     fn is_due(&self) -> bool {
         self.bytes >= CHUNK_BYTES || self.is_closed
     }
@@ -214,7 +217,7 @@ impl Drop for Sender {
 
 /// Returns a warning if input that is read as plain lines looks like CSV or a JSON document, judging by its file name
 /// or first line.
-pub(super) fn input_format_warning(name: &str, first: &[u8]) -> Option<&'static str> {
+pub(super) fn input_format_warning(name: &str, first_line: &[u8]) -> Option<&'static str> {
     let is_name = |cell: &[u8]| {
         let cell = cell.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(cell);
         cell.first().is_some_and(u8::is_ascii_alphabetic)
@@ -225,7 +228,7 @@ pub(super) fn input_format_warning(name: &str, first: &[u8]) -> Option<&'static 
     let is_header = |separator: &u8| {
         // A tab-separated line needs at least three cells to count as a header, since two could be a key and a value.
         let min = if *separator == b'\t' { 3 } else { 2 };
-        let mut cells = first.split(|byte| byte == separator);
+        let mut cells = first_line.split(|byte| byte == separator);
         cells.clone().count() >= min && cells.all(is_name)
     };
     if [".csv", ".tsv"].iter().any(|end| name.to_ascii_lowercase().ends_with(end))
@@ -235,6 +238,9 @@ pub(super) fn input_format_warning(name: &str, first: &[u8]) -> Option<&'static 
             "it looks like a table, but each line becomes a record, the header too; --csv reads rows and quotes",
         );
     }
-    (matches!(first.trim_ascii(), b"[" | b"{" | b"[{") || first.starts_with(b"[{\"") && !name.ends_with("jsonl"))
+
+    let is_opening_bracket = matches!(first_line.trim_ascii(), b"[" | b"{" | b"[{");
+    let is_array_of_objects = first_line.starts_with(b"[{\"") && !name.ends_with("jsonl");
+    (is_opening_bracket || is_array_of_objects)
         .then_some("it looks like one JSON document, but each line becomes a record; --jsonl reads records, and jq -c '.[]' makes a line of each element")
 }

@@ -19,7 +19,7 @@ use super::input::Input;
 struct Lines {
     /// The token of the record at `lines[0]`. A token is the running number that was passed to `Producer::send` with
     /// the record.
-    first: u64,
+    first_token: u64,
     /// Each record's input line number, replaced by `None` once the record has been acknowledged or has failed.
     lines: VecDeque<Option<u64>>,
 }
@@ -27,11 +27,12 @@ struct Lines {
 impl Lines {
     /// Marks a record as completed and returns its input line number.
     fn complete(&mut self, token: u64) -> u64 {
-        let position = token.checked_sub(self.first).and_then(|position| usize::try_from(position).ok());
+        let position =
+            token.checked_sub(self.first_token).and_then(|position| usize::try_from(position).ok());
         let line = position.and_then(|position| self.lines.get_mut(position)).and_then(Option::take);
         while self.lines.front().is_some_and(Option::is_none) {
             self.lines.pop_front();
-            self.first += 1;
+            self.first_token += 1;
         }
         line.unwrap_or(0)
     }
@@ -89,6 +90,7 @@ impl DeliveryStats {
             Err(failure) => failure,
         };
         let message = format!("{}: {}", input.position(line), failure.message);
+        // The other kinds of failure, such as an unreachable cluster or a denial, would hit every record.
         let can_continue = failure.exit() == Exit::Failed;
         let failure = failure.with_message(message);
         if self.rejected.records + self.in_doubt.records == 0 {
@@ -112,14 +114,15 @@ impl DeliveryStats {
     }
 
     /// A hint on how to resume, if sending stopped early.
-    fn resume(&self) -> Option<String> {
+    fn resume_hint(&self) -> Option<String> {
         let line = self.ended_at.into_iter().chain(self.in_flight.oldest_pending()).min()?;
         Some(format!(
             "resume with --from-line {line}: all earlier lines are done, later ones may be written twice"
         ))
     }
 
-    /// Adds a summary row to `report`, and failures for rejected or unconfirmed records.
+    /// Adds a summary row to `report`, and failures for rejected or unconfirmed records. `unit` is the word for a
+    /// position in the input, such as "line".
     pub(super) fn report(self, topic: &str, unit: &str, took: Duration, report: &mut Report) {
         let seconds = took.as_secs_f64();
         #[expect(clippy::cast_precision_loss, reason = "for display only")]
@@ -133,7 +136,7 @@ impl DeliveryStats {
             "records_per_second": rate.round(),
         }));
         let sent = self.sent;
-        let resume = self.resume();
+        let resume = self.resume_hint();
         let hinted = |failure: Failure| match &resume {
             Some(hint) => failure.hint(hint),
             None => failure,

@@ -82,7 +82,7 @@ pub(super) async fn produce_stream(
                 interrupted_at = Some(Instant::now());
                 producer = None;
             }
-            () = due(interrupted_at, DRAIN_TIMEOUT) => break,
+            () = sleep_since(interrupted_at, DRAIN_TIMEOUT) => break,
             Some(first) = deliveries.recv() => {
                 let mut is_any_written = false;
                 let others = std::iter::from_fn(|| deliveries.try_recv().ok());
@@ -97,7 +97,7 @@ pub(super) async fn produce_stream(
                     silent_since = Some(Instant::now());
                 }
             }
-            () = due(silent_since, STALL_WARNING_DELAY) => {
+            () = sleep_since(silent_since, STALL_WARNING_DELAY) => {
                 silent_since = None;
                 warn(format!("no record has been acknowledged for {} s, retrying", STALL_WARNING_DELAY.as_secs()));
             }
@@ -145,7 +145,7 @@ struct Stream<'a> {
     began: Instant,
     unsent: VecDeque<Parsed>,
     stats: DeliveryStats,
-    /// Those that have been printed.
+    /// The notes and warnings about the input that have been printed. Each is printed only once.
     remarks: Vec<&'static str>,
     /// The line of the last record that was sent.
     last_sent: u64,
@@ -218,6 +218,7 @@ impl Stream<'_> {
     }
 }
 
+/// How many records are sent before the deliveries are checked again.
 const RECORDS_PER_TURN: usize = 1024;
 /// How long to wait for in-flight records after an interrupt.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -225,7 +226,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// Sleeps until `since + after`, or forever if `since` is `None`.
-async fn due(since: Option<Instant>, after: Duration) {
+async fn sleep_since(since: Option<Instant>, after: Duration) {
     match since {
         Some(since) => tokio::time::sleep_until(since + after).await,
         None => std::future::pending().await,
