@@ -113,6 +113,7 @@ async fn list(context: &Context) -> Result<Exit, CommandError> {
     }
 
     let names: Vec<String> = groups.keys().cloned().collect();
+    // Kafka's APIs do not tell whether a group is paused, so this asks the HTTP API.
     let paused = Insight::connect(context).await.pauses(&names).await;
     for (id, (coordinator, group)) in groups {
         report.row(json!({

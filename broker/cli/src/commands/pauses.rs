@@ -1,4 +1,7 @@
-//! A client for the routes that pause and resume a group or queue.
+//! Pauses and resumes a group or queue through the HTTP API.
+//!
+//! A pause has the coordinator take partitions away from the members, which keep running. Its *scope* is the whole
+//! group, a topic or a partition. It is *released* once the members have given those partitions up.
 
 use std::time::Duration;
 
@@ -18,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::commands::group::uncommitted::Place;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// With default settings, members give up a partition sooner than this.
+/// How often to say what a release is waiting for. With default settings, members give up a partition sooner.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the broker may wait for a new group to commit, before it pauses it.
 const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -28,7 +31,7 @@ const MAX_NAMED_MEMBERS: usize = 5;
 pub(crate) struct PauseStatus {
     pub(crate) pauses: Pauses,
     pub(crate) is_released: bool,
-    /// The members that have not, each as its client ID and host.
+    /// The members that still hold paused partitions, each as its client ID and host.
     waiting_for: Vec<String>,
     /// Why the members cannot be paused, if so.
     pub(crate) without_effect: Option<String>,
@@ -76,6 +79,7 @@ impl PauseStatus {
 pub(crate) struct PauseClient {
     api: Api,
     pub(crate) group: String,
+    /// Where the members will continue in partitions that have no committed offset.
     uncommitted: Option<Place>,
 }
 
@@ -112,6 +116,7 @@ impl PauseClient {
         request.timeout += FIRST_COMMIT_TIMEOUT;
 
         self.call(request).await.map_err(|failure| {
+            // The broker's advice names the request's field, but the user knows it as a flag.
             let message = failure.message.replace("set 'uncommitted'", "set --uncommitted");
             failure.with_message(message)
         })

@@ -143,7 +143,7 @@ fn check_resets(
     Ok(())
 }
 
-/// Shows which of a queue's records the changes give up. Returns whether to go ahead.
+/// Shows which records the changes would make a queue lose. Returns whether to go ahead.
 async fn accept_losses(
     context: &Context,
     consent: &Consent,
@@ -152,6 +152,7 @@ async fn accept_losses(
     changes: &[AlterableConfig],
 ) -> Result<bool, Failure> {
     let mut settings = Edits::new();
+    // The warnings to show instead if the broker cannot count the losses.
     let mut suspected = Vec::new();
     for change in changes {
         let is_reset = change.config_operation == DELETE;

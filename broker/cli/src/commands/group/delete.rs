@@ -54,6 +54,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
         .iter()
         .map(|deletion| Change::DeleteOffsets { group: deletion.group.to_owned(), topics: None })
         .collect();
+    // Warns of what the broker says that the deletion would lose.
     preview::show(context, &changes).await;
     if !deletions.is_empty() && !arguments.yes && !arguments.dry_run {
         confirm_deletions(&deletions).await?;
@@ -82,17 +83,18 @@ async fn plan<'a>(
     for group in groups {
         match known(client, group).await {
             // Fail early with NON_EMPTY_GROUP, as the coordinator would.
-            Ok(known) if !known.described.members.is_empty() => {
+            Ok(details) if !details.described.members.is_empty() => {
                 let what = format!("group '{group}' was not deleted");
                 report.fail(kafka_failure(ErrorCode::NonEmptyGroup.number(), group, &what, None));
             }
-            Ok(known) => deletions.push(Deletion { group, partitions: known.committed.len() }),
+            Ok(details) => deletions.push(Deletion { group, partitions: details.committed.len() }),
             Err(failure) => {
                 let is_missing = failure.error_code() == Some(ErrorCode::GroupIdNotFound);
                 if is_missing && client.share_group(group).await?.is_some() {
                     let partitions = client.share_group_offsets(group, false).await?.len();
                     deletions.push(Deletion { group, partitions });
                 } else if failure.code.is_some() {
+                    // A Kafka error code concerns only this group. Any other failure ends the command.
                     report.fail(failure);
                 } else {
                     return Err(failure);

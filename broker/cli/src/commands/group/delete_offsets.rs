@@ -46,7 +46,7 @@ pub(crate) struct DeleteOffsetsArgs {
 pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
     let group = &arguments.group;
-    let known = known(&client, group).await?;
+    let details = known(&client, group).await?;
     let mut report = Report::new(
         "group delete-offsets",
         &[
@@ -57,13 +57,14 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
         ],
     );
 
-    let to_delete = select(group, known, &arguments.topics, &mut report);
+    let to_delete = select(group, details, &arguments.topics, &mut report);
     if to_delete.is_empty() {
         return report.print(&context.terminal);
     }
 
     let mut topics: Vec<String> = to_delete.keys().map(|partition| partition.topic.to_string()).collect();
     topics.dedup();
+    // Warns of what the broker says that the deletion would lose.
     preview::show(context, &[Change::DeleteOffsets { group: group.clone(), topics: Some(topics) }]).await;
     if !arguments.yes && !arguments.dry_run {
         let lines = to_delete.iter().map(|(partition, offset)| format!("{partition}: {offset}"));

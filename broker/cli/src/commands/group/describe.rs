@@ -46,13 +46,15 @@ pub(crate) struct DescribeArgs {
 pub(super) async fn run(context: &Context, arguments: &DescribeArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new("group describe", &COLUMNS);
+    // `Insight` reads pauses and history from the HTTP API. From those, `Progress` tells whether a group catches up.
     let insight = Insight::connect(context).await;
     let paused = insight.pauses(&arguments.groups).await;
 
     let mut notes = Vec::new();
     for group in &arguments.groups {
-        let known = match known(&client, group).await {
-            Ok(known) => known,
+        let details = match known(&client, group).await {
+            Ok(details) => details,
+            // A Kafka error code concerns only this group. Any other failure ends the command.
             Err(failure) if failure.code.is_some() => {
                 report.fail(failure);
                 continue;
@@ -60,9 +62,10 @@ pub(super) async fn run(context: &Context, arguments: &DescribeArgs) -> Result<E
             Err(failure) => return Err(failure.into()),
         };
 
-        let owners = owners(&known.described);
-        let lags = lags(&client, &known, &mut report).await?;
-        let facts = Facts { group: &known.described, lags: &lags, owners: &owners, pause: paused.get(group) };
+        let owners = owners(&details.described);
+        let lags = lags(&client, &details, &mut report).await?;
+        let facts =
+            Facts { group: &details.described, lags: &lags, owners: &owners, pause: paused.get(group) };
         let progress = Progress::of(&facts, &insight, context.clock.now_ms()).await;
 
         for mut row in describe_rows(&facts, &context.terminal) {

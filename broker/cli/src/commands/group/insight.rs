@@ -1,6 +1,6 @@
 //! What the HTTP API knows about groups beyond Kafka's APIs: their pauses and their recent history.
 //!
-//! The group commands also work without it, against Kafka and for users who are denied.
+//! The group commands also work without this information: against Kafka, and for users who may not read it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,13 +21,14 @@ const CONCURRENT_REQUESTS: usize = 16;
 const MAX_TOPICS: usize = 32;
 
 pub(super) struct Insight {
+    /// `None` if the brokers have no HTTP API, or the output has no use for it.
     api: Option<Api>,
     timeout: Duration,
 }
 
 impl Insight {
     pub(super) async fn connect(context: &Context) -> Self {
-        // Scripts depend on the columns of these modes, so they have no room for more.
+        // These modes would not show the information, because scripts depend on their columns.
         let is_wanted = !matches!(context.terminal.mode, OutputMode::Csv | OutputMode::Name);
         let api = if is_wanted { Api::over_kafka(context).await.ok().flatten() } else { None };
 

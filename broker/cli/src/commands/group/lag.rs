@@ -133,7 +133,7 @@ async fn watch(context: &Context, arguments: &LagArgs) -> Result<Exit, CommandEr
     };
 
     let ended = tokio::select! {
-        ended = watch_rounds(context, arguments, document.as_mut()) => ended,
+        ended = print_repeatedly(context, arguments, document.as_mut()) => ended,
         () = interrupted() => Ok(Exit::Interrupted),
     };
 
@@ -149,7 +149,7 @@ async fn watch(context: &Context, arguments: &LagArgs) -> Result<Exit, CommandEr
 }
 
 /// Prints a report every second until one contains a failure.
-async fn watch_rounds(
+async fn print_repeatedly(
     context: &Context,
     arguments: &LagArgs,
     mut document: Option<&mut RowStream<'_>>,
@@ -175,6 +175,7 @@ async fn watch_rounds(
 /// The connections from which a report is made, and the terminal for which it is formatted.
 struct Sources<'a> {
     client: Arc<Client>,
+    /// Reads the groups' pauses from the HTTP API.
     insight: Insight,
     terminal: &'a Terminal,
 }
@@ -206,8 +207,9 @@ async fn add_partition_rows(
     let paused = insight.pauses(&arguments.groups).await;
 
     for group in &arguments.groups {
-        let known = match known(client, group).await {
-            Ok(known) => known,
+        let details = match known(client, group).await {
+            Ok(details) => details,
+            // A Kafka error code concerns only this group. Any other failure ends the command.
             Err(failure) if failure.code.is_some() => {
                 report.fail(failure);
                 continue;
@@ -216,7 +218,7 @@ async fn add_partition_rows(
         };
 
         let mut behind = 0;
-        for (partition, lag) in lags(client, &known, report).await? {
+        for (partition, lag) in lags(client, &details, report).await? {
             behind += lag.lag.unwrap_or(0);
             report.row(json!({
                 "group": group,
@@ -253,7 +255,7 @@ async fn add_group_rows(
     let mut groups = Vec::new();
     for id in names {
         match known(client, &id).await {
-            Ok(known) => groups.push((id, known)),
+            Ok(details) => groups.push((id, details)),
             // The group was deleted after it was listed, or has no committed offsets.
             Err(failure) if failure.exit() == Exit::NotFound => {}
             Err(failure) if failure.code.is_some() => report.fail(failure),

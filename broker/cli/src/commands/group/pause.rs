@@ -1,4 +1,7 @@
 //! `alluvium group pause` and `group resume`, and the steps that `queue pause` shares with them.
+//!
+//! A pause has the coordinator take partitions away from a group's members, which keep running. Its *scope* is the whole
+//! group, a topic or a partition. It is *released* once the members have given those partitions up.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -56,6 +59,7 @@ pub(crate) struct ResumeArgs {
 pub(super) async fn pause(context: &Context, arguments: &PauseArgs) -> Result<Exit, CommandError> {
     let group = arguments.group.as_str();
     let scopes = scopes_of(&arguments.topics)?;
+    // Where the members will continue in partitions that have no committed offset.
     let place = arguments.uncommitted.place;
     let client = PauseClient::connect(context, group).await?.with_uncommitted(place);
     if place.is_some() {
@@ -66,6 +70,7 @@ pub(super) async fn pause(context: &Context, arguments: &PauseArgs) -> Result<Ex
     let until_ms = start(&client, &scopes, arguments.duration).await?;
     let status = client.wait_for_release(Instant::now() + arguments.max_wait).await?;
     if let Some(reason) = &status.without_effect {
+        // The members cannot follow the pause, so take it back.
         client.end(&scopes, until_ms).await?;
         return Err(cannot_be_paused(group, reason).into());
     }
@@ -100,7 +105,7 @@ pub(crate) fn scopes_of(topics: &[String]) -> Result<Vec<Scope>, Failure> {
     Ok(if scopes.is_empty() { vec![Scope::All] } else { scopes })
 }
 
-/// Pauses the scopes, and returns when that ends.
+/// Pauses the scopes. Returns the time at which the pause expires, if it has a duration.
 pub(crate) async fn start(
     client: &PauseClient,
     scopes: &[Scope],
@@ -110,13 +115,12 @@ pub(crate) async fn start(
     let until_ms = duration.map(|duration| now_ms + duration.as_millis() as i64);
     let status = client.pause(scopes, until_ms).await?;
 
-    let outlasts =
-        |other_ms: Option<i64>| until_ms.is_some_and(|own| other_ms.is_none_or(|other| other > own));
-    let is_outlasted = status
-        .pauses
-        .entries()
-        .iter()
-        .any(|pause| outlasts(pause.until_ms) && scopes.iter().any(|scope| pause.scope.includes(scope)));
+    // A pause without an end time lasts until it is resumed.
+    let ends_later = |end_ms: Option<i64>| until_ms.is_some_and(|own| end_ms.is_none_or(|end| end > own));
+    let is_outlasted =
+        status.pauses.entries().iter().any(|pause| {
+            ends_later(pause.until_ms) && scopes.iter().any(|scope| pause.scope.includes(scope))
+        });
     if is_outlasted {
         note("an earlier pause lasts longer, and still holds");
     }
@@ -152,7 +156,7 @@ pub(crate) fn report(command: &'static str, group: &str, status: &PauseStatus) -
     report
 }
 
-/// Warns that a consumer that is no member keeps reading. Its next commit overwrites a seek.
+/// Warns that consumers which do not join the group keep reading. Their next commit overwrites a seek.
 pub(crate) fn warn_of_non_members(group: &str) {
     warn(format!(
         "group '{group}' has no members; consumers that assign partitions themselves, as Flink's do, cannot be paused"
@@ -167,7 +171,7 @@ async fn warn_if_futile(context: &Context, group: &str, scopes: &[Scope]) {
         warn_of_non_members(group);
     }
 
-    // By now, the group has an offset in every topic that its members read.
+    // After the release, the group has an offset in every topic that its members read.
     let mut unread: BTreeSet<&str> = scopes.iter().filter_map(Scope::topic).collect();
     for partition in details.committed.keys() {
         unread.remove(&*partition.topic);

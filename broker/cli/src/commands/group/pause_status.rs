@@ -1,4 +1,6 @@
 //! Shows a group's pauses in `group list`, `group describe` and `group lag`.
+//!
+//! A pause takes partitions away from the members. It is *released* once they have given those partitions up.
 
 use alluvium_api::pauses::{PauseEntry, PauseState};
 use alluvium_cli_terminal::output::{Column, Terminal};
@@ -17,7 +19,7 @@ pub(super) struct PauseStatus {
     is_released: bool,
     /// The members that have not yet given up their paused partitions.
     waiting_for: Vec<String>,
-    /// Why the group's members continue to read.
+    /// Why the group's members cannot be paused, if so.
     without_effect: Option<String>,
 }
 
@@ -64,7 +66,7 @@ impl PauseStatus {
         format!("{} ({})", expiry(longest), self.state()).into()
     }
 
-    /// A sentence that also has what the rows leave out.
+    /// The note below the table: what is paused, and why that has no effect or which members hold it up.
     pub(super) fn explain(&self, group: &str) -> String {
         let paused = format!("group '{group}' is paused: {}", self.summary());
         if let Some(reason) = &self.without_effect {

@@ -14,10 +14,10 @@ use super::{
     trend::{Direction, Trend},
 };
 
-/// This many rebalances within `STORM_MS` keep a group from working.
+/// This many rebalances within `STORM_MS` are a rebalance storm, which keeps a group from working.
 const STORM_REBALANCES: usize = 5;
 const STORM_MS: i64 = 120_000;
-/// A group with a steady lag keeps up if it consumes that many records within this time.
+/// A group with a steady lag keeps up if it consumes as many records as its lag within this time.
 const KEEPING_UP_SECONDS: f64 = 60.0;
 /// A partition with more than this share of the lag is named as its cause.
 const HOT_SHARE: f64 = 0.7;
@@ -59,7 +59,7 @@ impl Progress {
             tokio::join!(insight.history(name), insight.rebalances(name, now_ms - STORM_MS));
         let mut trend = Trend::of(&history?);
 
-        // The history is a few seconds older than the offsets.
+        // The history is a few seconds older than the offsets, so it may still show a group as behind that has caught up.
         let lag = facts.lags.values().filter_map(|lag| lag.lag).sum();
         if lag == 0 && facts.lags.values().all(|lag| lag.lag.is_some()) {
             trend.behind_ms = Some(0);
@@ -109,7 +109,7 @@ impl Facts<'_> {
     fn by_state(&self, lag: i64, rebalances: usize) -> Option<Finding> {
         let state = &*self.group.group_state;
         let unknown = self.lags.values().filter(|lag| lag.lag.is_none()).count();
-        let mut behind = self.lags.iter().filter(|(_, lag)| lag.lag != Some(0));
+        let mut lagging = self.lags.iter().filter(|(_, lag)| lag.lag != Some(0));
 
         let finding = if unknown > 0 {
             let partitions = count_of(unknown, "partition");
@@ -120,11 +120,12 @@ impl Facts<'_> {
         } else if self.lags.is_empty() {
             Finding::new("no_offsets", "has not committed an offset yet")
         } else if state == "Empty" && self.group.group_id.ends_with(".redrive") {
+            // The broker keeps such a group for a queue whose dead letters it has sent back.
             let text = "records the progress of redrives: its lag counts the dead letters from the first that was not redriven";
             Finding::new("redrive", text)
         } else if lag == 0 {
             Finding::new("caught_up", "has caught up")
-        } else if self.pause.is_some_and(|pause| behind.all(|(partition, _)| pause.stops(partition))) {
+        } else if self.pause.is_some_and(|pause| lagging.all(|(partition, _)| pause.stops(partition))) {
             Finding::new("paused", "lags only in paused partitions: the lag remains until the pause ends")
         } else if state == "Empty" {
             Finding::new("no_members", "has no members: the lag remains until a consumer joins")

@@ -1,6 +1,6 @@
 //! Derives a group's rates and the trend of its lag from the brokers' history.
 //!
-//! A trend starts anew when the group commits in a further partition.
+//! The history has one measurement per *step*, a fixed interval.
 
 mod direction;
 

@@ -1,4 +1,7 @@
-//! What a pause or a live seek does in the partitions that a running group has not committed.
+//! The flag `--uncommitted`, and the warning that goes with it.
+//!
+//! After a pause, including that of `group seek --live`, a partition without a committed offset would start where
+//! `auto.offset.reset` says, which can skip records. The user therefore has to choose its start or its end.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +29,7 @@ pub(crate) struct UncommittedArgs {
     pub(crate) place: Option<Place>,
 }
 
-/// The partitions that a member owns and has not committed, with their numbers of records. None is empty.
+/// The partitions that a member owns and has not committed, with their numbers of records. Empty ones are left out.
 pub(crate) struct Uncommitted(BTreeMap<TopicPartition, usize>);
 
 impl Uncommitted {
@@ -48,7 +51,7 @@ impl Uncommitted {
         self.0.contains_key(partition)
     }
 
-    /// Says what the choice skips or repeats, or that one is needed.
+    /// Warns of the records that `place` skips or repeats, or that the flag is needed.
     pub(crate) fn warn(&self, group: &str, place: Option<Place>) {
         if self.0.is_empty() {
             return;

@@ -2,14 +2,16 @@
 
 /// The fewest measurements that can show a trend.
 const MIN_MEASUREMENTS: usize = 6;
-/// The records of this many seconds are no more than what lies between two commits.
+/// A lag that the group consumes within this many seconds may be only the records since its last commit.
 const COMMIT_SECONDS: f64 = 6.0;
 /// A lag is level if it changes by no more than this share of what is consumed.
 const LEVEL_SHARE: f64 = 0.05;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Direction {
+    /// There are too few measurements.
     Unmeasured,
+    /// The lag is too small, or too irregular, to show a trend.
     Unclear,
     Level,
     /// By this many records per second, which is negative if the lag falls.
@@ -17,7 +19,8 @@ pub(crate) enum Direction {
 }
 
 impl Direction {
-    /// Compares the first and the last third of a period's measurements. `consumed` is in records per second.
+    /// Compares the first and the last third of the lags in `period`, which were measured `step_ms` apart. `consumed` is
+    /// in records per second.
     pub(crate) fn of(period: &[Option<f64>], consumed: f64, step_ms: i64) -> Self {
         // The history has a gap where the group's partitions changed, and the lags on its two sides are not comparable.
         let latest = period.split(Option::is_none).rfind(|run| !run.is_empty()).unwrap_or_default();
@@ -30,10 +33,11 @@ impl Direction {
         }
 
         let third = lags.len() / 3;
-        let distance = lags.len() - third;
+        let last_third_start = lags.len() - third;
+        // The difference between the means of the two thirds, which lie `last_third_start` steps apart.
         let change =
-            (lags[distance..].iter().sum::<f64>() - lags[..third].iter().sum::<f64>()) / third as f64;
-        let growth = change / (distance as f64 * step_ms as f64 / 1000.0);
+            (lags[last_third_start..].iter().sum::<f64>() - lags[..third].iter().sum::<f64>()) / third as f64;
+        let growth = change / (last_third_start as f64 * step_ms as f64 / 1000.0);
 
         // A single commit or a single burst of records makes no trend.
         let largest_step = lags.windows(2).map(|pair| (pair[1] - pair[0]).abs()).fold(0.0, f64::max);
