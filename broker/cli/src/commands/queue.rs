@@ -1,4 +1,6 @@
-//! `alluvium queue`: manages queues of every kind.
+//! `alluvium queue`: manages queues, including those of AMQP, SQS and jobs.
+//!
+//! A queue is a share group on a topic. Its *stored name* is that group's ID, which can differ from its AMQP name.
 
 mod create;
 mod delete;
@@ -32,6 +34,7 @@ use serde_json::{Value, json};
 use self::names::VhostArgs;
 use crate::commands::group::config;
 
+/// A queue's start offset and record counts in each partition.
 type Offsets = BTreeMap<TopicPartition, ResponsePartition>;
 
 const COUNTS: [Column; 5] = [
@@ -137,6 +140,7 @@ pub(crate) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
             let offsets = if has_moved {
                 offsets_of(&client, &queue.stored).await?
             } else {
+                // After a dry run, the queue may not exist, which is no error.
                 client.share_group_offsets(&queue.stored, true).await?
             };
             print_offsets(context, title, offsets, None)
@@ -144,7 +148,7 @@ pub(crate) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     }
 }
 
-/// Runs `queue config`. Unlike `group config`, it stores nothing for a misspelled name.
+/// Runs `queue config`. Unlike `group config`, it fails if the queue does not exist, since its name may be misspelled.
 async fn configure(
     context: &Context,
     mut arguments: config::ConfigArgs,

@@ -1,5 +1,7 @@
-//! Lets commands take the stored name of an AMQP queue that looks like an option, such as
-//! `-prod.billing-7c74d1c3a9e05b12`.
+//! Lets commands take the stored name of an AMQP queue although it looks like an option.
+//!
+//! The *stored name* is that of the queue's topic. The broker may derive it from the virtual host, the AMQP name and a
+//! hash, and it can begin with a hyphen: `-prod.billing-7c74d1c3a9e05b12`.
 //!
 //! Such an argument gets a mark in front, which hides its hyphen from the parser until it has become a value.
 
@@ -33,7 +35,8 @@ pub fn parse(parser: fn() -> Command, arguments: &[OsString]) -> Option<Result<A
     Some(Err(clap::Error::raw(ErrorKind::UnknownArgument, message)))
 }
 
-/// Whether a marked name went to an argument with its own parser, such as an ACL's resource.
+/// Whether a mark is left in the result. That happens if the name went to an argument with its own parser, such as an
+/// ACL's resource.
 fn keeps_mark(matches: &ArgMatches) -> bool {
     for id in matches.ids() {
         let mut raw = matches.try_get_raw(id.as_str()).into_iter().flatten().flatten();
@@ -49,7 +52,8 @@ fn keeps_mark(matches: &ArgMatches) -> bool {
     matches.subcommand().is_some_and(|(_, matches)| keeps_mark(matches))
 }
 
-/// The hash may be followed by a partition, or by a suffix such as `.dead`.
+/// Returns the argument if it begins with a hyphen and has a stored name's hash. The hash may be followed by a
+/// partition, or by a suffix such as `.dead`.
 fn stored_name(argument: &OsString) -> Option<&str> {
     let name = argument.to_str()?;
     let mut words = name.strip_prefix('-')?.split(['-', '.', ':', ',']).skip(1);
@@ -59,6 +63,7 @@ fn stored_name(argument: &OsString) -> Option<&str> {
     (has_hash && !name.contains('=')).then_some(name)
 }
 
+/// Gives each argument that takes any text a parser that strips the mark.
 fn removing_marks(command: Command) -> Command {
     let unmarked = |value: &str| Ok::<_, Infallible>(value.strip_prefix(MARK).unwrap_or(value).to_owned());
     command
@@ -66,7 +71,7 @@ fn removing_marks(command: Command) -> Command {
         .mut_subcommands(removing_marks)
 }
 
-/// Only the debug output tells the parser of plain text from one that checks its text.
+/// Whether the argument has clap's default parser for strings. Parsers can be compared only by their debug output.
 fn takes_any_text(arg: &Arg) -> bool {
     format!("{:?}", arg.get_value_parser()) == format!("{:?}", ValueParser::string())
 }

@@ -103,21 +103,23 @@ pub(super) async fn run(context: &Context, mut arguments: CreateArgs) -> Result<
     report.print(&context.terminal)
 }
 
-/// Finds the queue if it exists. Clears the protocol and the virtual host where no declaration is needed, and sets the
-/// virtual host where the broker has to choose the stored name.
+/// Finds the queue's stored name, and adjusts `arguments` for the request. The stored name is that of its topic and
+/// share group. The broker derives it from an AMQP name that is no legal topic name, or is outside the virtual host `/`.
 async fn plan_declaration(context: &Context, arguments: &mut CreateArgs) -> Result<QueueName, Failure> {
     let name = arguments.name.as_str();
-    let unchanged = QueueName::new(name, name);
+    let as_given = QueueName::new(name, name);
 
     match (arguments.protocol.as_deref(), &arguments.vhost) {
         (Some("sqs"), Some(_)) => return Err(Failure::usage("--vhost", "an SQS queue has no virtual host")),
         (None, None) => return names::look_up(context, Some(&arguments.urls), name, None).await,
+        // No topic can have this name. With a virtual host in the request, the broker chooses the stored name.
         (Some("amqp"), None) if creation_error(name).is_some() => arguments.vhost = Some("/".to_owned()),
-        (Some(_), None) => return Ok(unchanged),
+        (Some(_), None) => return Ok(as_given),
         (_, Some(_)) => {}
     }
 
     match names::find(context, Some(&arguments.urls), name, arguments.vhost.as_deref()).await {
+        // The AMQP queue exists, so the request only changes its settings, and declares nothing.
         Ok(queue) => {
             arguments.protocol = None;
             arguments.vhost = None;
@@ -126,17 +128,18 @@ async fn plan_declaration(context: &Context, arguments: &mut CreateArgs) -> Resu
         }
         Err(failure) if failure.exit() == Exit::NotFound => {
             arguments.protocol = Some("amqp".to_owned());
-            Ok(unchanged)
+            Ok(as_given)
         }
         Err(failure) => Err(failure),
     }
 }
 
-/// The changes to preview. On a topic that exists, a shorter time to live gives up records.
+/// The changes whose losses the user must see first: on a topic that exists, a shorter time to live drops records.
 fn risky_changes(arguments: &CreateArgs, queue: &QueueName) -> Vec<Change> {
     let Some(ttl_ms) = arguments.ttl.as_deref().and_then(parse_seconds_or_duration) else {
         return Vec::new();
     };
+    // A virtual host other than `/` remains in the arguments only for a new queue, which has no records.
     if arguments.vhost.as_deref().is_some_and(|vhost| vhost != "/") {
         return Vec::new();
     }

@@ -1,4 +1,6 @@
 //! `alluvium queue delete`: deletes a queue with the topics that it owns.
+//!
+//! A queue's *stored* name is that of its topic and share group. It can differ from the AMQP name that the user has *given*.
 
 use alluvium_api::named_queues::DeletedQueue;
 use alluvium_cli_connection::{
@@ -57,6 +59,7 @@ pub(super) async fn run(context: &Context, arguments: DeleteArgs) -> Result<Exit
     {
         target = format!("{}, with the topics {}", queue.given, json!(owned));
 
+        // If the cluster has a bucket, say for how long the topics can be undeleted. This command leaves their copies there.
         let purges = false;
         let undo = Undo::before_deletion(context, purges).await?;
         if undo.has_bucket() {

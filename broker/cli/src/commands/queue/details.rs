@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::pause;
 
-/// The counts are shown even if the HTTP API does not respond.
+/// After this long, `queue describe` shows only the record counts, which come from the Kafka API.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// These are shown even if they have their default value.
 const MAIN_SETTINGS: [&str; 4] =
@@ -163,6 +163,7 @@ fn is_notable(setting: &QueueSetting) -> bool {
     is_set || setting.declared.is_some() || MAIN_SETTINGS.contains(&setting.name.as_str())
 }
 
+/// Prints the arguments and attributes with which AMQP and SQS clients have declared the queue.
 fn print_declarations(context: &Context, queue: &Queue) -> Result<(), CommandError> {
     let mut rows = Vec::new();
     for declaration in &queue.declarations {

@@ -75,7 +75,8 @@ pub(super) async fn run(context: &Context, ListArgs { vhost }: ListArgs) -> Resu
     report.print(&context.terminal)
 }
 
-/// What the HTTP API knows of each queue, by stored name. Empty if the request fails, unless it `is_required`.
+/// What the HTTP API knows of each queue, by the ID of its share group.
+/// A failed request is an error if `is_required`, and otherwise gives an empty map.
 async fn fetch_details(
     context: &Context,
     is_required: bool,

@@ -17,7 +17,7 @@ use clap::Args;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 
-/// A command that has a Kafka API continues without the HTTP API after this long.
+/// How long to wait for the HTTP API. A command that can work through the Kafka API alone then continues without it.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
@@ -37,7 +37,7 @@ pub(super) struct QueueName {
     /// As the user wrote it.
     pub(super) given: String,
     pub(super) stored: String,
-    /// A virtual host that has a queue of this name, if no queue was found under it.
+    /// If no AMQP queue of this name is in the virtual host `/`, another virtual host that has one.
     pub(super) other_vhost: Option<String>,
 }
 
@@ -56,7 +56,7 @@ impl QueueName {
         if context.terminal.is_table() { &self.given } else { &self.stored }
     }
 
-    /// The name for a question, which must leave no doubt about the queue.
+    /// The name for a confirmation prompt, which must leave no doubt about the queue.
     pub(super) fn in_full(&self) -> String {
         if self.given == self.stored {
             self.given.clone()
@@ -65,7 +65,7 @@ impl QueueName {
         }
     }
 
-    /// The topic that an argument names. The queue's own is the default, and also has the queue's AMQP name.
+    /// The topic that an argument names. No argument, or the queue's name as given, means the queue's own topic.
     pub(super) fn topic(&self, argument: Option<&str>) -> String {
         match argument {
             Some(topic) if topic != self.given => topic.to_owned(),
@@ -74,7 +74,8 @@ impl QueueName {
     }
 }
 
-/// Reads from the HTTP API, which Kafka lacks. Only the outer error means that no broker can be reached.
+/// Reads from the HTTP API. The outer error means that no broker can be reached. The inner one means that the request
+/// failed, or that the brokers are Kafka's and have no such API.
 pub(super) async fn ask<T: DeserializeOwned>(
     context: &Context,
     urls: Option<&UrlArgs>,
@@ -111,8 +112,8 @@ pub(super) async fn find(
     Ok(queue)
 }
 
-/// Finds a queue's stored name. Without a virtual host, a stored name comes first, and a name that no AMQP queue has is
-/// taken as a stored one.
+/// Finds a queue's stored name. Without `vhost`, `given` is taken as the stored name unless it is only the AMQP name of
+/// a queue in `/`.
 pub(super) async fn look_up(
     context: &Context,
     urls: Option<&UrlArgs>,
@@ -145,6 +146,7 @@ pub(super) async fn look_up(
         return Ok(named(stored));
     }
 
+    // The name is both the stored name of one queue and the AMQP name of another.
     if found.ambiguous {
         if stored.is_some_and(|stored| stored != given) {
             note(format!(

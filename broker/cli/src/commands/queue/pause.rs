@@ -1,4 +1,7 @@
 //! `alluvium queue pause` and `queue resume`, and the pauses in other commands' tables.
+//!
+//! A pause's *scope* is the whole queue, a topic or a partition. A queue's *stored* name is that of its topic and share
+//! group. It can differ from the AMQP name that the user has *given*.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -123,7 +126,7 @@ pub(super) async fn resume(context: &Context, target: Target) -> Result<Exit, Co
     report(context, "queue resume", &queue, after.entries())
 }
 
-/// Prints the pauses that are in effect. Scripts get all of them, as from `group pause`.
+/// Prints the pauses that are in effect. A table omits the redundant ones, and the formats for scripts have all.
 fn report(
     context: &Context,
     command: &'static str,
@@ -145,7 +148,7 @@ fn report(
     }
 
     let mut report = Report::new(command, &[name, Column::left("TOPIC", "topic").optional(), PAUSED]);
-    for pause in uncovered(pauses) {
+    for pause in without_redundant(pauses) {
         let topic =
             pause.scope.topic().map(|topic| if topic == queue.stored { queue.given.as_str() } else { topic });
         report.row(json!({"queue": queue.given, "topic": topic, "pause": in_words(&pause)}));
@@ -153,23 +156,24 @@ fn report(
     report.print(&context.terminal)
 }
 
-/// Leaves out each pause that another covers for as long.
-fn uncovered(pauses: &[Pause]) -> Vec<Pause> {
+/// Leaves out each pause whose scope is included in another pause that lasts at least as long.
+fn without_redundant(pauses: &[Pause]) -> Vec<Pause> {
+    // The latest end of each scope. `i64::MAX` stands for "until resumed".
     let mut ends: BTreeMap<&Scope, i64> = BTreeMap::new();
     for pause in pauses {
         let end = ends.entry(&pause.scope).or_insert(i64::MIN);
         *end = pause.until_ms.unwrap_or(i64::MAX).max(*end);
     }
 
-    let mut uncovered = Vec::new();
+    let mut kept = Vec::new();
     for (&scope, &end) in &ends {
         let topic = scope.topic().map_or(Scope::All, |topic| Scope::Topic(topic.to_owned()));
         let covers = |wider: &Scope| wider != scope && ends.get(wider).is_some_and(|other| *other >= end);
         if !covers(&Scope::All) && !covers(&topic) {
-            uncovered.push(Pause { scope: scope.clone(), until_ms: (end < i64::MAX).then_some(end) });
+            kept.push(Pause { scope: scope.clone(), until_ms: (end < i64::MAX).then_some(end) });
         }
     }
-    uncovered
+    kept
 }
 
 fn in_words(pause: &Pause) -> String {
@@ -180,6 +184,7 @@ fn in_words(pause: &Pause) -> String {
     }
 }
 
+/// Warns of what can lose or reject records while the queue is paused.
 pub(super) fn warn_of_losses(queue: &Queue) {
     for warning in &queue.pause_warnings {
         warn(warning);
@@ -233,7 +238,7 @@ pub(super) fn cell(covering: &[&PauseEntry], topic: &str, partition: Option<i32>
         pauses.push(Pause { scope, until_ms: pause.until_ms });
     }
 
-    let pauses = uncovered(&pauses);
+    let pauses = without_redundant(&pauses);
     let mut parts: Vec<String> = pauses.iter().take(MAX_LISTED).map(in_words).collect();
     if pauses.len() > MAX_LISTED {
         parts.push(format!("and {} more", pauses.len() - MAX_LISTED));

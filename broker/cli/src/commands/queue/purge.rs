@@ -61,7 +61,8 @@ pub(super) async fn show_losses(context: &Context, queue: &QueueName, change: Ch
     }
 }
 
-/// Purges in short requests that are safe to repeat, and returns the number of records.
+/// Purges in short requests that are safe to repeat, and returns the number of records. Each response has the cursor
+/// for the next request, until none is needed.
 async fn purge(api: &Api, queue: &QueueName, topic: &str) -> Result<u64, Failure> {
     let mut purged = 0;
     let mut cursor = Some("start".to_owned());

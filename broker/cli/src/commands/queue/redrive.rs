@@ -66,6 +66,7 @@ pub(super) async fn run(context: &Context, arguments: RedriveArgs) -> Result<Exi
 
     let mut result = send_back(context, &arguments, &queue.stored, holder.as_ref()).await;
     if let Err(CommandError::Failure(failure)) = &mut result {
+        // The broker names queues by their topics. Put back the AMQP names that the user gave.
         for name in holder.iter().chain([&queue]) {
             failure.message = name.reword(&failure.message);
         }
@@ -82,7 +83,8 @@ async fn send_back(
 ) -> Result<Exit, CommandError> {
     let RedriveArgs { letters, filter, urls, .. } = arguments;
     let client = Client::connect(&context.settings).await?;
-    // A queue that does not exist has no settings to complain about.
+    // These two only check that the queue exists, and that the flags are valid. A missing queue would otherwise be
+    // reported as having no dead-letter topic.
     offsets_of(&client, group).await?;
     Selection::parse(letters, filter.clone()).map_err(|reason| Failure::usage(group, reason))?;
 
@@ -91,6 +93,7 @@ async fn send_back(
         let found = settings.iter().find(|setting| *setting.name == *name)?;
         found.value.as_deref().filter(|value| !value.is_empty())
     };
+    // Dead letters go either through an AMQP exchange to other queues, or straight to a topic.
     let has_exchange = holder.is_some() || setting(DEAD_LETTER_EXCHANGE).is_some();
     let source =
         if has_exchange { holder.map(|holder| holder.shown(context)) } else { setting(DEAD_LETTERS) };

@@ -1,4 +1,8 @@
-//! `alluvium queue routes` and `queue take-over`: the forwarding that depends on a user's permissions.
+//! `alluvium queue routes` and `queue take-over`.
+//!
+//! A *route* is a rule by which the broker forwards messages, such as a binding or a dead-letter target. It works with
+//! the permissions of the users who set it up, and is *suspended* while they lack one. Taking it over makes it depend
+//! on the caller's permissions.
 
 use std::collections::HashMap;
 
@@ -50,7 +54,7 @@ pub(crate) struct RoutesArgs {
 }
 
 impl RoutesArgs {
-    /// Replaces the queue's name with its stored one.
+    /// Replaces the queue's AMQP name with the name of its topic, by which the API knows it.
     async fn find_queue(&mut self, context: &Context) -> Result<(), Failure> {
         let vhost = self.vhost.name();
         match &mut self.queue {
@@ -132,7 +136,7 @@ async fn rows(context: &Context, api: &Api, routes: &[Route]) -> Vec<Value> {
     let mut rows = Vec::new();
     for route in routes {
         let mut row = json!(route);
-        // A null leaves the column out.
+        // The column of the users' directory groups is left out if it is null in every row.
         if route.groups.is_empty() {
             row["groups"] = Value::Null;
         }

@@ -49,6 +49,7 @@ pub(super) async fn run(
 
     let watermarks = client.watermarks(&client.partitions(&[topic.as_str().into()]).await?).await?;
     let mut starts = client.resolve(from, &watermarks).await?;
+    // Keep only the partitions that `--partitions` names.
     Selection::parse(&[], partitions)?.apply(&mut starts)?;
     for (partition, offset) in &mut starts {
         let (log_start, log_end) = watermarks[partition];

@@ -1,4 +1,5 @@
-//! Sends the declarations of an import, and gives the queues the settings of their policies.
+//! Declares the exchanges, queues and bindings of `queue import` through the HTTP API. Each queue then gets the
+//! settings that stand for its RabbitMQ policies.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -70,6 +71,7 @@ pub(super) async fn declare_all(api: &Api, items: &[Item], report: &mut Report) 
     // The kind, virtual host and name of each item that has failed.
     let mut failed = BTreeSet::new();
 
+    // Exchanges, then queues, then the bindings that need both.
     for kind in KINDS {
         let mut requests = Vec::new();
         for (index, item) in items.iter().enumerate() {
@@ -137,7 +139,8 @@ async fn declare(api: &Api, item: &Item) -> Result<Option<String>, Failure> {
     Ok(Some(topic))
 }
 
-/// Stores the settings that the queue does not have yet. An operator may have changed the others since an earlier import.
+/// Stores the item's settings, except those that are already set on the queue: an operator may have changed them since
+/// an earlier import.
 async fn apply_settings(api: &Api, item: &Item, topic: &str) -> Result<(), Failure> {
     let without_policy = |failure: Failure| {
         let message = format!("declared, but without its policy: {}", failure.message);

@@ -1,4 +1,4 @@
-//! Decides, without I/O, what becomes of each entry of an export.
+//! Decides, without I/O, what `queue import` does with each entry of an *export*: RabbitMQ's definitions.json.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ const BUILT_IN_EXCHANGES: [&str; 6] =
     ["", "amq.direct", "amq.fanout", "amq.headers", "amq.match", "amq.topic"];
 const EXCHANGE_TYPES: [&str; 5] = ["direct", "fanout", "headers", "topic", "x-delayed-message"];
 const QUEUE_TYPE: &str = "x-queue-type";
-/// The default of quorum queues since RabbitMQ 4.0, and of `x-queue-type=quorum` here.
+/// The default number of deliveries in a quorum queue since RabbitMQ 4.0, and with `x-queue-type=quorum` in Alluvium.
 const QUORUM_ATTEMPTS: u64 = 21;
 const NO_COUNTERPART: &str = "has no counterpart";
 const SKIPPED_SECTIONS: [SkippedSection; 4] = [
@@ -79,10 +79,13 @@ pub(super) struct Item {
     pub(super) kind: String,
     pub(super) vhost: String,
     pub(super) name: String,
+    /// Where it is in the file, such as `queues[3]`.
     pub(super) place: String,
     /// `None` if it is skipped, or a policy.
     pub(super) declaration: Option<Declaration>,
+    /// For a queue, the group settings that stand for its policies.
     pub(super) settings: Settings,
+    /// Whether it is a policy that applies to an imported queue.
     pub(super) is_used_policy: bool,
     /// How it differs from RabbitMQ, or why it is skipped.
     pub(super) notes: Vec<String>,
@@ -109,7 +112,7 @@ impl Item {
         self
     }
 
-    /// Adds the declaration, and a note for each key of the entry that it lacks.
+    /// Adds the declaration, and a note for each key of the entry that the declaration has no field for.
     fn declared(mut self, entry: &Entry, declaration: Declaration) -> Self {
         let body = json!(declaration);
         for key in entry.fields.keys() {
@@ -182,12 +185,13 @@ struct Plan {
     /// The kind, virtual host and name of each item that has a declaration.
     declared: BTreeSet<[String; 3]>,
     policies: Vec<Policy>,
-    /// Where the export of a single virtual host goes.
+    /// If the export is of a single virtual host, the virtual host to import it into.
     single_vhost: Option<String>,
     /// The default queue type of each virtual host whose default is not `classic`.
     default_types: BTreeMap<String, String>,
-    /// The value of `--default-queue-type`.
+    /// The value of `--default-queue-type`: the type of the queues that clients declare without one.
     omitted_type: Option<String>,
+    /// Whether the export is from RabbitMQ 3, whose quorum queues have no delivery limit by default.
     is_version_3: bool,
 }
 
@@ -212,6 +216,8 @@ impl Plan {
         }
     }
 
+    /// Finds out whether the export is of a whole broker or of one virtual host, and reads the default queue types.
+    /// `given` is the value of `--vhost`.
     fn read_vhosts(&mut self, export: &Entry, given: Option<&str>) -> Result<(), String> {
         let is_whole_broker = export.fields.contains_key("vhosts")
             || ["queues", "exchanges", "bindings"]
@@ -290,7 +296,8 @@ impl Plan {
             }
         }
 
-        // As an argument, a policy's alternate exchange would make the clients' declarations inequivalent.
+        // A policy's alternate exchange is not imported. It would have to become an argument, and clients that declare
+        // the exchange without that argument would then be rejected.
         let selected = policies::select(&self.policies, &item.vhost, name, "exchanges", &mut item.notes)?;
         if arguments.get("alternate-exchange").is_null()
             && selected.iter().any(|policy| policy.definition.get("alternate-exchange").is_string())
@@ -332,7 +339,8 @@ impl Plan {
         }
 
         let mut arguments = exported.fields.clone();
-        // RabbitMQ adds the default type to a client's arguments. Here, a declaration without a type is classic.
+        // RabbitMQ adds the default type to a client's arguments. The clients may not send it, so leave it out: in
+        // Alluvium, a declaration without a type is classic.
         arguments.remove(QUEUE_TYPE);
         for key in arguments.keys() {
             if !has_effect(key) {
@@ -363,6 +371,7 @@ impl Plan {
     /// Declares a quorum queue as its clients do, and keeps the delivery limit that it has in RabbitMQ. `omitted_type` is
     /// the type of the queues that clients declare without one.
     fn adapt_quorum_queue(&self, item: &mut Item, arguments: &mut Fields, omitted_type: Option<&str>) {
+        // The limit that the declaration alone gives. A setting corrects it if RabbitMQ has another.
         let declared_attempts = if omitted_type == Some("quorum") {
             let note = "clients must omit x-queue-type; if they send it, use --default-queue-type classic";
             item.notes.push(note.to_owned());
@@ -372,9 +381,9 @@ impl Plan {
             QUORUM_ATTEMPTS
         };
 
-        let attempts = if self.is_version_3 { UNLIMITED_ATTEMPTS } else { QUORUM_ATTEMPTS };
-        if attempts != declared_attempts && !arguments.contains_key("x-delivery-limit") {
-            item.settings.entry(ATTEMPTS).or_insert_with(|| attempts.to_string());
+        let rabbitmq_attempts = if self.is_version_3 { UNLIMITED_ATTEMPTS } else { QUORUM_ATTEMPTS };
+        if rabbitmq_attempts != declared_attempts && !arguments.contains_key("x-delivery-limit") {
+            item.settings.entry(ATTEMPTS).or_insert_with(|| rabbitmq_attempts.to_string());
         }
     }
 

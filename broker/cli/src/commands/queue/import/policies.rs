@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::export::{Entry, Fields};
 
 pub(super) const ATTEMPTS: &str = "share.delivery.count.limit";
+/// The value of `ATTEMPTS` that stands for no limit.
 pub(super) const UNLIMITED_ATTEMPTS: u64 = 32_767;
 /// The keys of numeric limits, with their settings. The key's queue argument has the prefix `x-`.
 const LIMITS: [(&str, &str); 6] = [
@@ -93,6 +94,7 @@ impl Policy {
         notes
     }
 
+    /// Whether the policy can apply to `target`, which is `exchanges`, `classic_queues` or `quorum_queues`.
     fn covers(&self, target: &str) -> bool {
         let apply_to = self.apply_to.as_str();
         if target == "exchanges" {
@@ -182,15 +184,16 @@ pub(super) fn select<'a>(
 pub(super) fn settings(selected: &[&Policy], arguments: &Fields, is_quorum: bool) -> Settings {
     let mut settings = Settings::new();
     for (key, setting) in LIMITS {
-        // A negative limit is none, and as an unsigned number it is above all others.
+        // A negative limit means no limit. As an unsigned number, it is above all others.
         let limits = selected.iter().filter_map(|policy| policy.definition.get(key).as_i64());
         let Some(limit) = limits.map(i64::cast_unsigned).min() else { continue };
 
         let declared = arguments.get(&format!("x-{key}")).and_then(Value::as_i64);
         if declared.is_none_or(|declared| limit < declared.cast_unsigned()) {
             let value = match key {
+                // RabbitMQ counts redeliveries, and the setting counts all deliveries.
                 "delivery-limit" => limit.saturating_add(1).min(UNLIMITED_ATTEMPTS),
-                // As a setting, 0 would not mean "at once".
+                // In RabbitMQ, 0 means "at once". The nearest value of the setting is 1 ms.
                 "message-ttl" | "consumer-timeout" => limit.max(1),
                 _ => limit,
             };
