@@ -1,7 +1,8 @@
 //! `alluvium group seek`: resets the committed offsets of a group.
 //!
 //! `plan` works out the new offsets, from the flags, a `file` or the group's `history`. If the group has members, `live`
-//! has them give up the partitions. `commit` then stores the offsets.
+//! pauses the partitions, and waits for their *release*: until the members have given them up. `commit` then stores
+//! the offsets.
 
 mod commit;
 pub(crate) mod file;
@@ -160,35 +161,37 @@ async fn seek(
     let approach = Approach::choose(context, arguments, &described).await?;
     let planner = Planner::new(&client, arguments, destination, selection).await?;
 
-    let preview = planner.plan().await?;
+    // Running members go on committing, so their group is planned again after the release.
+    let first_plan = planner.plan().await?;
     match &approach {
-        Approach::AlreadyPaused(_, status) if live::first_running(status, &preview.new).is_some() => {
+        // Without `--live`, the existing pauses must cover every partition that moves.
+        Approach::AlreadyPaused(_, status) if live::first_running(status, &first_plan.new).is_some() => {
             return Err(live::has_members(group, &described.members).into());
         }
         Approach::Live(_) if described.members.is_empty() => warn_of_non_members(group),
-        Approach::Live(_) => planner.check_uncommitted(&preview).await?,
+        Approach::Live(_) => planner.check_uncommitted(&first_plan).await?,
         _ => {}
     }
-    if !accept_skips(context, &arguments.consent, group, &preview.committed, &preview.new).await? {
-        return seek_report(group, &preview, &Codes::new()).print(&context.terminal);
+    if !accept_skips(context, &arguments.consent, group, &first_plan.committed, &first_plan.new).await? {
+        return seek_report(group, &first_plan, &Codes::new()).print(&context.terminal);
     }
 
     let paused = match approach {
         Approach::Direct => {
-            let codes = commit_offsets(&client, group, &preview.new).await?;
-            live::remind_of_pause(context, group, &preview.new).await;
-            return seek_report(group, &preview, &codes).print(&context.terminal);
+            let codes = commit_offsets(&client, group, &first_plan.new).await?;
+            live::remind_of_pause(context, group, &first_plan.new).await;
+            return seek_report(group, &first_plan, &codes).print(&context.terminal);
         }
         Approach::AlreadyPaused(pauses, _) => aftermath.paused.insert(PausedGroup::new(pauses)),
         Approach::Live(pauses) => {
             let paused = aftermath.paused.insert(PausedGroup::new(pauses));
-            paused.pause(planner.scopes(&preview).await?, arguments.max_wait).await?;
+            paused.pause(planner.scopes(&first_plan).await?, arguments.max_wait).await?;
             paused
         }
     };
 
     let deadline = Instant::now() + arguments.max_wait;
-    let status = paused.wait_for_release(&preview.new, deadline).await?;
+    let status = paused.wait_for_release(&first_plan.new, deadline).await?;
 
     // The members have read on, and made their last commits. Those may include a first one in some partition.
     let mut plan = planner.plan().await?;
@@ -228,6 +231,7 @@ pub(crate) async fn accept_skips(
         return Ok(!consent.is_dry_run());
     }
 
+    // Shown only if the broker cannot count the skipped records itself.
     let suspected = vec![format!("group '{group}': skips up to {}.", count_of(skipped, "record"))];
     let question = match forward.len() {
         1 => "Skip them?".to_owned(),

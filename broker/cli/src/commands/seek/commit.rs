@@ -28,7 +28,8 @@ pub(super) async fn commit_offsets(
     group: &str,
     offsets: &Offsets,
 ) -> Result<Codes, Failure> {
-    // Alluvium would otherwise take the commit for a consumer's if a failover has replaced the connection.
+    // A special generation tells Alluvium that the commit is a seek. It would otherwise take it for a consumer's if a
+    // failover has replaced the connection. Only Alluvium has the RelayHttp API.
     let is_alluvium = client.any_broker().await?.supports::<RelayHttpRequest>();
     let request = OffsetCommitRequest {
         group_id: Str::from(group),

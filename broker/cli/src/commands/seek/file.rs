@@ -1,11 +1,9 @@
-//! Reads the offsets of `group seek --to-file`.
+//! Reads the offsets of `group seek --to-file`. The file may have:
 //!
-//! ```text
-//! --to-file FILE     orders 0 42 | orders,0,42 (kafka-consumer-groups --export) | group,topic,partition,offset
-//!                    | orders:0:42 (kafka-get-offsets)
-//!                    | tables with a header line, as `group lag` prints them, in which `committed` is the offset
-//!                    | the JSON of `group lag`, of kafka-delete-records, or of a Kafka Connect sink's offsets
-//! ```
+//! - lines such as `orders 0 42`, `orders,0,42` (kafka-consumer-groups --export) or `orders:0:42` (kafka-get-offsets),
+//!   or with the group in front, as in `billing,orders,0,42`;
+//! - tables with a header line, as `group lag` prints them, in which `committed` is the offset;
+//! - the JSON of `group lag`, of kafka-delete-records, or of a Kafka Connect sink's offsets.
 
 mod json;
 mod table;

@@ -1,4 +1,6 @@
-//! The seek of a group that has members: they give up the partitions, and take them again at the new offsets.
+//! The seek of a group that has members. A pause makes them give up the partitions, which is called the *release*. When
+//! the pause ends, they take the partitions again at the new offsets. A *scope* is what a pause applies to: the whole
+//! group, a topic or a partition.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,7 +28,7 @@ use super::{
 };
 use crate::commands::pauses::{PauseClient, PauseStatus, cannot_be_paused};
 
-/// How long a seek's own pause outlasts its wait, for the commit.
+/// A seek's own pause lasts this much longer than `--max-wait`, which leaves time for the commit.
 const COMMIT_MARGIN: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
@@ -55,7 +57,7 @@ impl Approach {
             return Ok(Self::Direct);
         }
 
-        // Kafka has no pauses.
+        // A failure counts as not paused, because Kafka has no pauses.
         if let Ok(client) = PauseClient::connect(context, group).await
             && let Ok(status) = client.status().await
             && !status.pauses.is_empty()
@@ -86,7 +88,7 @@ impl PausedGroup {
     pub(super) async fn pause(&mut self, scopes: Vec<Scope>, max_wait: Duration) -> Result<(), Failure> {
         let until_ms = self.client.status().await?.now_ms + (max_wait + COMMIT_MARGIN).as_millis() as i64;
 
-        // A request that fails or is interrupted may still have taken effect.
+        // Note the pause first, so that `resume` ends it: a request without a response may still have taken effect.
         let own_pause = self.own_pause.insert(OwnPause { scopes, until_ms });
         let Err(failure) = self.client.pause(&own_pause.scopes, Some(until_ms)).await else { return Ok(()) };
         if failure.exit() != Exit::Unreachable {
@@ -120,8 +122,8 @@ impl PausedGroup {
         Ok(status)
     }
 
-    /// Ends the seek's own pause, if it has one. A failure is only a warning: it must not look like one of the seek, which
-    /// a script would repeat.
+    /// Ends the seek's own pause, if it has one. A failure here is only a warning. Otherwise a script would take the
+    /// seek for failed, and repeat it.
     pub(super) async fn resume(&self, moved: &Offsets) {
         let group = &self.client.group;
         let status = match &self.own_pause {

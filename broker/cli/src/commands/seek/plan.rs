@@ -24,7 +24,7 @@ pub(super) enum Destination<'a> {
     Offsets(Offsets),
 }
 
-/// A destination that needs no further lookup, but for the group's own offsets.
+/// A `Destination` after another group's offsets have been fetched, and listed offsets clamped to the logs.
 enum Target {
     Place(SeekTarget),
     Offsets(Offsets),
@@ -88,11 +88,12 @@ impl<'a> Planner<'a> {
         Ok(Plan { committed, new })
     }
 
-    /// Says what a live seek does in the partitions without a committed offset, also in those that it does not move.
+    /// For `--live`: warns of what happens in the partitions without a committed offset, also in those that do not move.
+    /// `--uncommitted` gives the `place` at which the members continue there.
     pub(super) async fn check_uncommitted(&self, plan: &Plan) -> Result<(), Failure> {
         let SeekArgs { group, uncommitted: UncommittedArgs { place }, consent, .. } = self.arguments;
         if place.is_none() && !consent.is_dry_run() {
-            // The broker first waits for a commit.
+            // The broker waits a moment for the missing commits, and rejects the pause if they do not come.
             return Ok(());
         }
 

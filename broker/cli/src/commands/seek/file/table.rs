@@ -27,11 +27,11 @@ impl Table {
     /// Adds the offset of a row to `groups`. The line may also be a header, a remark or empty.
     pub(super) fn add_line(&mut self, line: &str, groups: &mut OffsetsOfGroups) -> Result<(), String> {
         let (separator, fields) = split(line, self.header.map(|header| header.separator))?;
-        if filled(&fields) == 0 || is_remark(line) {
+        if filled_len(&fields) == 0 || is_remark(line) {
             return Ok(());
         }
 
-        // kafka-consumer-groups prints a table for each group.
+        // A header may come again, because kafka-consumer-groups prints a table for each group.
         let may_be_header = self.first_row.is_none() || self.header.is_some();
         if may_be_header && let Some(columns) = Columns::of_headers(&fields) {
             self.header = Some(Header { columns, separator });
@@ -53,7 +53,8 @@ impl Table {
             None => Columns::of_fields(fields).ok_or_else(invalid)?,
         };
 
-        // Among rows without a group, `orders,0,1,200` is not about the topic `0`.
+        // After rows with three columns, `orders,0,1,200` has a cut offset. It does not name the group `orders` and
+        // the topic `0`.
         let first_row = self.first_row.get_or_insert(columns);
         let is_shifted = first_row.width < columns.width && are_digits(&fields[1]);
         if is_shifted || may_have_cut_number(fields, columns, separator) {
@@ -97,7 +98,7 @@ struct Columns {
     offset: usize,
     /// The number of columns, without the unnamed ones at the end.
     width: usize,
-    /// The number of columns, with them.
+    /// The number of columns, including the unnamed ones at the end.
     cells: usize,
 }
 
@@ -113,14 +114,14 @@ impl Columns {
             topic: find(&["topic"])?,
             partition: find(&["partition"])?,
             offset: find(&["offset", "newoffset", "committed", "committedoffset", "currentoffset"])?,
-            width: filled(fields),
+            width: filled_len(fields),
             cells: fields.len(),
         })
     }
 
     /// Infers the columns from the field count, for a file without a header.
     fn of_fields(fields: &[String]) -> Option<Self> {
-        match filled(fields) {
+        match filled_len(fields) {
             3 => Some(Self { group: None, topic: 0, partition: 1, offset: 2, width: 3, cells: 3 }),
             4 => Some(Self { group: Some(0), topic: 1, partition: 2, offset: 3, width: 4, cells: 4 }),
             _ => None,
@@ -134,7 +135,7 @@ fn is_remark(line: &str) -> bool {
 }
 
 /// The number of fields, without the empty ones at the end.
-fn filled(fields: &[String]) -> usize {
+fn filled_len(fields: &[String]) -> usize {
     fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
 }
 
@@ -146,13 +147,14 @@ fn split(line: &str, header_separator: Option<u8>) -> Result<(u8, Vec<String>), 
     if let Some(separator) = candidates.find(|candidate| separates(*candidate, line, &words))
         && separator != b' '
     {
-        let row = Rows::new(separator, true).next(&mut line.as_bytes());
+        let skips_spaces = true;
+        let row = Rows::new(separator, skips_spaces).next(&mut line.as_bytes());
         let cells = row.map_err(|error| error.to_string())?.unwrap_or_default();
         let fields = cells.iter().map(|cell| String::from_utf8_lossy(cell).trim().to_owned());
         return Ok((separator, fields.collect()));
     }
 
-    // A no-break space is a thousands separator, unless the line has no other spaces.
+    // A no-break space is a thousands separator. It divides fields only if ASCII spaces give too few of them.
     match words.len() {
         3.. => Ok((b' ', words)),
         1 => Ok((b':', words[0].split(':').map(str::to_owned).collect())),
@@ -174,6 +176,7 @@ fn separates(separator: u8, line: &str, words: &[String]) -> bool {
     let commas_in_numbers = outside_quotes.windows(3).filter(is_comma_in_number).count();
     let are_thousands = separator == b',' && count == commas_in_numbers && words.len() >= 3;
 
+    // A spreadsheet may write an empty row as a lone separator.
     let is_empty_row = count == 1 && line.trim().len() == 1;
     count >= 2 && !are_thousands || is_empty_row
 }
@@ -189,7 +192,8 @@ fn may_have_cut_number(fields: &[String], columns: Columns, separator: u8) -> bo
 
     match separator {
         b',' => {
-            let has_more_text = filled(fields) > columns.width;
+            let has_more_text = filled_len(fields) > columns.width;
+            // Otherwise, the surplus fields are empty. They are harmless if the header has as many.
             has_more_text || fields.len() != columns.cells && is_cut_at_thousands(&fields[columns.offset..])
         }
         // The last column may be text with spaces.
@@ -203,7 +207,8 @@ fn may_have_cut_number(fields: &[String], columns: Columns, separator: u8) -> bo
 
 /// Whether the first two fields may be one number that was divided at a thousands separator.
 fn is_cut_at_thousands(fields: &[String]) -> bool {
-    let (before, after) = (&fields[0], &fields[1]);
+    let before = &fields[0];
+    let after = &fields[1];
     may_be_cut(before, after) && after.split(['.', ',']).next().is_some_and(|digits| digits.len() == 3)
 }
 
@@ -214,14 +219,16 @@ fn whole_number(text: &str, separator: u8) -> Result<Option<i64>, String> {
         return Ok(None);
     }
 
+    // A `Mark` is the decimal separator. If the text is a whole number with either, prefer the one that spreadsheets use
+    // with this field separator.
     let usual = Mark::usual_with(separator);
     let read = |mark| Number::parse(text, mark)?.whole();
     let number = match (read(Mark::Point), read(Mark::Comma)) {
         (Some(_), Some(_)) if text.contains(usual.thousands()) => read(usual),
-        (Some(one), Some(other)) if one != other => {
-            return Err(format!("'{text}' may mean {one} or {other}; write it without a separator"));
+        (Some(by_point), Some(by_comma)) if by_point != by_comma => {
+            return Err(format!("'{text}' may mean {by_point} or {by_comma}; write it without a separator"));
         }
-        (one, other) => one.or(other),
+        (by_point, by_comma) => by_point.or(by_comma),
     };
     Ok(number.and_then(|number| i64::try_from(number).ok()).filter(|number| *number >= 0))
 }
