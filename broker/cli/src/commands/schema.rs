@@ -286,6 +286,7 @@ async fn print_schema(
 
 async fn delete(name: &'static str, api: &Api, arguments: DeleteArgs) -> Result<Report, Failure> {
     let DeleteArgs { subject, number, permanent, consent, .. } = arguments;
+    // The path to delete, and the versions that this removes. A permanent deletion includes soft-deleted versions.
     let (path, numbers) = match number {
         Some(number) => {
             let request = get(format!("{}/{}", versions_path(&subject), encoded(&number)))
@@ -324,7 +325,8 @@ async fn send_deletion(api: &Api, subject: &str, path: &str, is_permanent: bool)
     let request = Request::at_root(Method::DELETE, path.to_owned()).with("permanent", Some(is_permanent));
     let (status, body) = api.send(&request).await?;
 
-    // Any other 404 means that this step is done already, perhaps by an attempt whose response was lost.
+    // A 404 means that this step is done already, perhaps by an attempt whose response was lost. The exception is the
+    // 404 that rejects a permanent deletion because no soft deletion has preceded it.
     let is_not_soft_deleted =
         has_code(&body, Code::SUBJECT_NOT_SOFT_DELETED) || has_code(&body, Code::VERSION_NOT_SOFT_DELETED);
     match status {

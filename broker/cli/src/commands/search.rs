@@ -1,4 +1,5 @@
-//! `alluvium search`: prints the records of a topic that match a filter. The brokers do the scanning.
+//! `alluvium search`: prints the records of a topic that match a filter. The brokers do the scanning, and return
+//! the matches in pages.
 
 mod pages;
 
@@ -153,7 +154,7 @@ impl Search<'_> {
     async fn print_all_matches(&mut self) -> Result<(), CommandError> {
         let wanted = self.arguments.num.unwrap_or(u64::MAX);
 
-        // A page may hold records that are then dropped, so short pages grow.
+        // `wants` may drop a page's records, so the limit doubles: a small `--num` would otherwise take many requests.
         let mut limit = wanted.min(MAX_PAGE_RECORDS);
         while self.printed < wanted && !self.pages.is_done() {
             let matches = self.next_matches(limit).await?;
@@ -163,8 +164,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Searches each partition up to its first match. The first record of the merged search would not do: a single
-    /// record with a late timestamp holds back the rest of its partition there.
+    /// Searches each partition up to its first match. The broker's first result need not be the earliest match: it
+    /// merges the partitions by timestamp, so one record with a late timestamp holds back the rest of its partition.
     async fn print_first_matches(&mut self) -> Result<(), CommandError> {
         let mut first_matches = Vec::new();
         let mut matched_partitions = BTreeSet::new();
@@ -194,6 +195,7 @@ impl Search<'_> {
             if !self.wants(&found) {
                 continue;
             }
+            // The record is too large for the broker to search, so it may or may not match.
             if found.is_unexamined {
                 self.pages.report_unexamined(&found.record);
             } else {
@@ -224,6 +226,7 @@ impl Search<'_> {
                 break;
             }
 
+            // A page has only the beginning of a large record. `complete` reads the rest, unless it has been deleted.
             let is_large = preview.is_truncated;
             let Some(found) = self.pages.complete(preview).await? else { continue };
             self.remark_on(&found);
@@ -282,7 +285,8 @@ impl Search<'_> {
         let Self { arguments, pages, sink, progress, .. } = self;
         drop(progress);
 
-        let (searched, total) = (pages.searched(), pages.total());
+        let searched = pages.searched();
+        let total = pages.total();
         let mut failures = pages.into_failures();
         let exit = match ended {
             Ok(exit) => exit,

@@ -14,7 +14,7 @@ use alluvium_client::failure::Failure;
 use alluvium_formats::records::json::ConsumedRecord;
 use alluvium_schemas::{
     Decoder, Encoder, Encoders, JsonStyle, Notes, Schema, Source,
-    limits::{REFERENCES, STACK_BYTES},
+    limits::{REFERENCES as MAX_REFERENCES, STACK_BYTES},
     registry::{Code, SchemaValue},
     wire::{Part, SchemaKey},
 };
@@ -119,6 +119,7 @@ impl Decoding {
     ///
     /// Fails if the registry is unavailable, so that a group commits no record undecoded.
     pub(crate) async fn prepare(&mut self, records: &[ConsumedRecord]) -> Result<(), Failure> {
+        // Empties the cache of schemas if it is full.
         self.decoder.trim();
         let missing: BTreeSet<_> =
             records.iter().flat_map(|record| self.decoder.missing(record.into())).collect();
@@ -167,7 +168,7 @@ impl Decoding {
     }
 }
 
-/// Runs work on schemas on a thread with the stack that it may need.
+/// Runs `work` on a thread with a large stack, which parsing and encoding with deeply nested schemas needs.
 pub(crate) fn with_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work);
@@ -191,7 +192,7 @@ async fn parse(api: &Api, response: Value) -> Result<Parsed, Failure> {
     let mut pending = source.references.clone();
     let mut sources = HashMap::new();
     while let Some(reference) = pending.pop()
-        && sources.len() <= REFERENCES
+        && sources.len() <= MAX_REFERENCES
     {
         if sources.contains_key(&reference) {
             continue;

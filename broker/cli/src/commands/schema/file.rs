@@ -13,7 +13,7 @@ use alluvium_formats::text_input::decode_text;
 use alluvium_schemas::{Format, Reference, SchemaRequest, limits::SCHEMA_BYTES};
 use clap::Args;
 
-/// Room for the largest schema in UTF-16, and with the escapes of an export.
+/// The limit for a file. The largest schema fits even in UTF-16, and as an escaped string in a registry's JSON export.
 const FILE_BYTES: usize = 4 * SCHEMA_BYTES;
 /// The first bytes of an Avro data file.
 const AVRO_MAGIC: &[u8] = b"Obj\x01";

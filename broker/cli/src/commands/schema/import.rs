@@ -38,7 +38,7 @@ pub(super) async fn run(name: &'static str, api: &Api, arguments: &ImportArgs) -
     let contents =
         read.map_err(|error| Failure::local(Exit::Failed, "IMPORT", "--from", error.to_string()))??;
 
-    // An earlier import that failed has left the registry in IMPORT mode.
+    // Restore the present mode at the end, unless it is the IMPORT mode that a failed import has left behind.
     let ModeInEffect { mode } = api.call_for("mode", get("mode".to_owned())).await?;
     let final_mode = if mode == RegistryMode::Import { RegistryMode::ReadWrite } else { mode };
     set_mode(api, RegistryMode::Import).await?;
@@ -87,7 +87,8 @@ async fn copy(
         }
     }
 
-    // The other registry may have deleted its highest IDs, or issue more before the next import.
+    // Have this registry skip 1,000 IDs: the other one may have deleted its highest IDs, or issue more before the next
+    // import.
     adopt(api).await?;
     set_mode(api, final_mode).await
 }

@@ -16,7 +16,8 @@ pub(super) fn get(path: String) -> Request {
     Request::at_root(Method::GET, path)
 }
 
-/// Has the registry take over its topic, and skip 1,000 schema IDs.
+/// Has the registry take over a schemas topic that another registry or a restore wrote. It then skips 1,000 IDs,
+/// because records may carry IDs whose schemas never reached that topic.
 pub(super) async fn adopt(api: &Api) -> Result<Subjects, Failure> {
     api.call_for("schemas", Request::new(Method::POST, "schemas/adopt".to_owned())).await
 }

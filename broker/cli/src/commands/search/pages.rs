@@ -27,11 +27,13 @@ use super::SearchArgs;
 
 /// A page normally takes a second, but it may wait for downloads from tiered storage, or for a quota.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Further records that are too large to search are not listed.
+/// How many of the records that are too large to search are reported.
 const MAX_UNEXAMINED: usize = 10;
 
+/// A record that the search has returned.
 pub(super) struct Found {
     pub(super) record: ConsumedRecord,
+    /// The schemas with which the key and value were decoded, or why that failed.
     pub(super) notes: Notes,
     /// Whether `record` holds only the beginning of its key, value or headers.
     pub(super) is_truncated: bool,
@@ -314,6 +316,7 @@ fn parse_position(pair: &str) -> Option<(i32, i64)> {
 fn decode_bytes(topic: &Arc<str>, record: &Record) -> Option<ConsumedRecord> {
     let mut headers = Vec::new();
     for [name, value] in &record.headers {
+        // A header's value may be null, but its name may not.
         headers.push((json_to_bytes(name)??, json_to_bytes(value)?));
     }
 
