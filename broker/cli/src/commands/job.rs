@@ -136,7 +136,7 @@ fn job_path(queue: &str, id: &str) -> String {
     format!("jobs/{}/{}", encoded(queue), encoded(id))
 }
 
-/// Rejects the IDs that would lead to other paths of the API.
+/// Rejects the IDs with which `job_path` would name the queue itself, or its schedules.
 fn check_id(id: &str) -> Result<(), Failure> {
     match id {
         "" | "schedules" => Err(Failure::usage(id, format!("a job's ID cannot be '{id}'"))),

@@ -1,7 +1,7 @@
 //! `alluvium work`: runs a command for each job of a queue.
 //!
-//! This process holds the locks and renews them, so a command that is busy cannot lose its job. If this process dies, the
-//! locks expire and the jobs are retried.
+//! The broker locks each job for the worker that has received it. This process renews the locks, so a command that is
+//! busy cannot lose its job. If this process dies, the locks expire and the jobs are retried.
 
 mod process;
 mod worker;
@@ -69,6 +69,7 @@ pub(crate) async fn run(context: &Context, arguments: WorkArgs) -> Result<Exit, 
 
     let worker = Worker::new(api, &arguments, &context.settings.source_variables);
     let mut running = FuturesUnordered::new();
+    // The request for more jobs. It is terminated while none is in flight.
     let mut receiving = pin!(Fuse::terminated());
     // Set once the worker takes no more jobs.
     let mut outcome = None;

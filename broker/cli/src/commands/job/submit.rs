@@ -78,14 +78,15 @@ pub(super) async fn run(context: &Context, arguments: SubmitArgs) -> Result<Exit
     }
 }
 
-/// Sends a request that creates a missing queue, and says so if it did, because the name may be misspelled.
+/// Sends a request for which the broker creates `queue` if it is missing. Tells the user if that happened, because the
+/// name may be misspelled. `item` is what a failure names.
 pub(super) async fn call_creating<T: DeserializeOwned>(
     api: &Api,
     queue: &str,
     item: &str,
     request: Request,
 ) -> Result<T, Failure> {
-    // Unlike the description of one topic, the list waits for no partition leader.
+    // List all topics to see whether the queue exists: describing its topic would wait for the partitions' leaders.
     let listing = api.call_for::<Topics>(queue, Request::new(Method::GET, "topics".to_owned()));
     let listed_before = tokio::time::timeout(LISTING_TIMEOUT, listing).await;
 

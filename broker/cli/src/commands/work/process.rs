@@ -1,4 +1,5 @@
-//! Runs the command of one attempt in a process group of its own, and collects its output.
+//! Runs the command for one attempt at a job, in a process group of its own. Its standard output is the result, the end
+//! of its standard error is the error, and each line on descriptor 3 is a progress report.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -75,6 +76,7 @@ pub(super) struct Process {
 
 impl Process {
     /// Runs a command to its end. If `stop` completes first, terminates it for the reason that `stop` gives.
+    /// Without `has_result`, the command writes to the worker's standard output.
     pub(super) async fn run(
         command: &[OsString],
         variables: Vec<(&str, &str)>,
@@ -129,6 +131,7 @@ impl Process {
             .stdin(Stdio::piped())
             .stdout(if has_result { Stdio::piped() } else { Stdio::inherit() })
             .stderr(Stdio::piped());
+        // The child inherits the pipe as descriptor 3. On Linux, it is also killed if the worker dies.
         log_store::sys::supervise_child(builder.as_std_mut(), writer.into(), PROGRESS_DESCRIPTOR);
 
         let child = builder.spawn()?;

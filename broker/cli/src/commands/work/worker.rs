@@ -1,4 +1,6 @@
 //! Receives jobs, keeps them locked while their commands run, and reports their outcomes to the broker.
+//!
+//! A delivery may also be a plain record of a queue. That is handled like a job, but has no ID, result or progress.
 
 use std::{cell::Cell, convert::Infallible, time::Duration};
 
@@ -23,19 +25,21 @@ use super::{
 
 /// The record's trace context, in the variables from which OpenTelemetry's tools take it.
 const TRACE_VARIABLES: [&str; 3] = ["TRACEPARENT", "TRACESTATE", "BAGGAGE"];
-/// The length of one long poll. A worker that stops must wait for its end: the broker may already have started attempts.
+/// The length of one long poll. It is short because a stopping worker waits for the response, which may hold jobs that
+/// the broker has already locked for it.
 const POLL: Duration = Duration::from_secs(2);
 /// Locks are renewed at least this often, which also reports progress and finds cancellations.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer key or header does not go into the environment.
 const MAX_VARIABLE_BYTES: usize = 32 << 10;
-/// How long the outcome of a job is offered to a cluster that is unavailable.
+/// How long to keep trying to report a job's outcome while the cluster is unavailable.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) struct Worker<'a> {
     api: Api,
     arguments: &'a WorkArgs,
-    /// Makes `alluvium` in the command use the worker's profile, even if another is selected later.
+    /// Environment variables that make `alluvium`, if the command runs it, use the worker's profile even if another is
+    /// selected later.
     source_variables: &'a [(&'static str, String)],
     is_stopping: Cell<bool>,
 }
@@ -69,8 +73,9 @@ impl<'a> Worker<'a> {
                 Err(failure) => failure,
             };
 
-            let may_pass = matches!(failure.exit(), Exit::NotFound | Exit::Unreachable | Exit::Failed);
-            if *exit || !may_pass {
+            let may_be_temporary =
+                matches!(failure.exit(), Exit::NotFound | Exit::Unreachable | Exit::Failed);
+            if *exit || !may_be_temporary {
                 return Err(failure);
             }
             if !has_warned {
