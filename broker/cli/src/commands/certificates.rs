@@ -1,4 +1,6 @@
 //! `alluvium generate certs`: creates the certificates of a cluster, issues them for another node, and renews them.
+//!
+//! There are two CAs: one for the connections of clients, and one for those between nodes.
 
 mod authority;
 mod files;
@@ -150,9 +152,9 @@ fn new_files(arguments: &CertsArgs) -> Result<Vec<PemFile>, Failure> {
         hosts.extend(DEFAULT_HOSTS.map(str::to_owned));
     }
 
-    if let Some(kept) = &arguments.ca {
-        let client_ca = Authority::load(&CLIENT_CA, kept)?;
-        let node_ca = Authority::load(&NODE_CA, kept)?;
+    if let Some(ca_folder) = &arguments.ca {
+        let client_ca = Authority::load(&CLIENT_CA, ca_folder)?;
+        let node_ca = Authority::load(&NODE_CA, ca_folder)?;
         return Ok(vec![
             PemFile {
                 description: "CA of the next certificate: ssl.truststore.location",
@@ -179,9 +181,9 @@ fn new_files(arguments: &CertsArgs) -> Result<Vec<PemFile>, Failure> {
     Ok(files)
 }
 
-/// A successor for each certificate that the directory has.
+/// A new certificate for each one that the directory has.
 fn renewed_files(arguments: &CertsArgs) -> Result<Vec<PemFile>, Failure> {
-    let kept: &Path = arguments.ca.as_ref().unwrap_or(&arguments.folder);
+    let ca_folder: &Path = arguments.ca.as_ref().unwrap_or(&arguments.folder);
 
     let mut files = Vec::new();
     for role in [&BROKER, &CLIENT, &NODE] {
@@ -190,7 +192,7 @@ fn renewed_files(arguments: &CertsArgs) -> Result<Vec<PemFile>, Failure> {
             continue;
         }
 
-        let authority = Authority::load(role.issuer, kept)?;
+        let authority = Authority::load(role.issuer, ca_folder)?;
         let mut present = authority.read_issued(&path)?;
         for host in &arguments.host {
             if role.is_server() && !present.hosts.contains(host) {

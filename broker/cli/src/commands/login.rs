@@ -39,7 +39,7 @@ use tokio::time::{Instant, sleep};
 use crate::commands::profile;
 
 const DEFAULT_SCOPES: &str = "openid profile offline_access";
-/// What `slow_down` adds to the interval of polls (RFC 8628, 3.5).
+/// What to add to the polling interval when the provider answers `slow_down` (RFC 8628, 3.5).
 const SLOWDOWN: Duration = Duration::from_secs(5);
 
 /// Sign in at the cluster's identity provider, and keep the tokens in a profile
@@ -71,7 +71,7 @@ pub(crate) async fn login(
 ) -> Result<Exit, CommandError> {
     let files = config_files(&process_env);
     let anonymous = Settings::gather_anonymous(flags, &process_env, &files)?;
-    let target = profile::for_login::choose(flags, &anonymous)?;
+    let login_profile = profile::for_login::choose(flags, &anonymous)?;
 
     let sign_on = match find_sign_on(&anonymous, arguments).await {
         Ok(sign_on) => sign_on,
@@ -84,11 +84,12 @@ pub(crate) async fn login(
         ));
     }
 
-    let login = sign_in(sign_on, identity_provider::trusted_by(&anonymous)?, &target.brokers()).await?;
-    let name = target.store()?;
+    let login =
+        sign_in(sign_on, identity_provider::trusted_by(&anonymous)?, &login_profile.brokers()).await?;
+    let name = login_profile.store()?;
     logins::put(&process_env, &name, login)?;
 
-    // Connect as the profile alone would, so that the report is about the login and not about a variable's user.
+    // Connect with the profile alone, so that the report shows this login, and not a user from the environment.
     let flags = GlobalArgs { profile: Some(name), timeout: flags.timeout.clone(), ..GlobalArgs::default() };
     let other_variables = |name: &str| if name.starts_with("ALLUVIUM_") { None } else { process_env(name) };
     let settings = Settings::gather(&flags, &other_variables, &[])?;
@@ -126,7 +127,7 @@ pub(crate) async fn whoami(context: &Context, arguments: WhoamiArgs) -> Result<E
     describe(context, "whoami", &arguments.urls).await
 }
 
-/// Finds the provider and the client: those of the options, or else those that a broker names.
+/// Finds the identity provider and the OAuth client ID: those of the flags, or else those that a broker names.
 async fn find_sign_on(settings: &Settings, arguments: LoginArgs) -> Result<SignOn, Failure> {
     let connection = connect(settings).await?;
     let named = match sasl::inquire(&connection).await.map_err(ConnectionError::into_failure) {
@@ -164,7 +165,7 @@ async fn connect(settings: &Settings) -> Result<Connection, Failure> {
     Err(failure)
 }
 
-/// Runs the device flow (RFC 8628).
+/// Runs the device flow (RFC 8628). `trusted` has the CA certificates to trust for the provider, as PEM text.
 async fn sign_in(sign_on: SignOn, trusted: String, brokers: &str) -> Result<Login, Failure> {
     let provider = blocking(move || Provider::discover(sign_on, trusted)).await?;
     let asking = provider.clone();
@@ -180,7 +181,8 @@ async fn sign_in(sign_on: SignOn, trusted: String, brokers: &str) -> Result<Logi
     let mut has_warned = false;
     while Instant::now() < deadline {
         sleep(interval).await;
-        let (polling, code) = (provider.clone(), device.code.clone());
+        let polling = provider.clone();
+        let code = device.code.clone();
         match blocking(move || polling.redeem(&code)).await {
             Ok(issued) => return Ok(Login::new(brokers, provider.client, issued)),
             Err(Refusal::Pending) => {}

@@ -89,6 +89,7 @@ pub(crate) async fn run(
 ) -> Result<Exit, CommandError> {
     let title = command.name();
     let store = Store::read(&process_env)?;
+    // Other users of the machine may be able to read the secrets in the file.
     if let Some(warning) = store.exposure() {
         warn(warning);
     }
@@ -187,8 +188,10 @@ fn check_new_name(store: &Store, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The settings of the command line. Of the environment, only the address and the properties count.
+/// The settings for a new profile. The flags take precedence over the `--command-config` file, or without such a file,
+/// over the environment variables. The brokers' address may come from its variable in either case.
 fn given_values(flags: &GlobalArgs) -> Result<Values, Failure> {
+    // A layer is the settings from one source. The first layer that has a setting wins.
     let mut layers = vec![Layer::of_flags(flags)?];
     let properties =
         flags.command_config.clone().or_else(|| variable(COMMAND_CONFIG_VARIABLE).map(Into::into));
@@ -209,7 +212,7 @@ fn given_values(flags: &GlobalArgs) -> Result<Values, Failure> {
             warn(warning);
         }
     } else {
-        // The password is taken only if there is a user, and a token only from a flag.
+        // `create` takes the password's variable only if there is a user. A token or a timeout must come from a flag.
         let mut variables = variables;
         variables.remove(&[&PASSWORD, &TOKEN, &TIMEOUT]);
         layers.push(variables);
@@ -255,8 +258,10 @@ fn with_absolute_paths(list: &str) -> Result<String, Failure> {
 /// Checks the values and the files that they name. The secret may be missing, since a variable can supply it.
 fn check(name: &str, values: &Values) -> Result<(), Failure> {
     let is_for_token = values.values().any(|value| value.eq_ignore_ascii_case("OAUTHBEARER"));
+    // A placeholder stands in for the secret, so that a missing one is no error.
     let mut secret = Layer::default();
-    secret.set(if is_for_token { &TOKEN } else { &PASSWORD }, String::new(), "unknown".to_owned());
+    let origin = String::new();
+    secret.set(if is_for_token { &TOKEN } else { &PASSWORD }, origin, "unknown".to_owned());
 
     let settings = Settings::of(&[Layer::of_profile(name, values)?, secret])?;
     if let Some(tls) = &settings.tls {
@@ -304,7 +309,7 @@ async fn set(name: &str, changes: &[String]) -> Result<Store, Failure> {
         } else if let Some(key) = [&PASSWORD, &TOKEN].into_iter().find(|key| key.name == change) {
             parsed.push((key, read_secret(key).await?));
         } else {
-            // The argument may be a password.
+            // The message does not quote the argument, which may be a password.
             return Err(Failure::usage("KEY=VALUE", "an argument is not KEY=VALUE, 'password' or 'token'"));
         }
     }
@@ -372,7 +377,8 @@ fn show(title: &'static str, values: &Values) -> Report {
     let mut report =
         Report::new(title, &[Column::left("SETTING", "setting"), Column::left("VALUE", "value")]);
     for (name, value) in values {
-        // An edited file may have Kafka's name for a secret, or a misspelt one.
+        // A file that was edited by hand may have a secret under Kafka's name for it, which `known` resolves, or under
+        // a misspelt name. An unknown setting is therefore hidden too.
         let shown = match known(name, "") {
             Ok(key) if is_secret(key.name, value) => "[hidden]",
             Ok(_) if is_inline_pem(value) => "[PEM text]",

@@ -27,12 +27,12 @@ use super::{
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// A certificate is valid from this long ago, so that a machine whose clock is behind accepts it.
 const BACKDATING: Duration = Duration::from_secs(60 * 60);
-/// More than `--days` allows.
+/// A certificate that is valid for this long counts as unlimited. It is more than `--days` allows.
 const UNLIMITED: Duration = DAY.saturating_mul(40_000);
 
 /// The name of a CA, and the files that hold it.
 pub(super) struct AuthorityFiles {
-    /// That of a new CA, and that of one which 0.3.0 created.
+    /// The common name that a new CA gets, and the one that version 0.3.0 gave it.
     pub(super) names: [&'static str; 2],
     pub(super) certificate: &'static str,
     pub(super) key: &'static str,
@@ -42,7 +42,7 @@ pub(super) struct AuthorityFiles {
 /// How long a certificate is valid.
 #[derive(Clone, Copy)]
 pub(super) enum Lifetime {
-    /// From 1975 to 4096.
+    /// From the year 1975 to 4096, which is rcgen's default.
     Unlimited,
     Limited(Duration),
 }
@@ -79,7 +79,7 @@ impl Authority {
     pub(super) fn create(files: &'static AuthorityFiles) -> Result<Self, Failure> {
         let key = KeyPair::generate().map_err(signing_failed)?;
         let [name, _] = files.names;
-        let certificate_pem = parameters(name).self_signed(&key).map_err(signing_failed)?.pem();
+        let certificate_pem = ca_parameters(name).self_signed(&key).map_err(signing_failed)?.pem();
         Ok(Self { files, name, certificate_path: files.certificate.into(), certificate_pem, key })
     }
 
@@ -112,7 +112,7 @@ impl Authority {
             return Err(failed(&key_path, format!("this key does not match {}", certificate_path.display())));
         }
 
-        // Only the certificates are public, and somebody may have appended the key to this file.
+        // This text is handed out as a public file, and somebody may have appended the key to it.
         let text = fs::read_to_string(&certificate_path).map_err(|error| failed(&certificate_path, error))?;
         if text.contains("PRIVATE KEY") {
             return Err(failed(
@@ -163,7 +163,7 @@ impl Authority {
         }
 
         let key = KeyPair::generate().map_err(signing_failed)?;
-        let issuer = Issuer::new(parameters(self.name), &self.key);
+        let issuer = Issuer::new(ca_parameters(self.name), &self.key);
         let certificate = params.signed_by(&key, &issuer).map_err(signing_failed)?;
         let contents = key.serialize_pem() + &certificate.pem();
         Ok(PemFile { name: role.file, contents, description: role.description, is_secret: true })
@@ -176,7 +176,7 @@ impl Authority {
 
         let issuer = certificate.get_extension::<AuthorityKeyIdentifier>().map_err(malformed)?;
         let issuer_id = issuer.and_then(|(_, extension)| extension.key_identifier);
-        let own_id = parameters(self.name).key_identifier(&self.key);
+        let own_id = ca_parameters(self.name).key_identifier(&self.key);
         if issuer_id.is_none_or(|id| id.as_bytes() != own_id.as_slice()) {
             return Err(failed(path, format!("it was not issued by {}", self.certificate_path.display())));
         }
@@ -193,7 +193,7 @@ pub(super) fn expiry(path: &Path) -> Option<String> {
     Some(certificate.validity().not_after.to_date_time().to_string())
 }
 
-fn parameters(name: &str) -> CertificateParams {
+fn ca_parameters(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -59,7 +59,7 @@ struct Replacement {
 
 impl Replacement {
     fn write(path: &Path, contents: &str) -> io::Result<Self> {
-        // A symbolic link stays one.
+        // Replace the file that a symbolic link points to, and keep the link.
         let target = fs::canonicalize(path)?;
         let present = fs::metadata(&target)?;
         let temporary = target.with_extension(format!("{}.tmp", uuid::Uuid::new_v4()));

@@ -1,4 +1,4 @@
-//! Chooses the profile that a login belongs to.
+//! Chooses the profile, a named set of client settings, that gets the tokens of `alluvium login`.
 
 use alluvium_cli_connection::{
     profiles::{Store, Values},
@@ -25,7 +25,8 @@ fn has_own_credentials(values: &Values) -> bool {
     values.contains_key(USER.name) || values.contains_key(TOKEN.name)
 }
 
-/// Chooses the profile in use, unless that has credentials. Otherwise one that is named after the host. `settings` say how to connect.
+/// Chooses the profile in use, unless that has credentials of its own. Otherwise, chooses one that is named after the
+/// first broker's host. The profile gets the TLS settings of `settings`, and the mechanism OAUTHBEARER.
 pub(crate) fn choose(flags: &GlobalArgs, settings: &Settings) -> Result<LoginProfile, Failure> {
     let store = Store::read(&process_env)?;
     let in_use = match &settings.profile {
