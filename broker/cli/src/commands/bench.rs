@@ -144,6 +144,7 @@ async fn measure_on_topic(
     drop(progress);
 
     if is_temporary {
+        // Do not wait for the records to be uploaded to the bucket first.
         let is_final = true;
         let deleted = client.delete_topics([topic], is_final).await;
         // A benchmark error takes precedence over a cleanup error.

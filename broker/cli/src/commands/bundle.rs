@@ -59,6 +59,7 @@ const LOG_LINES: &str = "20000";
 /// Marks the line in which a new server shows its first password.
 const PASSWORD_LINE: &str = "generated the password of the user";
 
+const ZSTD_LEVEL: i32 = 3;
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -91,7 +92,7 @@ pub(crate) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
     let cluster_id = add_broker_settings(settings, &mut parts).await?;
 
     for (name, line) in COMMANDS {
-        // A part that needs the token reports that it is missing.
+        // If no OAuth token can be obtained, the command runs without one, and its error goes into the bundle.
         let token = settings.current_token().await.unwrap_or_default();
         parts.push(Part { name: name.to_owned(), content: output_of(line, settings, token) });
     }
@@ -112,7 +113,7 @@ pub(crate) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
     };
     // Never overwrite an existing bundle.
     let target = File::create_new(&file).map_err(failed)?;
-    write(target, &folder, &parts, context.clock.now_ms() / 1000).map_err(failed)?;
+    write_archive(target, &folder, &parts, context.clock.now_ms() / 1000).map_err(failed)?;
 
     report(&parts, &file).print(&context.terminal)
 }
@@ -173,7 +174,8 @@ fn output_of(line: &str, settings: &Settings, token: Option<String>) -> Result<V
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new(program);
     command.args(line.split(' '));
-    if !line.starts_with('-') {
+    let is_subcommand = !line.starts_with('-');
+    if is_subcommand {
         command.args(["--output", "json", "--brokers", &settings.brokers.join(",")]);
 
         // The child gets the effective settings, and must add none from a profile or a file.
@@ -204,17 +206,17 @@ async fn get(url: &str, path: &str, settings: &Settings) -> io::Result<Vec<u8>> 
     let requested = async {
         let stream = TcpStream::connect(address).await?;
         if !url.starts_with(HTTPS) {
-            return exchange(stream, address, path).await;
+            return send_get(stream, address, path).await;
         }
 
         let config = settings.tls.clone().unwrap_or_default().load().map_err(io::Error::other)?;
         let stream = tls::call(config, stream, address).await.map_err(io::Error::other)?;
-        exchange(stream, address, path).await
+        send_get(stream, address, path).await
     };
     tokio::time::timeout(ADMIN_TIMEOUT, requested).await?
 }
 
-async fn exchange(
+async fn send_get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     address: &str,
     path: &str,
@@ -227,13 +229,14 @@ async fn exchange(
     Ok(response)
 }
 
-fn write(target: File, folder: &str, parts: &[Part], seconds: i64) -> io::Result<()> {
-    let mut archive = tar::Builder::new(zstd::Encoder::new(target, 3)?);
+/// Writes the parts as a tar.zst archive. `missing.txt` lists those that could not be collected.
+fn write_archive(target: File, folder: &str, parts: &[Part], mtime_seconds: i64) -> io::Result<()> {
+    let mut archive = tar::Builder::new(zstd::Encoder::new(target, ZSTD_LEVEL)?);
     let mut add = |name: &str, content: &[u8]| {
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);
         header.set_mode(0o600);
-        header.set_mtime(seconds.max(0) as u64);
+        header.set_mtime(mtime_seconds.max(0) as u64);
         archive.append_data(&mut header, format!("{folder}/{name}"), content)
     };
 

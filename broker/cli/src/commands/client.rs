@@ -111,7 +111,7 @@ fn print_listing(context: &Context, name: &'static str, listing: Clients) -> Res
     report.print(terminal)
 }
 
-/// The client's fields, with its connection time and its sources as text.
+/// The client's fields, with its connection time and what it consumes as text.
 fn table_row(client: &Client) -> Value {
     let mut row = json!(client);
     row["connected"] = Rfc3339(client.connected_ms).to_string().into();

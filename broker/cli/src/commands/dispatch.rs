@@ -1,6 +1,6 @@
 //! Lists the commands of this crate for clap, and runs the one that was chosen.
 //!
-//! There are two lists, because `--help` shows the tools of `alluvium_local` between them. The lists have no doc
+//! There are two lists, because `--help` shows the commands of `alluvium_local` between them. The lists have no doc
 //! comments, which clap would take for a description of the program.
 
 #![expect(private_interfaces, reason = "other crates parse and run a command, but never read its arguments")]
@@ -92,7 +92,8 @@ pub enum AuxiliaryCommand {
 }
 
 impl MainCommand {
-    /// Whether the command works without a cluster's credentials. One that needs the address gathers it itself.
+    /// Whether the command works without a cluster's credentials. `login` and `logout` load the connection settings
+    /// themselves.
     pub fn is_local(&self) -> bool {
         matches!(self, Self::Profile(_) | Self::Login(_) | Self::Logout)
     }
@@ -100,6 +101,7 @@ impl MainCommand {
     /// Runs the command, and prints its error if it fails.
     pub async fn run(self, context: &Context, flags: &GlobalArgs) -> Exit {
         let is_local = self.is_local();
+        // `interruptible` ends a command at Ctrl-C. The commands without it handle that signal themselves.
         let (name, result) = match self {
             Self::Topic(command) => (command.name(), interruptible(topic::run(context, command)).await),
             Self::Produce(arguments) => ("produce", produce::run(context, *arguments).await),

@@ -89,7 +89,7 @@ fn bindings_report(context: &Context, title: &'static str, exchanges: &[Exchange
         Column::left("TYPE", "destination_type").in_csv("destination_type"),
         Column::left("TOPIC", "topic"),
     ];
-    // Scripts depend on the number of CSV columns.
+    // CSV has no column for the rate, because scripts depend on its number of columns.
     if context.terminal.mode != OutputMode::Csv {
         columns.push(Column::right("MESSAGES/S", "rate"));
     }

@@ -63,7 +63,7 @@ pub(crate) fn run(context: &Context, command: GenerateCommand) -> Result<Exit, C
         }
         GenerateCommand::Man(ManArgs { folder: None }) => {
             let mut page = Vec::new();
-            Man::new(documented(context)).render(&mut page)?;
+            Man::new(command_tree(context)).render(&mut page)?;
             print_text(context, "generate man", "page", &String::from_utf8_lossy(&page))
         }
         GenerateCommand::Man(ManArgs { folder: Some(folder) }) => man_pages(context, &folder),
@@ -78,6 +78,7 @@ fn completions(shell: Shell) -> Result<String, Failure> {
     let mut script = Vec::new();
     let written = match Shells::builtins().completer(&shell) {
         Some(completer) => {
+            // The variable that asks for completions, the command's name, the binary to complete, and the one to call.
             completer.write_registration("COMPLETE", "alluvium", "alluvium", "alluvium", &mut script)
         }
         None => Err(io::Error::other("completions are not supported for this shell")),
@@ -106,7 +107,7 @@ fn print_text(
 
 /// The clap command tree for man pages, without the `help` subcommand. `build` is called so that subcommands have their
 /// full names.
-fn documented(context: &Context) -> clap::Command {
+fn command_tree(context: &Context) -> clap::Command {
     let mut root = (context.program.command_line)().disable_help_subcommand(true);
     root.build();
     root
@@ -115,8 +116,8 @@ fn documented(context: &Context) -> clap::Command {
 /// Writes one man page per command, e.g. `alluvium-topic-list.1` for `alluvium topic list`.
 fn man_pages(context: &Context, folder: &Path) -> Result<Exit, CommandError> {
     let mut pages = Vec::new();
-    let written =
-        std::fs::create_dir_all(folder).and_then(|()| write_pages(&documented(context), folder, &mut pages));
+    let written = std::fs::create_dir_all(folder)
+        .and_then(|()| write_pages(&command_tree(context), folder, &mut pages));
     if let Err(error) = written {
         let name = folder.display().to_string();
         return Err(Failure::local(Exit::Failed, "SYSTEM", &name, format!("{name}: {error}")).into());

@@ -1,4 +1,5 @@
-//! Which changes of a setting can delete records, judging by its name and values alone. `preview` has the broker count them.
+//! Tells which changes of a setting can delete records, judging by its name and values alone. To count the records,
+//! `preview` asks the broker.
 
 use alluvium_config::group::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS};
 use log_store::config::REMOTE_STORAGE;
@@ -7,22 +8,23 @@ pub(crate) const PROTECTION: &str = "deletion.protection";
 pub(crate) const AWAITED_GROUPS: &str = "retention.wait.for.groups";
 pub(crate) const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
 pub(crate) const TIME_TO_LIVE: &str = "share.record.ttl.ms";
+// These two are attributes of an SQS queue.
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
 pub(crate) const SQS_RETENTION: &str = "MessageRetentionPeriod";
 
 /// Which change of a setting can delete records.
 enum Hazard {
-    /// A lower limit. A value below `min_limit` means that there is none.
+    /// The limit is lowered. A value below `min_limit`, such as -1, means no limit.
     Lower {
         min_limit: i64,
     },
-    /// A further item in a list.
+    /// A comma-separated list gains an item.
     AddedItem,
     RemovedItem,
     Becomes(&'static str),
-    /// Any other value.
+    /// Any change of the value.
     Replaced,
-    /// None by itself, but the setting is a safeguard.
+    /// No change deletes records by itself, but the setting helps decide which are kept.
     Indirect,
 }
 

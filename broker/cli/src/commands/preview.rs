@@ -29,6 +29,7 @@ pub(crate) fn seeks(group: &str, offsets: &BTreeMap<TopicPartition, i64>) -> Vec
     by_topic(offsets).into_iter().map(seek).collect()
 }
 
+/// Converts settings with their new values. `None` resets a setting to its default.
 pub(crate) fn edits_of(changes: &[(&str, Option<&str>)]) -> Edits {
     changes.iter().map(|(name, value)| ((*name).to_owned(), value.map(str::to_owned))).collect()
 }
@@ -40,8 +41,8 @@ pub(crate) async fn show(context: &Context, changes: &[Change]) {
     }
 }
 
-/// Prints the losses, asks a person at a terminal if there are any, and returns whether to go ahead. `suspected` stands
-/// in for the preview of a broker that has none, such as Kafka.
+/// Prints the losses, asks a person at a terminal if there are any, and returns whether to go ahead. `suspected` has
+/// the warnings to print instead if the broker offers no preview, as with Kafka.
 pub(crate) async fn accept(
     context: &Context,
     consent: &Consent,

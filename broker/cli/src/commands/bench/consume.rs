@@ -27,6 +27,7 @@ pub(super) async fn measure(benchmark: &Benchmark<'_>) -> Result<Measurement, Fa
     let consumer_count = usize::from(arguments.clients).min(partitions.len().max(1));
     for number in 0..consumer_count {
         let mut unread = BTreeMap::new();
+        // The partitions are dealt to the consumers in turn.
         for (partition, &(start, end)) in watermarks.iter().skip(number).step_by(consumer_count) {
             if start < end {
                 unread.insert(partition.clone(), start..end);

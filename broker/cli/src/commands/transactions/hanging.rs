@@ -153,6 +153,7 @@ async fn find_hanging(client: &Client) -> Result<Scan, Failure> {
         return Err(failure);
     }
 
+    // Clear each suspect that belongs to a transaction which a coordinator has open.
     for listed in responses.iter().flat_map(|(_, response)| &response.transaction_states) {
         let has_same_producer = |open: &OpenTransaction| open.producer_id == listed.producer_id;
         if suspects.transactions.iter().any(has_same_producer) {
