@@ -35,6 +35,7 @@ pub(crate) const MAX_ID_BYTES: usize = 255;
 
 /// Checks that a job's ID can be a segment of a URL's path.
 pub(crate) fn check_id(id: &[u8]) -> Result<(), String> {
+    // The path with `schedules` in place of an ID lists the queue's schedules.
     let reason = match str::from_utf8(id) {
         _ if id.is_empty() || id.len() > MAX_ID_BYTES => {
             format!("must be 1 to {MAX_ID_BYTES} bytes long, not {}", id.len())

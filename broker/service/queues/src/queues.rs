@@ -8,8 +8,8 @@
 //! ```
 //! `consuming` waits and takes, `acknowledging` acknowledges, and this file finds or loads their queues.
 //!
-//! A queue is loaded on first use. It is unloaded when the leader epoch changes or after it has been idle for a
-//! while.
+//! A queue is one share group's state for one partition. It is loaded on first use. It is unloaded when the leader
+//! epoch changes or after it has been idle for a while.
 //!
 //! Invariants: an acknowledgement succeeds only after it is persisted; a failed record is archived only after its
 //! dead-letter record is committed; records are delivered only after a majority of replicas has confirmed that this
@@ -104,7 +104,8 @@ pub fn register(broker: &mut Broker) {
 struct LoadedQueues;
 
 impl GroupUser for LoadedQueues {
-    /// A new group could start after the unfinished records of a protected queue.
+    /// A protected topic needs the groups for which it keeps records. If one were deleted, its successor could start
+    /// after those records.
     fn needs(&self, broker: &Broker, group: &str) -> bool {
         broker.partitions().topics().iter().filter(|topic| topic.config.is_protected).any(|topic| {
             topic.config.awaited_groups.iter().any(|awaited| awaited == group)

@@ -109,7 +109,8 @@ pub struct Submitted {
     pub is_new: bool,
 }
 
-/// Submits a job, whose ID is the record's key. Without a key, it gets a random ID, or one derived from `producer`.
+/// Submits a job, whose ID is the record's key. Without a key, it gets a random ID, or one derived from `producer`,
+/// which stands for the request's idempotency key.
 pub async fn submit(
     caller: &Caller,
     within_quota: WithinQuota,
@@ -163,6 +164,7 @@ async fn read_within_budget(
         match read.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await? {
             None => return Ok(None),
             Some(Ok(job)) => return Ok(Some(Job { memory, ..job })),
+            // The job is larger than `max_bytes`. The action has been applied, so the next call only reads.
             Some(Err(bytes)) => {
                 drop(memory);
                 action = Action::Wait(Duration::ZERO);
@@ -233,8 +235,9 @@ pub async fn retry(
     producer: Option<i64>,
 ) -> Result<(), ServiceError> {
     authorize_append(caller, topic.name())?;
-    let request = generated_id(producer, 0);
-    let is_own = |job: &Job| job.headers().any(|header| header == (ID, Some(&request[..])));
+    // The new record carries this ID in a header, by which a repeated call recognizes it.
+    let request_id = generated_id(producer, 0);
+    let is_own = |job: &Job| job.headers().any(|header| header == (ID, Some(&request_id[..])));
     let conflict =
         |reason: &str| ServiceError::new(ErrorCode::InvalidRecordState, format!("job '{id}' {reason}"));
 
@@ -252,8 +255,9 @@ pub async fn retry(
     record
         .headers
         .retain(|(name, _)| ![DELAY, DELIVER_AT, EXPECT, EXPECT_END, ID, REUSE].contains(&&name[..]));
+    // The record may reuse the job's ID, but only if the job's last event is still the one that was read.
     let added =
-        [(REUSE, "true".into()), (EXPECT, job.status.offset.to_string().into()), (ID, request.clone())];
+        [(REUSE, "true".into()), (EXPECT, job.status.offset.to_string().into()), (ID, request_id.clone())];
     record.headers.extend(added.map(|(name, value)| (name.into(), Some(value))));
 
     let appended = append(caller, wait_for_quota(caller).await, topic, &[record], None).await?;
@@ -319,6 +323,7 @@ pub async fn list(
 
     let per_partition = limit.min(MAX_LISTED_JOBS / topic.partition_count()).max(1);
     let memory = caller.budget().reserve(per_partition * topic.partition_count() * LISTED_JOB_BYTES).await?;
+    // A partition that a cursor omits has no more jobs.
     let before =
         |index| cursor.as_ref().map_or(i64::MAX, |offsets| offsets.get(&index).copied().unwrap_or(0));
     let listed = list_partitions(caller, topic, |partition| ListJobs {
@@ -367,11 +372,12 @@ pub async fn queues(caller: &Caller) -> Vec<(Arc<str>, Option<JobCounts>)> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     let mut topics = caller.broker.partitions().topics();
     topics.retain(|topic| topic.config.has_jobs && access.may_describe_topic(topic.name()));
-    topics.sort_by(|one, other| one.name().cmp(other.name()));
+    topics.sort_by(|left, right| left.name().cmp(right.name()));
 
     let counted: Vec<_> = topics
         .into_iter()
         .map(|topic| async move {
+            // With a limit of 0, the leaders return only their counts.
             let listed = list_partitions(caller, &topic, |partition| ListJobs {
                 partition,
                 state: None,

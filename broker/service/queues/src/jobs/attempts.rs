@@ -1,4 +1,4 @@
-//! Runs the attempts of the jobs in a queue.
+//! The running attempts of the jobs in a queue. The submodules start, renew and end them.
 //!
 //! The queue only decides which job is looked at next. Each step first commits an event through `jobs::store`, and then
 //! `follow` makes the queue agree with the log. A job that is running under an earlier leader's event is adopted, not
@@ -65,9 +65,10 @@ pub(super) struct Attempts {
     ending: BTreeMap<i64, usize>,
     /// No lock expires before this time.
     next_expiry: Option<Instant>,
-    /// Only the jobs below this offset can have an event that the queue does not know.
+    /// Only the jobs below this offset can have an event that the queue does not know: one from an earlier leader, or a
+    /// cancellation.
     changed_below: i64,
-    /// While the queue reads the log, the jobs that were cancelled since it began.
+    /// During a scan, in which the queue reads records from the log, the jobs that were cancelled since it began.
     cancelled_during_scan: Option<Vec<i64>>,
 }
 
@@ -144,6 +145,7 @@ impl JobQueue {
         }
 
         let indexed = self.indexed(broker)?;
+        // Waits until the index is loaded.
         indexed.reach(0).await?;
         let mut last_records = indexed.last(key_hashes).await?.into_iter();
 
@@ -174,6 +176,7 @@ impl JobQueue {
         // The ID may belong to a later job by now.
         let status = job.status.as_ref().filter(|status| status.event.job == offset);
         let known = attempts.running.get_mut(&offset);
+        // Ignore a status that is no newer than the known one.
         if let Some(status) = status
             && let Some(known) = &known
             && status.offset <= known.status.offset
@@ -215,9 +218,10 @@ impl JobQueue {
     }
 }
 
-/// When the lock of an attempt expires that this node knows only from its last event.
+/// When an attempt's lock expires, judging only by its last event.
 ///
-/// Renewals after that event may not have been stored; see `RENEWAL_INTERVAL_MS`.
+/// A renewal is not stored while the last event is younger than both the lock's duration and `RENEWAL_INTERVAL_MS`, so
+/// this assumes the latest such renewal. The worker gets at least a grace period, and at most one duration from now.
 fn lock_expiry(status: &Status, now_ms: i64) -> Instant {
     let lock_ms = status.event.lock_ms.unwrap_or_default().max(0);
     let latest_end_ms = status.time_ms.saturating_add(lock_ms.max(RENEWAL_INTERVAL_MS) + lock_ms);

@@ -39,6 +39,7 @@ pub(crate) enum Action {
     Cancel,
 }
 
+/// Lists up to `limit` jobs whose last record is below the offset `before`, most recently changed first.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ListJobs {
     pub(super) partition: PartitionId,
@@ -101,12 +102,14 @@ async fn read(
     };
 
     let deadline = Instant::now() + wait;
+    // Watch before reading, so that a job that ends in between is not missed.
     let signal = indexed.watch(hash);
     let ended = signal.notified();
     indexed.synchronize().await?;
     let mut last = indexed.last(&[hash]).await?[0];
     if last.is_some_and(|last| !State::from(last.state).is_final()) && !wait.is_zero() {
         let _ = timeout_at(deadline, ended).await;
+        // Fails if the index has stopped during the wait.
         indexed.reach(0).await?;
         last = indexed.last(&[hash]).await?[0];
     }

@@ -5,7 +5,7 @@
 //! value                 the result of a completed job, otherwise null
 //! alluvium-job          pending, running, completed, failed or cancelled
 //! alluvium-job-detail   `Event` as JSON
-//! alluvium-job-totals   `StoredTotals` as JSON, on the last event of each batch
+//! alluvium-job-totals   the partition's counts of events and jobs as JSON, on the last event of each batch
 //! ```
 
 use alluvium_formats::records::json::ProducedRecord;
@@ -19,7 +19,7 @@ pub(crate) const STATE: &[u8] = b"alluvium-job";
 const DETAIL: &[u8] = b"alluvium-job-detail";
 pub(crate) const TOTALS: &[u8] = b"alluvium-job-totals";
 
-/// The state of a job. Key files store its position in this list.
+/// The state of a job. The key index stores its position in this list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {

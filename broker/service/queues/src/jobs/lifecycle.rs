@@ -1,4 +1,7 @@
 //! The rules of a job topic, for the key index.
+//!
+//! The key index keeps a state for each key, as a number. This file maps job states to those numbers, and says when a
+//! producer may use a job's ID again (the header `alluvium-reuse`).
 
 use std::num::NonZeroU64;
 
@@ -24,6 +27,7 @@ use super::{
     },
 };
 
+/// A partition's counts, as the header `alluvium-job-totals` stores them. The number of pending jobs is derived.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredTotals {
@@ -32,6 +36,7 @@ struct StoredTotals {
     completed: u64,
     failed: u64,
     cancelled: u64,
+    /// A checksum of the gaps that the log had when it was last counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     gaps: Option<NonZeroU64>,
 }
@@ -97,6 +102,7 @@ impl Lifecycle for JobStates {
     fn decode_totals(&self, value: &[u8]) -> Option<Totals> {
         let StoredTotals { events, running, completed, failed, cancelled, gaps } =
             serde_json::from_slice(value).ok()?;
+        // `by_state` is in the order of `State`, with 0 for pending jobs and for unused states.
         Some(Totals {
             events,
             by_state: [0, running, completed, failed, cancelled, 0, 0, 0],

@@ -46,14 +46,14 @@ pub(super) async fn list(
     let log_start = indexed.offsets()?.log_start;
     let end = before.min(known.end);
     let deadline = Instant::now() + SCAN_TIME;
-    let existing = state.map_or(u64::MAX, |state| counts(known).of(state));
+    let jobs_in_state = state.map_or(u64::MAX, |state| counts(known).of(state));
 
     let mut jobs = Vec::new();
     let mut start = end;
     let mut step = STEP.start;
     while start > log_start
         && jobs.len() < limit
-        && (jobs.len() as u64) < existing
+        && (jobs.len() as u64) < jobs_in_state
         && Instant::now() < deadline
     {
         let begun = Instant::now();
@@ -78,7 +78,7 @@ pub(super) async fn list(
     if let Some((_, first_omitted)) = jobs.get(limit) {
         start = first_omitted.offset + 1;
         jobs.truncate(limit);
-    } else if start <= log_start || jobs.len() as u64 >= existing {
+    } else if start <= log_start || jobs.len() as u64 >= jobs_in_state {
         start = 0;
     }
     Ok(Listed { counts: counts(known), jobs, searched: start..end })

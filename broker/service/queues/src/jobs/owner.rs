@@ -1,4 +1,7 @@
 //! Connects the attempts of jobs to the queue that schedules them.
+//!
+//! As a `QueueOwner`, it adjusts the settings of the queues on a job topic. As a `Driver`, it takes over the deliveries
+//! and acknowledgements of the queue that is named like the topic, and passes each to `JobQueue`.
 
 use std::{
     any::Any,
@@ -45,7 +48,9 @@ impl QueueOwner for JobQueues {
         if QueueKind::of(image, queue.topic) != QueueKind::Jobs {
             return;
         }
+        // Only events have this header, and no share group delivers them.
         settings.skipped_header = Some(STATE);
+        // The group that shares the topic's name runs the jobs.
         if queue.shared().is_some() {
             settings.policy.runs_jobs = true;
             settings.policy.reads_backlog = true;
@@ -54,7 +59,7 @@ impl QueueOwner for JobQueues {
         }
     }
 
-    fn has_work(&self, _: &Broker, _: &MetadataImage, topic: &Topic, _: u64) -> bool {
+    fn has_work(&self, _: &Broker, _: &MetadataImage, topic: &Topic, _round: u64) -> bool {
         topic.config.has_jobs
     }
 

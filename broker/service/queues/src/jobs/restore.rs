@@ -1,6 +1,6 @@
 //! Finds the jobs that must run again after a restore.
 //!
-//! A restored queue can have finished jobs whose last events were not uploaded. They must run again.
+//! A queue that is restored from the bucket may count a job as finished although the job's last event was not uploaded.
 
 use std::{ops::Range, sync::Arc};
 

@@ -1,8 +1,8 @@
 //! Cron schedules, which are stored in the metadata catalog.
 //!
-//! The leader of the partition that a schedule's name hashes to submits a job with the ID `NAME@TIME` at each tick. A new
-//! leader submits the latest tick again, and the ID makes that a duplicate. So it goes back no further than the topic is
-//! sure to remember the ID.
+//! A tick is a time that a schedule's pattern matches. At each, the leader of the partition that the schedule's name
+//! hashes to submits a job with the ID `NAME@TIME`. A new leader submits the latest tick again, and the topic drops
+//! that as a duplicate. The leader therefore skips a tick that is so old that the topic may have forgotten its ID.
 
 mod calendar;
 mod pattern;
@@ -69,7 +69,7 @@ pub struct Schedule {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Stored {
     pub schedule: Schedule,
-    /// The identity that submits the jobs; see `routing::client_id_for`.
+    /// The identity that submits the jobs, encoded as the client ID of a forwarded request.
     pub creator: String,
     /// Earlier ticks do not run.
     pub created_ms: i64,
@@ -77,6 +77,7 @@ pub struct Stored {
 
 /// A schedule as one node follows it.
 struct Followed {
+    /// The catalog entry that `stored` was decoded from.
     value: Bytes,
     stored: Stored,
     ticks: Ticks,
@@ -157,7 +158,8 @@ impl Followed {
     }
 }
 
-/// Half of the time for which a topic keeps a job at least. The other half allows for clock skew and slow submissions.
+/// How old a tick may be and still run: half of the time for which the topic is sure to keep a job's ID. The other half
+/// allows for clock skew and slow submissions.
 fn catch_up_ms(topic: &Topic) -> i64 {
     let config = &topic.config;
     let retained_ms =

@@ -1,4 +1,7 @@
 //! Reads and changes the status of jobs in a partition that this node leads.
+//!
+//! A job's status is the last record with its ID as the key, which the key index finds. A change appends an event, on
+//! the condition that no other has come first.
 
 use std::{collections::HashMap, ops::ControlFlow, sync::Arc};
 
@@ -73,6 +76,7 @@ pub(crate) async fn refresh(
     indexed: &Arc<IndexedPartition>,
     jobs: &mut [&mut Tracked],
 ) -> Result<(), ServiceError> {
+    // Waits until the index is loaded.
     indexed.reach(0).await?;
     let hashes: Vec<_> = jobs.iter().map(|job| indexed.hash(Term::Key(&job.id))).collect();
     let last = indexed.last(&hashes).await?;

@@ -28,6 +28,7 @@ pub(crate) fn acknowledged(
         Some(AckType::Accept) => Event { error: None, ..status.next(State::Completed) },
         Some(AckType::Release) => failure(status, policy, Cause::Released, Some(settlement), now_ms),
         Some(AckType::Reject) => failure(status, policy, Cause::Rejected, Some(settlement), now_ms),
+        // The job never reached its worker, so the attempt is undone.
         None => Event { attempt: event.attempt - 1, due_at: Some(now_ms), ..status.next(State::Pending) },
         Some(AckType::Renew) => {
             let lock_ms = settlement.delay_ms.or(event.lock_ms);

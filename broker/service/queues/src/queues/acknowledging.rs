@@ -1,4 +1,7 @@
 //! How records leave a consumer or a queue: acknowledgements, purges, and the release of abandoned locks.
+//!
+//! A job queue has a `driver`, which stores the state of each record itself, and so takes over each of these
+//! operations.
 
 use std::{ops::Range, sync::Arc};
 
@@ -83,6 +86,7 @@ impl Queues {
         if has_settled_any && (!renews || stores_renewals) {
             match settlement.ack_type {
                 Some(_) => queue.stored().await?,
+                // No consumer has seen the records. Their locks are ended in the background, even after a failover.
                 None => unseen::give_back(broker, consumer.clone(), id, offsets),
             }
         }
@@ -109,7 +113,9 @@ impl Queues {
         driver.settle(broker, &queue, member, reports, settlement).await
     }
 
-    /// Calls `Queue::count_notes` for each (member, offset). Also returns the leader epoch, in which they were counted.
+    /// Returns the leader epoch, and the number of notes on each (member, offset) lock, after adding one if `is_note`.
+    /// A worker that has resumed a record on a new stream sends such notes, so that its old stream does not release the
+    /// record.
     pub(super) async fn count_notes(
         &self,
         broker: &Arc<Broker>,

@@ -1,8 +1,8 @@
 //! The readers whose unfinished records a topic's retention keeps.
 //!
-//! A topic always waits for the groups in `retention.wait.for.groups`, and for its jobs. Unless somebody has given it a
-//! limit of its own, it also waits for those on whose behalf its records were accepted: the queue of its name, the
-//! groups of HTTP's and gRPC's workers, the redrive of its dead letters, and MQTT's sessions.
+//! A topic always waits for the groups in `retention.wait.for.groups`, and for its jobs. Unless it has its own
+//! `retention.ms` or `retention.bytes`, it also waits for the queue of its name, the groups of HTTP's and gRPC's
+//! workers, the redrive of its dead letters, and MQTT's sessions.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -32,7 +32,7 @@ use super::{dead_letters::redrive_group, progress::Starts};
 /// The first offset that a reader has not finished, by partition. It is empty where that is unknown.
 pub type Unfinished = BTreeMap<i32, i64>;
 
-/// Readers that are no group.
+/// Readers that are not a group, such as MQTT's sessions.
 pub trait Subscribers: Sync {
     /// `configs` are the topic's own settings, which may be proposed ones.
     fn are_awaited(&self, broker: &Broker, topic: &str, configs: &Configs) -> bool;
@@ -85,6 +85,7 @@ impl Awaited {
             && self.subscribers.is_empty()
     }
 
+    /// Whether `other` waits for a reader that this one does not.
     pub fn lacks_any_of(&self, other: &Self) -> bool {
         other.groups.iter().chain(&other.workers).any(|group| !self.has_group(group))
             || other.has_dead_letters && !self.has_dead_letters
@@ -127,7 +128,7 @@ impl Awaited {
     }
 }
 
-/// Finds the groups that have a topic in their `WORKED_TOPICS`.
+/// Finds the groups whose workers have received from a topic. Each lists such topics in its setting `WORKED_TOPICS`.
 #[derive(Default)]
 pub(crate) struct Workers(Mutex<WorkerIndex>);
 

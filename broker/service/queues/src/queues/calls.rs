@@ -131,6 +131,7 @@ impl Call for Take {
         let terms = LockTerms { duration_ms: lock_ms, is_stored: true };
         queues.wait(broker, &consumer.group, &partitions, sessionless(user), 1, Duration::ZERO).await;
         let mut all = queues.take(broker, &broker.budget, user, (&consumer, terms), partitions, limit).await;
+        // An error must not discard the records that other partitions have locked.
         if all.iter().any(|(_, taken)| taken.is_ok()) {
             all.retain(|(_, taken)| taken.is_ok());
         }
@@ -215,7 +216,7 @@ impl Call for SettleWithReports {
     }
 }
 
-/// See `unseen::give_back`.
+/// Ends the locks on records that never reached their consumer, without counting a delivery attempt.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct GiveBack {
     pub(crate) consumer: ShareConsumer,
@@ -232,7 +233,8 @@ impl Call for GiveBack {
     }
 }
 
-/// See `Queues::count_notes`.
+/// Returns the number of notes on each (member, offset) lock, after adding one if `is_note`. A worker that has resumed
+/// a record on a new stream sends such notes, so that its old stream does not release the record.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct CountNotes {
     pub(crate) group: String,
@@ -251,7 +253,7 @@ impl Call for CountNotes {
     }
 }
 
-/// See `Queues::purge`.
+/// Purges the first part of `rest`, or of all offsets. Returns the number of records, and the offsets that are left.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Purge {
     pub(crate) group: String,
@@ -286,7 +288,7 @@ impl Call for Count {
     }
 }
 
-/// Fails if the queue's depth is unknown.
+/// Measures the records that wait for a consumer. Fails if that is unknown.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Measure {
     pub group: String,
@@ -306,7 +308,8 @@ impl Call for Measure {
     }
 }
 
-/// Makes a node check the lease of each of its queues of this group, and unload those whose lease was revoked.
+/// Makes a node store the progress of each of its queues of this group. That needs a lease, which the coordinator
+/// revokes when the offsets are reset or deleted. A queue whose lease was revoked is unloaded.
 #[derive(Clone, Serialize, Deserialize)]
 struct Confirm {
     group: String,

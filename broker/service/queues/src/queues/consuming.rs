@@ -71,7 +71,8 @@ impl Queues {
         }
     }
 
-    /// Like `wait`, for a consumer that will come back to acquire records. Only as many return as there are records.
+    /// Like `wait`, for a consumer that will come back to acquire records. Of the consumers that wait, only as many
+    /// return as there are records.
     pub(super) async fn wait_in_turn(
         &self,
         broker: &Arc<Broker>,

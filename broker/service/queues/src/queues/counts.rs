@@ -146,15 +146,16 @@ pub(super) async fn depth(
 }
 
 /// Counts the records in the next chunk of the backlog, which is the part of the log that the queue has not yet read
-/// into memory. Returns `None` if nothing more can be scanned now. Released records are not downloaded to be
-/// counted, so a backlog that begins with them counts as ready.
+/// into memory. Returns `None` if nothing more can be scanned now. Records in the bucket are not downloaded to
+/// be counted, so a backlog that begins with them counts as ready.
 async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
     // Wait for the mutex only if there is something to scan.
     next_backlog_scan(broker, hosted)?;
     let guard = Arc::clone(&broker.state::<Queues>().counting).lock_owned().await;
     let scan = next_backlog_scan(broker, hosted)?;
 
-    let (broker, hosted) = (Arc::clone(broker), Arc::clone(hosted));
+    let broker = Arc::clone(broker);
+    let hosted = Arc::clone(hosted);
     // This task keeps running if the caller times out. It holds the `counting` mutex until the scan finishes, and
     // applies the scan's result itself.
     let scanned = tokio::task::spawn_blocking(move || {
@@ -191,6 +192,7 @@ fn next_backlog_scan(broker: &Broker, hosted: &HostedQueue) -> Option<reading::S
             unfinished: None,
             group: hosted.group.clone(),
             settings: settings.clone(),
+            // A count needs no hashes of keys.
             hash_below: 0,
         })
     });

@@ -70,7 +70,7 @@ pub enum Fate {
     Kept,
 }
 
-/// Where the owner of a queue sends its failed records.
+/// A destination for failed records other than a dead-letter topic, such as an AMQP exchange.
 pub trait Destination: Send + Sync {
     /// Handles the first records of `dead`, which is sorted and not empty.
     fn write<'a>(
@@ -130,6 +130,7 @@ async fn write_to_topic(
     }
 
     let (found, next) = read(queue, dead).await?;
+    // The letter of a job gets a header that lets a redrive submit it again under its ID.
     let reuse = match &queue.driver {
         Some(driver) => driver.reuse_headers(broker, queue, &found).await?,
         None => HashMap::new(),

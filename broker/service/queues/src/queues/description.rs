@@ -13,16 +13,16 @@ pub struct QueueDescription {
     pub owned_topics: Vec<String>,
     pub settings: Vec<QueueSetting>,
     pub dead_letters: DeadLetterTarget,
-    /// By protocol, in its own terms.
+    /// How AMQP or SQS has declared the queue: each protocol's name, and the attributes in its terms.
     pub declarations: Vec<(&'static str, Vec<Attribute>)>,
     pub bindings: Vec<QueueBinding>,
     /// Empty without DESCRIBE on the cluster.
     pub routes: Vec<Route>,
-    /// By reason, since the nodes started.
+    /// The number of dropped records by reason, since the nodes started.
     pub dropped: BTreeMap<String, u64>,
     /// What can make the queue lose records although its policy does not say so.
     pub warnings: Vec<String>,
-    /// What the queue's owners know to lose or reject records while it is paused.
+    /// What can make the queue lose or reject records while it is paused, according to the features that use it.
     pub pause_warnings: Vec<String>,
 }
 

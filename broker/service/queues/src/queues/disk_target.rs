@@ -2,8 +2,8 @@
 //! `disk.target.enable`. Each node chooses among its own replicas, and asks their leaders to trim. Like retention, it
 //! spares what a queue has not finished.
 //!
-//! One node's disk costs records on all replicas. So it spares young records, and deletes nothing unless that reaches the
-//! target, or at least keeps the node accepting writes. A node that misses its target reports that as a fault.
+//! A trim for one node's disk deletes the records on all replicas. So a node spares young records, and deletes nothing
+//! unless that reaches the target, or at least keeps it accepting writes. It reports a missed target as a fault.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, hash_map::Entry},
@@ -38,6 +38,7 @@ const FUTILE_PAUSE: Duration = Duration::from_secs(60);
 /// A segment that takes more than one part in this many of the disk is deleted in several steps.
 const STEPS_PER_DISK: u64 = 100;
 
+/// A segment, or a part of one, whose space could be freed.
 #[derive(Clone)]
 struct Candidate {
     topic: Arc<Topic>,
@@ -112,6 +113,7 @@ async fn run(broker: Weak<Broker>) {
                 "too few records may be deleted to reach it, so none are until writes are about to fail";
             report_miss(&broker, shortfall, reason);
 
+            // Free only what keeps the node accepting writes.
             let for_writes = plan(&broker, candidates, usage.excess.for_writes).await;
             if for_writes.shortfall > 0 || for_writes.trims.is_empty() {
                 continue;
@@ -152,6 +154,7 @@ fn report_miss(broker: &Broker, shortfall_bytes: u64, reason: &str) {
 
 struct Usage {
     at: Instant,
+    /// The bytes of all replicas on this node.
     logs: u64,
     /// What the target has deleted so far.
     deleted: u64,
@@ -184,8 +187,8 @@ async fn excess(broker: &Broker) -> DiskExcess {
     tasks::run_blocking(move || node.disk_excess()).await.unwrap_or_default()
 }
 
-/// A trim of a tiered topic would also delete all its earlier records in the bucket. Its uploader frees the disk instead.
-/// While that cannot, a partition whose records are all local is trimmed as if there were no bucket.
+/// A tiered topic frees the disk by uploading, because a trim would also delete all its earlier records in the bucket.
+/// It is trimmed only while it cannot free the disk in that way, and has no records that are only in the bucket.
 fn may_trim(broker: &Broker, topic: &Topic, replica: &Partition) -> bool {
     let config = &topic.config;
     config.has_disk_target

@@ -26,7 +26,8 @@ use super::{
 /// What is not trimmed within this time is left for the next call.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The bytes of one replica of each partition. Those of a leader that does not respond are left out.
+/// The bytes of one replica of each partition. Those of a leader that does not respond are left out. With `trims`, the
+/// leaders first delete the finished records.
 pub async fn measure(broker: &Arc<Broker>, topics: &[Uuid], trims: bool) -> u64 {
     let mut nodes = BTreeMap::<i32, Vec<PartitionId>>::new();
     for id in topics {
@@ -56,6 +57,7 @@ impl Call for MeasureDisk {
     const TIMEOUT: Option<Duration> = Some(TRIM_TIMEOUT.saturating_mul(2));
 
     async fn handle(mut self, broker: &Arc<Broker>, _: &Principal) -> Result<u64, ServiceError> {
+        // Trim only if this node knows which topics are protected.
         if self.trims && protection::is_known(broker).await {
             self.partitions.sort_by_cached_key(|id| std::cmp::Reverse(size(broker, *id)));
             let trim = |id| async move { _ = trim_finished(broker, id).await };

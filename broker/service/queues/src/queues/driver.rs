@@ -1,6 +1,6 @@
-//! The interface for an owner that stores the state of each record itself.
+//! The interface for a feature that stores the state of each record itself, as jobs do.
 //!
-//! The queue then only decides which record comes next.
+//! The queue then only decides which record comes next. It learns of records in scans, which read a range of the log.
 
 use std::{any::Any, collections::HashMap, convert::Infallible, ops::Range, sync::Arc};
 
@@ -65,7 +65,8 @@ pub trait Driver: Any + Send + Sync {
 
     fn end_scan(&self, broker: &Broker, queue: &Arc<HostedQueue>);
 
-    /// Stores the locks of records that were just acquired, and returns those to deliver. That confirms the leadership.
+    /// Stores the locks of records that were just acquired, and returns those to deliver. The write also proves that
+    /// this node still leads.
     fn deliver<'a>(
         &'a self,
         broker: &'a Arc<Broker>,
@@ -105,7 +106,8 @@ pub trait Driver: Any + Send + Sync {
         offsets: &'a mut Range<i64>,
     ) -> Driven<'a, u64>;
 
-    /// The `alluvium-reuse` header for each failed record's dead letter, by offset.
+    /// The `alluvium-reuse` header for each failed record's dead letter, by offset. It lets a redrive use the record's
+    /// key again.
     fn reuse_headers<'a>(
         &'a self,
         broker: &'a Arc<Broker>,

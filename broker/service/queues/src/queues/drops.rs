@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use super::{Queues, hosted::HostedQueue};
 
-/// A queue logs one line for each reason in this time, with the sum.
+/// A queue logs at most one line per reason in this time, with the number of records since the last.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ pub enum DropReason {
     Cycle,
     Retention,
     RouteSuspended,
-    /// Records only wait for this reason.
+    /// Never the reason for a drop: dead letters wait while a route from their exchange is suspended.
     Suspended,
 }
 

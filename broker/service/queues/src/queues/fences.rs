@@ -1,4 +1,7 @@
-//! Orders `unseen::EndLocks` and the requests whose locks it ends.
+//! Keeps a late request from locking records for a member whose locks have been ended (`unseen::EndLocks`).
+//!
+//! Such a member is fenced, and acquires nothing more. A delivery that has already begun must finish before its locks
+//! can be ended.
 
 use std::{
     collections::VecDeque,
@@ -29,6 +32,7 @@ impl Fences {
 
     /// Notes a delivery to `member`, which lasts until the result is dropped.
     pub(super) fn begin_delivery(&mut self, member: &str) -> Arc<str> {
+        // Remove the finished deliveries only when the list is full, so that the cost per call stays constant.
         if self.delivering.len() == self.delivering.capacity() {
             self.delivering.retain(|delivery| delivery.strong_count() > 0);
             self.delivering.reserve(self.delivering.len());

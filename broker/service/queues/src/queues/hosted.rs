@@ -52,13 +52,15 @@ pub struct HostedQueue {
     state: Mutex<State>,
     /// Bytes charged to the queue memory limit for this queue.
     charged_bytes: Mutex<usize>,
+    /// Set for a job queue, whose driver stores the state of each record itself.
     pub(crate) driver: Option<Box<dyn Driver>>,
+    /// Limits how many waiting consumers are sent to acquire records.
     pub(super) turns: Mutex<Turns>,
-    /// The topics that already have a copy of a dead letter that waits for another one, by offset.
+    /// A dead letter may go to several topics. For each that has reached only some of them, by offset, these topics.
     pub partial_letters: Mutex<BTreeMap<i64, Vec<Uuid>>>,
-    /// Lock this after `state`.
+    /// The members that may acquire nothing more. Lock this after `state`.
     pub(super) fences: Mutex<Fences>,
-    /// Lock this after `state`.
+    /// The open spans of deliveries. Lock this after `state`.
     pub(super) traces: Mutex<Traces>,
     /// Wakes waiting consumers.
     pub(super) readers: Notify,
@@ -88,9 +90,9 @@ struct State {
     correction_ms: i64,
     /// The error from the last log read, if it failed.
     unreadable: Option<ServiceError>,
-    /// Whether the current or last scan is of released records.
+    /// Whether the current or last read of the log is of released records, which are only in the bucket.
     scans_released: bool,
-    /// Until when released records are postponed after a store fault. The queue must not look empty meanwhile.
+    /// Until when released records are postponed after the bucket has failed. The queue must not look empty meanwhile.
     postponed_until_ms: i64,
     /// When the queue was last asked for.
     used: Instant,

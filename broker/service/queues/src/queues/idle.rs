@@ -30,8 +30,8 @@ const PRUNE_ROUNDS: u64 = 120;
 /// How long a queue has to be idle, when half and when three quarters of the memory is used.
 const MIN_IDLE: Duration = Duration::from_secs(10);
 const MIN_IDLE_WHEN_FULL: Duration = Duration::from_secs(1);
-/// A queue with records is loaded again after once to twice this time, because its declaration may have changed. An empty one
-/// waits ten times as long.
+/// An unloaded queue is remembered for between one and two times this long, because its declaration in AMQP or SQS may
+/// change. An empty one is remembered ten times as long.
 const RECHECK_MS: u64 = 60_000;
 const MAX_REMEMBERED: usize = 200_000;
 

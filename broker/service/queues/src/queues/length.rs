@@ -1,4 +1,4 @@
-//! Measures named queues for `share.max.records`.
+//! Counts the unfinished records of the queue that is named like its topic, for the limit `share.max.records`.
 
 use std::sync::Arc;
 

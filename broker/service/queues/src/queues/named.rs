@@ -106,7 +106,8 @@ pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<
     led
 }
 
-/// Keeps the named queues loaded that have work without a consumer: a time to live, a length limit, or that of an owner.
+/// Keeps the named queues loaded that have work without a consumer: a time to live, a length limit, or work for a
+/// feature that owns them, such as jobs.
 pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
     for round in 1_u64.. {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -86,7 +86,11 @@ pub async fn describe(
         topics.collect()
     });
 
-    let (image, caller, initialized, states) = (&image, &caller, &initialized, &states);
+    // Each topic's future moves these references in.
+    let image = &image;
+    let caller = &caller;
+    let initialized = &initialized;
+    let states = &states;
     let topics = stream::iter(requested).map(|(name, partitions)| async move {
         let mut topic_id = Uuid::nil();
         let mut ends = BTreeMap::new();

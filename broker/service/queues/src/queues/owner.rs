@@ -1,4 +1,7 @@
 //! What a feature can change about the queues that it owns.
+//!
+//! Jobs, AMQP, SQS and MQTT are such owners. A declaration is what a client of a protocol has said about a queue, and
+//! the policy is the queue's effective settings. A route's author is the user with whose permissions it forwards.
 
 use std::sync::Arc;
 
@@ -52,7 +55,7 @@ pub trait QueueOwner: Sync {
     /// Adds the owner's declaration, and what else of it the caller may see.
     fn describe(&self, _: &Caller, _: &mut QueueDescription) {}
 
-    /// Removes the owner's declaration of a queue, if it has one. The deletion is authorized.
+    /// Removes the owner's declaration of a queue, if it has one. The ACLs have been checked.
     fn undeclare<'a>(&self, _: &'a Arc<Broker>, _queue: &'a str) -> Option<Driven<'a, ()>> {
         None
     }
@@ -70,12 +73,12 @@ pub trait QueueOwner: Sync {
         Vec::new()
     }
 
-    /// Makes the caller the author of a route, if the owner stores it. The change is authorized.
+    /// Makes the caller the author of a route, if the owner stores it. The ACLs have been checked.
     fn take_over<'a>(&self, _: &'a Caller, _: &'a Route) -> Option<Driven<'a, ()>> {
         None
     }
 
-    /// Called once when a queue is loaded.
+    /// Called once when a queue is loaded. A driver takes over its deliveries and acknowledgements.
     fn driver(&self, _: &Settings) -> Option<Box<dyn Driver>> {
         None
     }

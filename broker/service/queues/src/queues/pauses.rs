@@ -1,4 +1,4 @@
-//! What a paused queue needs besides the check in `HostedQueue`: to notice the resume, and to end the pause with the queue.
+//! Lets a paused queue notice that it was resumed, and ends a pause when its queue is deleted.
 
 use std::{sync::Arc, time::Duration};
 

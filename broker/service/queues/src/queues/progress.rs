@@ -1,4 +1,7 @@
 //! The calls to the group coordinator, which stores a queue's progress.
+//!
+//! The coordinator keeps the progress of all share groups in its ledger. A partition leader opens a queue with a
+//! `Lease`, a token that each later change must carry, so that a former leader can store nothing.
 
 use std::{collections::BTreeMap, sync::Arc};
 

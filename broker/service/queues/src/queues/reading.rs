@@ -28,7 +28,8 @@ use super::settings::{KeyFilter, Settings};
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
 
-/// The broker has stamped a record with one of these headers when a client published it, unless it is a copy.
+/// The headers that front ends add to a published message. Its timestamp is then the broker's own, unless a Kafka
+/// client has copied the record.
 const ENVELOPES: [&[u8]; 3] = [b"amqp", b"sqs", b"mqtt"];
 
 /// What a replica knows about the append of a batch.
@@ -36,6 +37,7 @@ const ENVELOPES: [&[u8]; 3] = [b"amqp", b"sqs", b"mqtt"];
 struct AppendTime {
     /// The batch was appended no later than this.
     latest_ms: i64,
+    /// Whether this replica saw the batch arrive later than its timestamps say.
     is_seen_late: bool,
 }
 
@@ -59,7 +61,7 @@ pub(super) struct Scanned {
     pub(super) records: Vec<RecordMeta>,
     /// For each record below `Scan::hash_below`.
     pub(super) key_hashes: Vec<u128>,
-    /// See `Settings::cancelled_by`.
+    /// The offsets of earlier jobs that the scanned records cancel.
     pub(super) cancelled: Vec<i64>,
     /// Whether the scan goes on after `range`, with records that are being downloaded.
     is_paused: bool,
@@ -88,6 +90,7 @@ impl Scan {
 
     /// Scans from `start` on. Waits for a download only if nothing can be scanned without it.
     async fn step(self: &Arc<Self>, partition: &Arc<Partition>, start: i64) -> Result<Scanned, ServiceError> {
+        // New records are probably in memory, so their scan is first tried on this thread.
         let inline_offset = self.unfinished.is_none().then_some(start);
         let mut download = DownloadWait::new(DOWNLOAD_TIMEOUT);
         loop {
@@ -139,6 +142,7 @@ impl Scan {
                 });
                 bounded::for_each(batch, |record| {
                     let at = record.as_ref().map_or_else(|place| place.offset, |record| record.offset);
+                    // `None` for a record that is too large to load.
                     let loaded = record.as_ref().ok();
                     cancelled.extend(loaded.and_then(self.settings.cancelled_by));
                     let key = Term::Key(loaded.and_then(|record| record.key).unwrap_or_default());
@@ -237,6 +241,7 @@ impl Scan {
             batch: batch.base_offset(),
             batch_bytes: batch.size() as u32,
             expires_ms,
+            // The hash is never 0, which stands for no key.
             key_hash: ordering_key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
             is_started: false,
             value_bytes: value_bytes as u32,
@@ -248,6 +253,7 @@ impl Scan {
 /// Whether the batch comes from a Kafka producer or a command, and not from the front end that has set its timestamps.
 fn is_copy(batch: &RecordBatch) -> bool {
     let header = batch.header();
+    // Front ends use single-use producer IDs, if any, and do not mark their batches for a sync.
     header.has_producer() && (header.producer_id < FIRST_SINGLE_USE || header.needs_sync())
 }
 

@@ -60,9 +60,10 @@ impl EarlyRetention {
             trim_large_queues(broker, now_ms).await;
         }
 
-        let is_short = is_due && broker.node().is_short_of_space();
+        let is_short_of_space = is_due && broker.node().is_short_of_space();
         // A node that is catching up may have passed through settings that no longer hold.
-        if !is_short && self.lowered.is_empty() || broker.node().confirmed_metadata().await.is_err() {
+        if !is_short_of_space && self.lowered.is_empty() || broker.node().confirmed_metadata().await.is_err()
+        {
             return;
         }
 
@@ -71,7 +72,7 @@ impl EarlyRetention {
             *checks += 1;
         }
         self.lowered.retain(|_, checks| *checks < Self::PERIOD);
-        if is_short {
+        if is_short_of_space {
             broker.node().follow_log_starts().await;
             topics.extend(broker.partitions().topics().iter().map(|topic| topic.id()));
         }

@@ -1,5 +1,6 @@
 //! Finds the routes that forward messages on a user's behalf, and reports those that are suspended.
 //!
+//! A route forwards with the permissions of its authors, the users who set it up, and is suspended while they lack one.
 //! Nothing here enforces a permission: each route is checked when it forwards a message.
 
 use std::{
@@ -65,8 +66,9 @@ pub struct Route {
     pub groups: Vec<String>,
     /// Why it forwards nothing.
     pub suspension: Option<String>,
+    /// The permissions that its authors must have.
     pub needs: Vec<Need>,
-    /// By this, the owner that has listed the route finds it again.
+    /// Lets the feature that has listed the route, such as AMQP, find it again.
     pub key: Option<Box<dyn Any + Send + Sync>>,
 }
 

@@ -137,6 +137,7 @@ fn has_room(
     consumer: &ShareConsumer,
     user: &Principal,
 ) -> bool {
+    // The limit is the same for all groups, so no group is named.
     let limit: usize =
         GroupSettings::of(&broker.config(), &broker.node().metadata(), "").number("share.max.share.sessions");
     if sessions.contains_key(consumer) {

@@ -30,7 +30,8 @@ const LONG_LOCK_MS: i64 = 60_000;
 
 pub const MAX_LOCKS: usize = 120_000;
 
-/// A queue's effective settings, derived from its policy and its topic, and then completed by its owners.
+/// A queue's effective settings, derived from its policy and its topic, and then completed by the features that own it,
+/// such as jobs or AMQP.
 #[derive(Clone)]
 pub struct Settings {
     pub policy: Policy,
@@ -82,7 +83,7 @@ impl Settings {
         let route =
             if has_authorizer { DeadLetterRoute::of(broker, &image, group, Some(topic)) } else { None };
 
-        let mut own = Self {
+        let mut settings = Self {
             suspension: route.and_then(|route| route.suspension(broker)),
             destination: None,
             drops_expired: false,
@@ -125,12 +126,12 @@ impl Settings {
         };
 
         for owner in owners(broker) {
-            owner.configure(broker, &image, QueueName { group, topic }, &layers, &mut own);
+            owner.configure(broker, &image, QueueName { group, topic }, &layers, &mut settings);
         }
-        if own.is_mirrored {
-            own.leave_records_to_source();
+        if settings.is_mirrored {
+            settings.leave_records_to_source();
         }
-        own
+        settings
     }
 
     /// Only the source of a mirrored topic expires, drops and dead-letters its records.
@@ -171,7 +172,7 @@ impl Settings {
     }
 }
 
-/// The duration of a lock. A visibility timeout of 0 is for SQS's receivers only.
+/// The duration of a lock. Only SQS allows 0, as a visibility timeout, so other consumers get a second instead.
 pub(super) fn lock_ms(lock: Duration) -> i64 {
     if lock.is_zero() { 1000 } else { millis(lock) }
 }

@@ -28,13 +28,13 @@ use super::progress::{Begin, GetLeaderEpoch, Open, Truncate};
 pub(super) const NOT_INITIALIZED: &str = "the queue is not initialized";
 
 /// Loads a queue's progress from the group coordinator. If the queue is new and its group configures no start position,
-/// the queue starts at `unset`. If `unset` is `None`, the queue must already be initialized.
+/// the queue starts at `default_reset`. If `default_reset` is `None`, the queue must already be initialized.
 pub(super) async fn load(
     broker: &Arc<Broker>,
     group: &str,
     replica: &Partition,
     lease: Lease,
-    unset: Option<Reset>,
+    default_reset: Option<Reset>,
 ) -> Result<Progress, ServiceError> {
     let partition = PartitionId::new(replica.topic_id(), replica.index());
     let coordinator = coordinator_of(group);
@@ -48,9 +48,9 @@ pub(super) async fn load(
             return Ok(progress.into());
         }
 
-        let unset =
-            unset.ok_or_else(|| ServiceError::new(ErrorCode::NotLeaderOrFollower, NOT_INITIALIZED))?;
-        let starts = starts(broker, group, replica, unset).await?;
+        let default_reset = default_reset
+            .ok_or_else(|| ServiceError::new(ErrorCode::NotLeaderOrFollower, NOT_INITIALIZED))?;
+        let starts = starts(broker, group, replica, default_reset).await?;
         Begin { group: group.to_owned(), topic: partition.topic_id, starts }
             .send_with_retries(broker, coordinator)
             .await?;
@@ -81,7 +81,7 @@ async fn starts(
     broker: &Arc<Broker>,
     group: &str,
     replica: &Partition,
-    unset: Reset,
+    default_reset: Reset,
 ) -> Result<BTreeMap<i32, i64>, ServiceError> {
     let retries = RetryBackoff::new();
     let image = loop {
@@ -96,7 +96,8 @@ async fn starts(
 
     let settings = GroupSettings::of(&broker.config(), &image, group);
     let is_set = settings.is_set(RESET) || settings.kind != QueueKind::Plain;
-    let reset = if is_set { Reset::parse(settings.text(RESET)).unwrap_or(unset) } else { unset };
+    let reset =
+        if is_set { Reset::parse(settings.text(RESET)).unwrap_or(default_reset) } else { default_reset };
     // No job may be skipped.
     let reset =
         if settings.kind == QueueKind::Jobs && *topic.name == *group { Reset::Earliest } else { reset };

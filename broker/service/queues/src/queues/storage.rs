@@ -1,4 +1,4 @@
-//! Creates the topics of queues, and keeps them fit for that.
+//! Creates the topics of queues, repairs their settings and replicas, and removes the settings of earlier queues.
 
 use std::{
     sync::{Arc, Weak},
@@ -111,27 +111,29 @@ pub async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Result<(),
     let image = broker.node().metadata();
     let policy = QueuePolicy::of(broker, &image, queue);
 
-    // An older version has left no mark. Its named queues can be told by their dead-letter topic.
+    // The setting `QUEUE_ENDED` marks a queue whose topic was deleted. Older versions did not set it, so their queues
+    // are recognized by their dead-letter setting.
     let dead_letters = policy.text(DEAD_LETTERS);
     let was_named = policy.group.is_set(DEAD_LETTERS)
         && !image.topics.contains_key(queue)
         && (!image.topics.contains_key(dead_letters)
             || dead_letters == format!("{queue}.dead") && policy.group.is_set(TIME_TO_LIVE));
     if was_named || policy.group.is_set(QUEUE_ENDED) && !policy.is_queue() {
+        // The nil ID matches no topic, so the group stays if it consumes any that exists.
         DeleteGroup { group: queue.to_owned(), topic_id: Uuid::nil() }
             .send_with_retries(broker, coordinator_of(queue))
             .await?;
         Caller::of(broker).confirm_metadata().await?;
     }
 
-    let left: &[&str] = if policy.is_declared_by(Protocol::Amqp) {
+    let stale_prefixes: &[&str] = if policy.is_declared_by(Protocol::Amqp) {
         &[]
     } else if policy.is_queue() {
         &["amqp."]
     } else {
         &["amqp.", "internal."]
     };
-    reset_settings(broker, queue, left).await
+    reset_settings(broker, queue, stale_prefixes).await
 }
 
 /// On the controller, completes the settings of the queue topics that an older version has created or changed, and the

@@ -1,4 +1,5 @@
-//! The spans of a queue's deliveries. Each lasts from the time at which its record became due until its lock ends.
+//! The tracing spans of a queue's deliveries. Each lasts from the time at which its record became due until its lock
+//! ends.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 

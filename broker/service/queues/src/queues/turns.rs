@@ -11,8 +11,9 @@ pub(super) const TURN: Duration = Duration::from_millis(20);
 pub(super) struct Turns {
     /// The number of consumers that are on their way, and when the first of them was sent.
     promised: Option<(usize, Instant)>,
-    /// How many were sent in vain since the last one came. As many more are sent, because the waits from a node that is
-    /// frozen or cut off stay here for a few seconds, and each would delay a record by a turn.
+    /// How many consumers were sent but did not come, since the last one that did. That many extra ones are sent: a
+    /// node that is frozen or cut off leaves its long polls here for a few seconds, and each would delay a record by a
+    /// turn.
     missing: usize,
     /// Whether one has come in this turn. The others may then have found the records taken, and are not missing.
     is_answered: bool,

@@ -59,7 +59,8 @@ impl Call for EndLocks {
             Settlement { ack_type: is_attempt.then_some(AckType::Release), delay_ms: None, reason: None };
         let offsets = hosted.change(broker, |queue, _, now_ms| {
             lock(&hosted.fences).fence(&member);
-            // Only the driver knows who holds a lock without an owner.
+            // A job's lock that was restored after a failover has no owner here. The job queue's driver knows who holds
+            // it.
             let own = queue
                 .locks()
                 .filter(|(_, owner)| *owner == member || owner.is_empty())
@@ -131,9 +132,10 @@ pub(crate) fn give_back(
     offsets: Vec<i64>,
 ) {
     let Some(topic) = broker.partitions().topic_by_id(partition.topic_id) else { return };
-    let (own, call) = (Arc::clone(broker), GiveBack { consumer, partition, offsets });
+    let task_broker = Arc::clone(broker);
+    let call = GiveBack { consumer, partition, offsets };
     tasks::spawn_on(broker.worker(), async move {
-        let _ = call.send_with_retries(&own, RouteTarget::Leader(&topic.info, partition.index)).await;
+        let _ = call.send_with_retries(&task_broker, RouteTarget::Leader(&topic.info, partition.index)).await;
     });
 }
 

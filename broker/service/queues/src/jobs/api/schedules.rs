@@ -1,4 +1,6 @@
 //! The cron schedules of a job queue. Changing one requires WRITE on the job topic, and reading them requires READ.
+//!
+//! A tick is a time that a schedule's pattern matches. At each, the broker submits a job.
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service_core::{

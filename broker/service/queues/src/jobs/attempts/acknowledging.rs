@@ -1,4 +1,7 @@
 //! Applies a worker's acknowledgements, which end its attempts or renew their locks.
+//!
+//! A `Settlement` says how a worker acknowledges, and a `Report` has one job's result and progress. `store::update`
+//! appends the resulting events, and `follow` then makes the queue agree with them.
 
 use std::sync::{Arc, Mutex};
 
@@ -49,8 +52,10 @@ impl JobQueue {
             let policy = this.hosted.policy();
             let mut jobs = this.track(&member, &reports, &settlement).await?;
 
-            // `store_progress` may come first, with older progress.
-            let latest: Vec<_> = jobs.iter().map(|job| job.status.as_ref()?.event.progress.clone()).collect();
+            // Keep the latest progress, because the expiry loop may append an event with older progress before this
+            // one.
+            let latest_progress: Vec<_> =
+                jobs.iter().map(|job| job.status.as_ref()?.event.progress.clone()).collect();
             let decide = |at: usize, status: &Status| {
                 let (offset, report) = &reports[at];
                 let event = &status.event;
@@ -62,10 +67,12 @@ impl JobQueue {
                 }
 
                 let next = acknowledged(status, &policy, &settlement, report, broker.clock.now_ms())?;
-                let progress = report.progress.clone().or(latest[at].clone()).or(next.progress.clone());
+                let progress =
+                    report.progress.clone().or(latest_progress[at].clone()).or(next.progress.clone());
                 Some((Event { worker: Some(member.clone()), progress, ..next }, report.result.clone()))
             };
             store::update(&broker, &indexed, &mut jobs, decide).await?;
+            // An append proves that this node still leads. A result without one needs that confirmed.
             if jobs.iter().any(|job| !job.is_changed) {
                 indexed.confirm_leadership().await?;
             }
@@ -100,6 +107,7 @@ impl JobQueue {
         let read = store::read(&self.hosted.partition, unknown, Tracked::of).await?;
 
         let jobs = reports.iter().zip(running).map(|((offset, _), job)| {
+            // An offset without a record gets a job without an ID or status, whose acknowledgement is rejected.
             job.or_else(|| read.get(offset).cloned()).unwrap_or_else(|| Tracked::new(Bytes::new(), None))
         });
         Ok(jobs.collect())
@@ -160,6 +168,7 @@ impl JobQueue {
                 .running
                 .get(&offset)
                 .is_some_and(|attempt| !attempt.has_expired(Instant::now())),
+            // The job was returned before a worker saw it.
             (None, state) => state == State::Pending,
         };
         (!is_applied || event.worker.as_deref() != Some(member)).then_some(Rejection::LockLost)
@@ -181,7 +190,7 @@ impl JobQueue {
             Some((reports.len(), self.settle_jobs(broker, member, reports, settlement)))
         };
         let settlements = [AckType::Accept, AckType::Release, AckType::Reject, AckType::Renew].map(settle);
-        let named: i128 =
+        let named_offsets: i128 =
             acks.iter().map(|(range, _)| i128::from(*range.end()) - i128::from(*range.start()) + 1).sum();
 
         async move {
@@ -189,7 +198,11 @@ impl JobQueue {
             for (count, settled) in settlements.into_iter().flatten() {
                 applied += count - settled.await?.len();
             }
-            if applied as i128 == named { Ok(()) } else { Err(consumer_groups::GroupError::NotLocked.into()) }
+            if applied as i128 == named_offsets {
+                Ok(())
+            } else {
+                Err(consumer_groups::GroupError::NotLocked.into())
+            }
         }
     }
 

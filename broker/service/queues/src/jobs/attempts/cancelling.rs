@@ -25,14 +25,15 @@ impl JobQueue {
     ) -> Result<u64, ServiceError> {
         let step = offsets.start..offsets.end.min(offsets.start.saturating_add(PURGE_STEP));
         let read = store::read(&self.hosted.partition, step.clone().collect(), Tracked::of).await?;
+        // The other records are events, which point to their job's record.
         let is_job = |(offset, job): &(i64, Tracked)| {
             job.status.as_ref().is_some_and(|status| status.event.job == *offset)
         };
-        let (found, mut jobs): (Vec<_>, Vec<_>) = read.into_iter().filter(is_job).unzip();
+        let (job_offsets, mut jobs): (Vec<_>, Vec<_>) = read.into_iter().filter(is_job).unzip();
 
         let cancel = |at: usize, status: &Status| {
             let cancelled = cancellation(status)?;
-            let is_pending = status.event.state == State::Pending && status.event.job == found[at];
+            let is_pending = status.event.state == State::Pending && status.event.job == job_offsets[at];
             is_pending.then_some(cancelled)
         };
         store::update(broker, &self.indexed(broker)?, &mut jobs, cancel).await?;

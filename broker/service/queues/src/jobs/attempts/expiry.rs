@@ -14,7 +14,8 @@ use crate::jobs::{
 };
 
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of held jobs that are taken over or failed in one step.
+/// The number of held jobs that are handled in one step. The queue holds a job, which locks it without a worker, if its
+/// time to live has ended or an earlier leader has started it.
 const HELD_JOBS_STEP: usize = 256;
 
 /// An attempt whose lock has expired.
@@ -49,11 +50,13 @@ impl JobQueue {
             let policy = self.hosted.policy();
             let now_ms = broker.clock.now_ms();
             let held = self.hosted.with(broker, |queue, _, _| queue.take_held_jobs())?.unwrap_or_default();
+            // A started job gets no event: `advance` only makes the queue agree with its status.
             for (records, has_expired) in [(held.started, false), (held.expired, true)] {
                 let decide = |status: &Status| {
                     has_expired.then(|| failure(status, &policy, Cause::TimeToLive, None, now_ms))
                 };
                 for records in records.chunks(HELD_JOBS_STEP) {
+                    // `advance` needs a delivery count, which it uses only after an error.
                     let records = records.iter().map(|record| (*record, 1)).collect();
                     // After an error, the queue offers the jobs again.
                     let _ = self.advance(broker, records, decide).await;

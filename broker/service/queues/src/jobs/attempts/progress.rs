@@ -14,7 +14,8 @@ use crate::jobs::{
 };
 
 impl JobQueue {
-    /// Stores the progress that was reported too soon after its job's last event.
+    /// Stores the progress that had to wait, because a job's progress is stored at most once per
+    /// `PROGRESS_INTERVAL_MS`.
     pub(super) async fn store_progress(&self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
         let (known, mut jobs) = self.due_progress(broker.clock.now_ms());
         if jobs.is_empty() {
@@ -22,6 +23,7 @@ impl JobQueue {
         }
 
         let decide = |at: usize, status: &Status| {
+            // Another event has come first.
             if status.offset != known[at].offset {
                 return None;
             }

@@ -11,8 +11,8 @@ use crate::jobs::{
     store::{self, Tracked},
 };
 
-/// For each failed job, by offset, the `alluvium-reuse` header with which a redrive submits it again under its ID, unless
-/// the ID has been used for another run since.
+/// The `alluvium-reuse` header for the dead letter of each failed job, by offset. It says which job with the same ID
+/// the redriven one may replace: only this failure (`failed@OFFSET`), any failure (`failed`), or none (`false`).
 pub(in crate::jobs) async fn reuse_headers(
     broker: &Arc<Broker>,
     queue: &JobQueue,
@@ -27,6 +27,7 @@ pub(in crate::jobs) async fn reuse_headers(
             Some(status) if status.event.state == State::Failed => format!("failed@{}", status.offset),
             // The index has not reached the failure yet.
             Some(_) => "failed".to_owned(),
+            // The ID has been used for another job since, or is gone.
             None => "false".to_owned(),
         };
         (record.offset, value)

@@ -1,4 +1,6 @@
 //! Starts attempts for the jobs that the queue has locked for a worker.
+//!
+//! Each step appends an event for the job, and then calls `follow`, which makes the queue agree with that event.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -20,8 +22,8 @@ use crate::{
 };
 
 impl JobQueue {
-    /// Starts an attempt for each of the acquired records that is a pending job. If the returned future is dropped, the
-    /// jobs return to the queue.
+    /// Starts an attempt for each of the acquired records that is a pending job. `records` come with their delivery
+    /// counts. If the returned future is dropped, the jobs return to the queue.
     pub(in crate::jobs) async fn start_attempts(
         &self,
         broker: &Arc<Broker>,
@@ -50,7 +52,7 @@ impl JobQueue {
                 })
             };
 
-            // If the caller has gone, no worker has seen these jobs.
+            // If the caller has gone, no worker has seen these jobs. `ack_type: None` undoes their attempts.
             if let Err(Ok(unseen)) = sender.send(this.advance(&broker, records, run).await) {
                 let reports =
                     unseen.records.iter().map(|(record, _)| (record.offset, Report::default())).collect();

@@ -1,7 +1,10 @@
 //! Finds the times that the fields of a cron pattern match, with bounded work.
 //!
-//! `croner`'s own search cannot be limited: it continues to the year 5000, and crosses each gap of daylight saving second by
-//! second. Times here are seconds since the Unix epoch. A local time is such a time plus the zone's offset.
+//! The crate `croner` parses the fields, but its search cannot be limited: it continues to the year 5000, and crosses
+//! each gap of daylight saving second by second.
+//!
+//! Times here are seconds since the Unix epoch. A local time is such a time plus the zone's offset. A tick is a time
+//! that matches.
 
 use croner::{Cron, CronPattern, JobType, Weekday, YEAR_UPPER_LIMIT};
 use jiff::{
@@ -17,7 +20,7 @@ const MARGIN_SECONDS: i64 = 2 * 86_400;
 
 pub(super) struct Calendar {
     fields: CronPattern,
-    /// The N of the day `L-N`.
+    /// The N of the day `L-N`, which is N days before the month's last.
     before_last: Option<i8>,
     /// A single time of day fires once, even if the clocks skip or repeat it.
     is_fixed_time: bool,
@@ -50,6 +53,7 @@ impl Calendar {
                 Some(tick) if tick < change => return (tick <= to).then_some(tick),
                 // The clocks may go back to before `start`.
                 _ if change < from + MARGIN_SECONDS => change,
+                // Skip the periods that end too early to have the tick.
                 _ => change.max(tick? - MARGIN_SECONDS),
             };
         }
@@ -67,6 +71,7 @@ impl Calendar {
         (from == change || shown > from + offset).then_some(shown)
     }
 
+    /// The first local time from `start` to the end of `last_date` that matches.
     fn first_local(&self, start: DateTime, last_date: Date) -> Option<i64> {
         let mut date = start.date();
         while date <= last_date {

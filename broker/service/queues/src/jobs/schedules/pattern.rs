@@ -1,7 +1,7 @@
 //! Parses the dialects of cron.
 //!
-//! Invariant: a pattern that `croner` accepts by default has `croner`'s meaning, which stored schedules rely on. Only the
-//! other patterns are read as Quartz, Spring, AWS or Kubernetes would read them.
+//! Invariant: a pattern that the crate `croner` accepts by default keeps that meaning, which stored schedules rely on.
+//! Only the other patterns are read as Quartz, Spring, AWS or Kubernetes would read them.
 
 use alluvium_formats::time::parse_duration;
 use croner::{Cron, CronError, parser::CronParser};
@@ -105,10 +105,12 @@ fn calendar(mut fields: Vec<&str>, is_aws: bool) -> Result<Calendar, String> {
             *field = "*";
         }
     }
+    // In Quartz, `L` alone is the last day of the week.
     if fields[WEEKDAY] == "L" {
         fields[WEEKDAY] = "SAT";
     }
 
+    // The day `L-N` is N days before the month's last.
     let mut before_last = None;
     if let Some(days) = fields[DAY].strip_prefix("L-") {
         let days = days.parse::<i8>().ok().filter(|days| (0..=30).contains(days) && fields[WEEKDAY] == "*");
@@ -140,6 +142,7 @@ struct Cycle {
     names: &'static [&'static str],
 }
 
+/// Second, minute, hour, day, month and weekday.
 const CYCLES: [Cycle; 6] = [
     Cycle { first: 0, length: 60, names: &[] },
     Cycle { first: 0, length: 60, names: &[] },
@@ -180,6 +183,7 @@ impl Cycle {
     fn index(&self, value: &str) -> Option<usize> {
         let named = self.names.iter().position(|name| *name == value);
         let index = named.or_else(|| value.parse::<usize>().ok()?.checked_sub(self.first))?;
+        // Weekday 7 is Sunday too.
         (index < self.length + usize::from(self.is_week())).then_some(index)
     }
 

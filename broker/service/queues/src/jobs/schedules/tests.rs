@@ -136,7 +136,7 @@ proptest! {
     #[test]
     fn any_pattern_is_rejected_or_moves_forward(cron in "(([0-9*]([-/,#][0-9L]{1,2})?|[L?*]|MON|L-3) ){5,7}") {
         let now_ms = 1_800_000_000_000;
-        if let Some(next_ms) = Ticks::parse(&cron, "UTC").ok().and_then(|it| it.after(now_ms)) {
+        if let Some(next_ms) = Ticks::parse(&cron, "UTC").ok().and_then(|ticks| ticks.after(now_ms)) {
             prop_assert!(next_ms > now_ms);
         }
     }

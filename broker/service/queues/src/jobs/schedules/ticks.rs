@@ -1,4 +1,4 @@
-//! The ticks of a pattern in a time zone.
+//! The ticks of a cron pattern: the times that it matches in a time zone.
 
 use alluvium_formats::time_zone::{self, TimeZone};
 
@@ -52,6 +52,7 @@ impl Ticks {
         match &self.pattern {
             Pattern::Calendar(calendar) => calendar.first(&self.zone, from, to),
             Pattern::Interval(seconds) => {
+                // Rounds `from` up to a multiple of the interval.
                 Some(from + (-from).rem_euclid(*seconds)).filter(|tick| *tick <= to)
             }
         }

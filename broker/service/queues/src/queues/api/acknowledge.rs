@@ -192,7 +192,8 @@ fn runs_jobs(caller: &Caller, group: &str, partition: PartitionId) -> bool {
         .is_some_and(|topic| topic.config.has_jobs && **topic.name() == *group)
 }
 
-/// Like `settle_at_leader`. If records that no consumer has seen cannot be returned now, that goes on in the background.
+/// Like `settle_at_leader`. A settlement without an `ack_type` returns records that no consumer has seen. If that
+/// fails, it is retried in the background.
 pub(super) async fn acknowledge_partition(
     caller: &Caller,
     consumer: ShareConsumer,

@@ -30,8 +30,8 @@ pub struct DeclaredQueue {
     pub dead_letter_exchange: String,
 }
 
-/// All queues, and the settings of all groups without what declarations imply. A partial list would pass for the whole, so
-/// this requires DESCRIBE_CONFIGS on the cluster and on each of them.
+/// All queues, and the settings of all groups, except those that follow from a queue's declaration in AMQP or SQS. A
+/// partial list would pass for the whole, so this requires DESCRIBE_CONFIGS on the cluster and on each of them.
 pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<String, Configs>), ServiceError> {
     let Caller { broker, context } = caller;
     caller.confirm_metadata().await?;
@@ -49,7 +49,8 @@ pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<Strin
     for topic in image.topics.values() {
         let policy = QueuePolicy::of(broker, &image, &topic.name);
         let is_owned = queue_topic::is_owned(&policy, topic);
-        // Otherwise, the topic at most waits for a group of its own name.
+        // `queue create` makes the topic or sets the dead-letter topic. Without either, a topic whose retention waits
+        // for a group of its name is not listed as a named queue.
         let is_created = policy.is_queue() && (is_owned || policy.group.is_set(DEAD_LETTERS));
         let kind = if is_created {
             Some(policy.kind())

@@ -58,7 +58,7 @@ pub(super) fn owned_topics(broker: &Broker, image: &MetadataImage, name: &str) -
 /// call that is interrupted can be repeated.
 pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceError> {
     let Caller { broker, context } = caller;
-    let own = Caller::of(broker);
+    let as_broker = Caller::of(broker);
     let access = AccessCheck::new(broker, context);
     if !access.may_describe_topic(name) {
         access.require(Describe, (Group, name))?;
@@ -86,8 +86,9 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     for topic in owned.iter().filter_map(|topic| image.topics.get(&**topic)).chain(keeper) {
         topic.require_unprotected()?;
     }
-    check_group(&own, name, is_queue).await?;
+    check_group(&as_broker, name, is_queue).await?;
 
+    // AMQP and SQS each remove their declaration of the queue, once these futures are awaited.
     let declarations: Vec<_> = owners(broker).filter_map(|owner| owner.undeclare(broker, name)).collect();
     // The queue's own topic goes last, because the queue is gone with it.
     let topic = if is_queue { broker.partitions().topic(name) } else { None };
@@ -106,18 +107,20 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
         && !owns_topic
         && topic.has_queue()
     {
-        // Until then, the topic counts as a queue's, and rejects the change.
+        // While the dead-letter setting exists, the topic counts as a queue's, and rejects a change of its awaited
+        // groups.
         storage::reset_settings(broker, name, &[DEAD_LETTERS]).await?;
         let others: Vec<_> =
             topic.config.awaited_groups.iter().map(String::as_str).filter(|group| *group != name).collect();
         let others = (!others.is_empty()).then(|| others.join(",").into());
-        configs::alter(&own, TOPIC, name, vec![(AWAITED_GROUPS.into(), others)]).await?;
+        configs::alter(&as_broker, TOPIC, name, vec![(AWAITED_GROUPS.into(), others)]).await?;
     }
 
     // The progress in a dead-letter topic that stays is kept, or its records would be redriven again.
-    if owned.len() > usize::from(owns_topic) && routed::lag(&own, &redrive_group(name)).await?.is_empty() {
+    let owns_dead_letters = owned.len() > usize::from(owns_topic);
+    if owns_dead_letters && routed::lag(&as_broker, &redrive_group(name)).await?.is_empty() {
         // Most queues have no such group.
-        let _ = routed::delete(&own, &redrive_group(name)).await;
+        let _ = routed::delete(&as_broker, &redrive_group(name)).await;
     }
 
     match topic {

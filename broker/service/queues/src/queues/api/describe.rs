@@ -1,4 +1,7 @@
 //! Describes a queue of any kind.
+//!
+//! A queue's policy is its effective settings. They come from its group, from its declarations in AMQP or SQS, and from
+//! the defaults. Its owners are the features, such as AMQP, that add to it.
 
 use alluvium_service_core::{
     access::{AccessCheck, CLUSTER},
@@ -106,6 +109,7 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
         .filter(|name| !name.starts_with("consumer.") && !name.starts_with("offsets.") && *name != PAUSED)
         .map(|name| {
             let (value, origin) = policy.get(name);
+            // With a delay of -1, the queue uses its topic's.
             if name == DELAY
                 && value == "-1"
                 && let Some(delay) = topic_delay
@@ -123,7 +127,7 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
     settings.collect()
 }
 
-/// One for each kind of route, because a queue can have thousands of bindings.
+/// One warning for each kind of route that is suspended, because a queue can have thousands of bindings.
 fn route_warnings(access: &AccessCheck<'_>, routes: &[Route]) -> impl Iterator<Item = String> {
     routes.chunk_by(|one, next| one.kind == next.kind).filter_map(move |same| {
         let route = same.iter().find(|route| route.suspension.is_some())?;

@@ -42,7 +42,7 @@ pub struct Lock {
     offset: i64,
 }
 
-/// The locks of an owner travel in one call.
+/// A member in one partition. Its locks are renewed or settled in one call.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct Owner {
     partition: PartitionId,
@@ -115,6 +115,7 @@ struct Shared {
     group: String,
     terms: HoldTerms,
     state: Mutex<State>,
+    /// Wakes the task that sends the dispositions.
     arrived: Notify,
     handled: watch::Sender<Handled>,
 }
@@ -130,7 +131,9 @@ struct Handled {
 #[derive(Default)]
 struct State {
     held: Held,
-    unsent: BTreeMap<(Owner, Disposition), Vec<i64>>,
+    /// The offsets whose dispositions have yet to go to their leaders.
+    queued: BTreeMap<(Owner, Disposition), Vec<i64>>,
+    /// The number of dispositions so far.
     dispositions: u64,
     /// The value of `dispositions` after the last one that returned a record to its queue.
     last_return: u64,
@@ -231,10 +234,10 @@ impl LockHolder {
     /// Ends a lock in the task of `start`. It is renewed until then.
     pub fn settle(&self, Lock { owner, offset }: Lock, disposition: Disposition) {
         let mut state = lock(&self.0.state);
-        if state.unsent.is_empty() {
+        if state.queued.is_empty() {
             self.0.arrived.notify_one();
         }
-        state.unsent.entry((owner, disposition)).or_default().push(offset);
+        state.queued.entry((owner, disposition)).or_default().push(offset);
         state.dispositions += 1;
         if matches!(disposition, Disposition::Release | Disposition::Unsent) {
             state.last_return = state.dispositions;
@@ -333,12 +336,12 @@ impl Shared {
     async fn send_dispositions(&self) {
         loop {
             self.arrived.notified().await;
-            let (unsent, count, is_closed) = {
+            let (queued, count, is_closed) = {
                 let mut state = lock(&self.state);
-                (std::mem::take(&mut state.unsent), state.dispositions, state.is_closed)
+                (std::mem::take(&mut state.queued), state.dispositions, state.is_closed)
             };
 
-            let mut batches: Vec<_> = unsent
+            let mut batches: Vec<_> = queued
                 .into_iter()
                 .map(|((owner, disposition), mut offsets)| {
                     offsets.sort_unstable();

@@ -65,6 +65,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     broker.node().confirmed_metadata().await?;
     let is_new = broker.partitions().topic(name).is_none();
     if is_new && access.creates(name).is_ok() {
+        // Remove the settings that an earlier queue of this name has left behind.
         storage::forget_predecessor(broker, name).await?;
         reserved::create_before_queue(broker, name).await?;
     }
@@ -84,11 +85,14 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     }
 
     check_topic(&access, name, &spec, existing.as_deref())?;
-    let missing = dead_letters.as_deref().filter(|topic| !settings::takes_dead_letters(&image, topic));
-    if let Some(missing) = missing {
-        access.creates(missing)?;
-        if image.topics.contains_key(missing) {
-            return Err(conflict(format!("topic '{missing}' exists, but is not a dead-letter topic")));
+    let new_dead_letter_topic =
+        dead_letters.as_deref().filter(|topic| !settings::takes_dead_letters(&image, topic));
+    if let Some(new_dead_letter_topic) = new_dead_letter_topic {
+        access.creates(new_dead_letter_topic)?;
+        if image.topics.contains_key(new_dead_letter_topic) {
+            return Err(conflict(format!(
+                "topic '{new_dead_letter_topic}' exists, but is not a dead-letter topic"
+            )));
         }
     }
 
@@ -114,6 +118,8 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     }
 
     let own_settings: Vec<_> = queue_topic::settings(name).collect();
+    // A topic that a client has created only by looking it up becomes the queue's own. Any other existing topic is made
+    // to keep the group's unfinished records.
     match &existing {
         Some(topic)
             if topic.has_queue() || storage::claim_if_unused(broker, topic, &own_settings).await? => {}
@@ -126,8 +132,8 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         }
         None => create_topic(caller, name, spec.partitions, &own_settings).await?,
     }
-    if let Some(missing) = missing {
-        create_dead_letter_topic(caller, missing).await?;
+    if let Some(new_dead_letter_topic) = new_dead_letter_topic {
+        create_dead_letter_topic(caller, new_dead_letter_topic).await?;
     }
     if !spec.settings.is_empty() {
         let values =
@@ -181,7 +187,8 @@ fn conflict(reason: String) -> ServiceError {
     ServiceError::new(ErrorCode::TopicAlreadyExists, reason)
 }
 
-/// Validates a queue that a protocol is to declare before `create`. Returns whether its topic is missing.
+/// Validates a queue that is to be declared in AMQP or SQS, and then passed to `create`. Returns whether its topic is
+/// missing.
 pub async fn check_declarable(caller: &Caller, name: &str, spec: &QueueSpec) -> Result<bool, ServiceError> {
     let Caller { broker, context } = caller;
     AccessCheck::new(broker, context).describes(name)?;

@@ -81,8 +81,8 @@ pub struct Delivery {
     pub receipt: Receipt,
 }
 
-/// Like `receive`, and charges the wait to the `connections` pool. If that has no room, it takes only the records that
-/// are ready, and fails if there are none.
+/// Like `receive`, and charges the wait to the memory pool `connections`. If that has no room, it takes only the
+/// records that are ready, and fails if there are none.
 pub async fn acquire(
     caller: &Caller,
     group: String,
@@ -131,14 +131,15 @@ pub async fn receive(
 
     byte_rate::throttle(caller, Quota::Fetch).await;
     if caller.broker.partitions().topic(topic).is_some_and(|topic| topic.config.has_jobs) {
-        // For the results and progress of earlier jobs.
+        // Acknowledgements charge the results and progress of jobs to this quota, but do not wait for it.
         byte_rate::throttle(caller, Quota::Produce).await;
     }
 
-    // An attempt reserves a megabyte or more, so a long poll makes none while its leaders say that the queue is empty.
+    // A request for records reserves a megabyte or more, so a long poll sends none while its leaders say that the queue
+    // is empty.
     let mut is_empty = false;
     'rounds: while may_continue() && !caller.broker.has_deleted(&caller.context) {
-        // A leader may still be giving back the records of a failed round.
+        // Each round has a new member ID, because a leader may still be ending the locks of the last one.
         consumer.member = Uuid::new_v4().simple().to_string();
         let topic = topics::find(caller, topic, false).await?;
         authorize(caller, &consumer.group, topic.info.id)?;
@@ -287,6 +288,7 @@ impl Attempt {
             }
             Err(error) => {
                 self.failed = Some(error.of(format_args!("queue '{:.200}'", consumer.group)));
+                // The leader may have locked records although its response was lost.
                 if !caller.is_local(node) {
                     unseen::give_back_unknown(&caller.broker, consumer, topic, partitions);
                 }
@@ -339,6 +341,7 @@ pub async fn deliveries(
         // Any offset still in `counts` belongs to a record that compaction has removed. There is nothing to deliver, so
         // acknowledge these offsets with `Accept`.
         (counts.into_keys().collect(), Some(AckType::Accept), None),
+        // These did not fit, and go back without a delivery attempt.
         (rest.into_keys().collect(), None, None),
         (picked.too_large, Some(AckType::Release), Some(too_large)),
     ] {

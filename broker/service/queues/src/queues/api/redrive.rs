@@ -1,5 +1,8 @@
 //! Runs a redrive, which sends dead-lettered records back to their queue, inside the broker. Each step uses the
 //! caller's permissions and quotas.
+//!
+//! A letter is a record of the dead-letter topic. The consumer group `GROUP.redrive` stores which letters have been
+//! sent back (`Sent`): all below its committed offset, and the ranges in that offset's metadata.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -71,6 +74,7 @@ pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Re
 
     // Spawn a task so that the redrive finishes even if the client disconnects. Stopping between sending records and
     // committing the progress would cause duplicates later.
+    // The inner task lets the cleanup follow a panic too.
     let task = tasks::spawn(async move {
         let totals = tasks::spawn(run_in_broker(caller, group.clone(), selection)).await;
         lock(&broker.state::<Queues>().redrives).remove(&group);
@@ -88,6 +92,7 @@ pub async fn progress(caller: &Caller, group: &str) -> Result<Vec<(i32, Sent)>, 
 }
 
 async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
+    // AMQP redrives the letters of a dead-letter exchange itself.
     if let Some(redriven) =
         owners(&caller.broker).find_map(|owner| owner.redrive(&caller, &group, &selection))
     {
@@ -135,7 +140,8 @@ struct Redrive {
     /// The dead-letter topic.
     topic: Arc<Topic>,
     selection: Selection,
-    /// A record that fails again comes back beyond these offsets.
+    /// The topic's end offsets at the start. The redrive stops there, so that it does not resend a record that fails
+    /// again.
     ends: Positions,
     /// What earlier redrives have read from the topic, by partition.
     sent: BTreeMap<i32, Sent>,
@@ -166,6 +172,8 @@ impl Redrive {
                 let read = unread.start..cursor.positions[&partition].min(unread.end);
                 unread.start = read.end;
 
+                // `progress` counts all chosen letters as sent at once, and `partial` only those whose append has
+                // succeeded.
                 let mut partial = progress.clone();
                 progress.choose(&self.selection, &mut letters, read);
                 let Sorted { batches, rejected } = self.sort(letters).await?;
@@ -211,7 +219,7 @@ impl Redrive {
             let mut received = Box::pin(receive(&self.caller, name.clone(), &name, RECEIVE, || true)).await?;
             let mut letters = Vec::new();
             let mut held = BTreeMap::new();
-            let mut has_earlier = false;
+            let mut has_any_below_end = false;
             for Delivery { record, receipt, .. } in std::mem::take(&mut *received.records) {
                 let lock = Lock::from(receipt);
                 locks.hold(lock.clone());
@@ -219,14 +227,14 @@ impl Redrive {
                     continue;
                 }
 
-                has_earlier = true;
+                has_any_below_end = true;
                 let was_sent = self.sent.get(&record.partition).is_some_and(|sent| sent.has(record.offset));
                 if !was_sent && self.selection.has(&record) {
                     held.insert((record.partition, record.offset), lock);
                     letters.push(record);
                 }
             }
-            if !has_earlier {
+            if !has_any_below_end {
                 return Ok(());
             }
 
@@ -241,7 +249,7 @@ impl Redrive {
         }
     }
 
-    /// Counts the letters that cannot be sent back.
+    /// Groups the letters by destination, and counts those that cannot be sent back.
     async fn sort(&mut self, letters: Vec<ConsumedRecord>) -> Result<Sorted, ServiceError> {
         let broker = Arc::clone(&self.caller.broker);
         let takes = |name: &str| {

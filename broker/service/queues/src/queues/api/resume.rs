@@ -1,5 +1,5 @@
-//! Keeps a worker's old stream from releasing the records that the worker has resumed on another. The old stream's node
-//! may notice its end long after that.
+//! A worker that loses its gRPC stream can resume its locked records on a new one. This file keeps the old stream from
+//! releasing those records when its node notices the loss, which may be much later.
 //!
 //! A stream that has resumed a record sends a note to the partition leader at `NOTE_INTERVAL`, and the leader counts them.
 //! A stream that has ended releases a record at once if it has no notes, and otherwise when their count stops growing.
@@ -111,6 +111,7 @@ fn by_partition(receipts: Vec<Receipt>) -> BTreeMap<PartitionId, Vec<Receipt>> {
     all
 }
 
+/// Returns the leader epoch and each record's number of notes, after adding one if `is_note`.
 async fn count_notes(
     caller: &Caller,
     queue: &str,

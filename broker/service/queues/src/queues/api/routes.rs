@@ -1,4 +1,7 @@
 //! Lists the routes that forward messages on a user's behalf, and takes them over.
+//!
+//! A route is a queue's dead-letter destination, or an AMQP binding or alternate exchange. It forwards with the
+//! permissions of its authors, the users who set it up, and is suspended while they lack one.
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service_core::{
@@ -91,6 +94,7 @@ async fn replace_authors(caller: &Caller, route: &Route) -> Result<(), ServiceEr
         let image = broker.node().metadata();
         let policy = QueuePolicy::on_topic(broker, &image, group, &route.source);
         let same = current().filter(|found| found.destination == route.destination).ok_or_else(changed)?;
+        // Storing the group's setting again, unchanged, makes the caller its author.
         if let Some(name) = same.own_setting(&policy) {
             configs::alter(caller, GROUP, group, vec![(name.into(), Some(policy.text(name).into()))]).await?;
             let is_own = |found: &DeadLetterRoute| {
@@ -100,6 +104,7 @@ async fn replace_authors(caller: &Caller, route: &Route) -> Result<(), ServiceEr
         }
     }
 
+    // Otherwise, the feature that stores the route changes it.
     let change = owners(broker).find_map(|owner| owner.take_over(caller, route));
     change.ok_or_else(changed)?.await
 }

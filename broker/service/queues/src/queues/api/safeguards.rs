@@ -1,7 +1,9 @@
 //! Gives a share group the defaults of a queue once a worker receives from it over HTTP or gRPC.
 //!
-//! A plain share group has Kafka's defaults, on which Kafka's clients rely: it delivers aborted records, and drops those
-//! that fail. No other worker expects that.
+//! A plain share group has Kafka's defaults, on which Kafka's clients rely: it delivers aborted records, and drops
+//! those that fail. No other worker expects that. So the group gets `read_committed` and a dead-letter topic, or else
+//! the mark `LACKS_DEAD_LETTERS`, which lifts its delivery limit. Retention waits for it in the topics listed in
+//! `WORKED_TOPICS`.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -90,7 +92,7 @@ async fn dead_letter_topic(caller: &Caller, group: &str, topic: &str) -> Option<
     takes_dead_letters(&caller.broker.node().metadata(), &name).then_some(name)
 }
 
-/// What an operator has set in the meantime stays.
+/// Asks the controller to add settings to a group. What an operator has set in the meantime stays.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct AddSettings {
     group: String,
@@ -113,6 +115,7 @@ impl Call for AddSettings {
                 );
                 return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
             }
+            // The worker must not become the author of a dead-letter route that somebody else has set.
             if current.contains_key(DEAD_LETTERS) {
                 set_author(&mut settings, None);
             }

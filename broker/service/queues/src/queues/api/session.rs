@@ -110,6 +110,7 @@ pub async fn share_fetch(
             }
         }
     });
+    // The pause keeps the client from retrying in a tight loop.
     if session == Err(ErrorCode::ShareSessionLimitReached) {
         tokio::time::sleep(limits.max_wait()).await;
     }
@@ -187,6 +188,7 @@ async fn acquire(
     results: &mut Results,
 ) -> Result<Duration, ServiceError> {
     let quota = TokenBucket::of(broker, context, Quota::Fetch);
+    // Taking nothing returns the delay that earlier requests have earned.
     if let Some(delay) = quota.as_ref().map(|quota| quota.take(0.0)).filter(|delay| !delay.is_zero()) {
         return Ok(delay);
     }

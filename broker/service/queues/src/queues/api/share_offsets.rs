@@ -239,6 +239,7 @@ async fn reset(
     let partition_count = starts.values().map(BTreeMap::len).sum();
     broker.state::<Groups>().admit_queue(broker, context, &group, partition_count)?;
 
+    // The ledger is the coordinator's record of the share groups' progress.
     let stored = broker.state::<Groups>().execute(broker, &group, |groups, now_ms, outcome| {
         groups.make(&group, Kind::Share, now_ms, outcome)?;
         let progress = groups.ledger().progress_by_partition(&group);
@@ -254,6 +255,7 @@ async fn reset(
             for (index, start) in &starts {
                 ledger.reset(&group, PartitionId::new(topic, *index), *start, &mut outcome.records);
             }
+            // With an offset for every partition, the group counts as initialized in this topic.
             if starts.len() == partition_count as usize {
                 ledger.begin(&group, topic, &starts, &mut outcome.records);
             }

@@ -49,6 +49,7 @@ pub fn give_back(caller: &Caller, queue: &str, receipts: impl Iterator<Item = Re
     {
         let caller = caller.clone();
         let queue = queue.to_owned();
+        // Without an `ack_type`, the delivery does not count.
         let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
         runtime.spawn(async move { drop(acknowledge(&caller, &queue, receipts, settlement).await) });
     }

@@ -48,7 +48,8 @@ impl HostedQueue {
                 Err(error) => Some((error.reason.to_string(), STORE_DELAY)),
             };
             let Some((reason, pause)) = obstacle else {
-                // Without an obstacle, the dead letters keep the order of their offsets.
+                // Unless an earlier record is waiting, begin at the lowest offset again, so that the letters keep their
+                // order.
                 if !has_warned {
                     from = 0;
                 }

@@ -87,7 +87,7 @@ impl HostedQueue {
         let confirmed = async { tokio::try_join!(stored, self.confirm_leadership()) };
         let is_released = self.offsets().is_ok_and(|offsets| records[0].0.offset < offsets.local_start);
         let read = if is_released {
-            // Only the locks of the records that are in the cache are to be stored.
+            // Read first: that unlocks the records that are still being downloaded, so their locks are not stored.
             async { Ok((read.await?, confirmed.await?)) }.await
         } else {
             tokio::try_join!(confirmed, read).map(|(confirmed, read)| (read, confirmed))
@@ -120,7 +120,7 @@ impl HostedQueue {
         Ok(Some(taken))
     }
 
-    /// Acquires records until the driver delivers some.
+    /// For a job queue, acquires records until its driver has started an attempt for some of them.
     async fn take_driven(
         self: &Arc<Self>,
         broker: &Arc<Broker>,
@@ -145,7 +145,8 @@ impl HostedQueue {
             let started = started.inspect_err(|_| self.give_back_stored(broker, (member, terms), offsets))?;
 
             if !started.records.is_empty() && self.is_fenced(member) {
-                // `EndLocks` came before these attempts were committed, and may have given up.
+                // The member's locks were to be ended while these attempts were being committed. That call may have
+                // missed them.
                 self.give_back_stored(broker, (member, terms), offsets_of(&started.records));
                 return Ok(None);
             }

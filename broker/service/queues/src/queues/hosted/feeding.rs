@@ -40,6 +40,7 @@ impl HostedQueue {
     pub(super) async fn feed(self: &Arc<Self>, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         self.partition.wait(&self.feeding);
         let mut log_start = 0;
+        // Set at first, so that the consumers that waited for the queue to load are woken.
         let mut has_read = true;
 
         loop {
@@ -141,6 +142,7 @@ impl HostedQueue {
             range,
             group: self.group.clone(),
             settings: settings.clone(),
+            // `read` sets this.
             hash_below: 0,
         })
     }
@@ -149,6 +151,7 @@ impl HostedQueue {
     async fn read(self: &Arc<Self>, broker: &Arc<Broker>, mut scan: Scan) -> Result<(), ServiceError> {
         scan.hash_below = self.driver.as_ref().map_or(0, |driver| driver.begin_scan());
         let scan_settings = scan.settings.clone();
+        // A rescan reads records again that the queue has evicted from memory.
         let is_rescan = scan.unfinished.is_some();
         let start = scan.range.start;
 
@@ -179,7 +182,7 @@ impl HostedQueue {
                     }
                 })?;
             }
-            // The store's own deadlines end a download that hangs.
+            // The object store's own deadlines end a download that hangs.
             Err(error) if error.is_downloading => {}
             Err(error) if is_rescan => self.postpone_rescan(broker, start, &error)?,
             Err(_) => sleep(STORE_DELAY).await,
@@ -199,7 +202,8 @@ impl HostedQueue {
         error: &ServiceError,
     ) -> Result<(), ServiceError> {
         let reason = &error.reason;
-        let (topic, partition) = (&**self.partition.topic(), self.partition.index());
+        let topic = &**self.partition.topic();
+        let partition = self.partition.index();
         tracing::warn!(
             group = self.group,
             topic,
@@ -222,6 +226,7 @@ fn next_timer(queue: &Queue, settings: &Settings, now_ms: i64) -> Duration {
     let due_ms = queue.next_deadline().min(settings.pauses.next_expiry(now_ms).unwrap_or(i64::MAX));
     let due_in = Duration::from_millis((due_ms - now_ms).max(1).unsigned_abs());
 
-    // Evicted records expire, and delayed ones may have a higher priority.
+    // A queue that orders its whole backlog by priority checks regularly: records that it has evicted from memory may
+    // expire, and delayed ones may have a higher priority.
     if settings.policy.reads_backlog && queue.has_ready() { due_in.min(STORE_DELAY) } else { due_in }
 }

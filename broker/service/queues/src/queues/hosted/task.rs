@@ -38,14 +38,17 @@ impl HostedQueue {
 
         let memory = &broker.state::<Queues>().memory;
         memory.set(&mut lock(&hosted.charged_bytes), QUEUE_BYTES);
+        // The ticket counts the queue towards its user's limit.
         let ticket = consumer.map(|consumer| memory.ticket(consumer.user));
-        let unset =
+        // Where a new queue starts if its group does not say.
+        let default_reset =
             consumer.map(|consumer| lock(&hosted.state).settings.default_reset.unwrap_or(consumer.unset));
 
-        let (queue, broker) = (Arc::clone(&hosted), Arc::clone(broker));
+        let queue = Arc::clone(&hosted);
+        let broker = Arc::clone(broker);
         tasks::spawn_on(hosted.partition.runtime(), async move {
             // The loops have a task of their own, so that the cleanup also follows a panic.
-            let running = tasks::spawn(Arc::clone(&queue).run(Arc::clone(&broker), unset));
+            let running = tasks::spawn(Arc::clone(&queue).run(Arc::clone(&broker), default_reset));
             let Err(end) = running.await.unwrap_or_else(|_| Err(stopped_error()));
 
             queue.clean_up(&broker, end).await;
@@ -92,15 +95,16 @@ impl HostedQueue {
     async fn run(
         self: Arc<Self>,
         broker: Arc<Broker>,
-        unset: Option<Reset>,
+        default_reset: Option<Reset>,
     ) -> Result<Infallible, ServiceError> {
         let log_end = self.offsets()?.log_end;
         if let Some(driver) = &self.driver {
             driver.begin(log_end);
         }
 
+        // The coordinator accepts changes only with this token. Its ID must not be 0, which means that nobody holds it.
         let lease = Lease { leader_epoch: self.epoch.get(), id: entropy() | 1, sequence: 0 };
-        let loaded = start::load(&broker, &self.group, &self.partition, lease, unset).await;
+        let loaded = start::load(&broker, &self.group, &self.partition, lease, default_reset).await;
         let progress = loaded.map_err(for_consumers)?;
 
         let mut queue = Queue::new(progress, self.policy());
