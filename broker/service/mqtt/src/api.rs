@@ -23,7 +23,7 @@ pub use shared::Claim;
 /// How often a load that waits for memory tries again.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Calls `check` with the ACL resource of a subject, if ACLs apply.
+/// Calls `check` with the ACL resource of a subject (an MQTT topic name), if ACLs apply.
 fn check_subject(
     caller: &Caller,
     subject: &str,
@@ -37,7 +37,7 @@ fn check_subject(
     }
 }
 
-/// Writes no audit log.
+/// Unlike `check_subject`, it does not log a denial.
 fn may_read(caller: &Caller, subject: &str) -> bool {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     !access.is_checked()

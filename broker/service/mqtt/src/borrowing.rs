@@ -2,7 +2,7 @@
 //!
 //! Stored state can exceed its pool: a larger node may have accepted it, offline sessions are not counted, and other
 //! protocols can write retained messages. It then borrows what the other pools do not use, and is unloaded when they do.
-//! New subscriptions borrow less (`broker::lending`), and are unloaded in the same way.
+//! New subscriptions may also borrow, within a lower limit, and are unloaded in the same way.
 
 use std::{sync::Weak, time::Duration};
 
@@ -15,7 +15,7 @@ use super::Mqtt;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How much more can be borrowed, or, if negative, has to be returned. It takes the locks of all pools.
+/// The bytes that can still be borrowed or, if negative, have to be returned. It takes the locks of all pools.
 pub(super) fn balance(broker: &Broker) -> isize {
     let unused = broker.memory_usage().map(|(pool, used)| {
         let unused = broker.pools.limit(pool).cast_signed() - used.cast_signed();
@@ -45,7 +45,8 @@ pub(super) fn of_sessions(broker: &Broker) -> Excess {
     }
 }
 
-/// Returns the memory that its pools need again. Disconnects sessions first, because persistent ones miss nothing meanwhile.
+/// Gives borrowed memory back when the other pools need it. Disconnects sessions first, because persistent ones miss
+/// nothing meanwhile.
 pub(super) async fn reclaim(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(INTERVAL).await;

@@ -25,6 +25,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<super::usage::MeasureSessions>(broker);
 }
 
+/// Reads records of one of MQTT's topics at its leader.
 impl Call for Query {
     type Response = Chunk;
     const ID: CallId = CallId::Nested(29, 0);
@@ -58,7 +59,8 @@ impl Call for TakeOver {
     }
 }
 
-/// From the coordinator. Returns the connections that the node does not have.
+/// The sessions' coordinator lists the connections that own a session on this node. The node ends those that are not
+/// listed, and returns the listed ones that it does not have.
 impl Call for Roll {
     type Response = HashSet<u64>;
     const ID: CallId = CallId::Nested(29, 2);

@@ -46,7 +46,8 @@ pub(crate) struct Connections {
     pub(crate) is_full: AtomicBool,
 }
 
-/// The connections of one node that own a session, according to the records below `end`.
+/// The coordinator's roll call: the connections of one node that own a session, according to the records below `end` in
+/// the sessions topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Roll {
     pub(crate) topic: Uuid,

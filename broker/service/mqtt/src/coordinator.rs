@@ -1,7 +1,9 @@
-//! On the leader of the sessions, does what their connections cannot: it ends those of dead nodes, publishes delayed wills,
-//! and deletes expired sessions and the share groups that no session uses.
+//! The coordinator runs on the leader of the sessions topic. It ends the connections of dead nodes, publishes delayed
+//! wills, and deletes expired sessions and the share groups that no session uses.
 //!
-//! Its view only tells it where to look. Each change is conditional on the session's last record.
+//! It finds dead connections by a *roll*: it sends each node the connections that should be there, and learns which are
+//! not. Its `View` of the sessions may be stale, and only tells it where to look. Each change is conditional on the
+//! session's last record.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -61,6 +63,7 @@ const LISTING_INTERVAL: Duration = Duration::from_secs(30);
 /// What the coordinator keeps of a session.
 struct Summary {
     owner: Option<Owner>,
+    /// When its will is due or it expires.
     deadline: Option<i64>,
     ended_ms: i64,
     groups: Vec<String>,
@@ -104,6 +107,7 @@ struct View {
     connected: HashMap<i32, HashMap<u64, Bytes>>,
     groups: HashMap<String, GroupUse>,
     missed_rolls: HashMap<i32, u32>,
+    /// The bytes that each user's sessions store.
     sizes: Sizes,
 }
 
@@ -139,7 +143,8 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) 
             view.groups.entry(group).or_insert_with(GroupUse::unused);
         }
 
-        // The questions are taken first, so that the answers cover every session that was stored before them.
+        // Other nodes ask how much a user stores, and which messages retention must keep. Take their questions before
+        // catching up, so that the answers cover every session that was stored before them.
         let questions = usage::take_questions(&broker);
         let retention_questions = std::mem::take(&mut *lock(&broker.state::<Mqtt>().retention_questions));
         view.catch_up(&broker, &topic).await?;
@@ -169,7 +174,8 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) 
 
         // What fails is found again in a later round.
         let change = |session: DueSession| {
-            let (broker, topic) = (Arc::clone(&broker), Arc::clone(&topic));
+            let broker = Arc::clone(&broker);
+            let topic = Arc::clone(&topic);
             async move { _ = settle(&broker, topic, session).await }
         };
         stream::iter(work).for_each_concurrent(CONCURRENT_CHANGES, change).await;
@@ -246,6 +252,7 @@ impl View {
                 .await?;
             for record in chunk.records {
                 let key = record.key.unwrap_or_default();
+                // The other records are pages, which hold the subscriptions of large sessions.
                 let is_session = !key.starts_with(&[PAGE_MARK]);
                 let stored = if is_session { record.value.as_deref().and_then(Stored::decode) } else { None };
                 let bytes = record.value.map_or(0, |value| value.len());

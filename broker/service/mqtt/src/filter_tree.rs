@@ -1,4 +1,4 @@
-//! Finds the filters that match a subject, without comparing each.
+//! Finds the filters that match a subject (an MQTT topic name), without comparing each.
 
 use std::{collections::HashMap, str::Split};
 
@@ -44,11 +44,12 @@ impl<T> FilterTree<T> {
 
     /// Visits the values of each filter that matches. The subject must have no wildcards.
     pub(super) fn visit(&self, subject: &str, mut visit: impl FnMut(&T)) {
+        // A wildcard in the first level does not match a subject that begins with `$`.
         self.visit_levels(subject.split('/'), !subject.starts_with('$'), &mut visit);
     }
 
-    fn visit_levels(&self, mut levels: Split<'_, char>, has_wildcards: bool, visit: &mut impl FnMut(&T)) {
-        let wildcard = |name: &str| if has_wildcards { self.children.get(name) } else { None };
+    fn visit_levels(&self, mut levels: Split<'_, char>, wildcards_match: bool, visit: &mut impl FnMut(&T)) {
+        let wildcard = |name: &str| if wildcards_match { self.children.get(name) } else { None };
         if let Some(any_suffix) = wildcard("#") {
             for value in any_suffix.values.values() {
                 visit(value);

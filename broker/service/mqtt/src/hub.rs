@@ -1,4 +1,5 @@
-//! Tails the messages once for this node, and puts each into the inboxes of the clients whose filters match.
+//! Tails the messages topic once for this node, and puts each message into the inboxes of the clients whose filters
+//! match.
 //!
 //! A client whose inbox is full falls behind, and reads the log itself until it has caught up. It never delays the others.
 //! An inbox is also full while its user is under memory pressure, because reading the log needs the rest of the budget.
@@ -144,7 +145,8 @@ impl State {
 
 pub(crate) struct Hub {
     state: Mutex<State>,
-    /// Limits the reads of single messages that are sent again, which are not to queue behind the scans.
+    /// Limits the reads of single messages that are resent after a reconnect. They do not wait for the clients that are
+    /// behind.
     pub(crate) reloads: Semaphore,
 }
 
@@ -166,7 +168,7 @@ impl Hub {
         lock(&self.state).bytes
     }
 
-    /// Fails if a new subscription fits neither into the pool nor into what it can borrow.
+    /// Fails if a new subscription fits neither into its memory pool nor into what it can borrow from other pools.
     pub(crate) fn check_room(
         &self,
         broker: &Broker,
@@ -199,7 +201,8 @@ impl Hub {
     ) -> Result<i64, ServiceError> {
         let state = &mut *lock(&self.state);
         let bytes = size_of_filter(filter);
-        // A stored session may exceed the pool: see `borrowing`.
+        // Only the hard limit applies here, because a resumed session may exceed the pool. New subscriptions have
+        // passed `check_room`.
         state.check_room(broker, inbox, bytes, broker.pools.max_subscription_bytes())?;
 
         match state.topic {

@@ -12,6 +12,8 @@
 //! On each node, `hub` tails the messages and matches them with subscriptions, and `scans` reads older messages for the
 //! clients that are behind. `coordinator` publishes wills and expires sessions.
 //!
+//! A message's *subject* is what MQTT calls its topic name. It is the key of the message's record.
+//!
 //! Invariants:
 //! 1. A session has one owner. Each change is conditional on the last record, so a former owner can store nothing.
 //! 2. A retained message is committed before its copy among the messages. A subscriber first fixes its position, and then reads the

@@ -164,13 +164,14 @@ async fn is_unused(broker: &Arc<Broker>, topic: &Topic) -> Result<bool, ServiceE
     Ok(end(broker, topic.id()).await? == 0)
 }
 
+/// A read of one of the topics, which runs on its leader.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Query {
     pub(crate) topic: Uuid,
     pub(crate) from: i64,
     /// The last record may exceed this. With 0, the query asks only for the end offset.
     pub(crate) max_bytes: usize,
-    /// If set, only records whose keys match one of these are returned.
+    /// If set, only records whose keys match one of these topic filters are returned.
     pub(crate) filters: Option<Vec<String>>,
     /// Whether to wait a moment if there is nothing to read.
     pub(crate) waits: bool,
@@ -183,7 +184,9 @@ pub(crate) struct Chunk {
     pub(crate) records: Vec<WireRecord>,
     /// Where to continue. It is below `Query::from` if the log has lost records in an unclean election.
     pub(crate) next: i64,
+    /// The log start offset.
     pub(crate) start: i64,
+    /// The high watermark.
     pub(crate) end: i64,
 }
 
@@ -214,7 +217,8 @@ impl Query {
         let selected = Selection::of(filters);
         let (records, mut next) = log.records(limits, move |key| selected.contains(key)).await?;
 
-        // A scan is faster while the messages are frequent, because the key index finds them one by one.
+        // Ask the key index only after a scan has found nothing. It finds messages one by one, which is slower if they
+        // are frequent.
         let unread = next..log.offsets.high_watermark;
         if records.is_empty()
             && !unread.is_empty()

@@ -1,4 +1,7 @@
 //! This node's index of the retained messages. It is loaded on first use, and catches up when it is needed.
+//!
+//! The index keeps each subject's (MQTT topic name's) last message in memory. If that exceeds its memory pool, it
+//! borrows what other pools do not use, and forgets messages when they need it back.
 
 use std::{
     collections::BTreeMap,
@@ -107,7 +110,7 @@ impl Index {
 
     /// Replaces or removes the message of a subject. Returns false if there is no room.
     ///
-    /// Publishers are rejected at half of `max_bytes`, but Kafka producers are not.
+    /// `check_room` stops MQTT's publishers well below `max_bytes`, but Kafka producers can fill the topic further.
     fn apply(&mut self, entry: Arc<Entry>, max_bytes: usize, now_ms: i64) -> bool {
         self.remove(&entry.message.subject);
         if self.bytes > max_bytes / 2 {
@@ -153,7 +156,7 @@ impl Retained {
         before - entries.len()
     }
 
-    /// Reads every message that was acknowledged `tolerance` before the call. Concurrent calls share a read.
+    /// Reads every message that was acknowledged at least `tolerance` before the call. Concurrent calls share a read.
     pub(crate) async fn catch_up(
         &self,
         broker: &Arc<Broker>,
@@ -184,6 +187,7 @@ impl Retained {
             let chunk = Query { topic, from, max_bytes: 1 << 20, confirms: round == 0, ..Query::default() }
                 .read(broker)
                 .await?;
+            // The log was truncated, so load it again.
             if chunk.next < from {
                 fresh = Some(Index { topic, ..Index::default() });
                 continue;

@@ -29,12 +29,14 @@ pub(super) struct Needs {
     pub(super) groups: Vec<String>,
 }
 
+/// A topic of messages, and where the sessions' coordinator sends its answer.
 pub(super) type Question = (Uuid, oneshot::Sender<Needs>);
 
 pub(super) struct Sessions;
 
 impl Subscribers for Sessions {
     fn are_awaited(&self, broker: &Broker, topic: &str, configs: &Configs) -> bool {
+        // Retention waits for the sessions only while the topic has the retention that MQTT gave it.
         let (retention_ms, a_day) = KEPT_FOR_A_DAY;
         topic == Log::Messages.name(broker)
             && broker.partitions().topic(Log::Sessions.name(broker)).is_some()
@@ -44,6 +46,7 @@ impl Subscribers for Sessions {
 
     fn unfinished<'a>(&self, broker: &'a Arc<Broker>, topic: &'a Topic) -> BoxFuture<'a, Vec<Unfinished>> {
         Box::pin(async move {
+            // An empty entry means that the progress is unknown, so that retention deletes nothing.
             let Some(needs) = ask(broker, topic).await else { return vec![Unfinished::new()] };
 
             let mut all = vec![Unfinished::from([(0, needs.first_offset)])];

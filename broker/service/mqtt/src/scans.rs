@@ -33,7 +33,7 @@ use super::{
 
 /// A reader takes no further message once it has this much.
 const READER_BYTES: usize = 256 << 10;
-/// The result of a query, which can exceed the memory budget by that.
+/// The largest result of a query. It is read even if the memory budget has no room for it.
 const QUERY_BYTES: usize = 1 << 20;
 /// A pass makes no further query after this many offsets, this much memory for its readers, or this time.
 const PASS_OFFSETS: i64 = 1 << 16;
@@ -89,6 +89,7 @@ pub(super) struct Scans {
 struct Queue {
     readers: Vec<Reader>,
     requests: u64,
+    /// Whether the task that makes the passes is running.
     is_served: bool,
 }
 

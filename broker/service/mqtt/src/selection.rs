@@ -1,4 +1,6 @@
-//! Decides on the leader which records the filters of a query select, and how much of the log it has to scan for them.
+//! Decides on the leader which records the topic filters of a query select, and how much of the log it scans for them.
+//!
+//! A record's key is its subject (its MQTT topic name), so the key index can look up a filter without wildcards.
 
 use std::{collections::HashSet, ops::Range, sync::Arc};
 
@@ -82,8 +84,8 @@ fn single_level_wildcards(filter: &str) -> Vec<usize> {
     filter.split('/').enumerate().filter(|(_, level)| *level == "+").map(|(at, _)| at).collect()
 }
 
-/// The first offset in `unread` that may have one of the keys, or its end. `None` if the key index cannot tell. One that is not
-/// loaded begins to load, and the scan goes on meanwhile.
+/// The first offset in `unread` that may have one of the keys, or its end. `None` if the key index cannot tell. An
+/// index that is not loaded begins to load, and the scan goes on meanwhile.
 pub(super) async fn skip_by_index(
     broker: &Arc<Broker>,
     topic: Uuid,

@@ -40,6 +40,7 @@ const BATCH_BYTES: usize = 1_000_000;
 
 pub(crate) type Page = Arc<BTreeMap<String, Subscription>>;
 
+/// The connection that has the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) node: i32,
@@ -51,6 +52,7 @@ pub(crate) struct Will {
     pub(crate) message: Message,
     /// Seconds from the end of the connection.
     pub(crate) delay: u32,
+    /// The ID with which it is appended, so that a repetition is dropped.
     pub(crate) id: u64,
     /// Once this is stored, a new connection no longer cancels the will.
     pub(crate) is_due: bool,
@@ -66,10 +68,11 @@ pub(crate) struct Stored {
     pub(crate) will: Option<Will>,
     pub(crate) position: Position,
     pub(crate) exchanges: Exchanges,
-    /// It follows the other fields if it is not 0, or if there is a `login`.
+    /// `encode` appends it to the other fields if it is not 0, or if there is a `login`.
     #[serde(skip)]
     pub(crate) page_count: u16,
-    /// Of the last connection, if ACLs applied to it. It follows `page_count`, where older versions ignore it.
+    /// How the last connection authenticated, if ACLs applied to it. `encode` appends it after `page_count`, where
+    /// older versions ignore it.
     #[serde(skip)]
     pub(crate) login: Option<Login>,
 }
@@ -99,7 +102,7 @@ pub(crate) struct Subscription {
     pub(crate) options: Options,
     /// The offset of its first message.
     pub(crate) since: i64,
-    /// Set while the retained messages after this subject have yet to be sent.
+    /// Set while the retained messages after this subject (MQTT topic name) have yet to be sent.
     pub(crate) retained_after: Option<String>,
 }
 

@@ -13,9 +13,9 @@ use super::{
 
 pub(crate) const MAX_FILTER_LENGTH: usize = 1024;
 const PAGE_LENGTH: usize = 128;
-/// For the filters of each 1,000 subscriptions that a limit allows, as `size_of_filter` counts them.
+/// A limit on the number of subscriptions also limits their memory, to this much per 1,000.
 const BYTES_PER_THOUSAND: usize = 2 << 20;
-/// Up to this many filters are each compared with a subject, which needs no allocations.
+/// Up to this many filters are each compared with a subject (an MQTT topic name), which needs no allocations.
 const MAX_COMPARED: usize = 32;
 
 #[derive(Default)]
@@ -48,7 +48,7 @@ impl Subscriptions {
         self.page_of.len()
     }
 
-    /// Whether there are `limit` subscriptions, or fewer that take their memory.
+    /// Whether there are `limit` subscriptions, or they take as much memory as that many may.
     pub(crate) fn reaches(&self, limit: usize) -> bool {
         self.count() >= limit || self.bytes >= limit.div_ceil(1000) * BYTES_PER_THOUSAND
     }

@@ -1,4 +1,6 @@
-//! What each user's persistent sessions store. The coordinator counts it, and the other nodes ask.
+//! Limits the bytes that each user's persistent sessions store to the user's cap.
+//!
+//! The coordinator, which leads the sessions topic, counts the bytes. The other nodes ask it before a session grows.
 
 use std::{
     collections::HashMap,
@@ -52,6 +54,7 @@ pub(super) struct State {
 /// What a connection has added to its session since that was last stored.
 #[derive(Default)]
 pub(super) struct Growth {
+    /// Caches what the ACLs say about the user, such as whether it is exempt from the cap.
     standing: CachedStanding,
     reserved: Mutex<Vec<Reservation>>,
 }
@@ -81,7 +84,8 @@ impl Growth {
     }
 }
 
-/// What the coordinator's `memory` counts as, so that one user cannot fill its pool unless the cap is raised.
+/// Converts bytes of the coordinator's memory into stored bytes. The rate makes a user reach the cap before it has more
+/// than its share of that memory, unless the cap is raised.
 fn weigh(broker: &Broker, memory: usize) -> usize {
     let cap = broker.config().security.max_stored_bytes.min(DEFAULT_CAP) as usize;
     memory * cap / per_user_limit(broker.pools.limit(Pool::MqttSessions))
@@ -150,6 +154,8 @@ impl Sizes {
     /// Follows the record of a page, or of a `session`. A tombstone has no bytes.
     pub(super) fn apply(&mut self, broker: &Broker, key: &[u8], bytes: usize, session: Option<&Stored>) {
         let (session_key, size) = match (key, session) {
+            // A page holds subscriptions of a large session. Its key is the mark, a two-byte number and the session's
+            // key.
             ([PAGE_MARK, _, _, rest @ ..], _) => (rest, if bytes > 0 { key.len() + bytes } else { 0 }),
             (_, Some(session)) if session.expiry > 0 => {
                 let names = session.position.subscriptions.keys();
@@ -172,6 +178,7 @@ impl Sizes {
         }
     }
 
+    /// A session's key is its user, a NUL and its client ID.
     fn hash_user(&self, session_key: &[u8]) -> u64 {
         self.hasher.hash_one(session_key.split(|byte| *byte == 0).next())
     }

@@ -15,6 +15,7 @@ use super::{Claim, may_read};
 const MIN_HOLD: Duration = Duration::from_millis(100);
 const MAX_HOLD: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(250);
+/// The memory of a `Claim`, which is the lock on one message. Dropping it returns the message to the group.
 const CLAIM_BYTES: usize = 256;
 
 pub(super) struct Declined {
@@ -48,6 +49,7 @@ impl Declined {
         }
 
         if self.claims.is_empty() {
+            // An offset that is not new has come back.
             self.hold = if offset <= self.highest { MAX_HOLD.min(2 * self.hold) } else { MIN_HOLD };
             self.since = Instant::now();
         }

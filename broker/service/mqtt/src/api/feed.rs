@@ -1,6 +1,10 @@
 //! The messages for a session's subscriptions: retained ones first, and then those of the log and of share groups.
 //!
-//! Messages that are in memory are delivered whatever the memory budget says, because that is what frees them. Only loading more waits.
+//! New messages arrive in the feed's `Inbox`, which the node's hub fills as it tails the log. A feed that is behind
+//! reads the log itself. Each shared subscription has a `Member` of a share group. These sources take turns.
+//!
+//! Messages that are in memory are delivered whatever the memory budget says, because that frees them. Only loading
+//! more waits. Under memory pressure, a slow client's messages are *shed*: dropped from memory, and loaded again later.
 
 mod subscriptions;
 
@@ -67,9 +71,10 @@ pub struct Delivery {
     pub qos: u8,
     pub retain: bool,
     pub subscription_ids: Vec<u32>,
-    /// The seconds that are left.
+    /// The seconds until the message expires.
     pub expiry: Option<u32>,
     pub source: Source,
+    /// The lock on a message of a shared subscription.
     pub claim: Option<Claim>,
 }
 
@@ -83,6 +88,7 @@ enum Step {
 
 /// What a feed knows of its client.
 pub(super) struct Subscriber {
+    /// A hash of its session's key. Its own messages carry that too, for the option No Local.
     pub(super) tag: u64,
     /// How many messages it takes at a time.
     pub(super) window: usize,
@@ -96,11 +102,12 @@ pub struct Feed {
     subscriber: Subscriber,
     inbox: Arc<Inbox>,
     topic: Uuid,
-    /// As in `Position`.
+    /// The position in the log. Each earlier message has been delivered or skipped.
     pub(super) next: i64,
     subscriptions: Subscriptions,
+    /// What the session has added to its user's stored bytes since it was last stored.
     pub(super) growth: Growth,
-    /// Whether the subscriptions are stored in pages.
+    /// Whether the subscriptions are stored in pages, which are records beside the session's own.
     is_paged: bool,
     /// The log's end when the client connected. Earlier messages are not delivered with QoS 0.
     connected_at: i64,
@@ -196,7 +203,8 @@ impl Feed {
         Ok(feed)
     }
 
-    /// Returns the size of the subscriptions whose pool is exceeded. Fails if the other pools cannot lend it.
+    /// A resumed session's subscriptions may exceed their memory pools, and then borrow what other pools do not use.
+    /// Returns the borrowed bytes, or fails if the other pools cannot lend them.
     fn borrow_memory(&self) -> Result<usize, ServiceError> {
         let Caller { broker, context } = &self.caller;
         let excess = borrowing::of_sessions(broker);
@@ -316,6 +324,7 @@ impl Feed {
     fn required_pause(&mut self) -> Duration {
         // Retained messages are not charged to the client before they are sent.
         let lacks_memory = !self.retaining.is_empty() && !self.budget.has_room_for(Transfer::Delivery);
+        // Charging nothing returns the current delay.
         let throttle = byte_rate::charge(&self.caller, Quota::Fetch, 0).min(SHED_INTERVAL);
         if lacks_memory || throttle == SHED_INTERVAL {
             self.shed();
@@ -437,6 +446,7 @@ impl Feed {
 
         match self.caller.broker.state::<Mqtt>().hub.take(&self.inbox, &mut self.next) {
             Taken::Messages(messages, memory) => {
+                // With `end: 0`, only the messages themselves move the position.
                 self.loaded = Some(Loaded { messages, end: 0, memory });
             }
             Taken::Behind(end) => self.start_reading(end),
@@ -603,6 +613,7 @@ impl Feed {
             return Ok(None);
         };
 
+        // These options let the message through even if its subscription is gone.
         let own = Options { qos, ..Options::default() };
         let matching = self.subscriptions.matching(&entry.message.subject);
         let options = matching.into_iter().map(|subscription| &subscription.options).chain([&own]);
@@ -614,7 +625,7 @@ impl Feed {
     }
 }
 
-/// Reads until it has messages or has reached the end, in a task, which a client that does not take its messages cannot hold up.
+/// Reads until it has messages or has reached the end. It runs in a task, so that a slow client cannot hold it up.
 fn catch_up(broker: Arc<Broker>, mut wanted: Wanted) -> JoinSet<Result<Read, ServiceError>> {
     JoinSet::from_iter([async move {
         let deadline = Instant::now() + SCAN_INTERVAL;

@@ -1,4 +1,7 @@
 //! Appends the messages of one connection, in order.
+//!
+//! A message with RETAIN is appended twice: first to the retained topic and, once that is committed, to the messages
+//! topic.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -51,7 +54,7 @@ struct Pending<T> {
     token: T,
     /// The append that has to end next.
     ticket: Option<Ticket>,
-    /// The copy for the messages, until it is on its way.
+    /// The record for the messages topic, until it is on its way.
     unsent: Option<(Arc<Topic>, ProducedRecord)>,
     memory: Option<Share>,
 }
@@ -74,9 +77,11 @@ impl<T> Pending<T> {
 pub struct Publisher<T> {
     caller: Caller,
     topic: Uuid,
+    /// A hash of the session's key. Each message carries it, for the option No Local.
     tag: u64,
     /// The messages that wait for their own retained copy, or for that of an earlier one.
     staged: VecDeque<Pending<T>>,
+    /// The messages that are being appended to the messages topic.
     sent: VecDeque<Pending<T>>,
     bytes: usize,
     /// After a failure, nothing is appended or acknowledged, so that the client's repetitions keep their order.
@@ -101,7 +106,8 @@ impl<T> Publisher<T> {
         &self,
         mut message: Message,
     ) -> impl Future<Output = Result<Publication, ServiceError>> + Send + use<'_, T> {
-        let (caller, topic) = (&self.caller, self.topic);
+        let caller = &self.caller;
+        let topic = self.topic;
         message.publisher = self.tag;
         async move {
             let broker = &caller.broker;
@@ -206,6 +212,7 @@ impl<T> Publisher<T> {
 
     /// Waits until `pop` can make progress. Cancel-safe.
     pub fn wait(&self) -> impl Future<Output = ()> + Send + use<'_, T> {
+        // The outer `None` is an empty list, and the inner one a token without a message.
         async fn first(ticket: Option<&Option<Ticket>>) {
             match ticket {
                 Some(Some(ticket)) => drop(ticket.wait().await),
@@ -226,7 +233,8 @@ impl<T> Publisher<T> {
 }
 
 impl Publication {
-    /// The memory of a waiting message. Its payload keeps the packet alive, of which the other parts are copies.
+    /// The memory of a waiting message. Its payload is a slice that keeps the whole packet in memory, so the other
+    /// parts count twice.
     pub fn memory_of(record: &ProducedRecord) -> usize {
         let payload_bytes = record.value.as_ref().map_or(0, |value| value.len());
         PENDING_BYTES + record.memory() + record.batch_bytes() - payload_bytes

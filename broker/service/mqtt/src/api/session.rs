@@ -1,4 +1,7 @@
 //! Claims, stores and releases a session.
+//!
+//! A connection owns a session while the session's last `Record` names it. Each write is conditional on that record, so
+//! a connection that has lost the session can store nothing. Exchanges are its unfinished QoS 1 and 2 deliveries.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -111,6 +114,7 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
     }
 
     let key = Bytes::from(format!("{}\0{}", caller.context.principal.name(), connect.client_id));
+    // The tag marks the session's own messages, for the option No Local. 0 would mean no session.
     let tag = SipHasher13::new().hash(&key) | 1;
     let topic = Log::Messages.open(broker).await?.id();
     let publisher = Publisher::new(caller, topic, tag);
@@ -139,6 +143,7 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
 
         let is_vacant = record.stored.as_ref().is_none_or(|stored| stored.owner.is_none() && !is_clean);
         if is_vacant {
+            // A persistent session counts against its user's cap on stored bytes.
             let growth = Growth::default();
             if expiry > 0 {
                 growth.admit(caller, added_bytes(min_bytes, record.stored.as_ref(), will.as_ref())).await?;
@@ -195,7 +200,8 @@ fn resumed_exchanges(stored: &Stored, topic: Uuid) -> Exchanges {
     }
 }
 
-/// What a claim adds to a persistent session. One with a small will always resumes.
+/// The bytes that a claim adds to a persistent session. Each counts as at least `min_bytes`, so resuming one with a
+/// small will adds nothing, and succeeds even at the user's cap.
 fn added_bytes(min_bytes: usize, before: Option<&Stored>, will: Option<&Will>) -> usize {
     let size = |will: Option<&Will>| min_bytes.max(will.map_or(0, |will| will.message.size()));
     size(will).saturating_sub(before.map_or(0, |stored| size(stored.will.as_ref())))
@@ -204,15 +210,16 @@ fn added_bytes(min_bytes: usize, before: Option<&Stored>, will: Option<&Will>) -
 /// Ends the session's connection and publishes a will that is due. With `is_clean`, ends the session too.
 async fn vacate(broker: &Arc<Broker>, record: &mut Record, is_clean: bool) -> Result<(), ServiceError> {
     if let Some(owner @ Owner { node, connection }) = record.owner() {
-        // If the node does not respond, the coordinator's roll ends the connection.
+        // If the node does not respond, the coordinator ends the connection when it next compares the node's
+        // connections with the sessions.
         let call = TakeOver { connection }.send(broker, RouteTarget::Node(node));
         let has_ended = broker.node().is_alive(node) && call.await.is_ok();
         record.refresh(broker).await?;
 
-        let may_publish =
+        let may_still_publish =
             !has_ended && record.owner() == Some(owner) && broker.node().ended_ago(node).is_none();
         record.disconnect(broker, owner).await?;
-        if may_publish {
+        if may_still_publish {
             sleep(LEASE).await;
         }
     }

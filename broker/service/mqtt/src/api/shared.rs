@@ -1,4 +1,7 @@
-//! A session's member of a shared subscription, which is a share group that skips the other subjects.
+//! Acquires the messages of a shared subscription for one session.
+//!
+//! The subscription is a share group that skips the messages that its filter does not match, and the session is a
+//! member. Under memory pressure, a slow client's messages are *shed*: returned to the group, and acquired again later.
 
 use std::{
     collections::BTreeMap,
@@ -139,10 +142,10 @@ impl Member {
         Self::admit(caller, caller.broker.config().queued_max_bytes / 8 * 5)
     }
 
-    /// The pool's limit applies once all members take `free_bytes`.
-    fn admit(caller: &Caller, free_bytes: usize) -> Result<Self, ServiceError> {
+    /// Fails if the memory pool is full, unless the members take less than `exempt_bytes`.
+    fn admit(caller: &Caller, exempt_bytes: usize) -> Result<Self, ServiceError> {
         let budget = caller.broker.state::<Mqtt>().member_budget.of(&caller.context);
-        if budget.used() >= free_bytes && !budget.has_capacity() {
+        if budget.used() >= exempt_bytes && !budget.has_capacity() {
             return Err(reject(
                 &caller.broker,
                 Pool::MqttShared,
@@ -194,6 +197,7 @@ impl Member {
 
 impl Acquirer {
     fn start(caller: &Caller, group: &str, window: usize) -> Self {
+        // Holds back the messages that this client may not read, and returns them for the other members.
         let declined = Declined::new(caller);
         // The feed checks the ACLs and charges the quota, for each message.
         let caller = caller.forwarded().without_acls();

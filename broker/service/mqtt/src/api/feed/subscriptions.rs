@@ -17,7 +17,7 @@ use crate::{
     usage::subscription_bytes,
 };
 
-/// A session's own record holds this many subscriptions. More need pages.
+/// A session's own record holds this many subscriptions. More are stored in further records, called pages.
 const MAX_INLINE: usize = 1000;
 const MAX_SHARED_SUBSCRIPTIONS: usize = 32;
 
@@ -36,6 +36,7 @@ impl Feed {
     ) -> Result<Vec<Result<u8, ServiceError>>, ServiceError> {
         let end = logs::end(&self.caller.broker, self.topic).await?;
         let mut results = Vec::new();
+        // A read of the log that is under way does not know the new filters, so its result counts only below `end`.
         self.read_limit = self.read_limit.min(end);
         let may_page = self.caller.broker.config().mqtt.max_subscriptions > MAX_INLINE;
 
@@ -71,6 +72,7 @@ impl Feed {
             return Err(ErrorCode::InvalidTopicException.into());
         }
 
+        // A filter with wildcards is authorized later, for each message.
         if mqtt::is_subject(filter) {
             check_subject(&self.caller, filter, |access, resource| {
                 access.require(Operation::Read, resource)
@@ -112,6 +114,7 @@ impl Feed {
 
         let known = self.subscriptions.get(&name).cloned();
         if known.is_none() && self.subscriber.is_persistent {
+            // A stored subscription counts against the user's cap on stored bytes.
             self.growth.admit(&self.caller, subscription_bytes(&broker, &name)).await?;
         }
         let since = match &known {
@@ -139,6 +142,7 @@ impl Feed {
         if sends_retained && pending.is_none() {
             self.retaining.push_back(name.clone());
         }
+        // Retained messages are sent in the order of their topic names, after this one. The empty name precedes all.
         let retained_after = if sends_retained { Some(String::new()) } else { pending };
         self.subscriptions.insert(name, Subscription { options, since, retained_after });
         Ok(options.qos)
@@ -154,7 +158,8 @@ impl Feed {
         }
         self.caller.broker.state::<Mqtt>().hub.remove(&self.inbox, name);
 
-        // Prunes `retaining` only now and then, because a search at each call would take quadratic time.
+        // `retaining` lists the filters whose retained messages are due. Prune it only now and then, because a search
+        // at each call would take quadratic time.
         if self.retaining.len() > 2 * self.filter_count() {
             let mut seen = HashSet::new();
             self.retaining
