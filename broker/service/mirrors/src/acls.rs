@@ -1,9 +1,10 @@
 //! Makes this cluster's ACLs follow the source's, on the controller, for a mirror with `acls.enable`.
 //!
-//! Only a marked ACL is removed. The mirror marks those that it adds, and a reversed mirror also those that it finds here.
+//! A *mark* is a metadata entry which says that an ACL is a mirror's copy, and only a marked ACL is removed. The mirror
+//! marks those that it adds. A reversed mirror, which copies back after a failover, also marks those that it finds here.
 //!
 //! Before a promotion, the operator may deny WRITE on topics to `User:*` at the source. That must not lock the producers out
-//! here, so such an ACL is never copied.
+//! here, so such an ACL, a *fence*, is never copied.
 //!
 //! While the source does not show its ACLs, nothing changes here, and the status fails.
 
@@ -41,6 +42,7 @@ use super::{
 };
 
 pub(super) const SETTING: &str = "acls.enable";
+/// The part of a mark's key that tells it from the marks of queue definitions.
 const KIND: &str = "acl";
 
 /// Call this before a mirror's `acls.enable` is stored with this value.
@@ -114,6 +116,7 @@ impl AclCopier for CopiedAcls {
     }
 }
 
+/// Makes these ACLs this cluster's own, so that no mirror removes them.
 async fn remove_marks(broker: &Broker, acls: &[Acl]) -> Result<(), ServiceError> {
     let image = broker.node().metadata();
     let mut keys = Vec::new();
@@ -130,7 +133,7 @@ async fn remove_marks(broker: &Broker, acls: &[Acl]) -> Result<(), ServiceError>
     Ok(broker.node().change_mirrors(Box::new(plan)).await?)
 }
 
-/// `source` must be all of the source's ACLs.
+/// Commits changes until the ACLs here match `source`, which must be all of the source's ACLs.
 pub(super) async fn follow(broker: &Broker, name: &str, source: BTreeSet<Acl>) -> Result<(), ServiceError> {
     let source = Arc::new(source);
     loop {
@@ -175,7 +178,8 @@ fn is_fence(acl: &Acl) -> bool {
         && &*acl.principal == "User:*"
 }
 
-/// The ACLs of topics that have moved here are this cluster's own.
+/// Whether the ACL covers a topic that was promoted or failed over, and none that is still copied. Such an ACL is this
+/// cluster's own.
 fn has_moved(mirror: &Mirror, acl: &Acl) -> bool {
     acl.resource_type == ResourceType::Topic
         && covers_stopped(mirror, acl)
@@ -245,6 +249,7 @@ fn add_first_steps(mirror: &str, steps: Vec<Step>, edits: &mut MirrorEdits) -> V
     for step in steps.into_iter().take(MAX_STEP_ITEMS) {
         let acl = &step.acl;
         let key = mark_key(mirror, acl);
+        // The ACL is stored twice: as itself, and in its mark.
         bytes += key.len() + 2 * (acl.name.len() + acl.principal.len() + acl.host.len());
         match step.action {
             Action::AddDenial | Action::AddGrant => {

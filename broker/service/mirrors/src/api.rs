@@ -195,7 +195,8 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
 }
 
 /// Starts to promote some topics, or all if `topics` is empty, and returns the names of those that are not stopped yet.
-/// They stop together once nothing is missing. After `timeout` they return to mirroring, with the reason as their note.
+/// They stop, which makes them ordinary topics, together and once nothing is missing. After `timeout` they return to
+/// mirroring, with the reason as their note.
 pub async fn promote(
     caller: &Caller,
     name: &str,
@@ -212,7 +213,8 @@ pub async fn promote(
     change(caller, name, "promote a mirror", Change::Promote { topics, timeout_ms }).await
 }
 
-/// If no topic is being copied, a promotion closes the mirror at once, so the source must have no topic that it lacks.
+/// Fails if no topic is being copied, but the source has one that the mirror wants. A promotion would then end the
+/// whole mirror at once, and that topic would never be copied.
 async fn check_nothing_left(caller: &Caller, name: &str) -> Result<(), ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).require(Alter, CLUSTER)?;
     caller.confirm_metadata().await?;
@@ -273,6 +275,8 @@ pub async fn verify(
     call.send_with_retries(broker, RouteTarget::Leader(&local.info, partition)).await
 }
 
+/// Authorizes a change and sends it to the controller. `what` describes it in the audit log. Returns the topics that a
+/// promotion or a failover has yet to stop.
 async fn change(
     caller: &Caller,
     name: &str,

@@ -85,11 +85,11 @@ impl Call for DescribeMirrors {
     }
 }
 
-/// Asks a node about the partitions that it leads.
+/// Asks a node how far the copies of the partitions that it leads have got.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct PullProgress {
     pub(super) mirror: String,
-    /// The log start offsets that retention may now follow.
+    /// The source's log start offsets. Retention here may delete the records below them.
     pub(super) starts: Vec<(PartitionId, i64)>,
 }
 
@@ -115,7 +115,8 @@ impl Call for PullProgress {
     }
 }
 
-/// To the leader of these partitions.
+/// Asks the leader of these partitions to end their copying, so that clients can write. Returns those that are ready,
+/// each with the end offset of its copy.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct StopPartitions {
     pub(super) partitions: Vec<PartitionId>,
@@ -130,7 +131,8 @@ impl Call for StopPartitions {
     }
 }
 
-/// To the group's coordinator.
+/// Commits a group's offsets from the source at its coordinator here. Returns the partitions in which the group keeps
+/// another offset.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct CopyOffsets {
     pub(super) offsets: GroupOffsets,
@@ -148,7 +150,8 @@ impl Call for CopyOffsets {
     }
 }
 
-/// To the leader of a stopped topic's partition.
+/// Reads the batch at an offset from the leader of a partition that is no longer mirrored. `None` if the log does not
+/// contain the offset.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ReadOwnBatch {
     pub(super) partition: PartitionId,
@@ -188,6 +191,7 @@ pub(super) struct NoteLoss {
     pub(super) loss: Loss,
 }
 
+/// A loss that waits for its commit, and where its result goes.
 type Noted = (NoteLoss, tokio::sync::oneshot::Sender<Result<(), ServiceError>>);
 
 impl Call for NoteLoss {
@@ -214,6 +218,7 @@ async fn store_losses(broker: Arc<Broker>, noted: Vec<Noted>) {
                     changed.entry(key).or_insert_with_key(|key| stored::decode(image.mirrors.get(key)));
                 match loss {
                     Loss::Missed { from, until } => {
+                        // A repeated call must not count the same offsets again.
                         entry.missed += (until - from.max(entry.missed_until)).max(0);
                         entry.missed_until = entry.missed_until.max(until);
                     }
@@ -233,12 +238,13 @@ async fn store_losses(broker: Arc<Broker>, noted: Vec<Noted>) {
     }
 }
 
-/// To the partition's leader.
+/// Asks the partition's leader to compare its records with the source's for a few seconds.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct CompareMirror {
     pub(super) mirror: String,
     pub(super) topic: String,
     pub(super) partition: i32,
+    /// The offset at which the comparison continues, and its end. `None` in the first call.
     pub(super) rest: Option<(i64, i64)>,
 }
 

@@ -1,4 +1,7 @@
 //! Changes of mirrors and of their topics' states. They run on the controller, and each is safe to repeat.
+//!
+//! A promotion or a failover *stops* topics, which turns them from copies into ordinary ones. One of the whole mirror
+//! also *closes* the mirror, which then adds no more topics.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -207,7 +210,9 @@ pub(super) fn begin_promotion(
     set_state(topic, MirrorState::Promoting, edits);
 }
 
-/// Stops the topics of a promotion, unless it has ended or `checked` lacks one of their partitions.
+/// Stops the topics of the promotion whose deadline is `promotion`. `checked` has the partition count of each topic
+/// that the caller has found complete. Nothing happens if the promotion has ended, or has gained a topic or a partition
+/// since.
 pub(super) fn finish_promotion(
     mirror: &Mirror,
     promotion: i64,
@@ -221,6 +226,7 @@ pub(super) fn finish_promotion(
     }
 
     if topics.iter().any(|topic| topic.closes_mirror()) {
+        // The mirror has found a new topic, which must join the promotion first.
         if mirror.copied().count() > topics.len() {
             return;
         }
@@ -234,6 +240,7 @@ pub(super) fn finish_promotion(
 /// The named topics that are not stopped, or all of those if there is no name.
 fn chosen<'a>(mirror: &'a Mirror, names: &[String]) -> Result<Vec<&'a Arc<MirroredTopic>>, ServiceError> {
     for name in names {
+        // This fails if the mirror has no such topic.
         mirror.source_of(name)?;
     }
 

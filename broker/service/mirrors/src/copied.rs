@@ -57,7 +57,7 @@ pub(super) fn forget(image: &MetadataImage, mirror: &str, edits: &mut MirrorEdit
 }
 
 impl Mirror {
-    /// Whether definitions and ACLs follow the source. That ends when the last topic stops.
+    /// Whether definitions and ACLs follow the source. That ends when the last topic is promoted or failed over.
     pub fn follows_source(&self) -> bool {
         let awaits_first_topic = self.adds_topics() && self.topics.is_empty() && self.stopped.is_empty();
         awaits_first_topic || self.copied().next().is_some()

@@ -1,16 +1,15 @@
 //! Copies from the mirrors' sources. It fetches from another cluster as an ordinary consumer does.
 //!
-//! ```text
-//!  every node       `copier` ── places the partitions that this node leads ──> a `session` for each source broker
-//!                                                                                └ a `follower` for each partition
-//!  the controller   `supervisor` ── `topics` and `late_writes` every 5 s;  `definitions` and `acls` every 2 s;
-//!                                   `offsets` and `promotion` in rounds
-//!  on request       `requests` ── `survey` and `start` before a creation;  `forks` before a reversal;
-//!                                 `compare` for a verification
-//! ```
-//! All of it runs on one thread, and reaches the source through `source`. The tasks of a mirror share a `context`,
-//! and append through `replica`. The crate's root states the invariants.
-//! `deploy/manual/operate/mirrors.md` is the manual.
+//! - On every node, a `copier` copies the partitions that the node leads. It has a `session` for each broker of the
+//!   source, with a `follower` for each partition.
+//! - On the controller, a `supervisor` copies `topics` and looks for `late_writes` every 5 s, and copies `definitions`
+//!   and `acls` every 2 s. It also copies group `offsets`, and checks whether a `promotion` can finish.
+//! - `requests` serves operators: `survey` and `start` before a creation, `forks` before a reversal, and `compare` for
+//!   a verification.
+//!
+//! All of it runs on one thread, and reaches the source through `source`. The tasks of a mirror share a `context`, and
+//! append through `replica`. The crate's root states the invariants, and `deploy/manual/operate/mirrors.md` is the
+//! manual.
 
 mod acls;
 mod append_times;

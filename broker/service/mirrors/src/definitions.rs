@@ -1,16 +1,18 @@
-//! Copies what makes a topic a queue: its group's settings, its schedules, and its AMQP and SQS declarations.
+//! Copies *definitions*, which make a topic a queue: its group's settings, its schedules, and its AMQP and SQS
+//! declarations.
 //!
-//! ```text
-//!  the source   `export` ── `Definitions`, as JSON through its Kafka listener ──┐
-//!  here         `wanted`: each `item` with this cluster's IDs and users  <──────┘  ──> `reconcile` ──> the metadata
-//! ```
+//! At the source, `export` sends `Definitions` as JSON through the Kafka listener. Here, `wanted` translates each
+//! `item` to this cluster's IDs and users, and `reconcile` stores it in the metadata.
+//!
 //! Invariants:
 //! 1. Only a definition that the mirror has copied, and that nobody has changed here, is replaced or removed. The
-//!    exception is a topic of which the source's is a copy: its definitions are older than the source's.
+//!    exception is a topic that is copied back after a failover, because its definitions here are older than the
+//!    source's.
 //! 2. A definition and the entry that marks it as copied change in one commit, and only while its topic is being copied.
 //! 3. What the source does not show is left as it is.
 //!
-//! The definitions rest while their topic is mirrored: see `queues::settings`, `jobs::schedules` and `amqp::cleanup`.
+//! A definition has no effect while its topic is mirrored: see `queues::settings`, `jobs::schedules` and
+//! `amqp::cleanup`.
 
 pub(super) mod export;
 mod item;
@@ -44,7 +46,7 @@ pub struct DefinitionsRequest {
     pub groups: BTreeSet<String>,
     /// Those that the mirror has copied, so that the source tells a hidden one from a deleted one.
     exchanges: BTreeSet<Name>,
-    /// That of the last response.
+    /// The `digest` of the last response.
     known_digest: Option<String>,
 }
 
@@ -58,6 +60,7 @@ impl DefinitionsRequest {
                 request.groups.insert(topic.name().to_string());
             }
         }
+        // A queue's group has the name of its topic, and is left out once the mirror no longer copies that topic.
         request.groups.retain(|group| {
             let is_selected = mirror.settings.as_ref().is_ok_and(|settings| settings.groups.contains(group));
             is_selected && (request.topics.contains(group) || mirror.source_of(group).is_err())
@@ -85,6 +88,7 @@ impl DefinitionsRequest {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DefinitionsResponse {
+    /// A hash of the definitions.
     pub digest: String,
     /// `None` if the request has that digest.
     pub definitions: Option<Definitions>,
@@ -151,14 +155,18 @@ struct TopicDefinitions {
 struct GroupDefinition {
     /// Those that clients see.
     settings: Configs,
-    /// Of the dead-letter destination.
+    /// The user who has set the dead-letter destination.
     author: Option<PortableAuthor>,
+    /// Whether the settings take precedence over an AMQP or SQS declaration.
     overrides_declaration: bool,
+    /// Whether the queue has created its topic.
     owns_topic: bool,
+    /// Whether the group should have a dead-letter destination, but none could be set.
     lacks_dead_letters: bool,
 }
 
 impl GroupDefinition {
+    /// Whether the whole queue is paused, until somebody resumes it.
     fn is_paused(&self) -> bool {
         let pauses = self.settings.get(replication::metadata::features::PAUSED);
         pauses.is_some_and(|pauses| pauses.split(',').any(|pause| pause.trim() == "*"))

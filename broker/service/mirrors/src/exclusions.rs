@@ -1,5 +1,6 @@
-//! The topics that a mirror leaves out by default, because they would block a promotion. Those that a source's provider writes
-//! for itself never fall quiet, and those of temporary AMQP queues disappear.
+//! The topics that a mirror leaves out by default, because they would block a promotion, which waits until the source
+//! has no more writes. The internal topics of a source's provider are written all the time, and those of temporary AMQP
+//! queues disappear.
 
 use alluvium_config::{mirror::PROVIDER_PREFIXES, topic_names};
 use alluvium_service_amqp as amqp;
@@ -18,12 +19,13 @@ pub(crate) fn is_temporary(broker: &Broker, topic: &str) -> bool {
     !queue.storage.is_adopted && (!is_lasting || queue.declaration.is_auto_delete)
 }
 
+/// Whether the topic is a provider's internal one that the mirror's settings do not name.
 pub(super) fn is_left_out(settings: &Settings, topic: &str) -> bool {
     PROVIDER_PREFIXES.iter().any(|prefix| topic.starts_with(prefix))
         && !settings.topics.names_explicitly(topic)
 }
 
-/// Removes such topics from the survey of a new mirror, and names them in a warning.
+/// Removes the provider's internal topics from the survey of a new mirror, and names them in a warning.
 pub(super) fn leave_out(settings: &Settings, survey: &mut Survey) {
     let names = survey.topics.iter().map(|topic| topic.name.as_str());
     let names = names.filter(|name| is_left_out(settings, name) && !topic_names::is_listed_as_internal(name));

@@ -1,5 +1,5 @@
-//! What is stored about the groups whose offsets here are not simply a consistent copy. A failover must name them even if
-//! the source is lost and the controller has changed.
+//! Stores a note on each group whose offsets here are not a consistent copy of the source's. A failover must name these
+//! groups even if the source is lost and the controller has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,12 +17,13 @@ use super::{changes, report::UncopiedGroup, stored, view::Mirror};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GroupNote {
-    /// Whether its offsets were copied without waiting for a partition that has an error.
+    /// Whether its offsets were copied without waiting for a partition that has an error. They may then be ahead of the
+    /// group's output here.
     pub is_ahead: bool,
     /// For each topic in which the group has other offsets here, the sum of the source's when the two last agreed. Another
     /// sum shows that the group has moved on at the source.
     pub source_sums: BTreeMap<Uuid, i64>,
-    /// Those of these topics in which the source's progress is being lost.
+    /// The topics of `source_sums` in which the group's progress at the source is not being copied.
     pub uncopied: BTreeSet<Uuid>,
 }
 

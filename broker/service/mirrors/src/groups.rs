@@ -62,7 +62,8 @@ pub struct HeldOffset {
     pub partition: PartitionId,
     pub source: i64,
     pub here: Option<i64>,
-    /// Whether `here` is the progress of a consumer in this cluster. If not, the group's members keep the copy out.
+    /// Whether a consumer in this cluster has committed `here`. If not, the copy was rejected because the group has
+    /// members here.
     pub is_own: bool,
 }
 
@@ -76,7 +77,8 @@ pub(super) async fn send(broker: &Arc<Broker>, copy: &GroupOffsets) -> Result<Ve
     Ok(held)
 }
 
-/// Serves `CopyOffsets` on the coordinator.
+/// Serves `CopyOffsets` on the coordinator. With `replaces`, the copy also overwrites what the group has committed
+/// here.
 pub(super) async fn commit(
     broker: &Arc<Broker>,
     copied: GroupOffsets,
@@ -101,6 +103,7 @@ pub(super) async fn commit(
     let group: Arc<str> = copied.group.into();
     let groups = broker.state::<Groups>();
     let context = Caller::of(broker).context;
+    // A commit from outside the group, with no member ID or generation. It serves only the admission check.
     let commit = OffsetCommit {
         group_id: Arc::clone(&group),
         member_id: "".into(),
@@ -121,6 +124,7 @@ pub(super) async fn commit(
         });
         return Ok(held.await?);
     }
+    // The rest is for a share group.
     if offsets.is_empty() {
         return Ok(Vec::new());
     }

@@ -1,17 +1,21 @@
-//! Mirrors: read-only copies of another cluster's topics and group offsets, until a promotion or a failover.
+//! Mirrors: read-only copies of the topics and group offsets of another cluster, the *source*.
+//!
+//! A topic *stops* when it ceases to be a copy and accepts writes. A *promotion* stops it once nothing is missing, and
+//! a *failover* stops it at once.
 //!
 //! ```text
 //!  `api`        the operations ──> `calls` to the controller and the leaders ──> `changes`, `status`, `readiness`
 //!  `copying`    reads the source:  its copier (every node) ──> appends, `progress`
 //!                                  its supervisor (the controller) ──> `topics`, `groups`, `definitions`, `acls`
 //! ```
-//! A topic's mirror and state are among its settings, so that they are created with it and reach each replica's guard.
+//! A topic's mirror and state are among its settings, so that they are created with it and reach each replica.
 //! `stored` has the rest of the metadata, and `view` joins both. `stopping` needs no source, so a hung one cannot delay a
 //! failover.
 //!
 //! Invariants:
 //! 1. A record has the offset, timestamp, key, value and headers that it had at the source.
-//! 2. No client's batch precedes the final reset of a partition's producers, and no mirror's write follows a client's.
+//! 2. Clients write to a partition only after the record that ends the mirror's transactions and producers, and the
+//!    mirror never writes after a client.
 //! 3. No copied group offset is ahead of its application's output, unless that partition cannot be copied or has never
 //!    caught up. A topic that was failed over on its own is no output any more. A group that has stopped at the source
 //!    does not wait for a partition with an error, but is first noted in `group_notes`, so that a failover names it.
@@ -81,12 +85,13 @@ pub fn register(broker: &mut Broker) {
 #[derive(Default)]
 pub struct Mirrors {
     view: Mutex<Arc<View>>,
-    /// Set when `copying` starts.
+    /// Sends the operations' requests to a source. It is set when `copying` starts.
     source: OnceLock<SourceRequests>,
     /// Of the partitions that this node leads or has led.
     progress: Mutex<HashMap<PartitionId, Arc<Mutex<Progress>>>>,
     /// On the controller, by the name of the mirror.
     pub reports: Mutex<HashMap<String, SourceReport>>,
+    /// What this node has copied, by the name of the mirror.
     pub copied_bytes: Mutex<HashMap<String, u64>>,
     /// Held on the controller while a mirror or the set of its topics changes, so that no topic is created for a mirror
     /// that has just been failed over or deleted.

@@ -1,4 +1,5 @@
-//! What the copiers and the supervisor know about the source. None of it is stored.
+//! What a node knows about the mirrors' sources: as a partition leader, how far each copy has got, and as the
+//! controller, what each mirror's supervisor task has found. None of it is stored.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -27,7 +28,7 @@ use super::{
 /// A partition that has had only errors for this long counts as failed.
 const FAILURE_AFTER: Duration = Duration::from_secs(30);
 
-/// How long group offsets that are held up can keep the log from following the source's start.
+/// Retention here follows the source's log start offset once the group offsets are copied, or else after this time.
 const MAX_START_DELAY: Duration = Duration::from_secs(3600);
 
 /// What a leader has learned by fetching one partition.
@@ -41,6 +42,7 @@ pub struct Progress {
     pub caught_up_ms: Option<i64>,
     /// The latest time at which the log here had no records.
     pub empty_ms: Option<i64>,
+    /// Since when the copying has had only errors, and the last one's severity and reason.
     problem: Option<(Instant, Severity, String)>,
     /// A log start offset of the source that the replica does not follow yet, and since when it is known.
     held_start: Option<(i64, Instant)>,
@@ -66,7 +68,8 @@ impl Progress {
         self.problem.take_if(|(_, severity, _)| *severity == Severity::Retrying);
     }
 
-    /// The source's log start offset that has been waiting for too long, if the replica follows `followed`.
+    /// A log start offset of the source that has been above `followed`, the one that the replica follows, for longer
+    /// than `MAX_START_DELAY`.
     pub(super) fn overdue_start(&mut self, followed: i64, now: Instant) -> Option<i64> {
         let held = self.held_start.filter(|(start, _)| *start > followed);
         self.held_start = held.or((self.source_start > followed).then_some((self.source_start, now)));
@@ -108,26 +111,29 @@ pub struct SourceReport {
     pub(super) wanted: HashSet<String>,
     /// For each topic, the settings that cannot be copied.
     pub notes: BTreeMap<String, String>,
-    /// For each stopped topic, how many offsets the source has beyond the copy.
+    /// For each promoted or failed-over topic, how many offsets the source has beyond the copy.
     pub later_writes: BTreeMap<String, i64>,
-    /// For each stopped topic that cannot be checked although the source is up, the reason.
+    /// For each such topic that cannot be checked although the source is up, the reason.
     pub unchecked: BTreeMap<String, String>,
     /// The topics of the source's temporary queues, which are not copied.
     pub temporary: HashSet<String>,
+    /// The number of groups whose offsets are copied.
     pub groups: usize,
     /// When the last offsets that were copied completely had been read.
     pub offsets_read: Option<Instant>,
     pub offsets_problem: Option<String>,
-    /// What each promotion waits for.
+    /// What each promotion waits for, by the deadline that identifies it.
     pub promotions: BTreeMap<i64, String>,
     /// Whether an operator waits for new `findings`.
     pub(super) is_reading_requested: bool,
     /// The queues that are paused at the source, as a whole and until somebody resumes them.
     pub(super) paused_queues: HashSet<String>,
+    /// What stands in the way of a cutover, as of the last check that an operator has requested.
     pub findings: Option<Arc<Findings>>,
-    /// Those with offsets in the mirrored topics.
+    /// The source's share groups with offsets in the mirrored topics.
     pub share_groups: std::collections::BTreeSet<String>,
-    /// Why the last attempt to copy definitions or ACLs has failed. A promotion waits for the next.
+    /// Why the last attempt to copy the queues' definitions (settings, schedules, declarations) or the ACLs has failed.
+    /// A promotion waits for the next.
     pub definitions_error: Option<String>,
     pub acls_error: Option<String>,
     /// Why single ones are not copied.

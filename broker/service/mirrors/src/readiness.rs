@@ -1,4 +1,5 @@
-//! What a cutover still waits for, by a reading of the source that began after the operator asked.
+//! Finds what a cutover to this cluster still waits for. The answer comes from a *reading* of the source's groups and
+//! end offsets that is at most as old as the operator allows.
 //!
 //! The controller notes the request in the mirror's report. Its supervisor then reads the source, checks each group at its
 //! coordinator here, and leaves `Findings`.
@@ -51,16 +52,21 @@ pub enum ObstacleKind {
     /// An excluded topic is still mirrored, and is not ready.
     ExcludedTopic,
     MissingTopic,
+    /// The group is in use in both clusters, so its offsets are not copied.
     UncopiedGroup,
     /// The group has stopped at the source, and continues here. Only `Goal::Groups` minds that.
     MovedGroup,
     /// The group has not read all records below the mirror's start position.
     BehindStart,
+    /// A partition is not being copied, or its end at the source is unknown.
     Failed,
+    /// The group has members at the source, or a job queue's schedules still run there.
     ActiveGroup,
     OpenTransaction,
+    /// The source's partition has had writes within the last seconds.
     Writes,
     Lag,
+    /// A group's last offsets are not copied yet.
     Offsets,
     /// The operator should know this before a promotion, which does not wait for it.
     Warning,
@@ -120,6 +126,7 @@ impl Obstacle {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HeldGroup {
     pub copy: GroupOffsets,
+    /// The partitions in which it has kept another offset.
     pub held: Vec<HeldOffset>,
 }
 
@@ -143,7 +150,7 @@ impl Findings {
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Readiness {
     pub(super) obstacles: Vec<Obstacle>,
-    /// Those of `Goal::Groups`.
+    /// The groups of `Goal::Groups` that have kept other offsets here.
     pub(super) held: Vec<HeldGroup>,
 }
 
@@ -304,7 +311,8 @@ fn of_groups(mirror: &Mirror, findings: &Findings, groups: &[String]) -> Result<
     Ok(readiness)
 }
 
-/// Producers and consumers may go on. All that the source had at `since` must be here.
+/// The obstacles to `Goal::CaughtUp`. Producers and consumers may go on, but all that the source had at `since` must be
+/// here.
 async fn caught_up(broker: &Arc<Broker>, mirror: &Mirror, findings: &Findings, since: Instant) -> Readiness {
     use ObstacleKind::{Failed, Lag, MissingTopic, Offsets, Source, UncopiedGroup};
     let mut obstacles = findings.obstacles.clone();

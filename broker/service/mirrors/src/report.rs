@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopicState {
     Mirroring,
+    /// It stops once nothing is missing from the copy.
     Promoting,
+    /// The copying has ended, and its partitions are being prepared for clients' writes.
     Stopping,
     /// The topic is an ordinary one now.
     Stopped,
@@ -58,7 +60,8 @@ pub struct MirrorStatus {
     /// The stopped groups whose offsets were copied without waiting for a partition that has an error.
     #[serde(skip)]
     pub groups_ahead: Vec<String>,
-    /// Why definitions or ACLs are not copied. Another call brings them.
+    /// Why ACLs, or the settings, schedules or declarations of queues, are not copied. `DescribeDefinitions` fetches
+    /// these.
     #[serde(skip)]
     pub definition_problems: Vec<String>,
 }

@@ -1,5 +1,6 @@
-//! The state of the topics that return to a mirror's source. The CLI copies their records, so no broker holds credentials
-//! that may write there.
+//! The state of the topics that return to a mirror's source after a promotion or a failover. A returning or returned
+//! topic is *blocked*: it rejects writes. The CLI copies the records, so no broker holds credentials that may write at
+//! the source.
 //!
 //! ```text
 //!  stopped ── block ──> returning ── finish ──> returned
@@ -149,7 +150,7 @@ pub(super) fn forget(
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub enum ReturnStep {
-    /// The producer applies to the topics that have none yet.
+    /// Blocks the topics, and stores the producer for those that have none yet.
     Block(ReturnProducer),
     Finish,
     Cancel,

@@ -1,11 +1,12 @@
-//! The way back after a failover: a mirror adopts the topics from which its source's topics were copied.
+//! The way back after a failover. The cluster that took over becomes the source, and a mirror here *adopts* the
+//! original topics: it truncates what the source lacks, and continues them as copies.
 //!
-//! ```text
-//!  `plan`       finds each partition's fork, up to which both logs agree; `origin` is the source's proof
-//!  `blocking`   creates the mirror, and holds the topics: they reject writes, and nothing is copied into them yet
-//!  the caller   saves the records beyond the forks, and names the log ends up to which it has
-//!  `adopting`   truncates the logs, hands the groups over (`readers`), and makes the topics ordinary copies
-//! ```
+//! - `plan` finds each partition's *fork*, up to which both logs agree. `origin` proves that the source's topic was
+//!   copied from the one here.
+//! - `blocking` creates the mirror, and *holds* the topics: they reject writes, and nothing is copied into them yet.
+//! - The caller saves the records beyond the forks, and reports the log ends up to which it has saved them.
+//! - `adopting` truncates the logs, sets the groups back (`readers`), and makes the topics ordinary copies.
+//!
 //! Raft cannot take back committed records. So a topic that must be truncated is replaced: what it keeps is copied to a
 //! spare topic (`logs`), and from there to a new topic of the same name. The new ID leaves behind all that was derived
 //! from the old log: producers, key indexes, delivery state, and objects in the bucket.
@@ -90,7 +91,7 @@ struct Adoption {
     forks: Vec<Fork>,
     /// The start offsets of the source's share groups, by group and partition.
     share_starts: BTreeMap<String, BTreeMap<i32, i64>>,
-    /// The size of one replica of each partition together.
+    /// The size of the topic, counting one replica of each partition.
     bytes: u64,
     /// The log ends up to which the caller has saved the records. `None` until then.
     saved_ends: Option<Vec<i64>>,

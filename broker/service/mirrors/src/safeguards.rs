@@ -1,11 +1,12 @@
-//! The settings that keep a topic's retention from deleting too much, or give it a role. A copy needs them as soon as it is on
-//! its own, and by then the source may be lost. So the controller stores what the source has.
+//! *Safeguards* are the settings that keep a topic's retention from deleting too much, or give it a role. A copy needs
+//! them as soon as it *stops*, at a promotion or a failover, and by then the source may be lost. So the controller
+//! stores what the source has.
 //!
 //! | setting at the source | the copy gets it |
 //! | --- | --- |
 //! | a group in `retention.wait.for.groups` whose offsets are copied | at once |
 //! | another group there, which would keep all records | once the copy no longer follows the source's log start |
-//! | `deletion.protection`, with which it would not follow that | when the topic stops |
+//! | `deletion.protection`, with which the copy would not follow that log start | when the topic stops |
 //! | `jobs.enable` | at once |
 //! | `schema.registry.owner` | when the topic stops |
 //!
@@ -66,6 +67,7 @@ impl Safeguards {
             configs.insert(JOBS_ENABLE.to_owned(), true.to_string());
         }
 
+        // A protected copy does not follow the source's log start offset.
         let has_own_retention = is_on(configs, DELETION_PROTECTION);
         for group in &self.awaited_groups {
             let is_copied = mirror.settings.as_ref().is_ok_and(|settings| settings.groups.contains(group));
@@ -147,7 +149,7 @@ fn replace(mirror: &Mirror, topic: &MirroredTopic, next: &Safeguards, edits: &mu
 /// Adds what the mirror's topics lack, without asking the source. That includes the topics that an older version has stopped.
 pub(super) fn restore_missing(image: &MetadataImage, mirror: &Mirror, edits: &mut MirrorEdits) {
     for topic in mirror.copied() {
-        // A guess can wait while the source's log start applies.
+        // Guessed safeguards are not needed yet while the copy only deletes what the source has deleted.
         let may_wait = topic.stored.safeguards.is_none() && !is_on(&topic.info.configs, DELETION_PROTECTION);
         let safeguards = Safeguards::known(image, topic);
         if may_wait || safeguards.awaited_groups.is_empty() {
@@ -163,6 +165,7 @@ pub(super) fn restore_missing(image: &MetadataImage, mirror: &Mirror, edits: &mu
 
     for (name, stopped) in &mirror.stopped {
         let Some(topic) = image.topics_by_id.get(&stopped.id) else { continue };
+        // An older version may have stopped a queue's topic without making its retention wait for the queue's group.
         if stopped.has_safeguards || topic.has_queue() || !queue_topic::has_queue_retention(topic) {
             continue;
         }

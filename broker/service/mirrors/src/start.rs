@@ -1,5 +1,6 @@
-//! The start position of a mirror. It is turned into offsets once, at the creation, so that every leader begins at the
-//! same ones, and nothing that is written afterwards is skipped.
+//! The start position of a mirror, which lets its copies begin at a time or at the source's end. It is turned into
+//! offsets once, at the creation, so that every leader begins at the same ones, and nothing that is written afterwards
+//! is skipped.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -39,7 +40,7 @@ impl Mirror {
     /// The offset below which the start position leaves out a partition's records, if it applies to the partition.
     pub fn start_offset(&self, topic: &str, index: i32) -> Option<i64> {
         let start = self.starts.get(topic)?;
-        // A topic that was recreated at the source is a later one.
+        // The start position does not apply to a topic that the source has recreated since.
         if self.source_of(topic).ok()?.source_id != start.source_id {
             return None;
         }

@@ -1,4 +1,5 @@
-//! Builds the status of mirrors on the controller, from the metadata, the leaders and the supervisor.
+//! Builds the status of mirrors on the controller, from the metadata, the partition leaders' progress, and the
+//! controller's own report on the source.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -118,7 +119,7 @@ fn mirrored(
     }
 }
 
-/// The status of a stopped topic. Its lag is what was written at the source after the stop.
+/// The status of a topic that was promoted or failed over. Its lag is what was written at the source since.
 fn stopped(mirror: &Mirror, name: &str, topic: &StoppedTopic, report: &SourceReport) -> TopicStatus {
     let is_checked = !mirror.excludes(name);
     let lag = if is_checked { report.later_writes.get(name).copied() } else { None };

@@ -1,5 +1,6 @@
-//! The controller's loop for the changes that need no source: it turns stopping topics into ordinary ones, ends the
-//! promotions that have timed out, adds missing safeguards, and removes the entries of deleted topics.
+//! The controller's loop for the changes that need no source. It turns *stopping* topics, whose promotion or failover
+//! is decided, into ordinary ones. It also ends the promotions that have timed out, adds the retention settings that a
+//! copy lacks (`safeguards`), and removes the entries of deleted topics.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -164,7 +165,7 @@ async fn advance(broker: &Broker, view: &View, stopped: &Stopped) -> Result<(), 
 struct Step {
     stopped: Stopped,
     now_ms: i64,
-    /// What each promotion of each mirror waits for.
+    /// What each promotion waits for, by its mirror and its deadline.
     waits: HashMap<String, BTreeMap<i64, String>>,
 }
 

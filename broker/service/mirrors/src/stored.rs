@@ -4,14 +4,15 @@
 //!  mirror/NAME              `StoredMirror`
 //!  stopped/NAME/TOPIC       `StoppedTopic`, until the mirror is deleted
 //!  group/NAME/GROUP         `GroupNote`, likewise
-//!  start/NAME/TOPIC         `start::TopicStart`, until the mirror is deleted
-//!  origin/ID                `reverse::origin::Origin`, from then on until the topic is deleted
+//!  start/NAME/TOPIC         `start::TopicStart`, likewise
+//!  origin/ID                `reverse::origin::Origin`, from the mirror's deletion until the topic's
 //!  adoption/TOPIC           `reverse::Adoption`, while a reversed mirror holds the topic
 //!  topic/ID                 `StoredTopic`, while the topic is mirrored
 //!  partition/ID/INDEX       `StoredPartition`, likewise
 //!  return/NAME/ID           `ReturnProducer`, from the first block until the mirror is deleted
 //! ```
-//! `copied` has the entries of definitions and ACLs.
+//! NAME is the mirror's, and ID is the topic's in this cluster. A topic is *stopped* once it is promoted or failed over.
+//! The module `copied` has the entries that mark copied ACLs and queue definitions.
 
 use std::collections::BTreeMap;
 
@@ -50,10 +51,11 @@ pub(super) struct StoredTopic {
     pub(super) safeguards: Option<Safeguards>,
 }
 
-/// A topic's safeguards at the source.
+/// The settings at the source that keep a topic's retention from deleting too much, or give it a role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Safeguards {
+    /// `retention.wait.for.groups`, and a job topic's own group.
     pub(super) awaited_groups: Vec<String>,
     pub(super) is_protected: bool,
     pub(super) has_jobs: bool,

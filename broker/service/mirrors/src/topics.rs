@@ -129,7 +129,7 @@ impl Followed {
 /// Whether an override of the source, which is not among the copied settings, deserves a note.
 fn is_unsupported(broker: &Broker, current: &Configs, name: &str, value: &str) -> bool {
     let lacks_bucket = tiering::enables(name, Some(value)) && !broker.config().has_bucket();
-    // The copy syncs unless an operator chooses otherwise here.
+    // Write caching is not copied. The copy syncs its writes unless an operator chooses otherwise here.
     let keeps_syncing = name == WRITE_CACHING && value == "true" && !current.contains_key(name);
     lacks_bucket || keeps_syncing || TopicSetting::find(name).is_ok_and(|setting| !setting.is_stored())
 }
@@ -232,7 +232,7 @@ pub(super) async fn sync(broker: &Arc<Broker>, name: &str, sources: &[SourceTopi
     let mut new = Vec::new();
     for source in sources {
         match mirror.topics.get(&*source.name) {
-            // Its leaders report a recreated topic.
+            // The source has recreated the topic, which the partition leaders here report.
             Some(topic) if topic.source_id != source.id && !topic.source_id.is_nil() => {}
             Some(topic) => {
                 let note = follow(broker, topic, source).await.unwrap_or_else(|error| Some(error.reason));
@@ -266,7 +266,8 @@ pub(super) async fn sync(broker: &Arc<Broker>, name: &str, sources: &[SourceTopi
     synced
 }
 
-/// Returns whether they are stored. If not, the next round tries again.
+/// Stores the source's settings that keep retention from deleting too much, and returns whether that has succeeded. If
+/// not, the next round tries again.
 async fn learn_safeguards(broker: &Broker, name: &str, sources: &[SourceTopic]) -> bool {
     let learned = safeguards::learn(broker, name, sources).await;
     if let Err(error) = &learned {
@@ -299,7 +300,8 @@ async fn follow(
     source: &SourceTopic,
 ) -> Result<Option<String>, ServiceError> {
     if source.partitions > topic.indexes().len() {
-        // A topic must not grow while it stops, because its new partitions would have no reset.
+        // A topic must not grow during a promotion or a failover. Its new partitions would lack the record that ends the
+        // mirror's transactions and producers.
         let _changing = broker.state::<Mirrors>().changing.lock().await;
         let current = broker
             .partitions()
@@ -328,7 +330,7 @@ async fn follow(
             }
 
             let mut next = Followed::new(&own, &source, current).configs;
-            // It is fixed at creation.
+            // The key index is fixed at a topic's creation.
             next.remove(KEY_INDEX);
             next.extend(current.get_key_value(KEY_INDEX).map(|(name, value)| (name.clone(), value.clone())));
 

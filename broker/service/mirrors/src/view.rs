@@ -1,4 +1,6 @@
 //! The mirrors and their topics, as of one metadata image.
+//!
+//! A topic is *stopped* once a promotion or a failover has made it an ordinary one.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -38,6 +40,7 @@ pub struct Mirror {
     pub(super) stopped: BTreeMap<String, StoppedTopic>,
     /// The topics that `mirror return` has blocked.
     pub(super) returns: BTreeMap<String, ReturnState>,
+    /// Where the start position lets the copy of each topic begin.
     pub(super) starts: BTreeMap<String, TopicStart>,
 }
 
@@ -99,15 +102,17 @@ impl MirroredTopic {
         self.promotion().is_some() && self.stored.closes_mirror
     }
 
-    /// Identifies the promotion that the topic is part of.
+    /// The deadline of the promotion that the topic is part of, which also identifies that promotion.
     pub fn promotion(&self) -> Option<i64> {
         (self.state == MirrorState::Promoting).then_some(self.stored.promotion_ms)
     }
 
+    /// Why a partition's log differs from the source's, if it does. It is then never copied again.
     pub fn divergence(&self, index: i32) -> Option<&str> {
         self.partitions.get(&index)?.divergence.as_deref()
     }
 
+    /// How many offsets the source deleted before they were copied.
     pub fn missed(&self) -> i64 {
         self.partitions.values().map(|partition| partition.missed).sum()
     }
@@ -122,6 +127,7 @@ impl Mirror {
         self.stored.is_paused
     }
 
+    /// False once the whole mirror has been promoted or failed over.
     pub fn adds_topics(&self) -> bool {
         !self.stored.is_closed
     }
@@ -163,6 +169,7 @@ impl Mirror {
         }
     }
 
+    /// The IDs of a mirrored or stopped topic. Fails if the mirror has no such topic.
     pub(super) fn source_of(&self, topic: &str) -> Result<TopicIds, ServiceError> {
         let mirrored =
             self.topics.get(topic).map(|copy| TopicIds { id: copy.id(), source_id: copy.source_id });

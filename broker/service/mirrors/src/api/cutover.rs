@@ -1,4 +1,5 @@
-//! The checks before and after a cutover. They contact the source, so they require ALTER on the cluster.
+//! The checks before and after a cutover, in which clients move from the source to this cluster. They contact the
+//! source, so they require ALTER on the cluster.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -59,11 +60,12 @@ pub async fn recopy(
     let goal = Goal::Groups(vec![group.to_owned()]);
     let mut readiness = check(caller, name, goal.clone(), Duration::ZERO).await?;
 
+    // The group is listed as held only if its offsets here differ from those that were copied.
     let Some(found) = readiness.held.pop() else {
-        let is_unknown = |obstacle: &&Obstacle| {
+        let hides_offsets = |obstacle: &&Obstacle| {
             matches!(obstacle.kind, ObstacleKind::Source | ObstacleKind::UncopiedGroup)
         };
-        return match readiness.obstacles.iter().find(is_unknown) {
+        return match readiness.obstacles.iter().find(hides_offsets) {
             Some(obstacle) if obstacle.kind == ObstacleKind::Source => Err(unusable(obstacle.reason.clone())),
             Some(_) => Err(ServiceError::new(
                 ErrorCode::OffsetNotAvailable,
@@ -109,7 +111,8 @@ pub async fn recopy(
     Ok(changes)
 }
 
-/// Asks the source how many offsets each stopped topic has beyond its copy. `None` if a partition cannot be checked.
+/// Asks the source how many offsets each promoted or failed-over topic has beyond its copy. `None` if a partition
+/// cannot be checked.
 pub async fn late_writes(caller: &Caller, name: &str) -> Result<BTreeMap<String, Option<i64>>, ServiceError> {
     let mirror = authorized_mirror(caller, name).await?;
     let copies = StoppedCopies::of(&caller.broker, &mirror);

@@ -1,4 +1,7 @@
 //! The operations behind `alluvium mirror return`. All require ALTER on the cluster.
+//!
+//! A return moves topics back to the mirror's source after a promotion or a failover. These operations block writes to
+//! the topics here and report where their logs end. The CLI copies the records.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -69,6 +72,7 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<Vec<ReturnTopic>, S
     for topic in image.topics.values() {
         described.extend(describe_topic(&image, &view, name, topic));
     }
+    // Without any topic, an unknown mirror is an error.
     if described.is_empty() {
         view.mirror(name)?;
     }
@@ -186,6 +190,7 @@ pub async fn final_ends(caller: &Caller, name: &str, ids: Vec<Uuid>) -> Result<F
     let confirmed: HashMap<_, _> = responses.map(|confirmed| (confirmed.partition, confirmed)).collect();
 
     let mut result = FinalEnds::default();
+    // The topics with an open transaction.
     let mut unstable = HashSet::new();
     for topic in topics {
         let name = &*topic.name;
@@ -212,7 +217,8 @@ pub async fn final_ends(caller: &Caller, name: &str, ids: Vec<Uuid>) -> Result<F
     Ok(result)
 }
 
-/// Their coordinators abort them as a whole, and fence their producers. One that is being committed completes.
+/// Aborts the transactions that write to one of `topics`, in all their partitions, and fences their producers. One that
+/// is being committed completes.
 async fn abort_transactions(broker: &Arc<Broker>, topics: &HashSet<&str>) {
     let own = Caller::of(broker);
     let listed = transactions::list(&own, "").await;

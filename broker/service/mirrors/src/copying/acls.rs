@@ -16,7 +16,7 @@ const NOT_AUTHORIZED: &str = "the source's user needs DESCRIBE on the cluster";
 #[derive(Default)]
 pub(crate) struct SourceAcls {
     pub(crate) valid: BTreeSet<Acl>,
-    /// About the others, such as those of a resource type that this cluster lacks.
+    /// A message for each ACL that is invalid here, such as one of a resource type that this cluster lacks.
     pub(crate) problems: Vec<String>,
 }
 
@@ -45,6 +45,7 @@ pub(crate) async fn read(source: &Source) -> Result<SourceAcls, String> {
         let request =
             DescribeClusterRequest { include_cluster_authorized_operations: true, ..Default::default() };
         let operations = source.request(&connection, &request).await?.cluster_authorized_operations;
+        // This is a bit for each authorized operation, or negative if the source does not report them.
         if operations < 0 || operations & (1 << Operation::Describe as i32) == 0 {
             return Err(NOT_AUTHORIZED.to_owned());
         }

@@ -33,7 +33,8 @@ pub(crate) struct AppendTimes {
 }
 
 impl AppendTimes {
-    /// `reported` is from the batches' response. Where the time is unknown it is now, so that no record expires early.
+    /// Gives each batch its append time. `reported` has the last append time of each of the source's segments, from the
+    /// Fetch response. Where the time is unknown it is now, so that no record expires early.
     pub(crate) fn date(
         &mut self,
         batches: Vec<RecordBatch>,

@@ -60,6 +60,7 @@ impl Comparisons {
 
         let mut result = lock(&running.result);
         let mut response = result.clone();
+        // Each response counts only the records since the previous one.
         result.equal = 0;
         result.compacted = 0;
         drop(result);
@@ -73,6 +74,7 @@ impl Comparisons {
         Ok(response)
     }
 
+    /// Takes the suspended comparison that the request continues, or starts one.
     fn resume(&self, request: CompareRequest) -> Running {
         let position = Position {
             mirror: request.mirror.name.clone(),

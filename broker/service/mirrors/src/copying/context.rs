@@ -90,12 +90,13 @@ impl Context {
         self.read_report(|report| report.temporary.contains(topic)).unwrap_or(false)
     }
 
-    /// Whether an operator waits for [`SourceReport::findings`].
+    /// Whether an operator waits for a fresh reading of the source's groups and end offsets, to see if a cutover is
+    /// safe.
     pub(super) fn is_reading_requested(&self) -> bool {
         self.read_report(|report| report.is_reading_requested).unwrap_or(false)
     }
 
-    /// Like [`Context::is_reading_requested`], for the caller that begins the reading.
+    /// Like [`Context::is_reading_requested`], but also clears the request.
     pub(super) fn take_reading_request(&self) -> bool {
         let mut reports = lock(&self.broker.state::<Mirrors>().reports);
         reports.get_mut(&self.name).is_some_and(|report| std::mem::take(&mut report.is_reading_requested))
@@ -121,7 +122,8 @@ impl Context {
         })
     }
 
-    /// Stores when topics last had all of the source's records, where the stored time is old enough to matter.
+    /// Stores when each topic last had all of the source's records, if its stored time is older than
+    /// `caught_up_interval_ms`.
     pub(super) fn store_caught_up(
         &self,
         times: Vec<(&MirroredTopic, i64)>,
@@ -152,7 +154,8 @@ impl Context {
         ))
     }
 
-    /// Stops the topics of a promotion, which the caller has found complete. `checked` has their IDs and partition counts.
+    /// Ends the copying of a promotion's topics, which the caller has found complete. `promotion` is the deadline that
+    /// identifies it, and `checked` has the topics' IDs and partition counts.
     pub(super) fn finish_promotion(
         &self,
         promotion: i64,
@@ -177,7 +180,8 @@ impl Context {
     }
 }
 
-/// The time is stored four times in a compacted topic's `delete.retention.ms`, and otherwise rarely.
+/// How often a topic's catch-up time is stored. That of a compacted topic shows whether the copy may have missed a
+/// tombstone, so it is stored four times per `delete.retention.ms`.
 fn caught_up_interval_ms(config: &LogConfig) -> i64 {
     let (shortest, longest) = CAUGHT_UP_INTERVAL_MS.into_inner();
     if config.cleanup_policy.compact {

@@ -1,4 +1,7 @@
-//! Hands each mirrored partition that this node leads to the session of its leader at the source.
+//! Starts the copying of each mirrored partition that this node leads, and restarts it after an error.
+//!
+//! To *place* a partition is to open a `Follower` for it, and to send that to the session that fetches from its leader
+//! at the source. The follower holds the partition's `Lease` until it ends.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -32,6 +35,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_FAILED_BACKOFF: Duration = Duration::from_secs(10);
 /// How many logs are read at once to find their last records.
 const CONCURRENT_OPENS: usize = 16;
+/// Stands for the source's leader epoch if the partition has no leader there.
 const NO_EPOCH: i32 = -1;
 
 /// A partition in one local leader epoch.
@@ -119,7 +123,7 @@ impl Copier {
         self.sessions.retain(|_, (sender, _)| !sender.is_closed());
 
         let slots = &self.slots;
-        // Without a controller, the next attempt follows.
+        // This fails without a controller. The next tick tries again.
         let opened = Replica::open_led(&context.broker, &context.name, &|id| slots.contains_key(&id))
             .await
             .unwrap_or_default();
@@ -132,6 +136,7 @@ impl Copier {
     /// Hands each partition that has no lease, and whose backoff is over, to a session.
     async fn place(&mut self) {
         let now = Instant::now();
+        // A lease holds the only other reference to a slot.
         let idle = self
             .slots
             .values()

@@ -1,7 +1,11 @@
-//! The copies of the groups' offsets: those that may be committed here, and what the coordinators made of them.
+//! The copies of the groups' offsets, on their way from the source to the coordinators here.
 //!
-//! A coordinator holds on to its offsets if the group has members or has committed here. Such a group has *moved* if it is
-//! stopped and unchanged at the source. Otherwise it is *uncopied*: the progress that it makes at the source is being lost.
+//! A *reading* has the offsets of the source's groups at one time. A group's copy is *approved* once the records that
+//! were written before its reading are here, and *delivered* once the group's coordinator has seen it.
+//!
+//! A coordinator keeps its own offsets, which are then *held*, if the group has members or has committed here. Such a
+//! group has *moved* if it is stopped and unchanged at the source. Otherwise it is *uncopied*: the progress that it
+//! makes at the source is being lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -28,7 +32,8 @@ const EARLIER_SUM: i64 = -1;
 struct Delivery {
     copy: GroupOffsets,
     held: Vec<HeldOffset>,
-    /// See [`GroupNote::source_sums`].
+    /// For each topic with held offsets, the sum of the source's offsets when both clusters last agreed. Another sum
+    /// shows that the group has moved on at the source.
     source_sums: BTreeMap<Uuid, i64>,
 }
 
@@ -65,7 +70,8 @@ impl Copies {
         }
     }
 
-    /// Takes the offsets of the groups that have been stopped since an overdue reading, if their own input is here.
+    /// Approves the groups that have been stopped and unchanged since `overdue`, a reading that waits only for
+    /// partitions with errors. Their notes say that they are ahead, because some of their output may be missing here.
     pub(crate) fn approve_stopped(&mut self, overdue: &Reading, latest: &Reading, progress: &Progress) {
         let stopped = latest.groups.all.iter().filter(|group| !group.is_active);
         let stopped: HashMap<&str, &Group> = stopped.map(|group| (&*group.id, group)).collect();
@@ -162,6 +168,7 @@ impl Copies {
     }
 }
 
+/// The sum of a group's offsets in each topic.
 fn sums(copy: &GroupOffsets) -> BTreeMap<Uuid, i64> {
     let mut sums = BTreeMap::new();
     for offset in &copy.offsets {
@@ -211,6 +218,7 @@ fn copy_of(group: &Group, reading: &Reading, progress: &Progress) -> Option<Grou
         let local = progress.get(&partition)?;
         let end = reading.ends.get(&(Arc::clone(name), *index));
         let is_complete = end.is_some_and(|end| local.high_watermark >= *end);
+        // While records are missing, the offset must not lie beyond those that are here.
         let offset = if is_complete { *offset } else { local.last_stable.min(*offset) };
         Some(GroupOffset { partition, offset, metadata: metadata.to_string() })
     });

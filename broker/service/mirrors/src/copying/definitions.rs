@@ -1,5 +1,6 @@
-//! Reads the definitions of the source's queues. An Alluvium exports them through its Kafka listener. Kafka and older
-//! versions only describe the settings of their groups.
+//! Reads the definitions of the source's queues: their groups' settings, their schedules, and their AMQP and SQS
+//! declarations. An Alluvium exports them by an HTTP request that is relayed through its Kafka listener. Kafka and
+//! older versions only describe the settings of their groups.
 
 use std::collections::BTreeMap;
 
@@ -37,9 +38,10 @@ pub(crate) struct DefinitionCopier {
 struct Round {
     request: DefinitionsRequest,
     definitions: Definitions,
-    /// `None` if the source has not exported them.
+    /// The source's hash of `definitions`, which lets it leave them out while they are unchanged. `None` if it has not
+    /// exported them.
     digest: Option<String>,
-    /// Of this cluster, before the round.
+    /// The end of this cluster's metadata log before the round.
     metadata_offset: i64,
     /// Whether it had no problem.
     is_complete: bool,
@@ -50,7 +52,7 @@ enum Export {
         digest: String,
         definitions: Option<Box<Definitions>>,
     },
-    /// With the reason.
+    /// The source does not export definitions to this mirror, for this reason.
     Unavailable(&'static str),
 }
 
@@ -160,6 +162,7 @@ async fn describe_groups(
     Ok(definitions)
 }
 
+/// Whether the group's settings show that AMQP or SQS has declared its queue.
 fn is_declared(group: &DescribeConfigsResult) -> bool {
     let (name, value) = DECLARED_DEFAULT;
     group.configs.iter().any(|config| {

@@ -1,7 +1,7 @@
 //! Adapts the size of a session's fetches to its link.
 //!
-//! A session has one fetch in flight. So a large one fills a long link, but on a slow link it delays the session's other
-//! partitions. The size is therefore what the link carries in about a second.
+//! A session has one fetch in flight. A link with high latency needs a large one, but on a slow link that delays the
+//! session's other partitions. The size is therefore what the link carries in about a second.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use log_store::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     pub(crate) offset: i64,
-    /// Of the timestamp, the key, the value and the headers.
+    /// The hash of the timestamp, the key, the value and the headers.
     digest: u64,
 }
 

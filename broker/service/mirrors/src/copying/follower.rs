@@ -1,8 +1,8 @@
-//! The copying of one partition from one leader epoch of the source. After any error, the copier starts a new follower
-//! from the local log end, which is the only position.
+//! Copies one partition from one leader epoch of the source. After any error, the copier starts a new follower at the
+//! local log end offset. No other position is stored.
 //!
-//! Raft cannot take back committed records, so a divergence must be found before anything is appended. A follower
-//! therefore begins by fetching the last local record again.
+//! Raft cannot take back committed records, so a *divergence* of the two logs must be found before anything is appended.
+//! A follower therefore begins by fetching the last local record again.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -55,6 +55,7 @@ pub(crate) struct Fetched {
 }
 
 pub(crate) struct Follower {
+    /// The right to copy the partition. Dropping it returns the partition to the copier.
     pub(crate) lease: Lease,
     pub(crate) topic: Arc<MirroredTopic>,
     pub(crate) source_id: Uuid,
@@ -70,6 +71,7 @@ pub(crate) struct Follower {
     unverified: Option<Fingerprint>,
     /// Whether the local log has records, so that a missed tombstone would matter.
     has_records: bool,
+    /// The source's high watermark at the last fetch.
     source_end: Option<i64>,
     /// An end offset of the source that the copy has yet to reach, and when the source had it.
     target: Option<(i64, i64)>,
@@ -127,8 +129,10 @@ impl Follower {
         (Arc::clone(self.topic.name()), self.replica().id().index)
     }
 
-    /// A source whose high watermark is below the last local record may only have a new leader. Fetching at the local log
-    /// end tells that from a loss, because it is out of range only after a loss.
+    /// The offset of the last local record until the source has confirmed it, and then `next_offset`.
+    ///
+    /// If the source's high watermark is not above that record, the source has lost records or only has a new leader. A
+    /// fetch at `next_offset` tells which, because it is out of range only after a loss.
     pub(crate) fn fetch_offset(&self) -> i64 {
         let last = self.unverified.map(|record| record.offset);
         last.filter(|last| self.source_end.is_none_or(|end| end > *last)).unwrap_or(self.next_offset)
@@ -173,7 +177,8 @@ impl Follower {
         }
     }
 
-    /// Returns whether `records` settle the matter.
+    /// Compares the last local record with the source's `records`. Returns true if the copy may continue, and false if
+    /// they do not reach its offset.
     fn verify(&self, last: Fingerprint, records: Bytes, checks_tombstones: bool) -> Result<bool, End> {
         let offset = last.offset;
         let mut found = None;
@@ -200,7 +205,8 @@ impl Follower {
         }
     }
 
-    /// A tombstone that the copy needs was written after the copy last had all records, or none.
+    /// Whether the copy has been behind for longer than `delete.retention.ms`, counted from when it last had all
+    /// records, or none. The source may then have removed a tombstone that the copy needs.
     fn may_lack_tombstones(&self, now_ms: i64) -> bool {
         let progress = self.replica().progress().clone();
         let times =
@@ -293,15 +299,15 @@ pub(crate) fn conclude(lease: Lease, topic: Arc<MirroredTopic>, source_epoch: i3
             End::Error(..) => Ok(()),
         };
         if let Err(error) = result {
-            // Group offsets wait for a partition that is retrying.
+            // Group offsets wait for a partition that is retrying, so one that needs an operator must count as failed.
             let is_stuck = is_overtaken && lease.replica().protects_open_transaction();
             lease.fail(if is_stuck { Severity::Failed } else { Severity::Retrying }, error.reason);
         }
     }) as futures_util::future::BoxFuture<'static, ()>);
 }
 
-/// Why the evidence for a divergence is no proof. A broker that is cut off from its cluster may still take itself for the
-/// leader of a shorter log, or know a topic under an earlier ID. So all brokers that respond have to agree.
+/// A reason to doubt a divergence, or `None` if all of the source's brokers that respond agree. A broker that is cut
+/// off from its cluster may still take itself for the leader of a shorter log, or know a topic under an earlier ID.
 async fn contradiction(
     lease: &Lease,
     topic: &MirroredTopic,

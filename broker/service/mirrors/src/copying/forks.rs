@@ -1,4 +1,5 @@
-//! For a reversed mirror: asks the source where its topics were copied from, and finds up to where the logs agree.
+//! For a reversed mirror, which copies back after a failover: asks the source where its topics were copied from, and
+//! finds each partition's *fork*, the offset up to which both logs agree.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -34,6 +35,7 @@ const CONCURRENT_PARTITIONS: usize = 16;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 
+/// Reads where each of `topics` at the source was copied from, and the offsets of the source's groups.
 pub(crate) async fn lineage(settings: Arc<Settings>, topics: Vec<String>) -> Result<Lineage, String> {
     let source = Source::new(&settings, None);
     let mut lineage = Lineage::default();
@@ -52,7 +54,7 @@ pub(crate) async fn lineage(settings: Arc<Settings>, topics: Vec<String>) -> Res
         }
     }
 
-    // A queue whose start offset is unknown could not be set back to it.
+    // All groups must be readable, because the queues here are set back to the source's start offsets.
     let cluster = source.metadata(Some(Vec::new()), false).await?;
     let found = groups::read(&source, &cluster, &settings).await;
     if let Some(problem) = found.problem {
@@ -100,6 +102,7 @@ async fn find(source: &Source, cluster: &Cluster, request: &ForkRequest) -> Resu
     let source_start = remote.offset(EARLIEST).await?;
     let source_end = remote.offset(LATEST).await?;
 
+    // Step back over the source's own abort markers, to a record that both clusters have.
     let mut offset = request.end.min(source_end);
     while let Some(last) = last_record(request, offset).await?
         && last.offset >= source_start
@@ -110,6 +113,7 @@ async fn find(source: &Source, cluster: &Cluster, request: &ForkRequest) -> Resu
         }
     }
 
+    // The start of the first transaction that spans the fork, which the source has aborted.
     let mut unstable = offset;
     if (source_start..source_end).contains(&offset) {
         let aborted = remote.fetch(offset, READ_COMMITTED).await?.aborted_transactions;
@@ -139,7 +143,8 @@ async fn last_record(request: &ForkRequest, end: i64) -> Result<Option<Fingerpri
 
 enum Verdict {
     Agrees,
-    /// The source wrote it when it failed over. If it had to repeat that step, it counts the marker as copied.
+    /// The source has an abort marker there, which it wrote at its failover. A repeated failover counts such a marker
+    /// as copied, so the fork is earlier.
     IsAbortMarker,
 }
 

@@ -28,7 +28,7 @@ use crate::{
 };
 
 const GROUPS_PER_REQUEST: usize = 200;
-/// Patterns that match this name were not written for particular groups.
+/// An arbitrary name. If the mirror's patterns match it, they are taken to select all groups.
 const ANY_GROUP: &str = "any-group";
 
 pub(crate) struct Group {
@@ -39,7 +39,7 @@ pub(crate) struct Group {
     pub(crate) is_active: bool,
     /// Whether its consumers assign partitions themselves, so that only their commits show that they run.
     pub(crate) is_simple: bool,
-    /// With their metadata strings.
+    /// Each partition's topic and index, its offset, and the offset's metadata.
     pub(crate) offsets: Vec<(Key, i64, Str)>,
     /// By topic, how far it is behind the mirror's start position. `offsets` then has that position.
     pub(crate) behind_start: HashMap<Arc<str>, i64>,
@@ -54,10 +54,12 @@ pub(crate) struct Groups {
     pub(crate) problem: Option<String>,
     /// The groups that are listed, but whose offsets may be missing.
     pub(crate) unread: HashSet<String>,
+    /// Whether the requests to one of the source's brokers have failed.
     pub(crate) has_silent_broker: bool,
 }
 
 impl Groups {
+    /// Returns whether the error code is 0. Otherwise notes that the group's offsets may be missing.
     fn check(&mut self, group: &str, code: i16) -> bool {
         // A group can be deleted after it was listed.
         if code != 0 && code != ErrorCode::GroupIdNotFound.number() {
@@ -159,6 +161,7 @@ async fn read_broker(
     Ok(groups)
 }
 
+/// The one of `positions` at which `groups.all` has this group.
 fn position(groups: &Groups, positions: &[usize], id: &Str) -> Option<usize> {
     positions.iter().copied().find(|at| groups.all[*at].id == *id)
 }
@@ -195,7 +198,7 @@ async fn fetch_together(
     Ok(())
 }
 
-/// For Kafka 2.8. The requests are pipelined.
+/// For Kafka 2.8, whose OffsetFetch (version 7) names a single group. The requests are pipelined.
 async fn fetch_one_by_one(
     source: &Source,
     connection: &Connection,

@@ -1,4 +1,5 @@
-//! Finds the records that were written at the source after a topic had stopped. Nothing fences the source's producers.
+//! Finds the records that were written at the source after a topic had *stopped*: after its promotion or failover.
+//! Nothing fences the source's producers.
 //!
 //! A source also grows if it has become a copy of this cluster. Its new records are then ours, at the same offsets.
 //!
@@ -45,7 +46,8 @@ pub(crate) async fn watch(context: &Context) {
         if let Some(mirror) = context.mirror() {
             let copies = StoppedCopies::of(&context.broker, &mirror);
             let counted = count(&source, &copies, &mut following).await;
-            // A source that is down takes no writes. That is how a migration or a failover ends.
+            // Why a topic without a count fails the status. A source that is down does not fail it: it takes no writes,
+            // and that is how a migration or a failover ends.
             let obstacle = match &counted {
                 Ok(_) => Some("the source's user may not read it, or a partition has no leader there"),
                 Err(reason) => is_up(&context.settings).await.then_some(reason.as_str()),
@@ -94,7 +96,8 @@ struct Tail<'a> {
     copy_end: i64,
 }
 
-/// `following` has the partitions that are known to be copies of ours.
+/// Counts the late writes. `following` collects the source's partitions that have become copies of ours, and so have
+/// none.
 async fn count(
     source: &Source,
     copies: &StoppedCopies,
@@ -170,7 +173,8 @@ fn find_tails<'a>(cluster: &'a Cluster, copies: &StoppedCopies, counts: &mut Cou
     tails
 }
 
-/// Whether the source's first or last record beyond the copy is ours. Retention or compaction may have removed the first.
+/// Whether the source's first or last record beyond the copy is ours. Retention or compaction may have removed the
+/// first. `None` if a log cannot be read.
 async fn follows(source: &Source, copies: &StoppedCopies, tail: &Tail<'_>, end: i64) -> Option<bool> {
     for offset in [end - 1, tail.copy_end] {
         let Some(batch) = copies.batch_at(tail.local, offset).await.ok()? else { continue };

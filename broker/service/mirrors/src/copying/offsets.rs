@@ -1,5 +1,5 @@
 //! Copies group offsets, in rounds. Each round:
-//! 1. reads the groups' offsets, and then the source's high watermarks,
+//! 1. takes a *reading*: the groups' offsets, and then the source's high watermarks,
 //! 2. approves the offsets of the newest reading whose records have arrived (`readings`),
 //! 3. commits them (`copies`),
 //! 4. tells promotions and waiting operators what is still missing (`promotion`).
@@ -7,7 +7,8 @@
 //! No round waits for long, so a reading that is held up delays nothing else.
 //!
 //! An application may delete its input once it has committed, as Kafka Streams does. So the logs here follow only those
-//! log start offsets of the source that were seen before a fully copied reading began (but see `limit_start_delay`).
+//! log start offsets of the source that were seen before a fully copied reading began, unless that takes too long or
+//! the disks are full (`Replica::limit_start_delay`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -137,7 +138,7 @@ impl OffsetCopier<'_> {
 
     async fn read(&self, mirror: Arc<Mirror>, is_requested: bool) -> Result<Reading, String> {
         let began = Instant::now();
-        // Neither an operator nor the promotion of a whole mirror must miss a new topic.
+        // An operator's check and the promotion of a whole mirror must see new topics too.
         let needs_all = is_requested || mirror.copied().any(|topic| topic.closes_mirror());
         let names = (!needs_all).then(|| mirror.copied().map(|topic| &**topic.name()).collect());
         let cluster = self.source.metadata(names, false).await?;
@@ -176,6 +177,7 @@ impl OffsetCopier<'_> {
 
             let local = Local { mirror, progress, asked };
             let wait = latest.wait(latest, &local);
+            // `Void` means that the records will never arrive.
             if wait.is_none_or(|wait| wait.cause == Cause::Void) || latest.ended.elapsed() >= ROUND_WAIT {
                 return Ok(local);
             }
@@ -184,6 +186,8 @@ impl OffsetCopier<'_> {
         }
     }
 
+    /// Chooses the offsets to commit: all of a consistent reading, whose records are here, and those of stopped groups
+    /// from an overdue one, which waits only for partitions with errors.
     async fn approve(&mut self, arrived: &Arrived, latest: &Reading, local: &Local) -> Result<(), String> {
         self.copies.notes = group_notes::read(&self.context.broker.node().metadata(), &self.context.name);
         if let Some(reading) = &arrived.consistent {
@@ -191,7 +195,8 @@ impl OffsetCopier<'_> {
         }
         if let Some(reading) = &arrived.overdue {
             self.copies.approve_stopped(reading, latest, &local.progress);
-            // No group may get ahead before a failover can name it.
+            // These offsets may be ahead of their groups' output. The notes that say so are stored first, so that a
+            // failover can name the groups.
             if let Err(reason) = self.store_notes().await {
                 self.copies.withdraw_ahead();
                 return Err(reason);
@@ -229,6 +234,7 @@ impl OffsetCopier<'_> {
         }
     }
 
+    /// Leaves the findings for the operator who waits for them.
     fn publish(&self, latest: &Reading, obstacles: Vec<Obstacle>) {
         let groups = promotion::known_groups(latest);
         let held =

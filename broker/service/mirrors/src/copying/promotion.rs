@@ -1,4 +1,6 @@
-//! Finds all that is missing from a mirror's topics and groups, and ends the promotions from which nothing is.
+//! Finds all that is missing from a mirror's topics and groups, the *obstacles*, and finishes the promotions that have
+//! none. A promotion turns copies into ordinary topics. A *reading* has the source's group offsets and high watermarks
+//! at one time.
 //!
 //! The source cannot be fenced, so a quiet period stands in for the end of its writes. A promotion ends only in a round
 //! that began after that period, found the source's groups empty, and checked their offsets at the coordinators here.
@@ -30,6 +32,7 @@ const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// Longer than the default interval of automatic commits.
 const COMMIT_PERIOD: Duration = Duration::from_millis(5500);
 
+/// Watches for how long the source has been quiet.
 #[derive(Default)]
 pub(crate) struct Promotions {
     /// Each partition's end at the source, and since when it is known to have that end.
@@ -41,6 +44,7 @@ pub(crate) struct Promotions {
 /// The topics that stop together.
 struct Promotion<'a> {
     topics: HashMap<&'a str, &'a MirroredTopic>,
+    /// Whether the whole mirror is promoted.
     is_whole: bool,
 }
 
@@ -50,6 +54,7 @@ impl Promotion<'_> {
     }
 }
 
+/// The promotions under way, by the deadline that identifies each.
 fn promotions(reading: &Reading) -> BTreeMap<i64, Promotion<'_>> {
     let mut promotions = BTreeMap::new();
     for topic in reading.mirror.copied() {
@@ -63,7 +68,7 @@ fn promotions(reading: &Reading) -> BTreeMap<i64, Promotion<'_>> {
     promotions
 }
 
-/// Whether a promotion waits for none of these.
+/// Whether some promotion is held up by none of `obstacles`.
 pub(crate) fn any_is_ready(reading: &Reading, obstacles: &[Obstacle]) -> bool {
     promotions(reading)
         .values()

@@ -1,4 +1,5 @@
-//! Readings of the source's group offsets, which wait until the records that were written before them are here.
+//! Holds back the source's group offsets until the records that were written before them are here. A *reading* has the
+//! offsets of all groups at one time.
 //!
 //! An application's input offset can arrive before its output, and a failover would then skip that input for good. Its
 //! output is unknown, so a reading takes the high watermarks of all partitions after the offsets, and waits for all of them.
@@ -47,14 +48,14 @@ pub(crate) struct Reading {
     pub(crate) mirror: Arc<Mirror>,
     pub(crate) cluster: Cluster,
     pub(crate) groups: Groups,
-    /// A partition is missing if its leader has not responded.
+    /// The source's high watermarks. A partition is missing if its leader has not responded.
     pub(crate) ends: HashMap<Key, i64>,
     /// The source's new log start offsets, as of before the reads.
     pub(crate) starts: Vec<(PartitionId, i64)>,
 }
 
 impl Reading {
-    /// Those with offsets in the mirrored topics.
+    /// The share groups with offsets in the mirrored topics.
     pub(crate) fn share_groups(&self) -> BTreeSet<String> {
         let mut groups = BTreeSet::new();
         for group in self.groups.all.iter().filter(|group| group.kind == GroupKind::Share) {
@@ -74,7 +75,7 @@ pub(crate) struct Local {
     pub(crate) asked: Instant,
 }
 
-/// A reading's state is the highest of its partitions'.
+/// Why a reading waits. Its cause is the highest of its partitions' causes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
     Error,
@@ -92,8 +93,9 @@ pub(crate) struct Wait {
 /// The newest readings that need not wait any longer.
 #[derive(Default)]
 pub(crate) struct Arrived {
+    /// All records that were written before it are here.
     pub(crate) consistent: Option<Arc<Reading>>,
-    /// It is newer than `consistent`.
+    /// It waits only for partitions with errors, and is newer than `consistent`.
     pub(crate) overdue: Option<Arc<Reading>>,
     /// Why the oldest of the other readings waits, unless that is still usual.
     pub(crate) delay: Option<String>,
@@ -138,7 +140,7 @@ impl Readings {
 }
 
 impl Reading {
-    /// `None` once the offsets may be copied.
+    /// What the reading waits for, or `None` once its offsets may be copied.
     pub(crate) fn wait(&self, latest: &Self, local: &Local) -> Option<Wait> {
         let mut worst: Option<Wait> = None;
         for topic in self.mirror.copied() {
@@ -182,7 +184,7 @@ impl Reading {
             return None;
         }
 
-        // Whether the partition has had all that the source had this long after the reading.
+        // Whether the partition was caught up with the source at some moment at least `time` after the reading.
         let has_caught_up_after = |time: Duration| {
             let behind = progress.behind_ms.map(|behind_ms| Duration::from_millis(behind_ms as u64));
             behind.is_some_and(|behind| local.asked >= self.ended + time + behind)

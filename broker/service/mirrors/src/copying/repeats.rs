@@ -1,4 +1,5 @@
-//! Counts the records that a queue has finished at the source, and would deliver again here. Only start offsets are copied.
+//! Warns of the records that a share group has finished at the source, and would deliver again here. Only its start
+//! offsets are copied, so it forgets what it has finished beyond them.
 
 use crate::{
     copying::readings::Reading,

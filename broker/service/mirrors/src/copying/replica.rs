@@ -24,7 +24,7 @@ use crate::{
     view::{self, MirroredTopic},
 };
 
-/// Valid for one leader epoch.
+/// It is valid for one leader epoch.
 pub(crate) struct Replica {
     broker: Arc<Broker>,
     partition: Arc<Partition>,
@@ -56,6 +56,8 @@ impl Replica {
             return Ok(Vec::new());
         }
 
+        // After reading the epochs. A leader that has missed the end of the mirroring could otherwise append after a
+        // client.
         broker.node().confirmed_metadata().await?;
         let confirmed = Arc::clone(view::current(broker).mirror(mirror)?);
         led.retain(|(_, partition)| {
@@ -120,7 +122,7 @@ impl Replica {
             .ok_or(ErrorCode::UnknownTopicId)?)
     }
 
-    /// See [`replication::MirrorWriter::append_dated`].
+    /// Appends batches at their own offsets, with the source's append times.
     pub(crate) fn append(
         &self,
         batches: Vec<CopiedBatch>,
@@ -142,9 +144,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Lets retention follow the source's log start without waiting for the group offsets, if those have taken too long
-    /// or full disks stop the appends. Call this only while the source responds: after its loss, a failover needs the
-    /// records.
+    /// Retention normally follows the source's log start offset only once the group offsets are copied. This lets it
+    /// follow at once, if those have taken too long or full disks stop the appends. Call it only while the source
+    /// responds: after its loss, a failover needs the records.
     pub(crate) fn limit_start_delay(&self) {
         let is_full = self.partition.is_disk_full() || self.broker.node().followers_are_full(&self.partition);
         let mut progress = self.progress();

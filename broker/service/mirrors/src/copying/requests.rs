@@ -38,7 +38,7 @@ impl SourceRequests {
         Self { runtime, comparisons: Arc::default() }
     }
 
-    /// See [`crate::api::cutover::late_writes`].
+    /// Counts the offsets that each promoted or failed-over topic has at the source beyond its copy.
     pub(crate) fn late_writes(
         &self,
         mirror: Arc<Mirror>,
@@ -57,7 +57,7 @@ impl SourceRequests {
         self.spawn(start::find(settings, topics).boxed())
     }
 
-    /// Asks the source about the topics of these names, which this cluster has too.
+    /// Asks the source where its topics of these names were copied from, and for its groups' offsets.
     pub(crate) fn lineage(&self, settings: Arc<Settings>, topics: Vec<String>) -> Response<Lineage> {
         self.spawn(forks::lineage(settings, topics).boxed())
     }
@@ -96,7 +96,7 @@ pub(crate) struct Survey {
     pub(crate) warnings: Vec<String>,
     /// Those that the source's ACLs name.
     pub(crate) principals: Vec<String>,
-    /// Only for a mirror that follows them.
+    /// The source's ACLs, if the mirror has `acls.enable`.
     pub(crate) acls: Option<Result<BTreeSet<Acl>, String>>,
 }
 
@@ -108,7 +108,7 @@ pub(crate) struct CompareRequest {
     pub(crate) log: LocalLog,
     /// The copied offsets that the local log has.
     pub(crate) range: Range<i64>,
-    /// See [`crate::api::verify`].
+    /// The offset at which the comparison continues, and its end. `None` in the first call.
     pub(crate) rest: Option<(i64, i64)>,
     pub(crate) is_compacted: bool,
 }

@@ -60,8 +60,10 @@ struct InFlight {
     _memory: Share,
 }
 
+/// A partition that this session copies.
 struct Member {
     follower: Follower,
+    /// Tells this follower from earlier ones of the partition.
     number: u64,
     /// The fetch offset that the source has in its session, if the partition is in it.
     sent: Option<i64>,
@@ -76,6 +78,7 @@ struct Session {
     changed: HashSet<Key>,
     /// The partitions to remove from that session, with their topic IDs.
     forgotten: HashMap<Key, Uuid>,
+    /// The names of the topics, by their IDs at the source. The ID is nil if the source has none.
     names: HashMap<Uuid, Arc<str>>,
     /// The source's session ID and the next epoch. An ID of 0 asks for a new session.
     id: i32,
@@ -143,7 +146,7 @@ impl Session {
                 began + SHORT_WAIT
             };
             if next > Instant::now() {
-                self.while_reaping(sleep_until(next)).await;
+                self.while_handling_appends(sleep_until(next)).await;
             }
         }
     }
@@ -152,7 +155,7 @@ impl Session {
         let key = follower.key();
         self.remove(&key);
         if self.forgotten.contains_key(&key) {
-            // The source would apply the removal last.
+            // A request that both adds and removes a partition would remove it, so start a new session.
             self.id = 0;
         }
         self.counter += 1;
@@ -174,7 +177,7 @@ impl Session {
         }
     }
 
-    /// Fetches once, and returns when the next fetch is due.
+    /// Fetches once, and returns when the next fetch is due. `room` is the free memory in the budget.
     async fn fetch(&mut self, connection: &Connection, room: usize) -> Result<Instant, String> {
         // Version 13 names topics by ID, so that a recreated topic is never taken for the old one.
         let newest = if self.names.contains_key(&Uuid::nil()) { 12 } else { 13 };
@@ -226,7 +229,7 @@ impl Session {
         let began = Instant::now();
         let mut response = pin!(pending.unless_idle_for(MAX_WAIT + self.shared.source.timeout()));
         loop {
-            if let Ok(response) = self.while_reaping(timeout(REPORT_INTERVAL, &mut response)).await {
+            if let Ok(response) = self.while_handling_appends(timeout(REPORT_INTERVAL, &mut response)).await {
                 return response.map_err(describe);
             }
 
@@ -240,6 +243,7 @@ impl Session {
         }
     }
 
+    /// Builds the next Fetch request: a full one for a new session, and otherwise one with only the changes.
     fn request(&mut self, max_bytes: usize, has_ids: bool) -> FetchRequest {
         let is_full = self.id == 0;
         let mut keys: Vec<_> = if is_full {
@@ -255,6 +259,7 @@ impl Session {
         let mut positions = HashMap::new();
         for key in keys {
             let Some(member) = self.members.get_mut(&key) else { continue };
+            // Its topic may have been recreated meanwhile. The copier starts a new follower, which verifies the log.
             if member.sent.is_none()
                 && !has_ids
                 && member.last_fetched.elapsed() > MAX_ABSENCE
@@ -267,6 +272,7 @@ impl Session {
             let offset = member.is_ready().then(|| member.follower.fetch_offset());
             let before = std::mem::replace(&mut member.sent, offset);
             member.last_fetched = if before.is_some() { Instant::now() } else { member.last_fetched };
+            // The partition leaves the session until its commits have caught up.
             let Some(fetch_offset) = offset else {
                 self.changed.insert(key.clone());
                 self.forgotten.extend(before.map(|_| (key, source_id)));
@@ -316,7 +322,8 @@ impl Session {
         }
     }
 
-    /// Returns the size of the records, and the partitions whose offset was out of range.
+    /// Appends a response's records. Returns their size, and the partitions whose offset was out of range, each with
+    /// the source's leader epoch.
     fn append(&mut self, response: FetchResponse) -> (usize, Vec<(Key, i32)>) {
         let now_ms = self.shared.context.now_ms();
         let mut bytes = 0;
@@ -391,10 +398,14 @@ impl Session {
         connection: &Connection,
         partitions: Vec<(Key, i32)>,
     ) -> Result<(), String> {
-        let starts =
-            self.while_reaping(list_offsets(connection, &partitions, EARLIEST)).await.map_err(describe)?;
-        let ends =
-            self.while_reaping(list_offsets(connection, &partitions, LATEST)).await.map_err(describe)?;
+        let starts = self
+            .while_handling_appends(list_offsets(connection, &partitions, EARLIEST))
+            .await
+            .map_err(describe)?;
+        let ends = self
+            .while_handling_appends(list_offsets(connection, &partitions, LATEST))
+            .await
+            .map_err(describe)?;
         for (key, _) in partitions {
             let Some(member) = self.members.get_mut(&key) else { continue };
             let end = match (starts.get(&key), ends.get(&key)) {
@@ -411,18 +422,18 @@ impl Session {
     }
 
     /// Handles the results of appends until `future` is ready, so that their memory is released meanwhile.
-    async fn while_reaping<T>(&mut self, future: impl Future<Output = T>) -> T {
+    async fn while_handling_appends<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         loop {
             tokio::select! {
                 biased;
-                () = self.completions.finished() => self.reap(),
+                () = self.completions.finished() => self.handle_finished_appends(),
                 output = &mut future => return output,
             }
         }
     }
 
-    fn reap(&mut self) {
+    fn handle_finished_appends(&mut self) {
         let mut results = Vec::new();
         self.completions.drain(&mut results);
         let mut copied = 0;

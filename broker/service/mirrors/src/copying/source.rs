@@ -34,7 +34,7 @@ const CONNECT_STAGGER: Duration = Duration::from_millis(500);
 pub(crate) const LATEST: i64 = -1;
 pub(crate) const EARLIEST: i64 = -2;
 
-/// A partition at the source.
+/// A partition at the source: its topic's name, and its index.
 pub(crate) type Key = (Arc<str>, i32);
 
 pub(crate) struct Source {
@@ -60,7 +60,7 @@ pub(crate) struct Topic {
     pub(crate) is_internal: bool,
     /// The node ID and the leader epoch of each partition's leader.
     pub(crate) leaders: BTreeMap<i32, (i32, i32)>,
-    /// Kafka's bit field, if it was requested.
+    /// Kafka's bit field of authorized operations, if it was requested.
     pub(crate) operations: i32,
 }
 

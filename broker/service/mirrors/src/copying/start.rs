@@ -1,4 +1,5 @@
-//! Applies a mirror's start position: finds its offsets at the creation, and keeps group offsets from lying below them.
+//! Applies a mirror's start position, which makes the copy of a topic begin at a time or at the source's end. It finds
+//! the offsets when the mirror is created, and keeps group offsets from lying below them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -87,7 +88,8 @@ fn reason_to_copy_whole(topic: &SourceTopic, has_share_group: bool) -> Option<&'
     }
 }
 
-/// No offset is above the last stable one, so a transaction that is open now is copied from its first record.
+/// The offset of `position` in each partition. None is above the last stable offset, so a transaction that is open now
+/// is copied from its first record.
 async fn look_up(
     source: &Source,
     cluster: &Cluster,
@@ -131,7 +133,8 @@ async fn look_up(
     Ok(starts)
 }
 
-/// An offset below the start would be out of range here, and `auto.offset.reset=latest` would then skip copied records too.
+/// Raises the groups' offsets to the start position. A lower one would be out of range here, and
+/// `auto.offset.reset=latest` would then skip copied records too.
 pub(crate) fn raise_offsets(groups: &mut Groups, mirror: &Mirror) {
     for group in &mut groups.all {
         for ((topic, index), offset, _) in &mut group.offsets {

@@ -1,4 +1,4 @@
-//! The stopped topics of a mirror, for the check for late writes at the source.
+//! The topics of a mirror that were promoted or failed over, for the check whether their source still gets writes.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(crate) struct StoppedCopy {
 
 pub(crate) struct StoppedCopies {
     broker: Arc<Broker>,
-    /// Those that clients use here. A topic that is deleted, excluded, returned or in a mirror's hands again is left out.
+    /// Those that clients use here. A topic that is deleted, excluded, returned or mirrored again is left out.
     pub(crate) topics: Vec<StoppedCopy>,
 }
 

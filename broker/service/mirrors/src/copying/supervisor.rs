@@ -1,4 +1,6 @@
-//! The controller's work for one mirror. The loops have their own connections, so that none waits for another.
+//! The controller's work for one mirror. It copies topics, group offsets, ACLs and the definitions of queues (their
+//! settings, schedules and declarations), and looks for writes at the source after a promotion or a failover. Each of
+//! these loops has its own connections, so that none waits for another.
 
 use std::{sync::Arc, time::Duration};
 
@@ -115,7 +117,8 @@ fn warn_of_new(context: &Context, earlier: &[String], problems: &[String]) {
     }
 }
 
-/// What definitions and ACLs are copied for. A new queue or a promotion does not wait for the interval.
+/// The counts whose change starts the next copy of definitions and ACLs at once, so that a new queue or a promotion
+/// does not wait for the interval.
 #[derive(Default, PartialEq)]
 struct Subjects {
     topics: usize,

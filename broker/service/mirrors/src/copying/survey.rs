@@ -63,7 +63,7 @@ pub(crate) async fn run(settings: Arc<Settings>) -> Result<Survey, String> {
         permission_type: ANY,
         ..Default::default()
     };
-    // A source without an authorizer has none.
+    // A source without an authorizer has no ACLs.
     let resources = connection.request(&request).await.map(|response| response.resources).unwrap_or_default();
     let principals: BTreeSet<_> =
         resources.iter().flat_map(|resource| &resource.acls).map(|acl| acl.principal.to_string()).collect();

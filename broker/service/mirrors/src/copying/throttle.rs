@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 pub(crate) struct Throttle {
     rate: Option<u64>,
-    /// When the bytes fetched so far are paid for.
+    /// When the bytes fetched so far are within the rate.
     free_at: Mutex<Instant>,
 }
 
@@ -16,7 +16,7 @@ impl Throttle {
         Self { rate, free_at: Mutex::new(Instant::now()) }
     }
 
-    /// The size of a fetch that keeps the flow even.
+    /// A quarter of a second's bytes, so that the flow is even.
     pub(crate) fn max_fetch_bytes(&self) -> usize {
         self.rate.map_or(usize::MAX, |rate| (rate / 4) as usize)
     }

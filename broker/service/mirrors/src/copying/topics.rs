@@ -45,7 +45,7 @@ pub(crate) async fn describe(
 ) -> Result<Vec<SourceTopic>, String> {
     let mut topics = BTreeMap::new();
     for (name, topic) in cluster.topics.iter().filter(|(name, topic)| !topic.is_internal && is_wanted(name)) {
-        // Until its settings have arrived.
+        // The topic keeps this problem until its settings have arrived.
         let problem = Some(if topic.error == 0 {
             "the source does not describe the topic".to_owned()
         } else {

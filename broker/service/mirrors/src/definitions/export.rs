@@ -1,4 +1,5 @@
-//! The source's side: answers another cluster's mirror.
+//! The source's side: tells another cluster's mirror the definitions of its queues, which are their groups' settings,
+//! their schedules, and their AMQP and SQS declarations.
 
 use alluvium_service_amqp::{
     known_topology,

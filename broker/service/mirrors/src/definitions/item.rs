@@ -1,4 +1,7 @@
-//! One definition, wherever the metadata stores it. Its value is in the encoding of that place, and JSON for a group.
+//! An `Item` names one definition that a mirror copies: an AMQP exchange, queue or binding, a schedule, an SQS queue's
+//! attributes, or a group's settings. This reads and writes each kind where the metadata stores it.
+//!
+//! An item's value is the bytes that are stored there, or JSON for a group.
 
 use std::fmt;
 
@@ -17,6 +20,7 @@ use crate::{
     stored,
 };
 
+/// The part of a mark's key that tells it from the marks of ACLs.
 const KIND: &str = "definition";
 
 /// An item sorts after those that it depends on.
@@ -62,7 +66,7 @@ pub(super) fn group_value(settings: &Configs) -> Option<Bytes> {
     (!settings.is_empty()).then(|| serde_json::to_vec(settings).expect("texts can be encoded").into())
 }
 
-/// The settings that clients see, without the broker's marks.
+/// The settings that clients see, without the internal ones.
 fn visible_settings(value: &[u8]) -> Configs {
     let mut settings: Configs = serde_json::from_slice(value).unwrap_or_default();
     settings.retain(|name, _| !name.starts_with("internal."));

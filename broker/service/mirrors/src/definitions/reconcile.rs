@@ -1,4 +1,9 @@
-//! Makes this cluster's definitions follow the wanted ones, on the controller.
+//! Makes the definitions of this cluster's queues match the source's, on the controller.
+//!
+//! An `Item` names one definition, such as an exchange or a schedule, and `Wanted` has the values that the items should
+//! get. A `Mark` records what the mirror has copied, so that it overwrites nothing that somebody has changed here. The
+//! exception is the *originals*: topics that are copied back after a failover, whose definitions always follow the
+//! source.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -42,7 +47,9 @@ pub(crate) async fn follow(
     problems.extend(wanted.problems.iter().cloned());
 
     for items in steps {
-        let (own, name, wanted) = (Arc::clone(broker), name.to_owned(), Arc::clone(&wanted));
+        let own = Arc::clone(broker);
+        let name = name.to_owned();
+        let wanted = Arc::clone(&wanted);
         let plan = move |image: &MetadataImage, view: &View, edits: &mut MirrorEdits| {
             let mut planner = Planner::new(&own, image, view.mirror(&name)?, &wanted);
             for item in &items {
@@ -73,6 +80,7 @@ fn survey(broker: &Broker, mirror: &Mirror, wanted: &Wanted) -> Survey {
     let mut survey = Survey::default();
     let mut step = Vec::new();
     let mut step_bytes = 0;
+    // An item sorts after those that it depends on, so removals go in reverse order.
     for item in unwanted.iter().rev().chain(wanted.values.keys()) {
         let mut edits = MirrorEdits::default();
         if let Err(reason) = planner.plan(item, &mut edits) {
@@ -133,7 +141,7 @@ impl<'a> Planner<'a> {
         items
     }
 
-    /// A failover or a deletion may have come between the source's response and now.
+    /// Whether the item still follows the source. A failover or a deletion may have come since the source's response.
     fn is_followed(&self, item: &Item) -> bool {
         let is_copying = |topic: &str| match self.mirror.topics.get(topic) {
             Some(mirrored) => mirrored.state.is_copying(),

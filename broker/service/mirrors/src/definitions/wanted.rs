@@ -1,4 +1,5 @@
-//! Translates the source's definitions into the values that this cluster should store.
+//! Translates the definitions of the source's queues (settings, schedules, and AMQP and SQS declarations) into the
+//! values that this cluster should store, with its own topic IDs and users. An `Item` names one definition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,11 +41,12 @@ pub(super) struct Wanted {
     /// The topics and groups about which the source has said everything.
     topics: BTreeSet<String>,
     groups: BTreeSet<String>,
+    /// Whether the source has listed its exchanges.
     has_exchanges: bool,
     denied_exchanges: BTreeSet<Name>,
     /// Those that this cluster cannot store.
     invalid: BTreeSet<Item>,
-    /// The topics of which the source's are copies, as after a failover in the other direction.
+    /// The topics that are copied back after a failover, so that they are older than the mirror.
     pub(super) originals: BTreeSet<String>,
     pub(super) problems: Vec<String>,
 }
@@ -125,7 +127,8 @@ struct Translator<'a> {
 
 impl Translator<'_> {
     fn add_topics(&mut self, request: &DefinitionsRequest) {
-        let (mirror, source) = (self.mirror, self.source);
+        let mirror = self.mirror;
+        let source = self.source;
         for topic in mirror.copied().filter(|topic| request.topics.contains(&**topic.name())) {
             let name = topic.name().to_string();
             if source.denied_topics.contains(&name) {
@@ -136,7 +139,7 @@ impl Translator<'_> {
             }
 
             match source.topics.get(&name) {
-                // Its leaders report a recreated topic.
+                // The source has recreated the topic, which the partition leaders here report.
                 Some(definitions) if definitions.id != topic.source_id => continue,
                 Some(definitions) => self.add_topic(&topic.info, definitions),
                 None => {}
@@ -197,7 +200,8 @@ impl Translator<'_> {
         Ok(postcard::to_vec(&stored).expect("a schedule can be encoded").into())
     }
 
-    /// Adds those that the patterns match by their names in the ACLs, and those that the mirrored queues depend on.
+    /// Adds the exchanges whose resource name in ACLs matches the mirror's topic patterns, and those that the mirrored
+    /// queues depend on.
     fn add_exchanges(&mut self) {
         let source = self.source;
         self.wanted.has_exchanges = true;
@@ -280,7 +284,7 @@ impl Translator<'_> {
             settings.retain(|name, _| !name.starts_with("amqp."));
         }
         if let Some(reason) = &obstacle {
-            // Without the destination, the other two would drop records.
+            // Without the destination, a time to live or a delivery limit would drop records.
             settings.retain(|name, _| ![DEAD_LETTERS, TIME_TO_LIVE, DELIVERY_LIMIT].contains(&name.as_str()));
             self.wanted.problems.push(format!(
                 "group '{group}' has no dead-letter destination, time to live or delivery limit here: {reason}"

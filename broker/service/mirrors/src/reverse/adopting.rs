@@ -1,4 +1,8 @@
-//! The controller's loop that turns held topics into ordinary copies. It needs no source.
+//! The controller's loop that finishes the reversal of a mirror after a failover. It needs no source.
+//!
+//! An `Adoption` describes a *held* topic, which rejects writes. The loop truncates it where its logs fork from the
+//! source's, sets its groups' offsets back (`hand_over`), and makes it an ordinary copy. Raft cannot truncate committed
+//! records, so the kept ones go through a *spare* topic into a new topic of the same name.
 //!
 //! ```text
 //!  nothing to truncate    hand the groups over ─────────────────────────────────────────────────────> finish
@@ -110,6 +114,7 @@ async fn advance(broker: &Arc<Broker>, adoption: &Adoption) -> Result<String, Se
     let topic = topic.ok_or(MetadataError::UnknownTopic)?;
     let spare = image.topics.get(spare_name(adoption).as_str());
 
+    // The topic has been replaced already.
     if topic.id != adoption.id {
         // If somebody has deleted the spare topic, the mirror copies the rest.
         if let Some(spare) = spare {
@@ -140,7 +145,8 @@ async fn advance(broker: &Arc<Broker>, adoption: &Adoption) -> Result<String, Se
     Ok("step 2 of 2".to_owned())
 }
 
-/// A leader that had missed the block may have taken writes. The caller must then save the topic again.
+/// Fails unless the logs end where the operator has saved them. A leader that learned late that the topic is held may
+/// have taken more writes, and the operator must then save the topic again.
 async fn require_saved(
     broker: &Arc<Broker>,
     adoption: &Adoption,
@@ -171,7 +177,7 @@ async fn update(
     changes::commit(broker, Box::new(plan)).await
 }
 
-/// It is held too, so clients cannot write to it, and retention deletes nothing.
+/// The spare topic is held too, so clients cannot write to it, and retention deletes nothing.
 async fn create_spare(broker: &Broker, adoption: &Adoption, topic: &TopicInfo) -> Result<(), ServiceError> {
     let mut configs = topic.configs.clone();
     configs.retain(|name, _| {
@@ -251,7 +257,8 @@ async fn finish(broker: &Broker, adoption: &Adoption) -> Result<String, ServiceE
         let mirror = view.mirror(&adoption.mirror)?;
         let topic = &image.topics[name.as_str()];
 
-        // The tombstone check counts from this time. A copy that is older than its mirror takes the source's definitions.
+        // The check for missed tombstones counts from this time. It lies before the mirror's creation, which makes the
+        // settings and declarations of the topic's queue follow the source's.
         let since_ms = adoption.forked_ms.min(mirror.created_ms() - 1);
         let stored = StoredTopic { caught_up_ms: Some(since_ms), ..StoredTopic::default() };
         if adoption.forks.iter().all(|fork| fork.kept == fork.offset) {

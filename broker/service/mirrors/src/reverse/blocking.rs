@@ -1,4 +1,9 @@
-//! The operator's two changes of a reversal. They run on the controller, and each is safe to repeat.
+//! The operator's two changes in the reversal of a mirror after a failover. They run on the controller, and each is
+//! safe to repeat.
+//!
+//! The first *holds* this cluster's topics, so that they reject writes. The operator then saves the records that the
+//! source lacks. The second lets the mirror *adopt* the topics: it truncates those records, and continues the topics as
+//! copies.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,7 +38,7 @@ pub(super) struct ChangeReversal {
 pub(super) enum Step {
     /// Creates the mirror, and holds these topics.
     Block { settings: BTreeMap<String, String>, source_cluster_id: String, adoptions: Vec<Adoption> },
-    /// Lets the adoption of topics go on, which are saved up to these log ends.
+    /// Lets the adoption go on. It has the log end offsets up to which each topic is saved.
     Adopt(BTreeMap<String, Vec<i64>>),
 }
 

@@ -1,4 +1,7 @@
 //! The calls with which a reversal measures, reads and copies this cluster's logs at their leaders.
+//!
+//! A reversal truncates a topic by copying the records that it keeps to another topic. Both topics are *held*
+//! meanwhile: they reject clients' writes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -198,7 +201,8 @@ impl Call for CopyLog {
         let replica = replica_of(broker, self.target)?;
         let epoch = replica.offsets()?.epoch;
 
-        // After reading the epoch. See `MirrorWriter::append`.
+        // After reading the epoch. A leader that has missed the end of the reversal could otherwise append after a
+        // client.
         let image = broker.node().confirmed_metadata().await?;
         if !image.topics_by_id.get(&self.target.topic_id).is_some_and(|topic| is_held(topic)) {
             return Err(ErrorCode::NotLeaderOrFollower.into());
@@ -225,7 +229,8 @@ impl Call for CopyLog {
             if let Some(error) = copy.error {
                 return Err(ServiceError::new(ErrorCode::KafkaStorageError, error.to_string()));
             }
-            // Without batches, one empty batch spans `until`. The mirror copies those offsets.
+            // If there are no batches, a single empty one reaches beyond `until`. The mirror copies its offsets from
+            // the source.
             if kept.may_lack_records && (copy.has_holes || copy.batches.is_empty()) {
                 return Ok(Copied::Compacted);
             }

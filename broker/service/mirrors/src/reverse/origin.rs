@@ -1,6 +1,8 @@
-//! Where a topic was copied from, and up to which offsets. The cluster of the original asks for that with DescribeConfigs.
+//! Where a promoted or failed-over topic was copied from, and up to which offsets. The cluster of the original asks for
+//! that with DescribeConfigs, before it copies the topic back.
 //!
-//! The mirror's entry of the stopped topic has it. When the mirror is deleted, it moves to `origin/ID`.
+//! While the mirror exists, its `StoppedTopic` entry has the origin. When it is deleted, the origin moves to the
+//! metadata entry `origin/ID`, with the topic's ID.
 
 use alluvium_service_core::broker::Broker;
 use log_store::config::{MIRROR_STATE, RETURN_STATE};

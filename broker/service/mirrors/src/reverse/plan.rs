@@ -1,8 +1,12 @@
-//! The operations of a reversal: finds out which topics can be adopted and what that truncates, and starts it.
+//! The operations that reverse a mirror after a failover, so that this cluster copies from the one that took over.
+//!
+//! The mirror *adopts* each topic from which the source's was copied: it truncates every partition at its *fork*, up to
+//! which both logs agree, and copies from there. [`reverse`] finds the forks and blocks writes. The caller then saves
+//! the records beyond the forks, and calls [`adopt`].
 //!
 //! The last record before a fork must be equal in both clusters, unless one has deleted it. Topics that only the source
 //! has are copied as usual, and those that only this cluster has stay writable. The new mirror replaces one of the same
-//! name and source whose topics are all stopped.
+//! name and source whose topics are all promoted or failed over.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -129,6 +133,7 @@ struct Candidate {
 }
 
 impl Candidate {
+    /// Whether the topic must be truncated, which deletes it and creates it again.
     fn is_replaced(&self) -> bool {
         let ends: Vec<i64> = self.extents.iter().map(|extent| extent.end).collect();
         self.adoption.needs_replacement(&ends)
@@ -358,7 +363,7 @@ async fn examine_all(
     Ok(candidates)
 }
 
-/// The origin of the source's topic, if that is `topic`.
+/// The origin of the source's topic, if it was copied from `topic`. Otherwise, why `topic` cannot be adopted.
 fn proof(
     broker: &Broker,
     topic: &TopicInfo,
@@ -405,6 +410,8 @@ fn may_lack_tombstones(config: &LogConfig, age_ms: i64) -> bool {
     config.cleanup_policy.compact && age_ms > config.delete_retention_ms / 4 * 3
 }
 
+/// Decides how much of each partition is kept. `is_stale` says that the source may have compacted away tombstones since
+/// the fork.
 fn forks(candidate: &Candidate, found: &[FoundFork], lineage: &Lineage, is_stale: bool) -> Vec<Fork> {
     let mut lowest_offsets = HashMap::new();
     for group in lineage.offsets.get(&candidate.adoption.topic).into_iter().flatten() {
@@ -427,6 +434,7 @@ fn forks(candidate: &Candidate, found: &[FoundFork], lineage: &Lineage, is_stale
     forks
 }
 
+/// The start offsets of the source's share groups in a topic, by group and partition.
 fn share_starts(
     broker: &Broker,
     lineage: &Lineage,

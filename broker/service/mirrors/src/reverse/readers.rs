@@ -1,5 +1,6 @@
-//! The groups and queues that have read a held topic. Their progress is set back into what the topic keeps, and then
-//! follows the source's.
+//! Sets back the groups and queues that have read a topic which the reversal of a mirror truncates. The topic is *held*
+//! meanwhile, so it rejects writes, and each partition is cut at its *fork*, up to which the source's log agrees. The
+//! groups' progress then follows the source's.
 //!
 //! A queue forgets which records beyond the fork it had finished. A group that the source lacks keeps its offsets up to
 //! the fork.
@@ -99,8 +100,8 @@ fn set_back(reader: &mut Reader, adoption: &Adoption) {
         stored.offset = stored.offset.min(forks[stored.partition as usize].kept);
     }
 
-    // A mirror moves a start offset only forward. One that the source lacks would stay, and might skip a job whose
-    // result is truncated.
+    // A mirror moves a start offset only forward, so one above the source's is lowered now. It might otherwise skip a
+    // job whose result is truncated.
     let at_source = adoption.share_starts.get(&reader.group);
     reader.starts.retain(|partition, _| (*partition as usize) < forks.len());
     for (partition, start) in &mut reader.starts {
@@ -111,7 +112,7 @@ fn set_back(reader: &mut Reader, adoption: &Adoption) {
     }
 }
 
-/// To the leader of a partition of `__consumer_offsets`.
+/// Asks the leader of a partition of `__consumer_offsets` for its groups that have progress in these topics.
 #[derive(Clone, Serialize, Deserialize)]
 struct FindReaders {
     index: i32,
@@ -173,7 +174,7 @@ fn readers_of(coordinator: &Coordinator, topic: &TopicInfo) -> Vec<Reader> {
     readers
 }
 
-/// To the group's coordinator.
+/// Stores a reader's progress at its coordinator, as if the mirror had copied it.
 #[derive(Clone, Serialize, Deserialize)]
 struct AdoptReader {
     topic: Uuid,

@@ -1,4 +1,5 @@
-//! Reads one partition in both clusters, as fingerprints.
+//! Reads one partition in both clusters, for a comparison. Each record is reduced to a fingerprint: its offset and a
+//! hash of its content.
 
 use std::{
     collections::VecDeque,
@@ -51,6 +52,7 @@ impl Entry {
     }
 }
 
+/// What a record does to its key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Update {
     pub(super) key_hash: u64,
@@ -85,7 +87,7 @@ pub(super) struct Logs {
     request: CompareRequest,
     source: Source,
     leader: Leader,
-    /// The keys of a compacted topic have their values only from committed records.
+    /// `ReadCommitted` for a compacted topic, whose keys get their values only from committed records.
     pub(super) isolation: Isolation,
 }
 
@@ -112,7 +114,7 @@ impl Logs {
         Ok(offsets.log_start..if is_committed { offsets.last_stable } else { offsets.high_watermark })
     }
 
-    /// Reads some records from `offset` on. It passes that offset, unless the log ends there.
+    /// Reads some records from `offset` on. The chunk's `reached` is above `offset`, unless the log ends there.
     pub(super) async fn read(&mut self, side: Side, offset: i64) -> Result<Chunk, ServiceError> {
         let mut first_failure = None;
         loop {

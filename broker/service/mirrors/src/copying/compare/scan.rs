@@ -2,10 +2,13 @@
 //!
 //! In a compacted topic, either cluster may lack a record. There, a pass takes these steps:
 //! 1. It merges the logs, and collects the keys whose last record only one cluster has.
-//! 2. It reads on beyond the compared range. A key that is written there may have lost its earlier records to that.
+//! 2. It reads on beyond the compared range, and drops the keys that are written again there. Compaction may have
+//!    removed their earlier records.
 //! 3. It looks for the values that a tombstone deletes in only one cluster.
-//! 4. It reads each value that is left once more. Compaction removes a tombstone only after the values before it, so
-//!    one that is still there was not deleted during the pass.
+//! 4. It reads each value that is left, a *suspect*, once more. Compaction removes a tombstone only after the values
+//!    before it, so a value that is still there was not deleted during the pass.
+//!
+//! If the keys do not fit into memory, each pass takes one range of their hashes.
 
 use std::{
     ops::Range,
@@ -62,7 +65,7 @@ pub(super) async fn run(
 
 struct Scan {
     logs: Logs,
-    /// Its start follows the retention of both clusters.
+    /// The offsets to compare. The start follows the retention of both clusters.
     range: Range<i64>,
     /// The records below this offset are in the result, or in an earlier one.
     counted_from: i64,
@@ -98,6 +101,7 @@ impl Scan {
         Ok(None)
     }
 
+    /// Step 1. Returns the first difference.
     async fn merge_logs(&mut self, values: &mut LastValues) -> Result<Option<String>, ServiceError> {
         let mut source = Chunk { reached: self.range.start, ..Chunk::default() };
         let mut here = Chunk { reached: self.range.start, ..Chunk::default() };
@@ -166,7 +170,8 @@ impl Scan {
         None
     }
 
-    /// Settles the keys that are written after the range. Returns whether compaction has left all records that were read.
+    /// Step 2: drops the keys that are written after the range. Returns whether the offsets that it has read had no
+    /// gaps.
     async fn read_later(&mut self, side: Side, values: &mut LastValues) -> Result<bool, ServiceError> {
         let mut offset = self.range.end;
         let mut is_complete = true;
@@ -186,6 +191,7 @@ impl Scan {
         Ok(is_complete)
     }
 
+    /// Step 3.
     async fn recall_deleted(&mut self, values: &mut LastValues) -> Result<(), ServiceError> {
         let Some(end) = values.last_lone_tombstone() else { return Ok(()) };
         let mut offset = self.range.start;
@@ -202,7 +208,7 @@ impl Scan {
         Ok(())
     }
 
-    /// The first suspect whose record is still there, and is not below the other cluster's log start.
+    /// Step 4: the first suspect whose record is still there, and is not below the other cluster's log start.
     async fn confirm(&mut self, suspects: &[Suspect]) -> Result<Option<Suspect>, ServiceError> {
         let mut source = Chunk::default();
         let mut here = Chunk::default();
@@ -239,8 +245,8 @@ fn describe(Suspect { side, offset, is_outdated }: Suspect) -> String {
         Side::Source => ("at the source", "here"),
         Side::Here => ("here", "at the source"),
     };
-    let other = if is_outdated { "a later value" } else { "no value, or an earlier one" };
+    let other_value = if is_outdated { "a later value" } else { "no value, or an earlier one" };
     format!(
-        "the record at offset {offset} is the last value of its key {place}, but {other_place} the key has {other}"
+        "the record at offset {offset} is the last value of its key {place}, but {other_place} the key has {other_value}"
     )
 }
