@@ -39,7 +39,9 @@ pub use publish::Publication;
 pub struct Session {
     pub caller: Caller,
     vhost: String,
+    /// Marks the connection as alive, and identifies it as the owner of its exclusive queues.
     token: Token,
+    /// Its consumers and server-named queues, which count against its user's caps.
     holdings: Holdings,
     abandoned: SetOnce<()>,
 }

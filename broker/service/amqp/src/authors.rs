@@ -1,7 +1,10 @@
-//! The users on whose behalf bindings, alternate exchanges and dead-letter exchanges forward messages.
+//! The *authors* of a route: the users on whose behalf a binding, an alternate exchange or a dead-letter exchange
+//! forwards messages. A route is *suspended* while none of its authors has the permissions that it needs.
 //!
 //! Clients repeat their declarations when they connect. Each user who does so with the route's permissions becomes one of its
 //! authors, so that an application can move to a new user without a gap.
+//!
+//! An author who lacked a *waivable* permission from the start is *exempt* from it, unless a deny ACL matches.
 
 use std::sync::{
     Arc,
@@ -53,7 +56,8 @@ pub(crate) enum HopState {
 #[derive(Debug)]
 pub(crate) struct Authors {
     pub(super) all: Vec<Author>,
-    /// The metadata offset of the last check, above two bits for its `HopState`. Most messages need no check of their own.
+    /// Caches the last check, so that most messages need none: its metadata offset, shifted left by `STATE_BITS`, and
+    /// its `HopState`.
     verdict: AtomicI64,
 }
 
@@ -166,7 +170,8 @@ pub(super) fn relaying_dead_letters(broker: &Broker, queue: &Queue) -> Vec<Autho
     route.map(|route| route.authors).unwrap_or_default()
 }
 
-/// WRITE on the default exchange lets a route reach any queue, except those that a deny ACL closes to its authors.
+/// Whether a route with these authors may reach `queue` through the default exchange. WRITE on that exchange authorizes
+/// it for every queue, unless a deny ACL on the queue matches.
 pub(super) fn may_relay(broker: &Broker, authors: &[Author], queue: &Name) -> bool {
     static LINES: LineLimit = LineLimit::new(1);
     if authors.is_empty() {
@@ -223,7 +228,7 @@ pub(super) fn add(broker: &Broker, plan: &mut Plan, AddAuthor { key, author, is_
     let Some((earlier, needs)) = route_of(&topology, &key) else { return };
 
     let stays =
-        |other: &&Author| !is_alone && other.name != author.name && other.denial(broker, &needs).is_none();
+        |known: &&Author| !is_alone && known.name != author.name && known.denial(broker, &needs).is_none();
     let authors: Vec<_> =
         [&author].into_iter().chain(earlier.iter().filter(stays)).take(MAX_AUTHORS).cloned().collect();
 

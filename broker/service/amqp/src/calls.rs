@@ -1,4 +1,6 @@
 //! AMQP's calls to the controller and to other nodes.
+//!
+//! A route, such as a binding, forwards messages on behalf of its *authors*: the users who have declared it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -94,6 +96,7 @@ impl Call for AuthoredChange {
     }
 }
 
+/// Declares a queue that stores users: its creator, or the author of its dead-letter route.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct AuthoredQueue {
     pub(super) queue: NewQueue,
@@ -114,6 +117,7 @@ impl Call for AuthoredQueue {
     }
 }
 
+/// Adds an author to the route of an existing binding, exchange or queue.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct AddAuthor {
     pub(super) key: Key,

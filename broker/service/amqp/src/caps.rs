@@ -1,4 +1,7 @@
 //! Each user's caps on server-named queues, on the messages that are published to them, and on consumers.
+//!
+//! A user's *standing* decides its caps. It is unauthorized if it may neither read nor write any topic, and otherwise
+//! authorized. A user with CREATE on the cluster has no caps.
 
 use std::{
     collections::HashSet,
@@ -34,7 +37,8 @@ const QUEUES: Cap = Cap { what: "server-named queues", unauthorized: 100, author
 const CONSUMERS: Cap = Cap { what: "consumers on this node", unauthorized: 500, authorized: 10_000 };
 /// What each connection of an authorized user may have in any case, so that any number of devices can share a login.
 const PER_CONNECTION: usize = 8;
-/// A queue's replica takes about a seventh of this, outside the memory pools.
+/// A user may have one server-named queue for each this many bytes of the node's memory pools. A queue's replica takes
+/// about a seventh of that, outside the pools.
 const NODE_BYTES_PER_QUEUE: usize = 512 << 10;
 /// What a message takes on disk besides its frames, if it has a batch of its own.
 const RECORD_BYTES: usize = 128;
@@ -49,8 +53,10 @@ struct Cap {
 
 #[derive(Default)]
 pub(super) struct State {
+    /// Each user's server-named queues that are being declared, and so are not in the topology yet.
     declaring: Slots,
     consumers: Slots,
+    /// The bytes in each user's server-named queues.
     meters: Meters,
     /// The topics of the server-named queues that this node has published to without an ACL.
     addressed: Mutex<Addressed>,
@@ -180,12 +186,13 @@ impl Holdings {
     }
 }
 
-/// Whether `admit_message` has anything to check.
+/// Whether the caps apply to a message to these queues, so that `admit_message` has anything to check.
 pub(super) fn apply_to(caller: &Caller, queues: &[Arc<Queue>]) -> bool {
     caps::are_enforced(caller) && queues.iter().any(|queue| queue.declaration.creator.is_some())
 }
 
-/// The name has no virtual host, because a client could choose one that begins with its own prefix.
+/// Whether the caller is authorized by an ACL on the queue's name, so that no cap applies. The virtual host is left out
+/// of the name, because a client could choose one that matches a prefixed ACL of its own.
 fn is_granted(caller: &Caller, operation: Operation, queue: &Name) -> bool {
     AccessCheck::new(&caller.broker, &caller.context)
         .is_allowed(operation, (ResourceType::Topic, &queue.name))

@@ -1,4 +1,7 @@
 //! Plans changes of the topology, without I/O. Each change can be repeated, because it is retried after a failover.
+//!
+//! The topology is the exchanges, queues, bindings and consumers. The metadata stores each as a *definition*: a key and
+//! a value.
 
 use std::sync::Arc;
 
@@ -50,7 +53,7 @@ pub(crate) struct Plan {
     pub(crate) edits: Edits,
     /// The next metadata offset.
     offset: i64,
-    /// The author of the routes that the plan adds.
+    /// The user on whose behalf the bindings and alternate exchanges that the plan adds forward messages.
     pub(super) author: Option<Author>,
     /// The part of an edit that names users, and does not count against a definition's size.
     pub(super) user_bytes: usize,
@@ -328,7 +331,8 @@ impl Plan {
         }
     }
 
-    /// Deletes a queue with its bindings and consumers. Its topic becomes loose, unless it was adopted.
+    /// Deletes a queue with its bindings and consumers. Its topic is listed as loose, which makes the controller delete
+    /// it. An adopted topic, which existed before the queue, stays.
     pub(crate) fn delete_queue(&mut self, Queue { name, storage, .. }: &Queue) {
         let unused = self.unbind_destination(&Destination::Queue(name.clone()));
         self.delete_exchanges(unused);
@@ -457,7 +461,8 @@ mod tests {
             8 => Change::Release(vec![owner(flag.into())]),
             _ if plan.topology.queues.contains_key(&name(one)) => return Ok(()),
             _ => {
-                let (owner, arguments) = ((other == 0).then(|| owner(0)), Table::default());
+                let owner = (other == 0).then(|| owner(0));
+                let arguments = Table::default();
                 let declaration = Declaration {
                     is_durable: true,
                     is_auto_delete: flag,
@@ -481,8 +486,10 @@ mod tests {
         fn nothing_dangles_and_a_node_that_skips_versions_reaches_the_same_topology(
             steps in vec(((0..11_u8, 0..4_u8, 0..4_u8, any::<bool>()), any::<bool>()), 0..80),
         ) {
-            let (mut topology, mut definitions) = (Topology::default(), Definitions::default());
-            let (mut follower, mut followed) = (Topology::default(), Definitions::default());
+            let mut topology = Topology::default();
+            let mut definitions = Definitions::default();
+            let mut follower = Topology::default();
+            let mut followed = Definitions::default();
             for (change, follows) in steps {
                 let mut plan = Plan::new(&topology, 0);
                 plan.author = if change.1 % 2 == 0 { Author::from_text("::1 7 false ann") } else { None };
@@ -499,9 +506,9 @@ mod tests {
                 }
                 topology = plan.topology;
                 let Topology { exchanges, queues, inbound, outbound, consumers, owned, .. } = &topology;
-                prop_assert!(outbound.keys().all(|it| exchanges.contains_key(it)));
-                prop_assert!(consumers.keys().chain(owned.values().flatten()).all(|it| queues.contains_key(it)));
-                let exists = |it: &Destination| match it {
+                prop_assert!(outbound.keys().all(|name| exchanges.contains_key(name)));
+                prop_assert!(consumers.keys().chain(owned.values().flatten()).all(|name| queues.contains_key(name)));
+                let exists = |destination: &Destination| match destination {
                     Destination::Queue(name) => queues.contains_key(name),
                     Destination::Exchange(name) => exchanges.contains_key(name),
                 };

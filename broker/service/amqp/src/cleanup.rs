@@ -1,5 +1,5 @@
 //! On the controller, removes what nobody else will: the consumers and exclusive queues of dead nodes, queues that have
-//! expired or lost their topic, and loose topics.
+//! expired or lost their topic, and *loose* topics, which a deleted queue or a failed declaration has left behind.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -122,6 +122,7 @@ async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
             );
         }
 
+        // A new consumer saves an expired queue, but not one that has lost its topic.
         let if_unused = broker.partitions().topic_by_id(topic_id).is_some();
         deletions.push(Change::DeleteQueue { name: queue.name.clone(), topic_id, if_unused });
     }
@@ -132,17 +133,18 @@ async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
 ///
 /// `None` while an expired queue may have messages that are due for dead-lettering before its own end.
 async fn messages_to_drop(broker: &Arc<Broker>, queue: &Queue) -> Option<u64> {
+    // The others are delayed, or have yet to be dead-lettered.
     let Depth { ready, others } = timeout(CHECK_TIMEOUT, depth(broker, queue)).await.ok()?.ok()?;
     let policy = Settings::of(broker, &queue.storage.topic, &queue.storage.topic).policy;
-    let expire_first = policy.ttl_ms > 0 && Some(policy.ttl_ms) <= queue.options.expires_ms;
+    let messages_expire_first = policy.ttl_ms > 0 && Some(policy.ttl_ms) <= queue.options.expires_ms;
 
-    // Publishers do not keep an unused queue for ever.
+    // The wait has a limit, or publishers could keep an unused queue for ever.
     let used = lock(&broker.state::<Amqp>().controller.used).get(&queue.storage.topic_id).copied();
     let max_wait =
         Duration::from_millis(2 * queue.options.expires_ms.unwrap_or(0).unsigned_abs()) + EXPIRY_GRACE;
     let may_wait = used.is_some_and(|at| at.elapsed() < max_wait);
 
-    let has_pending = others > 0 || (ready.records > 0 && expire_first && may_wait);
+    let has_pending = others > 0 || (ready.records > 0 && messages_expire_first && may_wait);
     if policy.has_dead_letters && has_pending {
         return None;
     }
@@ -165,7 +167,8 @@ fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
         let topic_id = queue.storage.topic_id;
         let has_expired = queue.options.expires_ms.is_some_and(|expires_ms| {
             let last_used = used.entry(topic_id).or_insert(now);
-            // Workers may leave because they get nothing, and the backlog must not go with them.
+            // A paused queue does not expire. Its workers may leave because they get nothing, and its messages must
+            // stay.
             let pauses = GroupSettings::of(&broker.config(), &image, &queue.storage.topic).pauses();
             // The consumers of a mirrored queue are at the source.
             let is_mirrored =

@@ -17,6 +17,7 @@ use super::{
     error::{AmqpError, ReplyCode::*},
 };
 
+/// A definition is an exchange, a queue, a binding or a consumer, as the metadata stores it.
 pub(super) const MAX_DEFINITIONS: usize = 100_000;
 pub(super) const MAX_DEFINITION_BYTES: usize = 4 << 10;
 /// The outer error is a fault of the cluster, and the inner one a mistake of the client.
@@ -63,7 +64,8 @@ async fn commit_all(broker: Arc<Broker>, requests: Vec<Request>) {
                 check_limits(&plan, image.definitions.len() + all.edits.len())?;
                 all.topology = plan.topology;
                 all.edits.extend(plan.edits);
-                // Before the commit, because the topic may be deleted right after it.
+                // Queues that end by themselves are noted for the audit trail before the commit, because their topics
+                // may be deleted right after it.
                 own.state::<Amqp>().controller.ended.add(plan.ended);
                 Ok(())
             })

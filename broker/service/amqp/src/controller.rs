@@ -1,7 +1,9 @@
 //! Creates and deletes the topics of queues, on the controller.
 //!
-//! A queue and its topic cannot change in one commit. In between, the topic is listed as loose, so that it is deleted even
-//! if the controller fails. A lock on the topic's name keeps `cleanup` from deleting one that is being created.
+//! A queue and its topic cannot change in one commit. In between, the metadata lists the topic as *loose*, so that it is
+//! deleted even if the controller fails. A lock on the topic's name keeps `cleanup` from deleting one that is being created.
+//!
+//! A queue can also *adopt* an existing topic, which then outlives it.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -129,7 +131,7 @@ pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Change
             },
             Ok(Claim::Reserved) => match create_topic(broker, &topic).await {
                 Ok(topic_id) => Storage { topic, topic_id, is_adopted: false },
-                // The second is a collision with a topic that was created at the same time.
+                // INVALID_TOPIC_EXCEPTION means that the name collides with a topic that was created at the same time.
                 Err(ServiceError {
                     error: ErrorCode::TopicAlreadyExists | ErrorCode::InvalidTopicException,
                     ..
@@ -218,6 +220,8 @@ async fn adopt(broker: &Arc<Broker>, new: &NewQueue, topic_id: Uuid) -> Changed<
 
     // A temporary queue would take the topic away from the Kafka client that waits on it.
     let Declaration { owner, is_auto_delete, arguments, .. } = &new.declaration;
+    // A topic that a Kafka client has only auto-created becomes the queue's own, and is deleted with it. A temporary
+    // queue must not take it away from that client.
     let is_temporary = owner.is_some() || *is_auto_delete || arguments.get("x-expires").is_some();
     let is_own = new.may_create
         && !is_temporary
@@ -297,7 +301,8 @@ async fn delete_topics(
     image: &MetadataImage,
     topics: Vec<Uuid>,
 ) -> Result<(), ServiceError> {
-    // Only a person's mistake is worth the upload: the queue has a chosen name, and has not ended by itself.
+    // A topic is saved to the bucket, so that its deletion can be undone, only if that may be a person's mistake: the
+    // queue has a chosen name, and has not ended by itself.
     let ended = &broker.state::<Amqp>().controller.ended;
     let mut undoable: Vec<_> = topics.iter().filter_map(|id| image.topics_by_id.get(id)).cloned().collect();
     undoable.retain(|topic| !ended.has(topic.id) && !topic.name.starts_with("amq."));

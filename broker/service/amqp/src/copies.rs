@@ -28,7 +28,8 @@ use super::{
     topology::{Queue, Topology},
 };
 
-/// A time to live of 0 asks for delivery only to a consumer that is waiting. That takes two commits here.
+/// A time to live of 0 asks for delivery only to a consumer that is waiting. A delivery takes two commits here, so such
+/// a message lives this long.
 const IMMEDIATE_TTL_MS: i64 = 1000;
 
 /// The header that says how many of the first entries in `x-death` the broker has written since the message was published.
@@ -39,6 +40,7 @@ pub(super) const OWN_DEATHS: &[u8] = b"alluvium-deaths";
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Marks {
     pub(crate) delay_ms: i64,
+    /// The value of `OWN_DEATHS`.
     pub(crate) own_deaths: u16,
 }
 

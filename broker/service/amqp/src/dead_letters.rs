@@ -116,11 +116,14 @@ struct Letter {
     memory: Share,
     /// Whether further queues get it in a later round, because their copies do not fit into memory.
     has_rest: bool,
+    /// Whether a binding or an alternate exchange on its way is suspended, because the users who declared it are no
+    /// longer authorized.
     route: HopState,
 }
 
 impl Letter {
-    /// Routes a record and queues its copies. Returns `None` if there is no memory for its copies now.
+    /// Routes a record and queues its copies, except for the queues in `stored`. Returns `None` if there is no memory
+    /// for its copies now.
     fn publish(
         broker: &Arc<Broker>,
         topology: &Topology,
@@ -177,7 +180,7 @@ impl Letter {
                     must_wait = true;
                     *failure = Some(error);
                 }
-                // A queue that has refused it must not take the place of the others again.
+                // A queue that has refused it counts as done, so that the next round reaches the remaining queues.
                 _ if self.has_rest && !is_at_least_once => self.stored.push(*topic),
                 _ => is_refused = true,
             }
@@ -209,7 +212,8 @@ fn own_deaths_of(record: &ConsumedRecord) -> Option<u16> {
     str::from_utf8(value.as_ref()?).ok()?.parse().ok()
 }
 
-/// Adds a death to the message's history. See `OWN_DEATHS` for `own_deaths`.
+/// Adds a death to the message's `x-death`, and addresses it to the dead-letter exchange. `own_deaths` counts the first
+/// entries there that the broker has written. The others came from the publisher.
 fn dead_letter(
     mut message: Message,
     own_deaths: &mut u16,
@@ -226,7 +230,7 @@ fn dead_letter(
     let name = Value::from(&*queue.name.name);
     let exchange = Value::from(&*message.exchange);
 
-    // A publish removes this header, so only a Kafka producer can have stored it. It would bypass the ACLs of its queues.
+    // A publish removes `BCC`, so only a Kafka producer can have stored it. Routing by it would bypass the queues' ACLs.
     if let Some(headers) = &mut message.properties.headers {
         headers.remove("BCC");
     }

@@ -38,7 +38,8 @@ pub(crate) async fn depth(broker: &Arc<Broker>, queue: &Queue) -> Result<Depth, 
     Ok(total)
 }
 
-/// Gives the dead letters of a queue that is about to be deleted a moment to leave.
+/// Gives the dead letters of a queue that is about to be deleted a moment to leave. `Depth::others` counts them,
+/// together with the delayed messages.
 pub(crate) async fn wait_for_dead_letters(broker: &Arc<Broker>, queue: &Queue) {
     let drained = async {
         while queue.options.dead_letter_exchange.is_some()

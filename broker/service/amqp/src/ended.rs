@@ -31,7 +31,7 @@ pub(super) struct EndedQueues(Mutex<HashMap<Uuid, EndedQueue>>);
 impl EndedQueues {
     pub(super) fn add(&self, queues: Vec<EndedQueue>) {
         for ended in queues {
-            // An adopted topic keeps its records.
+            // An adopted topic existed before its queue, and keeps its records.
             if !ended.queue.storage.is_adopted {
                 lock(&self.0).insert(ended.queue.storage.topic_id, ended);
             }

@@ -1,6 +1,7 @@
 //! Returns the messages of a consumer whose node has failed, before its successor takes later ones.
 //!
-//! A reader's member ID is `amqp-NODE-ID-GENERATION`, so the locks of a queue say whom to ask whether their holder still exists.
+//! A channel reads a queue under the member ID `amqp-NODE-ID-GENERATION`: its node, a random ID, and a counter. Each lock
+//! thus names the node that knows whether its holder still exists.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,17 +1,20 @@
-//! AMQP's exchanges and queues, on topics and share groups.
+//! AMQP's exchanges and queues, on topics and share groups. A queue is a topic with a share group of the same name. An
+//! exchange stores no messages.
 //!
-//! ```text
-//!  declare, bind, consume ──> `controller`: plans the `changes` ──> definitions in the metadata ──> `topology` on each node
-//!  publish ──> `routing` on the publisher's node ──> `copies`: one for each queue ──> the queue's topic
-//!  deliver, acknowledge ──> `reader`: takes and holds locks ──> the share group's queue ──> `dead_letters`
-//! ```
-//! A queue is a topic with a share group of the same name. An exchange stores nothing.
+//! - To declare, bind or consume, a node asks the controller, which plans the `changes` and stores them as
+//!   *definitions* in the metadata. Each node decodes those into its `topology`.
+//! - To publish, the publisher's node finds the queues (`routing`), and appends one copy to each queue's topic
+//!   (`copies`).
+//! - To deliver, a `reader` takes messages from the share group, and holds their locks until they are acknowledged.
+//!   Those that fail go to `dead_letters`.
 //!
 //! Invariants:
-//! 1. A publish succeeds only after each of its copies is committed. The copies that one node sends to a queue are stored
-//!    once and in order, also across failovers.
-//! 2. A change is answered only when every node has applied it, or can no longer use its older topology (see `sessions`).
-//! 3. A lock is stored before its message is delivered, so a message that may have been delivered is marked as redelivered.
+//! 1. A publish succeeds only after each of its copies is committed. The copies that one node sends to a queue are
+//!    stored once and in order, also across failovers.
+//! 2. A change is answered only when every node has applied it, or can no longer use its older topology (see
+//!    `sessions`).
+//! 3. A lock is stored before its message is delivered, so a message that may have been delivered is marked as
+//!    redelivered.
 
 pub mod api;
 pub(crate) mod arguments;

@@ -89,6 +89,7 @@ impl PolicySource for AmqpQueues {
         };
 
         let mut next = next.clone();
+        // Check the options as they would be if the new settings took precedence over the queue's arguments.
         next.insert(OVERRIDES_DECLARATION.to_owned(), String::new());
         let next = policy::options(&queue.declaration.arguments, Some(&next));
 
@@ -129,7 +130,8 @@ impl QueueOwner for AmqpQueues {
 
         let options = &declared.options;
         let policy = &mut settings.policy;
-        // A length limit needs the sizes of all records that have been read.
+        // Order the whole backlog by priority, unless there is a length limit, which needs the size of every record
+        // that is read.
         policy.reads_backlog =
             options.max_priority > 0 && options.max_length.is_none() && !policy.orders_by_key;
         if options.dead_letter_exchange.is_some() {
@@ -190,6 +192,7 @@ impl QueueOwner for AmqpQueues {
         queues.map(|queue| queue.storage.topic.clone()).collect()
     }
 
+    /// Makes the caller the only user on whose behalf the route forwards messages.
     fn take_over<'a>(
         &self,
         Caller { broker, context }: &'a Caller,
@@ -217,7 +220,7 @@ impl GroupUser for AmqpQueues {
         find(broker, group).is_some_and(|queue| known_topology(broker).consumer_count(&queue.name) > 0)
     }
 
-    /// The queue would deliver its acknowledged messages again. Its group is deleted together with it.
+    /// Keeps the group from being deleted without its queue, which would deliver its acknowledged messages again.
     fn needs(&self, broker: &Broker, group: &str) -> bool {
         known_topology(broker).by_topic.contains_key(group)
     }

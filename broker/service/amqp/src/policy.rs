@@ -1,4 +1,5 @@
-//! Converts between a queue's arguments and the settings of its policy.
+//! Converts between a queue's AMQP arguments and its *policy*: the group settings that apply to queues of all
+//! protocols.
 
 use std::time::Duration;
 
@@ -20,8 +21,11 @@ use super::{
 
 /// The name of the default exchange where an empty name means none.
 pub(super) const DEFAULT_EXCHANGE: &str = "amq.default";
+/// The lookahead is how many records a queue reads in advance. This is the default of one with priorities and a length
+/// limit.
 const PRIORITY_LOOKAHEAD: u64 = 100_000;
-/// A length limit is exact for the records that the queue has read.
+/// Without priorities, the lookahead follows the length limit within these bounds. That limit is exact only for the
+/// records that the queue has read.
 const LENGTH_LOOKAHEAD: std::ops::RangeInclusive<u64> = 2000..=20_000;
 
 /// The delivery limit for a number of returns. `x-delivery-limit` does not count the first delivery.
@@ -78,7 +82,8 @@ fn is_parsable(name: &str, text: &str) -> bool {
     }
 }
 
-/// The options that are in effect, given the settings of the queue's group. See `QueuePolicy` for their precedence.
+/// The options that are in effect, given the settings of the queue's group. An argument takes precedence over a
+/// setting, unless the group has `OVERRIDES_DECLARATION`.
 pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOptions {
     let mut options = QueueOptions::parse(arguments).unwrap_or_default();
     let Some(settings) = settings else { return options };

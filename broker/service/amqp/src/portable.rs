@@ -1,4 +1,7 @@
 //! Exchanges, queues and bindings in a form that another cluster can store, for mirrors.
+//!
+//! The metadata stores each as a *definition*: a key and a value. The value ends with the *authors*, the users on whose
+//! behalf a binding, an alternate exchange or a dead-letter exchange forwards messages.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -147,9 +150,9 @@ pub fn add_connected(
     bindings: &[PortableBinding],
 ) {
     let mut links = BTreeSet::new();
-    let mut link = |one: &Name, other: &Name| {
-        links.insert((one.clone(), other.clone()));
-        links.insert((other.clone(), one.clone()));
+    let mut link = |from: &Name, to: &Name| {
+        links.insert((from.clone(), to.clone()));
+        links.insert((to.clone(), from.clone()));
     };
     for PortableExchange { name, exchange, .. } in exchanges {
         if let Some(alternate) = exchange.alternate() {
@@ -164,10 +167,10 @@ pub fn add_connected(
 
     let mut unvisited: Vec<Name> = names.iter().cloned().collect();
     while let Some(name) = unvisited.pop() {
-        let neighbours = links.range((name.clone(), Name::default())..).take_while(|(one, _)| *one == name);
-        for (_, other) in neighbours {
-            if names.insert(other.clone()) {
-                unvisited.push(other.clone());
+        let neighbours = links.range((name.clone(), Name::default())..).take_while(|(from, _)| *from == name);
+        for (_, neighbour) in neighbours {
+            if names.insert(neighbour.clone()) {
+                unvisited.push(neighbour.clone());
             }
         }
     }

@@ -66,6 +66,7 @@ pub(crate) struct Member {
     pub(crate) caller: Caller,
     /// The queue as it was at the start. Its options may have changed.
     pub(crate) queue: Arc<Queue>,
+    /// Marks this reader as alive, so that a later consumer leaves its locks alone.
     token: Token,
     pub(super) locks: LockHolder,
     /// Locked during a take.
@@ -76,13 +77,14 @@ pub(crate) struct Member {
 
 #[derive(Default)]
 struct Takes {
-    /// Grows after each failure, so that what the failed take has locked can be told from later deliveries.
+    /// Part of the member ID. It grows after each failure, so that what the failed take has locked can be told from
+    /// later deliveries.
     generation: u64,
     /// The leader epoch of each partition with `write.caching`, as of the last take.
     epochs: BTreeMap<i32, i32>,
     /// The partitions in which a failed take may have locked messages, with its member ID.
     in_doubt: BTreeMap<i32, String>,
-    /// The partitions that wait for `handover::take_over`.
+    /// The partitions in which consumers that are gone may still hold locks.
     not_taken_over: BTreeSet<i32>,
 }
 
@@ -138,7 +140,8 @@ impl Member {
         self.takes.lock().await.not_taken_over.extend(0..partition_count);
     }
 
-    /// Returns the messages to a partition that later ones must not overtake. The result says whether all are back.
+    /// Returns to a partition the messages that a failed take or a former consumer has locked, so that later ones do
+    /// not overtake them. The result says whether all are back.
     async fn restore_order(
         &self,
         takes: &mut Takes,
@@ -252,13 +255,14 @@ impl Member {
                     }
                 };
 
+            // The limit after decompression. The records beyond it go back to the queue.
             let mut bytes_left = 8 * MAX_TAKE_BYTES;
             for (index, batches) in batches_by_partition {
                 let memory = (&mut bytes_left, &mut taken.memory);
                 match deliveries(&self.caller, &consumer, (&topic, index), batches, memory).await {
-                    Ok(decoded) => {
-                        taken.deliveries.extend(decoded.into_iter().map(|one| amqp_delivery(&queue, one)))
-                    }
+                    Ok(decoded) => taken
+                        .deliveries
+                        .extend(decoded.into_iter().map(|delivery| amqp_delivery(&queue, delivery))),
                     Err(error) => failure = Some(error),
                 }
             }

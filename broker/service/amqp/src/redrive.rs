@@ -1,6 +1,7 @@
 //! Moves a queue's dead letters back from a queue that its dead-letter exchange routes to.
 //!
-//! The redrive consumes that queue. It holds the other messages until its end, and then returns them without an attempt.
+//! The redrive consumes that queue, the *holder*. It keeps the messages that it does not move locked until it ends, and then
+//! returns them without counting a delivery attempt.
 
 use std::{sync::Arc, time::Duration};
 
@@ -99,7 +100,7 @@ async fn move_back(
     let broker = &caller.broker;
     let own = Caller::of(broker);
     let topic = &holder.storage.topic;
-    // A message that fails again comes back beyond these offsets.
+    // The offsets that the holder has now. A message that fails again comes back beyond them, and is not moved twice.
     let ends = queues::purge_ranges(&own, topic, topic).await?;
 
     let mut totals = Totals::default();

@@ -56,7 +56,8 @@ pub struct Mailbox {
 
 impl Mailbox {
     pub(crate) fn open(broker: &Arc<Broker>) -> Self {
-        let (id, (sender, replies)) = (Uuid::new_v4().as_u128(), mpsc::channel(MAX_WAITING));
+        let id = Uuid::new_v4().as_u128();
+        let (sender, replies) = mpsc::channel(MAX_WAITING);
         lock(&broker.state::<Amqp>().replies.0).insert(id, sender);
         Self { broker: Arc::clone(broker), id, replies }
     }

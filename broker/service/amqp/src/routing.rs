@@ -1,4 +1,8 @@
 //! Finds the queues that a message goes to.
+//!
+//! A binding or an alternate exchange is a *route*, or `Hop`. It is open while one of its *authors*, the users who
+//! declared it, is authorized for it. Otherwise it is *unsubscribed*, which routes as if it were deleted, or *blocked*,
+//! if others depend on it.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -356,8 +360,8 @@ mod tests {
             patterns in vec("(a|ab|\\*|#|)(\\.(a|ab|\\*|#|)){0,3}", 0..12),
             key in "(a|ab|#|)(\\.(a|ab|\\*|)){0,4}",
         ) {
-            let by_pattern: OrdMap<String, String> = patterns.iter().map(|it| (it.clone(), it.clone())).collect();
-            let expected = BTreeSet::from_iter(patterns.iter().filter(|it| matches(&words(it), &words(&key))));
+            let by_pattern: OrdMap<String, String> = patterns.iter().map(|pattern| (pattern.clone(), pattern.clone())).collect();
+            let expected = BTreeSet::from_iter(patterns.iter().filter(|pattern| matches(&words(pattern), &words(&key))));
             prop_assert_eq!(BTreeSet::from_iter(matching_patterns(&by_pattern, &key)), expected);
         }
     }

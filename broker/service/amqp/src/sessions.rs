@@ -1,4 +1,5 @@
-//! Keeps this node's view of the topology current, and knows which of its connections and consumers are alive.
+//! Keeps this node's view of the topology (the exchanges, queues, bindings and consumers) current, and knows which of
+//! its connections and consumers are alive.
 //!
 //! A node uses its topology only within `LEASE` of confirming it with the controller. The node that makes a change waits
 //! until each other node has applied it, or has been silent for that long.
@@ -46,11 +47,13 @@ pub(super) const NODE_TIMEOUT: Duration = CUT_OFF_TIMEOUT.saturating_add(Duratio
 
 #[derive(Default)]
 pub struct Sessions {
+    /// The IDs of the `Token`s that exist.
     alive: Mutex<HashSet<u64>>,
     /// When the last successful confirmation began.
     confirmed: Mutex<Option<Instant>>,
     confirming: tokio::sync::Mutex<()>,
-    /// Signalled when the topology, the users or the ACLs have changed. Mere additions wait for `watch`.
+    /// Signalled when the topology, the users or the ACLs have changed. An addition to the topology is signalled only
+    /// in the next round of `watch`.
     pub(crate) changes: watch::Sender<()>,
 }
 
@@ -125,7 +128,7 @@ pub(crate) async fn change(broker: &Arc<Broker>, change: Change) -> Result<(), A
     change_as(broker, change, None).await
 }
 
-/// Like `change`, with the author of the route that it adds.
+/// Like `change`, with the user on whose behalf the new binding or alternate exchange forwards messages.
 pub(super) async fn change_as(
     broker: &Arc<Broker>,
     change: Change,
@@ -151,7 +154,8 @@ pub(super) async fn request(
     call: impl Call<Response = Committed>,
 ) -> Result<(), AmqpError> {
     let (changed, offset) = call.send_with_retries(broker, RouteTarget::Controller).await?;
-    let (image, deadline) = (broker.node().metadata(), Instant::now() + LEASE);
+    let image = broker.node().metadata();
+    let deadline = Instant::now() + LEASE;
     let others = image.brokers.keys().filter(|node| **node != broker.node_id).map(async |node| {
         let may_have_lease = || {
             broker.node().ended_ago(*node).is_none()
@@ -176,14 +180,15 @@ pub(super) async fn apply(broker: &Broker, offset: i64) -> Result<(), ServiceErr
             _ => retries.back_off(ErrorCode::RequestTimedOut.into()).await?,
         }
     }
-    // This signals what may concern existing consumers.
+    // Decoding the new topology signals `changes`, if existing consumers may be affected.
     known_topology(broker);
     Ok(())
 }
 
 /// Renews the lease while this node has connections, and releases what its ended connections and consumers still own.
 pub(crate) async fn watch(broker: Weak<Broker>) {
-    let (mut known, mut releasing) = (Arc::default(), tokio::task::JoinSet::new());
+    let mut known = Arc::default();
+    let mut releasing = tokio::task::JoinSet::new();
     let mut known_access = Arc::default();
     loop {
         sleep(RENEW_INTERVAL).await;
@@ -192,7 +197,8 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
         if !lock(&sessions.alive).is_empty() {
             let _ = timeout(LEASE, sessions.confirm(&broker, RENEW_INTERVAL / 2)).await;
         }
-        let (topology, node) = (known_topology(&broker), broker.node_id);
+        let topology = known_topology(&broker);
+        let node = broker.node_id;
         let access = Arc::clone(&broker.node().metadata().access);
         if !Arc::ptr_eq(&known, &topology) || !Arc::ptr_eq(&known_access, &access) {
             known = Arc::clone(&topology);

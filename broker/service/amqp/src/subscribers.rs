@@ -1,7 +1,8 @@
-//! Tells a subscriber's own bindings from those that others depend on.
+//! Tells the bindings that a user has made only for itself, as a *subscriber*, from those that others depend on.
 //!
-//! A suspended binding makes publishers keep their messages, which its queue would otherwise miss unnoticed. But if it serves only
-//! the user who has lost the permission, it must not hold anybody up. In doubt, others depend on it.
+//! A binding is suspended once its authors, the users who declared it, are no longer authorized. Publishers must then
+//! keep their messages, which its queue would otherwise miss unnoticed. But a binding that serves only its authors must
+//! not hold anybody up. In doubt, others depend on it.
 
 use std::sync::Arc;
 
@@ -78,8 +79,11 @@ fn is_named_reader(caller: &Caller, destination: &Destination) -> bool {
     acls.iter().any(|acl| &*acl.name != EVERY && is_own(acl))
 }
 
-/// Whether the ACLs suggest that such a user consumes the queue. One who may read every topic also needs the queue's group, which
-/// a mirror lacks. ALL on every topic marks an administrator, unless an ACL names that group.
+/// Whether the ACLs suggest that a user for whom `is_wanted` holds consumes the queue.
+///
+/// An ACL that names the queue's topic or a prefix of it is enough. One on every topic counts only with an ACL on the
+/// queue's group, which a mirror's user lacks. ALL on every topic marks an administrator, and counts only if the second
+/// ACL names the group.
 fn has_reader(broker: &Broker, queue: &Destination, is_wanted: impl Fn(&str) -> bool) -> bool {
     let image = broker.node().metadata();
     let name = resource_of(queue);

@@ -1,8 +1,10 @@
 //! Exchanges, queues, bindings and consumers, as decoded from the definitions in the metadata.
 //!
 //! A definition's key is a `Key`, and its value is the type that the variant names. Both are encoded with `postcard`, so
-//! variants and fields can only be added at the end. From `route.version` 1 on, the value of a queue may be followed by its
-//! `QueueUsers`, and that of a binding or an exchange by a list of authors.
+//! variants and fields can only be added at the end. From level 1 of the feature `route.version` on, the value of a queue
+//! may be followed by its `QueueUsers`, and that of a binding or an exchange by a list of authors.
+//!
+//! An *author* is a user on whose behalf a binding, an alternate exchange or a dead-letter exchange forwards messages.
 
 use std::{fmt, sync::Arc};
 
@@ -161,8 +163,9 @@ pub struct Topology {
     pub by_topic: OrdMap<String, Arc<Queue>>,
     /// The server-named queues of each user.
     pub(crate) by_creator: OrdMap<String, OrdSet<Name>>,
-    /// By source, and then by routing key.
+    /// The bindings, by their source and then by routing key.
     pub(crate) outbound: OrdMap<Name, OrdMap<String, Bindings>>,
+    /// The bindings, by their destination.
     pub inbound: OrdMap<Destination, Bindings>,
     pub(crate) authors: OrdMap<Hop, Arc<Authors>>,
     pub(crate) consumers: OrdMap<Name, OrdMap<Owner, Consumer>>,

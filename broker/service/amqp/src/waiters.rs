@@ -17,6 +17,7 @@ pub(super) struct Waiters(Mutex<Lines>);
 #[derive(Default)]
 struct Lines {
     by_topic: HashMap<Uuid, Weak<Semaphore>>,
+    /// The size at which the queues without consumers are removed from the map.
     sweep_at: usize,
 }
 

@@ -54,6 +54,7 @@ pub fn may_describe(access: &AccessCheck<'_>, destination: &Destination) -> bool
     !access.is_checked() || access.may_describe_topic(&resource_of(destination))
 }
 
+/// Fails if the caller's user has been deleted.
 pub(crate) fn require_user(Caller { broker, context }: &Caller) -> Result<(), AmqpError> {
     if broker.has_deleted(context) {
         return Err(ReplyCode::ConnectionForced.because("the user was deleted"));
@@ -75,7 +76,8 @@ pub(crate) fn is_creator(Caller { broker, context }: &Caller, Queue { declaratio
         && !declaration.users.creator.as_ref().is_some_and(|creator| creator.is_deleted(broker))
 }
 
-/// For a server-named queue or a reply address. Nobody can guess such a name, so it needs no ACL, but a deny ACL applies.
+/// Authorizes an operation on a server-named queue or a reply address. Such a name is random, so every principal is
+/// authorized unless a deny ACL matches.
 pub(super) fn require_not_denied(
     caller: &Caller,
     operation: Operation,
@@ -117,8 +119,8 @@ pub(crate) fn require_queue(
     }
 }
 
-/// Whether the caller may create a queue's topic, and whether it may make a queue of one that exists. If that queue
-/// `affects_others` who use the topic, reading it is not enough.
+/// Whether the caller may create a queue's topic, and whether it may *adopt* one: make a queue of a topic that exists.
+/// Adopting requires READ, and also ALTER_CONFIGS if the queue `affects_others` who use the topic.
 pub(super) fn may_create_and_adopt(caller: &Caller, name: &Name, affects_others: bool) -> (bool, bool) {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     let topic = name.qualified();

@@ -33,9 +33,9 @@ use crate::{
 
 /// A consumer gets an error if its queue cannot serve it for this long. For memory, it waits without a limit.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// What a consumer's registration and its removal add to the metadata log.
+/// What a consumer's registration and its removal add to the metadata log. It counts against the produce quota.
 const CONSUMER_BYTES: usize = 256;
-/// An idle reader with its consumer. `tests/bench/idle-clients` measures it.
+/// The memory of an idle reader with its consumer. `tests/bench/idle-clients` measures it.
 const READER_BYTES: usize = 6 << 10;
 
 /// Takes messages from a queue, and keeps them locked until they get a disposition or it is dropped.
@@ -94,7 +94,8 @@ impl Reader {
         self.authorize()?;
         let caller = &self.member.caller;
         let queue = self.member.current().unwrap_or_else(|| Arc::clone(&self.member.queue));
-        if !byte_rate::charge(caller, Quota::Fetch, 0).is_zero() {
+        let throttle_time = byte_rate::charge(caller, Quota::Fetch, 0);
+        if !throttle_time.is_zero() {
             return Ok(Taken::default());
         }
 
@@ -106,7 +107,7 @@ impl Reader {
         };
         *lock(&self.failures) = None;
 
-        // Each take has messages of one priority.
+        // A take returns messages of one priority, so a sole consumer goes on to the lower ones.
         let has_room = |taken: &Taken| {
             (1..limit).contains(&taken.deliveries.len())
                 && taken.memory.iter().map(Share::bytes).sum::<usize>() < MAX_TAKE_BYTES
@@ -122,6 +123,7 @@ impl Reader {
         Ok(taken)
     }
 
+    /// Waits after a failed take. Returns the error instead once takes have failed for `UNAVAILABLE_TIMEOUT`.
     async fn back_off(&self, error: ServiceError) -> Result<(), AmqpError> {
         if is_exhausted(&error) {
             *lock(&self.failures) = None;
@@ -150,6 +152,7 @@ impl Reader {
         self.settle(lock, if is_denied { Disposition::Release } else { disposition });
     }
 
+    /// Whether the client is authorized to acknowledge or reject messages.
     fn may_finish(&self) -> bool {
         let image = self.member.caller.broker.node().metadata();
         let mut verdict = lock(&self.verdict);
@@ -171,6 +174,7 @@ pub struct Subscription {
     pub reader: Arc<Reader>,
     token: Token,
     _consuming: Consuming,
+    /// Count the consumer against the caps of its user and of its connection.
     _slots: [Slot; 2],
 }
 

@@ -1,4 +1,7 @@
 //! Declares, binds, purges and deletes exchanges and queues.
+//!
+//! A *route* is a binding, an alternate exchange or a dead-letter exchange. It forwards messages on behalf of its
+//! *authors*, the users who have declared it, and only while one of them is authorized.
 
 use alluvium_formats::amqp::table::Table;
 use alluvium_service_core::{
@@ -167,7 +170,8 @@ impl Session {
         }
     }
 
-    /// `None` if the queue has no user to remember.
+    /// The users to store with a new queue: the creator of a server-named one, and the author of its dead-letter route.
+    /// `None` if it has neither.
     fn users_of(&self, new: &NewQueue, options: &QueueOptions) -> Option<QueueUsers> {
         let is_server_named = new.declaration.creator.is_some();
         let needs = authors::dead_letter_needs(&new.name, options);
@@ -186,7 +190,8 @@ impl Session {
         Some(QueueUsers { creator, authors })
     }
 
-    /// Does at once what the cleanup would do soon. A client that reconnects declares its exclusive queues again.
+    /// Deletes the queue of this name if its connection or its topic is gone. The controller would do so soon, but a
+    /// client that reconnects declares its exclusive queues again at once.
     async fn remove_if_stale(&self, name: &Name) -> Result<(), AmqpError> {
         let broker = &self.caller.broker;
         let topology = self.topology().await?;
@@ -253,6 +258,7 @@ impl Session {
         if if_empty && depth.ready.records + depth.others > 0 {
             return Err(ReplyCode::PreconditionFailed.because(format!("queue {} not empty", queue.name)));
         }
+        // The others are delayed, or have yet to be dead-lettered.
         if depth.others > 0 {
             wait_for_dead_letters(&self.caller.broker, &queue).await;
         }
@@ -286,19 +292,21 @@ impl Session {
         sessions::change(&self.caller.broker, change).await
     }
 
-    /// The caller as the author of a new route. It goes on without those of the `waivable` permissions that it lacks now.
+    /// The caller as the author of a new route. If it lacks one of the `waivable` permissions now, it is exempt: the
+    /// route then works without them, unless a deny ACL matches.
     fn new_author(&self, waivable: &[Need]) -> Option<Author> {
         let Caller { broker, context } = &self.caller;
         Author::of(broker, context)
             .map(|author| Author { is_exempt: author.denial(broker, waivable).is_some(), ..author })
     }
 
+    /// Makes the caller an author of an existing route, if it is authorized for it.
     async fn join_authors(&self, key: Key) -> Result<(), AmqpError> {
         let Caller { broker, context } = &self.caller;
         authors::join(broker, key, Author::of(broker, context)).await
     }
 
-    /// Adds a definition, which counts against the mutation quota unless it exists.
+    /// Adds an exchange or a binding, which counts against the mutation quota unless it exists.
     async fn add(&self, change: Change, author: Option<Author>) -> Result<(), AmqpError> {
         if sessions::has_effect(&self.caller.broker, &change).await? {
             self.admit_mutation().await?;

@@ -57,6 +57,7 @@ pub async fn find_queues(caller: &Caller, name: Option<&str>) -> Result<FoundQue
     Ok(found)
 }
 
+/// Whether a queue of any protocol has a topic or a share group of this name.
 async fn is_stored_name(Caller { broker, .. }: &Caller, name: &str) -> Result<bool, ServiceError> {
     if QueuePolicy::of(broker, &broker.node().metadata(), name).is_queue() {
         return Ok(true);

@@ -1,4 +1,7 @@
 //! Publishes a message: checks it, routes it, and queues a copy for each of its queues.
+//!
+//! A binding or an alternate exchange is a *route*. It is *suspended* while none of the users who declared it is
+//! authorized for it, and *blocked* if others depend on it too, so that the publisher must keep its message.
 
 use std::sync::Arc;
 
@@ -39,8 +42,10 @@ pub struct Publication {
     /// The queues that get no copy, if the message has met a suspended route.
     missed: Option<Vec<Arc<Queue>>>,
     tickets: Vec<Ticket>,
+    /// The memory of the copies, if there are several.
     _copies: Option<Share>,
-    /// False if a queue gets no copy, because its route is blocked or its creator has reached its cap.
+    /// False if a queue gets no copy, because its route is blocked, or because it is server-named and its creator has
+    /// reached its cap on bytes.
     is_admitted: bool,
     _reservations: Vec<Reservation>,
 }
@@ -152,7 +157,7 @@ impl Session {
         if name.name.is_empty() {
             self.authorize_queues(&queues)?;
             if let Some(address) = replies::parse_address(&message.routing_key) {
-                // Whoever knows a reply address may publish to it.
+                // Every principal is authorized to publish to a reply address, unless a deny ACL matches.
                 require_not_denied(&self.caller, Operation::Write, &self.name(replies::REPLY_QUEUE))?;
                 is_routed |= replies::send(broker, address, message).boxed().await;
             }
@@ -214,7 +219,8 @@ impl Session {
         })
     }
 
-    /// Authorizes a message to the default exchange. Whoever knows the name of a server-named queue may publish to it.
+    /// Authorizes a message to the default exchange, which requires WRITE on each queue. For a server-named queue,
+    /// every principal is authorized unless a deny ACL matches.
     fn authorize_queues(&self, queues: &[Arc<Queue>]) -> Result<(), AmqpError> {
         for queue in queues {
             match queue.declaration.creator {
