@@ -24,7 +24,7 @@ pub struct Queue {
     pub topic: Arc<Topic>,
     /// What the queue's clients have declared.
     pub definition: Definition,
-    /// What is in effect. Here, no `retention` means no limit.
+    /// What is in effect, given the group's settings. A `retention` of `None` means no limit.
     pub attributes: Attributes,
 }
 
@@ -37,7 +37,7 @@ impl Queue {
         self.topic.id()
     }
 
-    /// Returns the error for a request whose queue is deleted while it runs.
+    /// Waits until the queue is deleted, and returns the error for a request that is still running then.
     pub async fn deleted(&self, caller: &Caller) -> ServiceError {
         caller.broker.partitions().deleted(self.id()).await;
         ServiceError::new(ErrorCode::LeaderNotAvailable, "the queue was deleted during the request")

@@ -25,7 +25,8 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<PurgeMessages>(broker);
 }
 
-/// Asks the controller to replace a definition, if it is still the `expected` one. Returns whether it was.
+/// Asks the controller to replace a queue's encoded attributes and tags, if they are still the `expected` ones. Returns
+/// whether they were.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Define {
     pub(super) topic: Uuid,
@@ -45,10 +46,12 @@ impl Call for Define {
     }
 }
 
-/// Accepts records at the partition leader; see `Queue::accept_late`.
+/// Accepts records at the partition leader, even if their locks have ended. Returns the offsets that stay, because
+/// another consumer holds them in a queue that orders by key.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct DeleteMessages {
     pub(super) partition: PartitionId,
+    /// The member ID from the receipt handles. With `write.caching`, the leader epoch of the delivery precedes it.
     pub(super) member: String,
     pub(super) offsets: Vec<i64>,
 }
@@ -61,6 +64,8 @@ impl Call for DeleteMessages {
         let Self { partition, member, mut offsets } = self;
         let Holder { member, leader_epoch } = Holder::parse(&member);
 
+        // With `write.caching`, the records from this offset on may have been lost since the delivery, and replaced by
+        // new ones.
         let mut surviving_end = i64::MAX;
         if let Some(epoch) = leader_epoch {
             let topic =
@@ -70,7 +75,8 @@ impl Call for DeleteMessages {
         }
 
         let deleted = named::change(broker, partition, |queue, _, now_ms| {
-            // A lock shows that the message is a new one, and that the handle's epoch was out of date.
+            // A new record is deleted only if this member has locked it. The handle is then its own, with an outdated
+            // epoch.
             offsets.retain(|offset| {
                 *offset < surviving_end || queue.locks().any(|lock| lock == (*offset, member))
             });

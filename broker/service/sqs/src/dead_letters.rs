@@ -22,7 +22,7 @@ use futures_util::future::BoxFuture;
 
 use super::definition::Definition;
 
-/// `None` if the redrive policy was removed after the messages had failed.
+/// The name of the dead-letter queue. `None` if the redrive policy was removed after the messages had failed.
 pub(super) struct DeadLetterQueue(pub(super) Option<String>);
 
 impl Destination for DeadLetterQueue {

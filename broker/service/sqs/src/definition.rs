@@ -22,7 +22,7 @@ pub struct Definition {
     pub modified_ms: i64,
     /// Whether the topic existed before the queue, and so outlives it.
     pub is_adopted: bool,
-    /// Who has set the redrive policy. From `route.version` 1 on, it may follow the other fields.
+    /// Who has set the redrive policy. From level 1 of the feature `route.version` on, it may follow the other fields.
     #[serde(skip)]
     pub(crate) author: Option<Author>,
 }
@@ -46,11 +46,13 @@ impl Definition {
     }
 }
 
+/// The name of a queue's dead-letter queue. It decodes only the start of the definition.
 pub(crate) fn dead_letter_queue<'a>(image: &'a MetadataImage, queue: &str) -> Option<&'a str> {
     postcard::from_bytes(image.catalog.get(image.topics.get(queue)?.id, ENTRY)?).ok()?
 }
 
-/// Who has set the redrive policy. This and [`with_author`] are no methods, because front ends hold definitions too.
+/// Who has set the redrive policy. This and [`with_author`] are free functions, so that front ends, which hold
+/// definitions too, cannot call them.
 pub fn author_of(definition: &Definition) -> Option<&Author> {
     definition.author.as_ref()
 }

@@ -16,7 +16,7 @@ pub fn receipt_handle(caller: &Caller, receipt: &Receipt) -> String {
     }
 }
 
-/// The parts of a parsed handle's member.
+/// The member ID in a parsed handle, and the leader epoch that may precede it.
 pub(super) struct Holder<'a> {
     pub(super) member: &'a str,
     pub(super) leader_epoch: Option<i32>,

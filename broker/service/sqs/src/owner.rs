@@ -30,7 +30,8 @@ use super::{
     policy,
 };
 
-/// A queue without consumers is loaded once in this many checks, so that the space of its expired messages is freed.
+/// A queue without consumers is loaded once in this many rounds of `has_work`, which is every 30 minutes, so that the
+/// space of its expired messages is freed.
 const EXPIRY_CHECKS: u64 = 900;
 
 pub(super) struct SqsQueues;
@@ -52,11 +53,13 @@ impl QueueOwner for SqsQueues {
         if let Some(target) = &target
             && (Definition::named(image, target).is_none() || settings.suspension.is_some())
         {
-            // Messages can still be received while they cannot be moved.
+            // The dead-letter queue is missing, or the user who set the redrive policy is no longer authorized.
+            // Messages cannot be moved, so they stay available.
             settings.policy.delivery_limit = UNLIMITED;
         }
 
-        // SQS deletes expired messages, but another destination gets them unless SQS has set the period.
+        // SQS deletes expired messages. They go to a dead-letter destination only if SQS's attributes have not set the
+        // retention period.
         settings.drops_expired = target.is_some() && definition.attributes.retention.is_some()
             || policy.origin(TIME_TO_LIVE) == Origin::Declaration(Protocol::Sqs);
         if target.is_some() || !settings.policy.has_dead_letters {
@@ -65,6 +68,7 @@ impl QueueOwner for SqsQueues {
 
         settings.policy.batches_keys = fifo.is_some();
         if fifo.is_none() && policy.origin(DELAY) == Origin::Declaration(Protocol::Sqs) {
+            // Messages that were sent through SQS have this header, and got their delay then.
             settings.undelayed_header = Some(b"sqs");
         }
     }
@@ -116,6 +120,7 @@ impl QueueOwner for SqsQueues {
         names.filter(|name| dead_letter_queue(&image, name).is_some()).collect()
     }
 
+    /// Makes the caller the user on whose behalf the queue's dead letters are moved.
     fn take_over<'a>(&self, caller: &'a Caller, route: &'a Route) -> Option<Driven<'a, ()>> {
         if route.kind != RouteKind::DeadLetters {
             return None;
@@ -158,7 +163,7 @@ impl PolicySource for SqsQueues {
 }
 
 impl GroupUser for SqsQueues {
-    /// The queue would deliver its deleted messages again.
+    /// Keeps the group from being deleted without its queue, which would deliver its deleted messages again.
     fn needs(&self, broker: &Broker, group: &str) -> bool {
         Definition::named(&broker.node().metadata(), group).is_some()
     }

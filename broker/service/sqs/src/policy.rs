@@ -1,4 +1,5 @@
-//! Converts between a queue's attributes and the settings of its policy.
+//! Converts between a queue's SQS attributes and its *policy*: the group settings that apply to queues of all
+//! protocols.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ fn ms(seconds: u32) -> String {
     (u64::from(seconds) * 1000).to_string()
 }
 
-/// The settings that a definition declares. On an adopted topic, an attribute that has its default value declares nothing.
+/// The settings that a queue's attributes declare. On an adopted topic, which existed before the queue, an attribute
+/// that has its default value declares nothing.
 pub(super) fn values(definition: &Definition) -> Values {
     let Attributes { redrive, visibility_timeout, delay, fifo, .. } = &definition.attributes;
     let has_timeout =

@@ -1,4 +1,7 @@
 //! Creates, changes and deletes SQS queues.
+//!
+//! A queue's *definition* is its attributes and tags, in the catalog of its topic. A queue that is created on an
+//! existing topic *adopts* it, and the topic then outlives the queue.
 
 use std::collections::BTreeMap;
 
@@ -61,10 +64,10 @@ async fn define(
     call.send_with_retries(&caller.broker, RouteTarget::Controller).await
 }
 
-/// Records who has set the redrive policy.
+/// Records the *author* of the redrive policy: the user on whose behalf the broker moves dead letters.
 ///
-/// The broker moves dead letters on behalf of the user who set the redrive policy. Setting the same policy takes it over,
-/// unless it has no author, or the caller lacks its permissions.
+/// A caller who changes the policy becomes its author. One who repeats it does so only if the policy has an author, and
+/// the caller is authorized for it.
 fn set_author(
     Caller { broker, context }: &Caller,
     name: &str,
@@ -254,7 +257,8 @@ fn check_adoption(caller: &Caller, topic: &Topic, attributes: &Attributes) -> Re
     Err(ServiceError::new(ErrorCode::DuplicateResource, format!("topic '{name}' exists, and {reason}")))
 }
 
-/// Fails if `values` contradict another declaration, or one of the queue's settings that are not `replaced`.
+/// Fails if `values`, the group settings that the attributes stand for, contradict another protocol's declaration of
+/// the queue, or one of the group's own settings that are not `replaced`.
 fn check_policy(
     Caller { broker, .. }: &Caller,
     name: &str,
@@ -270,12 +274,13 @@ fn check_policy(
     others.declarations.retain(|declared| declared.protocol != Protocol::Sqs);
 
     let has_dead_letters = values.iter().any(|(setting, _)| *setting == DEAD_LETTERS);
+    // A dead-letter queue rules out an AMQP dead-letter exchange.
     let no_exchange = has_dead_letters.then(|| (DEAD_LETTER_EXCHANGE, String::new()));
     others.check_declaration(&no_exchange.into_iter().chain(values).collect())
 }
 
-/// Changes the attributes or tags of a queue. The `given` attributes replace the queue's own settings for them. `change` may be
-/// called more than once.
+/// Changes the attributes or tags of a queue. `given` names the attributes in the request, which replace the group
+/// settings that they stand for. `change` may be called more than once.
 pub async fn alter<E: From<ServiceError>>(
     caller: &Caller,
     name: &str,
