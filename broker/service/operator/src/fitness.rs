@@ -1,12 +1,15 @@
 //! Checks that this node can serve, and could return after a restart.
 //!
+//! A failed check gives a *fault*, which fails the health check. If the problem may not be this node's, it gives only a
+//! *doubt*, which is a warning. A new node is *unproven*, and gets no replicas, until it has passed its checks.
+//!
 //! | check | when | if it fails |
 //! | --- | --- | --- |
-//! | `addresses`: other nodes reach its listeners | after each start, until they do | no replicas and no leaders, or a doubt |
-//! | `bucket`: it can read and write the bucket | as a new node, and after failed uploads | the same, unless all nodes fail |
-//! | it runs with the cluster's settings and authentication | always | no replicas and no leaders |
+//! | `addresses`: other nodes reach its listeners | after each start, until they do | it gets no replicas or leaders, or only a doubt |
+//! | `bucket`: it can read and write the bucket | as a new node, and after failed uploads | it gets no replicas or leaders, unless all nodes fail |
+//! | it runs with the cluster's settings and authentication | always | it gets no replicas or leaders |
 //! | its certificate files are in use | always | health fails, and so does the check before a stop |
-//! | `connections`: new connections to other nodes work | every ten seconds | the same |
+//! | `connections`: new connections to other nodes work | every ten seconds | health fails, and so does the check before a stop |
 //!
 //! Heartbeats carry the faults. The texts that explain them are pulled on request.
 
@@ -124,10 +127,13 @@ fn add_local_checks(broker: &Broker, round: &mut Round) {
     if let Some(error) = broker.live_config().error().or(listener_error) {
         round.faults.push((NodeFault::Settings, format!("it cannot apply the cluster's settings: {error}")));
     }
+
+    // `stated` has the settings in the nodes' own files. A listener is open if it bypasses the others' authentication.
     let stated = &broker.node().metadata().stated;
     if let Some(reason) = broker.live_config().without_dynamic(broker.node()).open_listener(stated) {
         round.faults.push((NodeFault::OpenListener, reason));
     }
+
     for name in cluster_settings::awaiting_restart(broker) {
         round.doubts.push(format!("the new value of {name} needs a restart"));
     }

@@ -10,10 +10,11 @@ use alluvium_service_core::{
 };
 use serde::{Deserialize, Serialize};
 
-/// See `replication::cluster::placement::DiskWaits`.
+/// `replication::cluster::placement::DiskWaits`, as it travels between nodes.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct DiskWaits {
     pub(super) moves: Vec<WaitingReplica>,
+    /// The nodes that the next automatic moves would go to if they had room.
     pub(super) nodes: Vec<i32>,
 }
 
@@ -22,6 +23,7 @@ pub(super) struct WaitingReplica {
     pub(super) topic: String,
     pub(super) partition: i32,
     pub(super) bytes: u64,
+    /// The node that lacks the room. `None` if no node has enough.
     pub(super) node: Option<i32>,
 }
 

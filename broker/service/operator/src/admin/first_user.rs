@@ -4,7 +4,7 @@
 //! cluster has never had a user. An outdated file thus neither undoes a change of the password, nor brings a deleted user
 //! back. The controller decides, so that of several generated passwords exactly one is stored and shown.
 //!
-//! Two marks tell what `secure` has stored from what a client has, without a new metadata record:
+//! Two marks distinguish what `secure` has stored from what a client has set:
 //!
 //! - The salt of such a password is `node-ID-RANDOM`. A node never replaces a password that a client has set, or a
 //!   restart would bring back one that was changed because it had leaked.
@@ -78,14 +78,14 @@ pub(super) struct SetAdminPassword {
     salted_passwords: Vec<Vec<u8>>,
     /// Whether the password is only for a cluster without users.
     is_for_new_cluster: bool,
-    /// The salt of the password that the sender has compared its own with. Another node may have stored the same one since.
+    /// The salt of the stored password, as the sender saw it. If another one is stored by now, nothing changes.
     replaced_salt: Option<Vec<u8>>,
 }
 
 impl SetAdminPassword {
     fn changes(&self, access: &Access) -> Vec<AccessChange> {
         let is_outdated = stored_salt(access) != self.replaced_salt;
-        if is_outdated || is_set_by_client(access) || self.is_for_new_cluster && !access.users.is_empty() {
+        if is_outdated || is_set_by_client(access) || (self.is_for_new_cluster && !access.users.is_empty()) {
             return Vec::new();
         }
 
@@ -99,6 +99,7 @@ impl SetAdminPassword {
             let credential = Credential { user_id, ..credential };
             changes.push(AccessChange::Credential(Arc::clone(&name), *scram, Some(credential)));
         }
+        // The first user brings the decoy key, from which all brokers derive the same fake salts for unknown users.
         if access.decoy_key.0.is_empty() {
             changes.push(AccessChange::DecoyKey(Secret(scram::random_text().into())));
         }
@@ -203,6 +204,7 @@ impl AdminSetup {
             }
         };
 
+        // A generated password can be the stored one only if it was sent.
         let is_ours = (was_needed || !self.is_generated) && has_password(&access, &self.password);
         if self.is_generated && is_ours {
             return Some(Some(self.password));

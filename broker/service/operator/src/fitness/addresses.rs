@@ -1,4 +1,6 @@
-//! Has other nodes try this node's advertised addresses, until each has worked once.
+//! Asks other nodes, the *probers*, to connect to this node's advertised addresses, until each has worked once.
+//!
+//! An address also counts as working once a client has arrived through it. A file remembers those across restarts.
 
 use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 
@@ -53,7 +55,8 @@ pub(super) struct Addresses {
 struct Failing {
     failure: Failure,
     text: String,
-    /// Its line in the file of reached addresses. A failure of another kind needs another client.
+    /// Its line in the file of reached addresses. The line has the kind of failure, so a client's arrival excuses only
+    /// that kind.
     line: String,
 }
 
@@ -68,6 +71,7 @@ impl Addresses {
         if self.due.is_none_or(|due| Instant::now() >= due)
             && let Some(mut failing) = probe(broker).await
         {
+            // A listener that has worked once stays excused.
             failing.retain(|position, _| {
                 self.failing.as_ref().is_none_or(|before| before.contains_key(position))
             });
@@ -75,12 +79,14 @@ impl Addresses {
             self.due = Some(Instant::now() + MAX_RETRY.min(FIRST_RETRY * (1 << self.attempts.min(10))));
             self.attempts += 1;
         }
+
         self.excuse_reached(broker).await;
     }
 
     /// Drops the failures at addresses that a client has reached, now or before a restart.
     async fn excuse_reached(&mut self, broker: &Broker) {
         let Some(failing) = self.failing.as_mut().filter(|failing| !failing.is_empty()) else { return };
+
         let arrivals = lock(&broker.state::<Fitness>().arrivals).clone();
         let reached = arrivals.iter().filter_map(|position| failing.get(position));
         let added: String = reached.map(|failing| format!("{}\n", failing.line)).collect();
@@ -95,6 +101,7 @@ impl Addresses {
             }
             lines
         });
+
         let lines = updated.await.unwrap_or_default();
         failing.retain(|_, failing| !lines.lines().any(|line| line == failing.line));
     }
@@ -132,6 +139,7 @@ async fn probe(broker: &Arc<Broker>) -> Option<BTreeMap<usize, Failing>> {
         listeners: listeners.collect(),
     };
 
+    // Random nodes, but those that have passed their own checks first.
     let mut probers = broker.live_peers();
     let first = entropy() as usize % probers.len().max(1);
     probers.rotate_left(first);
@@ -148,11 +156,12 @@ async fn probe(broker: &Arc<Broker>) -> Option<BTreeMap<usize, Failing>> {
     }
     if reports.is_empty() {
         // A node of 0.3.0 cannot probe, and would not heed the result.
-        return has_older_prober.then(BTreeMap::new);
+        return if has_older_prober { Some(BTreeMap::new()) } else { None };
     }
 
     let mut failing = BTreeMap::new();
     for (position, endpoint) in broker.endpoints.iter().enumerate() {
+        // `None` if any prober has reached the listener.
         let failures: Option<Vec<&Failure>> =
             reports.iter().map(|report| report.get(position)?.as_ref()).collect();
         if let Some(mildest) = failures.into_iter().flatten().min_by_key(|failure| failure.is_certain) {

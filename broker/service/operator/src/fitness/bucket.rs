@@ -43,11 +43,12 @@ impl BucketAccess {
 
         let mut failure = try_bucket(broker).await.err();
         self.is_outage = failure.is_some() && !works_elsewhere(broker).await;
-        // An outage may have ended between the two.
+        // An outage may have ended between this node's attempt and those of the others, so try once more.
         if failure.is_some() && !self.is_outage && self.failure.is_none() {
             failure = try_bucket(broker).await.err();
         }
-        self.failure = failure.filter(|_| !self.is_outage);
+
+        self.failure = if self.is_outage { None } else { failure };
         self.due = Some(Instant::now() + INTERVAL);
     }
 

@@ -38,9 +38,10 @@ impl NewConnections {
             join_all(broker.live_peers().into_iter().map(attempt)).await.into_iter().flatten().collect();
         failures.retain(|(node, _)| broker.node().is_alive(*node));
 
-        let before = std::mem::replace(&mut self.failed, failures.iter().map(|(node, _)| *node).collect());
+        let failed_before =
+            std::mem::replace(&mut self.failed, failures.iter().map(|(node, _)| *node).collect());
         self.due = Instant::now() + if failures.is_empty() { INTERVAL } else { RETRY };
-        failures.retain(|(node, _)| before.contains(node));
+        failures.retain(|(node, _)| failed_before.contains(node));
         self.failing = failures;
     }
 

@@ -57,6 +57,7 @@ impl Failure {
     }
 }
 
+/// A listener of the node that asks to be probed.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct OwnListener {
     pub(super) name: String,
@@ -68,12 +69,13 @@ pub(super) struct OwnListener {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ProbeListeners {
     pub(super) node: i32,
+    /// Whether that node has just joined, and has yet to pass its checks.
     pub(super) is_new: bool,
     pub(super) listeners: Vec<OwnListener>,
 }
 
 impl Call for ProbeListeners {
-    /// An entry for each listener.
+    /// For each listener, its failure if it has one.
     type Response = Vec<Option<Failure>>;
     const ID: CallId = CallId::Plain(206);
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(6));
@@ -88,9 +90,12 @@ impl ProbeListeners {
         let config = Arc::clone(&broker.config());
         let listener = config.listeners.iter().find(|listener| listener.name == probed.name)?;
         if listener.security.tls.is_some() != probed.uses_tls {
-            // Members change their protocol one by one.
+            // Only a new node fails for this, because the others may be changing their protocol one by one.
+            if !self.is_new {
+                return None;
+            }
             let failure = Failure::new(Reach::Nowhere, "it differs from the other brokers in the use of TLS");
-            return self.is_new.then_some(Failure { is_certain: true, ..failure });
+            return Some(Failure { is_certain: true, ..failure });
         }
 
         let image = broker.node().metadata();
@@ -104,6 +109,7 @@ impl ProbeListeners {
         if others.is_empty() && !is_loopback(&listener.advertised_host) {
             others.push(broker.node_id);
         }
+
         let compared = others
             .into_iter()
             .filter_map(|node| Some((node, endpoint_of(image.brokers.get(&node)?, listener)?)));
@@ -115,10 +121,14 @@ impl ProbeListeners {
             result.as_ref().err().is_none_or(|other| other.reach > failure.reach)
         };
         let is_certain = 2 * results.iter().filter(is_better).count() > results.len();
+
         // Nobody needs to be told that this node lacks the CA of all the others, or cannot reach their loopback addresses.
         let is_expected =
             failure.reach == Reach::UnknownIssuer || is_private(&image, self.node, &target.host);
-        (is_certain || !is_expected).then_some(Failure { is_certain, ..failure })
+        if is_expected && !is_certain {
+            return None;
+        }
+        Some(Failure { is_certain, ..failure })
     }
 }
 
@@ -158,6 +168,7 @@ impl Prober<'_> {
                 None => self.ask_for_identity(stream, node).await.map(|()| None),
             }
         };
+
         match timeout(CONNECT_TIMEOUT, exchange).await {
             Ok(Ok(None)) => Ok(()),
             Ok(Ok(Some(flaw @ Flaw::Issuer))) => Err(Failure::new(Reach::UnknownIssuer, flaw)),
@@ -177,9 +188,13 @@ impl Prober<'_> {
         stream.write_all(&encode_request(&request, IDENTITY_VERSION, 0, &Str::from_static("broker"))).await?;
 
         let other_program = || io::Error::other("another broker or program answers there");
-        let length = Some(stream.read_u32().await?).filter(|length| *length <= MAX_RESPONSE_BYTES);
-        let mut frame = vec![0; length.ok_or_else(other_program)? as usize];
+        let length = stream.read_u32().await?;
+        if length > MAX_RESPONSE_BYTES {
+            return Err(other_program());
+        }
+        let mut frame = vec![0; length as usize];
         stream.read_exact(&mut frame).await?;
+
         let decoded = decode_response::<ApiVersionsRequest>(frame.into(), IDENTITY_VERSION);
         if decoded.is_ok_and(|(_, response)| response.error_code == 0) {
             Ok(())

@@ -37,8 +37,10 @@ pub async fn find_coordinators(
         CoordinatorType::Group => Group,
         CoordinatorType::Transaction => TransactionalId,
     };
+
     let access = AccessCheck::new(broker, context);
     let (keys, denied) = authorize_each(keys, |key| access.require(Describe, (resource_type, key)));
+
     let mut results = Vec::new();
     if !keys.is_empty() {
         let (topic, created) = match kind {
@@ -48,12 +50,14 @@ pub async fn find_coordinators(
             }
         };
         let created = created.map_err(|(code, message)| ServiceError::new(code, message));
+
         let image = broker.node().metadata();
         for key in keys {
             let address = created.clone().and_then(|()| leader_of(broker, &image, context, topic, &key));
             results.push((key, address));
         }
     }
+
     results.extend(denied.into_iter().map(|(key, code)| (key, Err(ServiceError::code_only(code)))));
     results
 }
@@ -68,9 +72,11 @@ fn leader_of(
     let unknown = || {
         ServiceError::new(ErrorCode::CoordinatorNotAvailable, "the coordinator's partition has no leader yet")
     };
+
     let topic = image.topics.get(topic).ok_or_else(unknown)?;
     let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
     let leader = broker.node().leader(topic, partition_for(id, count)).ok_or_else(unknown)?;
+
     // A dead broker stays listed as leader until a new leader is elected. Do not return the dead broker, because
     // clients would wait for it to respond.
     let info = image.brokers.get(&leader.node).filter(|info| broker.node().is_alive(info.id));

@@ -29,8 +29,8 @@ const MAX_CONCURRENT: usize = 32;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ElectionType {
     Preferred,
-    /// A preview only reports what the election would do.
     Unclean {
+        /// Only reports what the election would do.
         is_preview: bool,
         ignores_bucket: bool,
     },
@@ -89,6 +89,7 @@ async fn elect(
     topics: Option<ByTopic<i32>>,
     timeout: Duration,
 ) -> Result<ByTopic<(i32, ElectionResult)>, ErrorCode> {
+    // Only the controller holds unclean elections, so any other node forwards them.
     if let ElectionType::Unclean { is_preview, ignores_bucket } = kind
         && !context.is_forwarded()
         && broker.node().controller_guard().await.is_none()
@@ -97,17 +98,20 @@ async fn elect(
     {
         return results;
     }
+
     let image = broker.node().metadata();
-    let all = topics.is_none();
+    let selects_all = topics.is_none();
     let topics = topics.unwrap_or_else(|| {
         let topics = image.topics.values();
-        topics.map(|it| (Str::from(&*it.name), (0..it.partitions.len() as i32).collect())).collect()
+        topics.map(|topic| (Str::from(&*topic.name), (0..topic.partitions.len() as i32).collect())).collect()
     });
+
     let partitions = topics.iter().flat_map(|(name, indexes)| {
         let topic = image.topics.get(name.as_str());
         indexes.iter().map(move |index| (topic.cloned(), *index))
     });
     let partitions: Vec<_> = partitions.collect();
+
     let results: Vec<_> = match kind {
         ElectionType::Preferred => {
             stream::iter(partitions)
@@ -117,9 +121,10 @@ async fn elect(
                 .await
         }
         ElectionType::Unclean { is_preview, ignores_bucket } => {
+            // An unknown topic gets the nil ID, which no topic has.
             let ids = partitions
                 .into_iter()
-                .map(|(topic, index)| (topic.map(|it| it.id).unwrap_or_default(), index));
+                .map(|(topic, index)| (topic.map(|topic| topic.id).unwrap_or_default(), index));
             let elections = if ignores_bucket {
                 broker.node().elect_unclean_ignoring_bucket(ids.collect(), is_preview).await
             } else {
@@ -128,15 +133,23 @@ async fn elect(
             elections.into_iter().map(unclean_result).collect()
         }
     };
+
+    let is_needed = |result: &ElectionResult| {
+        !result.as_ref().is_err_and(|error| error.error == ErrorCode::ElectionNotNeeded)
+    };
     let mut results = results.into_iter();
-    let is_needed =
-        |result: &ElectionResult| !result.as_ref().is_err_and(|it| it.error == ErrorCode::ElectionNotNeeded);
-    let topics = topics.into_iter().filter_map(|(name, indexes)| {
-        let partitions = indexes.into_iter().zip(results.by_ref());
-        let partitions: Vec<_> = partitions.filter(|(_, result)| !all || is_needed(result)).collect();
-        (!all || !partitions.is_empty()).then_some((name, partitions))
-    });
-    Ok(topics.collect())
+    let mut by_topic = Vec::new();
+    for (name, indexes) in topics {
+        let mut partitions: Vec<_> = indexes.into_iter().zip(results.by_ref()).collect();
+        if selects_all {
+            partitions.retain(|(_, result)| is_needed(result));
+            if partitions.is_empty() {
+                continue;
+            }
+        }
+        by_topic.push((name, partitions));
+    }
+    Ok(by_topic)
 }
 
 /// Returns the name that tells clients and other brokers how much data an unclean election loses.
@@ -150,10 +163,11 @@ pub fn loss_name(loss: Loss) -> &'static str {
 
 async fn elect_preferred(broker: &Broker, topic: Option<Arc<TopicInfo>>, partition: i32) -> ElectionResult {
     let preferred =
-        topic.as_ref().and_then(|it| it.partitions.get(usize::try_from(partition).ok()?)?.first());
+        topic.as_ref().and_then(|topic| topic.partitions.get(usize::try_from(partition).ok()?)?.first());
     let Some((topic, preferred)) = topic.as_ref().zip(preferred) else {
         return failed(ErrorCode::UnknownTopicOrPartition, "there is no such partition");
     };
+
     match broker.node().move_leader(topic, partition, *preferred).await {
         Ok(()) => Ok(None),
         Err(NotMoved::AlreadyLeader) => {

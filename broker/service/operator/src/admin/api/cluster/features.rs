@@ -26,7 +26,9 @@ pub async fn update_features(
     validate_only: bool,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
-    // The request may repeat features, or name any number of unknown ones.
+
+    // One audit line for each known feature, because the request may repeat features or name any number of unknown
+    // ones.
     if !validate_only {
         for feature in FEATURES {
             let requested = updates.iter().filter(|update| *update.name == *feature.name);
@@ -39,6 +41,7 @@ pub async fn update_features(
             }
         }
     }
+
     let local = async { Ok(commit(broker, context, updates, validate_only).await) };
     let mut result = remote::update_features(broker, context, updates, validate_only, local).await?;
     if let Err(error) = &mut result {
@@ -68,6 +71,7 @@ impl FeatureUpdate {
                 return Err(ServiceError::new(ErrorCode::InvalidUpdateVersion, reason));
             }
         };
+
         if &*self.name == METADATA_VERSION && self.level != METADATA_LEVEL {
             let reason = format!("feature '{METADATA_VERSION}' always has level {METADATA_LEVEL}");
             return Err(ServiceError::new(ErrorCode::InvalidUpdateVersion, reason));
@@ -85,9 +89,19 @@ async fn commit(
     if updates.is_empty() {
         return Err(ServiceError::invalid("the request contains no feature updates"));
     }
+
     let mut changes = updates.iter().map(FeatureUpdate::parse).collect::<Result<Vec<_>, _>>()?;
-    changes.retain(|it| it.name != METADATA_VERSION);
-    let convert = if context.is_broker_request() { error_for_broker } else { ServiceError::from };
-    let cause = if context.is_broker_request() { Cause::FirstUse } else { Cause::Request };
-    broker.node().change_features(changes, cause, validate_only).await.map_err(convert)
+    // `metadata.version` has a fixed level, which `parse` has checked.
+    changes.retain(|change| change.name != METADATA_VERSION);
+
+    if context.is_broker_request() {
+        // A broker raises a level when one of its clients first needs the feature.
+        broker.node().change_features(changes, Cause::FirstUse, validate_only).await.map_err(error_for_broker)
+    } else {
+        broker
+            .node()
+            .change_features(changes, Cause::Request, validate_only)
+            .await
+            .map_err(ServiceError::from)
+    }
 }

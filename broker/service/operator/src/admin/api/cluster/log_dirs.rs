@@ -50,9 +50,11 @@ pub fn describe_log_dir(
     topics: Option<ByTopic<i32>>,
 ) -> Result<LogDir, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
+
     let topics = replicas(broker, topics);
     let directory = &broker.config().data_dir;
     let path = reported_path(broker);
+
     let usage = match rustix::fs::statvfs(directory) {
         Ok(disk) => Ok(LogDirUsage {
             total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
@@ -109,11 +111,13 @@ fn replicas(broker: &Broker, selected: Option<ByTopic<i32>>) -> BTreeMap<Arc<str
             .flat_map(|(name, indexes)| indexes.iter().map(|index| (name.as_str(), *index)))
             .collect()
     });
+
     let mut topics: BTreeMap<Arc<str>, Vec<ReplicaUsage>> = BTreeMap::new();
     for (topic, index, partition) in broker.node().partitions() {
         if selected.as_ref().is_some_and(|selected| !selected.contains(&(&*topic.name, index))) {
             continue;
         }
+
         let compacted = partition.compacted();
         let behind = broker.node().bytes_behind(&topic, &partition).into_iter().map(|(_, bytes)| bytes);
         topics.entry(Arc::clone(&topic.name)).or_default().push(ReplicaUsage {
@@ -125,6 +129,7 @@ fn replicas(broker: &Broker, selected: Option<ByTopic<i32>>) -> BTreeMap<Arc<str
             compacted,
         });
     }
+
     for replicas in topics.values_mut() {
         replicas.sort_by_key(|replica| replica.partition);
     }

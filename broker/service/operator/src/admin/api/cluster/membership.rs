@@ -52,6 +52,7 @@ pub async fn unregister_broker(
     node: i32,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+
     let local = async {
         let image = broker.node().metadata();
         if !image.brokers.contains_key(&node) {
@@ -74,8 +75,10 @@ pub async fn unregister_broker(
 
 fn local_quorum(broker: &Broker) -> Result<QuorumDescription, ErrorCode> {
     let quorum = broker.node().quorum().ok_or(ErrorCode::NotLeaderOrFollower)?;
-    let (leader, now) = (broker.node_id, broker.clock.now_ms());
+    let leader = broker.node_id;
+    let now = broker.clock.now_ms();
     let now_if = |condition: bool| if condition { now } else { -1 };
+
     let members = |is_voter: bool| {
         let replicas = quorum.replicas.iter().filter(|replica| replica.votes == is_voter);
         let members = replicas.map(|replica| QuorumMember {
@@ -87,11 +90,13 @@ fn local_quorum(broker: &Broker) -> Result<QuorumDescription, ErrorCode> {
         });
         members.collect()
     };
+
     let image = broker.node().metadata();
     let endpoints = image.brokers.values().map(|node| {
         let endpoints = node.endpoints.iter().cloned();
         (node.id, endpoints.map(|(listener, host, port)| Endpoint { listener, host, port }).collect())
     });
+
     Ok(QuorumDescription {
         leader,
         leader_epoch: quorum.epoch,

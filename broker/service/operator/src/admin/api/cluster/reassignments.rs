@@ -38,6 +38,7 @@ pub struct OngoingReassignment {
 }
 
 /// Returns once the reassignments are committed to the metadata. Requires ALTER on the cluster.
+/// `pinning` says whether automatic balancing may move these replicas later.
 pub async fn alter_reassignments(
     broker: &Broker,
     context: &Context,
@@ -46,6 +47,7 @@ pub async fn alter_reassignments(
     allow_replication_factor_change: bool,
 ) -> Result<ByTopic<ReassignmentResult>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+
     let local = async { Ok(commit(broker, context, topics, pinning, allow_replication_factor_change).await) };
     remote::alter_reassignments(broker, context, topics, pinning, allow_replication_factor_change, local)
         .await
@@ -88,10 +90,14 @@ async fn commit(
         moves.push(Move { topic: topic.id, partition: *partition, to: target.clone(), pinning });
         Ok(())
     };
+
     let mut results: ByTopic<ReassignmentResult> = Vec::new();
     for (name, partitions) in topics {
-        results.push((name.clone(), partitions.iter().map(|it| (it.partition, plan(name, it))).collect()));
+        let planned = partitions.iter().map(|request| (request.partition, plan(name, request)));
+        results.push((name.clone(), planned.collect()));
     }
+
+    // There is one move for each partition that `plan` has accepted, in the same order.
     let committed = broker.node().reassign(moves).await;
     let planned =
         results.iter_mut().flat_map(|(_, partitions)| partitions).filter(|(_, result)| result.is_ok());
@@ -142,9 +148,15 @@ fn ongoing(topic: &TopicInfo, indexes: Option<&[i32]>) -> Option<(Str, Vec<Ongoi
         // If the addition of a replica was cancelled, the replica is in both `adding` and `removing`. Report it only as
         // being removed.
         adding.retain(|node| !removing.contains(node));
-        let moves = !adding.is_empty() || !removing.is_empty();
-        moves.then(|| OngoingReassignment { partition, replicas: replicas.clone(), adding, removing })
+        if adding.is_empty() && removing.is_empty() {
+            return None;
+        }
+        Some(OngoingReassignment { partition, replicas: replicas.clone(), adding, removing })
     });
+
     let partitions: Vec<_> = moving.collect();
-    (!partitions.is_empty()).then(|| (Str::from(&*topic.name), partitions))
+    if partitions.is_empty() {
+        return None;
+    }
+    Some((Str::from(&*topic.name), partitions))
 }

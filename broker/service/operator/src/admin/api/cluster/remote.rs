@@ -1,4 +1,4 @@
-//! Forwards operations to the controller as Kafka requests. Each forwarding function takes a future, `local`, that
+//! Forwards operations to the controller as Kafka requests. All but `elect_unclean` take a future, `local`, that
 //! performs the operation on this node. If this node is the controller, the function awaits `local` and sends no
 //! request.
 
@@ -46,9 +46,9 @@ pub(super) async fn alter_reassignments(
 ) -> Result<ByTopic<ReassignmentResult>, ErrorCode> {
     let request = || {
         let topics = topics.iter().map(|(name, partitions)| {
-            let partitions = partitions.iter().map(|it| ReassignablePartition {
-                partition_index: it.partition,
-                replicas: it.replicas.clone(),
+            let partitions = partitions.iter().map(|reassignment| ReassignablePartition {
+                partition_index: reassignment.partition,
+                replicas: reassignment.replicas.clone(),
             });
             ReassignableTopic { name: name.clone(), partitions: partitions.collect() }
         });
@@ -63,11 +63,15 @@ pub(super) async fn alter_reassignments(
             ..Default::default()
         }
     };
+
     let read = |response: AlterPartitionReassignmentsResponse| {
         check(response.error_code)?;
         let topics = response.responses.into_iter().map(|topic| {
-            let partitions = topic.partitions.into_iter().map(|it| {
-                (it.partition_index, ServiceError::check(it.error_code, it.error_message.as_deref()))
+            let partitions = topic.partitions.into_iter().map(|partition| {
+                (
+                    partition.partition_index,
+                    ServiceError::check(partition.error_code, partition.error_message.as_deref()),
+                )
             });
             (topic.name, partitions.collect())
         });
@@ -93,20 +97,21 @@ pub(super) async fn elect_unclean(
         timeout_ms: timeout.as_millis().try_into().unwrap_or(i32::MAX),
     };
     let response = send_to_controller(broker, &request, ELECT_LEADERS_VERSION, timeout).await.ok()?;
+
     let topics = response.replica_election_results.into_iter().map(|topic| {
-        let partitions = topic.partition_result.into_iter().map(|it| {
+        let partitions = topic.partition_result.into_iter().map(|result| {
             let loss = [Loss::None, Loss::Possible, Loss::All]
                 .into_iter()
-                .find(|loss| loss_name(*loss) == &*it.loss);
+                .find(|loss| loss_name(*loss) == &*result.loss);
             let election = loss.map(|loss| UncleanElection {
-                node: it.new_leader,
-                end_offset: it.end_offset,
+                node: result.new_leader,
+                end_offset: result.end_offset,
                 loss,
-                is_from_bucket: it.is_from_bucket,
+                is_from_bucket: result.is_from_bucket,
             });
             (
-                it.partition_id,
-                ServiceError::check(it.error_code, it.error_message.as_deref()).map(|()| election),
+                result.partition_id,
+                ServiceError::check(result.error_code, result.error_message.as_deref()).map(|()| election),
             )
         });
         (topic.topic, partitions.collect())
@@ -125,26 +130,29 @@ pub(super) async fn describe_quorum(
             partitions: vec![PartitionRequest { partition_index: 0 }],
         }],
     };
+
     let read = |response: DescribeQuorumResponse| {
         check(response.error_code)?;
         let mut partitions = response.topics.into_iter().flat_map(|topic| topic.partitions);
         let quorum = partitions.next().ok_or(ErrorCode::UnknownServerError)?;
         check(quorum.error_code)?;
-        let member = |it: ReplicaState| QuorumMember {
-            node: it.replica_id,
-            directory: it.replica_directory_id,
-            log_end_offset: it.log_end_offset,
-            last_fetch_ms: it.last_fetch_timestamp,
-            last_caught_up_ms: it.last_caught_up_timestamp,
+
+        let member = |replica: ReplicaState| QuorumMember {
+            node: replica.replica_id,
+            directory: replica.replica_directory_id,
+            log_end_offset: replica.log_end_offset,
+            last_fetch_ms: replica.last_fetch_timestamp,
+            last_caught_up_ms: replica.last_caught_up_timestamp,
         };
         let endpoints = response.nodes.into_iter().map(|node| {
-            let endpoints = node.listeners.into_iter().map(|it| Endpoint {
-                listener: it.name.to_string(),
-                host: it.host.to_string(),
-                port: it.port,
+            let endpoints = node.listeners.into_iter().map(|listener| Endpoint {
+                listener: listener.name.to_string(),
+                host: listener.host.to_string(),
+                port: listener.port,
             });
             (node.node_id, endpoints.collect())
         });
+
         Ok(QuorumDescription {
             leader: quorum.leader_id,
             leader_epoch: LeaderEpoch::new(quorum.leader_epoch),
@@ -164,7 +172,8 @@ pub(super) async fn unregister_broker(
     local: impl Future<Output = Result<Result<(), ServiceError>, ErrorCode>>,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     let request = || UnregisterBrokerRequest { broker_id };
-    let read = |it: UnregisterBrokerResponse| controller_result(it.error_code, it.error_message);
+    let read =
+        |response: UnregisterBrokerResponse| controller_result(response.error_code, response.error_message);
     on_controller(broker, context, request, read, local).await
 }
 
@@ -176,15 +185,17 @@ pub(super) async fn update_features(
     local: impl Future<Output = Result<Result<(), ServiceError>, ErrorCode>>,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     let request = || {
-        let updates = updates.iter().map(|it| update_features::FeatureUpdate {
-            feature: it.name.clone(),
-            max_version_level: it.level,
-            allow_downgrade: it.upgrade_type != FeatureUpdate::UPGRADE,
-            upgrade_type: it.upgrade_type,
+        let updates = updates.iter().map(|update| update_features::FeatureUpdate {
+            feature: update.name.clone(),
+            max_version_level: update.level,
+            allow_downgrade: update.upgrade_type != FeatureUpdate::UPGRADE,
+            upgrade_type: update.upgrade_type,
         });
         UpdateFeaturesRequest { feature_updates: updates.collect(), validate_only, ..Default::default() }
     };
-    let read = |it: UpdateFeaturesResponse| controller_result(it.error_code, it.error_message);
+
+    let read =
+        |response: UpdateFeaturesResponse| controller_result(response.error_code, response.error_message);
     on_controller(broker, context, request, read, local).await
 }
 
@@ -201,5 +212,5 @@ pub(in crate::admin) fn controller_result(
 }
 
 fn check(code: i16) -> Result<(), ErrorCode> {
-    ServiceError::check(code, None).map_err(|it| it.error)
+    ServiceError::check(code, None).map_err(|error| error.error)
 }

@@ -6,8 +6,8 @@ use std::{sync::Arc, time::Duration};
 use alluvium_service_core::broker::{Broker, BrokerInternals};
 use replication::metadata::features::FeatureLevels;
 
-/// For how long refused connections are taken as proof that no majority runs. They may also come from a firewall, or
-/// the nodes may have restarted where this node cannot reach them.
+/// A node whose port refuses connections counts as exited, but only for this long. The refusals may also come from a
+/// firewall, or the node may have restarted where this one cannot reach it.
 const TRUST_EXITS_FOR: Duration = Duration::from_secs(30);
 
 pub fn feature_levels(broker: &Broker) -> Arc<FeatureLevels> {

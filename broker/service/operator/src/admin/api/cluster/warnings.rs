@@ -83,7 +83,10 @@ fn broker_states(broker: &Broker, image: &MetadataImage) -> Vec<String> {
         }
 
         let was_never_heard = !broker.node().is_alive(node) && broker.node().last_heard_ago(node).is_none();
-        if let Some(peer) = image.peer(node).filter(|_| was_never_heard && image.replica_count(node) == 0) {
+        if was_never_heard
+            && image.replica_count(node) == 0
+            && let Some(peer) = image.peer(node)
+        {
             warnings.push(format!(
                 "broker {node} has registered, but has never answered at its peer address {}: read its log",
                 peer.address
@@ -93,7 +96,7 @@ fn broker_states(broker: &Broker, image: &MetadataImage) -> Vec<String> {
     warnings
 }
 
-/// While a single broker is needed, that explains its rack too.
+/// Warns of each rack that the cluster cannot do without, unless the loss of a single broker has the same risks.
 fn needed_racks(survival: &[Survival]) -> Vec<String> {
     let failing =
         |trouble| survival.iter().filter(move |row| row.trouble == trouble && !row.risks.is_empty());

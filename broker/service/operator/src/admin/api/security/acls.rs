@@ -29,6 +29,7 @@ pub fn describe_acls(
     filter: &AclFilter,
 ) -> Result<Result<Vec<Acl>, ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).manages_acls(Operation::Describe)?;
+
     let image = broker.node().metadata();
     let matching = image.access.acls.iter().filter(|acl| filter.matches(acl));
     Ok(filter.validate().map(|()| matching.cloned().collect()).map_err(ServiceError::from))
@@ -41,16 +42,19 @@ pub async fn create_acls(
     bindings: &[AclBinding],
 ) -> Result<Vec<Result<(), ServiceError>>, ErrorCode> {
     AccessCheck::new(broker, context).manages_acls(Operation::Alter)?;
+
     let acls: Vec<_> = bindings.iter().map(|binding| binding.parse().map_err(ServiceError::from)).collect();
     for acl in acls.iter().flatten() {
         audit::change_requested(context, "create an ACL", acl);
     }
+
     let local = async {
         let earlier = Arc::clone(&broker.node().metadata().access);
         let changes = acls.iter().flatten().cloned().map(AccessChange::AclAdded).collect();
         let mut committed = broker.node().change_access(|_| (changes, ())).await.map_err(ServiceError::from);
 
         if committed.is_ok() {
+            // Only a new deny ACL can lock somebody out, so only those enter the audit trail.
             let mut denials: BTreeSet<&Acl> =
                 acls.iter().flatten().filter(|acl| acl.permission == Permission::Deny).collect();
             for known in earlier.acls.iter() {
@@ -61,6 +65,7 @@ pub async fn create_acls(
                 trail::record(broker, Actor::Client(context), change);
             }
 
+            // A mirror may have copied the same ACLs. From here on they are the client's, and the mirror leaves them.
             let created: Vec<_> = acls.iter().flatten().cloned().collect();
             for copier in broker.extensions::<dyn AclCopier>() {
                 committed = committed.and(copier.disown(broker, &created).await);
@@ -81,6 +86,7 @@ pub async fn delete_acls(
     for acl in broker.node().metadata().access.acls.iter().filter(|acl| any_matches(filters, acl)) {
         audit::change_requested(context, "delete an ACL", acl);
     }
+
     let local = async {
         let owned_filters = filters.to_vec();
         let removed = broker.node().change_access(move |access| {

@@ -49,6 +49,7 @@ pub fn describe_credentials(
     users: impl IntoIterator<Item = Str>,
 ) -> Result<UserResults<Vec<(Scram, u32)>>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
+
     let mut occurrences: BTreeMap<Str, usize> = BTreeMap::new();
     for user in users {
         *occurrences.entry(user).or_default() += 1;
@@ -57,10 +58,11 @@ pub fn describe_credentials(
     if occurrences.is_empty() {
         occurrences.extend(access.users.keys().map(|(user, _)| (Str::from(&**user), 1)));
     }
+
     let results = occurrences.into_iter().map(|(user, count)| {
         let name = Arc::from(&*user);
         let credentials: Vec<_> =
-            access.credentials(&name).map(|(scram, it)| (scram, it.iterations)).collect();
+            access.credentials(&name).map(|(scram, credential)| (scram, credential.iterations)).collect();
         let (error, reason) = match count {
             1 if !credentials.is_empty() => return (user, Ok(credentials)),
             1 => (ErrorCode::ResourceNotFound, format!("the user '{user}' has no credentials")),
@@ -153,21 +155,28 @@ async fn commit(broker: &Broker, requested: BTreeMap<Arc<str>, CredentialChange>
                     "the user has no such credential",
                 ));
             }
+
+            // A user keeps its ID across changes of its password.
             let user_id = StoredUser::find(access, &user).map_or_else(entropy, |known| known.id);
+            // The user's access keys are deleted with its last credential.
             if credential.is_none() && access.credentials(&user).count() == 1 {
                 let keys = access.keys.iter().filter(|(_, key)| key.user == user);
                 changes.extend(keys.map(|(id, _)| AccessChange::Key(Arc::clone(id), None)));
             }
+
             let credential = credential.map(|new| Credential { user_id, ..new });
             changes.push(AccessChange::Credential(user, scram, credential));
             Ok(())
         });
         let results: Vec<_> = results.collect();
+
+        // The first user brings the decoy key, from which all brokers derive the same fake salts for unknown users.
         if !changes.is_empty() && access.decoy_key.0.is_empty() {
             changes.push(AccessChange::DecoyKey(Secret(scram::random_text().into())));
         }
         (changes, results)
     });
+
     let results = committed.await.unwrap_or_else(|error| vec![Err(error.into()); users.len()]);
     users.into_iter().zip(results).collect()
 }
@@ -176,10 +185,12 @@ fn by_user(
     deletions: &[CredentialDeletion],
     upsertions: &[CredentialUpsertion],
 ) -> BTreeMap<Arc<str>, CredentialChange> {
-    let deletions =
-        deletions.iter().map(|it| (&it.name, mechanism(&it.name, it.mechanism).map(|scram| (scram, None))));
+    let deletions = deletions.iter().map(|deletion| {
+        (&deletion.name, mechanism(&deletion.name, deletion.mechanism).map(|scram| (scram, None)))
+    });
+
     let mut requested = BTreeMap::new();
-    for (user, change) in deletions.chain(upsertions.iter().map(|it| (&it.name, upsertion(it)))) {
+    for (user, change) in deletions.chain(upsertions.iter().map(|new| (&new.name, upsertion(new)))) {
         let duplicate = ServiceError::new(ErrorCode::DuplicateResource, "duplicate user in the request");
         requested.entry(Arc::from(&**user)).and_modify(|first| *first = Err(duplicate)).or_insert(change);
     }
@@ -197,7 +208,8 @@ fn mechanism(user: &str, number: i8) -> Result<Scram, ServiceError> {
 
 fn upsertion(new: &CredentialUpsertion) -> CredentialChange {
     let scram = mechanism(&new.name, new.mechanism)?;
-    let Some(iterations) = u32::try_from(new.iterations).ok().filter(|it| ITERATIONS.contains(it)) else {
+    let Some(iterations) = u32::try_from(new.iterations).ok().filter(|count| ITERATIONS.contains(count))
+    else {
         let reason =
             format!("the iteration count must be between {} and {}", ITERATIONS.start(), ITERATIONS.end());
         return Err(ServiceError::new(ErrorCode::UnacceptableCredential, reason));

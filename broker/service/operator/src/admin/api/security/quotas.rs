@@ -117,20 +117,23 @@ async fn commit(
     entries: &[QuotaAlteration],
     validate_only: bool,
 ) -> Vec<Result<(), ServiceError>> {
-    let (mut seen, mut all) = (HashSet::new(), Vec::new());
+    let mut seen = HashSet::new();
+    let mut all_changes = Vec::new();
     let checked = entries.iter().map(|entry| {
         let entity = parse_entity(&entry.entity)?;
         if !seen.insert(entity.clone()) {
             return Err("duplicate entity in the request".to_owned());
         }
+
         let changes = parse_changes(&entity, &entry.changes)?;
         if !validate_only {
-            all.extend(changes);
+            all_changes.extend(changes);
         }
         Ok(())
     });
     let checked: Vec<_> = checked.collect();
-    let committed = broker.node().change_access(|_| (all, ())).await.map_err(ServiceError::from);
+
+    let committed = broker.node().change_access(|_| (all_changes, ())).await.map_err(ServiceError::from);
     checked.into_iter().map(|checked| checked.map_err(ServiceError::invalid).and(committed.clone())).collect()
 }
 
@@ -149,8 +152,11 @@ fn parse_entity(parts: &[EntityComponent]) -> Result<Entity, String> {
             IP => return Err(format!("'{IP}' cannot be combined with another entity type")),
             _ => return Err(format!("the entity types are '{USER}', '{CLIENT_ID}' and '{IP}'")),
         };
+
+        if *part != Part::Absent {
+            return Err(format!("duplicate entity type '{entity_type}'"));
+        }
         *part = match entity_name.as_deref() {
-            _ if *part != Part::Absent => return Err(format!("duplicate entity type '{entity_type}'")),
             None => Part::Default,
             Some(name) if entity_type.as_str() == IP => {
                 let address: IpAddr =
@@ -160,10 +166,15 @@ fn parse_entity(parts: &[EntityComponent]) -> Result<Entity, String> {
             Some(name) => Part::Named(name.into()),
         };
     }
-    if parts.is_empty() { Err("the entity is empty".to_owned()) } else { Ok(entity) }
+
+    if parts.is_empty() {
+        return Err("the entity is empty".to_owned());
+    }
+    Ok(entity)
 }
 
 fn parse_changes(entity: &Entity, changes: &[QuotaChange]) -> Result<Vec<AccessChange>, String> {
+    // An IP address has only the connection quota, and no other entity has that one.
     let applies = |quota: &Quota| (*quota == Quota::Connection) == (entity.ip != Part::Absent);
     let mut seen = HashSet::new();
     let changes = changes.iter().map(|QuotaChange { key, value, remove }| {
@@ -175,15 +186,20 @@ fn parse_changes(entity: &Entity, changes: &[QuotaChange]) -> Result<Vec<AccessC
                 known.join(", ")
             )
         })?;
+
+        if !seen.insert(quota) {
+            return Err(format!("duplicate quota {key}"));
+        }
+        if *remove {
+            return Ok(AccessChange::Quota(entity.clone(), quota, None));
+        }
+
+        let Some(rate) = Rate::new(*value) else { return Err(format!("{key} must be greater than 0")) };
         let is_integer = !matches!(quota, Quota::Request | Quota::Mutation);
-        let rate = match Rate::new(*value) {
-            _ if !seen.insert(quota) => return Err(format!("duplicate quota {key}")),
-            _ if *remove => None,
-            None => return Err(format!("{key} must be greater than 0")),
-            Some(_) if is_integer && value.fract() != 0.0 => return Err(format!("{key} must be an integer")),
-            rate => rate,
-        };
-        Ok(AccessChange::Quota(entity.clone(), quota, rate))
+        if is_integer && value.fract() != 0.0 {
+            return Err(format!("{key} must be an integer"));
+        }
+        Ok(AccessChange::Quota(entity.clone(), quota, Some(rate)))
     });
     changes.collect()
 }
@@ -201,6 +217,8 @@ fn matching(access: &Access, filters: &[QuotaFilter], strict: bool) -> Vec<Entit
         if !filters.iter().all(has) || (strict && entity.len() > filters.len()) {
             continue;
         }
+
+        // The quotas are sorted by entity, so those of one entity follow each other.
         let value = (*quota, *rate);
         match entries.last_mut().filter(|last| last.entity == entity) {
             Some(last) => last.values.push(value),
@@ -237,6 +255,7 @@ fn validate_filters(components: &[QuotaFilter]) -> Result<(), ServiceError> {
             let reason = format!("unknown entity type '{kind}': expected '{USER}', '{CLIENT_ID}' or '{IP}'");
             return Err(ServiceError::new(ErrorCode::UnsupportedVersion, reason));
         }
+
         match (component.match_type, &component.name) {
             (EXACT, Some(_)) | (DEFAULT | ANY, None) => {}
             (EXACT, None) => return invalid(format!("match type {EXACT} needs the name of the {kind}")),
@@ -246,6 +265,7 @@ fn validate_filters(components: &[QuotaFilter]) -> Result<(), ServiceError> {
             (other, _) => return invalid(format!("unknown match type {other}")),
         }
     }
+
     if types.contains(IP) && types.len() > 1 {
         return invalid(format!("'{IP}' cannot be combined with another entity type"));
     }

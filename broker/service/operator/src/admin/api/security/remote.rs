@@ -33,7 +33,11 @@ pub(super) async fn create_acls(
 ) -> Result<Vec<Result<(), ServiceError>>, ErrorCode> {
     let request = || CreateAclsRequest { creations: bindings.iter().map(Into::into).collect() };
     let read = |response: CreateAclsResponse| {
-        response.results.into_iter().map(|it| controller_result(it.error_code, it.error_message)).collect()
+        response
+            .results
+            .into_iter()
+            .map(|result| controller_result(result.error_code, result.error_message))
+            .collect()
     };
     on_controller(broker, context, request, read, local).await
 }
@@ -46,9 +50,9 @@ pub(super) async fn delete_acls(
 ) -> Result<Vec<Result<Vec<Acl>, ServiceError>>, ErrorCode> {
     let request = || DeleteAclsRequest { filters: filters.iter().map(Into::into).collect() };
     let read = |response: DeleteAclsResponse| {
-        let results = response.filter_results.into_iter().map(|it| {
-            let deleted = it.matching_acls.iter().map(|acl| Ok(AclBinding::from(acl).parse()?));
-            Ok(controller_result(it.error_code, it.error_message)?.and_then(|()| deleted.collect()))
+        let results = response.filter_results.into_iter().map(|result| {
+            let deleted = result.matching_acls.iter().map(|acl| Ok(AclBinding::from(acl).parse()?));
+            Ok(controller_result(result.error_code, result.error_message)?.and_then(|()| deleted.collect()))
         });
         results.collect()
     };
@@ -68,7 +72,9 @@ pub(super) async fn alter_credentials(
     };
     let read = |response: AlterUserScramCredentialsResponse| {
         let results = response.results.into_iter();
-        results.map(|it| Ok((it.user, controller_result(it.error_code, it.error_message)?))).collect()
+        results
+            .map(|result| Ok((result.user, controller_result(result.error_code, result.error_message)?)))
+            .collect()
     };
     on_controller(broker, context, request, read, local).await
 }
@@ -88,7 +94,11 @@ pub(super) async fn alter_quotas(
         AlterClientQuotasRequest { entries: entries.collect(), validate_only }
     };
     let read = |response: AlterClientQuotasResponse| {
-        response.entries.into_iter().map(|it| controller_result(it.error_code, it.error_message)).collect()
+        response
+            .entries
+            .into_iter()
+            .map(|entry| controller_result(entry.error_code, entry.error_message))
+            .collect()
     };
     on_controller(broker, context, request, read, local).await
 }

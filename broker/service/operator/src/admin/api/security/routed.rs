@@ -1,4 +1,7 @@
 //! Security administration for a `Caller`, one change at a time.
+//!
+//! Each change is audited and forwarded as a Kafka request, whose name and version `with_api` sets. `only`
+//! takes the one result out of such a request's list.
 
 use std::sync::Arc;
 
@@ -30,10 +33,13 @@ pub async fn set_password(caller: &Caller, user: &str, password: &str) -> Result
     let caller = with_api(caller, "AlterUserScramCredentials", 0);
     // Authorize before the slow key derivation.
     AccessCheck::new(&caller.broker, &caller.context).require(Operation::Alter, CLUSTER)?;
+
     for &mechanism in Scram::VALUES {
-        let (name, password) = (user.into(), password.to_owned());
+        let name = user.into();
+        let password = password.to_owned();
         let derive = move || {
-            let (salt, iterations) = (scram::random_text(), *ITERATIONS.start());
+            let salt = scram::random_text();
+            let iterations = *ITERATIONS.start();
             CredentialUpsertion {
                 name,
                 mechanism: mechanism as i8,
@@ -43,6 +49,7 @@ pub async fn set_password(caller: &Caller, user: &str, password: &str) -> Result
                 salt: salt.into(),
             }
         };
+
         let upsertion = run_cancellable(derive).await.ok_or(ErrorCode::BrokerNotAvailable)?;
         let operation = |Caller { broker, context }| async move {
             only(super::alter_credentials(&broker, &context, &[], &[upsertion]).await?)?.1
@@ -87,9 +94,10 @@ fn check_removal(
 ) -> Result<(), ServiceError> {
     let Some(authorizer) = &broker.config().security.authorizer else { return Ok(()) };
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
-    let mut left = all.clone();
+
+    let mut remaining = all.clone();
     for acl in removed {
-        left.remove(acl);
+        remaining.remove(acl);
     }
 
     let caller = Requester {
@@ -97,14 +105,16 @@ fn check_removal(
         groups: &context.groups,
         host: Some(context.peer.ip()),
     };
-    if !authorizer.decide(&left, caller, Operation::Alter, CLUSTER).allows() {
+    if !authorizer.decide(&remaining, caller, Operation::Alter, CLUSTER).allows() {
         let reason = "you would lose your permissions before the user is deleted: ask another administrator";
         return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
     }
 
+    // A user without a name, groups or a host stands for everybody.
     let anybody = Requester::without_groups("", None);
     for acl in removed {
-        if authorizer.decide(&left, anybody, acl.operation, (acl.resource_type, &acl.name)) == Decision::Open
+        if authorizer.decide(&remaining, anybody, acl.operation, (acl.resource_type, &acl.name))
+            == Decision::Open
         {
             let reason = format!(
                 "without the ACL '{acl}', allow.everyone.if.no.acl.found would open its resource to every user: first \
@@ -119,7 +129,7 @@ fn check_removal(
 /// Creates all of the ACLs, or none if one is invalid.
 pub async fn create_acls(caller: &Caller, acls: &[Acl]) -> Result<(), ServiceError> {
     let bindings: Vec<_> = acls.iter().map(AclBinding::from).collect();
-    bindings.iter().try_for_each(|it| it.parse().map(drop))?;
+    bindings.iter().try_for_each(|binding| binding.parse().map(drop))?;
     let operation = |Caller { broker, context }| async move {
         super::create_acls(&broker, &context, &bindings).await?.into_iter().collect()
     };
@@ -160,6 +170,7 @@ pub fn check(
     let Some(authorizer) = &caller.broker.config().security.authorizer else {
         return Ok((true, "ACLs are not enabled".to_owned()));
     };
+
     let image = caller.broker.node().metadata();
     let decision = authorizer.decide(&image.access.acls, requester, operation, resource);
     Ok((decision.allows(), decision.to_string()))
