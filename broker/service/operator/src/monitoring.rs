@@ -1,10 +1,11 @@
 //! The cluster's recent history and current status, for the console.
 //!
-//! ```text
-//! sampler: counters, lag, events --every 2 s--> outbox --pulled by every node--> History (one hour, whole cluster)
-//! report: disk, replicas, groups --on request, from every node--> Snapshot (shared for 1 s)
-//! load, rates, zones --on request, from every node--> `cluster capacity`, `cluster top`
-//! ```
+//! - Every 2 s, the `sampler` puts this node's traffic, lag and events into its outbox. Each node pulls all outboxes into
+//!   its `history`, which covers one hour.
+//! - On request, each node makes a `report` of its disk, replicas and groups. A `snapshot` joins them.
+//! - `load` measures a node for `cluster capacity`, and `rates` and `zones` do so for `cluster top`.
+//! - `scrape` renders `/metrics`.
+//!
 //! Every node keeps the history of the whole cluster, and a node that starts copies it from a peer. The history of a
 //! failed node therefore outlives it. Nothing is stored on disk.
 

@@ -99,7 +99,8 @@ pub async fn http_urls(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
 pub async fn discover_peers(broker: &Arc<Broker>) {
     let peers = broker.live_peers();
     if !peers.iter().all(|node| lock(&broker.state::<Monitor>().history).sources.contains_key(node)) {
-        calls::pull(broker, false).await;
+        let is_starting = false;
+        calls::pull(broker, is_starting).await;
     }
 }
 

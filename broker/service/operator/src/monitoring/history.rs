@@ -67,6 +67,7 @@ pub(crate) struct GroupLoad {
 }
 
 impl GroupLoad {
+    /// Orders groups by how busy they are. The sum has no unit.
     pub(crate) fn rank(&self) -> f64 {
         self.lag + f64::from(self.consumed)
     }
@@ -155,6 +156,7 @@ pub(crate) struct SampleId {
 }
 
 impl SampleId {
+    /// Whether this sample is newer than `known`. One of another boot always counts as newer.
     pub(crate) fn follows(self, known: Self) -> bool {
         self.boot != known.boot || self.sequence > known.sequence
     }
@@ -180,8 +182,9 @@ pub(crate) struct Source {
 pub(crate) struct History {
     /// When this node, or the node whose history it copied, began to collect samples.
     pub(crate) since_ms: Option<i64>,
-    /// Points by start time.
+    /// The points of the last `FINE_MS`, by start time.
     fine: BTreeMap<i64, Point>,
+    /// The older, merged points.
     coarse: BTreeMap<i64, Point>,
     pub(crate) sources: BTreeMap<i32, Source>,
     pub(crate) events: EventLog,
@@ -281,7 +284,7 @@ mod tests {
         let points = history.points(0, steps * STEP_MS, 20_000);
         assert!((180..=181).contains(&points.len()), "{}", points.len());
         for point in points.values() {
-            let total: Traffic = point.nodes.iter().map(|it| it.1).sum();
+            let total: Traffic = point.nodes.iter().map(|(_, traffic)| *traffic).sum();
             assert_eq!(total.bytes_in / point.steps as f32, 200.0, "a repeated sample counts once");
             assert_eq!((point.topics.len(), point.omits_topics), (MAX_SERIES, true));
             assert_eq!(point.topics[0].0, Uuid::from_u128(39));
@@ -302,7 +305,7 @@ mod tests {
     fn latency_quantiles_lie_in_their_buckets() {
         let mut point = Point::default();
         assert_eq!(point.latency_ms(0.5), None);
-        let bucket = |seconds| SECONDS.iter().position(|it| *it == seconds).expect("a bucket");
+        let bucket = |seconds| SECONDS.iter().position(|bound| *bound == seconds).expect("a bucket");
         (point.latency[bucket(0.005)], point.latency[bucket(1.0)]) = (98, 2);
         assert!((2.5..5.0).contains(&point.latency_ms(0.5).expect("a median")));
         assert!((500.0..=1000.0).contains(&point.latency_ms(0.99).expect("a quantile")));

@@ -110,7 +110,8 @@ pub(super) struct Gauge {
     pub(super) part: String,
     pub(super) used: f64,
     pub(super) limit: f64,
-    /// What the other nodes take over if this one is lost, by how many of them that needs.
+    /// What the other nodes take over if this one is lost. The key is the number of nodes that must remain for that: a
+    /// replica of a partition with three replicas is rebuilt only if three nodes remain.
     pub(super) passed_on: BTreeMap<usize, f64>,
 }
 
@@ -144,7 +145,7 @@ impl Call for MeasureLoad {
 
 fn measure(broker: &Broker) -> Load {
     let mut samples: Vec<Sample> = lock(&broker.state::<Samples>().0).iter().copied().collect();
-    // A very short interval would show a single burst.
+    // The new sample replaces the latest, because a very short interval between them would show a single burst.
     if samples.len() > 1 {
         samples.pop();
     }
@@ -182,7 +183,8 @@ fn busiest(samples: &[Sample], counter: fn(&Sample) -> f64) -> Option<f64> {
 
 /// A lost replica is rebuilt only if its partition keeps a majority, and another node has none of it.
 fn storage(broker: &Broker) -> Vec<Gauge> {
-    let (mut bytes, mut replicas) = (BTreeMap::new(), BTreeMap::new());
+    let mut bytes = BTreeMap::new();
+    let mut replicas = BTreeMap::new();
     let partitions = broker.node().partitions();
     for (topic, index, partition) in &partitions {
         let factor = topic.wanted(*index).count();

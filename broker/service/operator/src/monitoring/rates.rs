@@ -95,7 +95,7 @@ impl Activity {
     }
 }
 
-/// Sorts by kind, and the busiest first. Keeps `limit` of each kind, and returns whether that were all.
+/// Sorts by kind, and the busiest first. Keeps `limit` rows of each kind, and returns whether it has kept all.
 pub(super) fn keep_busiest(rows: &mut Vec<(Subject, Activity)>, limit: usize) -> bool {
     let kind = |subject: &Subject| KINDS.iter().position(|kind| *kind == subject.kind());
     let load = |activity: &Activity| activity.rates.write_bytes + activity.rates.read_bytes;
@@ -103,7 +103,8 @@ pub(super) fn keep_busiest(rows: &mut Vec<(Subject, Activity)>, limit: usize) ->
         kind(a).cmp(&kind(b)).then(load(of_b).total_cmp(&load(of_a))).then(a.cmp(b))
     });
 
-    let (count, mut kept) = (rows.len(), HashMap::new());
+    let count = rows.len();
+    let mut kept = HashMap::new();
     rows.retain(|(subject, _)| {
         let kept = kept.entry(subject.kind()).or_insert(0);
         *kept += 1;
@@ -135,7 +136,8 @@ impl Call for MeasureRates {
             || ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, "too many measurements are running");
         let watch = broker.accounting().watch().ok_or_else(busy)?;
         let begun = Instant::now();
-        let (ends, zones_before) = (high_watermarks(broker), zones::totals(broker));
+        let ends = high_watermarks(broker);
+        let zones_before = zones::totals(broker);
         sleep(self.duration).await;
 
         let counts = watch.finish();
@@ -156,7 +158,8 @@ impl Call for MeasureRates {
     }
 }
 
-/// Their growth shows the writes of all protocols, at no cost to those. Followers count, because they may lead at the end.
+/// The growth of the high watermarks shows the writes of all protocols, without any work on the write path. Followers
+/// are included, because they may lead by the end of the measurement.
 fn high_watermarks(broker: &Broker) -> Vec<(Arc<Partition>, i64)> {
     let mut ends = Vec::new();
     for (_, _, partition) in broker.node().partitions() {
@@ -207,8 +210,8 @@ impl Rows {
     }
 
     fn add_read(&mut self, id: PartitionId, read: ReadCounts) {
-        let (read_bytes, read_records) =
-            (read.bytes as f64 / self.seconds, read.records as f64 / self.seconds);
+        let read_bytes = read.bytes as f64 / self.seconds;
+        let read_records = read.records as f64 / self.seconds;
         self.add_partition(id, Rates { read_bytes, read_records, ..Rates::default() }, Vec::new());
     }
 

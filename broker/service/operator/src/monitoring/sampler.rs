@@ -38,6 +38,7 @@ const PULL_DELAY: Duration = Duration::from_millis(250);
 const OFFSETS_PER_STEP: usize = 2_000;
 /// A group with a longer ID has no history, and the texts of events are cut to this length.
 const MAX_TEXT_BYTES: usize = 255;
+/// A sample lists the topics of a group only if it has at most this many.
 const MAX_GROUP_TOPICS: usize = 8;
 const MAX_SAMPLE_EVENTS: usize = 50;
 /// A broker that this node has never heard from counts as down after this many intervals.
@@ -67,7 +68,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
     }
 }
 
-/// The previous measurements, from which the next sample differs.
+/// The previous measurements. A sample is the difference between these and the current ones.
 struct Sampler {
     id: SampleId,
     started_ms: i64,
@@ -132,7 +133,7 @@ impl Sampler {
 
     async fn sample(&mut self, broker: &Broker, start_ms: i64) -> Sample {
         self.id.sequence += 1;
-        // If every interval is long, the node is only slow.
+        // Two long intervals in a row mean that the node is only slow, so the second does not count as a pause.
         self.was_paused = !self.was_paused && self.at.elapsed() > MAX_INTERVAL;
 
         let mut point = self.measure_traffic(broker);

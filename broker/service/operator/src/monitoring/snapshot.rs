@@ -39,6 +39,7 @@ const REMOTE_SIZES_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Snapshot {
     taken: Instant,
+    /// A counter that changes whenever a partition's leader or ISR may have.
     leaders_version: u64,
     pub(crate) image: Arc<MetadataImage>,
     pub(crate) assessment: Assessment,

@@ -31,6 +31,7 @@ impl Purpose {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Traffic {
     pub(super) purpose: Purpose,
+    /// Whether the bytes stay within the rack, cross racks, or have an end whose rack is unknown.
     pub(super) route: Route,
     /// `None` for clients.
     pub(super) peer: Option<i32>,

@@ -36,7 +36,7 @@ pub struct Usage {
     pub used: f64,
     pub limit: f64,
     pub share: f64,
-    /// With the other broker lost whose loss matters most. `None` if that is unknown, or there is none.
+    /// The share after the worst loss of one other broker. `None` if that is unknown, or there is no other.
     pub share_without_node: Option<f64>,
     pub share_without_rack: Option<f64>,
     /// For a disk. `None` if it is not known yet.
@@ -125,6 +125,7 @@ impl Cluster {
         let remaining = self.loads.len().saturating_sub(lost.len()).max(1);
         let gauges = lost.iter().filter_map(|node| self.loads.get(node)).flat_map(|load| &load.gauges);
         let alike = gauges.filter(|other| other.resource == gauge.resource && other.part == gauge.part);
+        // `passed_on` is keyed by the number of remaining nodes that it takes to absorb that load.
         let passed_on: f64 =
             alike.flat_map(|other| other.passed_on.range(..=remaining)).map(|(_, amount)| amount).sum();
         passed_on / remaining as f64

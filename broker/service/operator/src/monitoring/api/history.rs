@@ -48,6 +48,7 @@ pub struct Timeline {
 #[derive(Clone, Copy)]
 pub struct GroupSeries {
     pub lag: f64,
+    /// A lower bound on the age of the oldest unconsumed record.
     pub behind_ms: f64,
     /// Records per second.
     pub consumed: f32,
@@ -174,6 +175,7 @@ fn series<T>(points: &[Option<&Point>], of: impl Fn(&Point) -> Option<T>) -> Ser
     points.iter().map(|point| of((*point)?)).collect()
 }
 
+/// A point holds the sums of `steps` samples.
 fn average(point: &Point, sum: Traffic) -> Traffic {
     let [records_in, records_out, bytes_in, bytes_out] =
         [sum.records_in, sum.records_out, sum.bytes_in, sum.bytes_out]

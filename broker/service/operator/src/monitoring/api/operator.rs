@@ -92,7 +92,9 @@ impl Operator {
         let broker = &*self.0;
         not_in_sync(broker, |topic, index, in_sync| {
             if broker.node().metadata().moves_are_paused() {
-                in_sync.len() + topic.moving(index).0.len() >= topic_settings::replicas(topic, index)
+                // A replica that a paused move is adding cannot catch up, so it counts as in sync.
+                let (adding, _) = topic.moving(index);
+                in_sync.len() + adding.len() >= topic_settings::replicas(topic, index)
             } else {
                 in_sync.len() >= topic_settings::replicas(topic, index) && !topic.is_moving(index)
             }
@@ -143,8 +145,9 @@ impl Operator {
     }
 }
 
-/// Counts this broker's partitions whose ISR fails `is_enough`, or that have yet to grow. While there are any, it is unsafe
-/// to stop another broker. Other single-replica partitions are ignored, because they have no follower to wait for.
+/// Counts this broker's partitions whose ISR fails `is_enough`, or that are still to get more replicas. While there are
+/// any, it is unsafe to stop another broker. Other single-replica partitions are ignored, because they have no follower
+/// to wait for.
 fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> bool) -> usize {
     let partitions = broker.node().partitions();
     let image = broker.node().metadata();

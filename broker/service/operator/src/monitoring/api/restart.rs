@@ -1,7 +1,8 @@
 //! Restarts one broker with its installed binary.
 //!
-//! A client calls [`restart`] without a run to check the broker and learn its run, and then with that run until the state is
-//! `Restarted`. A broker has a new run after each start, so repeating a call never restarts it twice.
+//! A *run* is a random ID that a broker gets at each start. A client first calls [`restart`] without one, to check the
+//! broker and learn its run. It then calls with that run until the state is `Restarted`. Only that run is ever stopped, so
+//! repeating a call never restarts the broker twice.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,6 +39,7 @@ pub(crate) fn register(broker: &mut Broker) {
 
 struct Restart {
     run: String,
+    /// Set once this broker is to stop for a restart.
     requested: Stopping,
 }
 
@@ -142,7 +144,7 @@ fn after_restart(node: i32, status: &Status) -> Result<Step, ServiceError> {
     Ok((state, status.lag.clone()))
 }
 
-/// Fails for a risk that lasts.
+/// Why the broker cannot stop yet, if there is a reason. Fails if waiting would not remove it.
 async fn risk_of_stop(caller: &Caller, node: i32) -> Result<Option<String>, ServiceError> {
     let check = check_stop(&caller.broker, &caller.context, node).await?;
     let risks = check.risks.join("; ");

@@ -48,7 +48,9 @@ struct Shutdown {
 enum Phase {
     #[default]
     Running,
+    /// It wants to stop, but the cluster still needs it.
     Waiting,
+    /// It claims to be the next to stop.
     Leaving,
 }
 
@@ -59,7 +61,7 @@ struct AnnounceStop {
 }
 
 impl Call for AnnounceStop {
-    /// The receiver's phase, and whether it holds its data.
+    /// The receiver's phase, and whether its replicas have caught up.
     type Response = (Phase, bool);
     const ID: CallId = CallId::Plain(70);
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(4));
@@ -156,7 +158,8 @@ impl Peer {
     }
 }
 
-/// Enters `phase`, and then asks the other nodes. Lists those that are down first, unless they are not needed.
+/// Enters `phase`, and then asks the other nodes for theirs. Those that are down come first, or are left out if this
+/// node can stop although they are down.
 async fn announce(broker: &Arc<Broker>, phase: Phase) -> Vec<Peer> {
     *lock(&broker.state::<Shutdown>().phase) = phase;
     let nodes: Vec<_> = broker.node().metadata().brokers.keys().copied().collect();
@@ -186,6 +189,7 @@ async fn ask(broker: &Arc<Broker>, node: i32, phase: Phase) -> Peer {
     let call = AnnounceStop { node: broker.node_id, phase };
     let status = match call.send(broker, RouteTarget::Node(node)).await {
         Ok(status) => Some(status),
+        // An older node cannot tell, so it counts as caught up if all partitions are in sync.
         Err(error) if error.error == ErrorCode::UnsupportedVersion => {
             let cluster = health::assess(broker).await;
             Some((Phase::Running, cluster.offline.is_empty() && cluster.under_replicated.is_empty()))

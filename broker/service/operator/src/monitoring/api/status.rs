@@ -67,6 +67,7 @@ pub struct Retention {
     /// `None` if records do not expire by age.
     pub ms: Option<i64>,
     pub is_compacted: bool,
+    /// Whether retention waits for a group or queue to finish the records.
     pub keeps_unfinished: bool,
     pub caches_writes: bool,
 }

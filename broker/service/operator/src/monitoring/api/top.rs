@@ -166,7 +166,11 @@ impl Names<'_> {
             read_records: has_records.then_some(rates.read_records),
             throttled: (!has_records).then_some(rates.throttled),
             topics: topics.into_iter().take(LISTED_TOPICS).map(|(_, name)| name.to_owned()).collect(),
-            keys: keys.into_iter().filter(|_| shows_keys).map(|(key, share)| (text(key), share)).collect(),
+            keys: if shows_keys {
+                keys.into_iter().map(|(key, share)| (text(key), share)).collect()
+            } else {
+                Vec::new()
+            },
         })
     }
 }

@@ -100,7 +100,8 @@ pub(super) fn add_replication(broker: &Broker, families: &mut Families) {
 }
 
 pub(super) fn add_health(broker: &Broker, assessment: &Assessment, families: &mut Families) {
-    for check in health::checks(assessment, |_| false) {
+    let may_name_topic = |_: &str| false;
+    for check in health::checks(assessment, may_name_topic) {
         let help = "Number of failures in each `alluvium cluster health` check, as seen by this broker";
         families.gauge("alluvium_cluster_check_failures", help, &[("check", check.label)], check.failures);
     }

@@ -21,6 +21,7 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
                 families.gauge("alluvium_mirror_late_offsets", help, &labels, *count as f64);
             }
         }
+        // A mirror without topics is finished if it adds no new ones, or if it has stopped those that it had.
         if mirror.topics.is_empty() && (!mirror.adds_topics() || mirror.stopped().next().is_some()) {
             continue;
         }
@@ -45,6 +46,7 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
 
             let led: Vec<_> =
                 progress::local(broker, topic).into_iter().map(|(_, progress)| progress).collect();
+            // For a partition whose leader has not caught up with the source since it was elected.
             let stored_behind_ms = now_ms - topic.caught_up_ms().unwrap_or(mirror.created_ms());
             let behind_ms = led.iter().map(|partition| partition.behind_ms.unwrap_or(stored_behind_ms)).max();
             let Some(behind_ms) = behind_ms else { continue };

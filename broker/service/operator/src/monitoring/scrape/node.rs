@@ -91,6 +91,7 @@ pub(super) fn add_idle_ratios(broker: &Broker, families: &mut Families) {
         families.gauge(name, help, &[], idle);
     }
 
+    // Thread 0 is always in use. `host` is the number of the thread that runs a worker at the moment.
     let in_use = 1 + broker.node().workers().iter().filter(|worker| worker.host() > 0).count();
     families.gauge("alluvium_worker_threads_in_use", "Threads that run the workers", &[], in_use);
 }

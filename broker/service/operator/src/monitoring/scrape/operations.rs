@@ -56,7 +56,8 @@ fn add_states(broker: &Broker, families: &mut Families) {
 fn add_traffic(broker: &Broker, families: &mut Families) {
     for (user, counters) in broker.accounting().users().iter() {
         for (flow, direction) in [(Flow::Write, "write"), (Flow::Read, "read")] {
-            let (help, labels) = ("Bytes of records by user", [("user", &**user), ("direction", direction)]);
+            let help = "Bytes of records by user";
+            let labels = [("user", &**user), ("direction", direction)];
             families.counter(
                 "alluvium_user_bytes_total",
                 help,

@@ -65,7 +65,8 @@ fn add_partitions(
     families.gauge("kafka_topic_partitions", "Partitions of a topic", &labels, count);
 
     let has_partition_series = budget.take(count * SERIES_PER_PARTITION);
-    let (mut under_min_isr, mut at_min_isr) = (0, 0);
+    let mut under_min_isr = 0;
+    let mut at_min_isr = 0;
     for (index, replicas) in (0..).zip(&topic.info.partitions) {
         let leader = broker.node().leader(&topic.info, index);
         let Lookup::Here(partition) = broker.partitions().partition(topic, index) else { continue };
