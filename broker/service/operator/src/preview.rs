@@ -1,10 +1,8 @@
 //! Says what a change would lose before it is made. The command line and the console show the same sentences.
 //!
-//! ```text
-//! `api` ──> `topics`, `groups`: which offsets a change affects ──> `measure`: their size, at each leader
-//!       ├─> `readers`: the groups that have not read them, at each coordinator
-//!       └─> `summary`: a sentence for each `loss`
-//! ```
+//! `topics` and `groups` find the offsets that a change affects, and `measure` asks the leaders for their size. `readers`
+//! asks the coordinators which groups have not read them. `summary` then writes a sentence for each `loss`.
+//!
 //! A preview changes nothing, and never fails. It reports what it cannot measure as unknown, which is not zero.
 
 pub mod api;

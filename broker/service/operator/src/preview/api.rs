@@ -135,6 +135,7 @@ async fn broker_settings(
     }
 
     let resource = node.map(|node| node.to_string()).unwrap_or_default();
+    // A change that the controller would reject loses nothing.
     if !losses.is_empty() && is_rejected(caller, BROKER, &resource, edits).await {
         losses.clear();
     }

@@ -17,6 +17,7 @@ enum When {
     Leaves(&'static str),
     /// The list loses an entry.
     Shortened,
+    /// It had a value, and gets another.
     Changed,
 }
 
@@ -85,7 +86,8 @@ pub(super) fn change_settings(caller: &Caller, after: &Config) -> Vec<Loss> {
 
     let mut lines = Vec::new();
     for (name, when, consequence) in CONSEQUENCES {
-        let (old, new) = (value(&before, name), value(after, name));
+        let old = value(&before, name);
+        let new = value(after, name);
         if old != new && when.applies(&old, &new) {
             lines.push(format!("{name} changes from '{old}' to '{new}': {consequence}"));
         }
@@ -119,6 +121,7 @@ fn value(config: &Config, name: &str) -> String {
 
 impl When {
     fn applies(self, old: &str, new: &str) -> bool {
+        // What is not a number, such as "unlimited", is above all numbers.
         let number = |text: &str| text.parse().unwrap_or(i64::MAX);
         let entries = |list: &str| -> Vec<String> {
             list.split([',', ';'])

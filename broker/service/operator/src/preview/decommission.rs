@@ -34,7 +34,8 @@ pub(super) async fn decommission(caller: &Caller, node: i32) -> Result<Vec<Loss>
     let mut leaving = MetadataImage::clone(&image);
     leaving.assume_leaving(node);
     let planned = {
-        let (replication, image) = (Arc::clone(caller.broker.node()), Arc::clone(&image));
+        let replication = Arc::clone(caller.broker.node());
+        let image = Arc::clone(&image);
         run_cancellable(move || (replication.planned_layout(&image), replication.planned_layout(&leaving)))
     };
     let (before, after) = planned.await.ok_or(ErrorCode::BrokerNotAvailable)?;
@@ -48,7 +49,10 @@ pub(super) async fn decommission(caller: &Caller, node: i32) -> Result<Vec<Loss>
 
     for ((rack, nodes), earlier) in racks.iter().zip(&checks_before) {
         let mut check = after.without(nodes);
-        check.quorum = check.quorum.filter(|_| earlier.quorum.is_none());
+        if earlier.quorum.is_some() {
+            // The metadata quorum depends on this rack already.
+            check.quorum = None;
+        }
         for partitions in check.partitions.values_mut() {
             partitions.retain(|partition| !exposed.contains(partition));
         }
@@ -67,7 +71,8 @@ pub(super) async fn decommission(caller: &Caller, node: i32) -> Result<Vec<Loss>
 /// Only the metadata quorum and the internal topics shrink. For any other topic, the controller rejects the decommission.
 fn fewer_members(before: &Layout, after: &Layout) -> Vec<String> {
     let mut lines = Vec::new();
-    let (voters, remaining) = (before.voter_count(), after.voter_count());
+    let voters = before.voter_count();
+    let remaining = after.voter_count();
     if remaining < voters {
         lines.push(format!(
             "the metadata quorum would go from {voters} voters to {remaining}, and tolerate {}",

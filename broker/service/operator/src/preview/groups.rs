@@ -86,6 +86,7 @@ pub(super) async fn delete_offsets(
 }
 
 pub(super) async fn delete_queue(caller: &Caller, queue: &str) -> Result<Vec<Loss>, ServiceError> {
+    // The topics that the queue has created are deleted with it.
     let owned = queues::describe(caller, queue).await?.owned_topics;
     let mut losses = delete_offsets(caller, queue, |topic| !owned.contains(topic)).await?;
     for topic in &owned {

@@ -139,7 +139,7 @@ impl Loss {
     /// Whether it is certain that nothing is lost.
     pub(super) fn is_zero(&self) -> bool {
         let is_known = self.unmeasured_partitions == 0 && !matches!(self.effect, Effect::Unknown(_));
-        let is_about_later_records = matches!(self.effect, Effect::Unsynced { .. } | Effect::Other(_));
-        is_known && !is_about_later_records && self.records == 0 && self.overdue_records == 0
+        let has_no_record_count = matches!(self.effect, Effect::Unsynced { .. } | Effect::Other(_));
+        is_known && !has_no_record_count && self.records == 0 && self.overdue_records == 0
     }
 }

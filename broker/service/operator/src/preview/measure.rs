@@ -28,7 +28,8 @@ const ELECTION_WAIT: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a leader waits for the bucket.
 const BUCKET_WAIT: Duration = Duration::from_secs(2);
-/// A lowered limit is applied again and again for a few seconds, so what expires within this time counts as lost at once.
+/// What expires within this time counts as lost at once, because a lowered limit is enforced repeatedly in its first
+/// seconds.
 pub(super) const LOOK_AHEAD_MS: i64 = 5_000;
 
 pub(super) const ALL_OFFSETS: Range<i64> = 0..i64::MAX;
@@ -43,7 +44,8 @@ pub(super) enum Selection {
     Before {
         timestamp_ms: i64,
     },
-    /// Those that retention deletes under these settings. The range ends where the awaited groups are.
+    /// Those that retention would delete under these settings. The caller ends the range at the first offset that
+    /// retention must keep for a group.
     Expired(Proposal),
 }
 
@@ -164,7 +166,7 @@ async fn measure(
         }
     };
 
-    // A clone only reads the bucket, so nothing that it does changes that.
+    // A clone, which is a cluster that reads another's archive, deletes nothing in the bucket.
     let owns_bucket = broker.node().metadata().owns_archive();
     let start = range.start.min(log.high_watermark).max(log.log_start);
     let offsets = start..selected_end.min(range.end).max(start);

@@ -23,6 +23,7 @@ impl Edited {
         let before = Policy::of(&current.resolve());
 
         let mut own = edited(&current.own(), edits);
+        // Edited settings take precedence over what an AMQP or SQS client has declared.
         own.insert(OVERRIDES_DECLARATION.to_owned(), true.to_string());
         let proposed =
             QueuePolicy { group: current.group.with_own(Some(&own)), declarations: current.declarations };

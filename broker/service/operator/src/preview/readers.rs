@@ -36,6 +36,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// How many of the affected offsets the group has not finished, at most.
     fn unread_in(self, extent: &Extent) -> u64 {
         let in_extent = extent.offsets.end - self.start.max(extent.offsets.start);
         let unfinished = extent.high_watermark - self.start - self.finished;

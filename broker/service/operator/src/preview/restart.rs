@@ -1,4 +1,7 @@
-//! What the edited files of nodes would take away at their restart.
+//! What would be lost if nodes restarted with their edited configuration files.
+//!
+//! Each node *states* the values that its files give to the cluster's settings. The metadata keeps these statements, and
+//! derives the cluster's values from them. A dynamic value overrides a stated one.
 
 use std::sync::Arc;
 
@@ -37,7 +40,9 @@ pub(super) async fn restart(caller: &Caller, nodes: &[i32]) -> Result<Vec<Loss>,
     let dynamic = image.broker_configs(None);
     let mut edits = Edits::new();
     for name in before.keys().chain(after.keys()).filter(|name| before.get(*name) != after.get(*name)) {
-        if let Some(setting) = find_dynamic(name).filter(|_| !dynamic.contains_key(name)) {
+        if !dynamic.contains_key(name)
+            && let Some(setting) = find_dynamic(name)
+        {
             edits.insert(
                 name.clone(),
                 Some(after.get(name).map_or(setting.default, String::as_str).to_owned()),
@@ -55,6 +60,7 @@ pub(super) async fn restart(caller: &Caller, nodes: &[i32]) -> Result<Vec<Loss>,
     Ok(losses)
 }
 
+/// Asks a node what it would state after a restart.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct NextStatement;
 

@@ -77,8 +77,8 @@ pub(super) fn edited(current: &Configs, edits: &Edits) -> Configs {
     next
 }
 
-/// Whether the controller would reject the edits, which then lose nothing. A caller who may only look gets the preview
-/// of those who may make them.
+/// Whether the controller would reject the edits, which then lose nothing. A lack of permission does not count, so a
+/// caller who may not make the change still gets its preview.
 pub(super) async fn is_rejected(caller: &Caller, kind: ResourceKind, name: &str, edits: &Edits) -> bool {
     let changes = edits.iter().map(|(name, value)| ConfigChange {
         name: truncated(name),

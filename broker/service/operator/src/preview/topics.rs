@@ -106,6 +106,7 @@ enum Hazard {
     Unsynced { flush_ms: u64 },
 }
 
+// The texts of `Hazard::Later`. The summary continues each with a number of records.
 const COMPACTS: &str = "compaction will keep only the last record of each key, out of";
 const COMPACTS_SOONER: &str = "compaction will remove replaced records and tombstones sooner, out of";
 const DISK_TARGET: &str = "a node above its disk target will delete the oldest of";
