@@ -1,9 +1,8 @@
 //! The administration of tiered storage. `replication` does the uploads and the reads.
 //!
-//! ```text
-//! `api` ──> `status`: asks each node ────────────────────────────────> `replication::tier`
-//!       └─> `dispatch`: one call for each leader ──> `runs`, there ──> `work`, for each partition
-//! ```
+//! `status` collects a report from each node. A *task* is a flush, a verification or a reset: `dispatch` sends it to each
+//! leader, where `runs` keeps it going between requests, and `work` does it for one partition.
+//!
 //! `location` pauses, moves and removes the bucket, and `shutdown` flushes before a node stops.
 
 pub mod api;

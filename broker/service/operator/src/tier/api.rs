@@ -1,4 +1,7 @@
 //! The operations of tiered storage. Without topic names, they cover all topics.
+//!
+//! A *clone* is a cluster that only reads another cluster's archive. A cluster is *superseded* once a restored one has
+//! taken its archive over.
 
 use std::{sync::Arc, time::Duration};
 
@@ -92,7 +95,7 @@ pub async fn run(caller: &Caller, id: Uuid, task: Task, names: &[String]) -> Res
         skipped.iter().filter(|topic| !topic.is_internal()).map(|topic| topic.name().to_string()).collect();
 
     let mut items = dispatch::run(broker, &context.principal, id, task, &topics).await;
-    // Newer offsets are safe only with all topics.
+    // A checkpoint of the groups' offsets must not be ahead of any topic in the bucket, so it needs a flush of all.
     if task == Task::Flush && names.is_empty() {
         checkpoints::finish_flush(broker, &context.principal, id, &mut items).await;
     }

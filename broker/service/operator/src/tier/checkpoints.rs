@@ -1,4 +1,6 @@
 //! Asks the controller for the checkpoint of the groups' offsets, and uploads schemas before the records that use them.
+//!
+//! A *checkpoint* is the copy in the bucket of the offsets of groups and queues. A restore gets these offsets.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,10 +28,11 @@ use super::{
 /// A slow bucket must not fail a registration.
 const SCHEMA_WAIT: Duration = Duration::from_secs(2);
 
-/// See [`replication::tier::CheckpointStatus`].
+/// [`replication::tier::CheckpointStatus`], as it travels between nodes.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub taken_ms: Option<i64>,
+    /// Why there is no newer checkpoint.
     pub holdup: Option<String>,
 }
 
@@ -82,7 +85,7 @@ impl Call for FlushOffsets {
     }
 }
 
-/// Takes a checkpoint once all `items` of a flush have succeeded. Its result becomes that of the metadata.
+/// Takes a checkpoint once all `items` of a flush have succeeded, and reports its result in the metadata's item.
 pub(super) async fn finish_flush(broker: &Arc<Broker>, user: &Principal, id: Uuid, items: &mut [Item]) {
     let is_complete =
         |item: &Item| matches!(item.result, Ok(Some(Outcome::Done | Outcome::Flushed { held_back: 0, .. })));
@@ -111,7 +114,7 @@ impl SchemaBackup for SchemasInBucket {
 }
 
 /// On the leader of the registry's topic: waits briefly until the bucket has its records. If that fails, the uploader
-/// tries again. A topic that `is_new` is restored only with the metadata.
+/// tries again. If the topic `is_new`, the metadata is uploaded too, because a restore would not know the topic otherwise.
 async fn upload_schemas(broker: &Arc<Broker>, topic: &Topic, is_new: bool) {
     let tier = broker.node().tier();
     if !is_uploaded(topic) || !broker.node().metadata().owns_archive() || !tier.is_bucket_usable() {

@@ -1,4 +1,4 @@
-//! Asks the controller to give a superseded cluster a new ID.
+//! Asks the controller to give this cluster a new ID, after a restored cluster has taken its archive over.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl Call for Detach {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
         let _guard = broker.node().controller_guard().await.ok_or(ErrorCode::NotController)?;
         match broker.node().tier().detach().await? {
-            // The news reaches all nodes within a few seconds, so the sender retries.
+            // Some node has not learned of the take-over yet. It will within seconds, so the error is retriable.
             Err(MetadataError::Feature(reason)) => {
                 Err(ServiceError::new(ErrorCode::ReplicaNotAvailable, reason))
             }

@@ -1,4 +1,4 @@
-//! Sends a task to the controller, and then to the leaders.
+//! Sends a flush, verification or reset to the controller, and then to the leaders.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -47,7 +47,8 @@ pub(super) async fn run(
             Some(node) => send(broker, user, node, call).await.swap_remove(0),
             None => Err(ServiceError::new(ErrorCode::NotController, "there is no active controller")),
         };
-        // A partition cannot be reset while the archive's marker is missing.
+        // Resetting the metadata rewrites the marker, the object that identifies the archive. Partitions need that
+        // first.
         let must_wait = task == Task::Reset { is_preview: false } && !matches!(result, Ok(Some(_)));
         items.push(Item { partition: None, result });
         if must_wait {
@@ -62,6 +63,7 @@ pub(super) async fn run(
             if let Ok(node) = RouteTarget::Leader(&topic.info, index).node(broker).await {
                 by_leader.entry(node).or_default().push((items.len(), Subject::Partition(topic.id(), index)));
             }
+            // The leader's response replaces this.
             let result = Err(ServiceError::new(ErrorCode::LeaderNotAvailable, NO_LEADER));
             items.push(Item { partition: Some((Arc::clone(topic.name()), index)), result });
         }

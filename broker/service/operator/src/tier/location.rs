@@ -1,4 +1,7 @@
 //! Pauses the bucket, resumes in it or in a copy, and removes it. `replication::tier` has the reasons for the steps.
+//!
+//! The *marker* is the object that identifies the archive. A copy of the bucket has the same one. To learn whether all
+//! nodes use one bucket, the controller writes a new *token* into its marker, and each node reads it back.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -52,7 +55,7 @@ pub async fn resume(caller: &Caller, id: Uuid, is_forced: bool) -> Result<Progre
     }
     pause(caller).await?;
 
-    // Each repetition checks the nodes again, because one may have restarted with another URL.
+    // Each repetition checks the nodes again, because one may have restarted with another URL. Token 0 means none.
     let token = id.as_u64_pair().1.max(1);
     ChangeArchive::Mark { token }.send_with_retries(broker, RouteTarget::Controller).await?;
     let url = shared_url(broker, token).await?;
@@ -204,7 +207,7 @@ impl Call for ChangeArchive {
                 }
             }
             Self::Mark { token } => {
-                // Without an error that is retried, so that the operator learns the cause at once.
+                // The error is not retriable, so that the operator learns the cause at once.
                 let marked = tier.mark(token).await;
                 marked.map_err(|error| ServiceError::invalid(format!("uploads stay paused: {error}")))?;
             }

@@ -48,8 +48,11 @@ type Work = Shared<BoxFuture<'static, Result<Outcome, ServiceError>>>;
 #[derive(Default)]
 pub(super) struct Runs(Mutex<HashMap<RunKey, Run>>);
 
+/// One task with one ID, on this node.
 struct Run {
+    /// When a request last asked for it.
     asked: Instant,
+    /// Limits how many partitions are worked on at once.
     slots: Arc<Semaphore>,
     work: HashMap<Subject, Work>,
 }
@@ -128,7 +131,8 @@ fn spawn(
 ) -> Work {
     let node = Arc::clone(broker.node());
     let slots = Arc::clone(slots);
-    let (owner, user) = (Arc::downgrade(broker), user.clone());
+    let owner = Arc::downgrade(broker);
+    let user = user.clone();
 
     let running = tasks::run_on(broker.worker(), async move {
         let result = Box::pin(work::perform(&node, task, subject, &slots)).await;

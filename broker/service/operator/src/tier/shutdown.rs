@@ -53,12 +53,13 @@ impl FinalFlush {
         let Some(caller) = self.caller else { return };
         let node = caller.broker.node();
 
+        // Only the leader of the metadata log has its offsets.
         let is_controller = node.metadata_offsets().is_ok();
         let partitions = node.tier().status().partitions;
-        let has_tail = partitions
+        let has_records_to_upload = partitions
             .iter()
             .any(|partition| partition.pending_bytes > 0 || partition.uploaded_end.is_none());
-        if is_controller || has_tail {
+        if is_controller || has_records_to_upload {
             flush_within(&caller, LAST_TIMEOUT).await;
         }
     }

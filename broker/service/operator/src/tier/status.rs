@@ -56,7 +56,7 @@ pub struct PartitionStatus {
     pub storage: Result<Storage, String>,
 }
 
-/// See [`tier::PartitionStatus`].
+/// [`tier::PartitionStatus`], as it travels between nodes.
 #[derive(Serialize, Deserialize)]
 pub struct Storage {
     pub state: String,

@@ -54,7 +54,8 @@ pub enum Outcome {
         bytes: u64,
         problems: Vec<String>,
     },
-    /// See [`Reset`]. The ranges exclude their ends.
+    /// `discarded` has the offsets of the objects that the reset discards, and `lost` those that no replica has either.
+    /// The ranges exclude their ends.
     Reset {
         reason: String,
         objects: u64,
@@ -127,7 +128,7 @@ async fn flush(node: &Node, replica: &Arc<Partition>, slots: &Semaphore) -> Resu
 
     let _slot = slots.acquire().await;
     let last_stable = replica.offsets()?.last_stable;
-    // With the markers of the transactions that have ended meanwhile.
+    // Go beyond `end` to include the markers of the transactions that have ended meanwhile.
     let uploaded_end = node.tier().flush(replica, end.max(last_stable)).await?;
     let held_back = (end - uploaded_end.max(last_stable)).max(0);
     Ok(Outcome::Flushed { uploaded_end, held_back })
@@ -148,7 +149,7 @@ async fn verify(node: &Node, replica: &Arc<Partition>, reads_records: bool) -> R
         total.next_offset = page.next_offset;
     }
 
-    // A leader that looks into the wrong bucket finds nothing wrong there.
+    // A leader with the wrong bucket finds no objects, and so no problems. Check that this is the cluster's archive.
     if total.objects == 0
         && total.problems.is_empty()
         && let Err(error) = node.tier().check_marker().await
