@@ -1,9 +1,10 @@
 //! Undoes the deletion of topics and records, from the bucket. `replication::tier` has the objects and the replicas.
 //!
-//! ```text
-//!  delete     `tails`: seal the replicas, end the transactions, upload -> `groups`: save -> describe -> delete
-//!  undelete   `calls`: create the topic -> `groups`: store the offsets -> `replication` fills the replicas
-//! ```
+//! Before a deletion, `tails` makes the replicas reject writes (it *seals* them), and uploads their last records. `groups`
+//! collects the groups' offsets. These go into the bucket with the topic's metadata, as its *description*.
+//!
+//! For an undelete, `calls` creates the topic, `groups` stores the offsets, and `replication` fills the replicas.
+//!
 //! `removed` does the same for trims and lowered retention.
 
 pub mod api;
@@ -112,7 +113,8 @@ impl Safekeeper for Bucket {
     }
 }
 
-/// Puts into the bucket what an undelete needs. Each step has a deadline.
+/// Puts into the bucket what an undelete needs. Each step has a deadline. Unless the deletion `is_final`, it is refused
+/// for a topic whose last records should have been uploaded, but were not.
 async fn prepare_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>], is_final: bool) -> Unsaved {
     let mut topics: Vec<_> =
         topics.iter().filter_map(|info| broker.partitions().topic_by_id(info.id)).collect();
@@ -141,6 +143,7 @@ async fn prepare_deletion(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>], is_fi
 
         // A topic has no new records before its undelete has ended.
         let has_tail = topic.info.undelete_stage() == UndeleteStage::Done;
+        // `incomplete` begins with all partitions.
         description
             .incomplete
             .retain(|index| has_tail && !uploaded.contains(&PartitionId::new(topic.id(), *index)));

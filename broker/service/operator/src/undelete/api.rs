@@ -1,4 +1,7 @@
 //! Lists, undeletes and purges what the bucket keeps of deleted topics and records.
+//!
+//! An ID names either a live topic, whose removed records are meant, or the directory in the bucket of a deleted topic.
+//! Removed records are first copied to a new directory, which is then undeleted like a topic.
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,7 +57,7 @@ pub enum DeletedKind {
     Topic,
     /// Those that a trim or a lowered retention has removed from a topic.
     Records,
-    /// Of `Records`, by an undelete that has not ended.
+    /// The copy of `Records` that an unfinished undelete has made.
     Copy,
     /// Its purge has not ended.
     Erasing,

@@ -31,7 +31,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<EraseDeleted>(broker);
 }
 
-/// What others need of a [`Description`].
+/// What other nodes need of a [`Description`], the bucket's record of a deleted topic.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Summary {
     pub(crate) directory: Uuid,
@@ -40,8 +40,10 @@ pub(crate) struct Summary {
     pub(crate) partitions: usize,
     pub(crate) deleted_ms: i64,
     pub(crate) expires_ms: i64,
+    /// Whether the directory holds a copy of the records that were removed from a live topic.
     pub(crate) is_copy: bool,
     pub(crate) is_erased: bool,
+    /// The partitions whose last records may not be in the bucket.
     pub(crate) incomplete: Vec<i32>,
     pub(crate) has_all_groups: bool,
 }
@@ -127,7 +129,8 @@ fn new_topic(broker: &Broker, deleted: &Description, name: String) -> Result<New
     Ok(NewTopic { configs: configs_as(old, &name), name, partitions, is_pinned: false, is_automatic: false })
 }
 
-/// A mirror's copy returns as an ordinary topic, and a topic's own queue follows its name.
+/// The settings under the new `name`. A mirror's copy returns as an ordinary topic. If retention waited for the queue
+/// of the old name, it waits for that of the new one.
 fn configs_as(old: &TopicInfo, name: &str) -> Configs {
     let mut configs = old.configs.clone();
     for setting in MIRROR_SETTINGS {

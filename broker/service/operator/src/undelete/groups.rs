@@ -177,8 +177,8 @@ async fn run(broker: Weak<Broker>) {
             continue;
         }
 
-        // A restore takes its offsets from the last checkpoint, which lacks the new topic.
         let is_undeleting = image.topics.values().any(|topic| topic.undelete_stage() != UndeleteStage::Done);
+        // The offsets in the bucket lack the undeleted topic, so upload them again. The upload runs without its future.
         if was_undeleting && !is_undeleting {
             drop(broker.node().tier().flush_offsets());
         }
@@ -237,7 +237,8 @@ async fn store(broker: &Arc<Broker>, call: StoreGroup) -> Result<(), ServiceErro
 struct StoreGroup {
     topic: Uuid,
     saved: SavedGroup,
-    /// The end offsets of the group's partitions. New records will reuse the offsets that were not uploaded.
+    /// Where each partition ends in the bucket. A saved offset is lowered to that, because new records will reuse the
+    /// offsets that were not uploaded.
     ends: BTreeMap<i32, i64>,
 }
 
@@ -287,6 +288,7 @@ impl Call for StoreGroup {
 
         let stored = broker.state::<Groups>().execute(broker, &group_id, |coordinator, now_ms, outcome| {
             for offsets in commits.chunks(OFFSETS_PER_COMMIT) {
+                // Like an admin client's commit, it has no member and no generation.
                 let commit = OffsetCommit {
                     group_id: Arc::clone(&group_id),
                     member_id: Arc::default(),
@@ -302,7 +304,8 @@ impl Call for StoreGroup {
             for (index, progress) in queues {
                 let Some(end) = ends.get(&index) else { continue };
                 coordinator.make(&group_id, Kind::Share, now_ms, outcome)?;
-                let ledger = coordinator.ledger_for(&group_id, false)?;
+                let require_empty = false;
+                let ledger = coordinator.ledger_for(&group_id, require_empty)?;
                 ledger.put_back(
                     &group_id,
                     PartitionId::new(topic_id, index),

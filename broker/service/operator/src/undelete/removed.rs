@@ -102,6 +102,7 @@ async fn upload_tails(broker: &Arc<Broker>, mut topics: Vec<Arc<Topic>>) {
 pub(crate) enum Work {
     Describe,
     Purge,
+    /// Copies the objects into the bucket's directory with this ID.
     CopyTo(Uuid),
 }
 
@@ -116,6 +117,7 @@ pub struct RemovedRecords {
     pub expires_ms: i64,
 }
 
+/// The result of some `Work`.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Worked {
     /// Only for `Work::Describe`.
@@ -214,7 +216,8 @@ async fn work_on(
     Ok(None)
 }
 
-/// Has the controller describe the directory that gets a copy of a topic's removed records.
+/// Asks the controller to record `directory` in the bucket as if it held a deleted topic. It will get a copy of the
+/// topic's removed records.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct BeginCopy {
     pub(crate) topic: Uuid,

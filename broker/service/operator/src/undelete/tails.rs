@@ -1,4 +1,7 @@
 //! Uploads the last records of topics before they are deleted.
+//!
+//! A partition's *tail* is the records that are not in the bucket yet. A *sealed* replica rejects writes until its
+//! lease ends, so that its tail cannot grow.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +37,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const QUICK_UPLOAD: Duration = Duration::from_millis(500);
 /// How long the open transactions have to commit.
 const TRANSACTION_GRACE: Duration = Duration::from_millis(500);
-/// It outlasts all steps of a deletion. If the controller is lost meanwhile, writes continue after this time.
+/// How long a seal lasts, which covers all steps of a deletion. If the controller is lost meanwhile, writes continue
+/// after this time.
 const LEASE: Duration = Duration::from_secs(35);
 
 pub(super) fn register(broker: &mut Broker) {
