@@ -61,6 +61,7 @@ fn counted_replicas(broker: &Broker) -> Vec<Arc<Partition>> {
     replicas.filter(|replica| is_counted(replica)).collect()
 }
 
+/// A mirrored partition does not count, because `expire_mirrored` removes its producers.
 fn is_counted(replica: &Partition) -> bool {
     replica.producer_count() > 0 && replica.mirroring().state().is_none()
 }
@@ -94,6 +95,7 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     let nodes = broker.node.metadata().brokers.len();
     // Conservatively charge the new producer's entry as if it counted against the smallest quota. The next measurement
     // of memory usage replaces this estimate.
+    // A quota is the part of a node's limit that one leader may fill between two reports.
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
     let count = || (usage(broker) * limit as f64) as usize;
     if broker.state::<ProducerMemory>().0.try_add(&context.user_or_address(), weight, count) {
@@ -155,15 +157,16 @@ fn expire_marker_only(broker: &Broker) {
     );
 }
 
-/// A mirror copies producers without admission, and only their open transactions matter here.
+/// Expires the producers of mirrored partitions, which a mirror copies without any limit. Only their open transactions
+/// are needed.
 async fn expire_mirrored(broker: &Broker) {
     let is_copying = |replica: &Partition| replica.mirroring().state().is_some_and(MirrorState::is_copying);
     let mut replicas = broker.node.partitions();
     replicas.retain(|(.., replica)| {
         is_copying(replica) && replica.producer_count() + replica.marker_only_producers() > 0
     });
-    // A follower with stale metadata may already have the batches of clients. It had none before a confirmed image in which
-    // the topic is still mirrored.
+    // If this node's metadata is stale, the topic may be promoted already, and have producers of its own. Those that
+    // wrote before this time are the mirror's if the controller then confirms that the topic is still mirrored.
     let before_ms = broker.clock.now_ms();
     if replicas.is_empty() {
         return;
@@ -181,7 +184,8 @@ async fn expire_mirrored(broker: &Broker) {
 /// are expired before `producer.id.expiration.ms`.
 async fn watch(broker: Weak<Broker>) {
     // The number of consecutive checks with no write and no node above half its limit.
-    let (mut quiet_checks, mut written) = (0_u32, None);
+    let mut quiet_checks = 0_u32;
+    let mut written = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };

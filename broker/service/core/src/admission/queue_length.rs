@@ -1,4 +1,5 @@
-//! `share.max.records`, the length limit of a named queue. It applies to each partition.
+//! `share.max.records`, the length limit of a named queue: a share group that has its topic's name, and for which that
+//! topic's retention waits. The limit applies to each partition.
 
 use std::sync::Arc;
 

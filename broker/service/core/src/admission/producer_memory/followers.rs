@@ -1,9 +1,11 @@
 //! Estimates how much producer state the other nodes hold.
 //!
-//! A node reports its entries on request. Until the next report, all leaders may add entries at once. So each assumes
-//! that the others add as much, in proportion to their quotas (see `quota`). Quotas thus limit how fast a node fills,
-//! and one leader's partitions can still take all of it. For a node that does not answer, they limit all growth
-//! since its last report.
+//! A node reports its number of producer entries on request. Between two reports, all leaders may add entries to it at
+//! once. So each leader gets a *quota*, a part of that node's limit. A leader that has used a tenth of its quota since the
+//! report assumes that the others have too, and that the node is fuller by a tenth of its limit.
+//!
+//! Each report starts the quotas anew, so one leader can still fill a whole node over time, unless that node stops
+//! responding.
 
 use std::{
     collections::BTreeMap,
@@ -31,6 +33,7 @@ pub(super) fn register(broker: &mut Broker) {
 /// The part of a node's `limit` for the partitions with one preferred leader, which is the node itself if `is_own`.
 /// Failovers do not change it.
 pub(super) fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
+    // With three replicas, a node is the preferred leader of a third of those that it holds.
     let own = limit / nodes.clamp(1, 3);
     if is_own { own } else { (limit - own) / (nodes.max(2) - 1) }
 }
@@ -57,7 +60,7 @@ struct Report {
 
 impl Report {
     fn new(mut count: ProducerCount, shared: Shared) -> Self {
-        // A node that lags will still get these.
+        // A follower that lags will still get the entries that the shared replicas have here.
         count.entries = count.entries.max(shared.values().map(|replicas| replicas.entries).sum());
         Self { count, shared }
     }
