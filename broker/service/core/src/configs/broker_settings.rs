@@ -1,4 +1,4 @@
-//! Judges a change of the dynamic broker settings that decide about access, or apply through the configuration.
+//! Checks a change of the dynamic broker settings: each must have the right scope, be usable, and lock nobody out.
 
 use alluvium_config::{Config, find_dynamic, is_applied_by_config, may_differ_by_broker};
 use alluvium_protocol::ErrorCode;
@@ -6,7 +6,8 @@ use replication::metadata::Configs;
 
 use crate::{broker::Broker, error::ServiceError};
 
-/// A dynamic value overrides the files, so below these, nobody could connect to undo it.
+/// The lowest dynamic values. Below these, nobody could connect to undo the change, and editing the files would not
+/// help, because a dynamic value overrides them.
 const FLOORS: [(&str, i64); 4] = [
     ("max.connections.per.ip", 5),
     ("connections.max.idle.ms", 1000),
@@ -14,7 +15,7 @@ const FLOORS: [(&str, i64); 4] = [
     ("sasl.server.max.receive.size", 16_384),
 ];
 
-/// Whether a request that replaces all settings keeps this one unless it names it.
+/// Whether the setting is one of authentication or authorization.
 pub(crate) fn decides_about_access(name: &str) -> bool {
     ["authorizer.", "super.users", "allow.everyone.", "sasl.", "ssl."]
         .iter()
@@ -27,7 +28,7 @@ pub fn config_with(broker: &Broker, dynamic: &Configs) -> Result<Config, Service
     config.map_err(|error| ServiceError::invalid(error.to_string()))
 }
 
-/// Rejects the `next` dynamic settings of one broker or of all.
+/// Checks the `next` dynamic settings of one broker or of all.
 pub(crate) fn check_broker_change(
     broker: &Broker,
     node: Option<i32>,
@@ -39,11 +40,11 @@ pub(crate) fn check_broker_change(
 
     if node.is_some() {
         let is_alone = image.brokers.len() == 1;
-        let is_shared = |name: &str| {
+        let is_cluster_wide = |name: &str| {
             is_applied_by_config(name)
                 || !is_alone && !may_differ_by_broker(name) && find_dynamic(name).is_some()
         };
-        return match changed.find(|(name, _)| is_shared(name)) {
+        return match changed.find(|(name, _)| is_cluster_wide(name)) {
             Some((name, _)) => {
                 Err(ServiceError::invalid(format!("{name} is cluster-wide: do not specify a broker")))
             }
@@ -61,12 +62,14 @@ pub(crate) fn check_broker_change(
         }
     }
 
-    let (before, after) = (broker.config(), config_with(broker, next)?);
+    let before = broker.config();
+    let after = config_with(broker, next)?;
     if after.is_secure() && next.get("authorizer.class.name").is_some_and(String::is_empty) {
         return Err(ServiceError::invalid("the setting secure needs an authorizer"));
     }
     for (before, after) in before.listeners.iter().zip(&after.listeners) {
-        let (before, after) = (&before.security, &after.security);
+        let before = &before.security;
+        let after = &after.security;
         if let Some(tls) = &after.tls
             && after.tls != before.tls
         {

@@ -1,5 +1,7 @@
 //! On whose behalf a queue forwards its dead letters: the user who has last set their destination, in the group's settings or in
-//! a declaration.
+//! an AMQP or SQS client's declaration of the queue. That user is the route's *author*.
+//!
+//! The author is stored in *marks*: entries among the group's settings that clients neither see nor change.
 
 use replication::metadata::{
     Configs, MetadataImage,
@@ -17,20 +19,22 @@ use crate::{
 
 /// The settings that choose the destination.
 pub(super) const DESTINATION: [&str; 3] = [DEAD_LETTERS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY];
-/// The mark among a group's settings that has the author of these.
+/// The mark that names the author of the `DESTINATION` settings.
 const AUTHOR: &str = "internal.dead.letter.author";
 
 pub struct DeadLetterRoute {
-    /// As a topic in the ACLs.
+    /// The topic name under which the ACLs know the destination.
     pub destination: String,
     pub authors: Vec<Author>,
+    /// The permissions that forwarding requires of an author.
     pub needs: Vec<Need>,
     /// The names under which the policy has the destination.
     pub settings: &'static [&'static str],
 }
 
 impl DeadLetterRoute {
-    /// The route of the records that the group consumes from `topic`. Without one, it has what all its topics share.
+    /// The route of the records that the group consumes from `topic`. Without a topic, it has only the needs that all
+    /// of the group's topics share.
     pub fn of(broker: &Broker, image: &MetadataImage, group: &str, topic: Option<&str>) -> Option<Self> {
         let policy = QueuePolicy::on_topic(broker, image, group, topic.unwrap_or_default());
         let declared = if topic == Some(group) {
@@ -63,6 +67,7 @@ impl DeadLetterRoute {
         self.settings.iter().copied().find(|name| policy.origin(name) == Origin::Queue)
     }
 
+    /// Why forwarding is suspended, if the authors lack a permission.
     pub fn suspension(&self, broker: &Broker) -> Option<String> {
         suspension(broker, &self.authors, &self.needs)
     }
@@ -70,7 +75,7 @@ impl DeadLetterRoute {
 
 pub fn author_in(settings: &Configs) -> Option<Author> {
     let author = Author::from_text(settings.get(AUTHOR)?)?;
-    // A controller of an older version keeps the marks when it changes the destination.
+    // A controller of an older version keeps the marks when it changes the destination. They are then void.
     authored_values(settings).all(|(mark, value)| settings.get(&mark) == Some(&value)).then_some(author)
 }
 
@@ -100,11 +105,13 @@ pub(super) fn mark_author(
     let before = policy.own();
     let current = policy.group.own.and_then(author_in);
 
+    // A user who sets the same destination again becomes the author, if that user has the permissions.
     let may_take_over = |author: &Author| {
         let route = DeadLetterRoute::of(broker, image, group, policy.is_queue().then_some(group));
         current.is_some() && route.is_some_and(|route| author.denial(broker, &route.needs).is_none())
     };
-    // A user who only sets queues up has no READ to lose, and gets to see nothing through the route.
+    // A user who only sets queues up, and may not read them, is exempt from READ on the source. Such a user gets to see
+    // nothing through the route.
     let only_provisions = |author: &Author| {
         let Some(destination) = next.get(DEAD_LETTERS).filter(|topic| !topic.is_empty()) else {
             return false;

@@ -1,5 +1,7 @@
 //! Per-group configuration. The group setting `NAME` defaults to the broker setting `group.NAME`, if there is one. The
 //! broker's corresponding min and max settings limit the values that a group may use.
+//!
+//! A *mark* is an entry among a group's settings that only the broker sees and changes.
 
 use std::sync::{Arc, Weak};
 
@@ -42,11 +44,14 @@ const NAMED_QUEUE_RANGES: [(&str, i32, i32); 3] = [
     ("share.partition.max.record.locks", 1, 120_000),
 ];
 
-/// How a group relates to the topic of the same name; see `queues::named`.
+/// How a group relates to the topic of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueKind {
+    /// An ordinary group, with no such relation.
     Plain,
+    /// A named queue: the topic's retention waits for the group.
     Named,
+    /// The topic has `jobs.enable`.
     Jobs,
 }
 
@@ -149,6 +154,7 @@ pub fn checked(
         } else if setting.meaning.is_empty() {
             // A setting without a description takes its range from the broker's settings.
             let defaults = GroupSettings { config: Arc::clone(config), own: None, kind };
+            // For `share.x`, those are `group.share.min.x` and `group.share.max.x`.
             let [min, max] = [".min.", ".max."].map(|bound| defaults.number(&name.replacen('.', bound, 1)));
             setting.kind = SettingKind::Int { min, max };
         }

@@ -10,7 +10,7 @@ use super::api::topic_entries;
 use crate::{broker::Broker, error::ServiceError};
 
 /// Whether a mirror copies the setting. Those of replication, durability and tiered storage, and the disk target, belong
-/// to each cluster. `mirrors::safeguards` merges those that keep records from being deleted.
+/// to each cluster. The settings that keep records from being deleted have rules of their own, in `mirrors::safeguards`.
 pub fn is_copied(name: &str) -> bool {
     let has_name = |settings: &[TopicSetting]| settings.iter().any(|setting| setting.name == name);
     match name {

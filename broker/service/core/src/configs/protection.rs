@@ -15,14 +15,15 @@ use crate::{broker::Broker, caller::Caller, error::ServiceError};
 /// How long a cluster without protected topics waits for its controller.
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
 
-/// Catches up with the controller, and returns whether the local metadata tells which topics are protected. While there is
-/// none, requests do not depend on a controller.
+/// Catches up with the controller, and returns whether the local metadata can be trusted to say which topics are
+/// protected. If no topic is protected, that is true even without a controller, so that such a cluster does not depend
+/// on one.
 pub async fn is_known(broker: &Broker) -> bool {
-    let is_unused =
+    let has_no_protected_topic =
         || broker.node.metadata().topics.values().all(|topic| topic.require_unprotected().is_ok());
     let confirmed = broker.node.confirmed_metadata();
-    if is_unused() {
-        matches!(tokio::time::timeout(BRIEF_WAIT, confirmed).await, Ok(Ok(_))) || is_unused()
+    if has_no_protected_topic() {
+        matches!(tokio::time::timeout(BRIEF_WAIT, confirmed).await, Ok(Ok(_))) || has_no_protected_topic()
     } else {
         confirmed.await.is_ok()
     }

@@ -317,6 +317,7 @@ impl<'a> QueuePolicy<'a> {
         }
 
         let overrides = next.keys().any(|name| is_amqp(&name) || self.declared(name).is_some());
+        // Keep the marks, which `next` lacks because clients do not see them.
         let marks = self.group.own.into_iter().flatten().filter(|(name, _)| {
             let is_of_queue = name.starts_with(INTERNAL) && *name != OVERRIDES_DECLARATION;
             self.is_queue() && is_of_queue || *name == group_settings::WORKED_TOPICS
@@ -339,6 +340,7 @@ impl<'a> QueuePolicy<'a> {
 }
 
 /// Changing a queue's policy requires ALTER_CONFIGS on its topic or on its group, by every protocol. A deny ACL on either wins.
+/// `reported` is the resource type that a denial names if neither is allowed.
 pub fn authorize(access: &AccessCheck<'_>, queue: &str, reported: ResourceType) -> Result<(), ErrorCode> {
     let both = [ResourceType::Group, ResourceType::Topic];
     for kind in both {
@@ -376,7 +378,8 @@ pub fn require_not_denied(
     operation: Operation,
     resource: Resource<'_>,
 ) -> Result<(), ErrorCode> {
-    let (broker, (_, name)) = (access.broker, resource);
+    let broker = access.broker;
+    let (_, name) = resource;
     if access.is_checked() && QueuePolicy::of(broker, &broker.node.metadata(), name).is_queue() {
         access.require_not_denied(operation, resource)?;
     }

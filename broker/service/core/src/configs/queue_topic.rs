@@ -1,4 +1,6 @@
 //! The topic settings that a queue's guarantees rest on.
+//!
+//! A queue is a share group with the name of its topic. It *owns* the topic if it has created it.
 
 use alluvium_protocol::ErrorCode;
 use replication::metadata::{Configs, MetadataImage, TopicInfo};
@@ -19,8 +21,8 @@ const RETENTION: [(&str, &str); 4] = [
     ("segment.bytes", "33554432"),
     ("segment.ms", "3600000"),
 ];
-/// The mark among a named queue's settings that has the ID of the topic that it created. It is stored when `RETENTION` is about
-/// to change, which tells the same until then.
+/// An internal entry among a named queue's settings: the ID of the topic that it owns. A topic that still has the
+/// values of `RETENTION` is recognized by them, so the entry is stored only before its settings change.
 pub const OWN_TOPIC: &str = "internal.own.topic";
 
 /// The settings of the topic that a queue creates.
@@ -39,7 +41,8 @@ fn changed_retention_settings(topic: &TopicInfo) -> usize {
 
 /// Whether the queue has created the topic, so that they end together.
 pub fn is_owned(policy: &QueuePolicy<'_>, topic: &TopicInfo) -> bool {
-    // Under an older version, one of them may have been changed without the mark.
+    // An older version stored no `OWN_TOPIC`. So one changed value is tolerated if the queue comes from `queue create`,
+    // which always stores `DEAD_LETTERS`.
     let has_retention =
         || changed_retention_settings(topic) <= usize::from(policy.group.is_set(DEAD_LETTERS));
     policy.creator().is_some()
@@ -53,7 +56,7 @@ pub fn is_owned(policy: &QueuePolicy<'_>, topic: &TopicInfo) -> bool {
         }
 }
 
-/// Call this on the controller before a topic's settings change.
+/// Stores `OWN_TOPIC` if a named queue owns the topic. Call this on the controller before the topic's settings change.
 pub(super) async fn mark_owner(
     broker: &Broker,
     image: &MetadataImage,
@@ -86,7 +89,7 @@ pub(super) fn check(broker: &Broker, name: &str, next: &mut Configs) -> Result<(
     if is_owned(&policy, topic) {
         next.entry(cleanup.to_owned()).or_insert_with(|| delete.to_owned());
     } else if !policy.group.is_set(DEAD_LETTERS) {
-        // `queue create` always stores that. The topic merely waits for a group of its own name.
+        // `queue create` always stores `DEAD_LETTERS`, so this topic merely waits for a group of its own name.
         return Ok(());
     }
 

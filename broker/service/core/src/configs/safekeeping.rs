@@ -1,4 +1,5 @@
-//! Lets a feature save records before a client's request deletes them. It can delay the request, but not fail it.
+//! Lets a feature save records before a client's request deletes them. It can delay the request, and refuse a
+//! deletion that is not final, which is one that the client expects to be able to undo.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,6 +21,7 @@ use crate::{
 pub struct Unsaved {
     /// These are deleted all the same.
     pub incomplete: BTreeSet<Uuid>,
+    /// These are not deleted.
     pub refused: BTreeSet<Uuid>,
 }
 

@@ -50,7 +50,8 @@ pub fn check_topic(
     Ok(())
 }
 
-/// The topic defaults of `node`, which may have the URL even if this one does not.
+/// The topic defaults of `node`. Once the cluster has an archive, topics are tiered by default, even if this node lacks
+/// the bucket's URL.
 pub fn log_defaults(broker: &Broker, image: &MetadataImage, node: i32) -> LogConfig {
     let mut defaults = image.log_defaults(node, &broker.config().log_defaults);
     defaults.remote.is_enabled |= image.archive.is_some();

@@ -125,7 +125,7 @@ fn duplicate_resource() -> ServiceError {
     ServiceError::invalid("duplicate resource in the request")
 }
 
-/// Replaces all overrides of each resource, but keeps the safeguards that are omitted.
+/// Replaces all overrides of each resource, but keeps the `safeguards` that the request omits.
 /// Requires the same permissions as [`alter_configs`].
 pub async fn replace_configs(
     broker: &Arc<Broker>,
@@ -197,6 +197,7 @@ async fn alter_locally(
             }
             check_keys(changes)?;
 
+            // Dead letters are forwarded on behalf of the user who has last set their destination.
             let sets_destination = changes
                 .iter()
                 .any(|change| change.kind == SET && DESTINATION.contains(&change.name.as_str()));
@@ -225,42 +226,45 @@ pub fn authorize_changes<'a>(
     resource: Resource<'_>,
     changes: impl Iterator<Item = (&'a str, Option<&'a str>)>,
 ) -> Result<(), ErrorCode> {
-    if resource.0 != Group {
+    let (resource_type, group) = resource;
+    if resource_type != Group {
         return access.require(AlterConfigs, resource);
     }
 
     let changes: Vec<_> = changes.collect();
-    if matches!(changes[..], [(PAUSED, _)]) && queue_policy::may_pause_by_other_name(access, resource.1) {
+    // A protocol's ACLs may know the queue by another name. Permission on that name is enough to pause or resume it.
+    if matches!(changes[..], [(PAUSED, _)]) && queue_policy::may_pause_by_other_name(access, group) {
         return Ok(());
     }
 
     let image = access.broker.node.metadata();
-    let now = QueuePolicy::of(access.broker, &image, resource.1);
-    if now.is_queue() {
-        queue_policy::authorize(access, resource.1, Group)?;
+    let current = QueuePolicy::of(access.broker, &image, group);
+    if current.is_queue() {
+        queue_policy::authorize(access, group, Group)?;
     } else {
         access.require(AlterConfigs, resource)?;
     }
 
-    let mut next = now.own();
+    let mut next = current.own();
     for (name, value) in changes {
         match value {
             Some(value) => next.insert(name.to_owned(), value.trim().to_owned()),
             None => next.remove(name),
         };
         let value = value.unwrap_or_default().trim();
-        if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {
+        if name == DEAD_LETTERS && !value.is_empty() && value != current.text(name) {
             access.require(Operation::Read, resource)?;
             access.require(Operation::Write, (Topic, value))?;
-            if !now.declarations.is_empty() {
-                access.reads(resource.1)?;
+            // A queue that an AMQP or SQS client has declared is read through the topic of its name.
+            if !current.declarations.is_empty() {
+                access.reads(group)?;
             }
         }
-        if name == COPIES_RECORDS && !now.copies_records() && !value.eq_ignore_ascii_case("false") {
+        if name == COPIES_RECORDS && !current.copies_records() && !value.eq_ignore_ascii_case("false") {
             access.require(Operation::Read, resource)?;
         }
     }
 
     let sources = access.broker.extensions::<dyn PolicySource>();
-    sources.iter().try_for_each(|source| source.authorize(access, resource.1, &next))
+    sources.iter().try_for_each(|source| source.authorize(access, group, &next))
 }

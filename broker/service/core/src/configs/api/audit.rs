@@ -29,17 +29,20 @@ pub(super) async fn update(
     editor: Option<Editor>,
     change: impl Fn(&Configs, Find) -> Result<Configs, ServiceError> + Send + 'static,
 ) -> Result<(), ServiceError> {
+    // `change` may run twice, so the channel collects the differences of each run. The last one counts.
     let (sender, differences) = mpsc::channel();
     let compared = move |current: &Configs, find: Find| -> Result<Configs, ServiceError> {
         let next = change(current, find)?;
         let mut settings = SettingChange::between(current, &next);
-        // The others are the broker's own marks, or are discarded.
+        // Leave out the broker's internal entries, and the settings that are accepted but not stored.
         settings.retain(|setting| find(&setting.name).is_ok_and(|found| found.is_stored()));
         let _ = sender.send(settings);
         Ok(next)
     };
 
-    let (broker, context, resource) = (Arc::clone(broker), context.clone(), resource.clone());
+    let broker = Arc::clone(broker);
+    let context = context.clone();
+    let resource = resource.clone();
     let updating = tasks::spawn(async move {
         let result =
             overrides::update(&broker, resource.kind, &resource.name, validate_only, editor, compared).await;
@@ -53,7 +56,7 @@ pub(super) async fn update(
     })
 }
 
-/// No dynamic setting holds a secret.
+/// Records the values too, because no dynamic setting holds a secret.
 fn record(broker: &Broker, context: &Context, resource: &ConfigResource, mut settings: Vec<SettingChange>) {
     let name = &resource.name;
     let subject = match resource.kind {

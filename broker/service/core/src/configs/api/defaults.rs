@@ -24,7 +24,7 @@ pub(super) fn in_effect(broker: &Broker, name: &str) -> Option<String> {
         "remote.log.cache.bytes" if config.has_bucket() => broker.pools.limit(Pool::RemoteCache).to_string(),
         "max.connections" => broker.max_connections().to_string(),
         "peer.ssl.required" => config.security.peer_tls.is_some().to_string(),
-        // See `Config::resolve_default`.
+        // Its default depends on other settings, and was resolved when the configuration was loaded.
         "http.listen" => config.values[name].0.clone(),
         _ => return None,
     })

@@ -85,7 +85,8 @@ pub fn describe_configs(
     results.chain(denied).collect()
 }
 
-/// The values that brokers state, and that the cluster does not have. Empty without DESCRIBE_CONFIGS on the cluster.
+/// The values in brokers' own configuration that differ from the cluster's. Empty without DESCRIBE_CONFIGS on the
+/// cluster.
 pub fn differences(broker: &Broker, context: &Context) -> Vec<alluvium_config::Difference> {
     if !AccessCheck::new(broker, context).is_allowed(DescribeConfigs, crate::access::CLUSTER) {
         return Vec::new();

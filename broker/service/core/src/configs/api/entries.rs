@@ -29,6 +29,16 @@ const UNSET_BY_DEFAULT: [&str; 4] =
 /// Settings whose default Kafka reports as an empty string rather than null.
 const EMPTY_BY_DEFAULT: [&str; 2] = ["authorizer.class.name", "sasl.oauthbearer.expected.audience"];
 
+// Kafka's `ConfigType` IDs.
+const BOOLEAN: i8 = 1;
+const STRING: i8 = 2;
+const INT: i8 = 3;
+const SHORT: i8 = 4;
+const LONG: i8 = 5;
+const DOUBLE: i8 = 6;
+const LIST: i8 = 7;
+const PASSWORD: i8 = 9;
+
 pub struct ConfigEntry {
     pub name: Str,
     pub value: Option<Str>,
@@ -81,8 +91,8 @@ fn topic_entry(
     setting: &'static TopicSetting,
     own: &BTreeMap<String, String>,
 ) -> ConfigEntry {
-    let stated = broker.live_config.without_dynamic(&broker.node);
-    let configured = |name: &str| match stated.values.get(name) {
+    let static_config = broker.live_config.without_dynamic(&broker.node);
+    let configured = |name: &str| match static_config.values.get(name) {
         Some((value, origin)) if *origin != Origin::Default => Some(value.clone()),
         _ => None,
     };
@@ -99,13 +109,13 @@ fn topic_entry(
     // Some broker settings have a variant with a coarser unit, such as `log.retention.hours`. Kafka lists only the
     // primary setting as a synonym. A value that comes from such a variant is reported as a default.
     let of_broker = setting.broker_value(configured);
-    let (fine, coarse) = match of_broker {
+    let (of_primary, of_variant) = match of_broker {
         Some((name, value)) if setting.synonyms.first().is_some_and(|(first, _)| *first == name) => {
             (Some((name, value)), None)
         }
-        coarse => (None, coarse),
+        of_variant => (None, of_variant),
     };
-    if let Some((name, value)) = fine {
+    if let Some((name, value)) = of_primary {
         synonyms.push((Str::from_static(name), Str::from(value), Source::StaticBroker));
     }
     if let Some((name, _)) = setting.synonyms.first()
@@ -114,7 +124,7 @@ fn topic_entry(
         synonyms.push((Str::from_static(name), Str::from_static(setting.default), Source::Default));
     }
 
-    let (mut value, source) = match (synonyms.first(), coarse) {
+    let (mut value, source) = match (synonyms.first(), of_variant) {
         // A job topic does not inherit compaction.
         (Some((_, value, _)), _)
             if value.contains("compact")
@@ -152,16 +162,18 @@ fn topic_entry(
 pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<&str>>) -> Vec<ConfigEntry> {
     let image = broker.node.metadata();
     let settings = QueuePolicy::of(broker, &image, group);
-    let stated = broker.live_config.without_dynamic(&broker.node);
+    let static_config = broker.live_config.without_dynamic(&broker.node);
     let entry = |setting: &TopicSetting| {
-        let (name, value) = (Str::from_static(setting.name), Str::from(settings.text(setting.name)));
+        let name = Str::from_static(setting.name);
+        let value = Str::from(settings.text(setting.name));
         let of_broker = config::find(&format!("group.{name}"));
         let mut synonyms = Vec::new();
         if settings.origin(setting.name) != queue_policy::Origin::Default {
             synonyms.push((name.clone(), value.clone(), Source::Group));
         }
         if let Some(of_broker) = of_broker {
-            let (name, (value, origin)) = (Str::from_static(of_broker.name), &stated.values[of_broker.name]);
+            let name = Str::from_static(of_broker.name);
+            let (value, origin) = &static_config.values[of_broker.name];
             synonyms.extend(dynamic_values(broker, of_broker.name));
             synonyms.extend(
                 (*origin != config::Origin::Default)
@@ -194,12 +206,12 @@ pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<
 /// Returns Kafka's `ConfigType` ID for a topic setting.
 fn topic_type(kind: SettingKind) -> i8 {
     match kind {
-        SettingKind::Boolean => 1,
-        SettingKind::OneOf(_) | SettingKind::Text => 2,
-        SettingKind::Int { .. } => 3,
-        SettingKind::Long { .. } => 5,
-        SettingKind::Double { .. } => 6,
-        SettingKind::List | SettingKind::ListOf(_) | SettingKind::ThrottledReplicas => 7,
+        SettingKind::Boolean => BOOLEAN,
+        SettingKind::OneOf(_) | SettingKind::Text => STRING,
+        SettingKind::Int { .. } => INT,
+        SettingKind::Long { .. } => LONG,
+        SettingKind::Double { .. } => DOUBLE,
+        SettingKind::List | SettingKind::ListOf(_) | SettingKind::ThrottledReplicas => LIST,
     }
 }
 
@@ -234,11 +246,15 @@ pub(super) fn broker_entries(broker: &Broker, keys: Option<&HashSet<&str>>) -> V
     // Aliases have no default value.
     let aliases = config::ALIASES.iter().filter_map(|(alias, own)| Some((*alias, config::find(own)?, "")));
     let is_selected = |name: &str| keys.is_none_or(|keys| keys.contains(name));
-    let states = NODE_SETTINGS.iter().filter(|setting| config::find(setting.name).is_none());
+    let dynamic_only = NODE_SETTINGS.iter().filter(|setting| config::find(setting.name).is_none());
     own.chain(aliases)
         .filter(|(name, ..)| is_selected(name))
         .map(|(name, setting, default)| broker_entry(broker, name, setting, default))
-        .chain(states.filter(|setting| is_selected(setting.name)).map(|setting| node_entry(broker, setting)))
+        .chain(
+            dynamic_only
+                .filter(|setting| is_selected(setting.name))
+                .map(|setting| node_entry(broker, setting)),
+        )
         .collect()
 }
 
@@ -264,8 +280,8 @@ fn broker_entry(
     setting: &'static config::Setting,
     default: &'static str,
 ) -> ConfigEntry {
-    let stated = broker.live_config.without_dynamic(&broker.node);
-    let (value, is_default) = match stated.values.get(setting.name) {
+    let static_config = broker.live_config.without_dynamic(&broker.node);
+    let (value, is_default) = match static_config.values.get(setting.name) {
         Some((value, origin)) => (value.as_str(), *origin == Origin::Default),
         None => (setting.default, true),
     };
@@ -301,16 +317,16 @@ fn broker_entry(
 /// Returns Kafka's `ConfigType` ID for a broker setting.
 fn broker_type(name: &str, setting: &config::Setting) -> i8 {
     match (name, setting.topic, setting.kind) {
-        ("listener.security.protocol.map", ..) => 2,
-        ("offsets.topic.replication.factor", ..) => 4,
-        _ if config::is_secret(name) => 9,
-        ("log.dir" | "log.dirs", ..) => 7,
+        ("listener.security.protocol.map", ..) => STRING,
+        ("offsets.topic.replication.factor", ..) => SHORT,
+        _ if config::is_secret(name) => PASSWORD,
+        ("log.dir" | "log.dirs", ..) => LIST,
         (_, Some(topic), _) => topic_type(topic.kind),
-        (_, None, Kind::Bool) => 1,
-        (_, None, Kind::Text | Kind::OneOf(_)) => 2,
-        (_, None, Kind::Integer { max, .. }) if max <= i64::from(i32::MAX) => 3,
-        (_, None, Kind::Integer { .. }) => 5,
-        (_, None, Kind::Double { .. }) => 6,
-        (_, None, Kind::List) => 7,
+        (_, None, Kind::Bool) => BOOLEAN,
+        (_, None, Kind::Text | Kind::OneOf(_)) => STRING,
+        (_, None, Kind::Integer { max, .. }) if max <= i64::from(i32::MAX) => INT,
+        (_, None, Kind::Integer { .. }) => LONG,
+        (_, None, Kind::Double { .. }) => DOUBLE,
+        (_, None, Kind::List) => LIST,
     }
 }

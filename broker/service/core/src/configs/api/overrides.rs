@@ -31,7 +31,7 @@ use crate::{
 pub(super) type Find = fn(&str) -> Result<&'static TopicSetting, ServiceError>;
 
 /// Updates the config overrides of a topic, broker or group. `change` computes the new overrides from the current ones.
-/// It may be called twice, and its last result counts.
+/// It may be called twice, and its last result counts. `editor` is the client that asks, or `None` for the broker itself.
 ///
 /// # Errors
 /// The resource does not exist or the new settings are invalid. Nothing is changed.
@@ -62,6 +62,8 @@ pub(super) async fn update(
                 queue_topic::mark_owner(broker, &image, topic).await?;
             }
 
+            // Safekeepers upload the records that the change could delete. The survey asks the leaders for records that
+            // are only in the bucket, because those prevent compaction.
             let planned = change(&topic.configs, find_topic_setting)?;
             if !validate_only {
                 for safekeeper in safekeepers(broker) {
@@ -70,22 +72,22 @@ pub(super) async fn update(
             }
             let releases = Survey::of_topic(broker, topic, &planned).await;
 
-            let own = Arc::clone(broker);
+            let controller = Arc::clone(broker);
             let name = name.clone();
             let is_broker_request = editor.is_none();
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
                 let mut next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
-                queue_topic::check(&own, &name, &mut next)?;
+                queue_topic::check(&controller, &name, &mut next)?;
                 if is_broker_request {
                     topic_settings::check_own_change(current, &next)?;
                 } else {
                     topic_settings::check_settings(Some(current), &next)?;
                 }
                 topic_settings::check_caching(&name, &next)?;
-                mirrored::check_change(&own, current, &next)?;
-                protection::check_topic(&own, &name, current, &next)?;
-                tiering::check_topic(&own, &name, Some(current), &next)?;
-                releases.check_topic(&own, &name, current, &next)?;
+                mirrored::check_change(&controller, current, &next)?;
+                protection::check_topic(&controller, &name, current, &next)?;
+                tiering::check_topic(&controller, &name, Some(current), &next)?;
+                releases.check_topic(&controller, &name, current, &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_topic::<ServiceError>(topic.id, change).await.map(drop)
@@ -94,23 +96,24 @@ pub(super) async fn update(
             Err(ServiceError::invalid("a group name must be 1 to 32767 bytes long"))
         }
         GROUP => {
-            let (own, group) = (Arc::clone(broker), name.clone());
+            let controller = Arc::clone(broker);
+            let group = name.clone();
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
-                let image = own.node.metadata();
-                let policy = QueuePolicy::of(&own, &image, &group);
+                let image = controller.node.metadata();
+                let policy = QueuePolicy::of(&controller, &image, &group);
                 let next = change(&policy.own(), |name| Ok(group_settings::find(name)?))?;
-                let mut next = policy.checked(&own, &image, next)?;
-                mark_author(&own, &image, &group, editor, &mut next);
+                let mut next = policy.checked(&controller, &image, next)?;
+                mark_author(&controller, &image, &group, editor, &mut next);
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_group(name.to_string(), change).await
         }
         BROKER => {
-            let own = broker.node_id;
+            let own_id = broker.node_id;
             let image = broker.node.metadata();
             let node = match name.as_str() {
                 "" => None,
-                name if name == own.to_string() => Some(own),
+                name if name == own_id.to_string() => Some(own_id),
                 // The resource names another broker, which forwarded the request to this controller.
                 name if image.brokers.keys().any(|id| id.to_string() == name) => name.parse().ok(),
                 _ => {
