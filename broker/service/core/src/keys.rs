@@ -1,10 +1,8 @@
 //! The key index of topics with `key.index.enable`: reads by key, conditional appends and deduplication by ID.
 //!
-//! ```text
-//!  Produce, HTTP, key events ── `checks` ──> `writer`: one set of appends at a time ──> Raft
-//!                                               │ adds the committed records
-//!  reads by key, key states ──────────────> `index`: the active segment in memory, a `file` per sealed segment
-//! ```
+//! `checks` validates each record. The partition's `writer` tests its conditions, appends it, and adds it to the `index`
+//! once it is committed. The index has the active segment's keys in memory, and a `file` for each sealed segment.
+//!
 //! A leader loads the index on first use, and unloads it when the leader epoch changes or after it has been idle.
 //!
 //! Invariants: every append to the partition goes through its writer. The writer checks a condition only against
@@ -81,10 +79,11 @@ impl Keys {
 
         let indexed = Arc::new(IndexedPartition::new(partition, epoch, lifecycle_of(broker, &topic)));
         loaded.insert(id, Arc::clone(&indexed));
-        let (broker, own) = (Arc::clone(broker), Arc::clone(&indexed));
+        let broker = Arc::clone(broker);
+        let served = Arc::clone(&indexed);
         tasks::spawn_on(indexed.partition.runtime(), async move {
-            writer::serve(&broker, &own).await;
-            lock(&broker.state::<Keys>().loaded).retain(|_, other| !Arc::ptr_eq(other, &own));
+            writer::serve(&broker, &served).await;
+            lock(&broker.state::<Keys>().loaded).retain(|_, other| !Arc::ptr_eq(other, &served));
         });
         Ok(indexed)
     }
@@ -133,12 +132,12 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
                         break;
                     }
 
-                    let name = (replica.topic_id(), replica.index(), segment);
+                    let file_id = (replica.topic_id(), replica.index(), segment);
                     // After a failure, the leader builds the file when it needs it, and reports the error.
-                    if !built.contains(&name) {
+                    if !built.contains(&file_id) {
                         let _ = KeyFile::open_or_build(&replica, lifecycle, segment);
                     }
-                    present.insert(name);
+                    present.insert(file_id);
                 }
             }
             present

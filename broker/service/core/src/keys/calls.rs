@@ -40,6 +40,7 @@ pub(crate) struct AppendKeyed {
 }
 
 impl Call for AppendKeyed {
+    /// The offset of each record, or the condition that did not hold.
     type Response = Result<Vec<Placed>, Conflict>;
     const ID: CallId = CallId::AroundPartition(19, 0);
 

@@ -1,4 +1,7 @@
 //! The rules for the records of an indexed topic.
+//!
+//! The index knows keys and IDs by their hashes. If a topic's keys have a `Lifecycle`, as jobs do, a client's record
+//! starts a key, and the broker's *events* move it through states.
 
 use std::{collections::HashSet, ops::ControlFlow};
 
@@ -21,12 +24,15 @@ pub const INDEX_HEADERS: [&[u8]; 3] = [EXPECT, EXPECT_END, ID];
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Check {
     pub key: Option<u128>,
+    /// The hash of the header `alluvium-id`, by which duplicates are found.
     pub id: Option<u128>,
+    /// The offset that the key's last record must have, or -1 if it must have none.
     pub expect: Option<i64>,
+    /// The end offset that the partition must have.
     pub expect_end: Option<i64>,
     /// Set if keys have a lifecycle: the states in which the key may be used again.
     pub replaces: Option<&'static [KeyState]>,
-    /// If set, that is allowed only if its last event has this offset.
+    /// If set, the key may be used again only if its last event has this offset.
     pub replaces_offset: Option<i64>,
 }
 
@@ -62,12 +68,12 @@ impl Check {
             lifecycle.check_key(key)?;
         }
 
-        let own = key.map(|key| partition_of_key(key, topic.partition_count()) as i32);
-        if let (Some(given), Some(own)) = (partition, own)
-            && given != own
+        let of_key = key.map(|key| partition_of_key(key, topic.partition_count()) as i32);
+        if let (Some(given), Some(of_key)) = (partition, of_key)
+            && given != of_key
         {
             return Err(format!(
-                "the key belongs in partition {own}, not {given}: a topic with a key index needs the murmur2 \
+                "the key belongs in partition {of_key}, not {given}: a topic with a key index needs the murmur2 \
                  partitioner (with librdkafka, set partitioner=murmur2_random)"
             ));
         }
@@ -85,6 +91,7 @@ impl Check {
         key.into_iter().chain(self.id)
     }
 
+    /// The hashes that get an entry if the record is stored.
     pub(super) fn writes(&self) -> impl Iterator<Item = u128> + use<> {
         self.key.into_iter().chain(self.id)
     }
@@ -105,7 +112,9 @@ pub(crate) fn of_batch(
     index: i32,
     batch: &RecordBatch,
 ) -> Result<Vec<Check>, ServiceError> {
-    let (mut checks, mut written, mut failure) = (Vec::new(), HashSet::new(), None);
+    let mut checks = Vec::new();
+    let mut written = HashSet::new();
+    let mut failure = None;
     let lifecycle = lifecycle_of(broker, topic);
     let visited = bounded::for_each(batch, |record| {
         let record = record.map_err(|_| "it is too large for a topic with a key index".to_owned());

@@ -27,9 +27,9 @@ pub enum Term<'a> {
     Key(&'a [u8]),
     /// The value of an `alluvium-id` header.
     Id(&'a [u8]),
-    /// The events that carry the partition's totals.
+    /// The broker's records whose header has the partition's counts of keys by state.
     Totals,
-    /// The last offset of each empty batch, if the keys have a lifecycle. Its records were lost.
+    /// The last offset of each empty batch, which stands for lost records. Indexed only if the keys go through states.
     Gap,
 }
 
@@ -150,6 +150,7 @@ pub fn visit(
     while flow.is_continue()
         && let Some(first) = offsets.first()
     {
+        // A limit of one byte reads one batch.
         let (batches, next) = local_log::read(partition, *first, 1, Isolation::ReadUncommitted)?;
         for batch in &batches {
             let visited = bounded::for_each(batch, |record| {

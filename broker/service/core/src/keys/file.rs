@@ -5,7 +5,7 @@
 //!         Bloom filter: 64 bytes per line
 //!         per block: u128 first hash, i64 first offset, u32 CRC-32 of the block
 //!         u32 CRC-32 of the head
-//! blocks  170 entries each, sorted: u128 hash, i64 (8 * offset + job state)
+//! blocks  170 entries each, sorted: u128 hash, i64 (8 * offset + the key's state)
 //! ```
 //! All numbers are big-endian. The file is a cache: it is built again if it is missing, corrupt or outdated.
 
@@ -77,7 +77,8 @@ impl KeyFile {
         lifecycle: Option<&dyn Lifecycle>,
         segment: SealedSegment,
     ) -> Result<Self, ServiceError> {
-        let start = segment.base_offset.max(partition.sealed_segments()?.0);
+        let (log_start, _) = partition.sealed_segments()?;
+        let start = segment.base_offset.max(log_start);
         let content = encode(&segment, entry::scan(partition, lifecycle, start..segment.end_offset)?);
         let is_written = partition.write_key_file(&segment, &content).is_ok();
         let file = Self::in_memory(segment, content).expect("the content was just encoded");
@@ -92,7 +93,8 @@ impl KeyFile {
     fn decode(segment: SealedSegment, len: usize, read: Source<'_>) -> Option<Self> {
         let prefix = read(0, PREFIX_BYTES).ok()?;
         let mut counts = prefix.strip_prefix(&identity(&segment)[..])?;
-        let (lines, entries) = (counts.get_u32() as usize, counts.get_u32() as usize);
+        let lines = counts.get_u32() as usize;
+        let entries = counts.get_u32() as usize;
         let blocks = entries.div_ceil(BLOCK_ENTRIES);
         let head_bytes = head_bytes(lines, blocks);
         if lines == 0 || len != head_bytes + entries * ENTRY_BYTES {
@@ -167,8 +169,9 @@ impl KeyFile {
         }
 
         let entries = bytes.chunks(ENTRY_BYTES).map(|mut bytes| {
-            let (hash, marked) = (bytes.get_u128(), bytes.get_i64());
-            Entry { hash, offset: marked >> 3, state: marked as KeyState & 7 }
+            let hash = bytes.get_u128();
+            let offset_and_state = bytes.get_i64();
+            Entry { hash, offset: offset_and_state >> 3, state: offset_and_state as KeyState & 7 }
         });
         Ok(entries.collect())
     }
@@ -196,7 +199,8 @@ fn encode(segment: &SealedSegment, mut entries: Vec<Entry>) -> Vec<u8> {
         }
     }
 
-    let (mut head, mut blocks) = (identity(segment), Vec::with_capacity(entries.len() * ENTRY_BYTES));
+    let mut head = identity(segment);
+    let mut blocks = Vec::with_capacity(entries.len() * ENTRY_BYTES);
     head.put_u32(filter.len() as u32);
     head.put_u32(entries.len() as u32);
     for word in filter.iter().flatten() {

@@ -20,7 +20,8 @@ use crate::{broker::Broker, error::ServiceError, lock, memory::Share};
 
 /// Above this size of the waiting requests, new ones get a retriable error.
 const MAX_WAITING_BYTES: usize = 64 << 20;
-const MAX_ROUND_REQUESTS: usize = 1024;
+/// The most requests that the writer takes at once.
+const MAX_TAKEN_REQUESTS: usize = 1024;
 
 pub enum Content {
     Batch(RecordBatch),
@@ -59,6 +60,7 @@ impl Request {
         if error.error.is_retriable()
             && let Content::Batch(batch) = &self.content
         {
+            // The producer's later batches must not overtake its retry.
             indexed.partition.note_rejection(&batch.header());
         }
         (self.reply)(Err(error));
@@ -75,6 +77,7 @@ pub(super) struct Inbox {
 struct Waiting {
     requests: VecDeque<Request>,
     bytes: usize,
+    /// When the index was last used.
     used: Option<Instant>,
     closed: Option<ServiceError>,
 }
@@ -111,7 +114,7 @@ impl Inbox {
 
     pub(super) fn take(&self) -> VecDeque<Request> {
         let mut waiting = lock(&self.waiting);
-        let count = waiting.requests.len().min(MAX_ROUND_REQUESTS);
+        let count = waiting.requests.len().min(MAX_TAKEN_REQUESTS);
         let taken: VecDeque<_> = waiting.requests.drain(..count).collect();
         waiting.bytes -= taken.iter().map(|request| request.memory.bytes()).sum::<usize>();
         taken

@@ -1,4 +1,7 @@
 //! The loaded key index of one partition, in one leader epoch.
+//!
+//! An entry maps the hash of a key or ID to an offset. Each sealed segment has its entries in a file, and the later
+//! ones are in memory, in the *tail*.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -42,7 +45,7 @@ struct Entries {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Indexed {
     pub end: i64,
-    /// As of `end`, if the keys have a lifecycle.
+    /// The counts of keys by state as of `end`, if the keys have a lifecycle, as those of jobs do.
     pub totals: Totals,
 }
 
@@ -256,6 +259,7 @@ impl IndexedPartition {
     /// Returns a signal for the final events of a key. It also fires when the index is unloaded.
     pub fn watch(&self, hash: u128) -> Arc<Notify> {
         let mut watchers = lock(&self.watchers);
+        // Before the table grows, drop the signals that nobody holds. The spare room keeps this rare.
         if watchers.len() == watchers.capacity() {
             watchers.retain(|_, watcher| watcher.strong_count() > 0);
             let count = watchers.len();

@@ -1,4 +1,7 @@
 //! For topics whose keys go through states. The index stores a state with each entry, and a feature gives it a meaning.
+//!
+//! Jobs are such a feature. A client's record starts a key in `INITIAL`. An *event* is a record that the broker appends
+//! to change the key's state. A *gap* is an empty batch that stands for records that were lost.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -63,7 +66,7 @@ pub(crate) fn lifecycle_of(broker: &Broker, topic: &Topic) -> Option<&'static dy
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
     pub events: u64,
-    /// The keys in each state, and 0 for `INITIAL`.
+    /// The number of keys in each state. That of `INITIAL` stays 0, because `count` derives it.
     pub by_state: [u64; STATES],
     /// A checksum of the gaps that the log had when it was last counted; 0 for none.
     pub gaps: u64,
@@ -117,7 +120,8 @@ impl Totals {
         self
     }
 
-    /// Reads the totals from the last event. Without one, the deleted offsets and a lost start count as no keys.
+    /// Reads the totals from the last event. Without one, the offsets before the first kept record count as events, so
+    /// that they are not taken for keys.
     async fn read(
         indexed: &Arc<IndexedPartition>,
         lifecycle: &'static dyn Lifecycle,

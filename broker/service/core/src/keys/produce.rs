@@ -27,7 +27,8 @@ use crate::{
     partitions::{Topic, TopicCounters},
 };
 
-/// If keys have a lifecycle, records are read one by one, each with its whole batch.
+/// The batch size for topics whose keys go through states, as jobs do. Their records are read one by one, and each read
+/// costs a whole batch.
 const SMALL_BATCH_BYTES: usize = 16 << 10;
 /// How many small batches of one request are in flight at a time.
 const PARALLEL_BATCHES: usize = 64;
@@ -137,20 +138,23 @@ pub(super) async fn append_records(
     (topic, index): (&Topic, i32),
     records: &[ProducedRecord],
 ) -> Result<Result<Vec<Placed>, Conflict>, ServiceError> {
-    let (mut first_with, mut originals, mut unique) = (HashMap::new(), Vec::new(), Vec::new());
+    let mut position_by_hash = HashMap::new();
+    let mut originals = Vec::new();
+    let mut unique = Vec::new();
     let mut is_conditional = false;
     let lifecycle = lifecycle_of(broker, topic);
     for record in records {
         let headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
         let check = Check::of(lifecycle, topic, Some(index), record.key.as_deref(), headers)
             .map_err(ServiceError::invalid)?;
+        // A record repeats an earlier one if it has its ID, or, where keys go through states, its key.
         let unique_key = if lifecycle.is_some() { check.key } else { None };
-        let names = || check.id.into_iter().chain(unique_key);
-        let earlier = names().find_map(|name| first_with.get(&name).copied());
+        let hashes = || check.id.into_iter().chain(unique_key);
+        let earlier = hashes().find_map(|hash| position_by_hash.get(&hash).copied());
         originals
             .push(Original { position: earlier.unwrap_or(unique.len()), is_repeated: earlier.is_some() });
         if earlier.is_none() {
-            first_with.extend(names().map(|name| (name, unique.len())));
+            position_by_hash.extend(hashes().map(|hash| (hash, unique.len())));
             unique.push(record);
         }
         is_conditional |= check.is_conditional();
@@ -217,8 +221,9 @@ async fn append_chunk(
     let mut placed = vec![Placed::default(); records.len()];
     let mut remaining: Vec<_> = (0..records.len()).collect();
     let now_ms = broker.clock.now_ms();
+    // With a limit of 1 GiB, all remaining records go into one batch.
     while let Some(batch) = { pack(remaining.iter().map(|at| records[*at]), 1 << 30, None, now_ms).pop() } {
-        // The records were validated without the ID that they were given since.
+        // The extra bytes are for an ID that the broker may have added after the records' size was checked.
         let rules = ProduceRules {
             max_message_bytes: u64::from(topic.config.max_message_bytes) + 512,
             ..ProduceRules::new(&topic.config, true)

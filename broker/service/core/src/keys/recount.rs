@@ -1,4 +1,7 @@
 //! Finds the unfinished keys by reading the log, for when lost records have made the totals or a queue wrong.
+//!
+//! A key, such as a job's, is *unfinished* until it reaches a final state. A client's record starts it, and the
+//! broker's own records, the *events*, change its state.
 
 use std::{collections::HashMap, ops::Range, sync::Arc};
 

@@ -56,6 +56,7 @@ impl Tail {
     }
 
     pub(super) fn memory(&self) -> usize {
+        // The table has a control byte for each bucket, and is at most 7/8 full.
         self.links.capacity() * size_of::<Link>()
             + self.last.capacity() * (size_of::<(u128, usize)>() + 1) * 8 / 7
     }

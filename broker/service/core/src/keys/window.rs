@@ -20,6 +20,7 @@ impl Window {
         match self.marks.back_mut() {
             Some((last, _)) if *last == end => {}
             Some((last, time)) if *time >= now => *last = end,
+            // A mark's time lies ahead, so that later appends can share it. The cap keeps the sum from overflowing.
             _ => self.marks.push_back((end, now + length.min(Duration::from_secs(1 << 30)) / 64)),
         }
         while let Some((end, _)) = self.marks.pop_front_if(|(_, time)| time.elapsed() > length) {

@@ -3,6 +3,9 @@
 //! Requests are handled in order, several at a time. The writer checks their conditions against the committed log,
 //! which gives an `AppendPlan`, appends what passed, and waits for the commit. A plan ends early at a request that
 //! depends on another one in it.
+//!
+//! If the keys have a lifecycle, as those of jobs do, the broker appends *events* that change a key's state. The
+//! *totals* count the keys in each state.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -69,10 +72,12 @@ pub(super) async fn serve(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>)
 struct Writer {
     broker: Arc<Broker>,
     indexed: Arc<IndexedPartition>,
+    /// Counts the index's memory against the node's limit.
     account: Arc<Account>,
     /// The first offset that is not indexed; `None` before the index is loaded.
     end: Option<i64>,
     totals: Totals,
+    /// Which offsets are within `dedupe.window.ms`.
     window: Window,
 }
 
@@ -89,7 +94,8 @@ struct AppendPlan {
 
 impl Writer {
     async fn run(mut self) -> Result<Infallible, ServiceError> {
-        let (broker, account) = (Arc::clone(&self.broker), Arc::clone(&self.account));
+        let broker = Arc::clone(&self.broker);
+        let account = Arc::clone(&self.account);
         tokio::select! {
             end = self.write() => end,
             end = maintain(&account) => end,
@@ -138,6 +144,7 @@ impl Writer {
                 self.publish(topic);
                 return Ok(offsets.log_end);
             }
+            // All committed records are indexed, so wait for the rest to commit.
             if self.end >= Some(offsets.high_watermark) {
                 sleep(Duration::from_millis(5)).await;
                 continue;
@@ -186,7 +193,9 @@ impl Writer {
         last: &LastEntries,
         requests: &mut VecDeque<Request>,
     ) -> AppendPlan {
-        let (mut plan, mut written, mut event_bytes) = (AppendPlan::default(), HashSet::new(), 0);
+        let mut plan = AppendPlan::default();
+        let mut written = HashSet::new();
+        let mut event_bytes = 0;
         let mut unfinished =
             self.indexed.lifecycle.map_or(0, |lifecycle| self.totals.unfinished(lifecycle, end));
         let limit = self.indexed.lifecycle.and_then(|_| queue_length::limit(&self.broker, topic.name()));
@@ -302,9 +311,9 @@ impl Writer {
                 TopicCounters::add(&topic.counters.bytes_in, event_bytes as u64);
             }
             replies.extend((0..).zip(events).map(|(at, request)| {
-                let own =
+                let of_event =
                     result.clone().map(|batch| Appended { base_offset: batch.base_offset + at, ..batch });
-                (request.reply, own.map(Decision::Stored).map_err(ServiceError::from))
+                (request.reply, of_event.map(Decision::Stored).map_err(ServiceError::from))
             }));
         }
 
@@ -329,7 +338,8 @@ impl Writer {
 
     /// Builds the batch of a plan's events. Also returns the totals after it, which its last event carries.
     fn pack_events(&self, events: &[Request]) -> (Option<RecordBatch>, Totals) {
-        let (mut totals, mut records) = (self.totals, Vec::new());
+        let mut totals = self.totals;
+        let mut records = Vec::new();
         for request in events {
             if let Content::Event(record, from, to) = &request.content {
                 totals.add(*from, *to);
@@ -351,7 +361,8 @@ impl Writer {
             return false;
         }
 
-        let (mut entries, mut offset) = (Vec::new(), appended.base_offset);
+        let mut entries = Vec::new();
+        let mut offset = appended.base_offset;
         for request in requests {
             let state = if let Content::Event(_, _, to) = request.content { to } else { INITIAL };
             for check in &request.checks {
@@ -385,8 +396,8 @@ async fn maintain(account: &Arc<Account>) -> Result<Infallible, ServiceError> {
         if account.is_idle() {
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
-        let own = Arc::clone(account);
+        let account_to_reduce = Arc::clone(account);
         // A failure leaves the entries as they were. It is normal while retention or compaction replaces segments.
-        let _ = run_blocking(&account.indexed.partition, move |_| own.reduce()).await;
+        let _ = run_blocking(&account.indexed.partition, move |_| account_to_reduce.reduce()).await;
     }
 }
