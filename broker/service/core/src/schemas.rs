@@ -1,5 +1,7 @@
 //! Hosts the schema registry, whose state is a compacted topic with one partition.
 //!
+//! Here, the *image* is the registry's state in memory, and not the cluster's metadata.
+//!
 //! ```text
 //! follower     every node reads the topic from its leader into an image, from the first use on
 //! writer       the leader decides one change at a time, on an image of its whole log
@@ -48,6 +50,7 @@ pub fn register(broker: &mut Broker) {
 pub struct Schemas {
     follower: Follower,
     /// Held from a decision until its records are committed or lost.
+    /// It has one slot, so changes are made one at a time.
     writing: Turns,
     threads: Threads,
 }

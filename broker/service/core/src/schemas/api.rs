@@ -3,6 +3,9 @@
 //! For ACLs, the subjects `T-key` and `T-value` are the topic `T`, and any other subject is a topic of its own name. DESCRIBE
 //! reads, WRITE registers, and ALTER_CONFIGS deletes and configures. A schema is visible if one of its subjects is. A change
 //! to the whole registry requires ALTER on the cluster.
+//!
+//! A *spelling* is a Protobuf schema that differs from a registered version only in its message indexes. It
+//! counts as that version, but needs an ID of its own, because records name their message by its position.
 
 use std::{sync::Arc, time::Duration};
 
@@ -79,7 +82,8 @@ fn require(caller: &Caller, operation: Operation, subject: Option<&str>) -> Resu
     };
 
     access.require(operation, resource_of(subject)).map_err(|code| {
-        let (operation, topic) = (operation.name(), topic_of(subject));
+        let operation = operation.name();
+        let topic = topic_of(subject);
         ServiceError::new(
             code,
             format!("subject '{subject:.300}' needs {operation} on the topic '{topic:.300}'"),
@@ -214,6 +218,7 @@ impl<'a> Registry<'a> {
     }
 
     pub fn entry(&self, key: SchemaKey) -> Result<Arc<Entry>, RegistryError> {
+        // The key prints as "schema ...", and the message begins with a capital.
         let missing = || Code::SCHEMA_NOT_FOUND.because(format!("S{} not found", &key.to_string()[1..]));
         self.entries(key).next().cloned().ok_or_else(missing)
     }

@@ -35,6 +35,7 @@ pub(super) struct ReadSchemas {
     pub(super) topic: Uuid,
     pub(super) offset: i64,
     pub(super) epoch: LeaderEpoch,
+    /// Whether the read must include every change that has been acknowledged.
     pub(super) confirms: bool,
 }
 

@@ -23,8 +23,9 @@ const MAX_SCHEMAS: usize = 1000;
 const KEPT_BYTES: usize = 64 << 10;
 const RESPONSE_TIME: Duration = Duration::from_secs(2);
 
-/// Calls `step` with each record of a batch in `offsets`: as it is stored, as the client sees it, and its notes. Runs
-/// on another thread, until `step` breaks or the time is up. Returns `state`, and the offset at which the time was up.
+/// Calls `step` with each record of a batch in `offsets`: as it is stored, as the client sees it, and with notes on its
+/// schema IDs and errors. Runs on another thread, until `step` breaks or `time` is up. Returns `state`, and the offset at
+/// which the time was up. `kept` holds the reader's schemas from one batch to the next.
 ///
 /// Fails, so that the read is retried, if the registry is needed but unavailable.
 pub(crate) async fn fold<S: Send + 'static>(
@@ -55,11 +56,14 @@ pub(crate) async fn fold<S: Send + 'static>(
 
     let batch = batch.clone();
     let decode = move || {
-        let (started, mut is_first, mut stopped_at) = (Instant::now(), true, None);
+        let started = Instant::now();
+        let mut is_first = true;
+        let mut stopped_at = None;
         let read = bounded::for_each(&batch, |stored| {
             let Some(stored) = stored.ok().filter(|record| offsets.contains(&record.offset)) else {
                 return ControlFlow::Continue(());
             };
+            // The first record is always decoded, so that the reader makes progress.
             if !std::mem::take(&mut is_first) && started.elapsed() > time {
                 stopped_at = Some(stored.offset);
                 return ControlFlow::Break(());
@@ -115,7 +119,9 @@ pub async fn decode(caller: &Caller, records: Vec<&mut ConsumedRecord>) -> Vec<N
     let decoded = async {
         let _memory = look_up(caller, &mut decoder, keys.into_iter().take(MAX_SCHEMAS).collect()).await?;
         let decode = move || {
-            let (started, mut bytes, mut decoded) = (Instant::now(), 0, Vec::new());
+            let started = Instant::now();
+            let mut bytes = 0;
+            let mut decoded = Vec::new();
             for mut record in copies {
                 let notes = decoder.replace(&mut record);
                 bytes += [&record.key, &record.value].into_iter().flatten().map(Bytes::len).sum::<usize>();

@@ -1,4 +1,6 @@
 //! Keeps this node's image of the registry, by reading the topic from its leader.
+//!
+//! A read that `confirms` includes every change that was acknowledged before it began.
 
 use std::{
     sync::{Arc, Weak},
@@ -66,6 +68,7 @@ pub(super) struct Loaded {
 impl Loaded {
     /// Whether IDs may have been issued that the topic does not have: by another registry, or before an unclean election.
     pub(super) fn may_lack_ids(&self) -> bool {
+        // An unclean election raises the epoch to another multiple of `UNCLEAN_EPOCH_STEP`.
         let [then, now] = [self.tail_epoch, self.epoch].map(|epoch| epoch.term() / UNCLEAN_EPOCH_STEP);
         self.has_foreign_tail || then != now
     }
@@ -105,7 +108,7 @@ pub(crate) async fn current_within(
     })
 }
 
-/// Whether a client has only looked the topic up, and so created it, as of the last read.
+/// Whether the topic was auto-created by a client's lookup, and was still empty at the last read.
 pub(super) fn is_unused(broker: &Broker, topic: &Topic) -> bool {
     let loaded = broker.state::<Schemas>().follower.loaded.load_full().unwrap_or_default();
     let is_empty = loaded.topic == topic.id() && loaded.offset == 0;
@@ -114,7 +117,8 @@ pub(super) fn is_unused(broker: &Broker, topic: &Topic) -> bool {
 
 /// Makes one attempt to read the topic to its end. Callers that arrive during a read share the next one.
 pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc<Loaded>, ServiceError> {
-    let (asked, follower) = (Instant::now(), &broker.state::<Schemas>().follower);
+    let asked = Instant::now();
+    let follower = &broker.state::<Schemas>().follower;
     let mut last = Arc::clone(&follower.reading).lock_owned().await;
     if let Some((_, result)) = last.as_ref().filter(|(started, _)| *started > asked) {
         result.clone()?;
@@ -180,6 +184,7 @@ async fn extend(
     mut loaded: Loaded,
     confirms: bool,
 ) -> Result<Option<Loaded>, ServiceError> {
+    // A read from the start misses nothing through compaction.
     let allows_gaps = loaded.offset == 0;
     loop {
         let call = ReadSchemas { topic: topic.id(), offset: loaded.offset, epoch: loaded.epoch, confirms };
@@ -208,7 +213,8 @@ async fn extend(
 
 /// Applies batches to the image. Also returns whether offsets were missing.
 fn apply(mut loaded: Loaded, batches: Bytes) -> Result<(Loaded, bool), String> {
-    let (image, mut has_gap) = (Arc::make_mut(&mut loaded.image), false);
+    let image = Arc::make_mut(&mut loaded.image);
+    let mut has_gap = false;
     for (batch, is_visible) in records::batches(batches, Vec::new())? {
         has_gap |= batch.next_offset() - loaded.offset > batch.record_count().into();
         if is_visible {
@@ -219,7 +225,7 @@ fn apply(mut loaded: Loaded, batches: Bytes) -> Result<(Loaded, bool), String> {
                     Err(_) => (None, None, None),
                 };
                 image.apply(key, value);
-                // Older versions write no ID.
+                // This registry's records have a header with the topic's ID. Older versions leave its value out.
                 let is_own = headers.iter_mut().flatten().any(|(name, topic)| {
                     name == OWN_RECORD && topic.is_none_or(|id| id == loaded.topic.as_bytes())
                 });

@@ -25,7 +25,7 @@ use crate::{
 /// A response lists at most this many invalid records.
 const MAX_INVALID: usize = 100;
 const TIME_LIMIT: Duration = Duration::from_secs(10);
-/// The clock is read after this much data.
+/// `TIME_LIMIT` is checked only after this much data, because reading the clock is costly.
 const UNTIMED_BYTES: usize = 4096;
 /// What each record adds to that data, so that empty ones count too.
 const RECORD_OVERHEAD: usize = 100;
@@ -116,7 +116,8 @@ impl Checker {
     }
 
     fn check_part(&mut self, part: Part, framed: &Framed<'_>) -> Result<(), String> {
-        let (key, strategy) = (framed.key, self.rules.strategies[part as usize]);
+        let key = framed.key;
+        let strategy = self.rules.strategies[part as usize];
         if self.last[part as usize].as_ref().is_none_or(|last| last.key != key) {
             self.last[part as usize] = Some(self.accept(part, key, strategy)?);
         }
@@ -176,7 +177,8 @@ impl Checker {
     }
 }
 
-/// The magic byte and the schema ID as one number. Data that is absent or not validated, and data that is too short, have their own.
+/// The magic byte and the schema ID as one number. Two numbers that no prefix can have stand for data that is too
+/// short, and for data that is absent or not validated.
 #[inline(always)]
 fn prefix_of(data: Option<&[u8]>, is_validated: bool) -> u64 {
     match data {
@@ -196,6 +198,7 @@ pub(crate) fn passes_at_once(broker: &Broker, topic: &Topic, batch: &RecordBatch
     let mut checker = Checker::new(image, topic, false);
     let validates = topic.config.schemas.validates();
     let is_by_topic = topic.config.schemas.strategies == [SubjectStrategy::Topic; 2];
+    // The prefixes of the last record, if nothing but these decides whether a record is valid.
     let mut passed = None;
     let read = records::for_each(batch, |record| {
         // Nearly all records repeat the prefixes of the one before.
@@ -217,7 +220,8 @@ async fn check(
     visit: impl Fn(&mut Checker) -> Result<(), String> + Clone + Send + 'static,
 ) -> Result<(), AppendError> {
     let run = async |image| {
-        let (mut checker, visit) = (Checker::new(image, topic, true), visit.clone());
+        let mut checker = Checker::new(image, topic, true);
+        let visit = visit.clone();
         let checked = broker.state::<Schemas>().threads.run(Work::Validating, user, move || {
             checker.started = Stopwatch::start();
             visit(&mut checker).map(|()| (checker.invalid, checker.may_be_stale))

@@ -64,7 +64,8 @@ async fn decide(
 /// Has the leader make a change, which counts against the caller's produce quota. `image` must be current.
 pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Change) -> Changed {
     let broker = &caller.broker;
-    // Most registrations repeat an earlier one, and neither these nor rejected ones need the leader.
+    // Decide on this node first: most registrations repeat an earlier one, and neither these nor rejected ones need the
+    // leader.
     let (expected, bytes) =
         match decide(broker, &caller.context.user_or_address(), image, change.clone()).await? {
             Ok(Decision { records, outcome }) if !records.is_empty() => {
@@ -81,7 +82,8 @@ pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Chang
         Err(error) => return Ok(Err(error)),
     };
 
-    let (retries, mut is_retry) = (RetryBackoff::new(), false);
+    let retries = RetryBackoff::new();
+    let mut is_retry = false;
     let result = loop {
         let call = WriteSchemas { topic: topic.id(), change: change.clone() };
         match call.send_as(broker, RouteTarget::Leader(&topic.info, 0), &caller.context.principal).await {
@@ -91,13 +93,14 @@ pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Chang
             Err(error) => retries.back_off(error).await?,
         }
         is_retry = true;
+        // A retry must not delete a version that has been registered since the first attempt.
         if let (Change::Delete { last, .. }, Outcome::Deleted(versions)) = (&mut change, &expected) {
             *last = versions.last().copied();
         }
     };
 
     if result.is_ok() && matches!(change, Change::Delete { is_permanent: true, .. }) {
-        // Nodes answer for a known ID without asking the leader.
+        // Nodes serve a known ID without asking the leader, so each must learn of the deletion.
         let mut nodes: Vec<_> = broker.node.metadata().brokers.keys().copied().collect();
         nodes.retain(|node| broker.node.is_alive(*node));
         let calls = nodes.into_iter().map(|node| CatchUp.send(broker, RouteTarget::Node(node)));
@@ -120,7 +123,8 @@ async fn owned_topic(
     broker: &Arc<Broker>,
     adopts: bool,
 ) -> Result<Result<Arc<Topic>, RegistryError>, ServiceError> {
-    let (name, retries) = (registry_topic(broker), RetryBackoff::new());
+    let name = registry_topic(broker);
+    let retries = RetryBackoff::new();
     if let Some(topic) = broker.partitions.topic(name)
         && topic.config.schemas.is_owned
         && topic.partition_count() == 1
@@ -220,9 +224,11 @@ async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Cha
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
 
+        // IDs may be in use that the topic lacks, as after another registry or an unclean election. `Change::Adopt`
+        // comes first then, so that they are not issued again.
         let adopts_first = loaded.may_lack_ids() && !matches!(change, Change::Adopt);
         let next = if adopts_first { Change::Adopt } else { change.clone() };
-        // All changes wait for this one, so it must not queue behind its user's other work.
+        // All changes wait for this one, so it runs as the broker, the empty user, and not behind its user's work.
         let Decision { records, outcome } = match decide(broker, "", Arc::clone(&loaded.image), next).await? {
             Ok(decision) => decision,
             Err(error) => return Ok(Err(error)),
