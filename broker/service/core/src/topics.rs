@@ -45,7 +45,7 @@ struct Creations {
     limits: tokio::sync::Mutex<()>,
     /// The topics that a request to this node is creating.
     claimed: Mutex<HashSet<String>>,
-    /// Each topic that waits for its commit holds a reference.
+    /// Counts the topics that wait for their commit: each holds a reference.
     uncommitted: Arc<()>,
 }
 
@@ -54,10 +54,12 @@ struct Creations {
 pub fn place_topic(broker: &Broker, partitions: i32, factor: i16) -> Result<Vec<Vec<i32>>, MetadataError> {
     let brokers = candidates(broker, factor);
     let image = broker.node.metadata();
+    // Each new topic starts one broker further. Topics that wait for their commit count, or they would all start alike.
     let first = image.topics.len() + Arc::strong_count(&broker.state::<Creations>().uncommitted) - 1;
     let total = usize::try_from(partitions).unwrap_or(0);
     let mut placed = place_partitions(&brokers, first, &[], total, usize::try_from(factor).unwrap_or(0))?;
     for (turn, replicas) in (first..).zip(&mut placed) {
+        // If the first replica is down, one of the live ones becomes the preferred leader, each in turn.
         let live: Vec<_> = (0..replicas.len()).filter(|at| broker.node.is_alive(replicas[*at])).collect();
         if live.first().is_some_and(|at| *at > 0) {
             replicas.swap(0, live[turn / brokers.len() % live.len()]);
@@ -87,6 +89,7 @@ pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
     let candidate = |node| Candidate { node, rack: image.rack(node).map(str::to_owned) };
     let all: Vec<Candidate> = image.eligible_nodes().into_iter().map(candidate).collect();
     let live = || all.iter().filter(|candidate| broker.node.is_alive(candidate.node));
+    // A fit broker has passed its checks of its addresses, its settings and the bucket.
     let fit = || live().filter(|candidate| broker.node.is_fit(candidate.node));
     let suffice = |count| usize::try_from(factor).is_ok_and(|factor| factor <= count);
     let ordered = if suffice(fit().count()) {

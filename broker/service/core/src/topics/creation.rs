@@ -23,7 +23,7 @@ const SHARED_PARTITIONS: usize = 256;
 
 type Created = Vec<Result<Arc<TopicInfo>, MetadataError>>;
 
-/// A feature that is about to create topics of certain names.
+/// A feature, such as a mirror, that is about to create topics of certain names. These are not auto-created.
 pub trait NameClaim: Sync {
     /// Who will create the topic. Called on the controller.
     fn claimant(&self, broker: &Broker, topic: &str) -> Option<String>;
@@ -32,6 +32,7 @@ pub trait NameClaim: Sync {
 struct Request {
     topics: Vec<NewTopic>,
     response: oneshot::Sender<Created>,
+    /// One reference for each topic. Their count tells the placement of new topics how many wait for a commit.
     uncommitted: Vec<Arc<()>>,
 }
 

@@ -1,4 +1,5 @@
-//! Adds replicas to a topic that was created with the brokers' default, and that a feature then takes for its own.
+//! Adds replicas to a topic that was created with the default replication factor, when a feature such as the schema
+//! registry takes it over.
 
 use std::time::Duration;
 

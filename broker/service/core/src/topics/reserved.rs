@@ -1,4 +1,5 @@
-//! The topics that a feature needs with one partition and settings of its own. They get those whoever asks for them first.
+//! The topics of MQTT and of the schema registry, which need one partition and settings of their own. They get these
+//! even if an ordinary client creates them first.
 
 use alluvium_config::topic_names::MQTT_SESSIONS;
 use replication::metadata::{MetadataError, features::MQTT};

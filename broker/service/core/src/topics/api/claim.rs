@@ -15,7 +15,7 @@ use crate::{
     topics::Creations,
 };
 
-/// An entry in `Broker::claimed_creations`.
+/// The right to create the topic of this name: an entry in `Creations::claimed`, which is removed on drop.
 pub(super) struct CreationClaim(Arc<Broker>, String);
 
 impl CreationClaim {

@@ -48,7 +48,8 @@ pub struct BrokerDescription {
 }
 
 pub async fn describe_cluster(broker: &Broker, context: &Context, query: ClusterQuery) -> ClusterDescription {
-    let (access, image) = (AccessCheck::new(broker, context), broker.node.metadata());
+    let access = AccessCheck::new(broker, context);
+    let image = broker.node.metadata();
     let mut listed = brokers(broker, &image, context);
     if query.include_fenced {
         add_fenced(broker, &image, context, &mut listed);
@@ -111,7 +112,8 @@ pub struct NodeStatus {
 /// authorized to describe.
 pub async fn cluster_status(caller: &Caller) -> Result<ClusterStatus, ServiceError> {
     let Caller { broker, context } = caller;
-    let (topics, image) = (super::list(caller).await?.topics, broker.node.metadata());
+    let topics = super::list(caller).await?.topics;
+    let image = broker.node.metadata();
     let assessment = health::assess(broker).await;
 
     let partitions = || topics.iter().flat_map(|topic| &topic.partitions);
@@ -171,7 +173,9 @@ pub(super) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context)
     brokers
 }
 
-/// A request that names no topic may be an admin client's `describe_cluster`, so it gets the shorter limit.
+/// If the cluster uses transactions, keeps stopped brokers in the list for a while: librdkafka looks for a new group
+/// coordinator only after it has failed to connect to the old one. A request that names no topic may be an admin
+/// client's `describe_cluster`, so it gets the shorter limit.
 pub(super) fn add_recently_stopped(
     broker: &Broker,
     context: &Context,

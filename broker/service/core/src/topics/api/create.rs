@@ -67,6 +67,7 @@ pub async fn create(caller: &Caller, mut topic: TopicSpec) -> Result<CreatedTopi
         (*name, *value) = (truncated(name), value.as_deref().map(truncated));
     }
     let name = topic.name.clone();
+    // Concurrent requests for one topic wait for each other, so that only one is charged to the mutation quota.
     let claim = CreationClaim::take(caller, &name, &RetryBackoff::new()).await?;
     let operation = |Caller { broker, context }| async move {
         let _claim = claim;
@@ -120,7 +121,8 @@ pub async fn create_topics(
     Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
 }
 
-/// Where the request leaves a choice to the broker, a feature's topic gets what the feature needs.
+/// A reserved topic, such as MQTT's or the schema registry's, gets what its feature needs wherever the request leaves
+/// the choice to the broker.
 fn complete_reserved(broker: &Broker, topic: &mut TopicSpec) {
     let Some(settings) = reserved::settings(broker, &topic.name) else { return };
 
@@ -150,7 +152,8 @@ async fn create_locally(
 ) -> Results<Str, CreatedTopic> {
     let mut counts = occurrences(topics.iter().map(|topic| &topic.name));
     let total: i64 = topics.iter().map(|topic| requested_partitions(broker, topic)).sum();
-    let (mut results, mut accepted) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut accepted = Vec::new();
     for topic in topics {
         let checked = match counts.remove(&topic.name) {
             // A topic listed twice gets only one result.

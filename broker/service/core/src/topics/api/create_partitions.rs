@@ -99,10 +99,12 @@ async fn add(
         let reason = "a topic with a key index cannot get more partitions, because its keys would move";
         return Err(ServiceError::new(ErrorCode::InvalidPartitions, reason));
     }
+    // The schema registry's topic must keep its one partition.
     require_unowned(broker, info.id)?;
     if let Some(local) = broker.partitions.topic_by_id(info.id) {
         local.require_unmirrored()?;
     }
+    // `mirror return` has made the topic read-only.
     if info.configs.contains_key(log_store::config::RETURN_STATE) {
         return Err(replication::ReplicationError::Returned.into());
     }
@@ -114,7 +116,9 @@ async fn add(
 
     // Spawn a task so that creation continues if the client disconnects or the request times out.
     let addition = tasks::spawn({
-        let (broker, id, total) = (Arc::clone(broker), info.id, info.partitions.len() + added.len());
+        let broker = Arc::clone(broker);
+        let id = info.id;
+        let total = info.partitions.len() + added.len();
         let is_pinned = topic.assignments.is_some();
         async move { creation::add_partitions_within_limits(&broker, id, total, added, is_pinned).await }
     });
@@ -145,7 +149,8 @@ fn assign_replicas(
         );
         return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
     }
-    let (current, total) = (info.partitions.len(), usize::try_from(topic.count).unwrap_or(0));
+    let current = info.partitions.len();
+    let total = usize::try_from(topic.count).unwrap_or(0);
     if total <= current {
         let reason = format!(
             "the topic has {current} partitions; {} is not an increase, and partitions cannot be removed",

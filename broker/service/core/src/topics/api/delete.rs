@@ -43,6 +43,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
     }
     let topics = vec![TopicRef::named(name.into())];
     let operation = |Caller { broker, context }| async move {
+        // The broker's own deletions go ahead even if they cannot be undone.
         let is_final = context.is_broker_request;
         single(delete_topics(&broker, &context, topics, MutationOptions::default(), is_final).await.results)
     };
@@ -117,6 +118,7 @@ async fn delete_locally(
         } else if same.len() > 1 {
             Err(ServiceError::invalid("duplicate topic in the request"))
         } else {
+            // The topic that the schema registry owns cannot be deleted.
             find(&image, topic).and_then(|info| require_unowned(broker, info.id).map(|()| info))
         };
         // If the request lists a topic once by name and once by ID, the result has both the name and the ID.
@@ -178,7 +180,8 @@ async fn delete_all(
     let count = topics.len();
     // Spawn a task so that deletion continues if the client disconnects or the request times out.
     let deletion = tasks::spawn({
-        let (broker, context) = (Arc::clone(broker), context.clone());
+        let broker = Arc::clone(broker);
+        let context = context.clone();
         async move {
             let Unsaved { incomplete, refused } =
                 safekeeping::before_deletion(&broker, &topics, is_final).await;

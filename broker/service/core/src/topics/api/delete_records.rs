@@ -105,7 +105,8 @@ async fn delete(
     }
 
     // The deletion goes on if the client disconnects or the request times out, and so must its recording.
-    let (broker, context) = (Arc::clone(broker), context.clone());
+    let broker = Arc::clone(broker);
+    let context = context.clone();
     let trimming = tasks::spawn(async move {
         let result = partition.trim(offset).await;
         if result.is_ok() && offset > before.log_start {

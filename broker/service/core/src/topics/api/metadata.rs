@@ -90,7 +90,8 @@ pub struct MetadataVersion {
 
 impl MetadataVersion {
     pub fn current(broker: &Broker) -> Self {
-        let (image, leaders) = (broker.node.metadata(), broker.node.leaders_version());
+        let image = broker.node.metadata();
+        let leaders = broker.node.leaders_version();
         let live_brokers = cluster::live_brokers(broker, &image).count();
         Self { image, leaders, live_brokers }
     }
@@ -117,7 +118,8 @@ pub fn all_metadata(broker: &Broker, context: &Context) -> (Metadata, Option<Met
     let access = AccessCheck::new(broker, context);
     // Read `leaders_version` before looking up the partition leaders. If a leader changes during the lookups, the
     // cached result then has an outdated version and is not reused.
-    let (image, leaders) = (broker.node.metadata(), broker.node.leaders_version());
+    let image = broker.node.metadata();
+    let leaders = broker.node.leaders_version();
     let visible = image.topics.values().filter(|info| access.may_describe_topic(&info.name));
     let topics: Vec<_> = visible.map(|info| TopicMetadata::of(&access, info, false)).collect();
     let is_cacheable = !access.is_checked()
@@ -143,7 +145,8 @@ pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), Servi
     if topic_names::creation_error(name).is_some() {
         return Err(ErrorCode::InvalidTopicException.into());
     }
-    let (context, retries) = (with_api(caller, "Metadata", 12).context, RetryBackoff::new());
+    let context = with_api(caller, "Metadata", 12).context;
+    let retries = RetryBackoff::new();
     let access = AccessCheck::new(&caller.broker, &context);
     access.creates(name)?;
     let claim = CreationClaim::take(caller, name, &retries).await?.map(Arc::new);
@@ -170,7 +173,8 @@ fn start_creation(
     name: &str,
     claim: Option<Arc<CreationClaim>>,
 ) -> JoinHandle<Result<Arc<TopicInfo>, MetadataError>> {
-    let (own, name) = (Arc::clone(broker), name.to_owned());
+    let own = Arc::clone(broker);
+    let name = name.to_owned();
     tasks::spawn_on(broker.worker(), async move {
         let _claim = claim;
         topics::create_with_defaults(&own, &name).await
@@ -190,7 +194,8 @@ async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceE
 /// Requires DESCRIBE on each topic, and CREATE to auto-create it. Results keep the order of the query.
 pub async fn metadata(broker: &Arc<Broker>, context: &Context, query: &MetadataQuery) -> Metadata {
     let access = AccessCheck::new(broker, context);
-    let (mut described, mut throttle_time_ms) = (0, 0);
+    let mut described = 0;
+    let mut throttle_time_ms = 0;
     let deadline = Instant::now() + CREATION_TIMEOUT;
     let mut results = Vec::new();
     if let Some(requested) = &query.topics {
@@ -201,7 +206,8 @@ pub async fn metadata(broker: &Arc<Broker>, context: &Context, query: &MetadataQ
             if !seen.insert(topic) {
                 continue;
             }
-            let (name, id) = (topic.name.clone().unwrap_or_default(), topic.id);
+            let name = topic.name.clone().unwrap_or_default();
+            let id = topic.id;
             let result = if query.names_only && (!id.is_nil() || topic.name.is_none()) {
                 TopicMetadata {
                     error: Some(ErrorCode::InvalidRequest),

@@ -36,6 +36,7 @@ pub fn charge(access: &AccessCheck<'_>, partitions: Option<i64>, strict: bool) -
     if let Some(partitions @ 1..=MAX_PARTITIONS) = partitions
         && let Some(bucket) = TokenBucket::of(access.broker, access.context, Quota::Mutation)
     {
+        // Taking nothing returns the throttle time that the client has run up already.
         if strict && bucket.take(0.0) > Duration::ZERO {
             return Err(ErrorCode::ThrottlingQuotaExceeded);
         }
