@@ -113,7 +113,7 @@ mod tests {
         assert!(check_replica_limit(2, 47_000, 952, limits.partitions()).is_ok());
         let words = check_replica_limit(2, 47_000, 953, limits.partitions()).unwrap_err().to_string();
         assert!(
-            ["node 2", "ulimit -n", "47952 partitions at most"].iter().all(|it| words.contains(it)),
+            ["node 2", "ulimit -n", "47952 partitions at most"].iter().all(|phrase| words.contains(phrase)),
             "{words}"
         );
         assert_eq!(Limits { descriptors: 1 << 20, maps: 65_530 }.written_segments(), 26_621);

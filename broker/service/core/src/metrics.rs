@@ -276,7 +276,7 @@ impl Metrics {
     pub fn produce_latency(&self) -> Vec<u64> {
         let metric = self.requests.with_label_values(&["Produce", "local"]).metric();
         let (histogram, mut below) = (metric.get_histogram(), 0);
-        let cumulative = histogram.get_bucket().iter().map(|it| it.cumulative_count());
+        let cumulative = histogram.get_bucket().iter().map(|bucket| bucket.cumulative_count());
         let cumulative = cumulative.chain([histogram.get_sample_count()]);
         cumulative.map(|count| count.saturating_sub(std::mem::replace(&mut below, count))).collect()
     }

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     fn names(sources: &Sources) -> String {
-        Vec::from_iter(sources.iter().map(|it| it.1)).join(" ")
+        sources.iter().map(|(_, name)| name).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
@@ -141,9 +141,9 @@ mod tests {
             sources.set_filter(&format!("{at}{}", "é".repeat(200)), true);
         }
         assert_eq!(sources.iter().count(), MAX_SOURCES);
-        assert!(sources.iter().all(|it| it.1.len() <= MAX_TEXT_BYTES));
+        assert!(sources.iter().all(|(_, name)| name.len() <= MAX_TEXT_BYTES));
         assert_eq!(
-            (0..2000).filter(|it| sources.hold(&it.to_string())).count(),
+            (0..2000).filter(|number| sources.hold(&number.to_string())).count(),
             MAX_WITH_QUEUES - MAX_SOURCES
         );
     }

@@ -182,7 +182,7 @@ async fn codes(broker: &Arc<Broker>) -> Vec<(&'static str, i16)> {
             "fetch of many",
             operations::fetch_offsets(broker, context, many, FetchOptions::default()).await[0].error.number(),
         ),
-        ("describe", describe.await.remove(0).result.err().map_or(0, |it| it.error.number())),
+        ("describe", describe.await.remove(0).result.err().map_or(0, |error| error.error.number())),
         ("delete", operations::delete(broker, context, vec!["g".into()]).await[0].1.number()),
         ("list", operations::list(broker, context, ListGroups::default()).await.1.number()),
     ]

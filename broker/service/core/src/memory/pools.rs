@@ -239,20 +239,27 @@ mod tests {
     #[test]
     fn the_manual_has_the_table() {
         let manual = include_str!("../../../../../deploy/manual/reference/limits.md");
-        let nodes = [512, 1024, 4096, 16_384].map(|it| pools(it * MIB, &[]));
+        let nodes = [512, 1024, 4096, 16_384].map(|total| pools(total * MIB, &[]));
         let row = |name: &str, bytes: &dyn Fn(&Pools) -> usize| {
-            format!("| {name} | {} |", nodes.each_ref().map(|it| (bytes(it) / MIB).to_string()).join(" | "))
+            format!(
+                "| {name} | {} |",
+                nodes.each_ref().map(|node| (bytes(node) / MIB).to_string()).join(" | ")
+            )
         };
         let mut rows = Vec::from_iter(
             Pool::all()
-                .filter(|it| it.share() > 0)
-                .map(|pool| row(&format!("`{}`", pool.name()), &|it| it.limit(pool))),
+                .filter(|pool| pool.share() > 0)
+                .map(|pool| row(&format!("`{}`", pool.name()), &|node| node.limit(pool))),
         );
-        rows.push(row("outside the pools", &|it| it.total - it.limits.iter().sum::<usize>()));
-        let table =
-            manual.lines().skip_while(|it| !it.starts_with("| pool | 512 MiB | 1 GiB | 4 GiB | 16 GiB |"));
-        let table = table.skip(2).take_while(|it| !it.is_empty());
-        assert_eq!(Vec::from_iter(table.map(|it| String::from_iter(it.split_inclusive('|').take(6)))), rows);
+        rows.push(row("outside the pools", &|node| node.total - node.limits.iter().sum::<usize>()));
+        let table = manual
+            .lines()
+            .skip_while(|line| !line.starts_with("| pool | 512 MiB | 1 GiB | 4 GiB | 16 GiB |"));
+        let table = table.skip(2).take_while(|line| !line.is_empty());
+        assert_eq!(
+            Vec::from_iter(table.map(|line| String::from_iter(line.split_inclusive('|').take(6)))),
+            rows
+        );
     }
 
     #[test]
@@ -262,7 +269,7 @@ mod tests {
         while smaller.total < usize::MAX / 4 {
             let larger = pools(smaller.total / 2 * 3, &[]);
             assert!(larger.limits.iter().sum::<usize>() <= larger.total / 32 * 27, "{larger:?}");
-            assert!(Pool::all().all(|it| larger.limit(it) >= smaller.limit(it)), "{larger:?}");
+            assert!(Pool::all().all(|pool| larger.limit(pool) >= smaller.limit(pool)), "{larger:?}");
             smaller = larger;
         }
     }
@@ -274,7 +281,7 @@ mod tests {
         for (total, expected) in [(256, [64, 32, 24]), (1024, [256, 128, 96]), (16_384, [1024, 256, 768])] {
             let tiered = pools(total * MIB, &[url]);
             assert_eq!(
-                [Pool::Requests, Pool::RemoteCache, Pool::RemoteUploads].map(|it| tiered.limit(it) / MIB),
+                [Pool::Requests, Pool::RemoteCache, Pool::RemoteUploads].map(|pool| tiered.limit(pool) / MIB),
                 expected
             );
             assert!(tiered.limits.iter().sum::<usize>() < tiered.total / 16 * 15, "{tiered:?}");
@@ -299,12 +306,12 @@ mod tests {
             let pools = pools(1024 * MIB, &[(name, "9223372036854775807"), ("max.connections", "50000")]);
             assert!(pools.limits.contains(&(usize::MAX / 2)), "{name}");
             assert_eq!(pools.connections(), 50_000);
-            assert!(Pool::all().all(|it| pools.limit(it) >= it.share() * MIB), "{name}");
+            assert!(Pool::all().all(|pool| pools.limit(pool) >= pool.share() * MIB), "{name}");
         }
         let pools = pools(1024 * MIB, &[("queued.max.request.bytes", "268435456")]);
         assert_eq!(
             [Pool::Queues, Pool::KeyIndexes, Pool::MqttShared, Pool::Coordinators, Pool::Producers]
-                .map(|it| pools.limit(it) / MIB),
+                .map(|pool| pools.limit(pool) / MIB),
             [128, 128, 256, 256, 160]
         );
     }

@@ -205,7 +205,7 @@ mod tests {
         let nodes: [Arc<Meter>; 3] = Default::default();
         for node in nodes.iter().cycle().take(6000) {
             let reservation = node.reserve(1, 1600, &|_| finding(Some(stored.load(Relaxed)))).await;
-            stored.fetch_add(reservation.map_or(0, |it| it.bytes), Relaxed);
+            stored.fetch_add(reservation.map_or(0, |reservation| reservation.bytes), Relaxed);
             tokio::task::yield_now().await;
         }
         assert!((1600..=1900).contains(&stored.load(Relaxed)), "{stored:?}");

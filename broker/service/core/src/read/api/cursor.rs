@@ -247,7 +247,8 @@ impl Cursor {
             if !has_moved {
                 // This only waits for records to arrive. The next round reads them.
                 let (response, ..) = select_all(waiting_fetches).await;
-                is_at_end = response.is_ok_and(|partitions| partitions.iter().all(|it| self.is_at_end(it)));
+                is_at_end = response
+                    .is_ok_and(|partitions| partitions.iter().all(|partition| self.is_at_end(partition)));
             }
             self.was_at_end = is_at_end;
         }
