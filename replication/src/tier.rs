@@ -350,7 +350,7 @@ impl Tier {
         self.spawn(async move { Ok(take_over_monitor.detach().await) })
     }
 
-    /// On the controller: keeps all leaders from beginning a release.
+    /// On the controller: keeps all leaders from beginning a release, while the result is held.
     pub fn pause_releases(&self) -> ReleasePause {
         self.resources.context.pause_releases()
     }
@@ -370,6 +370,7 @@ impl Tier {
     pub fn cannot_release(&self, partition: &Partition) -> bool {
         let context = &self.resources.context;
         let image = context.metadata();
+        // A bucket is configured, and the controller is about to create the archive.
         let is_expected = image.archive.is_none() && context.options.tier.is_some();
         let grace_period = UploadTriggers::new(&self.resources).grace_period();
         if !(image.owns_archive() || is_expected)
@@ -384,10 +385,11 @@ impl Tier {
             return uploader.is_some_and(|uploader| uploader.failing_for(grace_period) >= grace_period);
         }
         let mut other_nodes = image.brokers.keys().filter(|node| **node != context.node_id());
+        // The leader may be any other node.
         other_nodes.any(|node| self.membership.faults_of(*node).contains(&NodeFault::Bucket))
     }
 
-    /// Discards the state that a pause, a resumption or the removal of the archive has made stale. `known` is the
+    /// Discards the state that became stale when an operator paused, resumed or removed the archive. `known` is the
     /// archive's record as of the previous call.
     fn apply_archive_change(&self, known: &mut Option<ArchiveInfo>) {
         let image = self.resources.context.metadata();
@@ -404,7 +406,8 @@ impl Tier {
         }
     }
 
-    /// Drops the uploaders and the supervisor's status, so that the next write starts from what is in the bucket.
+    /// Drops the uploaders with their loaded manifests (sessions), and the supervisor's status, so that the next write
+    /// starts from what is in the bucket.
     fn drop_sessions(&self) {
         self.supervisor.forget_checks();
         lock(&self.uploaders).clear();
@@ -435,7 +438,8 @@ impl Tier {
             failing_for = failing_for.max(uploader.failing_for(grace_period));
         }
 
-        // A pause is no fault: the nodes are restarted during it, and each restart waits for a healthy cluster.
+        // A paused archive is no fault: the nodes are restarted to move it, and each restart waits for a healthy
+        // cluster.
         let is_failing = failing_for >= grace_period && !image.is_archive_paused();
         self.report_fault(is_failing || context.is_superseded());
     }

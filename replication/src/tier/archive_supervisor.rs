@@ -1,5 +1,10 @@
-//! Supervises the archive as a whole. Each node periodically checks that it can read the marker. The controller also
-//! creates the archive, uploads the metadata, and erases deleted topics once their delete delay has passed.
+//! Supervises the archive as a whole, in periodic *runs*. Each node checks that it can read the *marker*, the object
+//! that identifies the archive. The controller also creates the archive, uploads the metadata as the object `CLUSTER`,
+//! and erases deleted topics after the delete delay (`remote.log.delete.delay.ms`).
+//!
+//! A cluster stops writing the archive while an operator has *paused* it to copy the bucket, and for good once a
+//! restored cluster has *taken it over*. A take-over raises the archive's *generation*, and leaves the former owner
+//! *superseded*.
 
 use std::{
     sync::{Arc, Mutex},
@@ -51,7 +56,8 @@ pub(super) struct ArchiveSupervisor {
     uploaded: Arc<tokio::sync::Mutex<Option<UploadedMetadata>>>,
     /// Locked while the objects of deleted topics are removed.
     erase_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The checkpoint that is uploaded with the metadata. The first upload of an epoch reads it from the bucket.
+    /// The checkpoint (the groups' offsets for a restore) that is uploaded with the metadata. The first upload of an
+    /// epoch reads it from the bucket.
     current_checkpoint: Mutex<Option<CurrentCheckpoint>>,
 }
 
@@ -70,6 +76,7 @@ struct SupervisorStatus {
     problem: Option<OngoingProblem>,
     deletion_problem: Option<OngoingProblem>,
     uploaded_ms: Option<i64>,
+    /// The archive's directories that belong to no known topic.
     unknown_directories: Vec<String>,
     /// The deleted topics whose delay had passed at the last upload of the metadata.
     expired: Vec<Uuid>,
@@ -85,6 +92,7 @@ struct MarkerCheck {
 /// The metadata in the bucket, as this controller last saw it.
 struct UploadedMetadata {
     epoch: LeaderEpoch,
+    /// Lets the next write succeed only if the object is unchanged.
     condition: Condition,
     directories: TopicDirectories,
     checkpoint: Option<Arc<Checkpoint>>,
@@ -212,7 +220,7 @@ impl ArchiveSupervisor {
             }
         }
 
-        // This fails exactly in a clone, so the epoch does not matter.
+        // This fails exactly if another cluster owns the archive, so any epoch will do.
         self.resources.writer(LeaderEpoch::ZERO).map(drop)
     }
 
@@ -369,7 +377,8 @@ impl ArchiveSupervisor {
         Ok(())
     }
 
-    /// Reads the metadata in the bucket, and finds out whether `writer` may replace it.
+    /// Reads the metadata in the bucket, and finds out whether `writer`, which is this controller's identity, may
+    /// replace it.
     async fn load_metadata(
         &self,
         archive: &Archive,
@@ -394,7 +403,8 @@ impl ArchiveSupervisor {
                 return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
             }
             Ok((other, written_ms, backup)) => {
-                // Offsets do not compare across a recovery or a take-over, which has accepted the loss of the latest changes.
+                // Offsets in the metadata log do not compare across a take-over or a recovery, which accept the loss of
+                // the latest changes. A recovery shows as a jump of the epoch by about `UNCLEAN_EPOCH_STEP`.
                 let is_same_log = other.generation == writer.generation
                     && other.epoch != Writer::RESTORE_EPOCH
                     && u64::from(writer.epoch.get().abs_diff(other.epoch.get())) < UNCLEAN_EPOCH_STEP / 2;
@@ -439,7 +449,8 @@ impl ArchiveSupervisor {
         if uploaded.checkpoint.is_none()
             && !self.resources.context.metadata().topics.contains_key(&**group_topic)
         {
-            // No group has done any work yet. Without this, a restore in the first interval could skip some.
+            // No group exists yet, so an empty checkpoint is right. Without one, a restore from the first upload
+            // interval could let groups skip records.
             let taken_ms = (options.now)();
             uploaded.checkpoint =
                 Some(Arc::new(Checkpoint { taken_ms, ends: Vec::new(), snapshots: Vec::new() }));
@@ -485,14 +496,14 @@ impl ArchiveSupervisor {
     }
 }
 
-/// This node's [`retention_defaults`], as its broker settings.
+/// This node's retention defaults as a metadata record, because its configuration file may be lost with the cluster.
 fn defaults_record(context: &NodeContext, image: &MetadataImage) -> MetadataRecord {
     let configs = retention_defaults(&context.replicas.log_defaults(image));
     MetadataRecord::BrokerConfigs { broker: Some(context.node_id()), configs }
 }
 
-/// The form in which a metadata record is uploaded: without keys, the secrets of mirrors, and the settings of single
-/// brokers.
+/// The form in which a metadata record is uploaded: without secret keys, the secrets of mirrors, and the settings of
+/// single brokers.
 fn archived_form(
     record: MetadataRecord,
     redact: fn(&str, &Bytes) -> Option<Bytes>,

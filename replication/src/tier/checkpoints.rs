@@ -1,5 +1,9 @@
-//! Takes the checkpoints from which a restore gets the offsets of groups and queues. The controller runs one round in
-//! each upload interval:
+//! Takes *checkpoints*: the committed offsets of groups and queues, as of a time up to which all records are in the
+//! bucket. A restore starts from them. A checkpoint has a *snapshot* of each partition of the group topic
+//! (`__consumer_offsets`), which is a copy of its log in the bucket.
+//!
+//! The controller takes one in each upload interval, and when an operator asks for a *flush*. Each attempt is a
+//! *round*:
 //!
 //! ```text
 //!  snapshot the group topic ─> read all high watermarks ─> upload up to them ─> upload the metadata, with the checkpoint
@@ -78,6 +82,7 @@ struct RoundStatus {
 /// One attempt to take a checkpoint.
 #[derive(Clone, Copy)]
 struct Round {
+    /// The controller's identity in the bucket: its epoch, and the archive's generation, which each restore raises.
     writer: Writer,
     /// Whether an operator waits for it.
     is_flush: bool,
@@ -135,7 +140,8 @@ impl Checkpointer {
     }
 
     fn is_due(&self, taken_ms: Option<i64>) -> bool {
-        // A round comes shortly before the partitions' own timers, and restarts them. So it adds no uploads.
+        // A round comes shortly before the partitions would upload by themselves, and restarts their intervals. So it
+        // adds no uploads.
         let period = self.resources.upload_interval().mul_f64(0.9);
         let round_status = lock(&self.round_status);
         if round_status.last_failure.is_some_and(|at| at.elapsed() < period.min(BLOCKED_TIMEOUT)) {
@@ -484,6 +490,7 @@ impl Checkpointer {
     }
 }
 
+/// A `Position` for each partition of the topic. Its epoch and offset are placeholders, until a leader reports them.
 fn start_positions(topic: &TopicInfo) -> Vec<Position> {
     let at_start = |partition| Position { topic: topic.id, partition, epoch: LeaderEpoch::ZERO, offset: 0 };
     topic.indexes().map(at_start).collect()

@@ -1,12 +1,16 @@
-//! The controller's work on the directories of deleted topics: it describes, lists and erases them.
+//! The controller's work on deleted topics in the bucket: it describes, lists and erases them.
+//!
+//! Each topic's objects are in a *directory*, named by a topic ID. After a deletion they stay for the *delete delay*
+//! (`remote.log.delete.delay.ms`). The directory also gets a *description*, with the topic's settings and groups, so
+//! that an *undelete* can create a topic from it.
 //!
 //! An erasure and an undelete both depend on a conditional write of the directory's description. So only one of them
 //! succeeds, even if two nodes believe that they are the controller:
 //!
-//! ```text
-//!  erase      read it -> confirm that no topic has the directory -> mark it as erased -> delete the objects, and then it
-//!  undelete   read it -> fence the manifests -> write it again -> commit the topic, in the same controller epoch
-//! ```
+//! - An erasure reads the description, confirms that no topic has the directory, and marks the description as erased.
+//!   It then deletes the objects, and the description last.
+//! - An undelete reads the description, fences the partitions' former leaders, and writes the description again. It
+//!   then commits the topic, in the same controller epoch.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,10 +70,12 @@ struct Listing {
 #[derive(Default)]
 pub(super) struct TopicDirectories {
     pub(super) deleted: Vec<DeletedTopic>,
+    /// The directories that belong to no topic, live or deleted.
     pub(super) unknown: Vec<String>,
     /// The metadata of that time. It describes the topics that were deleted without a description.
     image: Arc<MetadataImage>,
     image_ms: i64,
+    /// False if this comes only from the metadata in the bucket, and the directories have not been listed since.
     is_listed: bool,
 }
 
@@ -223,7 +229,8 @@ impl DeletedTopics {
             description.has_all_groups = stored.has_all_groups;
         }
 
-        // The clocks of two controllers may differ, so the description of the directory's present topic always counts.
+        // Deletion times come from the clocks of different controllers. They are not compared if the described topic
+        // still exists, because it must be the latest.
         let is_present = self.resources.context.metadata().topics_by_id.contains_key(&description.topic.id);
         let is_outdated = !is_present && stored.is_some_and(|stored| stored.deleted_ms > deleted_ms);
         if !is_erased && !is_outdated {
@@ -414,7 +421,7 @@ impl DeletedTopics {
 
         for partition in archive.list(&directory.to_string()).await?.directories {
             let partition = format!("{directory}/{partition}");
-            // The manifest goes first, so that it never lists a missing object.
+            // The manifest, which lists the partition's objects, goes first, so that it never lists a missing object.
             archive.delete(&[format!("{partition}/manifest")]).await?;
 
             let names = archive.list(&partition).await?.objects;

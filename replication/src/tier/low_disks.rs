@@ -1,4 +1,5 @@
-//! Finds the nodes whose disks are so full that uploaded records are released before their time.
+//! Finds the nodes whose disks are so full that the local copies of uploaded records are released (deleted) before
+//! `local.retention.*` requires it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,6 +29,7 @@ impl LowDisks {
 
         self.last_measured = Some(Instant::now());
         let image = context.metadata();
+        // Ask each node only for its disk usage, and for no replica's statistics.
         let without_replicas = image.brokers.keys().map(|node| (*node, Vec::new())).collect();
         let survey = membership.survey(without_replicas).await;
 

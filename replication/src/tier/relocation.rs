@@ -1,10 +1,12 @@
 //! Moves the archive to another bucket, or removes it from the cluster. The controller commits each step.
 //!
-//! ```text
-//!  in use ── `pause` ──> paused ── the operator copies the bucket, and gives the nodes the new URL
-//!     ^                    └── `mark`: a new token in the copy's marker ──> every node reads that token
-//!     └── `resume`, with the URL and the token <── every leader verifies its objects in the copy
-//! ```
+//! The *marker* is the object that identifies an archive. A *token* in it tells a copy from the original. To move:
+//!
+//! 1. `pause` stops all writes and releases. The operator copies the bucket, and gives the nodes the new URL.
+//! 2. `mark` writes a new token into the copy's marker.
+//! 3. Every node reads that token, and every leader verifies its objects in the copy.
+//! 4. `resume` commits the URL and the token.
+//!
 //! A node writes and releases only if the archive is not paused, and its bucket has the URL and the token of the metadata.
 //! So two buckets are never written at once, and a copy is not written before it is verified.
 
@@ -40,8 +42,8 @@ impl Tier {
         self.change_archive(|archive| Ok(Some(ArchiveInfo { is_paused: true, ..archive }))).await
     }
 
-    /// On the controller: records in this node's bucket whether uploads are paused. A take-over could otherwise not tell a
-    /// paused cluster, or one that has moved, from a lost one.
+    /// On the controller: records in this node's bucket whether uploads are paused. A restore that wants to take the
+    /// archive over could otherwise not tell a paused cluster, or one that has moved, from a lost one.
     pub fn mark_paused(&self, is_paused: bool) -> Pending<()> {
         let archive = self.resources.context.archive();
         let take_over_monitor = Arc::clone(&self.take_over_monitor);
@@ -85,7 +87,8 @@ impl Tier {
         .await
     }
 
-    /// On the controller: makes the cluster forget its archive. The caller has found no released record during `pause`.
+    /// On the controller: makes the cluster forget its archive. The caller has found no released record while `pause`
+    /// kept the leaders from releasing any.
     pub async fn remove(&self, pause: ReleasePause) -> Result<(), MetadataError> {
         self.change_archive(|_| {
             if !self.is_pause_unbroken(&pause) {
@@ -125,7 +128,7 @@ pub(super) async fn warn_of_other_archive(store: &Arc<Store>) -> Result<(), Repl
     for archive in store.archives().await?.iter().take(MAX_SEARCHED_ARCHIVES) {
         // A creation that has failed leaves only a marker.
         let has_metadata = archive.list("").await?.objects.iter().any(|name| name == CLUSTER);
-        // A paused archive has been left, or its cluster is not lost.
+        // If an archive is paused, its cluster has moved to another bucket or is moving, and so is not lost.
         if has_metadata && !archive.marker().await.is_ok_and(|marker| marker.is_paused) {
             tracing::warn!(
                 url = store.options.url,

@@ -1,4 +1,6 @@
 //! What one node reports about tiered storage.
+//!
+//! A partition's *manifest* lists its objects in the bucket. A *reset* is an operator's repair of a manifest.
 
 use std::{ops::Range, sync::Arc};
 
@@ -8,7 +10,7 @@ use crate::{archive::store::Traffic, metadata::ArchiveInfo};
 pub struct TierStatus {
     /// `None` until the controller has created the archive.
     pub archive: Option<ArchiveInfo>,
-    /// Whether the cluster is a clone, which only reads the archive.
+    /// Whether the cluster is a clone, which only reads an archive that another cluster owns.
     pub is_read_only: bool,
     /// What keeps this node from using the bucket, or from uploading the metadata.
     pub problem: Option<String>,
@@ -83,6 +85,7 @@ pub struct Reset {
     pub bytes: u64,
     /// The offsets of the discarded objects. Those that the log has are uploaded again.
     pub discarded: Range<i64>,
-    /// The released offsets that are deleted, because the bucket lacks them: at the start of the log, or as a gap.
+    /// The released offsets that are deleted, because the bucket lacks them: at the start of the log, or as a gap
+    /// without records.
     pub lost: Range<i64>,
 }

@@ -1,5 +1,5 @@
-//! What a node's uploaders share: the memory and bandwidth for uploads, the node's identity as a writer, and the backoff
-//! after a failure.
+//! What the uploaders of a node's partitions share: the memory and bandwidth for uploads, the node's identity as a
+//! writer, and the backoff after a failure.
 
 use std::{
     sync::{Arc, Mutex},
@@ -17,10 +17,12 @@ use crate::{
     controller::client::ControllerClient, lock,
 };
 
+/// The size of a full object. A `Threshold` is the end of its range, unless a test lowers it.
 const OBJECT_BYTES: Threshold<usize> = Threshold::new("object", 1000..=64 << 20);
 /// How many large objects are uploaded at once, each with an equal share of the memory. Several are needed because a
 /// store limits the rate of each connection.
 const MAX_LARGE_UPLOADS: usize = 12;
+/// An object above this size counts as large.
 const SMALL_UPLOAD_BYTES: usize = 1 << 20;
 /// Memory is counted in a semaphore's permits, which are acquired as a `u32`.
 const MAX_MEMORY_BYTES: usize = 1 << 30;
@@ -29,7 +31,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 pub(super) struct SharedResources {
     pub(super) context: Arc<NodeContext>,
     pub(super) controller_client: Arc<ControllerClient>,
-    /// See `Writer::token`.
+    /// Random for each start. It tells this node's writes from those of a copy of its data directory, which can lead in
+    /// the same epoch.
     writer_token: u64,
     memory_bytes: usize,
     memory: Semaphore,
@@ -66,7 +69,7 @@ impl SharedResources {
         (self.context.options.expiry_now)()
     }
 
-    /// The identity with which this node writes to the archive in `epoch`. Fails in a clone.
+    /// The identity with which this node writes to the archive in `epoch`. Fails if another cluster owns the archive.
     pub(super) fn writer(&self, epoch: LeaderEpoch) -> Result<Writer, ReplicationError> {
         let image = self.context.metadata();
         match &image.archive {

@@ -1,9 +1,10 @@
-//! Detects that a restored cluster has taken the archive over, and handles the consequences. Both clusters then have the
-//! same ID.
+//! Detects that a restored cluster has taken the archive over, and handles the consequences.
 //!
-//! ```text
-//!  owner ── a later generation in the marker, or a peer's heartbeat ──> superseded ── `detach`: a new ID ──> clone
-//! ```
+//! The restored cluster has the same ID as this one, and raises the *generation* in the marker, the object that
+//! identifies the archive. A node that reads the later generation, or hears of it in a peer's heartbeat, is
+//! *superseded*. An operator can then `detach` this cluster: it gets a new ID, and continues as a *clone*, which only
+//! reads the archive.
+//!
 //! A superseded node rejects writes. It keeps that state in a file, because it may have neither a controller nor, after a
 //! restart, the bucket.
 
@@ -86,8 +87,8 @@ impl TakeOverMonitor {
         }
     }
 
-    /// Learns of a take-over from the other nodes, and of a detachment from the metadata. `drop_sessions` is called
-    /// before this node acts as part of a clone.
+    /// Learns of a take-over from the other nodes, and of a detachment from the metadata. `drop_sessions` discards the
+    /// uploaders' state. It is called before this node acts as part of a clone.
     pub(super) async fn update(&self, drop_sessions: impl FnOnce()) {
         let image = self.context.metadata();
         if image.owns_archive() {
@@ -150,7 +151,7 @@ impl TakeOverMonitor {
         image.brokers.keys().copied().filter(|node| *node != self.context.node_id())
     }
 
-    /// Makes this node superseded, in memory and then on disk. The next call retries a failed write.
+    /// Makes this node superseded, on disk and then in memory. The next call retries a failed write.
     async fn note_take_over(&self) {
         // The file comes first, so that a node which has reported the take-over still knows of it after a crash.
         let mut has_file = self.has_file.lock().await;

@@ -1,5 +1,9 @@
-//! Begins an undelete on the controller. The topic then passes through each `UndeleteStage`: the broker stores its
-//! groups, and `cluster::elections::unclean::undeleted` fills its replicas. The next controller continues either.
+//! Begins an *undelete* on the controller, which creates a topic from a deleted topic's directory in the bucket. The
+//! directory has a *description* of the topic, and for each partition a *manifest* that lists its objects.
+//!
+//! The new topic then passes through each `UndeleteStage`: the broker stores the offsets of its groups, and
+//! `cluster::elections::unclean::undeleted` fills its replicas. After a failover, the next controller continues the
+//! stage.
 
 use std::sync::Arc;
 
@@ -24,13 +28,14 @@ use crate::{
     metadata::{MetadataError, NewTopic, TopicInfo, UndeleteStage},
 };
 
-/// How far a fence lies above the epoch that last wrote a manifest. The new leader's epoch is higher still.
+/// How much `fence_manifest` raises the epoch of a manifest's last writer. The new leader's epoch is higher still.
 const FENCE_EPOCH_STEP: u64 = UNCLEAN_EPOCH_STEP / 2;
 
 impl Tier {
     /// Creates a topic from the deleted one in `directory`. A repeated call with the same name returns that topic.
     ///
-    /// A missing object fails the undelete, unless `accepts_loss` is set: its offsets then become a gap.
+    /// A missing object fails the undelete, unless `accepts_loss` is set: its offsets then become a gap without
+    /// records.
     pub fn undelete(
         &self,
         directory: Uuid,
@@ -151,6 +156,7 @@ impl DeletedTopics {
         // The epochs of a partition without records start over.
         let last_term = if stored.manifest.end == 0 { 0 } else { document.writer.epoch.term() };
         let epoch = LeaderEpoch::of_term(last_term + FENCE_EPOCH_STEP);
+        // A token identifies a leader's process, and no leader has this epoch.
         let writer = Writer { token: 0, ..self.resources.writer(epoch)? };
         if writer.generation < document.writer.generation {
             return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));

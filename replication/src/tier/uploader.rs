@@ -1,5 +1,8 @@
 //! Uploads and releases the records of one partition, during one leader epoch.
 //!
+//! The partition's *manifest* is the list of its objects in the bucket. A *session* is a loaded manifest that matches
+//! the log; one that does not match is a *conflict*. A *run* is one pass over the work that is due:
+//!
 //! ```text
 //!  load the manifest ─> check it against the log ─> upload objects ─> replace the manifest ─> delete unlisted objects
 //!         ^                                                                    └─> release
@@ -44,7 +47,8 @@ use crate::{Offsets, Partition, ReplicationError, archive::manifest::LOST_START,
 
 /// How often a command that waits for the session checks that this node still leads.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause before a retry, when a trim has deleted the records that a run was reading.
+/// The pause before a retry, when a trim (an advance of the log start offset) has deleted the records that a run was
+/// reading.
 const RETRY_AFTER_TRIM: Duration = Duration::from_millis(100);
 
 /// The uploader of one partition in one leader epoch.
@@ -56,7 +60,7 @@ pub(super) struct PartitionUploader {
     session: Arc<tokio::sync::Mutex<Option<ManifestSession>>>,
     /// Held from before a release asks for the topic's settings until it has ended.
     release_lock: tokio::sync::Mutex<()>,
-    /// Held while removed records are copied, so that a repeated request waits for the first.
+    /// Held while trimmed records are copied to another topic, so that a repeated request waits for the first.
     copy_lock: tokio::sync::Mutex<()>,
     status: Mutex<UploadStatus>,
 }
@@ -73,7 +77,8 @@ struct UploadStatus {
     behind_since: Option<Instant>,
     /// The uploaded bytes of the segment in which the manifest ends.
     uploaded_segment_bytes: u64,
-    /// The objects below this offset are not merged, because they may have records that the log has lost.
+    /// The small objects below this offset are not merged into larger ones, because they may have records that the log
+    /// has lost.
     merge_start: i64,
     /// The records below this offset are uploaded without waiting for the upload interval. See `early_uploads`.
     requested_end: i64,
@@ -161,6 +166,7 @@ impl PartitionUploader {
         Some(Box::pin(async move { this.run(&mut slot, triggers).await.map(drop) }))
     }
 
+    /// Uploads the stable records below `upto` now. Returns the offset at which the manifest ends.
     pub(super) async fn flush(&self, upto: i64) -> Result<i64, ReplicationError> {
         if !self.resources.needs_uploader(&self.partition) {
             return Err(ReplicationError::Bucket(format!("{:?} is not uploaded", self.partition)));
@@ -172,6 +178,7 @@ impl PartitionUploader {
         self.run(&mut slot, triggers).await
     }
 
+    /// Whether records have been released, or a release is under way.
     pub(super) async fn may_have_released(&self) -> Result<bool, ReplicationError> {
         self.partition.confirm_leadership().await?;
         let is_releasing = self.release_lock.try_lock().is_err();
@@ -235,7 +242,8 @@ impl PartitionUploader {
 
     /// Why a compacted topic is not compacted, if it has released records.
     ///
-    /// The controller rejects such settings, but cannot know whether a disabled topic has dropped its released records yet.
+    /// The controller rejects such settings, but cannot know whether a topic that has disabled tiered storage has
+    /// dropped its released records yet.
     fn blocked_compaction(&self) -> Option<String> {
         if !self.partition.has_released() {
             return None;
@@ -278,6 +286,7 @@ impl PartitionUploader {
         total.saturating_sub(uploaded)
     }
 
+    /// `None` if the partition does not use the bucket. A clone is a cluster that only reads the archive.
     pub(super) fn status(&self, is_clone: bool) -> Option<PartitionStatus> {
         let partition = &self.partition;
         let Offsets { log_start, local_start, high_watermark, .. } = self.offsets().ok()?;

@@ -1,5 +1,6 @@
-//! Handles the requests that the controller sends while it takes a checkpoint. A node keeps no state between them, so the
-//! controller can simply repeat a request to a new leader.
+//! Handles the requests that the controller sends while it takes a checkpoint, which saves the groups' offsets in the
+//! bucket for a restore. A node keeps no state between them, so the controller can simply repeat a request to a new
+//! leader.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -26,7 +27,8 @@ use crate::{
     },
 };
 
-/// A transaction is acknowledged shortly before its marker is written. A snapshot waits this long for the marker.
+/// A transaction is acknowledged shortly before its transaction marker is written. A snapshot of a group partition
+/// waits this long for the marker.
 const TRANSACTION_MARKER_WAIT: Duration = Duration::from_secs(1);
 
 type PendingAnswer = BoxFuture<'static, Result<Answer, ReplicationError>>;
@@ -72,6 +74,8 @@ impl Tier {
         })
     }
 
+    /// Starts the upload of the records below the position's offset if they are not in the bucket yet, and reports its
+    /// progress.
     fn upload(
         &self,
         partition: &Arc<Partition>,
@@ -107,6 +111,7 @@ fn bucket_unusable() -> Answer {
     Answer::Blocked("its leader cannot use the bucket".to_owned())
 }
 
+/// Answers as the leader only if this replica has seen no later Raft term than its own leader epoch.
 fn report_role(partition: &Partition) -> Answer {
     let term = partition.vote().map_or(0, |vote| vote.term);
     match partition.offsets() {
@@ -149,6 +154,7 @@ async fn upload_snapshot(
     let key = snapshot_key(name);
     let sealed = tasks::spawn_blocking(move || {
         let log = read_log(&partition, offsets.log_start..offsets.high_watermark)?;
+        // Sealing appends a checksum. The batches before it are split only to check that they are intact.
         let sealed = seal(&snapshot_key(name), log);
         let batches = sealed.slice(..sealed.len() - size_of::<u32>());
         split_batches(batches).map_err(|corrupt| ReplicationError::Storage(corrupt.0.to_owned()))?;

@@ -1,10 +1,12 @@
-//! The controller's requests in a round, and their answers. They travel between nodes, so their layout may not change.
+//! The requests that the controller sends to take a checkpoint (a copy of the groups' offsets in the bucket), and their
+//! answers. They travel between nodes, so their layout may not change.
 //!
 //! ```text
 //!  request    u8 step | name | u32 partitions { position }
 //!  response   u32 answers { u8 kind | its fields }
 //! ```
-//! `crate::archive::checkpoint` has the layouts of a name and a position.
+//! `crate::archive::checkpoint` has the layouts of a name, which identifies an object, and of a position, which is a
+//! partition with a leader epoch and an offset.
 
 use bytes::{Buf, BufMut, Bytes};
 use log_store::LeaderEpoch;
@@ -19,7 +21,7 @@ pub(crate) enum Step {
     ReportRole = 0,
     /// To the leader: report the high watermark, once a majority has confirmed the leadership.
     ConfirmLeadership = 1,
-    /// To the leader of one partition: upload a copy of the log, which reaches at least the position.
+    /// To the leader of one partition: upload a snapshot, a copy of the log that reaches at least the position.
     Snapshot = 2,
     /// To the leader: upload the records below the position soon, and report whether the bucket has them.
     Upload = 3,

@@ -1,4 +1,5 @@
-//! Uploads that do not wait for the interval: those that a checkpoint needs, and those of schemas and new groups.
+//! Uploads that do not wait for the upload interval: those of schemas and new groups, and those that a checkpoint needs
+//! before it can save the groups' offsets in the bucket.
 
 use std::sync::Arc;
 
@@ -34,6 +35,7 @@ impl PartitionUploader {
 
         let mut status = lock(&self.status);
         status.requested_end = end;
+        // The manifest lists the uploaded records. If it conflicts with the log, it proves nothing.
         if !status.has_conflict && manifest.is_some_and(|manifest| manifest.end >= end) {
             return Ok(UploadProgress::Done);
         }
@@ -46,9 +48,9 @@ impl PartitionUploader {
         Ok(UploadProgress::Due)
     }
 
-    /// Whether a manifest that ends at `uploaded_end` must catch up now.
+    /// Whether to upload now, if the bucket has the records below `uploaded_end`. `stable` is the last stable offset.
     pub(super) fn needs_early_upload(&self, uploaded_end: i64, stable: i64) -> bool {
-        // A record in the bucket is of no use without its schema.
+        // This is the schema registry's topic. A record in the bucket is of no use without its schema.
         if self.partition.log().config().schemas.is_owned {
             return uploaded_end < stable;
         }

@@ -1,10 +1,12 @@
-//! Finds the objects with records that the log has lost, because they may be the only copy.
+//! Finds the objects with records that the log has lost, because they may be the only copy. Each object is a `Row` in
+//! the partition's *manifest*.
 //!
-//! A repair replaces lost batches by empty ones, but mirrors and compaction write empty batches too. In a log without
-//! compaction, an object that is larger than the same offsets of the log reveals a loss, and is kept.
+//! A repair of a corrupt log replaces lost batches by empty ones, but mirrors and compaction write empty batches too.
+//! In a log without compaction, an object that is larger than the same offsets of the log reveals a loss, and is kept.
 //!
-//! A compacted log can only replace all its objects at once, so there a loss is a conflict. Only `BatchHeader::is_loss`
-//! reveals it.
+//! A compacted log can only replace all its objects at once, so there a loss is a *conflict*, which stops uploads until
+//! an operator resets the manifest. Sizes prove nothing in such a log, so only the repair's mark on the empty batch
+//! (`BatchHeader::is_loss`) reveals it.
 
 use std::ops::Range;
 
@@ -24,7 +26,8 @@ impl PartitionUploader {
         session: &ManifestSession,
         losses: &[Range<i64>],
     ) -> Result<(), ReplicationError> {
-        // A coordinator has gone on without the lost records, and its next rewrite deletes them.
+        // An internal topic's coordinator has continued without the lost records, and they are obsolete once it
+        // rewrites its state.
         if self.partition.is_internal() {
             return Ok(());
         }
@@ -75,6 +78,7 @@ impl PartitionUploader {
             return Ok(false);
         }
 
+        // Read the log as an upload would, only to look for offsets without a record.
         let _memory = self.resources.reserve_upload(row.bytes as usize).await;
         while from < row.end {
             let packed = self.pack(from..row.end, row.end, Default::default()).await?;

@@ -1,4 +1,5 @@
-//! Reads an object's batches from the local log, on threads that may wait for the disk.
+//! Reads batches from the local log, and packs them into an object for the bucket, on threads that may wait for the
+//! disk.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -15,16 +16,20 @@ use crate::{
     tasks,
 };
 
+/// An object consists of blocks of about this size, each from one read of the log.
 const BLOCK_BYTES: Threshold<usize> = Threshold::new("object block", 100..=1 << 20);
 
+/// An object in memory, and what the manifest, which lists the partition's objects, needs to know of it.
 #[derive(Default)]
 pub(super) struct PackedObject {
     pub(super) draft: Draft,
+    /// Whether some of its offsets have no record.
     pub(super) has_holes: bool,
     /// The offsets whose records a repair has lost.
     pub(super) losses: Vec<Range<i64>>,
-    /// The values of `Manifest::last_crc` and `Manifest::cut` for a manifest that ends with this object.
+    /// The CRC of the last batch, by which a later leader compares the object with its log.
     pub(super) last_crc: Option<u32>,
+    /// By producer ID, the transactions that are still open where the object ends.
     pub(super) cut: BTreeMap<i64, CutTransaction>,
 }
 
@@ -54,8 +59,9 @@ impl PartitionUploader {
         }
     }
 
-    /// Fills one object from the start of `range`. `cut` has the transactions that are open at `known_end`, or at the
-    /// start of `range` if that is later.
+    /// Fills one object from the start of `range`. `known_end` is where the manifest ends, which is beyond that start
+    /// if objects are being replaced. `cut` has the transactions that are open at `known_end`, or at the start of
+    /// `range` if that is later.
     pub(super) async fn pack(
         &self,
         range: Range<i64>,
@@ -157,7 +163,8 @@ impl PackedObject {
             }
 
             if header.base_offset < next && header.record_count == 0 && !header.has_producer() {
-                // The bucket may have records for the gap's first offsets.
+                // This empty batch (a *gap*) begins before the object. Clip it, because the bucket may have records for
+                // its first offsets.
                 block = [clip_gap(header, next..header.next_offset()), rest.clone()].concat().into();
             }
             if header.is_loss() {

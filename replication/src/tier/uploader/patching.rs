@@ -1,4 +1,8 @@
-//! Builds the replacement of a bad object from two incomplete copies: its intact batches, and a log with gaps.
+//! Builds the replacement of a missing or corrupt object in the bucket from two incomplete copies: the object's intact
+//! batches, and a local log with *gaps*. A gap is an empty batch, which a repair writes in place of lost records.
+//!
+//! A `Row` has an object's name and offsets, and a `Draft` is an object in memory. An object consists of blocks of
+//! batches, and an index of those.
 
 use std::ops::Range;
 
@@ -51,7 +55,7 @@ impl PartitionUploader {
             }
         }
 
-        // The log may have lost a transaction's marker too.
+        // The aborted transactions come from the object, because the log may have lost a transaction marker too.
         draft.aborted = index.aborted_in(from..row.end).collect();
         Ok(draft)
     }

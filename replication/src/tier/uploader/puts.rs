@@ -1,4 +1,6 @@
 //! Sends data objects to the bucket, several at a time.
+//!
+//! A `Draft` is an object in memory. A `Row` is its entry in the *manifest*, the list of a partition's objects.
 
 use std::{pin::pin, time::Duration};
 
@@ -63,7 +65,7 @@ impl<'a> InFlightPuts<'a> {
 }
 
 impl PartitionUploader {
-    /// Uploads an object under a new name. The next commit deletes it, unless that manifest lists it.
+    /// Uploads an object under a new name. The next write of the manifest deletes it, unless that manifest lists it.
     pub(super) async fn put(
         &self,
         session: &mut ManifestSession,

@@ -1,6 +1,8 @@
-//! Describes, copies and erases *removed records*: those that a trim or a lowered retention has deleted, and that the
-//! bucket keeps for the delete delay. A topic can be made from the copy. `crate::archive::removed` decides which are
-//! kept.
+//! Describes, copies and erases *removed records*: those that DeleteRecords or a lowered retention has deleted, and
+//! that the bucket keeps for `remote.log.delete.delay.ms`. A topic can be made from the copy.
+//!
+//! A partition's *manifest* lists its objects as `Row`s, including those with removed records.
+//! `crate::archive::removed` decides which are kept.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -70,6 +72,7 @@ impl Tier {
 }
 
 impl PartitionUploader {
+    /// The settings and times that decide which deleted records are kept.
     pub(super) fn removal_rules(&self) -> Rules {
         Rules {
             retention: Retention::of(&self.partition.log().config()),
@@ -79,7 +82,7 @@ impl PartitionUploader {
         }
     }
 
-    /// The manifest, and its removed records as they will be once it has the latest trim.
+    /// The manifest, and its removed records as they will be once it has the current log start offset.
     async fn current_removed(&self) -> Result<(Arc<Manifest>, removed::Removed), ReplicationError> {
         let manifest = match self.partition.remote.manifest(self.epoch) {
             Some(manifest) => manifest,
@@ -91,6 +94,7 @@ impl PartitionUploader {
     }
 
     async fn describe_removed(&self) -> Result<Option<Removed>, ReplicationError> {
+        // A clone only reads an archive that another cluster owns.
         let is_clone = self.resources.writer(self.epoch).is_err();
         if is_clone || self.partition.is_internal() || !self.resources.needs_uploader(&self.partition) {
             return Ok(None);
@@ -115,6 +119,8 @@ impl PartitionUploader {
         self.run(&mut slot, triggers).await.map(drop)
     }
 
+    /// Writes a manifest without removed records, and rewrites the first object without those below the log start
+    /// offset.
     pub(super) async fn purge_removed(&self, session: &mut ManifestSession) -> Result<(), ReplicationError> {
         if !session.stored.exists() {
             return Ok(());
@@ -168,14 +174,15 @@ impl PartitionUploader {
             }
             puts.finish().await?;
 
-            // An append makes no page of the manifest obsolete, so there is none to delete.
+            // The ignored result is the manifest's obsolete pages (parts stored as separate objects). An append leaves
+            // none.
             (stored, _) = archive.put_manifest(target, &stored, manifest, self.write_stamp(writer)).await?;
         }
         Ok(stored.manifest.log_start..stored.manifest.end)
     }
 
-    /// The next object of a copy: the batches of `part` that are among the offsets `left`. If the offsets before `part`
-    /// were not kept, empty batches for those come first, as an object of their own.
+    /// The next object of a copy: the batches of `part` that are among the offsets `left` to copy. If the offsets
+    /// before `part` were not kept, empty batches for those come first, as an object of their own.
     async fn draft_from(
         &self,
         archive: &Archive,

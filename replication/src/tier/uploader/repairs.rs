@@ -1,4 +1,10 @@
-//! Checks a partition's objects, and resets a manifest that conflicts with the log or lists lost objects.
+//! Checks a partition's objects in the bucket, and repairs its *manifest*, which lists them as `Row`s.
+//!
+//! A manifest that does not match the log is a *conflict*, and stops uploads until an operator *resets* it. A reset
+//! also replaces lost objects by a *gap*, which is an empty batch for their offsets.
+//!
+//! A *session* is a loaded manifest. The operations here load their own, and clear the uploader's (in `slot`) when they
+//! make it stale.
 
 use std::{collections::HashSet, ops::Range, sync::Arc, time::Duration};
 
@@ -32,13 +38,13 @@ impl PartitionUploader {
             !session.is_clone() && conflict.is_none() && session.archive.require_writable().is_ok();
         let depth = if reads_records { Depth::AllBlocks } else { Depth::LastBlock };
 
-        // The conflict is reported once, and not by each continuation.
+        // The conflict is reported by the first call, and not by those that continue it.
         let mut found = Verification::default();
         if from == 0 {
             found.problems.extend(conflict);
         }
 
-        // A clone needs only the objects of its released records.
+        // A clone, which reads the archive of another cluster, needs only the objects of its released records.
         let offsets = self.offsets()?;
         let end = if session.is_clone() { offsets.local_start } else { i64::MAX };
         let manifest = Arc::clone(&session.stored.manifest);
@@ -90,6 +96,7 @@ impl PartitionUploader {
 
         let prefix = self.partition.prefix();
         let names = session.archive.objects(prefix).await?;
+        // A restored cluster that takes the archive over writes with a later generation.
         let is_taken_over = session.stored.writer.generation > writer.generation
             || names.iter().any(|name| name.generation > writer.generation);
         if is_taken_over {
@@ -101,11 +108,13 @@ impl PartitionUploader {
         let offsets = self.offsets()?;
         let listed = &session.stored.manifest;
         let lists_released = session.stored.exists() && listed.end >= offsets.local_start;
+        // If the manifest does not reach the local records, rebuild its rows from the objects' headers.
         let mut rows = if lists_released {
             listed.rows.clone()
         } else {
             session.archive.headers(prefix, &names).await?
         };
+        // The new manifest ends at the local start offset. `holes` are its rows for offsets that no object has.
         let (mut manifest, holes) = session.archive.bridged(&rows, offsets.local_start);
         let mut log_start = offsets.log_start.max(listed.log_start).min(offsets.local_start);
 
@@ -120,7 +129,8 @@ impl PartitionUploader {
         }
         manifest.trim_to(log_start, self.partition.now_ms());
 
-        // A reset would discard the objects with the tombstones, and keep those with the deleted keys.
+        // This compacted log has lost its first segments. A reset would discard the objects with the tombstones, and
+        // keep those with the deleted keys.
         if !listed.may_be_released && self.partition.has_lost_start(&manifest) {
             return Err(would_revive_keys(listed, offsets.local_start));
         }
@@ -231,7 +241,7 @@ impl PartitionUploader {
 
 /// Rejects the reset of a compacted log whose first records are not local.
 fn would_revive_keys(listed: &Manifest, local_start: i64) -> ReplicationError {
-    // Only the manifest proves that they were not released.
+    // Without a manifest, it is unknown whether the first records were released or lost.
     let advice = if listed.end == 0 {
         "If it became compacted after releasing them, set cleanup.policy=delete and retention.ms=-1 first. If they were lost, copy"
     } else {

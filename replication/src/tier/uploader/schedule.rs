@@ -1,4 +1,7 @@
-//! Decides what is due for a partition, and does it in order.
+//! Decides which uploads, releases and deletions are due for a partition, and does them in order.
+//!
+//! The *manifest* lists the partition's objects in the bucket, and a *session* is this leader's loaded copy of it. A
+//! *trim* is an advance of the log start offset. The bucket keeps trimmed records for the *delete delay*.
 
 use std::time::Duration;
 
@@ -16,9 +19,11 @@ use crate::{
     tier::resources::SharedResources,
 };
 
-/// A low disk releases the active segment only if it has at least the size of an object, divided by this.
+/// When a disk is short of space, the active segment is released only if its size is at least an object's divided by
+/// this.
 const MIN_ACTIVE_SEGMENT_DIVISOR: u64 = 64;
-/// See `PartitionUploader::releasable_end`.
+/// For each this many objects that a partition has, its last small ones stay local for another hour, so that they can
+/// still be merged.
 const OBJECTS_PER_HOUR_OF_DELAY: Threshold<usize> = Threshold::new("objects before a delay", 20..=1000);
 const MAX_DELAY_HOURS: usize = 24;
 const HOUR_MS: i64 = 3_600_000;
@@ -120,15 +125,17 @@ impl PartitionUploader {
         let config = self.partition.log().config();
         let manifest = &*session.stored.manifest;
 
-        // A coordinator's log begins with a copy of its state, which must be stable before it replaces the older one.
+        // A coordinator's log begins with a copy of its state, which must be stable before it replaces the older copy
+        // in the bucket.
         let is_partial = self.partition.is_internal()
             && self.partition.rewrite_end(log_start).is_some_and(|copy_end| copy_end > stable);
+        // A clone only reads an archive that another cluster owns.
         if session.is_clone() || is_partial {
             return Ok(WorkPlan::default());
         }
 
-        // Clear `may_be_released`, or a repair that loses the start of this compacted log would take those records for
-        // released.
+        // The log has become compacted and is all local, so rewrite the manifest without `may_be_released`. Otherwise,
+        // if a repair lost the start of the log, those records would be mistaken for released ones.
         let has_become_backup =
             manifest.may_be_released && config.cleanup_policy.compact && log_start == offsets.local_start;
         let has_objects_to_delete =
@@ -207,8 +214,8 @@ impl PartitionUploader {
             return true;
         }
 
-        // A topic that is no longer compacted does not wait: it may release its records, and must not get the removed
-        // ones back.
+        // A compacted log is uploaded afresh at most once per delete delay. One that is no longer compacted does not
+        // wait: it may release its records, and must not read back from the bucket those that compaction removed.
         if config.cleanup_policy.compact && !triggers.has_delay_passed(manifest.refreshed_ms) {
             return false;
         }
@@ -261,7 +268,8 @@ impl PartitionUploader {
         retention_start(&segments, &local, uploaded, now_ms)
     }
 
-    /// The offset up to which a low disk releases records: the older half of the closed segments, or else the active one.
+    /// The offset up to which records are released when a disk is short of space: the older half of the closed
+    /// segments, or else the active one.
     fn low_disk_release_end(&self, config: &LogConfig, offsets: Offsets) -> Option<i64> {
         if !config.releases() || self.partition.is_internal() {
             return None;
@@ -339,7 +347,7 @@ impl PartitionUploader {
         self.merge_below(session, local_start).await?;
         self.check_before_release(session, self.offsets()?.local_start..local_start).await?;
 
-        // A release needs a manifest that this leader has written, and that announces it.
+        // A release needs a manifest that this leader has written, and that has `may_be_released` set.
         if !session.has_written || !session.stored.manifest.may_be_released {
             self.commit_manifest(session, Manifest::clone(&session.stored.manifest)).await?;
         }

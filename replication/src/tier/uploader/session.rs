@@ -1,4 +1,8 @@
-//! Loads a manifest, checks it against the log, and replaces it.
+//! Loads a partition's *manifest*, which lists its objects in the bucket, checks it against the log, and replaces it.
+//!
+//! A manifest that does not match the log is a *conflict*, and stops uploads until an operator resets it. A large
+//! manifest keeps some of its `Row`s in separate objects, its *pages*. A *clone* is a cluster that reads an archive
+//! which another cluster owns.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -30,8 +34,10 @@ const MAX_SESSION_AGE: Threshold<Duration> =
 /// session.
 pub(super) struct ManifestSession {
     pub(super) archive: Archive,
-    /// `None` in a clone.
+    /// This leader's identity in the bucket: its epoch, and the archive's generation, which each restore raises. `None`
+    /// in a clone.
     pub(super) writer: Option<Writer>,
+    /// The manifest as it is in the bucket.
     pub(super) stored: Stored,
     /// Whether this session has written the manifest. From then on, no earlier leader and no delayed write can change it.
     pub(super) has_written: bool,
@@ -39,7 +45,7 @@ pub(super) struct ManifestSession {
     pub(super) objects_to_delete: BTreeSet<Name>,
     /// The manifest's pages to delete after its next write. No later manifest lists them again.
     pub(super) pages_to_delete: BTreeSet<Name>,
-    /// Reported at the end of a run, so that a bucket which rejects deletes still takes uploads.
+    /// Reported only after the other work that is due, so that a bucket which rejects deletes still takes uploads.
     pub(super) failed_delete: Option<ReplicationError>,
     /// When the manifest last caught up with the last stable offset.
     pub(super) caught_up_at: Option<Instant>,
@@ -100,7 +106,8 @@ impl PartitionUploader {
         }
         self.clear_conflict();
 
-        // A clone, a repaired log or the winner of an unclean election has not seen the trim that deleted these records.
+        // A clone, a repaired log or the winner of an unclean election may still have offsets below the manifest's log
+        // start offset, because it has missed their deletion.
         let deleted_to = self.safe_trim_offset(&session.stored.manifest).await?;
         if deleted_to > self.offsets()?.log_start {
             self.partition.trim_unguarded(deleted_to).await?;
@@ -120,6 +127,7 @@ impl PartitionUploader {
         session: &mut ManifestSession,
         own: Writer,
     ) -> Result<(), ReplicationError> {
+        // Start with everything in the directory, and then take out what must stay.
         for key in session.archive.list(&self.partition.prefix().directory()).await?.objects {
             session.objects_to_delete.extend(Name::parse(&key));
             session.pages_to_delete.extend(key.strip_prefix(pages::KEY_PREFIX).and_then(Name::parse));
@@ -257,7 +265,8 @@ impl PartitionUploader {
         Ok(differs)
     }
 
-    /// Replaces the manifest, and then deletes the objects that it neither lists nor keeps for the delay.
+    /// Replaces the manifest, and then deletes the objects that it neither lists nor keeps for
+    /// `remote.log.delete.delay.ms`.
     pub(super) async fn commit_manifest(
         &self,
         session: &mut ManifestSession,

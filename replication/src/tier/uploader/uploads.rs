@@ -1,5 +1,10 @@
-//! Chooses the offsets of new objects. An upload always replaces the manifest's rows from some offset on: none of them
-//! to append, the last small ones to merge them, and all after a compaction.
+//! Uploads ranges of a partition's log as objects, and lists them in its *manifest*, which has a `Row` for each object.
+//!
+//! An upload replaces the rows from some offset on: none of them to append, the last small ones to merge them, and all
+//! after a compaction.
+//!
+//! A *hole* is an offset without a record, left by compaction, a mirror or a repair. Holes need care: one may have been
+//! the tombstone of a record that is in the bucket, or a lost record of which an object has the only copy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -130,8 +135,9 @@ impl PartitionUploader {
 
     /// Whether to trim the log to the manifest's start, instead of replacing all objects.
     ///
-    /// A log that starts before its manifest has missed a trim, as the winner of an unclean election may. It normally
-    /// replaces all objects, but not if one of them may have records that the log lacks.
+    /// A log that starts before its manifest has missed a trim (an advance of the log start offset), as the winner of
+    /// an unclean election may. It normally replaces all objects, but not if one of them may have records that the log
+    /// lacks.
     async fn must_repeat_trim(
         &self,
         manifest: &Manifest,
@@ -260,8 +266,8 @@ impl PartitionUploader {
         self.replace_object(session, row, position, from).await
     }
 
-    /// Uploads the offsets of `row` from `from` on, and lists them at its `position` in the manifest. Returns whether it
-    /// has: an object that cannot be patched stays. The caller keeps compactions out.
+    /// Uploads the offsets of `row` from `from` on, and lists them at its `position` in the manifest. Returns whether
+    /// it has: an object stays if its intact records cannot be saved. The caller keeps compactions out.
     async fn replace_object(
         &self,
         session: &mut ManifestSession,
@@ -289,7 +295,7 @@ impl PartitionUploader {
                     }
                     Err(error) => return Err(error),
                 };
-                // A patch may have holes where neither copy is intact.
+                // The patched object may have holes where neither copy is intact.
                 self.require_holes_allowed(&manifest)?;
                 patched
             } else {
@@ -393,6 +399,7 @@ impl PartitionUploader {
             self.commit_manifest(session, Manifest::default()).await?;
         }
 
+        // The manifest's open transactions (`cut`) are as of this offset, even if merging starts before it.
         let known_end = manifest.end;
         let first_merged = manifest.rows.partition_point(|row| row.base < range.from);
         let merged = manifest.rows.split_off(first_merged);
@@ -410,7 +417,7 @@ impl PartitionUploader {
                 match puts.send_during(self.next_object(&manifest, range, known_end)).await? {
                     Ok(Some(reserved)) => reserved,
                     Err(error) if is_required => return Err(error),
-                    // The next round meets the same obstacle, when the objects before it are listed.
+                    // List the objects so far. The next upload starts here, and reports the error if it recurs.
                     Ok(None) | Err(_) => break,
                 };
             if packed.has_holes && is_required {
@@ -423,6 +430,7 @@ impl PartitionUploader {
                 break;
             }
 
+            // An only object is sent once, because its failure wastes no other upload.
             let is_alone = manifest.end == range.from && packed.draft.offsets.end >= range.max_end;
             let put =
                 self.prepare_session_put(session, packed.draft, if is_alone { 1 } else { PUT_ATTEMPTS });
