@@ -41,7 +41,7 @@ impl Avro {
         self.types[self.root].name()
     }
 
-    /// The text from which the fingerprint is computed.
+    /// The text that the registry hashes to recognize an equal schema.
     pub(crate) fn identity(&self) -> String {
         serde_json::to_string(&(&self.outline, &self.definitions)).expect("the keys are strings")
     }
@@ -156,7 +156,7 @@ struct Field {
     name: String,
     aliases: Vec<String>,
     type_id: TypeId,
-    /// The default, if it is valid for the type. See `defaults`.
+    /// `None` also if the schema has a default that does not match the type.
     default: Option<Value>,
 }
 

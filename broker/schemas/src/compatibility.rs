@@ -44,6 +44,7 @@ impl Level {
 /// How strictly JSON Schemas are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
+    /// An open object may have undeclared properties with any value.
     Strict,
     /// Assumes that data has only the properties that its schema declares.
     Lenient,

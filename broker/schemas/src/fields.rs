@@ -57,14 +57,17 @@ pub enum Kind {
     Date,
     /// `google.type.Date`.
     DateMessage,
+    /// The time since midnight.
     Time {
         unit_ns: i128,
     },
     /// `google.type.TimeOfDay`.
     TimeMessage,
+    /// The time since 1970 in UTC.
     Timestamp {
         unit_ns: i128,
     },
+    /// The time since 1970, without a time zone.
     LocalTimestamp {
         unit_ns: i128,
     },

@@ -35,7 +35,7 @@ pub(crate) struct JsonSchema {
     memory: usize,
     /// The length of the longest `anyOf` or `oneOf`.
     most_alternatives: usize,
-    /// The text from which the fingerprint is computed.
+    /// The text that the registry hashes to recognize an equal schema.
     pub(crate) identity: String,
     pub(crate) title: Option<String>,
 }
@@ -158,7 +158,8 @@ impl Node {
         edges
     }
 
-    /// An upper bound on the memory of the lists and maps. Listed values share their contents with the schema's tree.
+    /// An upper bound on the memory of the lists and maps. The values of `enum` and `const` are shared with the parsed
+    /// JSON, and counted there.
     fn memory(&self) -> usize {
         const EDGE_BYTES: usize = 64;
         const DEPENDENCY_BYTES: usize = 96;
@@ -195,7 +196,7 @@ struct Edge<'a> {
     target: NodeId,
 }
 
-/// The values of `enum` and `const`, by the text that `number::canonical` gives them.
+/// The values of `enum` and `const`, by their canonical text, which is the same for equal values such as 1 and 1.0.
 type ListedValues = BTreeMap<String, Value>;
 
 /// The keywords that contain no subschema. The default asserts nothing.

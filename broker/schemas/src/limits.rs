@@ -31,7 +31,7 @@ pub(crate) const JSON_BYTES: usize = 16 << 20;
 
 /// Whether a schema is new, or a registry has stored it already.
 ///
-/// Some limits apply only to new schemas, because earlier versions stored schemas without them.
+/// Some limits apply only to new schemas, because earlier releases stored schemas without them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     New,

@@ -51,7 +51,8 @@ use crate::{
 const ROOT_FILE: &str = "default";
 
 pub(crate) struct Protobuf {
-    /// The linked schema. Its messages are in the order of their indexes.
+    /// The linked schema. Its messages are in the order of their *indexes*, the positions by which a record names its
+    /// message.
     file: FileDescriptor,
     imports: Imports,
     indexes: Indexes,
@@ -66,8 +67,8 @@ impl Protobuf {
     pub(crate) fn parse(text: &str, dependencies: &Dependencies, origin: Origin) -> Result<Self, String> {
         let text = without_bom(text);
 
-        // The limits decide whether options are dropped. A stored schema is therefore tried with them first, so that it
-        // is read as it was when it was new.
+        // Custom options that exceed the limits are dropped. A stored schema is therefore tried with the limits first,
+        // so that it is read as it was when it was new.
         let limited = Self::parse_counting(text, dependencies, &mut Cost::default());
         if limited.is_err() && origin == Origin::Stored {
             return Self::parse_counting(text, dependencies, &mut Cost::unlimited());
@@ -84,7 +85,7 @@ impl Protobuf {
         print::file(&self.file, &self.imports)
     }
 
-    /// The text from which the fingerprint is computed.
+    /// The text that the registry hashes to recognize an equal schema.
     pub(crate) fn identity(&self) -> String {
         match &self.text_with_unknown_options {
             Some(text) => collapse_whitespace(text),
@@ -92,7 +93,7 @@ impl Protobuf {
         }
     }
 
-    /// Like `identity`, but equal for spellings that differ only in their message indexes.
+    /// Like `identity`, but equal for schemas that differ only in their message indexes.
     pub(crate) fn identity_without_indexes(&self) -> String {
         match &self.text_with_unknown_options {
             Some(text) => collapse_whitespace(normalized(text).as_ref().unwrap_or(text)),
@@ -110,6 +111,7 @@ impl Protobuf {
         encode_base64(&descriptor::with_options(&restored, &self.file.encode_to_vec()))
     }
 
+    /// Parses a schema, and counts the memory and the steps that this takes in `cost`.
     fn parse_counting(text: &str, dependencies: &Dependencies, cost: &mut Cost) -> Result<Self, String> {
         // A descriptor is stored as text, so it is printed first, and that text decides what it means.
         let was_descriptor = is_descriptor(text);

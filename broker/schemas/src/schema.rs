@@ -76,7 +76,7 @@ impl Schema {
                 let turn = turn_for_parsing(&source, &dependencies);
                 Parsed::Json(JsonSchema::parse(&source.text, &dependencies, origin, turn)?)
             }
-            // Protobuf counts its memory as it goes, and takes a turn itself.
+            // Protobuf counts its memory as it goes, and so takes the lock for large operations itself.
             Format::Protobuf => Parsed::Protobuf(Protobuf::parse(&source.text, &dependencies, origin)?),
         };
         Ok(Self { source, dependencies, parsed })
@@ -127,7 +127,7 @@ impl Schema {
         }
     }
 
-    /// The name that the record name strategies use for this data.
+    /// The name that Confluent's `RecordNameStrategy` and `TopicRecordNameStrategy` use for this data.
     pub fn record_name(&self, framed: &Framed<'_>) -> Result<String, String> {
         match &self.parsed {
             Parsed::Avro(avro) => Ok(avro.name().to_owned()),
@@ -187,6 +187,7 @@ fn compact_json(text: &str) -> String {
     }
 }
 
+/// If parsing may need much memory, waits until no other large operation runs. The result keeps others out.
 fn turn_for_parsing(source: &Source, dependencies: &Dependencies) -> Turn {
     work::turn(PARSED_BYTES_PER_BYTE * text_bytes(source, dependencies))
 }

@@ -5,7 +5,7 @@
 //! header   1, GUID (16 bytes), [message indexes]    or    0, ID, [message indexes]
 //! ```
 //!
-//! Only Protobuf has message indexes.
+//! Only Protobuf has message indexes, which name a message by its position in the schema.
 
 use std::fmt;
 

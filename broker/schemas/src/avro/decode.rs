@@ -55,10 +55,12 @@ struct Reader<'a, const WRITES_JSON: bool> {
     avro: &'a Avro,
     /// The part of the payload that has not been read.
     rest: &'a [u8],
+    /// The work that the payload may still cause.
     steps: Steps,
     style: JsonStyle,
     out: Vec<u8>,
     max_out_bytes: usize,
+    /// Held while the work needs much memory, so that only one such operation runs at a time.
     turn: Turn,
 }
 

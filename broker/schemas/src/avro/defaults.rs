@@ -6,10 +6,11 @@ use super::{Avro, Type, TypeId};
 use crate::{limits::Steps, work::Turn};
 
 impl Avro {
+    /// Fails if the check exceeds its budget of steps. `turn` is the lock that it takes if it needs much memory.
     pub(super) fn drop_invalid_defaults(&mut self, turn: &mut Turn) -> Result<(), String> {
         let mut steps = Steps::for_schemas();
 
-        // A default may rely on those of its own record type, so repeat until none is dropped.
+        // A default that is a record may omit fields that have defaults themselves, so repeat until none is dropped.
         loop {
             let invalid = self.fields_with_invalid_defaults(&mut steps, turn);
             if !steps.take(self.types.len()) {

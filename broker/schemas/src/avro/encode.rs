@@ -55,14 +55,17 @@ impl Avro {
 /// Writes one value. The methods for scalars return `None` if the value does not fit the type.
 struct Writer<'a> {
     avro: &'a Avro,
+    /// The work that the value may still cause. Copying costs a step for every few bytes.
     steps: &'a mut Steps,
     style: JsonStyle,
     /// Whether the value is a default from the schema. In a default, unions name no branch, and unknown fields are
     /// ignored.
     is_default: bool,
-    /// The worst rounding so far. It is tracked only while a union compares its branches.
+    /// How much encoding has changed a number so far. It is tracked only while a union looks for the branch that
+    /// changes numbers least.
     rounding: Option<Rounding>,
     out: &'a mut Vec<u8>,
+    /// Held while the work needs much memory, so that only one such operation runs at a time.
     turn: &'a mut Turn,
 }
 

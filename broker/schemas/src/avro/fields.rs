@@ -1,6 +1,6 @@
 //! Describes the types of an Avro record's fields.
 //!
-//! Logical types are only in the outline, so the outline is traversed along with the graph of types.
+//! Most logical types are only in the schema's JSON (its *outline*), so that is traversed along with the parsed types.
 
 use super::{Avro, Type, TypeId};
 use crate::{
@@ -27,6 +27,7 @@ impl Avro {
         names
     }
 
+    /// The type of a top-level field, or of the whole value if `name` is `None`.
     pub(crate) fn field_type(&self, name: Option<&str>) -> Option<FieldType> {
         let Some(name) = name else {
             return Some(self.describe(self.root, &self.outline, Presence::Required));
@@ -73,6 +74,7 @@ impl Avro {
             let logical_type = outline["logicalType"].as_str().unwrap_or_default();
             let Some(kind) = kind_of(avro_type, logical_type) else { continue };
 
+            // Among several types, a scalar other than text must be written as `{BRANCH: value}`.
             let names_branch =
                 has_several_types && !matches!(kind, Kind::Text | Kind::NonEmptyText | Kind::Nested);
             branches.push(Branch { kind, wrapper: names_branch.then(|| avro_type.name().to_owned()) });

@@ -1,4 +1,6 @@
 //! Rewrites a schema and its references as one self-contained schema.
+//!
+//! The rewrite starts from the schema's *outline*: its JSON, in which each named type is replaced by its full name.
 
 use std::collections::HashSet;
 

@@ -24,6 +24,8 @@ const WORD_BYTES: usize = 128;
 const NAME_COPIES: usize = 5;
 
 impl Avro {
+    /// `origin` tells whether the limits for new schemas apply. `turn` is the lock that keeps large operations from
+    /// running at once.
     pub(crate) fn parse(
         text: &str,
         dependencies: &Dependencies,
@@ -52,16 +54,19 @@ impl Avro {
 
 struct ParsedType {
     id: TypeId,
+    /// The type's JSON, in which each named type is replaced by its full name.
     outline: Value,
 }
 
 struct Parser {
     types: Vec<Type>,
+    /// The outline of each named type's definition, by its full name.
     definitions: BTreeMap<String, Value>,
     /// The named types whose definitions have begun, by their full names.
     defined: HashMap<String, TypeId>,
     /// The named types that the current document defines further on.
     declared: HashMap<String, TypeId>,
+    /// Parses JSON, and counts its memory.
     trees: TreeParser,
     /// The number of types that were parsed, including each use of a name.
     parts: usize,

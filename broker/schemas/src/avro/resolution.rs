@@ -51,6 +51,7 @@ struct Resolution<'a> {
     pending: VecDeque<Pair>,
     /// The reader's and the writer's type of each pair that was ever enqueued.
     seen: HashSet<(TypeId, TypeId)>,
+    /// The work that the comparison may still do.
     steps: Steps,
     problems: Vec<Problem>,
 }

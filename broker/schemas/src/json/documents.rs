@@ -111,6 +111,7 @@ enum Location<'a> {
 #[derive(Default)]
 pub(super) struct Documents<'a> {
     pub(super) subschemas: Vec<Subschema<'a>>,
+    /// A subschema is identified by the address of its JSON value.
     by_address: HashMap<*const Value, NodeId>,
     /// The roots of documents, the subschemas with an `$id`, and the anchors. The first to claim a URI keeps it.
     by_uri: HashMap<String, NodeId>,
@@ -196,6 +197,7 @@ impl<'a> Documents<'a> {
         // A pointer can lead to a value that no keyword marks as a subschema.
         let Subschema { value, draft, base, .. } = &self.subschemas[document];
         let value = value.pointer(&fragment).filter(|value| is_schema(value)).ok_or_else(missing)?;
+        // Messages show the unknown part of its path as `..`.
         let location = Location::Nested { parent: document, keyword: "..", key: "" };
         self.add(Subschema { value, draft: *draft, base: Rc::clone(base), location })
     }

@@ -11,6 +11,7 @@ use crate::{
     tree::Value,
 };
 
+/// What visiting a subschema takes from the budget that limits the search.
 const STEPS_PER_NODE: usize = 10;
 
 impl JsonSchema {
@@ -20,6 +21,8 @@ impl JsonSchema {
         names.into_iter().collect()
     }
 
+    /// The type of a top-level property, or of the whole value if `name` is `None`. Returns `None` if no value is
+    /// allowed.
     pub(crate) fn field_type(&self, name: Option<&str>) -> Option<FieldType> {
         let allowed = self.allowed(ROOT, name, &mut Steps::for_schemas()).unwrap_or(Allowed::ALL);
         if allowed.types.is_empty() {

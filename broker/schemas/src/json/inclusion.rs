@@ -66,7 +66,8 @@ impl JsonSchema {
     }
 }
 
-/// One comparison of two schemas. Once its steps are used up, its methods may return anything.
+/// One comparison of two schemas. Its work is counted in rough `steps`. Once they are used up, its methods may return
+/// anything.
 struct Inclusion<'a> {
     reader_nodes: &'a [Node],
     writer_nodes: &'a [Node],
@@ -121,7 +122,8 @@ impl Inclusion<'_> {
         problems
     }
 
-    /// Returns the reasons why the subschema `reader` may reject a value of `writer`.
+    /// Returns the reasons why the subschema `reader` may reject a value of `writer`, which is a set of values that the
+    /// writer's schema allows.
     fn compare(&mut self, writer: &Writer, reader: NodeId, path: &str) -> Problems {
         // Recursing too deeply uses up all steps.
         let cost = if self.depth > MAX_DEPTH { usize::MAX } else { 2 + writer.matched.len() };
@@ -177,8 +179,8 @@ impl Inclusion<'_> {
         problems.extend(self.compare_items(writer, reader, path));
         problems.extend(self.compare_properties(writer, reader, path));
 
-        let of_all_of = reader.all_of.iter().flat_map(|schema| self.compare(writer, *schema, path));
-        problems.extend(of_all_of.take(MAX_PROBLEMS));
+        let all_of_problems = reader.all_of.iter().flat_map(|schema| self.compare(writer, *schema, path));
+        problems.extend(all_of_problems.take(MAX_PROBLEMS));
         problems.extend(self.compare_any_of(writer, reader, path));
         problems.extend(self.compare_one_of(writer, reader, path));
 

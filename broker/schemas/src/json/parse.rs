@@ -15,10 +15,12 @@ use crate::{
     work::Turn,
 };
 
-/// The memory of a listed value's tree, for each byte of its canonical text.
+/// The memory of a *listed value* (one in `enum` or `const`) as parsed JSON, for each byte of its text.
 const TREE_BYTES_PER_BYTE: usize = 24;
 
 impl JsonSchema {
+    /// `origin` tells whether the limits for new schemas apply. `turn` is the lock that keeps large operations from
+    /// running at once.
     pub(crate) fn parse(
         text: &str,
         dependencies: &Dependencies,
@@ -113,7 +115,8 @@ fn longest_chain(
     known_lengths[id].filter(|length| *length <= DEPTH)
 }
 
-/// Marks the aliases, and replaces each choice between constants by a list of values.
+/// Marks the aliases (subschemas that only refer to another), and replaces each choice between constants by a list of
+/// values.
 fn simplify(nodes: &mut [Node]) {
     for node in nodes.iter_mut() {
         node.alias_of = alias_target(node);

@@ -53,7 +53,8 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    /// Whether the pattern matches anywhere in `text`. A match that is too costly to decide uses up all steps.
+    /// Whether the pattern matches anywhere in `text`. A match that is too costly to decide uses up all `steps`, the
+    /// caller's budget of work.
     pub(super) fn matches(&self, text: &str, steps: &mut Steps) -> bool {
         let cost = if self.is_costly { 20 + text.len() * 8 } else { 1 + text.len() / 4 };
         if !steps.take(cost) {
@@ -102,7 +103,8 @@ pub(super) struct Patterns {
     by_source: HashMap<String, Arc<Pattern>>,
     total_size: usize,
     memory: usize,
-    /// The parser's turn. Even a short pattern can need so much memory that one has to be taken.
+    /// The lock that keeps large operations from running at once, if the parser holds it. Even a short pattern can need
+    /// so much memory that it has to be taken.
     turn: Turn,
 }
 
@@ -129,7 +131,8 @@ impl Patterns {
             .map_err(|reason| format!("the pattern '{source:.100}' is invalid or too large: {reason:.200}"))
     }
 
-    /// Tries ever larger size limits, each with unrolled counts first and then with loops.
+    /// Tries ever larger size limits, each with counts such as `{100}` unrolled into the automaton first, and then as
+    /// backtracking loops.
     fn compile_new(&mut self, source: &str) -> Result<Arc<Pattern>, String> {
         let looped = Plan::new(source, Counts::Looped).ok();
         let preferred = match Plan::new(source, Counts::Unrolled) {

@@ -19,6 +19,7 @@ impl JsonSchema {
     pub(crate) fn validate(&self, json: &[u8]) -> Result<(), String> {
         let counted = Counted::new(json, LEVELS)?;
         // Besides the tree, `uniqueItems` keeps the text of every item.
+        // The guard keeps other large operations from running meanwhile.
         let _turn = work::turn(3 * counted.memory());
         let value = counted.parse()?;
 
@@ -35,6 +36,7 @@ impl JsonSchema {
 
 pub(super) struct Validator<'a> {
     pub(super) nodes: &'a [Node],
+    /// The work that the check may still do. Cheap work costs a step for every few bytes or items.
     pub(super) steps: &'a mut Steps,
 }
 
@@ -43,7 +45,8 @@ impl Validator<'_> {
         self.check(id, value, None, 0).is_ok()
     }
 
-    /// Checks `value` against a subschema. On success, adds the items or properties that it evaluated to `outer`.
+    /// Checks `value` against a subschema. On success, adds the items or properties that it evaluated to `outer`, which
+    /// an enclosing `unevaluatedItems` or `unevaluatedProperties` needs.
     fn check(
         &mut self,
         id: NodeId,

@@ -41,6 +41,7 @@ impl Steps {
     ///
     /// A caller may ignore the result, because every later call then fails too.
     pub(crate) fn take(&mut self, steps: usize) -> bool {
+        // Check for cancellation whenever the count passes a multiple of `CHECKPOINT_STEPS`.
         if steps > self.left % CHECKPOINT_STEPS {
             checkpoint();
         }

@@ -82,6 +82,7 @@ fn confluent_meta() -> String {
 
 fn date_time() -> String {
     let fields = "int32 year, int32 month, int32 day, int32 hours, int32 minutes, int32 seconds, int32 nanos";
+    // This replaces the message's closing brace, to append a oneof to its fields.
     let oneof_and_brace =
         "oneof time_offset { google.protobuf.Duration utc_offset = 8; TimeZone time_zone = 9; } }";
 

@@ -28,7 +28,7 @@ use crate::{
 const MAX_MEMORY_BYTES: usize = 192 << 20;
 const MAX_STEPS: usize = 20_000_000;
 
-/// The memory that a pool holds for each kind of part, besides its names.
+/// The memory that prost-reflect's pool of descriptors holds for each kind of part, besides its names.
 const FILE_BYTES: usize = 6000;
 const TYPE_BYTES: usize = 1700;
 const FIELD_BYTES: usize = 1000;
@@ -47,6 +47,7 @@ pub(super) struct Cost {
     kept_bytes: usize,
     /// The most memory that was in use at once.
     peak_bytes: usize,
+    /// Held while the work needs much memory, so that only one such operation runs at a time.
     turn: Turn,
     /// The memory that linking the current file needs temporarily.
     linking_bytes: usize,
@@ -83,6 +84,7 @@ impl Maxima {
     }
 }
 
+/// The size of one file. Its *parts* are its messages, enums, fields, values and the like.
 #[derive(Clone, Copy, Default)]
 pub(super) struct FileSize {
     parts: usize,
@@ -124,7 +126,7 @@ impl Cost {
         };
     }
 
-    /// Counts memory that is freed before the next call, and waits for a turn if the total requires one.
+    /// Counts memory that is freed before the next call, and takes `turn` if the total is large.
     pub(super) fn count_temporary(&mut self, bytes: usize) -> Result<(), String> {
         let total_bytes = self.kept_bytes + bytes;
         if total_bytes > MAX_MEMORY_BYTES && !self.is_unlimited {

@@ -1,6 +1,8 @@
-//! Decodes and encodes descriptors.
+//! Decodes and encodes descriptors (`FileDescriptorProto`).
 //!
-//! A decoded `FileDescriptorProto` lacks the custom options. To keep those, some functions here work on the encoding.
+//! A decoded `FileDescriptorProto` lacks the custom options. To keep those, some functions here work on the encoding,
+//! as a sequence of *entries*: a field number and a value. A *part* is the file, or a message, field, enum or the like
+//! within it.
 
 use std::collections::HashMap;
 
@@ -71,7 +73,8 @@ pub(super) fn largest_options(file: &[u8]) -> usize {
     largest_options_in(&well_known(FILE_DESCRIPTOR), file)
 }
 
-/// Moves the entries of maps behind the other nested messages. `bytes` is the encoding that `file` was decoded from.
+/// Moves the `map_entry` messages, which maps imply, behind the other nested messages. `bytes` is the encoding that
+/// `file` was decoded from.
 pub(super) fn with_map_entries_last(file: &FileDescriptorProto, bytes: &[u8]) -> Vec<u8> {
     move_map_entries(bytes, MESSAGE_TYPE, &file.message_type)
 }

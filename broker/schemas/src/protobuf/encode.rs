@@ -34,6 +34,7 @@ pub(super) fn memory(json: &Counted<'_>, json_bytes: usize) -> usize {
     json.memory() + 100 * json.values + 8 * json_bytes + field_mask_bytes
 }
 
+/// Encodes `json` as a message. Most well-known types have a JSON form other than an object of their fields.
 pub(super) fn message(descriptor: &MessageDescriptor, json: &Value, depth: usize) -> Encoded {
     if depth > DEPTH {
         return Err(Mismatch::too_deep());
@@ -232,6 +233,7 @@ fn map_entry(fields: &MapFields, key: &str, value: &Value, depth: usize) -> Enco
 
 /// Encodes one value, without its tag and its length.
 fn single_value(field: &Field, json: &Value, depth: usize) -> Encoded {
+    // Stop here if the operation is cancelled.
     checkpoint();
 
     let sign_extend = |number: i32| i64::from(number).cast_unsigned();

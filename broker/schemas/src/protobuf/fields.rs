@@ -13,12 +13,14 @@ const WRAPPED_TYPES: [&str; 9] =
     ["Bool", "Bytes", "Double", "Float", "Int32", "Int64", "String", "UInt32", "UInt64"];
 
 impl Protobuf {
-    /// The names of the fields of the message at `indexes`, in the order of their declaration.
+    /// The names of the fields of the message that the encoded message `indexes` name, in the order of their
+    /// declaration.
     pub(crate) fn field_names(&self, indexes: &[u8]) -> Vec<String> {
         let Some(message) = self.message_at(indexes) else { return Vec::new() };
         message.descriptor_proto().field.iter().map(|field| field.name().to_owned()).collect()
     }
 
+    /// The type of a field of that message, or of the whole message if `name` is `None`.
     pub(crate) fn field_type(&self, indexes: &[u8], name: Option<&str>) -> Option<FieldType> {
         let message = self.message_at(indexes)?;
         let Some(name) = name else {
@@ -42,7 +44,7 @@ fn describe_field(field: &FieldDescriptor) -> FieldType {
     let is_repeated = field.cardinality() == Cardinality::Repeated;
     let mut branches: Vec<Branch> = if is_repeated { vec![Kind::Nested.into()] } else { branches_of(&kind) };
 
-    // A table has a column for each member of a oneof, and all but one are empty.
+    // Input such as CSV has a column for each member of a oneof, so empty text must mean that the member is not set.
     if field.containing_oneof().is_some_and(|oneof| oneof.fields().len() > 1) {
         for branch in &mut branches {
             if branch.kind == Kind::Text {

@@ -37,7 +37,7 @@ const MAX_SHOWN_MESSAGES: usize = 10;
 impl Protobuf {
     /// Returns the encoded indexes of the message with this full or short name, or else of the first message.
     pub(crate) fn indexes_of(&self, name: Option<&str>) -> Result<Vec<u8>, String> {
-        // An implied message may have ceded its indexes to a moved one.
+        // Leave out an implied message whose indexes `Indexes::new` has given to another message.
         let mut messages = messages_of(&self.file);
         messages
             .retain(|message| self.indexes.messages.get(&indexes_in_path(message.path())) == Some(message));
@@ -59,7 +59,8 @@ impl Protobuf {
         Ok(encode_indexes(&indexes_in_path(message.path())))
     }
 
-    /// Whether a declared message is beside an implied one, so that the indexes depend on the schema's spelling.
+    /// Whether a declared message is beside an implied one, so that source text and protoc's descriptor may give
+    /// different indexes.
     pub(crate) fn has_mixed_level(&self) -> bool {
         self.indexes.has_mixed_level
     }
@@ -88,6 +89,7 @@ pub(super) struct Indexes {
 }
 
 impl Indexes {
+    /// `moves` has the positions that protoc gives the messages whose indexes differ from them.
     pub(super) fn new(file: &FileDescriptor, moves: Moves) -> Self {
         let implied = implied_messages(file);
         let is_implied = |message: &MessageDescriptor| implied.contains(message.full_name());

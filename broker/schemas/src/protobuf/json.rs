@@ -55,6 +55,7 @@ struct Writer {
     /// Shared by the whole record, including the contents of each `Any` and each extension.
     validator: Validator,
     payload_bytes: usize,
+    /// Held while the work needs much memory, so that only one such operation runs at a time.
     turn: Turn,
     out: Vec<u8>,
 }
@@ -211,6 +212,7 @@ impl Writer {
                 continue;
             }
 
+            // Any other wire type means a packed list.
             let mut packed = entry.bytes;
             while !packed.is_empty() {
                 self.put_separator();
@@ -282,7 +284,7 @@ impl Writer {
         }
     }
 
-    /// Validates a message, and returns it as an entry.
+    /// Validates a message, and returns it as an entry whose field number is unused.
     fn validate<'a>(
         &mut self,
         descriptor: &MessageDescriptor,
@@ -321,7 +323,7 @@ impl Writer {
         Ok(merged)
     }
 
-    /// Takes a turn once the record needs one. Few records become as large as they could, so most never wait.
+    /// Takes `turn` once the record needs much memory. Few records become as large as they could, so most never wait.
     fn count_memory(&mut self) {
         let bytes = memory(self.payload_bytes, self.validator.values, self.out.len());
         ensure_turn(&mut self.turn, bytes);

@@ -30,12 +30,13 @@ const UNINTERPRETED_OPTION: i32 = 999;
 pub(super) struct Linked {
     pub(super) file: FileDescriptor,
     pub(super) imports: Imports,
+    /// How the messages were reordered, into the order in which records count them.
     pub(super) moves: Moves,
     /// Whether the schema could be linked only without its custom options.
     pub(super) lacks_custom_options: bool,
 }
 
-/// Links the schema `text`. If one of its options is in the way, links it again without custom options.
+/// Links the schema `text`. If an option may have made that fail, links it again without custom options.
 pub(super) fn link(text: &str, dependencies: &Dependencies, cost: &mut Cost) -> Result<Linked, String> {
     // The schema's own references come last, and win over those of its references.
     let referenced =
@@ -68,6 +69,7 @@ enum Input<'a> {
 
 struct Linker<'a> {
     texts: &'a Texts<'a>,
+    /// Counts the libraries' memory and steps in advance, and fails at the limits.
     cost: &'a mut Cost,
     custom_options: CustomOptions,
     pool: DescriptorPool,

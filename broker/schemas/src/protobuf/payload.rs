@@ -1,4 +1,5 @@
-//! Validates, decodes and encodes the payload of a record, as the message that its indexes name.
+//! Validates, decodes and encodes the payload of a record, as the message that its *indexes* name: the message's
+//! position in the schema, at each level of nesting.
 
 use prost_reflect::MessageDescriptor;
 
@@ -16,6 +17,7 @@ impl Protobuf {
         framed: &Framed<'a>,
     ) -> Result<(MessageDescriptor, &'a [u8]), String> {
         let mut payload = framed.payload;
+        // The indexes are in the schema ID header if the record has one, and otherwise precede the payload.
         let message = match framed.indexes {
             Some([]) => self.message_at(FIRST_MESSAGE),
             Some(indexes) => self.message_at(indexes),
@@ -40,6 +42,7 @@ impl Protobuf {
         let message = self.message_at(indexes).ok_or("the schema has no message")?;
 
         let counted = Counted::new(json, LEVELS)?;
+        // The guard keeps other large operations from running meanwhile.
         let _turn = turn(encode::memory(&counted, json.len()));
         let payload = encode::message(&message, &counted.parse()?, 0)?;
 

@@ -1,7 +1,9 @@
 //! Prints a descriptor as source text that compiles to the same descriptor.
 //!
-//! Nested messages keep their order, because records name them by position (see `indexes`). Fingerprints are computed
-//! from this text, so its layout must not change.
+//! Nested messages keep their order, because records name them by position (their *message indexes*). A `map` or a
+//! `group` *implies* a message, which is counted last unless a declaration holds its position.
+//!
+//! The registry stores hashes of this text, so its layout must not change.
 
 mod literals;
 
@@ -226,7 +228,8 @@ impl Printer {
         self.open_block(head);
         self.option_statements(&message.options());
 
-        // If it precedes the maps and groups, a nested message has the same position for protoc and for older nodes.
+        // If a map or a group implies a message here, the nested messages are printed before the fields. protoc and
+        // older nodes then give them the same positions.
         let mut nested = self.declarations(message.child_messages(), message.child_extensions());
         if message.child_messages().any(|child| self.implied.contains(child.full_name())) {
             for declaration in nested.drain(..) {

@@ -1,4 +1,5 @@
-//! A version's `metadata` or `ruleSet`. It is kept as text, because a tree would take many times the memory.
+//! An *attachment* is the JSON of a schema version's `metadata` or `ruleSet`. It is kept as text, because a tree would
+//! take many times the memory.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::{
     work::checkpoint,
 };
 
-/// An attachment must still be readable in a list of versions, which adds two levels.
+/// The deepest nesting. A JSON parser must still read the attachment inside a list of versions, which adds two levels.
 const MAX_LEVELS: usize = LEVELS - 2;
 
 /// JSON with sorted keys and without whitespace, so that equal values have equal text.

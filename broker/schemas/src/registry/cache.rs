@@ -1,4 +1,5 @@
-//! Caches parsed schemas by ID. All images of one topic share a cache, because an ID keeps its meaning.
+//! Caches parsed schemas by ID. All images (states of the registry) of one schemas topic share a cache, because an ID
+//! keeps its meaning.
 
 use std::{
     collections::{HashMap, VecDeque},

@@ -1,4 +1,4 @@
-//! Estimates the memory of an image, and limits what may be added to it.
+//! Estimates the memory of the registry's state (its `Image`), and limits what may be added to it.
 
 use super::{Attachment, Code, Config, Image, RegistryError, Version};
 use crate::Source;
@@ -10,6 +10,7 @@ const ATTACHMENT_BYTES: usize = 24;
 const REFERENCE_BYTES: usize = 200;
 const SETTING_BYTES: usize = 150;
 const CONFIG_FIELDS_BYTES: usize = 700;
+/// An ID whose schema was deleted permanently.
 const RETIRED_ID_BYTES: usize = 160;
 
 /// The subjects of one topic, which one ACL covers, may fill one part in this many of the registry.

@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{Format, Reference, limits::NAME_BYTES};
 
-/// An adoption skips this many IDs, because records may carry IDs whose schemas never reached this topic.
+/// `Change::Adopt` skips this many IDs, because records in other topics may carry IDs whose schemas never reached the
+/// schemas topic.
 const SKIPPED_IDS: i32 = 1000;
 /// The number of configs and modes together.
 const MAX_SETTINGS: usize = 200_000;
@@ -77,7 +78,7 @@ pub struct Decision {
     pub outcome: Outcome,
 }
 
-/// Checks a subject's name, and removes the prefix of the default context.
+/// Checks a subject's name, and removes `:.:`, the prefix of the default context in Confluent's registry.
 pub fn subject_name(name: &str) -> Result<&str, RegistryError> {
     let name = name.strip_prefix(":.:").unwrap_or(name);
 
@@ -122,7 +123,8 @@ impl Image {
         Err(Code::NOT_PERMITTED.because(format!("{scope} is in {} mode", mode.name())))
     }
 
-    /// The records that delete a key, in each of the spellings that the topic has for it.
+    /// The records that delete a key, in each JSON spelling that the topic has for it, because compaction compares
+    /// bytes.
     pub(super) fn tombstones(&self, key: &Key) -> Vec<Record> {
         let other_spellings = self.key_spellings.get(key).into_iter().flatten().cloned();
         other_spellings.chain([key.to_bytes()]).map(|key| Record { key, value: None }).collect()
@@ -175,9 +177,9 @@ impl Image {
         Ok(vec![key.record(&json!({"subject": subject, "mode": mode.name()}))])
     }
 
-    /// Reserves a gap of IDs, and gives each version that is in conflict a new ID.
+    /// Reserves a gap of IDs, and gives a new ID to each version whose ID belongs to a different, earlier schema.
     ///
-    /// If such a version kept its ID, compaction could make it the first with that ID.
+    /// If such a version kept its ID, compaction could make it the first with that ID, and so change what the ID means.
     fn adopt(&self) -> Result<Vec<Record>, RegistryError> {
         // Make sure that there are IDs for all of them.
         self.next_id(SKIPPED_IDS + self.conflicts.len() as i32)?;

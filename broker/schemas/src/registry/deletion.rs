@@ -1,7 +1,7 @@
 //! Deletes versions, in two steps.
 //!
-//! After a soft deletion, the ID still works, so records stay readable. Only a soft-deleted version can be deleted
-//! permanently.
+//! After a soft deletion, the schema ID still works, so records stay readable. Only a soft-deleted version can be
+//! deleted permanently.
 
 use std::collections::BTreeSet;
 
@@ -71,6 +71,7 @@ impl Image {
             let key = Key::new(KeyType::DeleteSubject, Some(subject));
             vec![key.record(&json!({"subject": subject, "version": highest}))]
         };
+        // Soft-deleted versions still count after a permanent deletion, but not after a soft one.
         if self.versions(subject, is_permanent).all(|version| deletion.includes(version)) {
             records.extend(self.empty_subject_records(&deletion));
         }

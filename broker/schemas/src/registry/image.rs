@@ -1,4 +1,4 @@
-//! The registry's state after some prefix of the topic, and the queries on it.
+//! The registry's state after some prefix of the schemas topic, and the queries on it.
 //!
 //! A clone of an image is cheap, and shares what has not changed since. `apply` has the code that changes an image.
 
@@ -21,7 +21,8 @@ pub struct Image {
     /// The versions of each subject, by their numbers.
     subjects: OrdMap<Arc<str>, OrdMap<i32, Version>>,
     schemas: OrdMap<i32, StoredSchema>,
-    /// Three indexes, each of which pairs a key with the IDs that have it. The last has the versions that IDs reference.
+    /// Three indexes that find schema IDs: by GUID, by fingerprint (a hash that ignores layout), and by a version that
+    /// the schema references.
     ids_by_guid: OrdSet<(Uuid, i32)>,
     ids_by_fingerprint: OrdSet<(String, i32)>,
     ids_by_reference: OrdSet<(VersionKey, i32)>,
@@ -32,11 +33,12 @@ pub struct Image {
     pub(super) retired_ids: OrdMap<i32, RetiredSchema>,
     /// The highest ID that a schema has had.
     pub(super) highest_id: i32,
-    /// The highest ID that a NOOP record has retired or skipped.
+    /// The highest ID that was deleted permanently or skipped, and so must not be issued.
     pub(super) highest_reserved_id: i32,
     /// The versions to which another registry gave the ID of a different, earlier schema. They are not served.
     pub(super) conflicts: OrdMap<VersionKey, SchemaValue>,
-    /// Other spellings of a key in the topic. Compaction tells them apart, so each needs its own tombstone.
+    /// The JSON spellings that other registries have used for a record's key. Compaction tells them apart, so each
+    /// needs its own tombstone.
     pub(super) key_spellings: OrdMap<Key, OrdSet<Bytes>>,
     /// The memory of all versions, configs and modes.
     pub(super) content_bytes: usize,

@@ -1,6 +1,7 @@
 //! The records of the schemas topic, in the JSON that Confluent's registry and Karapace write.
 //!
-//! Alluvium adds `fingerprint` to a schema, and stores retired IDs in NOOP records, which the others ignore.
+//! Alluvium adds `fingerprint` to a schema, a hash that ignores its layout. It stores the *retired* IDs, of permanently
+//! deleted schemas, in NOOP records, which the others ignore.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -91,7 +92,8 @@ impl SchemaValue {
         struct Stored {
             #[serde(flatten)]
             value: SchemaValue,
-            /// A fingerprint that older nodes cannot compare. They find no `fingerprint`, and compute their own.
+            /// A fingerprint that covers Protobuf's message indexes, which older nodes cannot compare. They find no
+            /// `fingerprint`, and compute their own.
             #[serde(skip_serializing_if = "Option::is_none")]
             indexed_fingerprint: Option<String>,
         }

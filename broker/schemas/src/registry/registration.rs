@@ -1,7 +1,10 @@
 //! Registers a schema as a version of a subject, and looks up the version that has a schema.
 //!
-//! `candidate` prepares the schema of a request, and compares it with stored ones. `checks` applies the subject's
-//! compatibility level, and `spelling` handles a Protobuf schema that differs only in its message indexes.
+//! An `Entry` is the schema that an ID stands for, with its *attachments*: its metadata and rules. A `Candidate` is the
+//! schema of a request, and a *fingerprint* is a hash of a schema that ignores its layout.
+//!
+//! `candidate` compares a candidate with entries. `checks` applies the subject's compatibility level, and `spelling`
+//! handles a Protobuf schema that differs only in its message indexes.
 
 mod candidate;
 mod checks;
@@ -57,6 +60,8 @@ impl Image {
             return Ok(Decision { records: Vec::new(), outcome });
         }
 
+        // A Protobuf schema that only numbers its messages differently gets an ID, but does not become the latest
+        // version.
         if !is_import && new.id.is_none() {
             let live_versions = self.versions(subject, false).filter(has_requested_numbers);
             if let Some(spelling) = self.find_spelling(&candidate, live_versions) {
@@ -244,7 +249,7 @@ impl Image {
     }
 }
 
-/// Whether an import brings back the schema that a retired ID had.
+/// Whether an import brings back the permanently deleted schema that had its ID.
 fn is_retired_schema(candidate: &Candidate, new: &NewSchema, retired: &RetiredSchema) -> bool {
     match &retired.fingerprint {
         Some(fingerprint) if candidate.is_comparable(fingerprint) => {

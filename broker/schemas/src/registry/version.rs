@@ -17,9 +17,9 @@ pub struct Entry {
     pub source: Arc<Source>,
     pub metadata: Option<Attachment>,
     pub rule_set: Option<Attachment>,
-    /// The stored result of `Schema::fingerprint`. Other registries store none.
+    /// The stored hash of the schema, which ignores its layout. Other registries store none.
     pub(super) fingerprint: Option<String>,
-    /// Takes the place of a stored fingerprint that is missing or not comparable.
+    /// Takes the place of a stored fingerprint that is missing, or that an older release computed differently.
     pub(super) computed_fingerprint: OnceLock<Box<str>>,
 }
 

@@ -1,17 +1,16 @@
 //! Fingerprints, by which the registry recognizes a schema that it has stored already.
 //!
-//! ```text
-//! DIGEST             most schemas
-//! iSHARED-DIGEST     a Protobuf schema whose message indexes depend on its spelling
-//! ```
+//! A fingerprint is normally one digest of the schema's format, references and normalized text.
 //!
-//! All spellings of such a Protobuf schema have the same `SHARED` digest.
+//! Protobuf records name their message by its position, the *message indexes*. If a map or a group stands beside a
+//! nested message, the same schema has *spellings* that differ only in those positions. Its fingerprint is then
+//! `iSHARED-OWN`: a digest without the positions, which all spellings share, and a digest with them.
 
 use aws_lc_rs::digest::{Context, SHA256};
 
 use super::{Parsed, Schema};
 
-/// Begins a fingerprint that depends on message indexes. Older versions stored one fingerprint for all spellings,
+/// Begins a fingerprint that depends on message indexes. Older releases stored one fingerprint for all spellings,
 /// without this prefix.
 pub(crate) const INDEXED_PREFIX: &str = "i";
 /// A digest is SHA-256, truncated to this length.
@@ -24,8 +23,8 @@ pub(crate) fn without_indexes(fingerprint: &str) -> Option<&str> {
 }
 
 impl Schema {
-    /// Returns text that is equal for schemas that differ only in layout, comments, the order of JSON keys or the
-    /// spelling of names. Docs, defaults and options count as differences.
+    /// Returns text that is equal for schemas that differ only in layout, comments, the order of JSON keys or whether
+    /// names are qualified. Docs, defaults and options count as differences.
     pub(crate) fn fingerprint(&self) -> String {
         match &self.parsed {
             Parsed::Avro(avro) => self.digest(&avro.identity()),

@@ -28,7 +28,7 @@ impl Number {
         }
     }
 
-    /// The `Steps` that reading this number costs.
+    /// What reading this number takes from an operation's budget of steps.
     pub(crate) fn steps(&self) -> usize {
         match self {
             Self::Whole(_) => 0,

@@ -17,6 +17,7 @@ pub(super) enum Rounding {
     Exact,
     /// A number was rounded to a double, or a zero lost its sign.
     Slight,
+    /// A number was rounded to a 32-bit float.
     ToFloat,
 }
 
@@ -38,7 +39,7 @@ impl Writer<'_> {
         self.steps.take(branches.len());
         let named = self.named_attempt(branches, value);
         let attempts = self.attempts(branches, value, named);
-        let compares = named.is_none() && attempts.len() > 1;
+        let compares_rounding = named.is_none() && attempts.len() > 1;
 
         // An enclosing union may be comparing its branches too.
         let outer_rounding = self.rounding;
@@ -46,11 +47,12 @@ impl Writer<'_> {
         let mut first_mismatch = None;
         let mut best: Option<RoundedOutput> = None;
         for attempt in &attempts {
-            self.rounding = if compares && !self.is_default { Some(Rounding::Exact) } else { outer_rounding };
+            self.rounding =
+                if compares_rounding && !self.is_default { Some(Rounding::Exact) } else { outer_rounding };
             put_zigzag(attempt.branch_index as i64, self.out);
 
             match self.value(branches[attempt.branch_index], attempt.value, depth) {
-                Ok(()) if !compares || matches!(self.rounding, None | Some(Rounding::Exact)) => {
+                Ok(()) if !compares_rounding || matches!(self.rounding, None | Some(Rounding::Exact)) => {
                     self.rounding = worse_if_tracked(outer_rounding, self.rounding);
                     return Ok(());
                 }
@@ -113,9 +115,10 @@ impl Writer<'_> {
         }
     }
 
+    /// Rules out branches cheaply, before they are tried.
     fn may_accept(&self, branch: &Type, value: &Value) -> bool {
         match branch {
-            // In a union, the default "1.5" is a string.
+            // In a union, a quoted default such as "1.5" is a string. Only "NaN" and the infinities are floats.
             Type::Float | Type::Double if self.is_default && value.as_str().is_some() => {
                 numbers::float::<f64>(value, false).is_some()
             }

@@ -1,4 +1,5 @@
-//! Compares a writer with the reader's `anyOf` or `oneOf`, one of whose branches must accept all its values.
+//! Checks that one branch of the reader's `anyOf` or `oneOf` accepts all values of a `Writer`, which is a set of values
+//! that the writer's schema allows.
 //!
 //! An event schema can have very many branches. They differ in a required property, so most of them can be ruled out
 //! with one lookup each.
@@ -48,7 +49,8 @@ impl Inclusion<'_> {
         let is_only_candidate = candidates.len() == 1;
         let mut fewest: Option<Problems> = None;
         for (index, &branch) in candidates.iter().enumerate() {
-            // A disjoint branch is skipped. An only candidate probably matches, so it is tested just if it fails.
+            // Skip a branch that is disjoint, which means that it rejects all of the writer's values. An only candidate
+            // probably matches, so it gets that test only after it has failed.
             if !is_only_candidate && self.is_disjoint(writer, branch) {
                 continue;
             }

@@ -1,4 +1,7 @@
 //! Decides whether a subschema of the reader certainly rejects every value of the writer.
+//!
+//! A `Writer` is a set of values that the writer's schema allows. Once the budget of `steps` is used up, the caller
+//! discards the answer.
 
 use super::{Inclusion, writer::Writer};
 use crate::json::{Node, NodeId, Types};

@@ -41,6 +41,7 @@ impl Inclusion<'_> {
             return false;
         }
 
+        // An edge leads to a direct subschema, and is labelled with its keyword and property name.
         let writer_edges = writer.edges();
         let reader_edges = reader.edges();
         let listed_values = reader.assertions.values.as_ref().map_or(0, |values| values.len());

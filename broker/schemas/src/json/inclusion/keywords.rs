@@ -1,4 +1,7 @@
-//! Compares the keywords that contain no subschema, and those for the items of arrays.
+//! Checks that a writer's values meet the reader's *assertions* (the keywords that contain no subschema), and its
+//! keywords for the items of arrays.
+//!
+//! A `Writer` is a set of values that match several subschemas at once, so one of those is enough to meet a keyword.
 
 use super::{Inclusion, Problems, WIDEN_REMEDY, writer::Writer};
 use crate::{
@@ -34,7 +37,8 @@ impl Inclusion<'_> {
         let meets_uniqueness =
             !reader.is_unique || items.max < 2 || self.any_assertions(writer, |written| written.is_unique);
 
-        // A writer that lists its values is not compared by keywords, so this one cannot meet an `enum`.
+        // Each entry has a keyword, the types that it applies to, and whether the writer meets it. An `enum` is never
+        // met, because a writer whose values can be listed does not get here.
         let keywords = [
             ("enum", Types::ANY, reader.values.is_none()),
             ("minimum", Types::NUMBER, self.meets_bound(writer, reader, Side::Minimum)),

@@ -1,4 +1,6 @@
-//! Compares the keywords for the properties of objects.
+//! Checks that the writer's objects meet the reader's keywords for properties.
+//!
+//! A `Writer` is a set of values that match several subschemas (`Node`s) of the writer's schema at once.
 
 use super::{Inclusion, Problems, WIDEN_REMEDY, writer::Writer};
 use crate::{
@@ -70,6 +72,7 @@ impl Inclusion<'_> {
             }
         }
 
+        // An object that has the property `trigger` must have `names` too.
         for (trigger, names) in &reader.assertions.dependent_required {
             if self.never_has_property(writer, trigger) {
                 continue;
@@ -138,6 +141,8 @@ impl Inclusion<'_> {
         let is_declared_by_writer = self.nodes_of(writer).any(|node| node.properties.contains_key(name));
         if !is_declared_by_writer && writer_schemas.iter().all(|id| has_no_keywords(&self.writer_nodes[*id]))
         {
+            // The lenient policy assumes that data has only declared properties. But the branches of an `anyOf` or
+            // `oneOf` that has not been examined yet may declare this one.
             if self.policy == Policy::Lenient && !self.has_open_choice(writer) {
                 return Vec::new();
             }

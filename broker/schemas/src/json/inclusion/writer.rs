@@ -1,4 +1,5 @@
-//! Tracks what is known about a value of the writer, and splits its values into cases.
+//! Represents the values that the writer's schema allows, for the check that a reader's schema accepts them all. Splits
+//! them into *cases*, by branch or by type, about each of which more is known.
 
 use std::collections::{BTreeSet, HashSet};
 

@@ -69,7 +69,8 @@ impl<'a> Keywords<'a, '_> {
         self.read_object_keywords(&mut node)?;
         self.read_in_place_keywords(&mut node)?;
 
-        // Where no other subschema evaluates anything, the simpler keywords mean the same.
+        // If no other subschema applies to the same value, `unevaluatedProperties` means `additionalProperties`, and
+        // `unevaluatedItems` means `items`.
         if node.in_place().next().is_none() {
             node.additional_properties = node.additional_properties.or(node.unevaluated_properties.take());
             if node.contains.is_none() {
@@ -152,6 +153,7 @@ impl<'a> Keywords<'a, '_> {
         Ok(())
     }
 
+    /// Reads the keywords whose subschemas apply to the value itself, and not to its items or properties.
     fn read_in_place_keywords(&self, node: &mut Node) -> Result<(), String> {
         node.all_of.extend(self.schema_list("allOf")?);
         node.any_of = self.schema_list("anyOf")?;

@@ -8,7 +8,8 @@ use super::{
     stack,
 };
 
-/// A compiled pattern never frees its stack, so a kept one is used only for matches that need at most this much.
+/// A compiled pattern never frees its stack, so one that is kept between matches is used only for matches that need at
+/// most this much.
 pub(super) const KEPT_STACK_BYTES: usize = 160 << 10;
 
 const MAX_BACKTRACKS: usize = 20_000;
@@ -17,7 +18,8 @@ const MAX_INSTRUCTIONS: usize = 1 << 16;
 const DFA_CACHE_BYTES: usize = 64 << 10;
 /// The library's limit for the one-pass DFA that an automaton with a capture group gets.
 const ONE_PASS_BYTES: usize = 1 << 20;
-/// The memory of the backtracking engine's program, for each byte of the pattern and each part that a call adds.
+/// The memory of the backtracking engine's program, for each byte of the pattern and each node that expanding a
+/// subroutine call adds.
 const PROGRAM_BYTES_PER_PART: usize = 512;
 const UNICODE_CLASS_BYTES: usize = 8 << 10;
 /// An entry of the backtracking stack, with spare capacity.
@@ -31,8 +33,8 @@ pub(super) struct Plan {
     pub(super) is_costly: bool,
     /// Whether the library may rewrite the pattern, so that it backtracks less.
     may_optimize: bool,
-    /// The number of parts that share the size limit.
-    parts: usize,
+    /// The number of automata that share the size limit.
+    automata: usize,
     /// The memory that the size limit does not cover.
     extra_bytes: usize,
     /// The stack for strings of up to 1, 2, 4, 8 and so on bytes. Empty if the pattern does not backtrack.
@@ -58,12 +60,12 @@ impl Plan {
         };
 
         // Each part of a backtracking pattern is an automaton of its own.
-        let parts = 1 + if may_backtrack { text.matches(['(', '|']).count() } else { groups };
+        let automata = 1 + if may_backtrack { text.matches(['(', '|']).count() } else { groups };
         Ok(Self {
             text,
             is_costly: may_backtrack,
             may_optimize: backtracks && !has_nested_repeats(&expanded),
-            parts,
+            automata,
             extra_bytes,
             stack_bytes_by_length,
         })
@@ -72,8 +74,8 @@ impl Plan {
     /// Compiles the pattern. Fails if its automata together would exceed `size_limit`.
     pub(super) fn compile(&self, size_limit: usize) -> Result<Regex, String> {
         RegexBuilder::new(&self.text)
-            .delegate_size_limit(size_limit / self.parts)
-            .delegate_dfa_size_limit(cache_bytes(size_limit) / self.parts)
+            .delegate_size_limit(size_limit / self.automata)
+            .delegate_dfa_size_limit(cache_bytes(size_limit) / self.automata)
             .max_prog_size(MAX_INSTRUCTIONS)
             .backtrack_limit(MAX_BACKTRACKS)
             .optimize(self.may_optimize)

@@ -59,6 +59,7 @@ fn temporary_entries(part: &Expr, length: usize) -> usize {
     }
 }
 
+/// The constants are the entries that the engine pushes for each construct.
 fn growth_of(part: &Expr, length: usize) -> Growth {
     if is_character(part) {
         return Growth::CHARACTER;

@@ -1,4 +1,6 @@
 //! Bounds the memory that protox allocates while it parses source text, token by token.
+//!
+//! The numbers are upper bounds in bytes.
 
 use crate::protobuf::tokens::is_word_byte;
 

@@ -1,4 +1,8 @@
 //! Sorts the messages of parsed source text from protoc's order into the order of their indexes.
+//!
+//! A record names its message by *indexes*, one position for each level of nesting. protoc puts a message that a `map`
+//! or a `group` *implies* where its field is, but the indexes count it after the declared messages. An empty
+//! *placeholder* message, named after a group, keeps that group at the placeholder's position.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -22,7 +26,8 @@ impl Moves {
         moves
     }
 
-    /// Translates a path in the sorted descriptor to the same place in the parsed one.
+    /// Translates a path in the sorted descriptor to the same place in the parsed one. A path alternates between field
+    /// numbers and positions.
     pub(in crate::protobuf) fn source_path(&self, path: &[i32]) -> Vec<i32> {
         let mut source_path = path.to_vec();
         if let Some(old_indexes) = self.old_indexes.get(&indexes_in_path(path)) {

@@ -1,7 +1,7 @@
 //! Normalizes a schema for a request with `normalize=true`.
 //!
-//! With that setting, Java's serializer skips the entries of maps when it counts positions. Those entries therefore
-//! move behind the other messages.
+//! A record names its message by position. With that setting, Java's serializer does not count the `map_entry` messages
+//! that maps imply. Those entries therefore move behind the other messages.
 
 use alluvium_formats::records::json::encode_base64;
 
@@ -22,11 +22,11 @@ pub fn normalized(text: &str) -> Option<String> {
     }
     let Some(bytes) = descriptor::from_base64(text) else { return text_with_map_entries_last(text) };
 
-    // The cost holds a turn for as long as the decoded file exists.
+    // `cost` must outlive the decoded file, because it holds the lock that keeps large operations from running at once.
     let mut cost = Cost::default();
     let file = descriptor::decode(&bytes, &mut cost).ok()?;
 
-    // A client that sends protoc's descriptor, which has its file's name, counts the entries in any case.
+    // A descriptor with a real file name comes from protoc, and a client that sends one counts the entries in any case.
     if file.name() != ROOT_FILE {
         return None;
     }

@@ -37,7 +37,7 @@ impl Image {
             return None;
         }
 
-        // Karapace deletes with an empty value.
+        // Karapace, another registry, deletes with an empty value.
         let value = value.filter(|json| !matches!(*json, b"" | b"null" | b"\"\""));
         match (key.keytype, value) {
             (KeyType::Schema, _) => {
@@ -78,7 +78,7 @@ impl Image {
 
     fn apply_version(&mut self, key: VersionKey, json: &[u8]) -> Option<()> {
         let Ok(value) = serde_json::from_slice::<SchemaValue>(json) else {
-            // Records may carry the ID even though its schema is unreadable.
+            // Records in other topics may carry the ID even though its schema is unreadable.
             let id = serde_json::from_slice::<Value>(json).ok()?["id"].as_i64()?;
             self.highest_id = self.highest_id.max(i32::try_from(id).ok()?);
             return None;
@@ -186,13 +186,15 @@ impl Image {
             self.ids_by_reference.remove(&(VersionKey::referenced_by(reference), id));
         }
 
-        // Unless the ID is retired, another registry may give it to a different schema.
+        // Unless the ID is retired (reserved for good), another registry may give it to a different schema, so the
+        // cache of parsed schemas is dropped.
         if !self.retired_ids.contains_key(&id) {
             self.cache = Cache::default();
         }
     }
 
-    /// Soft-deletes the versions of a subject up to `last`, including those that are in conflict.
+    /// Soft-deletes the versions of a subject up to `last`, including those in `conflicts`, whose ID belongs to a
+    /// different schema.
     fn soft_delete_subject(&mut self, subject: &str, last: i64) {
         let is_covered = |number: i32| i64::from(number) <= last;
 
@@ -220,6 +222,7 @@ impl Image {
         }
     }
 
+    /// Applies a NOOP record. With a GUID it retires a deleted schema's ID, and without one it skips IDs.
     fn reserve_id(&mut self, used: UsedId) {
         let UsedId { id, guid, fingerprint } = used;
         self.highest_reserved_id = self.highest_reserved_id.max(id);

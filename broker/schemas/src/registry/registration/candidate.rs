@@ -1,4 +1,6 @@
 //! Prepares the schema of a request for storing, and compares it with the schemas that are stored.
+//!
+//! A *fingerprint* is a hash of a schema that ignores its layout. The *attachments* are a version's metadata and rules.
 
 use uuid::Uuid;
 
@@ -63,7 +65,8 @@ impl Candidate {
             && (!self.is_rule_set_given || self.rule_set == entry.rule_set)
     }
 
-    /// Whether a stored fingerprint was computed in the same way as this schema's.
+    /// Whether a stored fingerprint was computed in the same way as this schema's. It was not if only this one covers
+    /// Protobuf's message indexes, which older releases left out.
     pub(super) fn is_comparable(&self, stored: &str) -> bool {
         let is_indexed = self.fingerprint.as_ref().is_some_and(|own| own.starts_with(INDEXED_PREFIX));
         !is_indexed || stored.starts_with(INDEXED_PREFIX)

@@ -14,7 +14,8 @@ use crate::{
 const TIME_LIMIT: Duration = Duration::from_secs(5);
 
 impl Image {
-    /// Returns the problems that `new` has with one version, or else with those that the subject's level names.
+    /// Returns the problems that `new` has with one version, or else with those that the subject's compatibility level
+    /// covers.
     pub fn check(
         &self,
         subject: &str,
@@ -99,7 +100,10 @@ fn problems_between(new: &Schema, old: &Schema, number: i32, config: &Config) ->
     problems
 }
 
-/// The compatibility group of a schema with this metadata. `None` if the config has no groups, or it is in none.
+/// The compatibility group of a schema: the value of the metadata property that the config names. Only versions of the
+/// same group are compared.
+///
+/// Returns `None` if the config has no groups, or it is in none.
 fn group_of(metadata: Option<&Attachment>, config: &Config) -> Option<Value> {
     let property = config.group_property()?;
     metadata?.properties().get(property).cloned()

@@ -1,4 +1,5 @@
-//! Registers a *spelling*: a Protobuf schema that differs from a version only in its message indexes.
+//! Registers a *spelling*: a Protobuf schema that differs from a version only in its message indexes, the positions
+//! by which records name their message.
 //!
 //! A Protobuf file and its generated code can differ in that way. A spelling needs an ID of its own, but must not
 //! become the subject's latest version. It is therefore stored as a soft-deleted version, whose ID older nodes and
@@ -44,6 +45,7 @@ impl Image {
         candidate: &Candidate,
         mut versions: impl DoubleEndedIterator<Item = &'a Version>,
     ) -> Option<Spelling> {
+        // The part of the schema's hash that all its spellings have in common.
         let shared_fingerprint = without_indexes(candidate.fingerprint.as_deref()?)?;
         let original = versions.rfind(|version| {
             candidate.has_attachments_of(&version.entry)
