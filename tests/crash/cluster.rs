@@ -220,7 +220,7 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_cluster_survives_node_crashes() {
     cluster_run(Disk::Real, Scenario::Crashes);
 }
@@ -233,7 +233,7 @@ fn a_cluster_survives_power_cuts() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_cluster_survives_silent_nodes() {
     cluster_run(Disk::Real, Scenario::Silence);
 }

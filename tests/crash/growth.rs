@@ -90,7 +90,7 @@ pub(super) fn wait_while_copying(cluster: &Cluster, what: &str, is_copying: impl
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_cluster_grows_and_shrinks() {
     let seed = seed();
     let mut random = Random::new(seed);

@@ -359,7 +359,7 @@ impl Drop for Stopping<'_> {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn coordinators_finish_what_silent_clients_leave() {
     let mut random = Random::new(seed());
     let mut cluster = Cluster::behind_gates(&mut || arguments(&mut random));

@@ -404,7 +404,7 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn no_file_that_is_missing_or_wrong_loses_records() {
     let folder = tempfile::tempdir().expect("a directory");
     let [ours, other] =

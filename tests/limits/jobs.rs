@@ -60,7 +60,7 @@ fn requests_that_wait_for_one_large_job_stay_within_the_budget() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_flood_of_large_jobs_is_slowed_down_and_none_is_lost() {
     let _turn = heavy_test();
     let broker = start();

@@ -51,7 +51,7 @@ fn no_record_shifts_while_nodes_are_killed_frozen_and_isolated() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn no_record_shifts_through_repeated_faults() {
     copy_through_faults(2);
 }

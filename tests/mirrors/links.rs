@@ -37,7 +37,7 @@ fn a_batch_that_outlasts_every_timeout_is_copied_and_verified() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_backlog_delays_no_other_partition_and_a_faster_link_is_used() {
     let (source, gate) = source_behind_gate();
     let target = Node::start(&[]);

@@ -55,7 +55,7 @@ fn join(fleet: &mut Fleet, id: usize, mistake: &Mistake<'_>) {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn no_mistake_of_a_joining_node_loses_a_record_or_opens_access_and_health_names_each() {
     let mut fleet = Fleet::of(3);
     write_wrong_certificates(&fleet);

@@ -50,7 +50,7 @@ fn kills_during_uploads_and_releases_lose_nothing() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn many_kills_of_uploading_nodes_lose_nothing() {
     kill_during_uploads(8);
 }

@@ -114,7 +114,7 @@ fn a_topic_that_is_deleted_under_load_returns_from_minio_and_its_group_resumes()
 
 /// The aim is 10 s. The limit here leaves room for a busy machine.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_hundred_partitions_return_in_seconds() {
     let _turn = heavy_test();
     let tiered = Tiered::three_nodes(&[MANUAL_UPLOADS]);

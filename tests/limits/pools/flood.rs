@@ -28,7 +28,7 @@ const STORED_SESSIONS: usize = 8;
 
 /// The kernel enforces this cap, which also counts unused address space.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn all_pools_fit_under_a_data_limit_of_1_gib() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more descriptors");

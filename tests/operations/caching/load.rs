@@ -128,7 +128,7 @@ fn killed_processes_lose_no_cached_record() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn processes_that_are_killed_repeatedly_lose_no_cached_record() {
     kill_under_load(2);
 }
