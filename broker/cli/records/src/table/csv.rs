@@ -1,4 +1,11 @@
 //! Reads a CSV file's separator, header and text.
+//!
+//! The separator is that of `--separator`, or else that of a first line such as `sep=;`. Without either, it is detected:
+//!
+//! 1. `sample_rows` picks the first row, or two rows if title lines may come first, and drops their quoted text.
+//! 2. `separator_of` picks the most frequent of `SEPARATORS` in each. Except in a header, commas between digits count only
+//!    if there is no other separator: the data row `1,5;2,5` has `;`, and `1,5,2,5` has `,`.
+//! 3. If the samples disagree, the file is rejected.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -165,10 +172,10 @@ impl Csv {
     fn check_second_header(&mut self, line: u64, cells: &[String], notes: &mut Notes) {
         if let Some(Cells { line: earlier, cells: above }) = self.possible_header.take() {
             let is_label = |(at, (label, cell)): (usize, (&String, &String))| {
-                let is_gap = at > 0 && self.header.names.get(at) == Some(&numbered(at));
+                let is_unnamed_column = at > 0 && self.header.names.get(at) == Some(&numbered(at));
                 !label.trim().is_empty()
                     && Some(label) != self.null.as_ref()
-                    && (is_gap || numbers::is_number(cell))
+                    && (is_unnamed_column || numbers::is_number(cell))
             };
             if above.iter().zip(cells).enumerate().any(is_label) {
                 notes.line = earlier;
@@ -258,7 +265,10 @@ fn read_row(text: &mut TextInput) -> Result<Vec<u8>, InputError> {
         })?;
 
         // The quote in `5" disk` opens nothing.
-        is_quoted ^= byte == b'"' && (is_quoted || !row.last().is_some_and(u8::is_ascii_alphanumeric));
+        let follows_word = row.last().is_some_and(u8::is_ascii_alphanumeric);
+        if byte == b'"' && (is_quoted || !follows_word) {
+            is_quoted = !is_quoted;
+        }
         row.push(byte);
         if b"\r\n".contains(&byte) && has_text && !is_quoted {
             break;
@@ -341,6 +351,7 @@ fn separator_of(unquoted: &[u8], is_header: bool) -> u8 {
         let outside_numbers = if *separator == b',' && !is_header { count - in_numbers } else { count };
         (outside_numbers, count > 0)
     };
+    // Of equals, `max_by_key` returns the last.
     SEPARATORS.into_iter().rev().max_by_key(rank).unwrap_or(b',')
 }
 

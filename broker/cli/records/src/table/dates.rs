@@ -150,9 +150,13 @@ fn position_in(names: &str, word: &str) -> Option<i8> {
     names.split(' ').zip(1..).find(|(name, _)| is_meant(name)).map(|(_, position)| position)
 }
 
-/// The date, and whether its year has two digits.
+/// The date, and whether its year has two digits. A leading weekday is skipped.
+///
+/// `order` decides only if the text does not. `20130115`, `2013-01-15`, `Jan 15, 2013` and `15 Jan 13` need none, while
+/// `02/01/2013` is 2 January with the day first, and 1 February with the month first.
 fn date(text: &str, order: Order) -> Option<(Date, bool)> {
     let words = text.split([' ', ',', '.', '/', '-']).filter(|word| !word.is_empty());
+    // A date has at most three words, so a fourth is enough to reject the text.
     let words: Vec<_> = words.skip_while(|word| position_in(WEEKDAYS, word).is_some()).take(4).collect();
     let (year, month, day) = match words[..] {
         _ if text.starts_with('-') => return None,
@@ -196,8 +200,9 @@ pub(super) fn clock(text: &str) -> Option<(Time, Option<Offset>)> {
     if !are_digits(fraction) {
         return None;
     }
+    // Pads or cuts the fraction to nine digits: `.5` is 500000000 ns.
     let nanosecond = format!("{fraction:0<9.9}").parse().ok()?;
-    // Times since 1970 do not count leap seconds.
+    // A leap second becomes second 59, because times since 1970 do not count leap seconds.
     let second = number(second).filter(|second| *second <= 60)?.min(59);
 
     let suffix = text[end..].to_ascii_lowercase();

@@ -2,6 +2,13 @@
 //!
 //! Under a header of three columns, `x,1,200,` has either a needless empty cell, or the number `1,200` and an empty last
 //! column. The other rows decide: a number that is cut widens its row, and moves digits into a column that has none.
+//! Such a row is *shifted*.
+//!
+//! `Widths::check` applies these rules in order:
+//!
+//! 1. A row with more cells than the header is rejected if a surplus cell has text, or if the row is shifted.
+//! 2. A row with a possible cut gets a warning if it has surplus cells, is shifted, or has text beyond the named columns.
+//! 3. A row with fewer cells than the header has named columns gets a warning.
 
 use super::{Notes, csv::Header, numbers};
 
@@ -43,10 +50,10 @@ impl Widths {
 
         let has_text_from = |at: usize| cells.iter().skip(at).any(|cell| !cell.trim().is_empty());
         let counts = || format!("the row has {} cells, and the header {named_columns}", cells.len());
-        let is_wide = cells.len() > columns;
+        let has_surplus_cells = cells.len() > columns;
         let is_shifted = self.is_shifted(cells, separator);
 
-        if has_text_from(columns) || (is_wide && is_shifted) {
+        if has_text_from(columns) || (has_surplus_cells && is_shifted) {
             let reason = if cells.iter().any(|cell| cell.starts_with(" \"")) {
                 format!("{}; a quote counts only right after the separator", counts())
             } else if possible_cuts(cells, separator).next().is_some() {
@@ -57,7 +64,7 @@ impl Widths {
             return Err(reason);
         }
 
-        if (is_wide || is_shifted || has_text_from(named_columns))
+        if (has_surplus_cells || is_shifted || has_text_from(named_columns))
             && let Some(at) = possible_cuts(cells, separator).last()
         {
             notes.warn("cut", || {
@@ -77,10 +84,10 @@ impl Widths {
     fn is_shifted(&self, cells: &[String], separator: u8) -> bool {
         // The width of the widest other row, or 0 if none has been observed.
         let widest = self.has_numbers.len();
+        let is_wider_than_others = widest > 0 && cells.len() > widest;
 
-        // There is another row, and this one is wider. It has a possible cut for each extra cell, and one of the cuts
-        // puts digits into a column that has had no number.
-        (1..cells.len()).contains(&widest)
+        // Each extra cell needs a possible cut, and one of the cuts must put digits into a column that has had no number.
+        is_wider_than_others
             && possible_cuts(cells, separator).count() >= cells.len() - widest
             && possible_cuts(cells, separator).any(|at| self.has_numbers.get(at) != Some(&true))
     }

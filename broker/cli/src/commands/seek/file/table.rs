@@ -1,6 +1,16 @@
 //! Reads offsets from the lines of a table, with or without a header.
 //!
-//! A spreadsheet may have formatted the numbers. A row is rejected if a thousands separator may have cut its offset in two.
+//! Each line goes through these steps:
+//!
+//! 1. `split` divides it into fields. Empty lines and remarks are skipped.
+//! 2. A line that names a topic, a partition and an offset column is a header, unless the file began with a row.
+//! 3. Any other line is a row. Without a header, it must be `TOPIC PARTITION OFFSET`, perhaps with `GROUP` in front.
+//! 4. A row is rejected if a thousands separator may have *cut* a number into two fields. After `orders,1,7`, the row
+//!    `orders,0,"1,200"` has the offset 1200, and `orders,0,1,200` is an error.
+//! 5. Under a header, a row without an offset is skipped. A partition of a group may have only one offset.
+//!
+//! Spreadsheets pad lines with empty fields at the end. A line's *width* leaves those out, and its *padded width* counts
+//! them: `orders,0,7,,` has a width of 3 and a padded width of 5.
 
 use alluvium_cli_records::table::{
     numbers::{Mark, Number, are_digits, may_be_cut},
@@ -27,7 +37,7 @@ impl Table {
     /// Adds the offset of a row to `groups`. The line may also be a header, a remark or empty.
     pub(super) fn add_line(&mut self, line: &str, groups: &mut OffsetsOfGroups) -> Result<(), String> {
         let (separator, fields) = split(line, self.header.map(|header| header.separator))?;
-        if filled_len(&fields) == 0 || is_remark(line) {
+        if width_of(&fields) == 0 || is_remark(line) {
             return Ok(());
         }
 
@@ -96,10 +106,10 @@ struct Columns {
     topic: usize,
     partition: usize,
     offset: usize,
-    /// The number of columns, without the unnamed ones at the end.
+    /// The width of the header, or of the row itself if there is none.
     width: usize,
-    /// The number of columns, including the unnamed ones at the end.
-    cells: usize,
+    /// The padded width of the header, or `width` if there is none.
+    padded_width: usize,
 }
 
 impl Columns {
@@ -114,16 +124,16 @@ impl Columns {
             topic: find(&["topic"])?,
             partition: find(&["partition"])?,
             offset: find(&["offset", "newoffset", "committed", "committedoffset", "currentoffset"])?,
-            width: filled_len(fields),
-            cells: fields.len(),
+            width: width_of(fields),
+            padded_width: fields.len(),
         })
     }
 
     /// Infers the columns from the field count, for a file without a header.
     fn of_fields(fields: &[String]) -> Option<Self> {
-        match filled_len(fields) {
-            3 => Some(Self { group: None, topic: 0, partition: 1, offset: 2, width: 3, cells: 3 }),
-            4 => Some(Self { group: Some(0), topic: 1, partition: 2, offset: 3, width: 4, cells: 4 }),
+        match width_of(fields) {
+            3 => Some(Self { group: None, topic: 0, partition: 1, offset: 2, width: 3, padded_width: 3 }),
+            4 => Some(Self { group: Some(0), topic: 1, partition: 2, offset: 3, width: 4, padded_width: 4 }),
             _ => None,
         }
     }
@@ -131,15 +141,21 @@ impl Columns {
 
 /// Whether the line is Excel's declaration of the separator, or a note of kafka-consumer-groups.
 fn is_remark(line: &str) -> bool {
-    line.len() == "sep=;".len() && line.starts_with("sep=") || line.starts_with("Consumer group '")
+    let declares_separator = line.len() == "sep=;".len() && line.starts_with("sep=");
+    declares_separator || line.starts_with("Consumer group '")
 }
 
 /// The number of fields, without the empty ones at the end.
-fn filled_len(fields: &[String]) -> usize {
+fn width_of(fields: &[String]) -> usize {
     fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
 }
 
-/// A line's separator and its fields. The header's separator is tried first, because a cell's text may contain the others.
+/// A line's separator and its fields. The separator is the first of these that fits:
+///
+/// 1. the header's, because a field's text may contain the others;
+/// 2. `;`, `,` or a tab, in this order;
+/// 3. `:`, if the line is one word;
+/// 4. whitespace, for which `b' '` stands.
 fn split(line: &str, header_separator: Option<u8>) -> Result<(u8, Vec<String>), String> {
     let words: Vec<_> = line.split_ascii_whitespace().map(str::to_owned).collect();
     let mut candidates = header_separator.into_iter().chain(*b";,\t");
@@ -154,18 +170,24 @@ fn split(line: &str, header_separator: Option<u8>) -> Result<(u8, Vec<String>), 
         return Ok((separator, fields.collect()));
     }
 
-    // A no-break space is a thousands separator. It divides fields only if ASCII spaces give too few of them.
     match words.len() {
+        // ASCII whitespace gives enough fields, so a no-break space is a thousands separator and stays in its field.
         3.. => Ok((b' ', words)),
+        // kafka-get-offsets prints `orders:0:42`.
         1 => Ok((b':', words[0].split(':').map(str::to_owned).collect())),
+        // ASCII whitespace gives too few fields, so no-break spaces divide them too.
         _ => Ok((b' ', line.split_whitespace().map(str::to_owned).collect())),
     }
 }
 
 /// Whether `separator` is what divides the fields of `line`. `words` are the line's parts between ASCII whitespace.
+///
+/// A row has at least three fields, so the separator must occur at least twice outside quotes.
 fn separates(separator: u8, line: &str, words: &[String]) -> bool {
     if separator == b' ' {
-        return words.len() >= 3 && !line.contains('\t') && !words[..2].concat().contains([',', ';']);
+        // `orders, 0, 42` has three words too. Only the first two are searched, because an offset may be `1,200`.
+        let has_other_separator = || line.contains('\t') || words[..2].concat().contains([',', ';']);
+        return words.len() >= 3 && !has_other_separator();
     }
 
     let outside_quotes = line.split('"').step_by(2).collect::<Vec<_>>().join("\"").into_bytes();
@@ -178,29 +200,34 @@ fn separates(separator: u8, line: &str, words: &[String]) -> bool {
 
     // A spreadsheet may write an empty row as a lone separator.
     let is_empty_row = count == 1 && line.trim().len() == 1;
-    count >= 2 && !are_thousands || is_empty_row
+    (count >= 2 && !are_thousands) || is_empty_row
 }
 
-/// Whether the row has too many fields, and the reason may be a separator within the offset or a number before it.
+/// Whether the row has more fields than the header names, and the reason may be a cut in the offset or a number before it.
 fn may_have_cut_number(fields: &[String], columns: Columns, separator: u8) -> bool {
+    // Such a cut moves digits into the field after the offset's.
     let after_offset = fields.get(columns.offset + 1);
-    let is_before_digits =
+    let digits_follow_offset =
         after_offset.is_some_and(|field| field.starts_with(|first: char| first.is_ascii_digit()));
-    if !is_before_digits || fields.len() <= columns.width {
+    let has_surplus_fields = fields.len() > columns.width;
+    if !digits_follow_offset || !has_surplus_fields {
         return false;
     }
 
     match separator {
-        b',' => {
-            let has_more_text = filled_len(fields) > columns.width;
-            // Otherwise, the surplus fields are empty. They are harmless if the header has as many.
-            has_more_text || fields.len() != columns.cells && is_cut_at_thousands(&fields[columns.offset..])
-        }
-        // The last column may be text with spaces.
+        // A surplus field has text: `orders,0,1,200` under `topic,partition,offset`.
+        b',' if width_of(fields) > columns.width => true,
+        // The surplus fields are empty: `orders,0,1,200,` under `topic,partition,offset,lag`. They are only padding if the
+        // header has as many.
+        b',' => fields.len() != columns.padded_width && is_cut_at_thousands(&fields[columns.offset..]),
+        // The last column may be text with spaces, so surplus words are suspect only if there is a number from that column
+        // on: `orders 0 1 200` under `TOPIC PARTITION OFFSET`.
         b' ' => {
             let has_trailing_number = fields[columns.width - 1..].iter().any(|field| are_digits(field));
-            has_trailing_number && fields[..columns.offset + 2].windows(2).any(is_cut_at_thousands)
+            let through_field_after_offset = &fields[..=columns.offset + 1];
+            has_trailing_number && through_field_after_offset.windows(2).any(is_cut_at_thousands)
         }
+        // The other separators do not occur in numbers.
         _ => false,
     }
 }
