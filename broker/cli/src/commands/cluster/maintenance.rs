@@ -150,7 +150,7 @@ async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failu
         }
 
         // A partition has no leader for a moment during its transfer, so only `--wait` judges other risks again.
-        if !arguments.wait || now.leaders == 0 && !is_unsafe {
+        if !arguments.wait || (now.leaders == 0 && !is_unsafe) {
             return Ok(());
         }
 

@@ -93,14 +93,19 @@ async fn send_back(
         let found = settings.iter().find(|setting| *setting.name == *name)?;
         found.value.as_deref().filter(|value| !value.is_empty())
     };
-    // Dead letters go either through an AMQP exchange to other queues, or straight to a topic.
-    let has_exchange = holder.is_some() || setting(DEAD_LETTER_EXCHANGE).is_some();
-    let source =
-        if has_exchange { holder.map(|holder| holder.shown(context)) } else { setting(DEAD_LETTERS) };
-    if !has_exchange && source.is_none() {
+
+    // Where the dead letters are. Only the report uses this name.
+    let source = if let Some(holder) = holder {
+        Some(holder.shown(context))
+    } else if setting(DEAD_LETTER_EXCHANGE).is_some() {
+        // An AMQP exchange has routed them to another queue, which is left to the broker to find.
+        None
+    } else if let Some(topic) = setting(DEAD_LETTERS) {
+        Some(topic)
+    } else {
         let failure = Failure::usage(group, format!("group '{group}' has no dead-letter topic"));
         return Err(failure.hint(format!("alluvium group config {group} {DEAD_LETTERS}=TOPIC")).into());
-    }
+    };
 
     let selected = Selected {
         letters: (!letters.is_empty()).then(|| letters.clone()),

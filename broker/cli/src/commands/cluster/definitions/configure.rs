@@ -125,7 +125,7 @@ impl Plan<'_> {
             && let Some(current) = self.live.definitions.entries.get(&entry.key())
         {
             for (name, value) in current.configs(field) {
-                if given.contains_key(&name) || is_queue_storage && QUEUE_STORAGE.contains(&&*name) {
+                if given.contains_key(&name) || (is_queue_storage && QUEUE_STORAGE.contains(&&*name)) {
                     continue;
                 }
 

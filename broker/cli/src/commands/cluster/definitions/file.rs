@@ -91,7 +91,7 @@ fn parse_trailer(trailer: &toml::Value) -> Result<Vec<Kind>, String> {
     }
 
     let is_known =
-        |(name, value): (&String, &Value)| name == "version" || name == "complete" && value.is_array();
+        |(name, value): (&String, &Value)| name == "version" || (name == "complete" && value.is_array());
     if !trailer.as_object().is_some_and(|fields| fields.iter().all(is_known)) {
         return Err("expected only 'version', and 'complete' with a list of sections".to_owned());
     }

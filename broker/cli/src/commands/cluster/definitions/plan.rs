@@ -126,7 +126,7 @@ impl<'a> Plan<'a> {
             // Deleting needs the whole section. The file's own entries need only that it could be read at all.
             let is_needed = |kind: &Kind| {
                 let has_entries = wanted.of(*kind).next().is_some();
-                wanted.complete.contains(kind) || has_entries && !gap.is_partial
+                wanted.complete.contains(kind) || (has_entries && !gap.is_partial)
             };
             if gap.kinds.iter().any(is_needed) {
                 self.failures.push(gap.failure.clone());

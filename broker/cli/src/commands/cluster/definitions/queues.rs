@@ -59,16 +59,20 @@ impl Plan<'_> {
 
         // Without a topic, there are no records that an edit could delete.
         let in_effect = self.live.topics.contains_key(name).then_some(&old_attributes);
-        let edits = change.edits(Family::Sqs, &old_attributes, &new_attributes, in_effect);
+
+        // Besides returning the differences, `edits` lists them in `change.details`, and sets `change.deletes_records` if
+        // one can delete records. A new queue needs the calls for that alone.
+        let attribute_edits = change.edits(Family::Sqs, &old_attributes, &new_attributes, in_effect);
         let tag_edits = change.edits(Family::Tags, &old_tags, &tags, None);
+
         // The retention period replaces a time to live that is set on the group, which may be longer.
-        change.deletes_records |= edits.contains_key(SQS_RETENTION)
+        change.deletes_records |= attribute_edits.contains_key(SQS_RETENTION)
             && !self.live.setting(Family::Group, name, TIME_TO_LIVE).is_empty();
 
         let declaration =
             |attributes| HttpStep::DeclareSqsQueue { name: name.to_owned(), attributes, tags: tags.clone() };
         if current.is_some() {
-            if !edits.is_empty() || !tag_edits.is_empty() {
+            if !attribute_edits.is_empty() || !tag_edits.is_empty() {
                 change.add_step(Phase::Connect, declaration(new_attributes));
             }
             return;
@@ -107,7 +111,11 @@ fn declare_named_queue(entry: &Entry, change: &mut Change) {
     change.add_step(phase_of_declaration(entry), HttpStep::DeclareQueue { name, body });
 }
 
-/// Of several declarations of one queue, the one with the partition count comes first and creates the topic.
+/// A file may declare one name as a named queue, an SQS queue and an AMQP queue. The first declaration creates the topic if
+/// it is missing, and the others adopt it, so a named queue or a declaration with a partition count comes first.
+///
+/// The steps of one phase are sent concurrently. SQS and AMQP have a phase each, so that two declarations without a
+/// partition count do not race to create the same topic.
 fn phase_of_declaration(entry: &Entry) -> Phase {
     if entry.kind == Kind::Queue || entry.count("partitions").is_some() {
         Phase::Declare

@@ -176,7 +176,7 @@ impl Planner<'_> {
                 // The start offset of a share group does not show who has moved it. A mirrored topic is never marked as
                 // returned, so its groups may be running at the source again.
                 let only_advances = group.is_share || topic.is_mirrored();
-                if translated == current.offset || only_advances && translated < current.offset {
+                if translated == current.offset || (only_advances && translated < current.offset) {
                     continue;
                 }
 

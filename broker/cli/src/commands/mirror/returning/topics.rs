@@ -116,8 +116,9 @@ async fn check_topic(job: &Job<'_>, topic: &Topic, source: &MetadataTopic) -> Re
 
     let needed = if topic.is_mirrored() { READ } else { READ | WRITE };
     let operations = source.topic_authorized_operations;
-    let is_denied = source.error_code == ErrorCode::TopicAuthorizationFailed.number()
-        || source.error_code == 0 && operations != OPERATIONS_NOT_ASKED && operations & needed != needed;
+    let are_operations_known = source.error_code == 0 && operations != OPERATIONS_NOT_ASKED;
+    let lacks_operation = are_operations_known && (operations & needed) != needed;
+    let is_denied = source.error_code == ErrorCode::TopicAuthorizationFailed.number() || lacks_operation;
     if is_denied {
         let message =
             format!("the user of --source-config needs READ and WRITE on topic '{name}' at the source");

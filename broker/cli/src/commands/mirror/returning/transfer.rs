@@ -41,7 +41,7 @@ impl Cursor {
     }
 }
 
-/// The sequence number of the record that has this many before it.
+/// The sequence number of the record that has this many before it. Sequence numbers wrap to 0 after `i32::MAX`.
 pub(super) fn sequence(records: i64) -> i32 {
     (records & i64::from(i32::MAX)) as i32
 }
@@ -159,7 +159,8 @@ impl<'a> Transfer<'a> {
                 self.compare_batch(batch, &mut own).await?;
                 offset = batch.next_offset();
             }
-            if (0..page.end).contains(&page.last_stable) {
+            let has_open_transaction = (0..page.end).contains(&page.last_stable);
+            if has_open_transaction {
                 let reason = format!("a transaction is open at the source, at offset {}", page.last_stable);
                 return Err(self.refusal("OPEN_TRANSACTION", &reason).hint("wait until it has been aborted"));
             }
@@ -187,15 +188,16 @@ impl<'a> Transfer<'a> {
             return Ok(());
         }
 
-        let is_own = self.producer.is_some_and(|producer| producer.id == header.producer_id);
-        if !is_own || header.base_offset < self.copy_end {
+        let is_from_return = self.producer.is_some_and(|producer| producer.id == header.producer_id);
+        if !is_from_return || header.base_offset < self.copy_end {
             return Err(self.written_by_others(header.base_offset.max(self.cursor.source)));
         }
 
         // The source may have compacted or deleted offsets before this batch. If the sequence number counts exactly those,
         // they were a return's too.
         self.cursor.source = self.cursor.source.max(self.copy_end);
-        if header.base_sequence != sequence(self.cursor.records + header.base_offset - self.cursor.source) {
+        let missing_offsets = header.base_offset - self.cursor.source;
+        if header.base_sequence != sequence(self.cursor.records + missing_offsets) {
             return Err(self.written_by_others(self.cursor.source));
         }
 

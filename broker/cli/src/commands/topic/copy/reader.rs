@@ -205,7 +205,8 @@ impl<'a> Reader<'a> {
         self.merges() && self.partitions.values().any(PartitionReader::is_starved)
     }
 
-    /// How much a partition may hold once the buffer is full.
+    /// How many bytes a partition may hold once the buffer is full. A merge divides the buffer evenly among the unfinished
+    /// partitions. The share is at least 1, so that a partition without records is always below it.
     fn share(&self) -> usize {
         if self.merges() { (BUFFER_BYTES / self.unfinished.max(1)).max(1) } else { usize::MAX }
     }

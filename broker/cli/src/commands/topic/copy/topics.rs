@@ -68,7 +68,7 @@ impl Topics {
         if !allows(&source_metadata, READ) {
             return Err(denied("read", source));
         }
-        check_exists(&source_metadata, source)?;
+        check_error_code(&source_metadata, source)?;
 
         let target_metadata = metadata_of(&client, target).await?;
         if !allows(&target_metadata, WRITE) {
@@ -77,11 +77,11 @@ impl Topics {
         if !allows(&target_metadata, READ) {
             return Err(denied("read", target));
         }
-        if target_metadata.error_code == ErrorCode::UnknownTopicOrPartition.number() {
+        if let Err(failure) = check_error_code(&target_metadata, target) {
+            let is_missing = target_metadata.error_code == ErrorCode::UnknownTopicOrPartition.number();
             let create = format!("alluvium topic create {target} -p {}", source_metadata.partitions.len());
-            check_exists(&target_metadata, target).map_err(|failure| failure.hint(create))?;
+            return Err(if is_missing { failure.hint(create) } else { failure });
         }
-        check_exists(&target_metadata, target)?;
         if target_metadata.is_internal {
             return Err(Failure::usage("TARGET", format!("'{target}' is an internal topic")));
         }
@@ -161,7 +161,7 @@ fn allows(topic: &MetadataTopic, operation: i32) -> bool {
     operations == OPERATIONS_NOT_ASKED || operations & operation != 0
 }
 
-fn check_exists(topic: &MetadataTopic, name: &str) -> Result<(), Failure> {
+fn check_error_code(topic: &MetadataTopic, name: &str) -> Result<(), Failure> {
     if topic.error_code == 0 {
         return Ok(());
     }
