@@ -48,7 +48,7 @@ pub(super) struct Pattern {
     size_limit: usize,
     /// `None` if the pattern is compiled for each match.
     regex: Option<Regex>,
-    /// Whether the pattern is large, or backtracks.
+    /// Whether the pattern is large, or looks as if it backtracks.
     is_costly: bool,
 }
 
@@ -178,7 +178,7 @@ impl Patterns {
 
         let pattern = Arc::new(Pattern {
             source: source.to_owned(),
-            is_costly: plan.is_costly || size_limit > SMALL_SIZE,
+            is_costly: plan.has_special_syntax || size_limit > SMALL_SIZE,
             regex: is_kept.then_some(regex),
             plan,
             size_limit,

@@ -18,7 +18,7 @@ const ALL_CHARACTERS: &str = r"\x00-\x{10FFFF}";
 pub(super) enum Counts {
     /// By an automaton, which repeats its states for each repetition.
     Unrolled,
-    /// By a loop of the backtracking engine, which an empty lookahead enforces.
+    /// By a loop of the backtracking engine, which an empty lookahead enforces: `a{100}` becomes `(?:a(?=)){100}`.
     Looped,
 }
 
@@ -32,7 +32,7 @@ pub(super) enum Captures {
 pub(super) struct Translated {
     pub(super) text: String,
     /// Whether the text has a construct that may need the backtracking engine.
-    pub(super) may_backtrack: bool,
+    pub(super) has_special_syntax: bool,
 }
 
 pub(super) fn translate(
@@ -47,7 +47,7 @@ pub(super) fn translate(
         counts,
         captures,
         out: String::new(),
-        may_backtrack: has_special_group,
+        has_special_syntax: has_special_group,
         is_in_class: false,
         atom: Atom::at(0),
         open_groups: vec![Atom::at(0)],
@@ -56,7 +56,7 @@ pub(super) fn translate(
     while let Some(char) = translator.take_char() {
         translator.translate_char(char)?;
     }
-    Ok(Translated { text: translator.out, may_backtrack: translator.may_backtrack })
+    Ok(Translated { text: translator.out, has_special_syntax: translator.has_special_syntax })
 }
 
 /// Something that a count can follow: a character, a class or a group.
@@ -80,7 +80,7 @@ struct Translator<'a> {
     counts: Counts,
     captures: Captures,
     out: String,
-    may_backtrack: bool,
+    has_special_syntax: bool,
     is_in_class: bool,
     /// The atom to which the last character belongs.
     atom: Atom,
@@ -132,7 +132,7 @@ impl Translator<'_> {
             '(' => self.open_groups.push(self.atom),
             ')' if self.open_groups.len() > 1 => self.atom = self.open_groups.pop().unwrap_or(self.atom),
             // After another quantifier, this makes it possessive.
-            '+' => self.may_backtrack |= self.out.ends_with(['+', '*', '?']),
+            '+' => self.has_special_syntax |= self.out.ends_with(['+', '*', '?']),
             '{' => self.begin_count(previous_atom),
             _ => {}
         }
@@ -146,7 +146,7 @@ impl Translator<'_> {
         if self.counts == Counts::Looped && count > MAX_UNROLLED_COUNT {
             self.out.insert_str(repeated.start, "(?:");
             self.out.push_str("(?=))");
-            self.may_backtrack = true;
+            self.has_special_syntax = true;
         }
     }
 
@@ -213,7 +213,7 @@ impl Translator<'_> {
         }
 
         // Backreferences, subroutine calls and word boundaries.
-        self.may_backtrack |= matches!(char, '1'..='9' | 'k' | 'g' | 'b' | 'B');
+        self.has_special_syntax |= matches!(char, '1'..='9' | 'k' | 'g' | 'b' | 'B');
     }
 
     /// The code point for a UTF-16 code unit that has just been read.

@@ -2,6 +2,15 @@
 //!
 //! The stack has an entry for each open choice and each saved position. For example, `(?:(?=)|c){900000}` takes 60 MB
 //! for the empty string.
+//!
+//! Each part of a pattern gets a `Growth`: a fixed number of entries, and a number for each character that it matches.
+//!
+//! 1. A character takes none, and a group takes 2, for its start and its end.
+//! 2. A sequence adds up its parts' fixed entries. Only one part matches each character, so the highest rate counts.
+//! 3. An alternation takes as many as its largest branch, and 1 for the open choice.
+//! 4. A repeat takes the entries of its contents and 1 or 3 of its own in each round.
+//!
+//! So `(?:a|b)*` takes 2 entries in each round, which makes 2 fixed ones and 2 for each character.
 
 use fancy_regex::{
     Absent, Assertion, Expr,
@@ -12,7 +21,7 @@ use fancy_regex::{
 const UNBOUNDED: usize = usize::MAX;
 
 /// Whether a single automaton cannot match the pattern.
-pub(super) fn backtracks(pattern: &Expr) -> bool {
+pub(super) fn needs_backtracking(pattern: &Expr) -> bool {
     pattern.has_descendant_or_self(|part| !is_regular(part))
 }
 
@@ -74,7 +83,9 @@ fn growth_of(part: &Expr, length: usize) -> Growth {
         Expr::Alt(_) => children.fold(Growth::CHARACTER, Growth::with_alternative),
         Expr::Repeat { child, lo, hi, .. } => growth_of(child, length).repeated(*lo, *hi),
         // An automaton matches the contents of this lookaround.
-        Expr::LookAround(inner, _) if !inner.has_descendant_or_self(is_group) && !backtracks(inner) => {
+        Expr::LookAround(inner, _)
+            if !inner.has_descendant_or_self(is_group) && !needs_backtracking(inner) =>
+        {
             Growth::constant(2)
         }
         Expr::LookAround(_, LookAheadNeg | LookBehindNeg) => Growth::constant(2),
@@ -122,15 +133,17 @@ impl Growth {
 
     fn repeated(self, min: usize, max: usize) -> Self {
         let has_counter = min > 1 || max != UNBOUNDED || !self.advances;
+        // A round leaves an open choice. With a counter, it may also save the count and the position where it began.
         let per_round = self.fixed.saturating_add(if has_counter { 3 } else { 1 });
 
-        // A round that advances is charged to its character, and any other round to the fixed entries.
         let (fixed_rounds, per_character) = if self.advances && max >= 2 {
+            // Each round is charged to a character that it matches, except for a last one that fails.
             (1, per_round)
         } else if max == UNBOUNDED {
-            // An unbounded loop ends after a round that does not advance.
+            // The first `min` rounds may match nothing. After those, one such round ends the loop.
             (min.saturating_add(1), per_round)
         } else {
+            // The rounds are limited by `max`, and not by the string.
             (max, 0)
         };
 
