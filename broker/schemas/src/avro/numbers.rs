@@ -46,6 +46,8 @@ pub(super) fn float<F: FromStr + Into<f64> + Copy>(value: &Value, is_default: bo
 }
 
 /// Converts a decimal to its unscaled value in two's complement, in `size` bytes or else in as few as possible.
+///
+/// With a scale of 2, 1.5 has the unscaled value 150, which is `[0x00, 0x96]`.
 pub(super) fn decimal_bytes(value: &Value, decimal: Decimal, size: Option<usize>) -> Option<Vec<u8>> {
     let scale = i64::from(decimal.scale);
     let number = digits_within_scale(value, scale)?;
@@ -59,8 +61,8 @@ pub(super) fn decimal_bytes(value: &Value, decimal: Decimal, size: Option<usize>
 
     // A leading byte is redundant if it only repeats the sign bit of the next one.
     let sign: u8 = if number.is_negative { 0xff } else { 0 };
-    let redundant =
-        bytes.windows(2).take_while(|pair| pair[0] == sign && pair[1] & 0x80 == sign & 0x80).count();
+    let agrees_with_sign = |byte: u8| (byte & 0x80) == (sign & 0x80);
+    let redundant = bytes.windows(2).take_while(|pair| pair[0] == sign && agrees_with_sign(pair[1])).count();
     let shortest = &bytes[redundant..];
 
     let padding = match size {
@@ -95,6 +97,7 @@ fn digits_within_scale(value: &Value, scale: i64) -> Option<Digits> {
 
 /// Converts the digits of `number`, followed by `zeros`, to a big-endian integer. It may have redundant leading bytes.
 fn to_twos_complement(number: &Digits, zeros: usize) -> Vec<u8> {
+    // Two digits fit into a byte. One more byte is for an odd digit, and one for the sign.
     let mut bytes = vec![0_u8; (number.digits.len() + zeros) / 2 + 2];
 
     let digits = number.digits.bytes().map(|digit| i32::from(digit - b'0'));

@@ -1,6 +1,15 @@
 //! Detects the format of a schema file from its extension and its contents.
 //!
 //! Nearly every JSON object is a valid JSON Schema that accepts all values, so a file must show that it is meant as one.
+//! The first rule that applies decides:
+//!
+//! 1. An extension of Avro or Protobuf names the format.
+//! 2. Text that is not JSON goes by its first word, except that base64 is a Protobuf descriptor.
+//! 3. JSON that only Avro allows is Avro: `"int"`, `["null", "int"]`, `{"type": "record"}`, or an array of such a type.
+//! 4. A type that both have, as in `{"type": "string"}`, is Avro, unless a key or the extension suggests JSON Schema.
+//! 5. An object with JSON Schema's types or keywords, such as `{"minLength": 1}`, is a JSON Schema.
+//! 6. Any other `type` is the name of an Avro type, unless the extension is `json`.
+//!
 //! The lists of words in this file are separated by spaces.
 
 use crate::{
@@ -48,7 +57,7 @@ pub(super) fn detect_format(text: &str, extension: &str) -> Result<Format, Strin
 /// Whether `json` is recognizably a JSON Schema.
 pub(super) fn is_json_schema(json: &Value) -> bool {
     json["$schema"].as_str().is_some_and(|uri| uri.contains("json-schema.org"))
-        || has_json_type(json)
+        || has_json_schema_type(json)
         || has_any_key(json, DISTINCT_KEYWORDS)
         || json["required"].as_array().is_some()
         || json["enum"].as_array().is_some()
@@ -64,14 +73,15 @@ fn format_of_json(json: &Value, extension: &str) -> Result<Format, String> {
 
     let type_name = json["type"].as_str();
     let items = &json["items"];
-    if type_name == Some("array") && (items.as_str().is_some() || has_avro_type(items)) {
+    let has_avro_items = items.as_str().is_some() || has_avro_type(items);
+    if type_name == Some("array") && has_avro_items {
         return Ok(Format::Avro);
     }
 
     if type_name.is_some_and(|name| is_among(name, SHARED_TYPES)) {
-        let is_json = has_any_key(json, "$schema $id title")
+        let suggests_json_schema = has_any_key(json, "$schema $id title")
             || (extension == "json" && !has_any_key(json, "logicalType"));
-        return Ok(if is_json { Format::Json } else { Format::Avro });
+        return Ok(if suggests_json_schema { Format::Json } else { Format::Avro });
     }
 
     if is_json_schema(json) {
@@ -111,17 +121,19 @@ fn has_avro_type(json: &Value) -> bool {
 }
 
 /// Whether `type` is one of JSON Schema's types, or a list of them.
-fn has_json_type(json: &Value) -> bool {
-    let is_json_type = |value: &Value| {
+fn has_json_schema_type(json: &Value) -> bool {
+    let is_type_name = |value: &Value| {
         value.as_str().is_some_and(|name| is_among(name, JSON_TYPES) || is_among(name, SHARED_TYPES))
     };
 
     match json["type"].as_array() {
-        Some(types) => !types.is_empty() && types.iter().all(is_json_type),
-        None => is_json_type(&json["type"]),
+        Some(types) => !types.is_empty() && types.iter().all(is_type_name),
+        None => is_type_name(&json["type"]),
     }
 }
 
+/// Whether each key is a common keyword, an annotation or an `x-` extension. A list of `items` must hold schemas, because
+/// data often has such a list too.
 fn has_only_keywords(json: &Value) -> bool {
     json.entries().all(|(key, value)| match value.as_array() {
         Some(items) if key == "items" => !items.is_empty() && items.iter().all(is_json_schema),

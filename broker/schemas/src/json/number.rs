@@ -66,13 +66,16 @@ pub(super) fn is_multiple(number: &Number, divisor: &Number) -> bool {
     let number = number.value();
     let divisor = divisor_digits(divisor);
     let Ok(modulus) = divisor.digits.parse::<u128>() else { return false };
+    // Zero has no digits.
     if number.digits.is_empty() {
         return true;
     }
+    // The number's last digit is at a finer place than any multiple has, as with 0.25 and 0.1.
     if number.power < divisor.power {
         return false;
     }
 
+    // Scale both so that the divisor is an integer, and divide digit by digit: 3 and 0.25 become 300 and 25.
     let zeros = (number.power - divisor.power).min(MAX_RELEVANT_ZEROS) as usize;
     let mut remainder = 0_u128;
     for digit in number.digits.bytes().chain(std::iter::repeat_n(b'0', zeros)) {

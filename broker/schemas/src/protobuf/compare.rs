@@ -140,8 +140,9 @@ impl Comparison {
         let written = oneof.fields().filter_map(|field| writer.get_field(field.number()));
         let slots: BTreeSet<_> = written.map(|field| Slot::of(&field)).collect();
 
-        let has_single_field = slots.iter().any(|slot| matches!(slot, Slot::Field(_)));
-        if slots.len() > 1 || (writer_has_oneof && has_single_field) {
+        let has_field_outside_oneofs = slots.iter().any(|slot| matches!(slot, Slot::Field(_)));
+        let joins_existing_oneof = writer_has_oneof && has_field_outside_oneofs;
+        if slots.len() > 1 || joins_existing_oneof {
             let rule = if writer_has_oneof {
                 "FIELD_MOVED_TO_EXISTING_ONEOF"
             } else {

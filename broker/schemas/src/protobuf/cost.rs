@@ -1,7 +1,14 @@
 //! Counts the memory and the steps that protox and prost-reflect will take, before they take them.
 //!
 //! The sizes are upper bounds, which the tests compare with the real allocations. A step is one iteration of a search
-//! through a list. For each file, the linker calls `count_file`, `count_import`, `count_linking` and `count_options`.
+//! through a list. Memory is either *kept* by the pool of descriptors, or *temporary*. For each file, the linker calls:
+//!
+//! 1. `count_file`, for the kept memory of its messages, fields and other parts;
+//! 2. `count_import`, for each file that its imports make visible;
+//! 3. `count_linking`, for resolving its type names, and for the errors if every part should have one;
+//! 4. `count_options`, for interpreting and printing its options.
+//!
+//! A call fails if the steps so far, or the kept memory with that call's temporary memory, exceed their limit.
 
 mod parsing;
 #[cfg(test)]
@@ -78,9 +85,8 @@ impl Maxima {
         self.scopes = self.scopes.max(2 + scope_depth(scope));
     }
 
-    /// The steps for trying a name in each scope.
-    fn lookup_steps(&self) -> usize {
-        self.scopes * (10 + self.name_bytes / 8)
+    fn worst_lookup_steps(&self) -> usize {
+        lookup_steps(self.scopes, self.name_bytes)
     }
 }
 
@@ -176,7 +182,7 @@ impl Cost {
         let mut steps = 40 + name.len() / 8;
         if is_new {
             bytes += 150 + 3 * name.len();
-            steps += self.maxima.lookup_steps();
+            steps += self.maxima.worst_lookup_steps();
         }
 
         self.count_kept(bytes)?;
@@ -190,15 +196,15 @@ impl Cost {
         size: FileSize,
     ) -> Result<(), String> {
         // After an error, each package is searched for in all files.
-        let mut lookup_steps = scope_depth(file.package()) * self.files;
+        let mut search_steps = scope_depth(file.package()) * self.files;
         let mut type_names = 0;
         each_type_name(file, &mut |scope, name| {
             type_names += 1;
             if !name.starts_with('.') {
-                lookup_steps += (2 + scope_depth(scope)) * (10 + (scope.len() + name.len()) / 8);
+                search_steps += lookup_steps(2 + scope_depth(scope), scope.len() + name.len());
             }
         });
-        self.take_steps(lookup_steps, "type names in their scopes")?;
+        self.take_steps(search_steps, "type names in their scopes")?;
 
         let mut field_steps = 0;
         for extension in &file.extension {
@@ -235,7 +241,7 @@ impl Cost {
 
         let steps_per_value = self.extensions + self.maxima.assignment_steps + 4 * options.depth;
         self.take_steps(
-            options.lookups * self.maxima.lookup_steps() + options.values * steps_per_value,
+            options.lookups * self.maxima.worst_lookup_steps() + options.values * steps_per_value,
             "options",
         )?;
 
@@ -383,7 +389,13 @@ impl OptionCounts {
     }
 }
 
-/// The memory that its scope adds to each part.
+/// The steps for trying a name in each of `scopes`. A try counts as 10 steps, and one more for every 8 bytes of the name.
+fn lookup_steps(scopes: usize, full_name_bytes: usize) -> usize {
+    scopes * (10 + full_name_bytes / 8)
+}
+
+/// The memory that its scope adds to each part: two copies of the name, and two of the path, which has two `i32` for
+/// each level.
 fn scope_bytes(scope: &str) -> usize {
     2 * scope.len() + 16 * scope_depth(scope)
 }

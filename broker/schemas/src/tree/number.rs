@@ -89,6 +89,8 @@ impl Number {
         text.parse::<u64>().is_err() && Digits::from_float(self.to_f64()) != Some(self.value())
     }
 
+    /// Whether the number looks like a double that was printed with more digits than it needs. That is a fraction within
+    /// the normal range of doubles that has either 16 or 17 digits, or more that all agree with the nearest double.
     fn is_printed_double(&self, written: &Digits) -> bool {
         let length = written.digits.len();
         let is_long_fraction = written.power < 0 && length >= DOUBLE_DIGITS - 1;
@@ -147,6 +149,7 @@ impl Digits {
             return Some(Self::default());
         }
 
+        // For `12.50`, the digits `125` reach one place beyond the point, so the power is -1.
         let power = exponent + whole.len() as i64 - all_digits.trim_end_matches('0').len() as i64;
         Some(Self { is_negative: text.starts_with('-'), digits: significant.to_owned(), power })
     }

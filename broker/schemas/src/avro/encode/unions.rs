@@ -1,7 +1,12 @@
 //! Chooses the branch of a union for a value, by trying to encode the value as each branch.
 //!
-//! A value may name its branch, as in `{"long": 1}`. If it does not, it gets the first of the branches that change its
-//! numbers least.
+//! 1. A value may name its branch, as in `{"long": 1}`. It is then tried both unwrapped and as a plain object, and the
+//!    first attempt that succeeds wins.
+//! 2. A default from the schema gets the first branch that accepts it.
+//! 3. Any other value gets the first of the branches that change its numbers least. In `["float", "double"]`, 0.5 is a
+//!    float, and 0.123456789012 is a double.
+//!
+//! Encoding a number notes any change in `Writer::rounding`, unless that is `None` because no union is comparing.
 
 use super::Writer;
 use crate::{
@@ -52,10 +57,12 @@ impl Writer<'_> {
             put_zigzag(attempt.branch_index as i64, self.out);
 
             match self.value(branches[attempt.branch_index], attempt.value, depth) {
+                // No later branch can be better.
                 Ok(()) if !compares_rounding || matches!(self.rounding, None | Some(Rounding::Exact)) => {
                     self.rounding = worse_if_tracked(outer_rounding, self.rounding);
                     return Ok(());
                 }
+                // A number has changed, but less than in any earlier branch.
                 Ok(()) if best.as_ref().is_none_or(|best| self.rounding < best.rounding) => {
                     self.steps.take((self.out.len() - start) / 4);
                     best = Some(RoundedOutput { rounding: self.rounding, bytes: self.out[start..].to_vec() });

@@ -2,6 +2,14 @@
 //!
 //! A `Writer` is a set of values that the writer's schema allows. Once the budget of `steps` is used up, the caller
 //! discards the answer.
+//!
+//! The two are disjoint if one of these holds:
+//!
+//! 1. They share no type.
+//! 2. The writer's values can be listed, and the reader rejects each. If it accepts one, no further rule is tried.
+//! 3. All branches of the reader's `anyOf` or of its `oneOf` are disjoint from the writer, or one of its `allOf` is.
+//! 4. They share only objects, and no value for a required property, as with `"kind": "a"` and `"kind": "b"`.
+//! 5. The writer excludes a subschema that equals the reader.
 
 use super::{Inclusion, writer::Writer};
 use crate::json::{Node, NodeId, Types};

@@ -3,6 +3,9 @@
 //! A record names its message by *indexes*, one position for each level of nesting. protoc puts a message that a `map`
 //! or a `group` *implies* where its field is, but the indexes count it after the declared messages. An empty
 //! *placeholder* message, named after a group, keeps that group at the placeholder's position.
+//!
+//! For example, protoc lists the messages within `M { map<int32, int32> a = 1; message B {} }` as `AEntry`, `B`. Sorted,
+//! they are `B`, `AEntry`. If `M` is the first message, `B` has the indexes `[0, 0]` and the old indexes `[0, 1]`.
 
 use std::collections::{BTreeMap, HashSet};
 
