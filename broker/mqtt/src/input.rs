@@ -35,6 +35,12 @@ pub(crate) struct RawPacket {
     pub(crate) body: Bytes,
 }
 
+/// The reading half of a connection, with a buffer whose size follows the traffic:
+///
+/// 1. It begins at 512 bytes.
+/// 2. While memory is plentiful, each read that fills it makes it four times as large, until it has 64 KiB or more.
+/// 3. If a single packet does not fit, the memory for all of it is reserved, and the buffer grows as the packet arrives.
+/// 4. Once empty, it returns to 512 bytes if no data is ready, if memory is scarce, or if it exceeds 256 KiB.
 pub(crate) struct Input {
     socket: ReadHalf<Box<dyn Stream>>,
     buffer: Vec<u8>,
@@ -156,6 +162,7 @@ impl Input {
             self.memory = self.budget.charge(new_capacity);
             self.buffer.reserve_exact(new_capacity - self.buffer.len());
         } else if self.buffer.is_empty() && (capacity > MAX_KEPT_BUFFER_BYTES || !has_plenty) {
+            // A single large packet has left the buffer oversized, or its memory is needed elsewhere.
             self.shrink();
         }
     }
