@@ -85,6 +85,7 @@ impl HeaderBlocks {
     /// Skips payloads, and collects the heads of frames byte by byte.
     fn follow_frames(&mut self, mut bytes: &[u8]) {
         while bytes.len() > self.missing_payload {
+            // The first byte after the payload belongs to the next frame's head.
             self.frame_head.push(bytes[self.missing_payload]);
             bytes = &bytes[self.missing_payload + 1..];
             self.missing_payload = 0;
