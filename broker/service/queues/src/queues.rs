@@ -109,7 +109,7 @@ impl GroupUser for LoadedQueues {
     fn needs(&self, broker: &Broker, group: &str) -> bool {
         broker.partitions().topics().iter().filter(|topic| topic.config.is_protected).any(|topic| {
             topic.config.awaited_groups.iter().any(|awaited| awaited == group)
-                || topic.has_queue() && **topic.name() == *group
+                || (topic.has_queue() && **topic.name() == *group)
         })
     }
 

@@ -31,12 +31,15 @@ use super::{
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredTotals {
+    /// The number of records that report a change of a job's state. Each other record is a job.
     events: u64,
     running: u64,
     completed: u64,
     failed: u64,
     cancelled: u64,
-    /// A checksum of the gaps that the log had when it was last counted.
+    /// A checksum of the offsets of the log's gaps, or `None` if it had none. A gap is an empty batch that stands for
+    /// lost records, which these counts may include. So if the log's checksum differs from this one, the key index counts
+    /// the unfinished jobs again.
     #[serde(skip_serializing_if = "Option::is_none")]
     gaps: Option<NonZeroU64>,
 }

@@ -24,7 +24,9 @@ use super::{
 
 /// A request stops reading after this long, and returns a cursor.
 const SCAN_TIME: Duration = Duration::from_millis(300);
-/// The number of offsets that are read in one step. It grows while the steps are quick.
+/// A tenth of `SCAN_TIME`, so that a step of twice the size overruns the deadline by little.
+const QUICK_STEP: Duration = Duration::from_millis(30);
+/// The number of offsets that are read in one step. It doubles after each step that takes less than `QUICK_STEP`.
 const STEP: Range<i64> = 16..4096;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,22 +65,24 @@ pub(super) async fn list(
 
         // Only a job's last record is its status.
         let hashes: Vec<_> = found.iter().map(|(id, _)| indexed.hash(Term::Key(id))).collect();
-        let last = indexed.last(&hashes).await?;
+        let last_records = indexed.last(&hashes).await?;
         let current = found
             .into_iter()
-            .zip(last)
+            .zip(last_records)
             .filter(|((_, status), last)| last.is_some_and(|last| last.offset == status.offset));
         jobs.extend(current.rev().map(|(job, _)| job));
 
-        if begun.elapsed() < SCAN_TIME / 10 {
+        if begun.elapsed() < QUICK_STEP {
             step = (step * 2).min(STEP.end);
         }
     }
 
     if let Some((_, first_omitted)) = jobs.get(limit) {
+        // Too many were found. The next request continues with the first one that is left out.
         start = first_omitted.offset + 1;
         jobs.truncate(limit);
     } else if start <= log_start || jobs.len() as u64 >= jobs_in_state {
+        // The log is exhausted, or every job in this state has been found.
         start = 0;
     }
     Ok(Listed { counts: counts(known), jobs, searched: start..end })

@@ -70,7 +70,7 @@ impl Awaited {
             return awaited;
         }
 
-        if config.has_jobs || !has_own_limit && has_workers(broker, topic) {
+        if config.has_jobs || (!has_own_limit && has_workers(broker, topic)) {
             awaited.groups.push(topic.to_owned());
         } else if !has_own_limit {
             awaited.has_dead_letters = takes_dead_letters(&broker.node().metadata(), topic);
@@ -88,7 +88,7 @@ impl Awaited {
     /// Whether `other` waits for a reader that this one does not.
     pub fn lacks_any_of(&self, other: &Self) -> bool {
         other.groups.iter().chain(&other.workers).any(|group| !self.has_group(group))
-            || other.has_dead_letters && !self.has_dead_letters
+            || (other.has_dead_letters && !self.has_dead_letters)
             || other.subscribers.len() > self.subscribers.len()
     }
 
@@ -183,7 +183,7 @@ pub async fn progress_of_group(broker: &Arc<Broker>, topic: &Topic, group: &str)
     let ask = async {
         let call = Starts { group: group.to_owned(), topic: topic.id() };
         let starts: Unfinished = call.send(broker, coordinator_of(group)).await.ok()?;
-        if !starts.is_empty() || topic.config.has_jobs && *group == **topic.name() {
+        if !starts.is_empty() || (topic.config.has_jobs && *group == **topic.name()) {
             return Some(starts);
         }
 

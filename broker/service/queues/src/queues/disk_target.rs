@@ -2,8 +2,16 @@
 //! `disk.target.enable`. Each node chooses among its own replicas, and asks their leaders to trim. Like retention, it
 //! spares what a queue has not finished.
 //!
-//! A trim for one node's disk deletes the records on all replicas. So a node spares young records, and deletes nothing
-//! unless that reaches the target, or at least keeps it accepting writes. It reports a missed target as a fault.
+//! A trim for one node's disk deletes the records on all replicas. So a node above the target follows these rules:
+//! 1. It spares young records, and those within their topic's dedupe window (`candidates`).
+//! 2. It counts what is trimmed but not yet freed, and chooses the oldest records for the rest of the excess (`plan`).
+//! 3. If they reach the target, it deletes them.
+//! 4. Otherwise it reports the missed target as a fault. It then deletes only what keeps it accepting writes, and nothing
+//!    if even that is out of reach.
+//! 5. If a deletion has shrunk the logs but freed no space, it pauses (`is_futile_since`).
+//!
+//! For example, at 10 GB above the target, a node with 30 GB to choose from deletes the oldest 10 GB. One with 4 GB
+//! deletes nothing until writes are about to fail.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, hash_map::Entry},
@@ -171,11 +179,12 @@ impl Usage {
         }
     }
 
-    /// Whether the logs have shrunk by most of what was just deleted, and the disk is as full as before.
+    /// Whether the logs have shrunk by more than half of what was just deleted, and the disk is as full as before.
     fn is_futile_since(&self, before: &Self) -> bool {
-        self.at - before.at < FUTILE_PAUSE
-            && self.logs + (self.deleted - before.deleted) / 2 < before.logs
-            && self.excess.above_target >= before.excess.above_target
+        let is_recent = self.at - before.at < FUTILE_PAUSE;
+        let just_deleted = self.deleted - before.deleted;
+        let have_logs_shrunk = self.logs + just_deleted / 2 < before.logs;
+        is_recent && have_logs_shrunk && self.excess.above_target >= before.excess.above_target
     }
 }
 
@@ -236,10 +245,12 @@ async fn candidates(broker: &Broker) -> Vec<Candidate> {
 async fn plan(broker: &Arc<Broker>, candidates: Vec<Candidate>, mut excess: u64) -> Plan {
     let mut trims = BTreeMap::new();
     let mut progress = HashMap::new();
+    // The partitions in which nothing further may be deleted.
     let mut exhausted = HashSet::new();
 
     for Candidate { topic, replica, portion } in candidates {
         if excess == 0 || portion.is_trimmed {
+            // No trim is needed: enough is chosen, or this space is about to be freed anyway.
             excess = excess.saturating_sub(portion.bytes);
             continue;
         }

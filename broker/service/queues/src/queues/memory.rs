@@ -3,6 +3,7 @@
 //!
 //! | usage | restriction |
 //! | --- | --- |
+//! | 25% | a backlog is not scanned just to count its records |
 //! | 50% | a queue reads ahead only when it has no records available, and in small steps; `idle` queues are unloaded |
 //! | 75% | queues are not loaded just to count their records |
 //! | 90% | no more queues are loaded for an authenticated user that already has many, or without a consumer |
@@ -92,7 +93,9 @@ impl Memory {
     fn is_at_user_limit(&self, broker: &Broker, user: &Principal) -> bool {
         let max = broker.pools.limit(Pool::Queues);
         let queues = || lock(&self.tickets).get(user.as_str()).map_or(0, Weak::strong_count);
-        !user.is_anonymous() && self.used() >= per_user_limit(max) && queues() * QUEUE_BYTES >= max / 20
+        // "Many" queues would take 5% of the pool even if they were empty.
+        let has_many_queues = || queues() * QUEUE_BYTES >= max / 20;
+        !user.is_anonymous() && self.used() >= per_user_limit(max) && has_many_queues()
     }
 
     /// Fails if memory does not allow loading another queue. `user` is `None` if the queue would only be loaded to
@@ -125,9 +128,9 @@ impl Memory {
     /// Whether memory allows the queue to read ahead. One with a length limit goes on a little longer, because it has to
     /// estimate the size of what it has not read.
     pub(super) fn may_scan(&self, broker: &Broker, queue: &Queue, settings: &Settings) -> bool {
-        let is_limited = settings.length_limit.is_some() && queue.ready_count() < SAMPLE_RECORDS;
+        let needs_sample = settings.length_limit.is_some() && queue.ready_count() < SAMPLE_RECORDS;
         !queue.has_ready()
-            || self.is_below(broker, if is_limited { Level::ThreeQuarters } else { Level::Half })
+            || self.is_below(broker, if needs_sample { Level::ThreeQuarters } else { Level::Half })
     }
 
     /// Returns the part of the offset range `wanted` that the queue may scan, given the available memory. Updates the
@@ -139,10 +142,11 @@ impl Memory {
         (queue, settings): (&Queue, &Settings),
         wanted: Option<Range<i64>>,
     ) -> Option<Range<i64>> {
-        let is_short = !self.is_below(broker, Level::Half);
+        let is_under_pressure = !self.is_below(broker, Level::Half);
         let allowed = match wanted {
             Some(Range { start, end }) if self.may_scan(broker, queue, settings) => {
-                let end = if is_short && queue.is_new(start) { end.min(start + SHORT_SCAN) } else { end };
+                let end =
+                    if is_under_pressure && queue.is_new(start) { end.min(start + SHORT_SCAN) } else { end };
                 Some(start..end)
             }
             _ => None,

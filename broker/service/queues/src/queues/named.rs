@@ -121,11 +121,16 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             }
 
             let policy = QueuePolicy::of(&broker, &image, topic.name());
-            owners(&broker).any(|owner| owner.has_work(&broker, &image, topic, round))
-                || policy.is_queue()
+            let has_own_time_to_live = || {
+                policy.is_queue()
                     && policy.origin(TIME_TO_LIVE) == Origin::Queue
                     && policy.resolve().time_to_live.is_some()
-                || topic.has_queue() && queue_length::limit(&broker, topic.name()).is_some()
+            };
+            let has_length_limit =
+                || topic.has_queue() && queue_length::limit(&broker, topic.name()).is_some();
+            owners(&broker).any(|owner| owner.has_work(&broker, &image, topic, round))
+                || has_own_time_to_live()
+                || has_length_limit()
         };
 
         for (topic, indexes) in led(&broker, has_work) {

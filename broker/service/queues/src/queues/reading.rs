@@ -131,6 +131,7 @@ impl Scan {
             {
                 return Err(would_block());
             }
+            // A scan of new records ends with its first read, and takes at most `SCAN_OFFSETS` if that has batches.
             if self.unfinished.is_none() {
                 end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
             }
@@ -221,16 +222,19 @@ impl Scan {
         }
 
         let delay_ms = delay_ms.unwrap_or(queue_delay_ms);
+        // The due time is the header's time, or else the timestamp plus the header's delay, or else plus the queue's.
         // A record with no delay gets due time 0 instead of its timestamp. It is then due immediately, even if the
         // producer's clock is ahead.
         let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
 
-        // A producer's timestamp may be the time of an event long ago, so the time to live counts from the append.
         let expires_ms = if ttl_ms <= 0 || timestamp < 0 {
+            // The record never expires.
             0
         } else if has_envelope && !is_copy(batch) && !append_time().is_seen_late {
+            // A front end has set the timestamp, so it is the time of the append.
             timestamp.saturating_add(ttl_ms)
         } else {
+            // A producer's timestamp may be the time of an event long ago, so the time to live counts from the append.
             timestamp.max(append_time().latest_ms).saturating_add(ttl_ms)
         };
 
@@ -291,6 +295,7 @@ pub(crate) fn batches_of(
             };
         bytes.reserve(size);
 
+        // Removes the records below `end` from `wanted`, and returns their offsets.
         let mut take_below = |end: i64| {
             let count = wanted.partition_point(|record| record.offset < end);
             wanted.split_off(..count).unwrap_or_default().iter().map(|record| record.offset)

@@ -61,9 +61,11 @@ impl EarlyRetention {
         }
 
         let is_short_of_space = is_due && broker.node().is_short_of_space();
+        if !is_short_of_space && self.lowered.is_empty() {
+            return;
+        }
         // A node that is catching up may have passed through settings that no longer hold.
-        if !is_short_of_space && self.lowered.is_empty() || broker.node().confirmed_metadata().await.is_err()
-        {
+        if broker.node().confirmed_metadata().await.is_err() {
             return;
         }
 

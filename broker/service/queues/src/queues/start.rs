@@ -123,7 +123,7 @@ async fn starts(
 
         // A partition that is missing from `starts` begins at its first record. That is what `Earliest` asks for, so a
         // partial result is enough in that case.
-        if starts.len() == indexes.len() || reset == Reset::Earliest && !starts.is_empty() {
+        if starts.len() == indexes.len() || (reset == Reset::Earliest && !starts.is_empty()) {
             return Ok(starts);
         }
         retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;

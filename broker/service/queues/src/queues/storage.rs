@@ -111,14 +111,17 @@ pub async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Result<(),
     let image = broker.node().metadata();
     let policy = QueuePolicy::of(broker, &image, queue);
 
-    // The setting `QUEUE_ENDED` marks a queue whose topic was deleted. Older versions did not set it, so their queues
-    // are recognized by their dead-letter setting.
+    // The setting `QUEUE_ENDED` marks a queue whose topic was deleted.
+    let is_marked_ended = policy.group.is_set(QUEUE_ENDED) && !policy.is_queue();
+
+    // Older versions did not set it. Their queues are recognized by a dead-letter setting without the queue's topic, if
+    // the dead-letter topic is gone too, or if it is `NAME.dead` and a time to live is set.
     let dead_letters = policy.text(DEAD_LETTERS);
     let was_named = policy.group.is_set(DEAD_LETTERS)
         && !image.topics.contains_key(queue)
         && (!image.topics.contains_key(dead_letters)
-            || dead_letters == format!("{queue}.dead") && policy.group.is_set(TIME_TO_LIVE));
-    if was_named || policy.group.is_set(QUEUE_ENDED) && !policy.is_queue() {
+            || (dead_letters == format!("{queue}.dead") && policy.group.is_set(TIME_TO_LIVE)));
+    if was_named || is_marked_ended {
         // The nil ID matches no topic, so the group stays if it consumes any that exists.
         DeleteGroup { group: queue.to_owned(), topic_id: Uuid::nil() }
             .send_with_retries(broker, coordinator_of(queue))

@@ -50,7 +50,7 @@ impl Call for EndLocks {
         };
 
         let is_adopting = hosted.with(broker, |queue, _, _| queue.has_started_jobs())? == Some(true);
-        if is_adopting || hosted.driver.is_some() && hosted.is_behind(broker) {
+        if is_adopting || (hosted.driver.is_some() && hosted.is_behind(broker)) {
             // The jobs that an earlier leader has started are locked only once they have been read.
             return Err(ErrorCode::LeaderNotAvailable.into());
         }

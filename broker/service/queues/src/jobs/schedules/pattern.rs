@@ -72,6 +72,7 @@ fn dialect(text: &str) -> Result<Pattern, String> {
     let mut fields: Vec<_> = enclosed.unwrap_or(text).split_whitespace().collect();
     let is_aws = enclosed.is_some() || looks_like_aws(&fields);
     match (fields.len(), is_aws) {
+        // The pattern has no field for the second.
         (5, false) | (6, true) => fields.insert(0, "0"),
         (6 | 7, false) => {}
         (count, true) => return Err(format!("cron(...) has 6 fields, from minute to year, not {count}")),
@@ -157,7 +158,8 @@ const CYCLES: [Cycle; 6] = [
 ];
 
 impl Cycle {
-    /// Lists the values of a range that wraps around, such as `22-2`. Returns `None` for what `croner` can judge itself.
+    /// Lists the values of a range that wraps around, or of a weekday with a step. Returns `None` for what `croner` can
+    /// judge itself. The hours `22-2` become `22,23,0,1,2`, and the weekdays `MON/2` become `1,3,5`.
     fn expand(&self, term: &str) -> Option<String> {
         if let Some(rest) = term.strip_prefix('+') {
             return Some(format!("+{}", self.expand(rest)?));
@@ -174,12 +176,14 @@ impl Cycle {
             None => return None,
         };
 
-        let steps = (0..=(end + self.length - start) % self.length).step_by(step);
+        let distance_to_end = (end + self.length - start) % self.length;
+        let steps = (0..=distance_to_end).step_by(step);
         let values: Vec<_> =
             steps.map(|distance| (self.first + (start + distance) % self.length).to_string()).collect();
         Some(values.join(","))
     }
 
+    /// The position of a name or a number in the cycle, from 0.
     fn index(&self, value: &str) -> Option<usize> {
         let named = self.names.iter().position(|name| *name == value);
         let index = named.or_else(|| value.parse::<usize>().ok()?.checked_sub(self.first))?;

@@ -1,4 +1,11 @@
 //! Lists the queues and the settings of groups, with all that is needed to create them again.
+//!
+//! A topic is listed as a queue by the first of these rules that applies:
+//! 1. Its share group is a queue, which has created the topic or has a dead-letter setting. `queue create` always leaves
+//!    one of the two. The kind is that of the queue's policy.
+//! 2. AMQP or SQS has declared a queue on it. The kind is the protocol of the first declaration.
+//!
+//! So a topic whose retention merely waits for a group of its name is not listed.
 
 use std::collections::BTreeMap;
 
@@ -48,11 +55,9 @@ pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<Strin
     let mut queues = Vec::new();
     for topic in image.topics.values() {
         let policy = QueuePolicy::of(broker, &image, &topic.name);
-        let is_owned = queue_topic::is_owned(&policy, topic);
-        // `queue create` makes the topic or sets the dead-letter topic. Without either, a topic whose retention waits
-        // for a group of its name is not listed as a named queue.
-        let is_created = policy.is_queue() && (is_owned || policy.group.is_set(DEAD_LETTERS));
-        let kind = if is_created {
+        let queue_owns_topic = queue_topic::is_owned(&policy, topic);
+        let has_dead_letter_setting = policy.group.is_set(DEAD_LETTERS);
+        let kind = if policy.is_queue() && (queue_owns_topic || has_dead_letter_setting) {
             Some(policy.kind())
         } else {
             policy.declarations.first().map(|first| Kind::Declared(first.protocol))
@@ -60,6 +65,7 @@ pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<Strin
         let Some(kind) = kind else { continue };
         access.require(DescribeConfigs, (ResourceType::Topic, &topic.name))?;
 
+        // The settings that a new queue gives its topic are left out.
         let mut initial = vec![NOT_COMPACTED, ("jobs.enable", "true")];
         if kind != Kind::Jobs {
             initial.extend(queue_topic::settings(&topic.name));
@@ -67,14 +73,16 @@ pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<Strin
         let mut settings = topic.configs.clone();
         settings.retain(|name, value| {
             !name.starts_with("internal.")
-                && !initial.iter().any(|setting| setting.0 == name && setting.1 == value)
+                && !initial
+                    .iter()
+                    .any(|(initial_name, initial_value)| *initial_name == name && *initial_value == value)
         });
 
         queues.push(DeclaredQueue {
             topic: topic.name.to_string(),
             kind: kind.name(),
             is_sqs: policy.is_declared_by(Protocol::Sqs),
-            topic_settings: is_owned.then_some(settings),
+            topic_settings: queue_owns_topic.then_some(settings),
             dead_letter_topic: policy.dead_letter_topic().unwrap_or_default().to_owned(),
             dead_letter_exchange: policy.dead_letter_exchange().unwrap_or_default().to_owned(),
         });

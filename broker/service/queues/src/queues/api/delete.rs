@@ -1,4 +1,7 @@
 //! Deletes a queue of any kind, with all that it owns.
+//!
+//! A queue is a share group that consumes the topic of the same name. A plain share group, which is not a queue, can
+//! be deleted here too.
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service_core::{
@@ -66,9 +69,11 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
 
     caller.confirm_metadata().await?;
     let image = broker.node().metadata();
+    // False for a plain share group.
     let is_queue = QueuePolicy::of(broker, &image, name).is_queue();
     let owned = owned_topics(broker, &image, name);
     let owns_topic = owned.iter().any(|topic| topic == name);
+    let owns_dead_letters = owned.iter().any(|topic| topic != name);
 
     for topic in &owned {
         access.require_or_cluster(Delete, (Topic, topic), Delete)?;
@@ -81,19 +86,22 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
         }
     }
 
-    // A topic that stays would stop keeping the queue's unfinished records.
-    let keeper = image.topics.get(name).filter(|topic| topic.has_queue());
-    for topic in owned.iter().filter_map(|topic| image.topics.get(&**topic)).chain(keeper) {
+    // A protected topic prevents the deletion even if it would stay, because its retention would stop waiting for the
+    // queue's unfinished records.
+    let retaining_topic = image.topics.get(name).filter(|topic| topic.has_queue());
+    for topic in owned.iter().filter_map(|topic| image.topics.get(&**topic)).chain(retaining_topic) {
         topic.require_unprotected()?;
     }
     check_group(&as_broker, name, is_queue).await?;
 
     // AMQP and SQS each remove their declaration of the queue, once these futures are awaited.
     let declarations: Vec<_> = owners(broker).filter_map(|owner| owner.undeclare(broker, name)).collect();
-    // The queue's own topic goes last, because the queue is gone with it.
-    let topic = if is_queue { broker.partitions().topic(name) } else { None };
-    for topic in owned.iter().rev() {
-        topics::delete(caller, topic).await?;
+    // Looked up before it is deleted, because deleting the group takes its ID.
+    let consumed_topic = if is_queue { broker.partitions().topic(name) } else { None };
+
+    // The dead-letter topic goes first, because the queue is gone with its own topic.
+    for owned_topic in owned.iter().rev() {
+        topics::delete(caller, owned_topic).await?;
     }
     for undeclared in declarations {
         undeclared.await?;
@@ -103,27 +111,29 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     if !is_queue && access.is_allowed(AlterConfigs, (Group, name)) {
         storage::reset_settings(broker, name, storage::POLICY).await?;
     }
-    if let Some(topic) = topic.as_ref()
+
+    // The topic stays, so its retention must stop waiting for the queue.
+    if let Some(topic) = consumed_topic.as_ref()
         && !owns_topic
         && topic.has_queue()
     {
         // While the dead-letter setting exists, the topic counts as a queue's, and rejects a change of its awaited
         // groups.
         storage::reset_settings(broker, name, &[DEAD_LETTERS]).await?;
-        let others: Vec<_> =
+        let other_groups: Vec<_> =
             topic.config.awaited_groups.iter().map(String::as_str).filter(|group| *group != name).collect();
-        let others = (!others.is_empty()).then(|| others.join(",").into());
-        configs::alter(&as_broker, TOPIC, name, vec![(AWAITED_GROUPS.into(), others)]).await?;
+        let awaited = (!other_groups.is_empty()).then(|| other_groups.join(",").into());
+        configs::alter(&as_broker, TOPIC, name, vec![(AWAITED_GROUPS.into(), awaited)]).await?;
     }
 
-    // The progress in a dead-letter topic that stays is kept, or its records would be redriven again.
-    let owns_dead_letters = owned.len() > usize::from(owns_topic);
+    // The redrive group holds the progress in dead-letter topics. It is deleted with the queue's, unless it has
+    // progress in one that stays, whose records would then be redriven again.
     if owns_dead_letters && routed::lag(&as_broker, &redrive_group(name)).await?.is_empty() {
         // Most queues have no such group.
         let _ = routed::delete(&as_broker, &redrive_group(name)).await;
     }
 
-    match topic {
+    match consumed_topic {
         Some(topic) => {
             DeleteGroup { group: name.to_owned(), topic_id: topic.id() }
                 .send_with_retries(broker, coordinator_of(name))
@@ -131,6 +141,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
             let change = Change::of_queue("queue_deleted", name, name, format!("deleted queue '{name}'"));
             trail::record(broker, Actor::Client(context), change);
         }
+        // A plain share group, or a queue whose topic is already gone.
         None => routed::delete(caller, name).await?,
     }
     Ok(owned)

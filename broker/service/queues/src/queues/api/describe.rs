@@ -90,7 +90,7 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
     queue.routes.retain(|route| is_visible(&access, route));
 
     let may_see = |kind| access.is_allowed(DescribeConfigs, (kind, name));
-    if may_see(ResourceType::Group) || policy.is_queue() && may_see(ResourceType::Topic) {
+    if may_see(ResourceType::Group) || (policy.is_queue() && may_see(ResourceType::Topic)) {
         let topic_delay = image.topics.get(name).and_then(|topic| topic.configs.get("delivery.delay.ms"));
         queue.settings = settings(&policy, topic_delay);
     } else {

@@ -142,7 +142,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     }
 
     let topic = topics::find(caller, name, false).await?;
-    if spec.has_jobs && !topic.config.has_jobs || !topic.has_queue() {
+    if (spec.has_jobs && !topic.config.has_jobs) || !topic.has_queue() {
         return Err(conflict(format!("topic '{name}' was created with other settings in the meantime")));
     }
     named::reserve_group(broker, &topic).await?;
@@ -206,7 +206,7 @@ pub fn check_declared_spec(
     is_new: bool,
 ) -> Result<(), ServiceError> {
     let image = broker.node().metadata();
-    if spec.has_jobs || is_new && spec.partitions.is_some_and(|count| count != 1) {
+    if spec.has_jobs || (is_new && spec.partitions.is_some_and(|count| count != 1)) {
         return Err(ServiceError::invalid("a new AMQP or SQS queue has one partition, and holds no jobs"));
     }
     settings::checked(&broker.config(), &image, QueueKind::Named, &Configs::new(), spec.settings.clone())

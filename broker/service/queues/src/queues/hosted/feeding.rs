@@ -63,7 +63,7 @@ impl HostedQueue {
                     drops::report(broker, self, cause.into(), records);
                 }
 
-                if has_just_read || queue.has_ready() && !is_paused {
+                if has_just_read || (queue.has_ready() && !is_paused) {
                     self.readers.notify_waiters();
                 }
                 if queue.dead().next().is_some() {
