@@ -326,7 +326,7 @@ fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -
 fn has_headers(message: &Message, arguments: &Table) -> bool {
     let mode = match_mode(arguments).unwrap_or_default();
     let is_compared =
-        |name: &[u8]| !name.starts_with(b"x-") || mode.ends_with("-with-x") && name != b"x-match";
+        |name: &[u8]| !name.starts_with(b"x-") || (mode.ends_with("-with-x") && name != b"x-match");
     let mut results = arguments.iter().filter(|(name, _)| is_compared(name)).map(|(name, wanted)| {
         let value = message.properties.headers.as_ref().and_then(|headers| headers.get(name));
         value.is_some_and(|value| wanted == Value::Void || wanted.is_equivalent(&value))

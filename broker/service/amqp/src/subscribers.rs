@@ -3,6 +3,14 @@
 //! A binding is suspended once its authors, the users who declared it, are no longer authorized. Publishers must then
 //! keep their messages, which its queue would otherwise miss unnoticed. But a binding that serves only its authors must
 //! not hold anybody up. In doubt, others depend on it.
+//!
+//! There are two decisions:
+//! 1. When a user binds, `is_subscriber` decides whether it does so for itself. It does for an exclusive queue, and for a
+//!    server-named one that it has declared. For any other destination, it needs a READ ACL on the name or a prefix, and
+//!    must lack CREATE on the cluster and on the source exchange.
+//! 2. Later, `serves_only` decides whether the binding holds nobody up. All its authors must be subscribers, and no other
+//!    user may read its queue. If it leads to an exchange, that must have no alternate exchange, and lead only to such
+//!    queues, by bindings of the same authors.
 
 use std::sync::Arc;
 
@@ -81,9 +89,10 @@ fn is_named_reader(caller: &Caller, destination: &Destination) -> bool {
 
 /// Whether the ACLs suggest that a user for whom `is_wanted` holds consumes the queue.
 ///
-/// An ACL that names the queue's topic or a prefix of it is enough. One on every topic counts only with an ACL on the
-/// queue's group, which a mirror's user lacks. ALL on every topic marks an administrator, and counts only if the second
-/// ACL names the group.
+/// The user needs one of these:
+/// - READ or ALL on the queue's topic, by its name or a prefix.
+/// - READ on every topic, and an ACL that covers the queue's group. A mirror's user lacks the second.
+/// - ALL on every topic, which marks an administrator, and an ACL on the queue's group, by its name or a prefix.
 fn has_reader(broker: &Broker, queue: &Destination, is_wanted: impl Fn(&str) -> bool) -> bool {
     let image = broker.node().metadata();
     let name = resource_of(queue);
@@ -91,18 +100,20 @@ fn has_reader(broker: &Broker, queue: &Destination, is_wanted: impl Fn(&str) -> 
     let on_group = read_acls(&image.access.acls, Group, &name);
 
     // A directory group may have any user.
-    let is_for = |acl: &Acl| {
+    let is_for_wanted = |acl: &Acl| {
         acl.principal.starts_with(GROUP) || acl.principal.strip_prefix("User:").is_some_and(&is_wanted)
     };
     let is_for_all = |acl: &Acl| acl.principal.strip_prefix("User:") == Some(EVERY);
-    let is_worker = |topic: &Acl, group: &Acl| {
-        is_for(group)
-            && (topic.principal == group.principal || is_for_all(topic) || is_for_all(group))
-            && (topic.operation == Read || &*group.name != EVERY)
+    let is_by_name = |acl: &Acl| &*acl.name != EVERY;
+    let is_worker = |topic_acl: &Acl, group_acl: &Acl| {
+        let is_same_user =
+            topic_acl.principal == group_acl.principal || is_for_all(topic_acl) || is_for_all(group_acl);
+        is_for_wanted(group_acl) && is_same_user && (topic_acl.operation == Read || is_by_name(group_acl))
     };
 
-    on_topic.iter().any(|topic| {
-        is_for(topic) && (&*topic.name != EVERY || on_group.iter().any(|group| is_worker(topic, group)))
+    on_topic.iter().any(|topic_acl| {
+        is_for_wanted(topic_acl)
+            && (is_by_name(topic_acl) || on_group.iter().any(|group_acl| is_worker(topic_acl, group_acl)))
     })
 }
 

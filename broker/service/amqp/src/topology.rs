@@ -81,17 +81,20 @@ pub struct Declaration {
     pub is_auto_delete: bool,
     /// The connection of an exclusive queue.
     pub(crate) owner: Option<Owner>,
-    /// The user who declared a server-named queue.
+    /// The name of the user who declared a server-named queue, with or without ACLs. `None` for other queues.
     pub(crate) creator: Option<String>,
     pub(crate) arguments: Table,
+    /// Stored, but not as a field: it follows the `Declaration` and the `Storage` in the queue's value, so that a value
+    /// without it still decodes. `Topology::apply` fills it in.
     #[serde(skip)]
     pub(crate) users: QueueUsers,
 }
 
-/// Empty unless ACLs applied to the declaration.
+/// The users on whose permissions a queue depends. Empty unless ACLs applied to the declaration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QueueUsers {
-    /// Tells `Declaration::creator` from a later user of that name.
+    /// The identity of the user that `Declaration::creator` only names. It shows whether that user has been deleted, so
+    /// that a later user of the same name does not count as the creator.
     pub(crate) creator: Option<Author>,
     /// The authors of the route to the declared dead-letter exchange.
     pub(crate) authors: Vec<Author>,

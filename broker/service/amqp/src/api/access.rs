@@ -85,7 +85,7 @@ pub(super) fn require_not_denied(
 ) -> Result<(), AmqpError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     let may = |kind| access.require_not_denied(operation, (kind, &name.qualified())).is_ok();
-    let is_allowed = !access.is_checked() || may(Topic) && (operation != Operation::Read || may(Group));
+    let is_allowed = !access.is_checked() || (may(Topic) && (operation != Operation::Read || may(Group)));
     if !is_allowed {
         return Err(refused(caller, operation, "queue", name));
     }
