@@ -22,6 +22,7 @@ pub(super) fn balance(broker: &Broker) -> isize {
         match pool {
             // It fills faster than memory can be returned.
             Pool::Requests => 0,
+            // These are the borrowers. What one uses beyond its limit is negative, and reduces the balance.
             Pool::MqttSubscriptions | Pool::MqttShared | Pool::MqttRetained => unused,
             _ => unused.max(0),
         }
@@ -53,14 +54,14 @@ pub(super) async fn reclaim(broker: Weak<Broker>) {
         let Some(broker) = broker.upgrade() else { return };
         let mqtt = broker.state::<Mqtt>();
         let excess = of_sessions(&broker);
-        let by_sessions = excess.filters + excess.members;
-        if by_sessions == 0 && mqtt.retained.bytes() <= broker.pools.limit(Pool::MqttRetained) {
+        let borrowed_by_sessions = excess.filters + excess.members;
+        if borrowed_by_sessions == 0 && mqtt.retained.bytes() <= broker.pools.limit(Pool::MqttRetained) {
             continue;
         }
 
-        let due = balance(&broker).min(0).unsigned_abs();
-        let sessions = mqtt.connections.evict_borrowers(due.min(by_sessions));
-        let retained = mqtt.retained.unload(&broker, due.saturating_sub(by_sessions));
+        let bytes_to_return = balance(&broker).min(0).unsigned_abs();
+        let sessions = mqtt.connections.evict_borrowers(bytes_to_return.min(borrowed_by_sessions));
+        let retained = mqtt.retained.unload(&broker, bytes_to_return.saturating_sub(borrowed_by_sessions));
         if sessions + retained > 0 {
             tracing::warn!(
                 sessions,

@@ -92,7 +92,7 @@ impl Log {
 
     fn can_use(self, topic: &Topic) -> bool {
         let policy = &topic.config.cleanup_policy;
-        let has_right_policy = !self.is_compacted() || policy.compact && !policy.delete;
+        let has_right_policy = !self.is_compacted() || (policy.compact && !policy.delete);
         topic.config.has_key_index
             && !topic.config.has_jobs
             && topic.partition_count() == 1

@@ -144,7 +144,7 @@ impl<T> Publisher<T> {
     /// How long the client has to wait for its quota or for memory. `None` if it has to wait for `pop`.
     pub fn delay(&self) -> Option<Duration> {
         let is_full = self.bytes >= MAX_PENDING_BYTES
-            || !self.is_idle() && self.caller.broker.budget.is_under_pressure();
+            || (!self.is_idle() && self.caller.broker.budget.is_under_pressure());
         if is_full {
             return None;
         }

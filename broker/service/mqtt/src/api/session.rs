@@ -247,7 +247,7 @@ impl Session {
     /// Whether the stored position holds back more of the log than a write of the session is worth.
     pub fn is_position_outdated(&self, feed: &Feed) -> bool {
         let lag = self.own().map_or(0, |stored| feed.next - stored.position.next);
-        lag > MAX_LAG || lag > 0 && self.saved.elapsed() >= MAX_POSITION_AGE
+        lag > MAX_LAG || (lag > 0 && self.saved.elapsed() >= MAX_POSITION_AGE)
     }
 
     /// Renews the lease if it has run out. Call this before each publish.

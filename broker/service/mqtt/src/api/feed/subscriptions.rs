@@ -84,7 +84,7 @@ impl Feed {
 
         let is_full = self.subscriptions.reaches(self.caller.broker.config().mqtt.max_subscriptions)
             || self.needs_pages()
-            || is_shared && self.members.len() >= MAX_SHARED_SUBSCRIPTIONS;
+            || (is_shared && self.members.len() >= MAX_SHARED_SUBSCRIPTIONS);
         if is_full && self.subscriptions.get(name).is_none() {
             return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
@@ -137,7 +137,8 @@ impl Feed {
         };
 
         let sends_retained = !is_shared
-            && (handling == RetainHandling::Send || handling == RetainHandling::SendIfNew && known.is_none());
+            && (handling == RetainHandling::Send
+                || (handling == RetainHandling::SendIfNew && known.is_none()));
         let pending = known.and_then(|known| known.retained_after);
         if sends_retained && pending.is_none() {
             self.retaining.push_back(name.clone());
