@@ -60,7 +60,7 @@ impl QueueOwner for SqsQueues {
 
         // SQS deletes expired messages. They go to a dead-letter destination only if SQS's attributes have not set the
         // retention period.
-        settings.drops_expired = target.is_some() && definition.attributes.retention.is_some()
+        settings.drops_expired = (target.is_some() && definition.attributes.retention.is_some())
             || policy.origin(TIME_TO_LIVE) == Origin::Declaration(Protocol::Sqs);
         if target.is_some() || !settings.policy.has_dead_letters {
             settings.destination = Some(Arc::new(DeadLetterQueue(target)));
@@ -141,7 +141,7 @@ impl QueueOwner for SqsQueues {
 
     fn has_work(&self, _: &Broker, image: &MetadataImage, topic: &Topic, round: u64) -> bool {
         dead_letter_queue(image, topic.name()).is_some()
-            || round.is_multiple_of(EXPIRY_CHECKS) && image.catalog.get(topic.id(), ENTRY).is_some()
+            || (round.is_multiple_of(EXPIRY_CHECKS) && image.catalog.get(topic.id(), ENTRY).is_some())
     }
 }
 

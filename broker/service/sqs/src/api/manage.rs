@@ -78,7 +78,7 @@ fn set_author(
     let is_allowed = policy::dead_letter_route(name, next)
         .zip(Author::of(broker, context))
         .is_some_and(|(route, author)| author.denial(broker, &route.needs).is_none());
-    if !is_same || is_allowed && next.author.is_some() {
+    if !is_same || (is_allowed && next.author.is_some()) {
         next.author = match next.attributes.redrive {
             Some(_) => Author::of(broker, context),
             None => None,
