@@ -167,6 +167,6 @@ fn is_declared(group: &DescribeConfigsResult) -> bool {
     let (name, value) = DECLARED_DEFAULT;
     group.configs.iter().any(|config| {
         let has_default = config.config_source != GROUP_OVERRIDE && config.value.as_deref() == Some(value);
-        config.name.starts_with("amqp.") || &*config.name == name && has_default
+        config.name.starts_with("amqp.") || (&*config.name == name && has_default)
     })
 }

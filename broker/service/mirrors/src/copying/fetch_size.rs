@@ -2,6 +2,9 @@
 //!
 //! A session has one fetch in flight. A link with high latency needs a large one, but on a slow link that delays the
 //! session's other partitions. The size is therefore what the link carries in about a second.
+//!
+//! A fetch should take `TRANSFER_TIME` plus the latency. A slower one can only lower the size, and a quicker one can only
+//! raise it. Without latency, 1 MiB in 2 s lowers it to 512 KiB, and 1 MiB in 0.1 s raises it to 4 MiB (`MAX_GROWTH`).
 
 use std::time::Duration;
 
@@ -35,9 +38,10 @@ impl FetchSize {
             return;
         }
 
-        let target = TRANSFER_TIME + self.quickest;
-        let fitting = (received as f64 * target.div_duration_f64(elapsed)) as usize;
-        let bytes = if elapsed > target {
+        let target_time = TRANSFER_TIME + self.quickest;
+        // What the link would carry in the target time, at the rate of this fetch.
+        let fitting = (received as f64 * target_time.div_duration_f64(elapsed)) as usize;
+        let bytes = if elapsed > target_time {
             self.bytes.min(fitting)
         } else {
             self.bytes.max(fitting.min(MAX_GROWTH * received))

@@ -41,7 +41,10 @@ pub(crate) struct Group {
     pub(crate) is_simple: bool,
     /// Each partition's topic and index, its offset, and the offset's metadata.
     pub(crate) offsets: Vec<(Key, i64, Str)>,
-    /// By topic, how far it is behind the mirror's start position. `offsets` then has that position.
+    /// A mirror may copy a partition only from a *start position* on. `start::raise_offsets` raises lower `offsets` to
+    /// that position, and sums here, by topic, how many offsets this skips. Until then, it is empty.
+    ///
+    /// With a commit at 40 and a start position of 100, `offsets` has 100, and this has 60.
     pub(crate) behind_start: HashMap<Arc<str>, i64>,
     /// A share group's numbers of unfinished records, where the source reports them.
     pub(crate) unfinished: HashMap<Key, i64>,

@@ -31,6 +31,8 @@ use crate::{
 
 /// A coordinator that responds writes a transaction's markers within this time.
 const MARKER_TIME: Duration = Duration::from_secs(5);
+/// A wait is usual, and not reported as a delay, for this long. For a transaction, it is twice `MARKER_TIME`.
+const USUAL_WAIT: Duration = Duration::from_millis(500);
 /// A reading waits this long for a partition with an error. A group counts as stopped if it has not changed meanwhile.
 const ERROR_TIME: Duration = Duration::from_secs(5);
 /// After this time, a partition that has caught up without reaching a reading's end never will.
@@ -107,6 +109,13 @@ pub(crate) struct Readings(Vec<Arc<Reading>>);
 
 impl Readings {
     /// Adds the latest reading, and removes those that have arrived or are superseded.
+    ///
+    /// From the oldest to the latest, the first rule that applies to a reading decides:
+    /// 1. It waits for nothing: it is `consistent`, and supersedes all older ones.
+    /// 2. It has waited `ERROR_TIME`, and only for errors: it is `overdue`, and supersedes the older ones that wait.
+    /// 3. Its records will never arrive: it is dropped.
+    /// 4. It is the latest, or `SPACING` and `MAX_WAITING` leave room for it: it goes on waiting.
+    /// 5. Otherwise it is dropped.
     pub(crate) fn advance(&mut self, latest: &Arc<Reading>, local: &Local) -> Arrived {
         let mut arrived = Arrived::default();
         let mut waiting: Vec<Arc<Reading>> = Vec::new();
@@ -118,19 +127,18 @@ impl Readings {
                 arrived = Arrived { consistent: Some(reading), ..Arrived::default() };
                 continue;
             };
-            let usual =
-                if cause == Cause::Transaction { 2 * MARKER_TIME } else { Duration::from_millis(500) };
+            let usual = if cause == Cause::Transaction { 2 * MARKER_TIME } else { USUAL_WAIT };
             if reading.ended.elapsed() > usual {
                 arrived.delay.get_or_insert(reason);
             }
 
             let is_spaced = waiting.last().is_none_or(|last| reading.began >= last.began + SPACING);
+            let has_room = is_spaced && waiting.len() < MAX_WAITING;
+            let is_latest = Arc::ptr_eq(&reading, latest);
             if cause == Cause::Error && latest.began >= reading.ended + ERROR_TIME {
                 waiting.clear();
                 arrived.overdue = Some(reading);
-            } else if cause != Cause::Void
-                && ((is_spaced && waiting.len() < MAX_WAITING) || Arc::ptr_eq(&reading, latest))
-            {
+            } else if cause != Cause::Void && (has_room || is_latest) {
                 waiting.push(reading);
             }
         }
@@ -199,7 +207,8 @@ impl Reading {
             };
         }
 
-        // The broker that does not respond may be the transaction's coordinator, with markers yet to write.
+        // The records are here, but a transaction among them is open. If it still is after `MARKER_TIME`, it is not
+        // awaited, unless a broker does not respond. That may be its coordinator, with markers yet to write.
         let may_lack_markers = latest.groups.has_silent_broker;
         if has_caught_up_after(MARKER_TIME) && !may_lack_markers {
             return None;

@@ -32,7 +32,8 @@ pub(super) async fn run(
     result: Arc<Mutex<Comparison>>,
 ) -> Result<(), ServiceError> {
     let copied = request.range.clone();
-    let start = request.mirror.start_offset(&request.topic, request.partition).unwrap_or(0).max(copied.start);
+    let copy_start =
+        request.mirror.start_offset(&request.topic, request.partition).unwrap_or(0).max(copied.start);
     let is_compacted = request.is_compacted;
     let is_stopped = !request.mirror.topics.contains_key(&request.topic);
     let Some(logs) = Logs::open(request).await? else {
@@ -41,6 +42,7 @@ pub(super) async fn run(
     };
 
     let source = logs.range(Side::Source, Isolation::ReadUncommitted).await?;
+    // The comparison ends with the shorter log. In a compacted topic, it also ends at an open transaction.
     let mut end = wanted.end.min(copied.end).min(source.end);
     if is_compacted {
         for side in [Side::Source, Side::Here] {
@@ -51,8 +53,8 @@ pub(super) async fn run(
     let lag = (source.end - copied.end).max(0);
     *lock(&result) = Comparison { next: Some(counted_from), end, lag, ..Comparison::default() };
 
-    // The last values depend on the records that earlier calls have counted too.
-    let start = start.max(source.start).max(if is_compacted { 0 } else { counted_from });
+    // A compacted topic is read from its start, because the last values also depend on what earlier calls have counted.
+    let start = copy_start.max(source.start).max(if is_compacted { 0 } else { counted_from });
     let mut scan = Scan { logs, range: start..end, counted_from, is_compacted, is_stopped, result };
     let mut difference = scan.find_difference().await?;
     if difference.is_none() && source.end < copied.end {
@@ -145,6 +147,7 @@ impl Scan {
                 continue;
             }
 
+            // An offset is counted once, although several passes or calls may read it.
             let count = u64::from(offset >= self.counted_from);
             match (source_entry, own_entry) {
                 (Some(theirs), Some(ours)) if theirs.fingerprint != ours.fingerprint => {
@@ -156,6 +159,7 @@ impl Scan {
                 (None, _) => return Some(format!("the record at offset {offset} is missing at the source")),
             }
 
+            // A key is settled if both clusters update it alike at this offset, and in doubt if only one does.
             match (source_entry, own_entry) {
                 (Some(theirs), Some(ours)) if theirs.update == ours.update => values.settle(&ours),
                 // If both have the record, its transaction is committed in only one cluster.
@@ -191,7 +195,7 @@ impl Scan {
         Ok(is_complete)
     }
 
-    /// Step 3.
+    /// Step 3: reads this cluster's log again, up to the last tombstone that only one cluster has.
     async fn recall_deleted(&mut self, values: &mut LastValues) -> Result<(), ServiceError> {
         let Some(end) = values.last_lone_tombstone() else { return Ok(()) };
         let mut offset = self.range.start;
