@@ -181,16 +181,17 @@ fn busiest(samples: &[Sample], counter: fn(&Sample) -> f64) -> Option<f64> {
     samples.windows(2).rev().take(CPU_INTERVALS).map(rate).filter(|rate| rate.is_finite()).reduce(f64::max)
 }
 
-/// A lost replica is rebuilt only if its partition keeps a majority, and another node has none of it.
+/// The gauges of replicas and of the disk. A lost replica is rebuilt only if its partition keeps a majority, and another
+/// node has none of it. So only partitions with at least the standard replication factor count as `passed_on`.
 fn storage(broker: &Broker) -> Vec<Gauge> {
     let mut bytes = BTreeMap::new();
     let mut replicas = BTreeMap::new();
     let partitions = broker.node().partitions();
     for (topic, index, partition) in &partitions {
-        let factor = topic.wanted(*index).count();
-        if factor >= STANDARD_REPLICATION_FACTOR {
-            *bytes.entry(factor).or_default() += partition.size() as f64;
-            *replicas.entry(factor).or_default() += 1.0;
+        let replication_factor = topic.wanted(*index).count();
+        if replication_factor >= STANDARD_REPLICATION_FACTOR {
+            *bytes.entry(replication_factor).or_default() += partition.size() as f64;
+            *replicas.entry(replication_factor).or_default() += 1.0;
         }
     }
 
@@ -221,6 +222,7 @@ fn disk_growth(samples: &[Sample]) -> Option<f64> {
     }
 
     let mean_day = points.iter().map(|(day, _)| day).sum::<f64>() / points.len() as f64;
+    // Subtracting any constant from the bytes gives the same slope. This one keeps the products small.
     let (_, first_bytes) = points[0];
     let covariance: f64 = points.iter().map(|(day, bytes)| (day - mean_day) * (bytes - first_bytes)).sum();
     let variance: f64 = points.iter().map(|(day, _)| (day - mean_day).powi(2)).sum();

@@ -103,7 +103,8 @@ pub(super) async fn change_settings(
     let Edited { before, after } = Edited::new(&caller.broker, group, edits);
     let lowered = after.limits.lower_than(&before.limits);
     let weakened = after.failures.weaker_than(&before.failures);
-    if lowered.is_unlimited() && weakened.is_empty() || is_rejected(caller, GROUP, group, edits).await {
+    let is_harmless = lowered.is_unlimited() && weakened.is_empty();
+    if is_harmless || is_rejected(caller, GROUP, group, edits).await {
         return Ok(Vec::new());
     }
 

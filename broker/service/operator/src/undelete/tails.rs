@@ -128,7 +128,7 @@ pub(super) async fn upload(
         let elapsed = begun.elapsed();
         let may_retry = (has_failure || !held_back.is_empty()) && elapsed < RETRY_TIMEOUT;
         let may_wait = is_running && elapsed < UPLOAD_TIMEOUT;
-        if !is_reachable || !may_retry && !may_wait {
+        if !is_reachable || (!may_retry && !may_wait) {
             return uploaded;
         }
         if is_sealed && elapsed >= TRANSACTION_GRACE {
