@@ -653,3 +653,19 @@ fn produce_without_a_quorum() -> Duration {
     });
     longest
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_topics_size_is_unknown_while_a_partition_has_no_running_replica() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    run(&cluster, "topic create spread --partitions 3 --replication-factor 1");
+    let bytes = |cluster: &Cluster| {
+        let listed: serde_json::Value =
+            serde_json::from_str(&run(cluster, "topic list spread -O json")).expect("JSON");
+        listed["data"][0].get("bytes").expect("a size").clone()
+    };
+    eventually("each partition has a size", || bytes(&cluster).is_i64());
+
+    cluster.end(2, StopMode::Killed);
+    assert_eq!(bytes(&cluster), serde_json::Value::Null);
+}

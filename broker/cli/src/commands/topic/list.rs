@@ -90,9 +90,8 @@ pub(super) async fn run(context: &Context, arguments: &ListArgs) -> Result<Exit,
         // One item for each partition: `None` if no broker has reported it, or the sizes were not requested.
         let usages =
             || topic.partitions.iter().map(|partition| disk.as_ref()?.of(name, partition.partition_index));
-        // Leaves out the unknown partitions, so it may be too low. It is `None` only if all are unknown.
-        let bytes = usages().flatten().map(|usage| usage.bytes).reduce(|sum, bytes| sum + bytes);
-        // `None` as soon as the remote size of one partition is unknown.
+        // A total is unknown as soon as the size of one partition is.
+        let bytes: Option<i64> = usages().map(|usage| Some(usage?.bytes)).sum();
         let remote_bytes: Option<i64> = usages().map(|usage| usage?.remote_bytes).sum();
 
         report.row(json!({
