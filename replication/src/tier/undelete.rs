@@ -1,6 +1,9 @@
 //! Begins an *undelete* on the controller, which creates a topic from a deleted topic's directory in the bucket. The
 //! directory has a *description* of the topic, and for each partition a *manifest* that lists its objects.
 //!
+//! Both are read with a *condition*, which is the version (ETag) that was read. A write with that condition fails if
+//! anybody has written the object since.
+//!
 //! The new topic then passes through each `UndeleteStage`: the broker stores the offsets of its groups, and
 //! `cluster::elections::unclean::undeleted` fills its replicas. After a failover, the next controller continues the
 //! stage.
@@ -28,7 +31,8 @@ use crate::{
     metadata::{MetadataError, NewTopic, TopicInfo, UndeleteStage},
 };
 
-/// How much `fence_manifest` raises the epoch of a manifest's last writer. The new leader's epoch is higher still.
+/// How far a fence's epoch lies above the term that it starts from. The new leader gets its epoch as in an unclean
+/// election, so half of that step keeps the fence below it.
 const FENCE_EPOCH_STEP: u64 = UNCLEAN_EPOCH_STEP / 2;
 
 impl Tier {
@@ -69,7 +73,8 @@ impl DeletedTopics {
         let archive = &context.archive()?;
         let _claim = self.claim(directory)?;
 
-        let Some(epoch) = self.confirm_directory_unused(directory).await? else {
+        // This returns the controller's epoch, or `None` if a topic already uses the directory.
+        let Some(controller_epoch) = self.confirm_directory_unused(directory).await? else {
             let image = context.metadata();
             let topic = image.topic_in_directory(directory).ok_or(ReplicationError::NotLeader)?;
             let is_repeat = topic.undeleted.is_some() && *topic.name == *new.name;
@@ -90,14 +95,15 @@ impl DeletedTopics {
 
         let fences = stream::iter(description.topic.indexes()).map(|partition| async move {
             let prefix = Prefix { topic: directory, partition };
-            let end = retried(&|| Box::pin(self.fence_manifest(archive, prefix, epoch))).await?;
+            let end = retried(&|| Box::pin(self.fence_manifest(archive, prefix, controller_epoch))).await?;
             retried(&|| Box::pin(self.check_missing_objects(archive, prefix, accepts_loss))).await?;
             Ok::<_, ReplicationError>(end)
         });
         description.ends = fences.buffered(CONCURRENT_REQUESTS).try_collect().await?;
 
+        // The condition makes this fail if an erasure of the directory has begun meanwhile.
         self.put_description(archive, directory, description.encode(), condition).await?;
-        self.controller.commit_undelete(&description, new, epoch).await
+        self.controller.commit_undelete(&description, new, controller_epoch).await
     }
 
     /// Fails if a fenced manifest lists a missing object, or with `accepts_loss` replaces each by a gap. Readers would
@@ -132,7 +138,15 @@ impl DeletedTopics {
         archive.put_document(&prefix.manifest(), &document, stored.condition).await.map(drop)
     }
 
-    /// Rewrites a manifest with a later epoch, so that no former leader can change it. Returns where it ends.
+    /// Rewrites a manifest to *fence* the deleted topic's leaders, and returns the offset at which it ends.
+    ///
+    /// The write invalidates the condition that a former leader holds. A leader that then reads the manifest again
+    /// gives up if the epoch in it is later than its own. So the fence's epoch must lie below the new leader's:
+    ///
+    /// | partition | last writer's term | fence's epoch | new leader's epoch |
+    /// | --- | --- | --- | --- |
+    /// | has had records | 7 | 7 + `FENCE_EPOCH_STEP` | more than `UNCLEAN_EPOCH_STEP` above the fence's |
+    /// | ends at offset 0 | ignored | `FENCE_EPOCH_STEP` | about `UNCLEAN_EPOCH_STEP` |
     async fn fence_manifest(
         &self,
         archive: &Archive,
@@ -141,7 +155,10 @@ impl DeletedTopics {
     ) -> Result<i64, ReplicationError> {
         let context = &self.resources.context;
         let key = prefix.manifest();
+
+        // A missing or corrupt manifest is first rebuilt from the partition's objects, and stored.
         let stored = archive.repaired_manifest(prefix, (context.options.now)()).await?;
+        // Read it again as a `Document`: its writer and its encoded body. Both reads must see the same version.
         let (document, condition) = archive.document(&key).await?;
         let Some(document) = document.filter(|_| condition == stored.condition) else {
             return Err(ReplicationError::Bucket(format!("{key} is still being written")));
@@ -153,15 +170,19 @@ impl DeletedTopics {
             return Err(ReplicationError::NotLeader);
         }
 
-        // The epochs of a partition without records start over.
-        let last_term = if stored.manifest.end == 0 { 0 } else { document.writer.epoch.term() };
-        let epoch = LeaderEpoch::of_term(last_term + FENCE_EPOCH_STEP);
+        // The new replica of an empty partition takes nothing from the manifest, so its terms start from 0 again. The
+        // fence must do the same, even if that lowers the manifest's epoch, or it could lock out the new leader.
+        let base_term = if stored.manifest.end == 0 { 0 } else { document.writer.epoch.term() };
+        let fence_epoch = LeaderEpoch::of_term(base_term + FENCE_EPOCH_STEP);
         // A token identifies a leader's process, and no leader has this epoch.
-        let writer = Writer { token: 0, ..self.resources.writer(epoch)? };
+        let writer = Writer { token: 0, ..self.resources.writer(fence_epoch)? };
+        // A restored cluster raises the archive's *generation* when it takes the archive over from this one.
         if writer.generation < document.writer.generation {
             return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
         }
 
+        // The same objects stay listed. Retention may delete the old records as soon as the topic is back, so
+        // `undeleted` marks the manifest to keep them in the bucket for `remote.log.delete.delay.ms`.
         let body = Manifest::undeleted(document.body, (context.options.now)())
             .map_err(|corrupt| corrupt.of(&key))?;
         archive.put_document(&key, &Document { writer, body, ..document }, condition).await?;
