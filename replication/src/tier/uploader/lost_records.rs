@@ -94,16 +94,18 @@ impl PartitionUploader {
     /// a repair's guess, so they cannot be compared.
     pub(super) async fn fits_before_loss(&self, manifest: &Manifest) -> Result<bool, ReplicationError> {
         let offsets = self.offsets()?;
-        let mut end = manifest.end;
-        while end > offsets.local_start
-            && let Some(loss) = self.header_at(end - 1).await?.filter(BatchHeader::is_loss)
+        // Walk back over the lost batches at the manifest's end.
+        let mut loss_start = manifest.end;
+        while loss_start > offsets.local_start
+            && let Some(loss) = self.header_at(loss_start - 1).await?.filter(BatchHeader::is_loss)
         {
-            end = loss.base_offset;
+            loss_start = loss.base_offset;
         }
 
-        let uploaded_epoch = manifest.epoch_at(end - 1);
-        let has_no_common_record = end <= offsets.log_start.max(manifest.log_start);
-        Ok(end < manifest.end && (has_no_common_record || uploaded_epoch == self.partition.epoch_at(end - 1)))
+        let uploaded_epoch = manifest.epoch_at(loss_start - 1);
+        let has_no_common_record = loss_start <= offsets.log_start.max(manifest.log_start);
+        Ok(loss_start < manifest.end
+            && (has_no_common_record || uploaded_epoch == self.partition.epoch_at(loss_start - 1)))
     }
 
     /// The empty batch that covers this offset and the one before it. No read of the log can end there.
@@ -114,6 +116,7 @@ impl PartitionUploader {
 
     /// How far the manifest's log start can be applied to the log without deleting a local record.
     pub(super) async fn safe_trim_offset(&self, manifest: &Manifest) -> Result<i64, ReplicationError> {
+        // The trim may pass lost batches, which have no records, and stops at any other.
         let mut start = self.offsets()?.local_start;
         while start < manifest.log_start
             && let Some(loss) = self.header_at(start).await?.filter(BatchHeader::is_loss)

@@ -85,6 +85,9 @@ impl PartitionUploader {
     /// Resolves a conflict: keeps the objects with released records, and discards the others. The local log is then
     /// uploaded again.
     ///
+    /// With a local start offset of 300, and objects for 0..100, 200..300 and 300..400, the first two stay, 100..200
+    /// becomes a gap, and the third is discarded.
+    ///
     /// If there is no conflict, replaces the first missing objects by a gap.
     pub(in crate::tier) async fn reset(&self, preview: bool) -> Result<Option<Reset>, ReplicationError> {
         let writer = self.resources.writer(self.epoch)?;
@@ -106,20 +109,20 @@ impl PartitionUploader {
         self.partition.confirm_leadership().await?;
 
         let offsets = self.offsets()?;
-        let listed = &session.stored.manifest;
-        let lists_released = session.stored.exists() && listed.end >= offsets.local_start;
+        let old_manifest = &session.stored.manifest;
+        let lists_released = session.stored.exists() && old_manifest.end >= offsets.local_start;
         // If the manifest does not reach the local records, rebuild its rows from the objects' headers.
         let mut rows = if lists_released {
-            listed.rows.clone()
+            old_manifest.rows.clone()
         } else {
             session.archive.headers(prefix, &names).await?
         };
-        // The new manifest ends at the local start offset. `holes` are its rows for offsets that no object has.
-        let (mut manifest, holes) = session.archive.bridged(&rows, offsets.local_start);
-        let mut log_start = offsets.log_start.max(listed.log_start).min(offsets.local_start);
+        // The new manifest ends at the local start offset. `hole_rows` cover the offsets that no object has.
+        let (mut new_manifest, hole_rows) = session.archive.bridged(&rows, offsets.local_start);
+        let mut log_start = offsets.log_start.max(old_manifest.log_start).min(offsets.local_start);
 
         // A hole at the start of the log needs no gap.
-        let mut gaps = lost::offsets_of(&holes);
+        let mut gaps = lost::offsets_of(&hole_rows);
         if let Some(gap) = gaps.iter().find(|gap| gap.contains(&log_start)) {
             log_start = gap.end;
         }
@@ -127,37 +130,39 @@ impl PartitionUploader {
         if !gaps.is_empty() {
             reason += &format!(", and the offsets {} have no object", lost::describe(&gaps));
         }
-        manifest.trim_to(log_start, self.partition.now_ms());
+        new_manifest.trim_to(log_start, self.partition.now_ms());
 
         // This compacted log has lost its first segments. A reset would discard the objects with the tombstones, and
         // keep those with the deleted keys.
-        if !listed.may_be_released && self.partition.has_lost_start(&manifest) {
-            return Err(would_revive_keys(listed, offsets.local_start));
+        if !old_manifest.may_be_released && self.partition.has_lost_start(&new_manifest) {
+            return Err(would_revive_keys(old_manifest, offsets.local_start));
         }
 
-        let kept: HashSet<u128> = manifest.rows.iter().map(|row| row.name.random).collect();
-        let end = rows.iter().map(|row| row.end).fold(offsets.local_start, i64::max);
-        rows.retain(|row| !kept.contains(&row.name.random));
-        let lost_start = offsets.log_start..manifest.log_start;
+        // Reduce `rows` to the discarded objects, for the report. The random part of a name identifies an object.
+        let kept_objects: HashSet<u128> = new_manifest.rows.iter().map(|row| row.name.random).collect();
+        let discarded_end = rows.iter().map(|row| row.end).fold(offsets.local_start, i64::max);
+        rows.retain(|row| !kept_objects.contains(&row.name.random));
+        let lost_at_start = offsets.log_start..new_manifest.log_start;
         let reset = Reset {
             reason,
             objects: rows.len() as u64,
             bytes: rows.iter().map(|row| row.bytes).sum(),
-            discarded: offsets.local_start..end,
+            discarded: offsets.local_start..discarded_end,
+            // Only the first lost range is reported.
             lost: match gaps.first() {
-                Some(gap) if lost_start.is_empty() => gap.clone(),
-                _ => lost_start,
+                Some(gap) if lost_at_start.is_empty() => gap.clone(),
+                _ => lost_at_start,
             },
         };
 
         if !preview {
             *slot = None;
             for gap in gaps {
-                session.archive.put_gap(prefix, &mut manifest, gap, writer).await?;
+                session.archive.put_gap(prefix, &mut new_manifest, gap, writer).await?;
             }
-            self.partition.trim_unguarded(manifest.log_start).await?;
+            self.partition.trim_unguarded(new_manifest.log_start).await?;
             session.objects_to_delete.extend(names);
-            self.commit_manifest(&mut session, manifest).await?;
+            self.commit_manifest(&mut session, new_manifest).await?;
             tracing::warn!(partition = ?self.partition, ?reset, "the manifest was reset");
             lock(&self.status).problem = None;
         }

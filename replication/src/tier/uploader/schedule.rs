@@ -115,6 +115,15 @@ impl WorkPlan {
 
 impl PartitionUploader {
     /// Decides what a run would do now. It makes no request.
+    ///
+    /// An upload is planned in three cases:
+    ///
+    /// 1. All objects must be replaced.
+    /// 2. The manifest ends below `due_end`. That is the last stable offset if the upload is overdue or a trim is to be
+    ///    recorded. Otherwise, it is the offset that a flush or a full disk needs, if any.
+    /// 3. The records that are not uploaded fill an object.
+    ///
+    /// A release goes as far as `local.retention.*` or a full disk requires, whichever is further.
     pub(super) fn plan(
         &self,
         session: &ManifestSession,
@@ -140,11 +149,12 @@ impl PartitionUploader {
             manifest.may_be_released && config.cleanup_policy.compact && log_start == offsets.local_start;
         let has_objects_to_delete =
             !session.objects_to_delete.is_empty() || !session.pages_to_delete.is_empty();
-        let is_outdated = session.stored.exists()
+        // The manifest's list of deleted records is outdated once the retention changes, or their delete delay passes.
+        let is_removed_outdated = session.stored.exists()
             && !self.partition.is_internal()
             && manifest.removed.is_outdated(Retention::of(&config), triggers.passed_ms());
         let mut plan = WorkPlan {
-            rewrites_manifest: has_objects_to_delete || has_become_backup || is_outdated,
+            rewrites_manifest: has_objects_to_delete || has_become_backup || is_removed_outdated,
             ..WorkPlan::default()
         };
         if config.remote.discards() {
@@ -169,19 +179,22 @@ impl PartitionUploader {
             triggers.flush_offset.max(low_disk_release_end).unwrap_or(0).min(stable)
         };
         let replaces_all = self.replaces_all_objects(manifest, &config, offsets, triggers);
-        let end = manifest.end.max(log_start);
-        let fills_object = || end < stable && self.pending_bytes(end) >= self.resources.object_bytes() as u64;
-        if replaces_all || end < due_end || fills_object() {
+        let upload_start = manifest.end.max(log_start);
+        let fills_object = || {
+            upload_start < stable && self.pending_bytes(upload_start) >= self.resources.object_bytes() as u64
+        };
+        if replaces_all || upload_start < due_end || fills_object() {
             let scope = if replaces_all { UploadScope::ReplaceAll } else { UploadScope::Append };
             plan.upload = Some(PlannedUpload { log_start, stable, due_end, scope });
         }
 
-        let uploaded = self.releasable_end(manifest, triggers.now_ms)?;
+        let releasable_end = self.releasable_end(manifest, triggers.now_ms)?;
         test_hook! {
-            let uploaded = if planted::has(Bug::ReleaseBeforeUpload) { stable } else { uploaded };
+            let releasable_end = if planted::has(Bug::ReleaseBeforeUpload) { stable } else { releasable_end };
         }
-        let release_end =
-            self.local_retention_end(&config, offsets, uploaded, triggers.now_ms).max(low_disk_release_end);
+        let release_end = self
+            .local_retention_end(&config, offsets, releasable_end, triggers.now_ms)
+            .max(low_disk_release_end);
         plan.release = release_end.filter(|end| *end > offsets.local_start);
         Ok(plan)
     }
@@ -227,6 +240,8 @@ impl PartitionUploader {
     ///
     /// Released objects cannot be merged, so the more objects a partition has, the longer its last small ones stay local.
     /// A quiet partition with a short local retention would otherwise get 100,000 objects a year.
+    ///
+    /// With 2,500 objects, the small ones stay until two hours after the last append to the object before them.
     fn releasable_end(&self, manifest: &Manifest, now_ms: i64) -> Result<i64, ReplicationError> {
         let delay_hours = (manifest.rows.len() / OBJECTS_PER_HOUR_OF_DELAY.get()).min(MAX_DELAY_HOURS);
         if delay_hours == 0 {
@@ -246,10 +261,10 @@ impl PartitionUploader {
         &self,
         config: &LogConfig,
         offsets: Offsets,
-        uploaded: i64,
+        releasable_end: i64,
         now_ms: i64,
     ) -> Option<i64> {
-        if !config.releases() || self.partition.is_internal() || uploaded <= offsets.local_start {
+        if !config.releases() || self.partition.is_internal() || releasable_end <= offsets.local_start {
             return None;
         }
 
@@ -265,7 +280,7 @@ impl PartitionUploader {
             retention_bytes: config.remote.local_retention_bytes,
             ..LogConfig::default()
         };
-        retention_start(&segments, &local, uploaded, now_ms)
+        retention_start(&segments, &local, releasable_end, now_ms)
     }
 
     /// The offset up to which records are released when a disk is short of space: the older half of the closed

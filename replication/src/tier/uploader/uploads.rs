@@ -188,6 +188,7 @@ impl PartitionUploader {
 
         // A compacted log, or a coordinator's, is uploaded whole: a part of it is a state that the partition never had.
         let is_all_or_nothing = upload.scope == UploadScope::ReplaceAll || self.partition.is_internal();
+        // Any other upload only has to get past the manifest's end.
         let min_end = if is_all_or_nothing { upload.stable } else { end + 1 };
         Ok(UploadRange { from, min_end, max_end: upload.stable, due_end: upload.due_end })
     }
@@ -357,7 +358,8 @@ impl PartitionUploader {
         Ok(&manifest.rows[first_small..])
     }
 
-    /// An object of this size is not merged.
+    /// An object of this size is not merged. The limit is below `object_bytes`, which a full object seldom reaches
+    /// exactly.
     fn small_object_limit(&self) -> usize {
         self.resources.object_bytes() / 4 * 3
     }
@@ -387,6 +389,10 @@ impl PartitionUploader {
     }
 
     /// Uploads `range` in place of the rows from its start on, and commits the manifest unless holes prevent that.
+    ///
+    /// An object that begins below `range.min_end` is *required*: its failure fails the upload, and `check_holes` judges
+    /// its holes. A later one is left to the next upload if time is up, if it is not due or cannot be read, or if it has
+    /// lost records or rejected holes.
     async fn upload_range(
         &self,
         session: &mut ManifestSession,
