@@ -56,11 +56,14 @@ impl HostedQueue {
                     continue;
                 }
 
-                let due_ms =
+                // A record is due at its timestamp or its earliest delivery time, whichever is later. Without a
+                // timestamp, it counts as due at this delivery.
+                let record_due_ms =
                     if timestamp > 0 { u64::try_from(record.due_ms.max(timestamp)).ok() } else { None };
-                let due_ns = due_ms.map_or(delivered_ns, |ms| ms.saturating_mul(NS_PER_MS));
+                let record_due_ns = record_due_ms.map_or(delivered_ns, |ms| ms.saturating_mul(NS_PER_MS));
+                // The span starts no earlier than the record's last failure, and no later than this delivery.
                 let due_ns =
-                    due_ns.max(traces.failed_ns.remove(&record.offset).unwrap_or(0)).min(delivered_ns);
+                    record_due_ns.max(traces.failed_ns.remove(&record.offset).unwrap_or(0)).min(delivered_ns);
                 traces
                     .open
                     .insert(record.offset, Delivery { parent, attempt: *attempt, due_ns, delivered_ns });

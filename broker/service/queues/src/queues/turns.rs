@@ -22,17 +22,19 @@ pub(super) struct Turns {
 impl Turns {
     /// Whether another consumer should come for one of the `ready` records.
     pub(super) fn claim(&mut self, ready: usize) -> bool {
-        if let Some((late, _)) =
-            self.promised.take_if(|(count, since)| *count == 0 || since.elapsed() >= TURN)
+        // End the turn if all its consumers have come, or its time is up. If not one has come, they count as missing.
+        // Ending a turn also clears `is_answered` for the next.
+        if let Some((not_arrived, _)) =
+            self.promised.take_if(|(on_their_way, since)| *on_their_way == 0 || since.elapsed() >= TURN)
             && !std::mem::take(&mut self.is_answered)
         {
-            self.missing += late;
+            self.missing += not_arrived;
         }
 
-        let (count, _) = self.promised.get_or_insert((0, Instant::now()));
-        let is_needed = ready > 0 && *count < ready + self.missing;
+        let (on_their_way, _) = self.promised.get_or_insert((0, Instant::now()));
+        let is_needed = ready > 0 && *on_their_way < ready + self.missing;
         if is_needed {
-            *count += 1;
+            *on_their_way += 1;
         }
         is_needed
     }
@@ -41,8 +43,8 @@ impl Turns {
     pub(super) fn arrive(&mut self) {
         self.missing = 0;
         self.is_answered = true;
-        if let Some((count, _)) = &mut self.promised {
-            *count = count.saturating_sub(1);
+        if let Some((on_their_way, _)) = &mut self.promised {
+            *on_their_way = on_their_way.saturating_sub(1);
         }
     }
 }

@@ -3,8 +3,8 @@
 //! The crate `croner` parses the fields, but its search cannot be limited: it continues to the year 5000, and crosses
 //! each gap of daylight saving second by second.
 //!
-//! Times here are seconds since the Unix epoch. A local time is such a time plus the zone's offset. A tick is a time
-//! that matches.
+//! Times here are seconds since the Unix epoch, in UTC unless they are called local. A local time is the UTC time plus
+//! the zone's offset. A tick is a UTC time whose local time matches.
 
 use croner::{Cron, CronPattern, JobType, Weekday, YEAR_UPPER_LIMIT};
 use jiff::{
@@ -44,31 +44,39 @@ impl Calendar {
         let last_date = civil(to + MARGIN_SECONDS)?.date();
         while from <= to {
             let offset = offset_at(zone, from)?;
-            let change = zone.following(Timestamp::from_second(from).ok()?).next();
-            let change = change.map_or(i64::MAX, |transition| transition.timestamp().as_second());
+            let next_change = zone.following(Timestamp::from_second(from).ok()?).next();
+            let next_change = next_change.map_or(i64::MAX, |transition| transition.timestamp().as_second());
 
-            let start = self.start_after_change(zone, from, offset).unwrap_or(from + offset);
-            let tick = self.first_local(civil(start)?, last_date).map(|local| from.max(local - offset));
+            let local_start = self.start_after_change(zone, from, offset).unwrap_or(from + offset);
+            // Convert the match back to UTC. A skipped local time would lie before `from`, and fires at `from`.
+            let tick = self
+                .first_local(civil(local_start)?, last_date)
+                .map(|local_tick| from.max(local_tick - offset));
             from = match tick {
-                Some(tick) if tick < change => return (tick <= to).then_some(tick),
-                // The clocks may go back to before `start`.
-                _ if change < from + MARGIN_SECONDS => change,
-                // Skip the periods that end too early to have the tick.
-                _ => change.max(tick? - MARGIN_SECONDS),
+                // The tick is in this period, so `offset` was right for it. The search ends.
+                Some(tick) if tick < next_change => return (tick <= to).then_some(tick),
+                // The offset changes soon, and the clocks may go back to before `local_start`. Search again from there.
+                _ if next_change < from + MARGIN_SECONDS => next_change,
+                // Without a match, `?` ends the search. Otherwise, skip the periods that end too early to have the tick.
+                _ => next_change.max(tick? - MARGIN_SECONDS),
             };
         }
         None
     }
 
-    /// For a fixed time, the search resumes at the local time that the clocks showed before their last change. It thereby
-    /// includes skipped times, and excludes repeated ones.
+    /// The local time at which the search for a fixed time starts, if `from` is at a change of the clocks or in a
+    /// repeated hour. It is the time that the clocks had reached when they were changed. For a daily 02:30:
+    ///
+    /// - If they skip from 02:00 to 03:00, the search starts at 02:00. It finds the skipped 02:30, which fires at 03:00.
+    /// - If they go back from 03:00 to 02:00, the search starts at 03:00. The second 02:30 does not fire.
     fn start_after_change(&self, zone: &TimeZone, from: i64, offset: i64) -> Option<i64> {
         if !self.is_fixed_time {
             return None;
         }
-        let change = zone.preceding(Timestamp::from_second(from + 1).ok()?).next()?.timestamp().as_second();
-        let shown = change + offset_at(zone, change - 1)?;
-        (from == change || shown > from + offset).then_some(shown)
+        let last_change =
+            zone.preceding(Timestamp::from_second(from + 1).ok()?).next()?.timestamp().as_second();
+        let local_before_change = last_change + offset_at(zone, last_change - 1)?;
+        (from == last_change || local_before_change > from + offset).then_some(local_before_change)
     }
 
     /// The first local time from `start` to the end of `last_date` that matches.
