@@ -93,7 +93,10 @@ struct Connection<'a> {
     input: &'a mut Input,
     output: &'a mut Output,
     budget: Budget,
-    /// The start of the client's silence. It moves forward by the time in which the broker does not read.
+    /// The start of the client's silence, for the keep alive. Only time spent waiting for its bytes counts:
+    ///
+    /// - A packet restarts the silence, and so does a pause in reading.
+    /// - The time that a turn takes is left out, by moving this forward.
     silent_since: Instant,
 }
 
@@ -139,9 +142,10 @@ impl<'a> Connection<'a> {
             if self.client.has_left {
                 return Ok(());
             }
+            // The QoS 2 messages of a persistent session are *held* during a turn, so that they share their commits.
             if self.client.has_held() {
                 self.client.store_held().await?;
-                // This may have been the commit to wait for, so check again at once.
+                // If reading was waiting for these commits, no later event would resume it. So check again at once.
                 if next_read == NextRead::AfterWriteOrCommit {
                     next_read = NextRead::After(YIELD_PAUSE);
                 }
@@ -184,6 +188,7 @@ impl<'a> Connection<'a> {
                 () = &mut stopping => return Err(Code::ShuttingDown.because("the broker is stopping")),
             }
 
+            // Reading was paused during this wait, so the client may have sent packets meanwhile.
             if !is_reading {
                 self.silent_since = Instant::now();
             }
@@ -211,6 +216,7 @@ impl<'a> Connection<'a> {
             let _memory = self.input.charge_decoded(&body);
             let version = self.client.replies.version;
             self.client.handle(packet::decode(version, first_byte, body)?).await?;
+            // `check_timeouts` adds the turn's duration, so the silence starts when the turn ends.
             self.silent_since = turn_start;
 
             if self.client.has_left || turn_start.elapsed() >= MAX_TURN {
@@ -227,6 +233,7 @@ impl<'a> Connection<'a> {
         match self.client.delay() {
             Some(delay) if delay.is_zero() => NextRead::Now,
             Some(delay) => NextRead::After(delay),
+            // The client's uncommitted messages take too much memory, which only a commit frees.
             None => NextRead::AfterWriteOrCommit,
         }
     }
@@ -251,7 +258,7 @@ impl<'a> Connection<'a> {
     ) -> Result<Instant, Reason> {
         let now = Instant::now();
 
-        // The time in which the broker does not read is not the client's silence.
+        // Leave this turn's duration out of the silence. If reading is paused, restart the silence instead.
         if next_read == NextRead::Now {
             self.silent_since += now - turn_start;
         } else {
