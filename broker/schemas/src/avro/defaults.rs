@@ -6,7 +6,10 @@ use super::{Avro, Type, TypeId};
 use crate::{limits::Steps, work::Turn};
 
 impl Avro {
-    /// Fails if the check exceeds its budget of steps. `turn` is the lock that it takes if it needs much memory.
+    /// Fails if checking the defaults takes more steps than `Steps::for_schemas` allows.
+    ///
+    /// A process-wide lock lets only one operation at a time use much memory. If a default turns out to be large, the
+    /// check takes that lock and leaves its guard in `turn`, unless `turn` already has it.
     pub(super) fn drop_invalid_defaults(&mut self, turn: &mut Turn) -> Result<(), String> {
         let mut steps = Steps::for_schemas();
 

@@ -63,7 +63,7 @@ impl Image {
                 self.soft_delete_subject(subject?, last);
             }
             (KeyType::ClearSubject, Some(_)) => self.remove_soft_deleted(subject),
-            // These records are never deleted, so the spelling of their keys does not matter.
+            // A NOOP record may reserve a schema ID. It never gets a tombstone, so it skips `note_key_spelling` below.
             (KeyType::Noop, _) => {
                 if let Some(used) = value.and_then(|json| serde_json::from_slice::<UsedId>(json).ok()) {
                     self.reserve_id(used);
@@ -72,6 +72,7 @@ impl Image {
             }
         }
 
+        // Other registries may spell the same key as different JSON, and a tombstone must repeat the exact bytes.
         self.note_key_spelling(key, key_bytes, value.is_some());
         Some(())
     }
@@ -97,10 +98,11 @@ impl Image {
         let entry = match self.schemas.get(&value.id) {
             None => Arc::new(new_entry(value, source)),
             Some(stored) if self.is_same_schema(&stored.entry, &source) => Arc::clone(&stored.entry),
-            // The first schema keeps the ID.
+            // The ID belongs to a different schema, which keeps it. This version is set aside, and not served.
             Some(_) => {
                 let conflict = SchemaValue { subject: key.subject.to_string(), version: key.number, ..value };
                 self.conflicts.insert(key, conflict);
+                // Counted here and not through `None`, so that the caller still notes the spelling of its key.
                 self.skipped += 1;
                 return Some(());
             }
