@@ -112,8 +112,14 @@ pub(super) async fn find(
     Ok(queue)
 }
 
-/// Finds a queue's stored name. Without `vhost`, `given` is taken as the stored name unless it is only the AMQP name of
-/// a queue in `/`.
+/// Finds the stored name of the queue that the user calls `given`.
+///
+/// With `vhost`, the queue must be in that virtual host, with `given` as its AMQP name or else as its stored name.
+/// Without `vhost`, the first of these applies:
+///
+/// 1. A queue is stored as `given`: that queue.
+/// 2. A queue in `/` has the AMQP name `given`: that queue.
+/// 3. There is no such queue, or the lookup fails: `given`, unchanged.
 pub(super) async fn look_up(
     context: &Context,
     urls: Option<&UrlArgs>,
