@@ -112,14 +112,15 @@ pub(super) async fn produce(
         };
     }
 
-    // With an `Idempotency-Key`, the producer ID is a hash of the request. The label is part of that hash, so that the
-    // same body in another format is not taken for a retry.
+    // A request with an `Idempotency-Key` gets a producer ID that is a hash of the request, so a retry gets the same ID
+    // and is deduplicated. The same body in another format is no retry, so the hash includes a label for the format.
+    // The labels only have to differ, and JSON's is `None`.
     let format_label = match format {
         Format::Binary => Some("base64"),
         Format::Json => None,
         Format::Schema(format) => Some(format.name()),
     };
-    let producer = producer_id(&user, &headers, &body, None, format_label);
+    let producer = producer_id(&user, &headers, &body, /* record_key */ None, format_label);
 
     let topic = find(&user, &target.topic, /* auto_create */ true).await?;
     for partition in records.iter().filter_map(|record| record.partition) {
