@@ -112,6 +112,8 @@ fn describe(alteration: &QuotaAlteration) -> String {
     words.join(" ")
 }
 
+/// Validates each entry, and commits the changes of the valid ones together. Returns a result for each entry: its own
+/// error if it is invalid, or else the result of that commit.
 async fn commit(
     broker: &Broker,
     entries: &[QuotaAlteration],
@@ -119,7 +121,7 @@ async fn commit(
 ) -> Vec<Result<(), ServiceError>> {
     let mut seen = HashSet::new();
     let mut all_changes = Vec::new();
-    let checked = entries.iter().map(|entry| {
+    let validations = entries.iter().map(|entry| {
         let entity = parse_entity(&entry.entity)?;
         if !seen.insert(entity.clone()) {
             return Err("duplicate entity in the request".to_owned());
@@ -131,10 +133,15 @@ async fn commit(
         }
         Ok(())
     });
-    let checked: Vec<_> = checked.collect();
+    // Collecting runs the closure, which fills `all_changes`.
+    let validations: Vec<_> = validations.collect();
 
+    // With `validate_only`, there are no changes, and this only checks that this node is the controller.
     let committed = broker.node().change_access(|_| (all_changes, ())).await.map_err(ServiceError::from);
-    checked.into_iter().map(|checked| checked.map_err(ServiceError::invalid).and(committed.clone())).collect()
+    validations
+        .into_iter()
+        .map(|validation| validation.map_err(ServiceError::invalid).and(committed.clone()))
+        .collect()
 }
 
 /// The changes that `alteration` would make.
