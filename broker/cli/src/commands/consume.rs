@@ -1,4 +1,13 @@
 //! `alluvium consume`: prints records from an offset or time range, or as a member of a group.
+//!
+//! A range becomes offsets and a filter in these steps:
+//! 1. Each partition starts at the range's start, clamped to its log.
+//! 2. With `--exit` or a range that has an end, the read is *bounded*: each partition gets a stop offset, which is at
+//!    most its end offset at startup.
+//! 3. Without a group, records outside a time range are skipped, and a range that ends at a time is read to the end of
+//!    the log, because timestamps may be out of order.
+//!
+//! With the offsets 15 to 17 in the log, `-o 10:20` starts at 15 and stops at 18.
 
 mod group;
 mod shared;
@@ -485,21 +494,23 @@ impl ConsumeState<'_> {
 
     /// Whether `--num` is reached, or every partition being read has reached its stop offset.
     fn is_done(&self) -> bool {
-        self.left == Some(0)
-            || self.stops.is_some()
+        let has_reached_all_stops = || {
+            self.stops.is_some()
                 && !self
                     .positions
                     .iter()
                     .any(|(partition, position)| self.is_before_stop(partition, *position))
+        };
+        self.left == Some(0) || has_reached_all_stops()
     }
 
     /// Finishes the output. If `exit` is a success, the failures of single partitions decide the exit status.
     fn finish(self, exit: Exit) -> Result<Exit, CommandError> {
-        let printed = match self.sink {
+        let partitions_exit = match self.sink {
             Sink::Rows(rows, _) => rows.finish()?,
             _ => exit_of(&self.failures),
         };
-        Ok(if exit == Exit::Success { printed } else { exit })
+        Ok(if exit == Exit::Success { partitions_exit } else { exit })
     }
 
     /// Finishes the output and reports a fatal error.

@@ -172,6 +172,7 @@ impl Search<'_> {
         let mut limit = FIRST_PAGE_RECORDS;
         while !self.pages.is_done() {
             let matches = self.next_matches(limit).await?;
+            // If `next_matches` has dropped a whole page, or found nothing, a full page gets further.
             limit = if matches.is_empty() { MAX_PAGE_RECORDS } else { FIRST_PAGE_RECORDS };
 
             for found in matches {

@@ -1,5 +1,11 @@
 //! Parses input in a `RecordFormat` into records: line by line if the format allows it, and otherwise field by field.
 //! A format such as `%k\t%v\n` is a list of *pieces*: fields (`%k`, `%v`) and the literals between them.
+//!
+//! A field ends by the first of these rules that applies:
+//! 1. A binary number has a fixed width.
+//! 2. A topic, key or value has the length that an earlier length field gave: `%K %k%v\n` reads `2 abcd` as `ab` and `cd`.
+//! 3. A field ends at the first occurrence of the literal that follows it: `%k:%v\n` reads `a:b:c` as `a` and `b:c`.
+//! 4. The last field takes the rest of the line, or of the input.
 
 use std::io::{self, BufRead, Read};
 
@@ -174,7 +180,7 @@ impl RecordReader {
     }
 
     /// Parses one line, given without its terminator.
-    fn parse_line(&self, line: &[u8], is_last: impl FnOnce() -> bool) -> Result<ProducedRecord, String> {
+    fn parse_line(&self, line: &[u8], is_last_line: impl FnOnce() -> bool) -> Result<ProducedRecord, String> {
         let Some((Piece::Literal(end), pieces)) = self.pieces.split_last() else {
             return Err("the format has no end of line".to_owned());
         };
@@ -182,7 +188,7 @@ impl RecordReader {
         let end = end.strip_suffix(b"\r").unwrap_or(end);
         let mut rest = match line.strip_suffix(end) {
             Some(rest) => rest,
-            None if is_last() => line,
+            None if is_last_line() => line,
             None => {
                 return Err(format!(
                     "the line does not end in '{}', as the format requires",
@@ -302,12 +308,12 @@ impl RecordReader {
                     }
 
                     // At most its delimiter follows the last field.
-                    let is_last = pieces.len() <= 1;
+                    let is_last_field = pieces.len() <= 1;
                     let delimiter = match pieces.next_if(|next| matches!(next, Piece::Literal(_))) {
                         Some(Piece::Literal(literal)) => Some(literal.as_slice()),
                         _ => None,
                     };
-                    let text = self.read_text(input, delimiter, is_last, &mut record)?;
+                    let text = self.read_text(input, delimiter, is_last_field, &mut record)?;
 
                     if let Some(length) = lengths.slot_for(*field) {
                         let invalid = || format!("'{}' is not a valid length", text.escape_ascii());
@@ -326,12 +332,12 @@ impl RecordReader {
         &self,
         input: &mut dyn BufRead,
         delimiter: Option<&[u8]>,
-        is_last: bool,
+        is_last_field: bool,
         record: &mut ProducedRecord,
     ) -> Result<Vec<u8>, String> {
         let Delimited { mut text, is_rest_of_input } =
             read_delimited(input, delimiter).map_err(read_error)?;
-        if is_rest_of_input && !is_last {
+        if is_rest_of_input && !is_last_field {
             return Err(TRUNCATED.to_owned());
         }
 
@@ -424,13 +430,14 @@ struct Delimited {
 /// Reads up to and consumes `delimiter`, or reads to EOF if `delimiter` is `None`.
 fn read_delimited(input: &mut dyn BufRead, delimiter: Option<&[u8]>) -> io::Result<Delimited> {
     let mut text = Vec::new();
-    let Some((&end, delimiter)) = delimiter.and_then(|delimiter| Some((delimiter.last()?, delimiter))) else {
+    let Some((&last_byte, delimiter)) = delimiter.and_then(|delimiter| Some((delimiter.last()?, delimiter)))
+    else {
         input.read_to_end(&mut text)?;
         return Ok(Delimited { text, is_rest_of_input: true });
     };
 
     loop {
-        if input.read_until(end, &mut text)? == 0 {
+        if input.read_until(last_byte, &mut text)? == 0 {
             return Ok(Delimited { text, is_rest_of_input: true });
         }
         if text.ends_with(delimiter) {
@@ -461,6 +468,8 @@ fn read_sized(input: &mut dyn BufRead, length: i64) -> Result<Option<Vec<u8>>, S
 
 /// Reinterprets a signed integer of `width` bytes as a length. 8-bit and 16-bit lengths are unsigned, except that all
 /// ones (-1) means null. Wider lengths stay signed, because no valid length is large enough to set their top bit.
+///
+/// In one byte, 0xfe arrives as -2 and becomes 254, and 0xff stays -1.
 fn binary_length(number: i64, width: usize) -> i64 {
     if number < -1 && width <= 2 { number + (1 << (8 * width)) } else { number }
 }

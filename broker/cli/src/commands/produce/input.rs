@@ -217,22 +217,26 @@ impl Drop for Sender {
 
 /// Returns a warning if input that is read as plain lines looks like CSV or a JSON document, judging by its file name
 /// or first line.
+///
+/// - A table has a name that ends in `.csv` or `.tsv`, or a header: a first line that `,`, `;` or a tab splits into cells
+///   that all look like column names. `id,Unit price` is a header, and `7,apple` is not.
+/// - A JSON document has only `[`, `{` or `[{` on its first line, or begins with `[{"` and is not a `jsonl` file.
 pub(super) fn input_format_warning(name: &str, first_line: &[u8]) -> Option<&'static str> {
-    let is_name = |cell: &[u8]| {
+    let is_column_name = |cell: &[u8]| {
         let cell = cell.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(cell);
         cell.first().is_some_and(u8::is_ascii_alphabetic)
             && cell
                 .iter()
                 .all(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii() || b"_- .()/%#".contains(byte))
     };
-    let is_header = |separator: &u8| {
+    let splits_into_header = |separator: &u8| {
         // A tab-separated line needs at least three cells to count as a header, since two could be a key and a value.
-        let min = if *separator == b'\t' { 3 } else { 2 };
+        let min_cells = if *separator == b'\t' { 3 } else { 2 };
         let mut cells = first_line.split(|byte| byte == separator);
-        cells.clone().count() >= min && cells.all(is_name)
+        cells.clone().count() >= min_cells && cells.all(is_column_name)
     };
     if [".csv", ".tsv"].iter().any(|end| name.to_ascii_lowercase().ends_with(end))
-        || b",;\t".iter().any(is_header)
+        || b",;\t".iter().any(splits_into_header)
     {
         return Some(
             "it looks like a table, but each line becomes a record, the header too; --csv reads rows and quotes",
