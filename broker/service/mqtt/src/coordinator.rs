@@ -170,6 +170,7 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) 
         let due = view.deadlines.iter().take_while(|(at_ms, _)| *at_ms <= now_ms).take(CHANGES_PER_ROUND);
         let mut work = dead.split_off(dead.len().saturating_sub(CHANGES_PER_ROUND));
         work.extend(due.map(|(_, key)| DueSession { key: key.clone(), dead_owner: None }));
+        // A full round has probably left work over, so the next one follows sooner.
         let pause = if work.len() < CHANGES_PER_ROUND { INTERVAL } else { INTERVAL / 10 };
 
         // What fails is found again in a later round.
@@ -339,6 +340,9 @@ impl View {
     }
 
     /// Compares the owners of the sessions with each node's connections. Returns those that are gone.
+    ///
+    /// A connection is gone if its node responds that it is missing. All of a node's connections are gone if the node has
+    /// missed this roll and is known to have ended, or if it has missed `MISSED_ROLLS` in a row and sends no heartbeats.
     async fn call_roll(&mut self, broker: &Arc<Broker>, topic: &Topic) -> Vec<DueSession> {
         let nodes: BTreeSet<_> =
             broker.node().metadata().brokers.keys().chain(self.connected.keys()).copied().collect();

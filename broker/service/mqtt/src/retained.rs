@@ -2,6 +2,15 @@
 //!
 //! The index keeps each subject's (MQTT topic name's) last message in memory. If that exceeds its memory pool, it
 //! borrows what other pools do not use, and forgets messages when they need it back.
+//!
+//! Its limits, from low to high:
+//! 1. A publisher over MQTT is rejected if its message would grow the index beyond the pool (`check_room`).
+//! 2. Kafka producers can add more. Up to the *floor*, the index takes their messages without borrowing.
+//! 3. Up to the *ceiling*, twice `mqtt.max.state.bytes`, it takes them if it can borrow the memory. If not, it is
+//!    *partial*, and is loaded again once as much as the floor can be borrowed.
+//!
+//! With a setting of 64 MiB and a pool of 16 MiB, the floor is 16 MiB and the ceiling 128 MiB. If the pool is as large as
+//! the setting, the floor equals the ceiling.
 
 use std::{
     collections::BTreeMap,
@@ -175,43 +184,43 @@ impl Retained {
 
         let is_partial = lock(&self.index).is_partial;
         let has_room_again = is_partial && borrowing::balance(broker) >= floor.cast_signed();
-        let is_current = !has_room_again
+        let continues_index = !has_room_again
             && last_read.is_some_and(|earlier| earlier.elapsed() < MAX_AGE)
             && lock(&self.index).topic == topic;
         // Subscriptions that are being served keep the old index until the new one is complete.
-        let mut fresh = (!is_current).then(|| Index { topic, ..Index::default() });
+        let mut rebuilt = (!continues_index).then(|| Index { topic, ..Index::default() });
 
         let mut skipped: usize = 0;
         for round in 0.. {
-            let from = fresh.as_ref().map_or_else(|| lock(&self.index).next, |index| index.next);
+            let from = rebuilt.as_ref().map_or_else(|| lock(&self.index).next, |index| index.next);
             let chunk = Query { topic, from, max_bytes: 1 << 20, confirms: round == 0, ..Query::default() }
                 .read(broker)
                 .await?;
             // The log was truncated, so load it again.
             if chunk.next < from {
-                fresh = Some(Index { topic, ..Index::default() });
+                rebuilt = Some(Index { topic, ..Index::default() });
                 continue;
             }
 
             let mut entries: Vec<_> = chunk.records.into_iter().filter_map(Entry::of).collect();
-            let added: usize = entries.iter().map(|entry| size_of_entry(&entry.message)).sum();
-            let loaded = self.bytes();
-            let exceeds_floor =
-                added > 0 && fresh.as_ref().map_or(loaded, |index| index.bytes) + added > floor;
+            let added_bytes: usize = entries.iter().map(|entry| size_of_entry(&entry.message)).sum();
+            let served_bytes = self.bytes();
+            let exceeds_floor = added_bytes > 0
+                && rebuilt.as_ref().map_or(served_bytes, |index| index.bytes) + added_bytes > floor;
             let max_bytes = if exceeds_floor {
-                loaded.saturating_add_signed(borrowing::balance(broker)).clamp(floor, ceiling)
+                served_bytes.saturating_add_signed(borrowing::balance(broker)).clamp(floor, ceiling)
             } else {
                 ceiling
             };
 
             let now_ms = broker.clock.now_ms();
-            let mut current = lock(&self.index);
-            if fresh.is_some() {
+            let mut served = lock(&self.index);
+            if rebuilt.is_some() {
                 for entry in &mut entries {
-                    current.share(entry);
+                    served.share(entry);
                 }
             }
-            let index = fresh.as_mut().unwrap_or(&mut current);
+            let index = rebuilt.as_mut().unwrap_or(&mut served);
             for entry in entries {
                 if !index.apply(entry, max_bytes, now_ms) {
                     index.is_partial |= max_bytes < ceiling;
@@ -224,8 +233,8 @@ impl Retained {
             }
         }
 
-        if let Some(fresh) = fresh {
-            *lock(&self.index) = fresh;
+        if let Some(rebuilt) = rebuilt {
+            *lock(&self.index) = rebuilt;
         }
         if skipped > 0 {
             tracing::warn!(
@@ -250,9 +259,12 @@ impl Retained {
             index.sweep(broker.clock.now_ms());
         }
 
-        let old = index.by_subject.get(&message.subject).map_or(0, |entry| size_of_entry(&entry.message));
-        let new = size_of_entry(message);
-        let fits = message.payload.is_empty() || new <= old || index.bytes + new - old <= limit;
+        let old_bytes =
+            index.by_subject.get(&message.subject).map_or(0, |entry| size_of_entry(&entry.message));
+        let new_bytes = size_of_entry(message);
+        let fits = message.payload.is_empty()
+            || new_bytes <= old_bytes
+            || index.bytes + new_bytes - old_bytes <= limit;
         if !fits {
             return Err(reject(
                 broker,
@@ -261,11 +273,13 @@ impl Retained {
                 "the retained messages exceed mqtt.max.state.bytes (or its default for node.memory.bytes)",
             ));
         }
-        self.unread_bytes.fetch_add(new, Ordering::Relaxed);
+        self.unread_bytes.fetch_add(new_bytes, Ordering::Relaxed);
         Ok(())
     }
 
     /// Looks for the first subject after `after` that matches.
+    ///
+    /// Only subjects that begin with the text before the first wildcard are candidates: `a/b` for the filter `a/b/+/c`.
     pub(crate) fn search(&self, filter: &str, after: &str) -> Found {
         let prefix = filter.split(['+', '#']).next().unwrap_or_default().trim_end_matches('/');
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };

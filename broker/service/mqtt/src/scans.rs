@@ -4,6 +4,9 @@
 //! them at one offset, so they stay together. Every second pass begins at the lowest position, which lets those far behind join the
 //! others. The rest begin at the oldest request, so none waits for ever.
 //!
+//! If readers wait at 900,000, 100 and 5,000, a pass from the lowest takes the last two, which are within `PASS_OFFSETS`.
+//! If it ends at 3,000, it replies to the reader at 100, and returns the one at 5,000 to the queue.
+//!
 //! Invariant: a reader's `Loaded` has each of its messages from its position up to `Loaded::end`, in order.
 
 use std::{

@@ -160,6 +160,11 @@ impl Stored {
     }
 
     /// The offset of the first message with QoS 1 or 2 that a persistent session may be due from an ordinary subscription.
+    ///
+    /// That is the lowest of:
+    /// - the position, if there are pages, because their subscriptions are not known here;
+    /// - for each such subscription, the position, or its first offset if that is later;
+    /// - the offset of each message that was sent, and may have to be sent again.
     pub(crate) fn first_needed(&self) -> Option<i64> {
         if self.expiry == 0 {
             return None;
@@ -303,25 +308,26 @@ impl Record {
         next.page_count = pages.len() as u16;
 
         let mut batch = Vec::new();
-        let mut room = 0;
+        let mut room_for_pages = 0;
         for (number, page) in pages.iter().enumerate() {
             if self.pages.get(number).is_some_and(|written| Arc::ptr_eq(written, page)) {
                 continue;
             }
 
             let record = self.page_record(number as u16, Some(encode(&**page)?));
-            if !batch.is_empty() && record.batch_bytes() > room {
+            if !batch.is_empty() && record.batch_bytes() > room_for_pages {
                 let interim = self.interim(&next);
                 if !self.write(broker, Some(interim), std::mem::take(&mut batch)).await? {
                     return Ok(false);
                 }
             }
 
+            // Each batch ends with the session's record: `next` in the last batch, and the interim one before.
             if batch.is_empty() {
-                let own_bytes = next.encode()?.len().max(self.interim(&next).encode()?.len());
-                room = BATCH_BYTES.saturating_sub(own_bytes);
+                let session_bytes = next.encode()?.len().max(self.interim(&next).encode()?.len());
+                room_for_pages = BATCH_BYTES.saturating_sub(session_bytes);
             }
-            room = room.saturating_sub(record.batch_bytes());
+            room_for_pages = room_for_pages.saturating_sub(record.batch_bytes());
             batch.push(record);
         }
 

@@ -151,8 +151,8 @@ impl Feed {
         let mut subscriptions = Subscriptions::load(stored.subscriptions, &record.pages);
         let end = if subscriptions.count() == 0 { 0 } else { logs::end(broker, topic).await? };
         // The session continues at the start of a topic that has replaced its own.
-        let latest = if stored.topic == topic { end } else { 0 };
-        subscriptions.begin_by(latest);
+        let max_position = if stored.topic == topic { end } else { 0 };
+        subscriptions.begin_by(max_position);
 
         let mut feed = Self {
             caller: caller.clone(),
@@ -161,7 +161,7 @@ impl Feed {
             is_paged: subscriber.is_persistent && !record.pages.is_empty(),
             subscriber,
             topic,
-            next: stored.next.min(latest),
+            next: stored.next.min(max_position),
             subscriptions,
             growth: Growth::default(),
             connected_at: end,
@@ -273,6 +273,13 @@ impl Feed {
     }
 
     /// Asks the sources in turn for a message. If it finds none, `pause` says when to try again.
+    ///
+    /// Turn 0 belongs to the retained messages or, once those are sent, to the log. Turn `n` belongs to member `n - 1`.
+    /// A source keeps its turn until it delivers a message, has none, or has skipped `SKIPS_PER_TURN`. Without a message,
+    /// the search ends in one of three ways:
+    /// - Every source in a row had nothing: `pause` is `None`, so `wait` waits for new messages.
+    /// - A source is reloading, and there is memory for that: `pause` is `MEMORY_INTERVAL`.
+    /// - `STEPS_PER_POP` are used up: `pause` stays zero, as `pop` has set it, so `wait` only yields.
     fn take_turns(&mut self) -> Option<Delivery> {
         let mut idle_sources = 0;
         for _ in 0..STEPS_PER_POP {
@@ -326,6 +333,7 @@ impl Feed {
         let lacks_memory = !self.retaining.is_empty() && !self.budget.has_room_for(Transfer::Delivery);
         // Charging nothing returns the current delay.
         let throttle = byte_rate::charge(&self.caller, Quota::Fetch, 0).min(SHED_INTERVAL);
+        // The throttle is capped, so equality means that the client has to wait for at least `SHED_INTERVAL`.
         if lacks_memory || throttle == SHED_INTERVAL {
             self.shed();
         }
@@ -579,6 +587,8 @@ impl Feed {
     }
 
     /// How many of these deleted messages the client may have been due. Their subjects are gone with them.
+    ///
+    /// It counts from the earliest offset that any filter is due. If that is 130, and 100..150 are deleted, the result is 20.
     fn most_lost_in(&self, deleted: Range<i64>) -> u64 {
         let starts = self.filters().map(|(_, subscription)| match subscription.options.qos {
             0 => subscription.since.max(self.connected_at),
