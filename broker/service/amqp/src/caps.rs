@@ -83,12 +83,18 @@ impl Holdings {
     pub(super) fn admit_consumer(&self, caller: &Caller) -> Result<[Slot; 2], AmqpError> {
         let user = caller.context.principal.as_str();
         let of_user = caller.broker.state::<Amqp>().caps.consumers.take(user);
-        let own = self.consumers.take(user);
-        self.check(caller, &CONSUMERS, of_user.earlier, || own.earlier < PER_CONNECTION)?;
-        Ok([of_user, own])
+        let of_connection = self.consumers.take(user);
+        self.check(caller, &CONSUMERS, of_user.earlier, || of_connection.earlier < PER_CONNECTION)?;
+        Ok([of_user, of_connection])
     }
 
     /// Counts a server-named queue against the cap. Keep the result until the queue is declared.
+    ///
+    /// 1. A queue that an ACL lets the user create is not counted.
+    /// 2. Any user may have `QUEUES.unauthorized`.
+    /// 3. An authorized user may have the lowest of `QUEUES.authorized`, half of the node's partition limit, and one for
+    ///    each `NODE_BYTES_PER_QUEUE`. With pools of 512 MiB, the last is 1,024.
+    /// 4. Beyond that, each of its connections may have `PER_CONNECTION`, unless the user's unused queues alone fill the cap.
     pub(super) fn admit_queue(&self, caller: &Caller, name: &Name) -> Result<Option<Arc<Slot>>, AmqpError> {
         if is_granted(caller, Operation::Create, name) {
             return Ok(None);
@@ -97,23 +103,24 @@ impl Holdings {
         let user = caller.context.principal.as_str();
         let slot = Arc::new(caller.broker.state::<Amqp>().caps.declaring.take(user));
         let topology = known_topology(&caller.broker);
-        let mut own = lock(&self.queues);
-        own.retain(|(name, slot)| slot.strong_count() > 0 || topology.queues.contains_key(name));
-        let has_few = own.len() < PER_CONNECTION;
+        let mut of_connection = lock(&self.queues);
+        of_connection.retain(|(name, slot)| slot.strong_count() > 0 || topology.queues.contains_key(name));
+        let connection_has_few = of_connection.len() < PER_CONNECTION;
 
         let half_of_node = (caller.broker.limits.partitions() / 2) as usize;
         let by_memory = caller.broker.pools.total() / NODE_BYTES_PER_QUEUE;
         let cap = Cap { authorized: QUEUES.authorized.min(half_of_node).min(by_memory), ..QUEUES };
-        let held = slot.earlier + topology.by_creator.get(user).map_or(0, |names| names.len());
+        let held_by_user = slot.earlier + topology.by_creator.get(user).map_or(0, |names| names.len());
 
         // A client could otherwise leave a few more behind with each new connection.
         let is_unused =
             |queue: &&Queue| queue.declaration.owner.is_none() && topology.consumer_count(&queue.name) == 0;
-        let is_exempt = || has_few && created_by(&topology, user).filter(is_unused).count() < cap.authorized;
-        self.check(caller, &cap, held, is_exempt)?;
+        let is_exempt =
+            || connection_has_few && created_by(&topology, user).filter(is_unused).count() < cap.authorized;
+        self.check(caller, &cap, held_by_user, is_exempt)?;
 
-        if has_few {
-            own.push((name.clone(), Arc::downgrade(&slot)));
+        if connection_has_few {
+            of_connection.push((name.clone(), Arc::downgrade(&slot)));
         }
         Ok(Some(slot))
     }
@@ -207,6 +214,7 @@ impl Addressed {
     fn add(&mut self, broker: &Broker, topic: Uuid) {
         if self.topics.insert(topic) && self.topics.len() >= self.sweep_at {
             self.topics.retain(|id| broker.partitions().topic_by_id(*id).is_some());
+            // Doubling keeps the cost of the sweeps constant per topic that is added.
             self.sweep_at = 2 * self.topics.len() + 64;
         }
     }

@@ -103,8 +103,9 @@ async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
         .into_iter()
         .take(MAX_CHECKS)
         .map(|queue| async move { Some((queue.storage.topic_id, messages_to_drop(broker, &queue).await?)) });
-    let finished: HashMap<_, _> = join_all(checks.collect::<Vec<_>>()).await.into_iter().flatten().collect();
-    if finished.is_empty() {
+    let records_by_topic: HashMap<_, _> =
+        join_all(checks.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+    if records_by_topic.is_empty() {
         return Vec::new();
     }
 
@@ -112,7 +113,7 @@ async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
     let mut deletions = Vec::new();
     for queue in ended_queues(broker) {
         let topic_id = queue.storage.topic_id;
-        let Some(&records) = finished.get(&topic_id) else { continue };
+        let Some(&records) = records_by_topic.get(&topic_id) else { continue };
         if records > 0 && !queue.storage.is_adopted {
             broker.metrics.queue_dropped.inc_by(records);
             tracing::warn!(
@@ -131,7 +132,12 @@ async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
 
 /// The number of messages that deleting the queue would drop.
 ///
-/// `None` while an expired queue may have messages that are due for dead-lettering before its own end.
+/// `None` postpones the deletion: if the messages cannot be counted, or if the queue has dead letters and
+/// - some messages are delayed, or have yet to be dead-lettered, or
+/// - it has ready messages, its time to live is at most `x-expires`, and it was last used less than `max_wait` ago.
+///
+/// A message that is published just as the queue expires lives for at most another `x-expires`, hence the factor 2 in
+/// `max_wait`. With an `x-expires` of 10 s, ready messages keep the queue for up to 80 s after its last use.
 async fn messages_to_drop(broker: &Arc<Broker>, queue: &Queue) -> Option<u64> {
     // The others are delayed, or have yet to be dead-lettered.
     let Depth { ready, others } = timeout(CHECK_TIMEOUT, depth(broker, queue)).await.ok()?.ok()?;
@@ -139,10 +145,10 @@ async fn messages_to_drop(broker: &Arc<Broker>, queue: &Queue) -> Option<u64> {
     let messages_expire_first = policy.ttl_ms > 0 && Some(policy.ttl_ms) <= queue.options.expires_ms;
 
     // The wait has a limit, or publishers could keep an unused queue for ever.
-    let used = lock(&broker.state::<Amqp>().controller.used).get(&queue.storage.topic_id).copied();
+    let last_used = lock(&broker.state::<Amqp>().controller.used).get(&queue.storage.topic_id).copied();
     let max_wait =
         Duration::from_millis(2 * queue.options.expires_ms.unwrap_or(0).unsigned_abs()) + EXPIRY_GRACE;
-    let may_wait = used.is_some_and(|at| at.elapsed() < max_wait);
+    let may_wait = last_used.is_some_and(|at| at.elapsed() < max_wait);
 
     let has_pending = others > 0 || (ready.records > 0 && messages_expire_first && may_wait);
     if policy.has_dead_letters && has_pending {
@@ -179,6 +185,7 @@ fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
             now - *last_used >= Duration::from_millis(expires_ms.unsigned_abs())
         });
 
+        // A protected topic keeps its expired queue, unless the topic is adopted, and so outlives the queue anyway.
         let Some(topic) = image.topics_by_id.get(&topic_id) else { return true };
         has_expired && (queue.storage.is_adopted || topic.require_unprotected().is_ok())
     });

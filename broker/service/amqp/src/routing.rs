@@ -281,6 +281,9 @@ fn matching<'a>(
 ///
 /// The sorted patterns serve as a trie: a state is a prefix of whole words that some pattern has, and the number of the
 /// key's words that it has matched. Each state is visited once, so `#` causes no exponential backtracking.
+///
+/// For the pattern `a.#.c` and the key `a.b.c`, the state `("", 0)` leads to `("a.", 1)`, and that to `("a.#.", n)` for
+/// `n` from 1 to 3. From `("a.#.", 2)`, the word `c` uses up the key, and completes the pattern.
 fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -> Vec<&'a T> {
     if key.len() > MAX_KEY_BYTES {
         return Vec::new();
@@ -304,18 +307,22 @@ fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -
         let any_words = ("#", matched..words.len() + 1);
 
         for (word, ends) in one_word.chain([any_words]) {
-            let mut longer = [&prefix, word].concat();
-            if ends.end > words.len() && !longer.is_empty() {
-                found.extend(patterns.get(&longer));
+            let mut next_prefix = [&prefix, word].concat();
+            // This step can use up the key, so a pattern that ends with it matches.
+            if ends.end > words.len() && !next_prefix.is_empty() {
+                found.extend(patterns.get(&next_prefix));
             }
 
-            longer.push('.');
-            let following = patterns.range::<_, str>((Bound::Included(&*longer), Bound::Unbounded)).next();
-            if following.is_some_and(|(pattern, _)| pattern.starts_with(&longer)) {
+            next_prefix.push('.');
+            // Go on only if some pattern continues after this word.
+            let first_pattern =
+                patterns.range::<_, str>((Bound::Included(&*next_prefix), Bound::Unbounded)).next();
+            if first_pattern.is_some_and(|(pattern, _)| pattern.starts_with(&next_prefix)) {
                 // A `#` that has reached one end has reached all later ones too.
-                let new =
-                    ends.map(|end| (longer.clone(), end)).take_while(|state| visited.insert(state.clone()));
-                states.extend(new);
+                let unvisited = ends
+                    .map(|end| (next_prefix.clone(), end))
+                    .take_while(|state| visited.insert(state.clone()));
+                states.extend(unvisited);
             }
         }
     }
@@ -323,6 +330,9 @@ fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -
 }
 
 /// Whether a message matches the arguments of a binding of a headers exchange.
+///
+/// `x-match` says whether `any` or `all` arguments must equal the header of their name. An argument without a value only
+/// needs that header to exist. Those that begin with `x-` count only in the modes that end in `-with-x`.
 fn has_headers(message: &Message, arguments: &Table) -> bool {
     let mode = match_mode(arguments).unwrap_or_default();
     let is_compared =
