@@ -108,6 +108,10 @@ impl Followed {
     }
 
     /// Starts to submit the latest tick that is due, if this node leads the schedule's partition.
+    ///
+    /// Earlier ticks that were missed do not run, and neither does one that is older than `catch_up_ms`. If a schedule for
+    /// every ten minutes has no leader from 11:55 to 12:25, only the tick of 12:20 runs, and the next is that of 12:30.
+    /// After a retriable error, `next_ms` stays, so that the next check tries again.
     fn submit_if_due(&mut self, broker: &Arc<Broker>, topic: Uuid, name: &str, now_ms: i64) {
         if self.next_ms.load(Ordering::Relaxed) > now_ms
             || self.submission.as_ref().is_some_and(|task| !task.is_finished())
@@ -125,14 +129,14 @@ impl Followed {
             return;
         }
 
-        let following_ms = self.ticks.after(now_ms).unwrap_or(i64::MAX);
-        let from_ms = self.next_ms.load(Ordering::Relaxed).max(now_ms - catch_up_ms(&topic));
-        let Some(tick_ms) = self.ticks.latest(from_ms, now_ms) else {
-            self.next_ms.store(following_ms, Ordering::Relaxed);
+        let first_future_tick_ms = self.ticks.after(now_ms).unwrap_or(i64::MAX);
+        let oldest_allowed_ms = self.next_ms.load(Ordering::Relaxed).max(now_ms - catch_up_ms(&topic));
+        let Some(due_tick_ms) = self.ticks.latest(oldest_allowed_ms, now_ms) else {
+            self.next_ms.store(first_future_tick_ms, Ordering::Relaxed);
             return;
         };
 
-        let id = format!("{name}@{}Z", Rfc3339(tick_ms).to_string().trim_end_matches(".000Z"));
+        let id = format!("{name}@{}Z", Rfc3339(due_tick_ms).to_string().trim_end_matches(".000Z"));
         let broker = Arc::clone(broker);
         let stored = self.stored.clone();
         let next_ms = Arc::clone(&self.next_ms);
@@ -143,7 +147,7 @@ impl Followed {
                 return;
             }
 
-            next_ms.store(following_ms, Ordering::Relaxed);
+            next_ms.store(first_future_tick_ms, Ordering::Relaxed);
             if let Err(ServiceError { reason, .. }) = submitted
                 && let Some(suppressed) = LINES.allow(broker.clock.now_ms())
             {
@@ -162,6 +166,7 @@ impl Followed {
 /// allows for clock skew and slow submissions.
 fn catch_up_ms(topic: &Topic) -> i64 {
     let config = &topic.config;
+    // A limit on the size can delete a record at any age.
     let retained_ms =
         if config.retention_bytes.is_some() { 0 } else { config.retention_ms.unwrap_or(i64::MAX) };
     (retained_ms.max(config.dedupe_window_ms) / 2).min(MAX_CATCH_UP_MS)
@@ -198,14 +203,14 @@ async fn submit(broker: &Arc<Broker>, topic: &Topic, stored: Stored, id: &str) -
 pub(crate) async fn run(broker: Weak<Broker>) {
     let mut followed = HashMap::<(Uuid, String), Followed>::new();
     let mut catalog = Default::default();
-    let mut checked_ms = 0;
-    let mut loaded_ms = 0;
+    let mut last_check_ms = 0;
+    let mut last_load_ms = 0;
     while let Some(broker) = broker.upgrade() {
         let image = broker.node().metadata();
         let now_ms = broker.clock.now_ms();
 
         // If the other nodes have outvoted this node's clock, the next ticks were computed from a wrong time.
-        let is_set_back = std::mem::replace(&mut checked_ms, now_ms) > now_ms + CLOCK_TOLERANCE_MS;
+        let is_set_back = std::mem::replace(&mut last_check_ms, now_ms) > now_ms + CLOCK_TOLERANCE_MS;
         if is_set_back {
             followed.clear();
         }
@@ -213,9 +218,9 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         // With a clock that is not trusted, the node would submit ticks of the future.
         let is_trusted = broker.clock.untrusted_skew_ms() <= CLOCK_TOLERANCE_MS;
         let mut slice = TimeSlice::start();
-        if is_set_back || image.catalog != catalog || now_ms - loaded_ms >= ZONE_CHECK_INTERVAL_MS {
+        if is_set_back || image.catalog != catalog || now_ms - last_load_ms >= ZONE_CHECK_INTERVAL_MS {
             catalog = image.catalog.clone();
-            loaded_ms = now_ms;
+            last_load_ms = now_ms;
             let mut before = std::mem::take(&mut followed);
             let schedules: Vec<_> = catalog.iter().filter(|(_, name, _)| is_schedule(name)).collect();
             for (topic, name, value) in schedules {

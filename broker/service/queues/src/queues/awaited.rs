@@ -116,8 +116,10 @@ impl Awaited {
             let starts =
                 Starts { group: group.clone(), topic: topic.id() }.send(broker, coordinator_of(group));
             match timeout(REQUEST_TIMEOUT / 2, starts).await {
+                // The group was deleted, or has no progress in this topic, so it keeps nothing.
                 Ok(Ok(starts)) if starts.is_empty() => {}
                 Ok(Ok(starts)) => all.push(starts),
+                // Its progress is unknown, so it keeps all records.
                 Ok(Err(_)) | Err(_) => all.push(Unfinished::new()),
             }
         }
@@ -174,6 +176,9 @@ fn redrive_groups(broker: &Broker, topic: &str) -> Vec<String> {
 }
 
 /// The offset from which a partition must keep its records. Without readers, it is beyond all records.
+///
+/// A reader without an offset for the partition keeps all of it: `{0: 7, 1: 9}` and `{0: 5}` give 5 for partition 0, and 0
+/// for partition 1.
 pub fn first_unfinished(readers: &[Unfinished], index: i32) -> i64 {
     readers.iter().map(|reader| reader.get(&index).copied().unwrap_or(0)).min().unwrap_or(i64::MAX)
 }

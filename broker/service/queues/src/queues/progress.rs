@@ -238,15 +238,15 @@ impl Call for DeleteGroup {
         let found = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
             let is_share = groups.ledger_for(&group, false).is_ok();
             let progress = groups.ledger().progress_by_partition(&group);
-            let is_unused = progress.keys().all(|partition| {
+            let uses_only_this_topic = progress.keys().all(|partition| {
                 partition.topic_id == topic_id || !image.topics_by_id.contains_key(&partition.topic_id)
             });
-            Ok((is_share, is_unused))
+            Ok((is_share, uses_only_this_topic))
         });
-        let (is_share, is_unused) = found.await?;
+        let (is_share, uses_only_this_topic) = found.await?;
 
         // A new queue may already have the name.
-        if !is_unused
+        if !uses_only_this_topic
             || image.topics.get(&*group).is_some_and(|topic| topic.id != topic_id && topic.has_queue())
         {
             return Ok(());
