@@ -320,12 +320,12 @@ async fn caught_up(broker: &Arc<Broker>, mirror: &Mirror, findings: &Findings, s
 
     // Taken before the ages, which therefore cannot seem too low.
     let elapsed_ms = since.elapsed().as_millis() as i64;
-    let is_recent = |age_ms: Option<i64>| age_ms.is_some_and(|age_ms| age_ms < elapsed_ms);
+    let is_after_since = |age_ms: Option<i64>| age_ms.is_some_and(|age_ms| age_ms < elapsed_ms);
     let status = status::of(broker, mirror).await;
 
     for topic in &status.topics {
         let is_copied = matches!(topic.state, TopicState::Mirroring | TopicState::Promoting);
-        if is_copied && !is_recent(topic.behind_ms) {
+        if is_copied && !is_after_since(topic.behind_ms) {
             let reason = match topic.lag {
                 Some(lag @ 1..) => format!("topic '{}' has a lag of {lag}", topic.name),
                 _ => format!("topic '{}' has not caught up yet", topic.name),
@@ -333,7 +333,7 @@ async fn caught_up(broker: &Arc<Broker>, mirror: &Mirror, findings: &Findings, s
             obstacles.push(Obstacle::of_topic(Lag, &topic.name, reason));
         }
     }
-    if mirror.copied().next().is_some() && !is_recent(status.offsets_age_ms) {
+    if mirror.copied().next().is_some() && !is_after_since(status.offsets_age_ms) {
         let cause = status.offsets_problem.as_deref().unwrap_or("the next copy is under way");
         let reason = format!("the group offsets are not current: {cause}");
         obstacles.push(Obstacle { kind: Offsets, ..Obstacle::of_source(reason) });

@@ -131,6 +131,9 @@ pub(super) async fn learn(broker: &Broker, name: &str, sources: &[SourceTopic]) 
     changes::commit(broker, Box::new(plan)).await
 }
 
+/// Stores and applies `next`. An unprotected copy stops waiting for the groups that the source has stopped waiting for.
+///
+/// If the source's list goes from `a,b` to `a`, a copy with `a,b,c` keeps `a,c`, because `c` was added here.
 fn replace(mirror: &Mirror, topic: &MirroredTopic, next: &Safeguards, edits: &mut MirrorEdits) {
     let mut configs = topic.info.configs.clone();
     if let Some(earlier) = &topic.stored.safeguards

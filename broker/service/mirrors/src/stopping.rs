@@ -153,8 +153,8 @@ async fn advance(broker: &Broker, view: &View, stopped: &Stopped) -> Result<(), 
 
     let after = view::current(broker);
     for (name, mirror) in &view.mirrors {
-        let stopped = after.mirrors.get(name).into_iter().flat_map(|mirror| mirror.stopped.keys());
-        for topic in stopped.filter(|topic| mirror.topics.contains_key(topic.as_str())) {
+        let stopped_topics = after.mirrors.get(name).into_iter().flat_map(|mirror| mirror.stopped.keys());
+        for topic in stopped_topics.filter(|topic| mirror.topics.contains_key(topic.as_str())) {
             tracing::info!(mirror = name, topic, "the topic is no longer mirrored, and accepts writes");
         }
     }

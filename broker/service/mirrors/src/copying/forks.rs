@@ -91,6 +91,12 @@ pub(crate) async fn find_all(
     Ok(stream::iter(searches).buffered(CONCURRENT_PARTITIONS).collect().await)
 }
 
+/// Finds one partition's fork:
+/// 1. Start at the end of what was copied, or at the source's end if that is lower.
+/// 2. Compare the last record below that in both clusters. If they agree, or there is none to compare, this is the fork.
+/// 3. If the source has an abort marker of its own there, move to that offset and repeat. Any other difference is an error.
+///
+/// If the copy ended at 100, offset 99 is such a marker, and both clusters have the same record at 98, the fork is 99.
 async fn find(source: &Source, cluster: &Cluster, request: &ForkRequest) -> Result<FoundFork, String> {
     let leader = match cluster.leader(&request.topic, request.source_id, request.partition) {
         Ok(leader) => leader,

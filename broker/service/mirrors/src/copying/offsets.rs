@@ -75,6 +75,7 @@ pub(crate) async fn run(context: &Context) {
 
         loop {
             sleep(TICK).await;
+            // Half a tick rounds the interval to the nearest tick.
             let is_due = began.elapsed() + TICK / 2 >= settings.offset_sync_interval;
             let is_promoting = context.mirror().is_some_and(|mirror| has_promotion(&mirror));
             if is_idle || is_due || is_promoting || context.is_reading_requested() {
@@ -101,9 +102,9 @@ impl OffsetCopier<'_> {
         let arrived = self.readings.advance(&latest, &local);
         self.approve(&arrived, &latest, &local).await?;
 
-        let is_checked = is_requested || has_promotion(&latest.mirror);
+        let needs_obstacles = is_requested || has_promotion(&latest.mirror);
         let mut obstacles = Vec::new();
-        if is_checked {
+        if needs_obstacles {
             obstacles = self.promotions.obstacles(context, &latest, &local.progress);
         }
         let resends_all = is_requested
@@ -125,7 +126,7 @@ impl OffsetCopier<'_> {
         let error = errors.values().next().or(latest.groups.problem.as_ref());
         self.conclude(arrived, error.cloned()).await;
 
-        if is_checked {
+        if needs_obstacles {
             obstacles.extend(definitions_error.map(Obstacle::of_source));
             obstacles.extend(promotion::offset_obstacles(&latest, &self.copies, &errors));
         }

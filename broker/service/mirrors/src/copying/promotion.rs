@@ -164,12 +164,12 @@ impl Promotions {
     fn check_group(&self, group: &Group, reading: &Reading) -> Vec<Obstacle> {
         let id = &*group.id;
         let mut found = Vec::new();
-        let has_committed =
+        let has_committed_recently =
             |(_, since): &(i64, Instant)| reading.began.saturating_duration_since(*since) < COMMIT_PERIOD;
         if group.is_active {
             let reason = format!("group '{id}' still has members at the source");
             found.push(of_group(ObstacleKind::ActiveGroup, group, wanted_topics(group, reading), reason));
-        } else if self.commits.get(id).is_some_and(has_committed) {
+        } else if self.commits.get(id).is_some_and(has_committed_recently) {
             let reason = format!(
                 "group '{id}' has to be without commits at the source for 5 s, because its consumers are not members"
             );
@@ -189,6 +189,10 @@ impl Promotions {
         found
     }
 
+    /// A partition is ready if it is copied without a problem, and all of these hold:
+    /// 1. Its end at the source has not moved for `QUIET_PERIOD`.
+    /// 2. The copy has caught up within that period, and ends at the same offset. The ends are compared only once 1 holds.
+    /// 3. No transaction is open in the copy.
     fn check_partition(
         &self,
         key: &Key,
@@ -200,22 +204,24 @@ impl Promotions {
         if let Some((_, reason)) = &local.problem {
             return failed(reason);
         }
-        let Some((end, since)) = self.ends.get(key) else {
+        let Some((source_end, unchanged_since)) = self.ends.get(key) else {
             return failed("the source does not report its end");
         };
 
         let mut found = Vec::new();
-        let is_quiet = reading.began.saturating_duration_since(*since) >= QUIET_PERIOD;
+        let is_quiet = reading.began.saturating_duration_since(*unchanged_since) >= QUIET_PERIOD;
         // Equal ends do not prove equal records. A leader that has recently caught up has compared the last one.
-        let is_current =
+        let has_caught_up_recently =
             local.behind_ms.is_some_and(|behind_ms| behind_ms <= QUIET_PERIOD.as_millis() as i64);
         if !is_quiet {
             found
                 .push((ObstacleKind::Writes, "it has to be without writes at the source for 5 s".to_owned()));
         }
-        if !is_current || (is_quiet && local.high_watermark != *end) {
-            let reason =
-                format!("the copy ends at offset {}, and has not caught up with {end}", local.high_watermark);
+        if !has_caught_up_recently || (is_quiet && local.high_watermark != *source_end) {
+            let reason = format!(
+                "the copy ends at offset {}, and has not caught up with {source_end}",
+                local.high_watermark
+            );
             found.push((ObstacleKind::Lag, reason));
         }
         if local.open_transactions > 0 {

@@ -178,19 +178,22 @@ impl Session {
     }
 
     /// Fetches once, and returns when the next fetch is due. `room` is the free memory in the budget.
+    ///
+    /// The next fetch waits for the latest of: the mirror's own throttle, `LINGER` after a small response, and the source's
+    /// `throttle_time_ms`.
     async fn fetch(&mut self, connection: &Connection, room: usize) -> Result<Instant, String> {
         // Version 13 names topics by ID, so that a recreated topic is never taken for the old one.
-        let newest = if self.names.contains_key(&Uuid::nil()) { 12 } else { 13 };
-        let version = connection.common_version::<FetchRequest>(11..=newest).map_err(describe)?;
+        let max_version = if self.names.contains_key(&Uuid::nil()) { 12 } else { 13 };
+        let version = connection.common_version::<FetchRequest>(11..=max_version).map_err(describe)?;
         // The other sessions of this node need room too.
         let max_bytes =
             (room / 2).clamp(MIN_FETCH_BYTES, self.size.bytes()).min(self.shared.throttle.max_fetch_bytes());
         let request = self.request(max_bytes, version >= 13);
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let pending = connection.submit_in(&request, version..=version).map_err(describe)?;
         let response = self.receive(connection, pending).await?;
-        let elapsed = sent.elapsed();
-        let pause = Duration::from_millis(response.throttle_time_ms.max(0).unsigned_abs().into());
+        let elapsed = sent_at.elapsed();
+        let source_throttle = Duration::from_millis(response.throttle_time_ms.max(0).unsigned_abs().into());
         if response.error_code != 0 {
             return match ErrorCode::from_number(response.error_code) {
                 Some(
@@ -199,16 +202,17 @@ impl Session {
                     | ErrorCode::FetchSessionTopicIdError,
                 ) if self.id != 0 => {
                     self.id = 0;
-                    Ok(sent + LINGER)
+                    Ok(sent_at + LINGER)
                 }
                 _ => Err(crate::copying::source::explain(response.error_code)),
             };
         }
+        // A new session continues with epoch 1. An epoch also wraps to 1, because 0 asks for a new session.
         self.epoch = if self.id == 0 { 1 } else { self.epoch.checked_add(1).unwrap_or(1) };
         self.id = response.session_id;
         // A throttled response is empty, whatever the source has.
-        let is_complete = pause.is_zero();
-        // The source's offsets are as old as the transfer has taken.
+        let is_complete = source_throttle.is_zero();
+        // The source's offsets are as old as the transfer has taken. Up to `MAX_WAIT` of `elapsed` may have been its wait.
         let as_of_ms = self.shared.context.now_ms() - i64::from(millis(elapsed.saturating_sub(MAX_WAIT)));
         let (bytes, out_of_range) = self.append(response);
         self.size.adapt(bytes, elapsed);
@@ -217,7 +221,7 @@ impl Session {
         }
         self.publish(is_complete.then_some(as_of_ms));
         let linger = if bytes < MIN_FETCH_BYTES { LINGER } else { Duration::ZERO };
-        Ok(self.shared.throttle.charge(bytes).max(sent + linger).max(Instant::now() + pause))
+        Ok(self.shared.throttle.charge(bytes).max(sent_at + linger).max(Instant::now() + source_throttle))
     }
 
     /// Waits for as long as bytes arrive. One batch can take minutes on a slow link, so the reports go on meanwhile.
@@ -244,7 +248,11 @@ impl Session {
     }
 
     /// Builds the next Fetch request: a full one for a new session, and otherwise one with only the changes.
-    fn request(&mut self, max_bytes: usize, has_ids: bool) -> FetchRequest {
+    ///
+    /// A member that is ready is listed if the request is full, or if its fetch offset is not the one that was last sent.
+    /// One that has `MAX_IN_FLIGHT_BYTES` uncommitted is *forgotten*, which removes it from the source's session. It stays
+    /// in `changed`, so that each request looks at it again, and waits only for `SHORT_WAIT`.
+    fn request(&mut self, max_bytes: usize, has_topic_ids: bool) -> FetchRequest {
         let is_full = self.id == 0;
         let mut keys: Vec<_> = if is_full {
             self.members.keys().cloned().collect()
@@ -256,12 +264,12 @@ impl Session {
         let turn = self.counter as usize % keys.len().max(1);
         keys.rotate_left(turn);
         let mut topics: Vec<FetchTopic> = Vec::new();
-        let mut positions = HashMap::new();
+        let mut topic_indexes = HashMap::new();
         for key in keys {
             let Some(member) = self.members.get_mut(&key) else { continue };
             // Its topic may have been recreated meanwhile. The copier starts a new follower, which verifies the log.
             if member.sent.is_none()
-                && !has_ids
+                && !has_topic_ids
                 && member.last_fetched.elapsed() > MAX_ABSENCE
                 && member.is_ready()
             {
@@ -269,17 +277,17 @@ impl Session {
                 continue;
             }
             let Follower { source_id, source_epoch, .. } = member.follower;
-            let offset = member.is_ready().then(|| member.follower.fetch_offset());
-            let before = std::mem::replace(&mut member.sent, offset);
-            member.last_fetched = if before.is_some() { Instant::now() } else { member.last_fetched };
+            let wanted_offset = member.is_ready().then(|| member.follower.fetch_offset());
+            let sent_offset = std::mem::replace(&mut member.sent, wanted_offset);
+            member.last_fetched = if sent_offset.is_some() { Instant::now() } else { member.last_fetched };
             // The partition leaves the session until its commits have caught up.
-            let Some(fetch_offset) = offset else {
+            let Some(fetch_offset) = wanted_offset else {
                 self.changed.insert(key.clone());
-                self.forgotten.extend(before.map(|_| (key, source_id)));
+                self.forgotten.extend(sent_offset.map(|_| (key, source_id)));
                 continue;
             };
-            if is_full || before != offset {
-                let position = *positions.entry(Arc::clone(&key.0)).or_insert_with(|| {
+            if is_full || sent_offset != wanted_offset {
+                let topic_index = *topic_indexes.entry(Arc::clone(&key.0)).or_insert_with(|| {
                     topics.push(FetchTopic {
                         name: (*key.0).into(),
                         topic_id: source_id,
@@ -287,7 +295,7 @@ impl Session {
                     });
                     topics.len() - 1
                 });
-                topics[position].partitions.push(FetchPartition {
+                topics[topic_index].partitions.push(FetchPartition {
                     partition: key.1,
                     current_leader_epoch: source_epoch,
                     fetch_offset,
