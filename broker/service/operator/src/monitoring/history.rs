@@ -133,13 +133,15 @@ impl Point {
     }
 
     /// Estimates a quantile of the produce latency by interpolating within its bucket.
+    ///
+    /// Of 10 requests, with 3 below 10 ms and 4 from 10 to 20 ms, the median is the second of those 4, which gives 15 ms.
     pub(crate) fn latency_ms(&self, quantile: f64) -> Option<f32> {
         let mut rank = quantile * self.latency.iter().map(|count| f64::from(*count)).sum::<f64>();
         for (bucket, count) in self.latency.iter().map(|count| f64::from(*count)).enumerate() {
             if count > 0.0 && rank <= count {
-                let low = bucket.checked_sub(1).map_or(0.0, |below| SECONDS[below]);
-                let high = SECONDS.get(bucket).copied().unwrap_or(low);
-                return Some(((low + (high - low) * rank / count) * 1e3) as f32);
+                let low_seconds = bucket.checked_sub(1).map_or(0.0, |below| SECONDS[below]);
+                let high_seconds = SECONDS.get(bucket).copied().unwrap_or(low_seconds);
+                return Some(((low_seconds + (high_seconds - low_seconds) * rank / count) * 1e3) as f32);
             }
             rank -= count;
         }
@@ -220,6 +222,7 @@ impl History {
 
     /// Merges old points, and drops those that have expired or lie in the future.
     pub(crate) fn age(&mut self, now_ms: i64) {
+        // `split_off` removes the points from this time on, which a clock that was ahead has left.
         self.fine.split_off(&(now_ms + FINE_MS));
         self.coarse.split_off(&now_ms);
 
@@ -236,6 +239,8 @@ impl History {
 
     /// The end of the last interval that `nodes` nodes have reported. A later one would look like a drop in traffic.
     /// Waits for no more than two intervals.
+    ///
+    /// At 21 s, the result is 20 s if the interval from 18 s is complete, 18 s if only the one from 16 s is, and else 16 s.
     pub(crate) fn complete_until(&self, now_ms: i64, nodes: usize) -> i64 {
         let last = now_ms - now_ms.rem_euclid(STEP_MS) - STEP_MS;
         let is_complete = |start: &i64| self.fine.get(start).is_some_and(|point| point.nodes.len() >= nodes);

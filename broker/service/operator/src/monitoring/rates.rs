@@ -178,6 +178,7 @@ fn written_since(ends: Vec<(Arc<Partition>, i64)>) -> Vec<(Arc<Partition>, Range
             written.push((partition, start..log.high_watermark));
         }
     }
+    // The key is the negated number of records.
     written.sort_by_key(|(_, offsets)| offsets.start - offsets.end);
     written
 }
@@ -234,6 +235,9 @@ impl Rows {
 }
 
 /// The keys that occur most often, and more than once, in a sample of the last records at `offsets`.
+///
+/// Each comes with its share of the sampled records, including those without a key: `a`, `a`, `b` and no key give
+/// `[(a, 0.5)]`. Keys are counted by the hash of all their bytes, and reported by their first `MAX_KEY_BYTES`.
 fn frequent_keys(
     partition: &Arc<Partition>,
     offsets: &Range<i64>,

@@ -222,6 +222,7 @@ impl Sampler {
             lags.sort_by(|a, b| (&a.group, &a.topic).cmp(&(&b.group, &b.topic)));
         }
 
+        // One sample is skipped for each `OFFSETS_PER_STEP`: with 5,000 offsets, every third one measures lag.
         self.lag_due = self.id.sequence + 1 + (lags.len() / OFFSETS_PER_STEP) as u64;
         let seconds = mem::replace(&mut self.lag_measured, Instant::now()).elapsed().as_secs_f32();
         let previous = mem::take(&mut self.committed);

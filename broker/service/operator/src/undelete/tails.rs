@@ -80,6 +80,12 @@ async fn seal(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>], lease: Duration) 
 
 /// Returns the partitions whose committed records are uploaded. Unless the topics are sealed, those behind an open
 /// transaction are not awaited. Unless the bucket `is_reachable`, this only finds those that were uploaded earlier.
+///
+/// It asks the leaders again as long as one of these holds, counting from its start:
+/// - An upload is running, for up to `UPLOAD_TIMEOUT`.
+/// - A partition has failed, has no leader, or is held back by an open transaction, for up to `RETRY_TIMEOUT`.
+///
+/// In sealed topics, it aborts such transactions after `TRANSACTION_GRACE`.
 pub(super) async fn upload(
     broker: &Arc<Broker>,
     topics: &[Arc<TopicInfo>],
