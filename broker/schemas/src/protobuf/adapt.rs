@@ -50,6 +50,8 @@ pub(super) fn drop_custom_options(file: &mut FileDescriptorProto) {
 /// Resolves each relative type name that has a dot, by finding the innermost scope that has its first component.
 ///
 /// `is_imported` tells whether a full name is a package or a type of a visible file.
+///
+/// In the message `a.b.M`, the name `b.T` becomes `.a.b.T`, unless `a.b.M.b` or `a.b.b` exists.
 pub(super) fn make_names_absolute(file: &mut FileDescriptorProto, is_imported: &dyn Fn(&str) -> bool) {
     let mut declared: HashSet<String> = enclosing_scopes(file.package()).map(str::to_owned).collect();
     each_message(file, &mut |name, _| _ = declared.insert(name.to_owned()));

@@ -136,6 +136,9 @@ impl<'a> Linker<'a> {
     }
 
     /// Adds the imports of the file `name` to the pool, and returns the files whose types it may use.
+    ///
+    /// Those are the `exports` of its imports. A file exports itself, and the exports of its public imports. If `a` imports
+    /// `b`, which imports `c` publicly and `d` plainly, then `a` may use `b` and `c`.
     fn add_imports(&mut self, name: &str, imports: &Imports) -> Result<FileNames, Failure> {
         self.exports.insert(name.to_owned(), FileNames::new());
 
@@ -159,11 +162,11 @@ impl<'a> Linker<'a> {
                 self.add_file(import, input)?;
             }
 
-            let files = &self.exports[import];
-            if files.is_empty() {
+            let exports_of_import = &self.exports[import];
+            if exports_of_import.is_empty() {
                 return Err(fail("is part of a cycle"));
             }
-            for file in files {
+            for file in exports_of_import {
                 let is_new = visible.insert(Rc::clone(file));
                 self.cost.count_import(file, is_new).map_err(|reason| Failure::new(name, reason))?;
                 if public.contains(&index) {

@@ -3,6 +3,11 @@
 //!
 //! An event schema can have very many branches. They differ in a required property, so most of them can be ruled out
 //! with one lookup each.
+//!
+//! 1. Drop the branches that a required property rules out: a writer with `"kind": "a"` rules out one with `"kind": "b"`.
+//! 2. Of the remaining *candidates*, skip those that reject all of the writer's values.
+//! 3. The first candidate that accepts all values is enough. For a `oneOf` under the strict policy, all other candidates
+//!    must also reject all values.
 
 use super::{Inclusion, Problems, WIDEN_REMEDY, writer::Writer};
 use crate::{

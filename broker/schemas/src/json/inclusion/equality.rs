@@ -46,6 +46,7 @@ impl Inclusion<'_> {
         let reader_edges = reader.edges();
         let listed_values = reader.assertions.values.as_ref().map_or(0, |values| values.len());
         let size = writer_edges.len() + reader_edges.len() + reader.assertions.required.len() + listed_values;
+        // Charge the budget of work: four compared items count as one step.
         self.steps.take(size / 4);
 
         let writer_labels = writer_edges.iter().map(|edge| (edge.keyword, edge.key));

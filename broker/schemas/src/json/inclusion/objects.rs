@@ -167,7 +167,12 @@ impl Inclusion<'_> {
             || self.nodes_of(writer).any(|node| self.restricts_undeclared(node, reader, undeclared))
     }
 
+    /// Whether `undeclared` accepts all that this one subschema of the writer allows in the properties that it covers.
+    ///
+    /// If the writer has the same pattern, only that pattern's subschema counts. Otherwise its `additionalProperties` and its
+    /// patterns all do: for the reader's `^a`, the writer's `^b` must be accepted too, because patterns are compared as text.
     fn restricts_undeclared(&mut self, writer: &Node, reader: &Node, undeclared: Undeclared<'_>) -> bool {
+        // Each pattern of the writer may be looked up among the reader's. Eight comparisons count as one step of the budget.
         self.steps.take(writer.pattern_properties.len() * (1 + reader.pattern_properties.len()) / 8);
 
         if let Some(pattern) = undeclared.pattern

@@ -159,7 +159,8 @@ impl<'a> Inclusion<'a> {
 
     /// Whether to compare only the writer's cases, and not the writer as a whole.
     ///
-    /// If the reader has many branches, the whole would be split again for each of them.
+    /// If the reader has many branches, the whole would be split again for each of them. Splits multiply, so this holds
+    /// only while the earlier ones have made few cases: choices of 3 and 4 branches have made 12.
     pub(super) fn should_split_first(&self, writer: &Writer, reader: NodeId) -> bool {
         let branch_counts = writer.chosen.iter().map(|(choice, _)| choice.branches(self.writer_nodes).len());
         self.reader_nodes[reader].alternatives() > FEW_BRANCHES
