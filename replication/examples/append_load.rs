@@ -19,7 +19,7 @@ use log_store::{
     disk::RealDisk,
 };
 use replication::{
-    Acks, Completion, CompletionQueue, Node, NodeOptions,
+    Acks, Completion, CompletionQueue, Node, NodeId, NodeOptions,
     metadata::{BrokerInfo, NewTopic},
 };
 
@@ -77,7 +77,7 @@ async fn run(dir: std::path::PathBuf, partitions: usize, bytes: usize, in_flight
         }),
         progress: Arc::new(|_| {}),
         synced: Arc::new(|_| {}),
-        broker: BrokerInfo { id: 1, endpoints: Vec::new(), rack: None, peer: None },
+        broker: BrokerInfo { id: NodeId(1), endpoints: Vec::new(), rack: None, peer: None },
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 4096,
@@ -92,7 +92,7 @@ async fn run(dir: std::path::PathBuf, partitions: usize, bytes: usize, in_flight
     let begun = Instant::now();
     let topic = NewTopic {
         name: "load".to_owned(),
-        partitions: vec![vec![1]; partitions],
+        partitions: vec![vec![NodeId(1)]; partitions],
         configs: BTreeMap::new(),
         is_pinned: false,
         is_automatic: false,

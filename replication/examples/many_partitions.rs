@@ -14,7 +14,7 @@ use std::{
 
 use log_store::{batch::BatchBuilder, config::LogConfig, disk::RealDisk};
 use replication::{
-    Node, NodeOptions,
+    Node, NodeId, NodeOptions,
     metadata::{BrokerInfo, NewTopic},
 };
 
@@ -41,7 +41,7 @@ fn options(dir: &Path) -> NodeOptions {
         }),
         progress: Arc::new(|_| {}),
         synced: Arc::new(|_| {}),
-        broker: BrokerInfo { id: 1, endpoints: Vec::new(), rack: None, peer: None },
+        broker: BrokerInfo { id: NodeId(1), endpoints: Vec::new(), rack: None, peer: None },
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 4096,
@@ -100,7 +100,7 @@ async fn parent(dir: std::path::PathBuf, partitions: usize, idle: Duration) {
     let begun = Instant::now();
     let topic = NewTopic {
         name: "many".to_owned(),
-        partitions: vec![vec![1]; partitions],
+        partitions: vec![vec![NodeId(1)]; partitions],
         configs: BTreeMap::new(),
         is_pinned: false,
         is_automatic: false,

@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use self::{events::Events, metadata_store::MetadataStore, release_pauses::ReleasePauses};
 use crate::{
-    NodeOptions, Partition, ReplicationError,
+    NodeId, NodeOptions, Partition, ReplicationError,
     archive::store::Archive,
     metadata::{MetadataImage, TopicInfo},
     peers::PeerTransport,
@@ -59,7 +59,7 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
-    pub(crate) fn node_id(&self) -> i32 {
+    pub(crate) fn node_id(&self) -> NodeId {
         self.options.broker.id
     }
 
@@ -115,7 +115,7 @@ impl NodeContext {
 
     /// The largest number of replicas that a node can hold. A node that has not reported its limit is assumed to have
     /// the same operating system limits as this one.
-    pub(crate) fn replica_limit(&self, node: i32) -> u64 {
+    pub(crate) fn replica_limit(&self, node: NodeId) -> u64 {
         if node == self.node_id() {
             return self.options.replica_limit;
         }
@@ -131,7 +131,7 @@ impl NodeContext {
     }
 
     /// The controller's node ID, if known.
-    pub(crate) fn controller(&self) -> Option<i32> {
+    pub(crate) fn controller(&self) -> Option<NodeId> {
         if self.is_metadata_leader() {
             return Some(self.node_id());
         }
@@ -152,7 +152,7 @@ impl NodeContext {
     }
 
     /// The node that hosts `replica`.
-    pub(crate) fn node_of_replica(&self, partition: &Partition, replica: ReplicaId) -> Option<i32> {
+    pub(crate) fn node_of_replica(&self, partition: &Partition, replica: ReplicaId) -> Option<NodeId> {
         let image = self.metadata();
         match image.topics_by_id.get(&partition.topic_id()) {
             Some(topic) => topic.node_of(partition.index(), replica),

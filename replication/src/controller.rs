@@ -26,7 +26,7 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     context::{
         NodeContext,
         metadata_store::{ChangeGuard, NOT_LEADER_EPOCH},
@@ -286,7 +286,7 @@ impl Controller {
     /// The error from `change`, in which case nothing is changed.
     pub(crate) async fn alter_broker<E: From<MetadataError> + Send + 'static>(
         self: &Arc<Self>,
-        broker: Option<i32>,
+        broker: Option<NodeId>,
         change: impl FnOnce(&Configs) -> Result<Configs, E> + Send + 'static,
     ) -> Result<(), E> {
         let controller = Arc::clone(self);
@@ -357,7 +357,7 @@ impl Controller {
         self: &Arc<Self>,
         topic: Uuid,
         total: usize,
-        added: Vec<Vec<i32>>,
+        added: Vec<Vec<NodeId>>,
         is_pinned: bool,
     ) -> Result<Arc<TopicInfo>, MetadataError> {
         let controller = Arc::clone(self);

@@ -10,6 +10,7 @@ use log_store::{
 use openraft::{EmptyNode, Membership, StoredMembership};
 
 use crate::{
+    NodeId,
     metadata::{
         METADATA_REPLICA, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, MetadataRecord, TopicInfo,
     },
@@ -29,7 +30,7 @@ pub fn metadata_replica() -> GroupState {
 ///
 /// # Errors
 /// The metadata cannot be read, or belongs to a multi-node cluster although `is_in_cluster` is false.
-pub fn replicas_of(log: &Log, node: i32, is_in_cluster: bool) -> Result<Vec<NamedReplica>, LogStoreError> {
+pub fn replicas_of(log: &Log, node: NodeId, is_in_cluster: bool) -> Result<Vec<NamedReplica>, LogStoreError> {
     let image = MetadataImage::of(log).map_err(|error| {
         LogStoreError::Rejected(format!("the cluster's metadata cannot be read: {error}"))
     })?;
@@ -106,7 +107,7 @@ pub(crate) fn voters_of(state: &GroupState) -> Vec<ReplicaId> {
 
 /// Rebuilds topic records from the replicas found on a node. The topic configs are lost, so retention is unlimited
 /// until the operator sets it again.
-pub fn rebuild_topic_records(replicas: &[GroupState], node: i32, now_ms: i64) -> RecordBatch {
+pub fn rebuild_topic_records(replicas: &[GroupState], node: NodeId, now_ms: i64) -> RecordBatch {
     let mut topics: BTreeMap<_, TopicInfo> = BTreeMap::new();
     for state in replicas {
         let Ok(partition) = usize::try_from(state.partition) else { continue };

@@ -103,6 +103,7 @@ pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
 pub use membership::room::WaitingMove;
 pub use membership::stop_check::{Absence, Layout, Shortfall, StopCheck};
+pub use metadata::NodeId;
 pub use net::{PeerEncryption, Stream};
 pub use node::Node;
 pub use options::{BucketChoice, CacheBytes, ClusterOptions, NodeOptions, Tuning};

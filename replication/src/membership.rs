@@ -45,6 +45,7 @@ use log_store::ReplicaId;
 
 use self::{epochs::ReportedEpochs, heartbeat::PeerStatus, liveness::Liveness};
 use crate::{
+    NodeId,
     context::{NodeContext, selection::Subset},
     partition::{Health, changes::ChangeLog},
     peers::PeerTransport,
@@ -99,12 +100,12 @@ impl Membership {
     }
 
     /// The node that holds a metadata replica. `None` if that node is not known.
-    fn node_of_metadata_replica(&self, replica: ReplicaId) -> Option<i32> {
+    fn node_of_metadata_replica(&self, replica: ReplicaId) -> Option<NodeId> {
         self.context.node_of_replica(&self.context.metadata, replica)
     }
 
     /// The nodes of these metadata voters. Omits the voters whose node is not known.
-    fn nodes_of_voters(&self, voters: &BTreeSet<u64>) -> impl Iterator<Item = i32> {
+    fn nodes_of_voters(&self, voters: &BTreeSet<u64>) -> impl Iterator<Item = NodeId> {
         voters.iter().filter_map(|voter| self.node_of_metadata_replica(ReplicaId(*voter)))
     }
 }
@@ -117,7 +118,7 @@ fn is_majority(count: usize, total: usize) -> bool {
 /// This node's view of the other nodes.
 struct ClusterView {
     peer_transport: Arc<PeerTransport>,
-    peer_status: Mutex<HashMap<i32, PeerStatus>>,
+    peer_status: Mutex<HashMap<NodeId, PeerStatus>>,
     liveness: Liveness,
     /// The leadership changes that other nodes have reported.
     reported: ChangeLog,

@@ -33,7 +33,7 @@ use uuid::Uuid;
 pub(crate) use self::start::Opened;
 pub(crate) use self::start::Unopened;
 use crate::{
-    FlusherStats, GroupStats, NodeFault, Offsets, Partition, PeerTraffic, ReplicationError,
+    FlusherStats, GroupStats, NodeFault, NodeId, Offsets, Partition, PeerTraffic, ReplicationError,
     cleaner::{Cleaner, CompactionStats},
     cluster::{
         dispatch::{ClientHandler, Dispatcher},
@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// The largest number of replicas that a node can hold.
-    pub fn replica_limit(&self, node: i32) -> u64 {
+    pub fn replica_limit(&self, node: NodeId) -> u64 {
         self.context.replica_limit(node)
     }
 
@@ -276,7 +276,7 @@ impl Node {
         self.context.is_metadata_leader()
     }
 
-    pub fn controller(&self) -> Option<i32> {
+    pub fn controller(&self) -> Option<NodeId> {
         self.context.controller()
     }
 
@@ -291,15 +291,15 @@ impl Node {
 
 /// Liveness, leaders and health. `Membership` documents these methods.
 impl Node {
-    pub fn is_alive(&self, node: i32) -> bool {
+    pub fn is_alive(&self, node: NodeId) -> bool {
         self.membership.is_alive(node)
     }
 
-    pub fn last_heard_ago(&self, node: i32) -> Option<Duration> {
+    pub fn last_heard_ago(&self, node: NodeId) -> Option<Duration> {
         self.membership.last_heard_ago(node)
     }
 
-    pub fn ended_ago(&self, node: i32) -> Option<Duration> {
+    pub fn ended_ago(&self, node: NodeId) -> Option<Duration> {
         self.membership.ended_ago(node)
     }
 
@@ -344,11 +344,11 @@ impl Node {
         self.membership.last_leader_epoch(topic, partition)
     }
 
-    pub fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(i32, u64)> {
+    pub fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(NodeId, u64)> {
         self.membership.bytes_behind(topic, partition)
     }
 
-    pub fn active_controller(&self) -> Option<i32> {
+    pub fn active_controller(&self) -> Option<NodeId> {
         self.membership.active_controller()
     }
 
@@ -376,7 +376,7 @@ impl Node {
         self.membership.full_replication(image, topic, partition)
     }
 
-    pub fn check_stop<'a>(&'a self, image: &'a MetadataImage, node: i32) -> BoxFuture<'a, StopCheck> {
+    pub fn check_stop<'a>(&'a self, image: &'a MetadataImage, node: NodeId) -> BoxFuture<'a, StopCheck> {
         Box::pin(self.membership.check_stop(image, node))
     }
 
@@ -396,16 +396,16 @@ impl Node {
         self.membership.is_unproven()
     }
 
-    pub fn is_fit(&self, node: i32) -> bool {
+    pub fn is_fit(&self, node: NodeId) -> bool {
         self.membership.is_fit(node)
     }
 
-    pub fn restart_faults(&self, node: i32) -> Vec<NodeFault> {
+    pub fn restart_faults(&self, node: NodeId) -> Vec<NodeFault> {
         self.membership.restart_faults(node)
     }
 
     /// Why a new TLS connection to another node fails. `None` if it works, or if this node does not use TLS.
-    pub fn try_new_connection(&self, node: i32) -> BoxFuture<'_, Option<String>> {
+    pub fn try_new_connection(&self, node: NodeId) -> BoxFuture<'_, Option<String>> {
         Box::pin(async move { self.context.peer_transport.as_ref()?.try_new_connection(node).await })
     }
 
@@ -419,14 +419,14 @@ impl Node {
     }
 
     /// The data disks of the nodes that respond and whose version reports them.
-    pub fn disks(&self) -> BoxFuture<'_, BTreeMap<i32, DiskSpace>> {
+    pub fn disks(&self) -> BoxFuture<'_, BTreeMap<NodeId, DiskSpace>> {
         Box::pin(async { self.membership.survey_with_disks(&[]).await.disks })
     }
 
     /// The other nodes that count as alive, but fail two requests in a row. Heartbeats take seconds to show that.
-    pub fn unresponsive_nodes(&self) -> BoxFuture<'_, Vec<i32>> {
+    pub fn unresponsive_nodes(&self) -> BoxFuture<'_, Vec<NodeId>> {
         Box::pin(async {
-            let mut nodes: Vec<i32> = self.metadata().brokers.keys().copied().collect();
+            let mut nodes: Vec<NodeId> = self.metadata().brokers.keys().copied().collect();
             nodes.retain(|node| *node != self.context.node_id() && self.is_alive(*node));
 
             for _ in 0..2 {
@@ -493,7 +493,7 @@ impl Node {
 
     pub async fn alter_broker<E: From<MetadataError> + Send + 'static>(
         &self,
-        broker: Option<i32>,
+        broker: Option<NodeId>,
         change: impl FnOnce(&Configs) -> Result<Configs, E> + Send + 'static,
     ) -> Result<(), E> {
         self.controller.alter_broker(broker, change).await
@@ -540,7 +540,7 @@ impl Node {
         &self,
         topic: Uuid,
         total: usize,
-        added: Vec<Vec<i32>>,
+        added: Vec<Vec<NodeId>>,
         is_pinned: bool,
     ) -> BoxFuture<'_, Result<Arc<TopicInfo>, MetadataError>> {
         Box::pin(self.controller.add_partitions(topic, total, added, is_pinned))
@@ -570,7 +570,7 @@ impl Node {
         Box::pin(self.controller.change_features(changes, cause, validate_only))
     }
 
-    pub fn runs_older_version(&self, node: i32) -> bool {
+    pub fn runs_older_version(&self, node: NodeId) -> bool {
         self.controller.runs_older_version(node)
     }
 
@@ -588,7 +588,7 @@ impl Node {
 
     pub fn forward_to_node(
         &self,
-        node: i32,
+        node: NodeId,
         request: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, ReplicationError>> {
@@ -606,7 +606,7 @@ impl Node {
         &'a self,
         topic: &'a TopicInfo,
         partition: i32,
-        to: i32,
+        to: NodeId,
     ) -> BoxFuture<'a, Result<(), NotMoved>> {
         Box::pin(self.elections.move_leader(topic, partition, to))
     }
@@ -640,7 +640,7 @@ impl Node {
         Box::pin(self.placement.disk_waits())
     }
 
-    pub fn check_room_to_leave(&self, node: i32) -> BoxFuture<'_, Result<(), MetadataError>> {
+    pub fn check_room_to_leave(&self, node: NodeId) -> BoxFuture<'_, Result<(), MetadataError>> {
         Box::pin(self.placement.check_room_to_leave(node))
     }
 

@@ -63,7 +63,7 @@ use self::{
     lost_writes::LostWriteDetector,
 };
 use crate::{
-    NodeOptions, Partition, Worker, lock,
+    NodeId, NodeOptions, Partition, Worker, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
     net::Net,
     raft::{
@@ -283,7 +283,7 @@ pub(crate) trait RequestHandler: Send + Sync {
     fn handle_client(&self, body: Bytes, cancellation: Cancellation)
     -> BoxFuture<'_, Result<Bytes, Failure>>;
 
-    fn is_alive(&self, node: i32) -> bool;
+    fn is_alive(&self, node: NodeId) -> bool;
 
     /// Whether this follower must use its reserved disk space, because the partition could not commit otherwise.
     fn needs_reserve(&self, partition: &Partition) -> bool;
@@ -485,7 +485,7 @@ impl PeerTransport {
     }
 
     /// Whether replication to a node is limited by bandwidth.
-    pub(crate) fn is_congested(&self, node: i32) -> bool {
+    pub(crate) fn is_congested(&self, node: NodeId) -> bool {
         let Some(address) = self.registry.address_of_node(node) else { return false };
         read(&self.links).get(&address).is_some_and(|links| links.bulk.iter().any(Link::is_congested))
     }
@@ -590,7 +590,7 @@ impl Transport for PeerTransport {
             .boxed()
     }
 
-    fn node_of(&self, peer: Target) -> Option<i32> {
+    fn node_of(&self, peer: Target) -> Option<NodeId> {
         self.registry.node_of(peer)
     }
 

@@ -32,7 +32,7 @@ use uuid::Uuid;
 
 use self::uploaded::{Uploaded, replace_if_behind};
 use crate::{
-    NodeOptions, PeerEncryption, ReplicationError,
+    NodeId, NodeOptions, PeerEncryption, ReplicationError,
     cluster::elections::{unclean::lead_alone, uploaded::CONCURRENT_FILLS},
     context::NodeContext,
     metadata::{
@@ -58,14 +58,14 @@ pub(crate) const SKIPPED_IDS: u32 = 1 << 24;
 /// survivor's knowledge.
 pub(crate) const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
 /// A node ID that no node has, for a record that needs one but must match no broker.
-pub(crate) const NO_NODE: i32 = -1;
+pub(crate) const NO_NODE: NodeId = NodeId(-1);
 
 /// The options of `alluvium recover`.
 #[derive(Clone, Debug, Default)]
 pub struct Recovery {
     /// The IDs of the surviving nodes. Recovery keeps the metadata of the first node in the list. An empty list means
     /// that only this node survived.
-    pub survivors: Vec<i32>,
+    pub survivors: Vec<NodeId>,
     /// If set, the survivors form a new cluster with this ID.
     pub new_cluster: Option<String>,
     /// Whether to go on without asking the bucket of tiered storage for later records.
@@ -115,8 +115,8 @@ pub struct Report {
     /// The metadata before the recovery.
     before: Arc<MetadataImage>,
     /// The metadata voters' node IDs before the recovery; `None` for an unregistered voter.
-    voters: Vec<Option<i32>>,
-    node: i32,
+    voters: Vec<Option<NodeId>>,
+    node: NodeId,
     /// The last entry in the local metadata log before the recovery.
     pub metadata_end: Option<LogId>,
     /// A peer's report that this node lost acknowledged records or votes. `None` if there is no such report, or if this
@@ -127,7 +127,7 @@ pub struct Report {
     /// Whether the cluster ID was changed.
     pub is_new_cluster: bool,
     /// The nodes that were fenced and cannot rejoin.
-    pub lost: Vec<i32>,
+    pub lost: Vec<NodeId>,
     /// The result for each partition. Only the first surviving node to be recovered reports these results; on other
     /// nodes the list is empty.
     pub partitions: Vec<PartitionReport>,
@@ -179,8 +179,8 @@ impl Report {
     }
 
     /// The error that names the running nodes, and says what to do. `running` has whether each can vote.
-    fn reject_for_running(&self, running: &BTreeMap<i32, bool>) -> ReplicationError {
-        let can_vote = |node: i32| match running.get(&node) {
+    fn reject_for_running(&self, running: &BTreeMap<NodeId, bool>) -> ReplicationError {
+        let can_vote = |node: NodeId| match running.get(&node) {
             Some(can_vote) => *can_vote,
             None => node == self.node && self.known_loss.is_none(),
         };
@@ -191,7 +191,7 @@ impl Report {
             "stop them, and name every node that stays with --survivors"
         };
 
-        let nodes: Vec<_> = running.keys().map(i32::to_string).collect();
+        let nodes: Vec<_> = running.keys().map(NodeId::to_string).collect();
         ReplicationError::Rejected(format!(
             "other nodes of cluster {} respond ({}): {advice}",
             self.before.cluster_id,
@@ -287,7 +287,7 @@ fn initial_report(
     options: &NodeOptions,
     unopened: &Unopened,
     recovery: &Recovery,
-    survivors: &[i32],
+    survivors: &[NodeId],
     was_interrupted: bool,
 ) -> Result<Report, ReplicationError> {
     let own = options.broker.id;
@@ -331,7 +331,7 @@ fn initial_report(
 fn check_survivors(
     options: &NodeOptions,
     report: &Report,
-    survivors: &[i32],
+    survivors: &[NodeId],
     has_metadata: bool,
 ) -> Result<(), String> {
     let own = report.node;
@@ -365,7 +365,12 @@ fn check_survivors(
 
 /// Drops the replicas that a topic had on lost nodes. If a partition has no replica left, it gets a new replica on node
 /// `own`. Returns each partition's outcome.
-fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &mut u64) -> Vec<Outcome> {
+fn drop_lost(
+    topic: &mut TopicInfo,
+    survivors: &[NodeId],
+    own: NodeId,
+    next_replica: &mut u64,
+) -> Vec<Outcome> {
     let before = topic.clone();
     let factor = before.indexes().map(|index| before.wanted(index).count()).max();
 
@@ -443,7 +448,7 @@ fn remember_empty(
 /// metadata of the recovered cluster.
 async fn take_over_cluster(
     context: &NodeContext,
-    survivors: &[i32],
+    survivors: &[NodeId],
     cluster_id: &str,
     uploaded: &Uploaded,
     is_preview: bool,
@@ -563,7 +568,7 @@ async fn recover_partition(
 fn fence_others(
     context: &NodeContext,
     image: &MetadataImage,
-    survivors: &[i32],
+    survivors: &[NodeId],
     forgets_addresses: bool,
 ) -> Vec<MetadataRecord> {
     let first_unused = context.fresh_metadata_replica(image);

@@ -29,7 +29,7 @@ use self::{
     source::{Loaded, ManifestAccess, Source},
 };
 use crate::{
-    NodeOptions, Partition, ReplicationError,
+    NodeId, NodeOptions, Partition, ReplicationError,
     archive::{cluster::retention_defaults, store::Stored},
     cluster::elections::{unclean::lead_alone, uploaded::CONCURRENT_FILLS},
     context::NodeContext,
@@ -283,7 +283,7 @@ fn cluster_configs(old: &MetadataImage, options: &NodeOptions) -> Configs {
 }
 
 /// Gives each of the topic's partitions one new replica on `node`, and remembers the former replication factor.
-fn move_to_node(image: &mut MetadataImage, topic: &TopicInfo, node: i32) {
+fn move_to_node(image: &mut MetadataImage, topic: &TopicInfo, node: NodeId) {
     let partitions = vec![vec![node]; topic.partitions.len()];
     let replicas = image.number(&partitions);
 

@@ -38,7 +38,7 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use crate::{
-    Isolation, Node, NodeOptions, Partition, ReplicationError, Tuning, Waiting,
+    Isolation, Node, NodeId, NodeOptions, Partition, ReplicationError, Tuning, Waiting,
     metadata::{BrokerInfo, NewTopic},
     partition::{Host, PartitionSetup},
     replicas::FileDisposition,
@@ -107,7 +107,7 @@ pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> Node
         progress: Arc::new(|_| {}),
         synced: Arc::new(|_| {}),
         broker: BrokerInfo {
-            id: 1,
+            id: NodeId(1),
             endpoints: vec![("PLAINTEXT".to_owned(), "localhost".to_owned(), 9092)],
             rack: None,
             peer: None,
@@ -126,7 +126,7 @@ pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> Node
 fn new_topic(name: &str, partitions: usize) -> NewTopic {
     NewTopic {
         name: name.to_owned(),
-        partitions: vec![vec![1]; partitions],
+        partitions: vec![vec![NodeId(1)]; partitions],
         configs: BTreeMap::new(),
         is_pinned: false,
         is_automatic: false,
@@ -144,6 +144,11 @@ pub(crate) fn batch(values: &[&str]) -> RecordBatch {
         builder.append(1_700_000_000_000, None, Some(value.as_bytes()), &[]);
     }
     builder.build()
+}
+
+/// The IDs of these nodes.
+pub(crate) fn node_ids(numbers: impl IntoIterator<Item = i32>) -> Vec<NodeId> {
+    numbers.into_iter().map(NodeId).collect()
 }
 
 pub(crate) fn sequenced(producer: i64, epoch: i16, sequence: i32, values: &[&str]) -> RecordBatch {

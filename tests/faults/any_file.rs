@@ -23,7 +23,7 @@ use log_store::{
     disk::RealDisk,
 };
 use replication::{
-    Isolation, Node, NodeOptions, Partition, ReplicationError, Waiting,
+    Isolation, Node, NodeId, NodeOptions, Partition, ReplicationError, Waiting,
     metadata::{BrokerInfo, NewTopic},
 };
 
@@ -55,7 +55,7 @@ fn options(data: &Path) -> NodeOptions {
         }),
         progress: Arc::new(|_| {}),
         synced: Arc::new(|_| {}),
-        broker: BrokerInfo { id: 1, endpoints: Vec::new(), rack: None, peer: None },
+        broker: BrokerInfo { id: NodeId(1), endpoints: Vec::new(), rack: None, peer: None },
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 64,
@@ -154,7 +154,7 @@ async fn create(node: &Arc<Node>, name: &str, partitions: usize) {
     let configs = BTreeMap::from([("internal.segment.bytes".to_owned(), SEGMENT_BYTES.to_owned())]);
     let topic = NewTopic {
         name: name.to_owned(),
-        partitions: vec![vec![1]; partitions],
+        partitions: vec![vec![NodeId(1)]; partitions],
         configs,
         is_pinned: false,
         is_automatic: false,

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use log_store::config::{SettingKind, TopicSetting};
-use metadata::{Configs, MetadataImage, node_settings::NODE_SETTINGS, stated::StatedSettings};
+use metadata::{Configs, MetadataImage, NodeId, node_settings::NODE_SETTINGS, stated::StatedSettings};
 
 use super::{
     ADMIN, Config, ConfigError, Kind, ListenerOverrides, Origin, SETTINGS, Scope, Setting, Values, bucket,
@@ -88,7 +88,7 @@ impl Setting {
 /// A node states a value that the cluster does not have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    pub node: i32,
+    pub node: NodeId,
     pub name: String,
     pub stated: String,
     pub of_cluster: String,
@@ -254,13 +254,13 @@ impl Config {
             return Configs::new();
         };
         let own = self.statement();
-        let of_cluster = image.stated_after(self.node_id, &own).values;
+        let of_cluster = image.stated_after(self.node(), &own).values;
         let is_settled = of_cluster.is_some();
         let of_cluster = of_cluster.unwrap_or_default();
 
         // For `tier remove`, the nodes drop the line one by one while the uploads are paused.
         let had_url =
-            image.stated.by_node.get(&self.node_id).is_some_and(|last| last.contains_key(bucket::URL));
+            image.stated.by_node.get(&self.node()).is_some_and(|last| last.contains_key(bucket::URL));
         let gives_up = !own.contains_key(bucket::URL) && (had_url || !of_cluster.contains_key(bucket::URL));
         if archive.is_paused && gives_up {
             return Configs::new();
@@ -313,7 +313,7 @@ impl Config {
     pub fn open_listener(&self, stated: &StatedSettings) -> Option<String> {
         let values = stated.values.as_ref()?;
         let is_guarded_elsewhere = |name: &str| {
-            let mut others = stated.by_node.iter().filter(|(node, _)| **node != self.node_id);
+            let mut others = stated.by_node.iter().filter(|(node, _)| **node != self.node());
             lists_listener(values, name) && others.any(|(_, statement)| lists_listener(statement, name))
         };
         let mut open = self.listeners.iter().filter(|listener| !listener.security.authenticates());
@@ -327,8 +327,7 @@ impl Config {
 
     /// Rejects a new node that would open a cluster, or lock its clients out. Members change their security one by one.
     pub fn check_new_node(&self, stated: &StatedSettings) -> Result<(), ConfigError> {
-        if stated.values.is_none() || stated.by_node.is_empty() || stated.by_node.contains_key(&self.node_id)
-        {
+        if stated.values.is_none() || stated.by_node.is_empty() || stated.by_node.contains_key(&self.node()) {
             return Ok(());
         }
         if let Some(reason) = self.open_listener(stated) {
@@ -379,18 +378,19 @@ mod tests {
     fn cluster(lines: &[(&str, &str)]) -> MetadataImage {
         let mut image = MetadataImage::default();
         for id in 1..=3 {
-            let broker = metadata::BrokerInfo { id, endpoints: Vec::new(), rack: None, peer: None };
+            let broker =
+                metadata::BrokerInfo { id: NodeId(id), endpoints: Vec::new(), rack: None, peer: None };
             image.apply(metadata::MetadataRecord::Broker(broker));
         }
         for id in 1..=2 {
-            image.stated = image.stated_after(id, &node(id, lines).statement()).into();
+            image.stated = image.stated_after(NodeId(id), &node(id, lines).statement()).into();
         }
         std::sync::Arc::make_mut(&mut image.stated).settle(node(1, lines).statement());
         image
     }
 
     fn differing(image: &MetadataImage, config: &Config) -> Vec<String> {
-        let stated = image.stated_after(config.node_id, &config.statement()).into();
+        let stated = image.stated_after(config.node(), &config.statement()).into();
         let image = MetadataImage { stated, ..image.clone() };
         differences(&image).into_iter().map(|difference| difference.name).collect()
     }

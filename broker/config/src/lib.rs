@@ -60,7 +60,7 @@ pub use file::{client_text, properties};
 pub use listeners::Listener;
 use log_store::config::LogConfig;
 pub use logging::log_filter;
-use metadata::node_settings::NODE_SETTINGS;
+use metadata::{NodeId, node_settings::NODE_SETTINGS};
 pub use mqtt::Mqtt;
 pub use names::{ALIASES, find, is_secret, why_not_dynamic};
 pub use peers::{Peers, check_cluster_id};
@@ -207,6 +207,11 @@ impl Config {
             set: set.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
             ..Sources::default()
         })
+    }
+
+    /// This node's ID.
+    pub fn node(&self) -> NodeId {
+        NodeId(self.node_id)
     }
 
     /// Applies `changes` and validates the result.

@@ -11,6 +11,7 @@ use alluvium_service::operations::{
     topics::Check,
 };
 use axum::{Json, http::StatusCode};
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -148,7 +149,7 @@ struct BrokerStats {
 impl BrokerStats {
     fn of(status: BrokerStatus, counts: ReplicaCounts) -> Self {
         Self {
-            id: status.id,
+            id: status.id.0,
             address: status.address.map(|address| format!("{}:{}", address.host, address.port)),
             url: status.http_url,
             rack: status.rack,
@@ -179,7 +180,7 @@ struct ReplicaCounts {
     responses((status = 200, body = ClusterStats), (status = "default", body = crate::Failure))))]
 async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<ClusterStats> {
     let stop_risks = match query.stop {
-        Some(id) => Some(cluster::check_stop(&user.broker, &user.context, id).await?.risks),
+        Some(id) => Some(cluster::check_stop(&user.broker, &user.context, NodeId(id)).await?.risks),
         None => None,
     };
 
@@ -209,7 +210,7 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
         healthy: status.is_healthy,
         problems: status.checks.iter().filter_map(problem).collect(),
         stale: status.is_stale,
-        controller: status.controller,
+        controller: status.controller.map(|node| node.0),
         brokers: brokers.collect(),
         topics: user_topics.len(),
         groups: groups.len() - queues,
@@ -264,8 +265,8 @@ async fn change_broker(
 }
 
 /// Counts the replicas of these topics by node ID.
-fn count_replicas(topics: &[Arc<TopicStatus>]) -> BTreeMap<i32, ReplicaCounts> {
-    let mut by_node: BTreeMap<i32, ReplicaCounts> = BTreeMap::new();
+fn count_replicas(topics: &[Arc<TopicStatus>]) -> BTreeMap<NodeId, ReplicaCounts> {
+    let mut by_node: BTreeMap<NodeId, ReplicaCounts> = BTreeMap::new();
     for partition in topics.iter().flat_map(|topic| &topic.partitions) {
         for replica in &partition.replicas {
             let counts = by_node.entry(replica.node).or_default();

@@ -43,7 +43,7 @@ async fn list_clients(user: User, Query(query): Query<ClientParams>) -> Reply<Cl
     let listing = clients::list(&user, filter).await?;
     Ok(Json(Clients {
         clients: listing.clients.into_iter().map(describe_client).collect(),
-        silent_nodes: listing.silent_nodes,
+        silent_nodes: listing.silent_nodes.into_iter().map(|node| node.0).collect(),
         truncated: listing.is_truncated,
     }))
 }
@@ -64,7 +64,7 @@ pub(super) fn describe_client(client: clients::Client) -> Client {
 
     Client {
         id: client.id,
-        node: client.node,
+        node: client.node.0,
         protocol: client.protocol,
         user: client.user,
         address: client.address,

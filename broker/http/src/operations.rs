@@ -16,6 +16,7 @@ use alluvium_service::operations::{
     },
 };
 use axum::Json;
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -83,7 +84,7 @@ async fn cluster_capacity(user: User) -> Reply<ClusterCapacity> {
     Ok(Json(ClusterCapacity {
         resources: rows.into_iter().map(resource_use).collect(),
         outlook,
-        silent_nodes,
+        silent_nodes: silent_nodes.into_iter().map(|node| node.0).collect(),
     }))
 }
 
@@ -113,7 +114,7 @@ async fn cluster_top(user: User, Query(query): Query<TopParams>) -> Reply<Cluste
     Ok(Json(ClusterTop {
         rows: top.rows.into_iter().map(top_entry).collect(),
         racks: top.zones.into_iter().map(rack_traffic).collect(),
-        silent_nodes: top.silent_nodes,
+        silent_nodes: top.silent_nodes.into_iter().map(|node| node.0).collect(),
         truncated: top.is_truncated,
     }))
 }
@@ -127,7 +128,7 @@ async fn restart_broker(
     Sent(request): Sent<RestartRequest>,
 ) -> Reply<RestartProgress> {
     let restart::RestartProgress { state, reason, run, version, installed, outdated } =
-        restart::restart(&user, id, request.run.as_deref(), request.force).await?;
+        restart::restart(&user, NodeId(id), request.run.as_deref(), request.force).await?;
 
     let state = match state {
         restart::RestartState::Ready => RestartState::Ready,
@@ -140,7 +141,7 @@ async fn restart_broker(
 
 fn resource_use(usage: Usage) -> ResourceUse {
     ResourceUse {
-        broker: usage.node,
+        broker: usage.node.0,
         resource: usage.resource.to_owned(),
         part: usage.part,
         used: rounded(usage.used),

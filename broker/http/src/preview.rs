@@ -6,6 +6,7 @@ use alluvium_service::{
     operations::preview::{self, Change, Loss},
 };
 use axum::Json;
+use replication::NodeId;
 
 use crate::{Reply, User, body::Sent, openapi::routes};
 
@@ -34,14 +35,18 @@ fn service_change(change: PlannedChange) -> Change {
         PlannedChange::DeleteTopic { topic } => Change::DeleteTopic { topic },
         PlannedChange::Trim { topic, before } => Change::Trim { topic, before },
         PlannedChange::TopicSettings { topic, settings } => Change::TopicSettings { topic, settings },
-        PlannedChange::BrokerSettings { node, settings } => Change::BrokerSettings { node, settings },
+        PlannedChange::BrokerSettings { node, settings } => {
+            Change::BrokerSettings { node: node.map(NodeId), settings }
+        }
         PlannedChange::GroupSettings { group, settings } => Change::GroupSettings { group, settings },
         PlannedChange::Seek { group, topic, offsets } => Change::Seek { group, topic, offsets },
         PlannedChange::Purge { group, topic } => Change::Purge { group, topic },
         PlannedChange::DeleteOffsets { group, topics } => Change::DeleteOffsets { group, topics },
         PlannedChange::DeleteQueue { queue } => Change::DeleteQueue { queue },
-        PlannedChange::Decommission { node } => Change::Decommission { node },
-        PlannedChange::Restart { nodes } => Change::Restart { nodes },
+        PlannedChange::Decommission { node } => Change::Decommission { node: NodeId(node) },
+        PlannedChange::Restart { nodes } => {
+            Change::Restart { nodes: nodes.into_iter().map(NodeId).collect() }
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use alluvium_service::{
     operations::configs::{self, BROKER, ConfigEntry, ConfigValues, GROUP, ResourceKind, Source, TOPIC},
 };
 use axum::{Json, http::StatusCode};
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -130,7 +131,7 @@ async fn change_group_settings(
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/brokers/{id}/settings",
     responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn broker_settings(user: User, Path(id): Path<i32>) -> Reply<Settings> {
-    Ok(settings_response(BROKER, &configs::describe_broker(&user, id).await?))
+    Ok(settings_response(BROKER, &configs::describe_broker(&user, NodeId(id)).await?))
 }
 
 /// Change a broker's own settings atomically, even while it is down

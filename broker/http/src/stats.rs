@@ -230,7 +230,7 @@ impl PartitionStats {
     pub(super) fn of(topic: &TopicStatus, partition: usize) -> Self {
         let status = &topic.partitions[partition];
         let replicas = status.replicas.iter().map(|replica| ReplicaStats {
-            broker: replica.node,
+            broker: replica.node.0,
             in_sync: replica.is_in_sync,
             adding: replica.is_adding,
             removing: replica.is_removing,
@@ -240,7 +240,7 @@ impl PartitionStats {
         Self {
             topic: topic.topic.name().to_string(),
             partition,
-            leader: status.leader,
+            leader: status.leader.map(|node| node.0),
             replicas: replicas.collect(),
             start: status.offsets.as_ref().map(|offsets| offsets.start),
             end: status.offsets.as_ref().map(|offsets| offsets.end),

@@ -12,6 +12,7 @@ use alluvium_service::{
     operations::tier::{self, Outcome, Task},
 };
 use axum::Json;
+use replication::NodeId;
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -110,7 +111,12 @@ async fn resume_tier(user: User, Sent(request): Sent<TierResume>) -> Reply<TierP
     responses((status = 200, body = TierRemoval), (status = "default", body = crate::Failure))))]
 async fn remove_tier(user: User, Sent(request): Sent<TierRemove>) -> Reply<TierRemoval> {
     let tier::Removal { url, archive, nodes_with_url } = tier::remove(&user, request.dry_run).await?;
-    Ok(Json(TierRemoval { url, archive: archive.to_string(), nodes_with_url, unknown: UnknownFields::new() }))
+    Ok(Json(TierRemoval {
+        url,
+        archive: archive.to_string(),
+        nodes_with_url: nodes_with_url.into_iter().map(|node| node.0).collect(),
+        unknown: UnknownFields::new(),
+    }))
 }
 
 /// Starts or continues a task. The handler has taken `records` or `dry_run` out of `request` if its task has that
@@ -134,13 +140,18 @@ fn task_id(given: Option<String>) -> Result<Uuid, ServiceError> {
     }
 }
 
-fn to_problems(by_node: impl IntoIterator<Item = (i32, String)>) -> Vec<TierProblem> {
-    by_node.into_iter().map(|(node, problem)| TierProblem { node, problem }).collect()
+fn to_problems(by_node: impl IntoIterator<Item = (NodeId, String)>) -> Vec<TierProblem> {
+    by_node.into_iter().map(|(node, problem)| TierProblem { node: node.0, problem }).collect()
 }
 
 fn to_partition(status: tier::PartitionStatus) -> TierPartition {
     let tier::PartitionStatus { topic, partition, leader, storage } = status;
-    let named = TierPartition { topic: topic.to_string(), partition, leader, ..TierPartition::default() };
+    let named = TierPartition {
+        topic: topic.to_string(),
+        partition,
+        leader: leader.map(|node| node.0),
+        ..TierPartition::default()
+    };
 
     match storage {
         Err(problem) => TierPartition { state: "unknown".to_owned(), problem: Some(problem), ..named },

@@ -197,7 +197,7 @@ async fn describe_cluster(user: User) -> Reply<Cluster> {
     let status = topics::cluster_status(&user).await?;
 
     let nodes = status.nodes.into_iter().map(|node| Node {
-        id: node.id,
+        id: node.id.0,
         address: node.address.map(|(host, port)| format!("{host}:{port}")),
         rack: node.rack,
         alive: node.is_alive,
@@ -229,9 +229,9 @@ pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Par
 
     let partitions = described.into_iter().map(|partition| Partition {
         partition: partition.index,
-        leader: partition.leader.unwrap_or(NO_LEADER),
-        replicas: partition.replicas,
-        in_sync: partition.in_sync,
+        leader: partition.leader.map_or(NO_LEADER, |node| node.0),
+        replicas: partition.replicas.into_iter().map(|node| node.0).collect(),
+        in_sync: partition.in_sync.into_iter().map(|node| node.0).collect(),
         start: starts.get(&partition.index).copied(),
         end: ends.get(&partition.index).copied(),
     });

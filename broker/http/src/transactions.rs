@@ -77,7 +77,7 @@ impl From<&Summary> for ListedTransaction {
             id: summary.id.to_string(),
             state: summary.state.to_string(),
             producer_id: summary.producer_id,
-            coordinator: summary.coordinator,
+            coordinator: summary.coordinator.0,
             started_ms: details.map(|details| details.started_ms),
             timeout_ms: details.map(|details| details.timeout_ms),
             partitions: partitions.collect(),

@@ -27,8 +27,9 @@ use log_store::{
     disk::RealDisk,
     repair::doctor::{self, Found, RepairTarget},
 };
-use replication::doctor::{
-    members_of, metadata_replica, rebuild_topic_records, replicas_of, single_voter_snapshot,
+use replication::{
+    NodeId,
+    doctor::{members_of, metadata_replica, rebuild_topic_records, replicas_of, single_voter_snapshot},
 };
 use serde_json::{Value, json};
 
@@ -69,7 +70,7 @@ pub(crate) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
 
     let config = load_config(&arguments.directory, &[], &[])?;
     let meta = identity(&RealDisk, &config.data_dir).map_err(|error| unreadable(&config, &error))?;
-    let node_id = meta.ok_or_else(|| not_a_data_directory(&config))?.node_id;
+    let node_id = NodeId(meta.ok_or_else(|| not_a_data_directory(&config))?.node_id);
 
     let now_ms = context.clock.now_ms();
     // `log_store` does the repair, but cannot read Raft's state or the metadata. It gets functions for that.

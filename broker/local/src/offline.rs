@@ -21,7 +21,7 @@ use alluvium_service::{
 use clap::Args;
 use log_store::disk::Disk;
 use prometheus::IntGauge;
-use replication::{NodeOptions, PeerEncryption, metadata::BrokerInfo};
+use replication::{NodeId, NodeOptions, PeerEncryption, metadata::BrokerInfo};
 
 use crate::server::parse_settings;
 
@@ -70,7 +70,7 @@ pub(crate) fn not_a_data_directory(config: &Config) -> Failure {
 /// Options for opening a node only for recovery, with no listeners or peer connections.
 pub(crate) fn offline_options(
     config: &Config,
-    node_id: i32,
+    node_id: NodeId,
     disk: Arc<dyn Disk>,
     uses_bucket: bool,
 ) -> Result<NodeOptions, String> {

@@ -20,7 +20,10 @@ use log_store::{
     data_directory::identity,
     disk::{Disk, RealDisk, overlay::OverlayDisk},
 };
-use replication::recover::{self, Outcome, Recovery, new_cluster_id, recover};
+use replication::{
+    NodeId,
+    recover::{self, Outcome, Recovery, new_cluster_id, recover},
+};
 use serde_json::json;
 
 use crate::offline::{
@@ -68,10 +71,10 @@ pub(crate) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     let flags = [("--certs", "certs.dir", &arguments.certs)];
     let config = load_config(&arguments.directory, &flags, &arguments.set)?;
     let meta = identity(&RealDisk, &config.data_dir).map_err(|error| not_recovered(&config, error))?;
-    let node_id = meta.ok_or_else(|| not_a_data_directory(&config))?.node_id;
+    let node_id = NodeId(meta.ok_or_else(|| not_a_data_directory(&config))?.node_id);
 
     let mut recovery = Recovery {
-        survivors: arguments.survivors.clone(),
+        survivors: arguments.survivors.iter().copied().map(NodeId).collect(),
         new_cluster: chosen_cluster_id(arguments)?,
         ignores_bucket: arguments.ignore_bucket,
         is_preview: true,
@@ -128,7 +131,7 @@ fn chosen_cluster_id(arguments: &RecoverArgs) -> Result<Option<String>, Failure>
 async fn recover_on(
     disk: Arc<dyn Disk>,
     config: &Config,
-    node_id: i32,
+    node_id: NodeId,
     recovery: &Recovery,
 ) -> Result<recover::Report, Failure> {
     let uses_bucket = !recovery.ignores_bucket;
@@ -143,11 +146,11 @@ fn not_recovered(config: &Config, error: impl Display) -> Failure {
 }
 
 /// The other survivor whose metadata this node takes; `None` if it keeps its own.
-fn metadata_source(node_id: i32, recovery: &Recovery) -> Option<i32> {
+fn metadata_source(node_id: NodeId, recovery: &Recovery) -> Option<NodeId> {
     recovery.survivors.first().copied().filter(|first| *first != node_id)
 }
 
-fn next_steps(node_id: i32, recovery: &Recovery, result: &recover::Report) -> String {
+fn next_steps(node_id: NodeId, recovery: &Recovery, result: &recover::Report) -> String {
     if let Some(first) = metadata_source(node_id, recovery) {
         return format!("recovered: start it with node {first} among its seeds");
     }
@@ -159,7 +162,7 @@ fn next_steps(node_id: i32, recovery: &Recovery, result: &recover::Report) -> St
         );
     }
 
-    let survivors = recovery.survivors.iter().map(i32::to_string).collect::<Vec<_>>().join(",");
+    let survivors = recovery.survivors.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
     format!(
         "recovered: it belongs to cluster {cluster_id}. Run the same command, with --survivors {survivors} in this order, on each other survivor. Then \
          start them all, and run 'alluvium cluster recover --all' and 'alluvium transaction abort-hanging'"
@@ -167,7 +170,7 @@ fn next_steps(node_id: i32, recovery: &Recovery, result: &recover::Report) -> St
 }
 
 /// Describes what the recovery will do and what may be lost, as notes for the user.
-fn preview(node: i32, has_bucket: bool, recovery: &Recovery, result: &recover::Report) -> Vec<String> {
+fn preview(node: NodeId, has_bucket: bool, recovery: &Recovery, result: &recover::Report) -> Vec<String> {
     let end = result
         .metadata_end
         .map_or("is empty".to_owned(), |end| format!("ends at epoch {}, entry {}", end.term, end.index));
@@ -186,7 +189,7 @@ fn preview(node: i32, has_bucket: bool, recovery: &Recovery, result: &recover::R
         lines.push("later topics, partitions and topic settings that the bucket has are kept".to_owned());
     }
 
-    let lost = result.lost.iter().map(i32::to_string).collect::<Vec<_>>().join(", ");
+    let lost = result.lost.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
     if result.is_new_cluster {
         lines.push("the cluster gets a new ID, and no node of the old one can connect to it".to_owned());
     } else if !lost.is_empty() {

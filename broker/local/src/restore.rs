@@ -123,7 +123,7 @@ async fn attempt(
     is_dry_run: bool,
 ) -> Result<Restored, Failure> {
     let _progress = Progress::start("{spinner} reading the bucket, {elapsed}");
-    let options = offline_options(config, config.node_id, Arc::new(RealDisk), true)
+    let options = offline_options(config, config.node(), Arc::new(RealDisk), true)
         .map_err(|error| not_restored(config, error))?;
     let request = Restore {
         archive,

@@ -3,10 +3,12 @@
 use log_store::ReplicaId;
 use uuid::Uuid;
 
+use crate::NodeId;
+
 /// A registered broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerInfo {
-    pub id: i32,
+    pub id: NodeId,
     /// Advertised (listener name, host, port).
     pub endpoints: Vec<(String, String, u16)>,
     /// Rack, if configured.
@@ -30,7 +32,7 @@ pub struct PeerInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gone {
     /// The node's ID. A node with another data directory may have taken over this ID in the meantime.
-    pub node: i32,
+    pub node: NodeId,
     /// The node's metadata replica ID, which is never reused.
     pub replica: ReplicaId,
 }

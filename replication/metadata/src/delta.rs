@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use log_store::ReplicaId;
 use uuid::Uuid;
 
-use super::{Configs, MetadataImage, MetadataRecord, Moves, TopicInfo};
+use super::{Configs, MetadataImage, MetadataRecord, Moves, NodeId, TopicInfo};
 
 /// The replicas of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub(super) partition: u32,
-    pub(super) nodes: Vec<i32>,
+    pub(super) nodes: Vec<NodeId>,
     /// Parallel to `nodes`.
     pub(super) replicas: Vec<ReplicaId>,
 }
@@ -129,11 +129,13 @@ mod tests {
     };
 
     use super::*;
+    use crate::tests::node_ids;
 
     fn topics() -> impl Strategy<Value = TopicInfo> {
         let replicas = || btree_set((0..6_u64).prop_map(ReplicaId), 0..4);
         let sets = (replicas(), replicas(), replicas(), replicas(), btree_set(0..6, 0..4));
-        let nodes = vec(prop_oneof![4 => Just(vec![1, 2]), 1 => vec(1..4, 1..3)], 4..8);
+        let nodes =
+            vec(prop_oneof![4 => Just(node_ids([1, 2])), 1 => vec(1..4, 1..3).prop_map(node_ids)], 4..8);
         (nodes, sets, any::<bool>(), option::of(1..4_usize), option::of("[0-9]")).prop_map(
             |(partitions, (added, joining, leaving, abandoned, pinned), fixed, former_factor, retention)| {
                 TopicInfo {
@@ -141,7 +143,7 @@ mod tests {
                     id: Uuid::from_u128(7),
                     replicas: partitions
                         .iter()
-                        .map(|nodes| nodes.iter().map(|node| ReplicaId(*node as u64)).collect())
+                        .map(|nodes| nodes.iter().map(|node| ReplicaId(node.0 as u64)).collect())
                         .collect(),
                     partitions,
                     configs: retention.map(|value| ("retention.ms".to_owned(), value)).into_iter().collect(),

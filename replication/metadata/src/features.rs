@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use super::InvalidChange;
+use super::{InvalidChange, NodeId};
 
 /// Levels by feature name. A missing feature has level 0 (disabled).
 pub type Levels = BTreeMap<String, i16>;
@@ -213,7 +213,7 @@ impl FeatureLevels {
     pub fn changed(
         &self,
         change: &FeatureChange,
-        nodes: &BTreeMap<i32, Option<Levels>>,
+        nodes: &BTreeMap<NodeId, Option<Levels>>,
     ) -> Result<Levels, InvalidChange> {
         let Some(feature) = FEATURES.iter().find(|feature| feature.name == change.name) else {
             return Err(change.invalid("there is no such feature"));
@@ -252,7 +252,7 @@ impl FeatureChange {
     }
 
     /// Fails unless every node is known to support the new level.
-    fn require_support(&self, nodes: &BTreeMap<i32, Option<Levels>>) -> Result<(), InvalidChange> {
+    fn require_support(&self, nodes: &BTreeMap<NodeId, Option<Levels>>) -> Result<(), InvalidChange> {
         for (node, supported) in nodes {
             let Some(supported) = supported else {
                 let reason =
@@ -288,7 +288,7 @@ mod tests {
         let none = FeatureLevels::default();
         let name = CONFIG;
         let change = |level, lowers| FeatureChange { name: name.to_owned(), level, lowers };
-        let nodes = |other| BTreeMap::from([(1, Some(known())), (2, other)]);
+        let nodes = |other| BTreeMap::from([(NodeId(1), Some(known())), (NodeId(2), other)]);
         let all = nodes(Some(known()));
         let one = Levels::from([(name.to_owned(), 1)]);
         assert_eq!(none.changed(&change(1, false), &all).ok(), Some(one.clone()));
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn a_level_of_the_baseline_rises_while_a_node_is_down() {
         let change = FeatureChange { name: MQTT.to_owned(), level: 1, lowers: false };
-        let changed = FeatureLevels::default().changed(&change, &BTreeMap::from([(1, None)]));
+        let changed = FeatureLevels::default().changed(&change, &BTreeMap::from([(NodeId(1), None)]));
         assert_eq!(changed.ok(), Some(Levels::from([(MQTT.to_owned(), 1)])));
     }
 

@@ -11,7 +11,7 @@ use log_store::{
 use uuid::Uuid;
 
 use super::{
-    ArchiveInfo, BrokerInfo, Configs, FIRST_REPLICA, Gone, MetadataRecord, PeerInfo, TopicInfo,
+    ArchiveInfo, BrokerInfo, Configs, FIRST_REPLICA, Gone, MetadataRecord, NodeId, PeerInfo, TopicInfo,
     access::Access, catalog::Catalog, definitions::Definitions, delta::TopicDelta, features::FeatureLevels,
     mirrors::MirrorEntries, stated::StatedSettings, tombstones::Tombstones,
 };
@@ -22,19 +22,19 @@ pub struct MetadataImage {
     /// The cluster's id (22 characters, URL-safe base64 of a UUID as Kafka writes it).
     pub cluster_id: String,
     /// Brokers by node id.
-    pub brokers: Arc<BTreeMap<i32, BrokerInfo>>,
+    pub brokers: Arc<BTreeMap<NodeId, BrokerInfo>>,
     /// Topics by name.
     pub topics: OrdMap<Arc<str>, Arc<TopicInfo>>,
     /// Topics by id.
     pub topics_by_id: OrdMap<Uuid, Arc<TopicInfo>>,
     pub deleted_topics: Tombstones,
     /// Dynamic broker configs by node ID; the key `None` holds the cluster-wide defaults.
-    pub broker_configs: OrdMap<Option<i32>, Configs>,
+    pub broker_configs: OrdMap<Option<NodeId>, Configs>,
     pub stated: Arc<StatedSettings>,
     /// For collision checks: topic names that contain `.` or `_`, keyed by the name with each `.` replaced by `_`.
     pub by_plain_name: OrdMap<String, Arc<str>>,
     /// The number of replicas on each node that has any.
-    pub replica_counts: OrdMap<i32, u64>,
+    pub replica_counts: OrdMap<NodeId, u64>,
     /// The number of replica IDs allocated so far.
     pub allocated_replica_ids: u64,
     /// The first unallocated producer ID.
@@ -71,14 +71,14 @@ impl MetadataImage {
     }
 
     /// The dynamic configs of one broker, or the cluster-wide defaults for `None`.
-    pub fn broker_configs(&self, broker: Option<i32>) -> &Configs {
+    pub fn broker_configs(&self, broker: Option<NodeId>) -> &Configs {
         static NONE: Configs = Configs::new();
         self.broker_configs.get(&broker).unwrap_or(&NONE)
     }
 
     /// A broker's default topic config: the stated defaults, overridden by cluster-wide dynamic configs, then by its own
     /// dynamic configs. `own_defaults` stand in until the cluster has stated ones.
-    pub fn log_defaults(&self, broker: i32, own_defaults: &LogConfig) -> LogConfig {
+    pub fn log_defaults(&self, broker: NodeId, own_defaults: &LogConfig) -> LogConfig {
         let mut built_in = LogConfig::default();
         built_in.remote.is_enabled = own_defaults.remote.is_enabled;
         let stated = self.stated.values.as_ref();
@@ -108,11 +108,11 @@ impl MetadataImage {
     }
 
     /// A preview of the image after a change of dynamic broker configs.
-    pub fn with_broker_configs(&self, broker: Option<i32>, configs: Configs) -> Self {
+    pub fn with_broker_configs(&self, broker: Option<NodeId>, configs: Configs) -> Self {
         Self { broker_configs: self.broker_configs.update(broker, configs), ..self.clone() }
     }
 
-    pub fn peer(&self, node: i32) -> Option<&PeerInfo> {
+    pub fn peer(&self, node: NodeId) -> Option<&PeerInfo> {
         self.brokers.get(&node)?.peer.as_ref()
     }
 
@@ -122,7 +122,7 @@ impl MetadataImage {
     }
 
     /// The number of replicas that are assigned to a node.
-    pub fn replica_count(&self, node: i32) -> u64 {
+    pub fn replica_count(&self, node: NodeId) -> u64 {
         self.replica_counts.get(&node).copied().unwrap_or(0)
     }
 
@@ -137,7 +137,7 @@ impl MetadataImage {
     }
 
     /// Chooses replica IDs for new partitions. The IDs are consecutive and have not been allocated yet.
-    pub fn number(&self, partitions: &[Vec<i32>]) -> Vec<Vec<ReplicaId>> {
+    pub fn number(&self, partitions: &[Vec<NodeId>]) -> Vec<Vec<ReplicaId>> {
         let mut free_ids = (self.next_replica()..).map(ReplicaId);
         partitions.iter().map(|nodes| free_ids.by_ref().take(nodes.len()).collect()).collect()
     }

@@ -30,6 +30,7 @@ mod error;
 pub mod features;
 mod image;
 pub mod mirrors;
+mod node_id;
 pub mod node_settings;
 pub mod producer_ids;
 pub mod record;
@@ -52,6 +53,7 @@ pub use self::{
     broker::{BrokerInfo, Gone, PeerInfo},
     error::{InvalidChange, UnreadableLog},
     image::MetadataImage,
+    node_id::NodeId,
     record::MetadataRecord,
     replay::slice_bytes,
     topic::{Moves, NewTopic, TopicInfo},

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use log_store::config::{SettingKind, TopicSetting};
 
-use super::{MetadataImage, MetadataRecord};
+use super::{MetadataImage, MetadataRecord, NodeId};
 
 const STATE: &str = "node.state";
 const MOVES: &str = "replica.moves.enable";
@@ -159,7 +159,7 @@ pub enum NodeState {
 }
 
 impl MetadataImage {
-    pub fn node_state(&self, node: i32) -> NodeState {
+    pub fn node_state(&self, node: NodeId) -> NodeState {
         match self.node_setting(Some(node), STATE) {
             Some("maintenance") => NodeState::Maintenance,
             Some("leaves") => NodeState::Leaves,
@@ -168,14 +168,14 @@ impl MetadataImage {
     }
 
     /// Changes this copy of the metadata as if `node` were being decommissioned.
-    pub fn assume_leaving(&mut self, node: i32) {
+    pub fn assume_leaving(&mut self, node: NodeId) {
         let mut configs = self.broker_configs(Some(node)).clone();
         configs.insert(STATE.to_owned(), "leaves".to_owned());
         self.apply(MetadataRecord::BrokerConfigs { broker: Some(node), configs });
     }
 
     /// The replication throttle for replicas that are far behind, in bytes per second.
-    pub fn move_rate(&self, node: i32) -> u64 {
+    pub fn move_rate(&self, node: NodeId) -> u64 {
         self.value(node, RATE) as u64
     }
 
@@ -190,7 +190,7 @@ impl MetadataImage {
     }
 
     /// False for all nodes if no rack is preferred.
-    pub fn is_in_preferred_rack(&self, node: i32) -> bool {
+    pub fn is_in_preferred_rack(&self, node: NodeId) -> bool {
         self.rack(node).is_some_and(|rack| self.node_setting(None, PREFERRED_RACK) == Some(rack))
     }
 
@@ -200,18 +200,18 @@ impl MetadataImage {
     }
 
     /// Whether a node's disk usage is too high to accept more replicas.
-    pub fn is_too_full(&self, node: i32, used_percent: u8) -> bool {
+    pub fn is_too_full(&self, node: NodeId, used_percent: u8) -> bool {
         f64::from(used_percent) > self.value(node, MAX_DISK_PERCENT)
     }
 
     /// Whether an operator has changed the limit of [`Self::is_too_full`].
-    pub fn has_disk_limit(&self, node: i32) -> bool {
+    pub fn has_disk_limit(&self, node: NodeId) -> bool {
         self.node_setting(Some(node), MAX_DISK_PERCENT)
             .is_some_and(|limit| Some(limit) != default_of(MAX_DISK_PERCENT))
     }
 
     /// The limit of [`Self::is_too_full`], in percent.
-    pub fn disk_limit_percent(&self, node: i32) -> f64 {
+    pub fn disk_limit_percent(&self, node: NodeId) -> f64 {
         self.value(node, MAX_DISK_PERCENT)
     }
 
@@ -221,68 +221,68 @@ impl MetadataImage {
     }
 
     /// The disk usage, in percent, above which a node deletes old records.
-    pub fn disk_target(&self, node: i32) -> Option<u64> {
+    pub fn disk_target(&self, node: NodeId) -> Option<u64> {
         let percent = self.value(node, DISK_TARGET) as u64;
         (1..100).contains(&percent).then_some(percent)
     }
 
     /// How long after their append a node's disk target spares records.
-    pub fn disk_target_min_age(&self, node: i32) -> Duration {
+    pub fn disk_target_min_age(&self, node: NodeId) -> Duration {
         self.duration(Some(node), DISK_TARGET_MIN_AGE)
     }
 
     /// How often closed segments are scrubbed for corruption.
-    pub fn check_interval(&self, node: i32) -> Duration {
+    pub fn check_interval(&self, node: NodeId) -> Duration {
         self.duration(Some(node), CHECKS)
     }
 
     /// How often the log cleaner checks for work.
-    pub fn cleaner_backoff(&self, node: i32) -> Duration {
+    pub fn cleaner_backoff(&self, node: NodeId) -> Duration {
         self.duration(Some(node), CLEANER_BACKOFF).max(MIN_CLEANER_BACKOFF)
     }
 
     /// The maximum size of a compaction's key map, in bytes.
-    pub fn cleaner_memory(&self, node: i32) -> usize {
+    pub fn cleaner_memory(&self, node: NodeId) -> usize {
         self.value(node, CLEANER_MEMORY) as usize
     }
 
     /// The maximum compaction read rate, in bytes per second.
-    pub fn cleaner_rate(&self, node: i32) -> u64 {
+    pub fn cleaner_rate(&self, node: NodeId) -> u64 {
         self.value(node, CLEANER_RATE) as u64
     }
 
-    pub fn upload_interval(&self, node: i32) -> Duration {
+    pub fn upload_interval(&self, node: NodeId) -> Duration {
         self.duration(Some(node), UPLOAD_INTERVAL)
     }
 
     /// In bytes per second.
-    pub fn upload_rate(&self, node: i32) -> f64 {
+    pub fn upload_rate(&self, node: NodeId) -> f64 {
         self.value(node, UPLOAD_RATE)
     }
 
-    pub fn remote_delete_delay_ms(&self, node: i32) -> i64 {
+    pub fn remote_delete_delay_ms(&self, node: NodeId) -> i64 {
         self.value(node, REMOTE_DELETE_DELAY) as i64
     }
 
     /// How long a fetch waits for a download from the bucket.
-    pub fn remote_fetch_wait(&self, node: i32) -> Duration {
+    pub fn remote_fetch_wait(&self, node: NodeId) -> Duration {
         self.duration(Some(node), REMOTE_FETCH_WAIT)
     }
 
     /// The effective value of a numeric broker setting.
-    fn value(&self, node: i32, name: &str) -> f64 {
+    fn value(&self, node: NodeId, name: &str) -> f64 {
         let text = self.node_setting(Some(node), name).or_else(|| default_of(name));
         text.and_then(|text| text.parse().ok()).unwrap_or(f64::MAX)
     }
 
     /// The effective value of a millisecond setting for one node, or cluster-wide for `None`.
-    fn duration(&self, node: Option<i32>, name: &str) -> Duration {
+    fn duration(&self, node: Option<NodeId>, name: &str) -> Duration {
         let text = self.node_setting(node, name).or_else(|| default_of(name));
         Duration::from_millis(text.and_then(|text| text.parse().ok()).unwrap_or(u64::MAX))
     }
 
     /// The first value that is set: the node's dynamic one, the cluster-wide dynamic one, or the stated one.
-    pub fn node_setting(&self, node: Option<i32>, name: &str) -> Option<&str> {
+    pub fn node_setting(&self, node: Option<NodeId>, name: &str) -> Option<&str> {
         // Memory belongs to the node.
         let stated = self.stated.values.as_ref().filter(|_| name != CLEANER_MEMORY);
         node.and_then(|node| self.broker_configs(Some(node)).get(name))

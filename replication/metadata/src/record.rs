@@ -70,7 +70,7 @@ use self::fields::{
     put_configs, put_optional, put_text,
 };
 use super::{
-    ArchiveInfo, BrokerInfo, Configs, Gone, PeerInfo, REWRITE_BATCH, TopicInfo, access::AccessChange,
+    ArchiveInfo, BrokerInfo, Configs, Gone, NodeId, PeerInfo, REWRITE_BATCH, TopicInfo, access::AccessChange,
     delta::TopicDelta, features::FeatureLevels, stated::StatedSettings,
 };
 
@@ -147,7 +147,7 @@ pub enum MetadataRecord {
     },
     /// The dynamic configs of one broker, or the cluster-wide defaults for `None`.
     BrokerConfigs {
-        broker: Option<i32>,
+        broker: Option<NodeId>,
         configs: Configs,
     },
     Stated(StatedSettings),
@@ -264,7 +264,7 @@ impl MetadataRecord {
             Self::ProducerIds { next } => out.put_i64(*next),
             Self::Replicas { next } => out.put_u64(*next),
             Self::BrokerConfigs { broker, configs } => {
-                out.put_i32(broker.unwrap_or(ALL_BROKERS));
+                out.put_i32(broker.map_or(ALL_BROKERS, |node| node.0));
                 put_configs(&mut out, configs);
             }
             Self::Stated(stated) => {
@@ -301,7 +301,7 @@ impl MetadataRecord {
             Self::ArchiveRemoved => {}
             Self::BrokerGone { directory, gone } => {
                 out.put_slice(directory.as_bytes());
-                out.put_i32(gone.node);
+                out.put_i32(gone.node.0);
                 out.put_u64(gone.replica.0);
             }
             Self::Features(features) => put_features(&mut out, features),
@@ -340,12 +340,12 @@ impl MetadataRecord {
                             .ok_or_else(|| malformed("an unknown key in the stated settings".to_owned()))?,
                     )
                 } else {
-                    Self::BrokerConfigs { broker: (broker != ALL_BROKERS).then_some(broker), configs }
+                    Self::BrokerConfigs { broker: (broker != ALL_BROKERS).then_some(NodeId(broker)), configs }
                 }
             }
             (kind::BROKER_GONE, 0) => Self::BrokerGone {
                 directory: get_uuid(bytes)?,
-                gone: Gone { node: bytes.try_get_i32()?, replica: ReplicaId(bytes.try_get_u64()?) },
+                gone: Gone { node: NodeId(bytes.try_get_i32()?), replica: ReplicaId(bytes.try_get_u64()?) },
             },
             (kind::FEATURES, 0) => Self::Features(get_features(bytes)?),
             (kind::GROUP_CONFIGS, 0) => {
@@ -388,7 +388,7 @@ impl MetadataRecord {
 }
 
 fn put_broker(out: &mut BytesMut, broker: &BrokerInfo) {
-    out.put_i32(broker.id);
+    out.put_i32(broker.id.0);
     put_optional(out, broker.rack.as_deref().map(str::as_bytes));
 
     out.put_u32(broker.endpoints.len() as u32);
@@ -406,7 +406,7 @@ fn put_broker(out: &mut BytesMut, broker: &BrokerInfo) {
 }
 
 fn get_broker(bytes: &mut &[u8], version: u16) -> io::Result<BrokerInfo> {
-    let id = bytes.try_get_i32()?;
+    let id = NodeId(bytes.try_get_i32()?);
     let has_rack = bytes.try_get_u8()? != 0;
     let rack = get_text(bytes)?;
 

@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 use log_store::ReplicaId;
 
 use super::{
-    InvalidChange, MetadataImage, STANDARD_REPLICATION_FACTOR, TopicInfo, WIDE_REPLICATION_FACTOR,
+    InvalidChange, MetadataImage, NodeId, STANDARD_REPLICATION_FACTOR, TopicInfo, WIDE_REPLICATION_FACTOR,
     node_settings::NodeState,
 };
 
 impl MetadataImage {
     /// A node's rack, if configured.
-    pub fn rack(&self, node: i32) -> Option<&str> {
+    pub fn rack(&self, node: NodeId) -> Option<&str> {
         self.brokers.get(&node)?.rack.as_deref()
     }
 
     /// The nodes eligible for new replicas, sorted.
-    pub fn eligible_nodes(&self) -> Vec<i32> {
+    pub fn eligible_nodes(&self) -> Vec<NodeId> {
         let nodes = self.brokers.keys().copied();
         nodes.filter(|node| self.node_state(*node) != NodeState::Leaves).collect()
     }
 
     /// The replication factor of the coordinators' topics on these nodes: five if there are that many, or else three. It
     /// stays three if five replicas would not survive the loss of a rack, and three would.
-    pub fn coordinator_factor(&self, nodes: &[i32]) -> usize {
+    pub fn coordinator_factor(&self, nodes: &[NodeId]) -> usize {
         let mut nodes_per_rack = BTreeMap::new();
         for node in nodes {
             // A node without a rack counts as a rack of its own.
@@ -51,7 +51,7 @@ impl MetadataImage {
     ///
     /// # Errors
     /// `InvalidChange::Limit` if too few nodes would remain.
-    pub fn may_leave(&self, node: i32, internal_topics: &[&str]) -> Result<(), InvalidChange> {
+    pub fn may_leave(&self, node: NodeId, internal_topics: &[&str]) -> Result<(), InvalidChange> {
         let remaining = self.eligible_nodes().into_iter().filter(|other| *other != node).count();
         if remaining == 0 {
             return Err(InvalidChange::Limit("no other node would be left".to_owned()));

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Configs, MetadataImage};
+use super::{Configs, MetadataImage, NodeId};
 
 /// Each key of the encoded form begins with one of these.
 const SETTLED: &str = "settled";
@@ -18,9 +18,9 @@ const HOLDER: &str = "holder";
 pub struct StatedSettings {
     /// `None` until all nodes have made a statement, which those of 0.3.0 do not. Until then, each uses its own values.
     pub values: Option<Configs>,
-    pub by_node: BTreeMap<i32, Configs>,
+    pub by_node: BTreeMap<NodeId, Configs>,
     /// For each node, the settings whose value it has stated, and for which it has had a line ever since.
-    held: BTreeMap<i32, BTreeSet<String>>,
+    held: BTreeMap<NodeId, BTreeSet<String>>,
 }
 
 impl StatedSettings {
@@ -31,7 +31,7 @@ impl StatedSettings {
     }
 
     /// Takes what a node has started with. `nodes` are all those of the cluster.
-    pub fn state(&mut self, node: i32, statement: &Configs, nodes: &[i32]) {
+    pub fn state(&mut self, node: NodeId, statement: &Configs, nodes: &[NodeId]) {
         self.by_node.retain(|other, _| nodes.contains(other));
         self.held.retain(|other, _| nodes.contains(other));
         let is_known = self.by_node.insert(node, statement.clone()).is_some();
@@ -39,7 +39,7 @@ impl StatedSettings {
         if is_known && let Some(values) = &mut self.values {
             for (name, value) in statement {
                 let agrees =
-                    |other: &i32| self.by_node.get(other).and_then(|own| own.get(name)) == Some(value);
+                    |other: &NodeId| self.by_node.get(other).and_then(|own| own.get(name)) == Some(value);
                 if nodes.iter().all(agrees) {
                     values.insert(name.clone(), value.clone());
                 }
@@ -86,7 +86,7 @@ impl StatedSettings {
         }
     }
 
-    pub(super) fn remove_node(&mut self, node: i32) {
+    pub(super) fn remove_node(&mut self, node: NodeId) {
         self.by_node.remove(&node);
         self.held.remove(&node);
     }
@@ -133,8 +133,8 @@ impl StatedSettings {
 
 impl MetadataImage {
     /// The stated settings after a start of `node`.
-    pub fn stated_after(&self, node: i32, statement: &Configs) -> StatedSettings {
-        let nodes: Vec<i32> = self.brokers.keys().copied().collect();
+    pub fn stated_after(&self, node: NodeId, statement: &Configs) -> StatedSettings {
+        let nodes: Vec<NodeId> = self.brokers.keys().copied().collect();
         let mut stated = (*self.stated).clone();
         stated.state(node, statement, &nodes);
         stated
@@ -144,16 +144,17 @@ impl MetadataImage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::node_ids;
 
     /// Nodes 1 to 3 state `old`. Each step is `NODE=VALUE`, with an empty value for no line, or `-NODE` for a removal.
     fn value_after(steps: &str) -> Option<String> {
         let statement = |value: &str| -> Configs {
             (!value.is_empty()).then(|| ("name".to_owned(), value.to_owned())).into_iter().collect()
         };
-        let mut nodes = vec![1, 2, 3];
+        let mut nodes = node_ids(1..=3);
         let mut stated = StatedSettings::default();
         for node in 1..=3 {
-            stated.state(node, &statement("old"), &nodes);
+            stated.state(NodeId(node), &statement("old"), &nodes);
         }
         stated.settle(statement("old"));
 
@@ -165,7 +166,7 @@ mod tests {
                 }
                 stated.state(node, &statement(value), &nodes);
             } else {
-                let node = -step.parse::<i32>().unwrap();
+                let node = NodeId(-step.parse::<i32>().unwrap());
                 nodes.retain(|other| *other != node);
                 stated.remove_node(node);
             }

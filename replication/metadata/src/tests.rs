@@ -6,13 +6,18 @@ use proptest::{collection::vec, option, prelude::*, sample};
 
 use super::{features::FeatureLevels, *};
 
+/// The IDs of these nodes.
+pub(crate) fn node_ids(numbers: impl IntoIterator<Item = i32>) -> Vec<NodeId> {
+    numbers.into_iter().map(NodeId).collect()
+}
+
 /// Builds a topic with three partitions of two replicas each. The replica IDs start at `first`.
 fn topic(name: &str, id: u128, first: u64) -> TopicInfo {
     let numbers: Vec<_> = (first..first + 6).map(ReplicaId).collect();
     TopicInfo {
         name: Arc::from(name),
         id: Uuid::from_u128(id),
-        partitions: vec![vec![1, 2], vec![2, 1], vec![1, 3]],
+        partitions: vec![node_ids([1, 2]), node_ids([2, 1]), node_ids([1, 3])],
         replicas: numbers.chunks(2).map(<[_]>::to_vec).collect(),
         configs: BTreeMap::from([("retention.ms".to_owned(), "-1".to_owned())]),
         moves: Moves::default(),
@@ -23,7 +28,7 @@ fn topic(name: &str, id: u128, first: u64) -> TopicInfo {
 #[test]
 fn records_survive_their_encoding() {
     let mut grown = topic("b", 6, 9);
-    grown.partitions.push(vec![3]);
+    grown.partitions.push(node_ids([3]));
     grown.replicas.push(vec![ReplicaId(70)]);
     let mut spread = grown.clone();
     spread.moves.added.insert(ReplicaId(70));
@@ -39,13 +44,13 @@ fn records_survive_their_encoding() {
     let records = [
         MetadataRecord::Cluster { id: "abc".to_owned() },
         MetadataRecord::Broker(BrokerInfo {
-            id: 7,
+            id: NodeId(7),
             endpoints: vec![("PLAINTEXT".to_owned(), "host".to_owned(), 9092)],
             rack: Some(String::new()),
             peer: None,
         }),
         MetadataRecord::Broker(BrokerInfo {
-            id: 8,
+            id: NodeId(8),
             endpoints: Vec::new(),
             rack: None,
             peer: Some(PeerInfo {
@@ -62,7 +67,7 @@ fn records_survive_their_encoding() {
         MetadataRecord::Topic(marked),
         MetadataRecord::BrokerGone {
             directory: Uuid::from_u128(8),
-            gone: Gone { node: 3, replica: ReplicaId(4) },
+            gone: Gone { node: NodeId(3), replica: ReplicaId(4) },
         },
         MetadataRecord::TopicDeleted { id: Uuid::from_u128(5) },
         MetadataRecord::Definition { key: "k".into(), value: None },
@@ -73,7 +78,7 @@ fn records_survive_their_encoding() {
         MetadataRecord::Replicas { next: 4000 },
         MetadataRecord::BrokerConfigs { broker: None, configs: configs.clone() },
         MetadataRecord::GroupConfigs { group: "g".to_owned(), configs: configs.clone() },
-        MetadataRecord::BrokerConfigs { broker: Some(0), configs },
+        MetadataRecord::BrokerConfigs { broker: Some(NodeId(0)), configs },
         MetadataRecord::Features(FeatureLevels { epoch: 3, levels: BTreeMap::from([("a".to_owned(), 1)]) }),
     ];
     for record in records {
@@ -91,7 +96,7 @@ fn topic_uses_version_0_while_replica_ids_are_consecutive() {
     let version = |topic: &TopicInfo| MetadataRecord::Topic(topic.clone()).encode()[2..4].to_vec();
     let mut topic = topic("a", 5, 9);
     assert_eq!(version(&topic), [0, 0]);
-    topic.partitions.push(vec![1, 2]);
+    topic.partitions.push(node_ids([1, 2]));
     topic.replicas.push(vec![ReplicaId(15), ReplicaId(16)]);
     assert_eq!(version(&topic), [0, 0], "no topic was created in between");
     topic.replicas[3] = vec![ReplicaId(25), ReplicaId(26)];
@@ -104,13 +109,13 @@ fn replica_ids_are_never_reused() {
     let first = image.next_replica();
     image.apply(MetadataRecord::Topic(topic("a", 5, first)));
     let a = Arc::clone(&image.topics["a"]);
-    assert_eq!(a.replica(0, 1), Some(ReplicaId(first)));
-    assert_eq!(a.replica(1, 1), Some(ReplicaId(first + 3)));
-    assert_eq!(a.replica(2, 3), Some(ReplicaId(first + 5)));
-    assert_eq!(a.replica(2, 2), None);
-    assert_eq!(a.replica(3, 1), None);
+    assert_eq!(a.replica(0, NodeId(1)), Some(ReplicaId(first)));
+    assert_eq!(a.replica(1, NodeId(1)), Some(ReplicaId(first + 3)));
+    assert_eq!(a.replica(2, NodeId(3)), Some(ReplicaId(first + 5)));
+    assert_eq!(a.replica(2, NodeId(2)), None);
+    assert_eq!(a.replica(3, NodeId(1)), None);
     assert_eq!(
-        a.placed_on(1).collect::<Vec<_>>(),
+        a.placed_on(NodeId(1)).collect::<Vec<_>>(),
         [(0, ReplicaId(first)), (1, ReplicaId(first + 3)), (2, ReplicaId(first + 4))]
     );
     image.apply(MetadataRecord::TopicDeleted { id: a.id });
@@ -147,34 +152,34 @@ fn names_collide_by_dot_and_underscore() {
 fn settings_of_brokers_are_defaults_of_topics() {
     let mut image = MetadataImage::default();
     let own = LogConfig { retention_bytes: Some(7), ..LogConfig::default() };
-    assert_eq!(image.log_defaults(1, &own), own);
+    assert_eq!(image.log_defaults(NodeId(1), &own), own);
     let mut set = |broker, value: Option<&str>| {
         let configs = value.map(|value| ("log.retention.ms".to_owned(), value.to_owned()));
         image.apply(MetadataRecord::BrokerConfigs { broker, configs: configs.into_iter().collect() });
-        (image.log_defaults(1, &own).retention_ms, image.log_defaults(2, &own).retention_ms)
+        (image.log_defaults(NodeId(1), &own).retention_ms, image.log_defaults(NodeId(2), &own).retention_ms)
     };
     assert_eq!(set(None, Some("1000")), (Some(1000), Some(1000)));
-    assert_eq!(set(Some(1), Some("-1")), (None, Some(1000)));
-    assert_eq!(set(Some(1), None), (Some(1000), Some(1000)));
+    assert_eq!(set(Some(NodeId(1)), Some("-1")), (None, Some(1000)));
+    assert_eq!(set(Some(NodeId(1)), None), (Some(1000), Some(1000)));
     assert_eq!(set(None, None), (own.retention_ms, own.retention_ms));
-    assert_eq!(image.log_defaults(1, &own), own);
+    assert_eq!(image.log_defaults(NodeId(1), &own), own);
 }
 
 /// A change that users can make to the metadata.
 #[derive(Clone, Debug)]
 enum Change {
-    Create(&'static str, Vec<Vec<i32>>),
+    Create(&'static str, Vec<Vec<NodeId>>),
     Delete(sample::Index),
-    Grow(sample::Index, Vec<Vec<i32>>),
+    Grow(sample::Index, Vec<Vec<NodeId>>),
     Alter(sample::Index, Configs),
-    Brokers(Option<i32>, Configs),
+    Brokers(Option<NodeId>, Configs),
     Catalog(sample::Index, String, Option<String>),
     Definition(String, Option<String>),
     ProducerIds,
 }
 
 fn changes() -> impl Strategy<Value = Vec<Change>> {
-    let placements = || vec(sample::subsequence(vec![1, 2, 3], 1..=3), 1..4);
+    let placements = || vec(sample::subsequence(node_ids([1, 2, 3]), 1..=3), 1..4);
     let configs = || {
         let name = sample::select(vec!["retention.ms", "retention.bytes", "log.retention.ms"]);
         vec((name.prop_map(str::to_owned), "[0-9]{1,3}"), 0..3)
@@ -188,7 +193,7 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
             2 => index().prop_map(Change::Delete),
             2 => (index(), placements()).prop_map(|(topic, placed)| Change::Grow(topic, placed)),
             1 => (index(), configs()).prop_map(|(topic, configs)| Change::Alter(topic, configs)),
-            1 => (option::of(1..3), configs()).prop_map(|(broker, configs)| Change::Brokers(broker, configs)),
+            1 => (option::of((1..3).prop_map(NodeId)), configs()).prop_map(|(broker, configs)| Change::Brokers(broker, configs)),
             2 => (index(), "[ab]", option::of("[0-9]")).prop_map(|(topic, name, value)| Change::Catalog(topic, name, value)),
             2 => ("[ab]", option::of("[0-9]")).prop_map(|(key, value)| Change::Definition(key, value)),
             1 => Just(Change::ProducerIds),

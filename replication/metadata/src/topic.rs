@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use log_store::{ReplicaId, config::DELETION_PROTECTION};
 use uuid::Uuid;
 
-use super::{Configs, InvalidChange, Undeleted};
+use super::{Configs, InvalidChange, NodeId, Undeleted};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicInfo {
@@ -13,7 +13,7 @@ pub struct TopicInfo {
     /// Changes when a topic is re-created under the same name.
     pub id: Uuid,
     /// Replicas (node ids) of each partition, the preferred leader first.
-    pub partitions: Vec<Vec<i32>>,
+    pub partitions: Vec<Vec<NodeId>>,
     /// The replica IDs, parallel to `partitions`.
     pub replicas: Vec<Vec<ReplicaId>>,
     /// Topic-level config overrides.
@@ -79,7 +79,7 @@ impl TopicInfo {
     }
 
     /// The nodes of [`Self::replicas_of`], in the same order.
-    fn nodes_of(&self, partition: i32) -> &[i32] {
+    fn nodes_of(&self, partition: i32) -> &[NodeId] {
         let Ok(index) = usize::try_from(partition) else { return &[] };
         self.partitions.get(index).map_or(&[], Vec::as_slice)
     }
@@ -89,25 +89,25 @@ impl TopicInfo {
         &self,
         partition: i32,
         condition: impl Fn(ReplicaId) -> bool,
-    ) -> impl Iterator<Item = i32> {
+    ) -> impl Iterator<Item = NodeId> {
         let assignment = self.nodes_of(partition).iter().zip(self.replicas_of(partition));
         assignment.filter(move |(_, replica)| condition(**replica)).map(|(node, _)| *node)
     }
 
     /// The replica of a partition on `node`.
-    pub fn replica(&self, partition: i32, node: i32) -> Option<ReplicaId> {
+    pub fn replica(&self, partition: i32, node: NodeId) -> Option<ReplicaId> {
         let place = self.nodes_of(partition).iter().position(|other| *other == node)?;
         self.replicas_of(partition).get(place).copied()
     }
 
     /// The node of a partition's replica.
-    pub fn node_of(&self, partition: i32, replica: ReplicaId) -> Option<i32> {
+    pub fn node_of(&self, partition: i32, replica: ReplicaId) -> Option<NodeId> {
         let place = self.replicas_of(partition).iter().position(|other| *other == replica)?;
         self.nodes_of(partition).get(place).copied()
     }
 
     /// The partitions that have a replica on `node`, each with that replica.
-    pub fn placed_on(&self, node: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
+    pub fn placed_on(&self, node: NodeId) -> impl Iterator<Item = (i32, ReplicaId)> {
         self.indexes().filter_map(move |partition| Some((partition, self.replica(partition, node)?)))
     }
 
@@ -163,7 +163,7 @@ impl TopicInfo {
     }
 
     /// Two lists of node IDs for a partition: the replicas that a reassignment is adding, and those that it is removing.
-    pub fn moving(&self, partition: i32) -> (Vec<i32>, Vec<i32>) {
+    pub fn moving(&self, partition: i32) -> (Vec<NodeId>, Vec<NodeId>) {
         let nodes_among = |replicas: &BTreeSet<ReplicaId>| {
             self.nodes_where(partition, |replica| replicas.contains(&replica)).collect()
         };
@@ -177,12 +177,12 @@ impl TopicInfo {
     }
 
     /// The nodes that will host a partition once any ongoing reassignment completes.
-    pub fn wanted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
+    pub fn wanted_nodes(&self, partition: i32) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes_where(partition, |replica| !self.moves.leaving.contains(&replica))
     }
 
     /// The nodes that host a partition's replicas, excluding those that an ongoing reassignment is adding.
-    pub fn counted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
+    pub fn counted_nodes(&self, partition: i32) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes_where(partition, |replica| !self.moves.is_adding(replica))
     }
 }
@@ -221,7 +221,7 @@ pub struct NewTopic {
     /// Must already be validated.
     pub name: String,
     /// Replicas (node ids) of each partition.
-    pub partitions: Vec<Vec<i32>>,
+    pub partitions: Vec<Vec<NodeId>>,
     /// Config overrides, already validated.
     pub configs: Configs,
     /// Whether the user specified the replica assignment.

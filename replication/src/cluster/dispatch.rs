@@ -13,7 +13,7 @@ use super::{
     repair::Repair,
 };
 use crate::{
-    Partition,
+    NodeId, Partition,
     context::{NodeContext, release_pauses::BEFORE_RELEASE},
     controller::client::ControllerClient,
     membership::Membership,
@@ -129,7 +129,7 @@ impl Dispatcher {
     async fn move_leader(&self, mut body: &[u8]) -> Result<Bytes, Failure> {
         let topic_id = Uuid::from_u128(body.try_get_u128().map_err(unreachable)?);
         let partition = body.try_get_i32().map_err(unreachable)?;
-        let to = body.try_get_i32().map_err(unreachable)?;
+        let to = NodeId(body.try_get_i32().map_err(unreachable)?);
         let topic = self.context.metadata().topics_by_id.get(&topic_id).cloned();
         let topic = topic.ok_or_else(|| unreachable("there is no such topic"))?;
 
@@ -176,7 +176,7 @@ impl RequestHandler for Dispatcher {
         })
     }
 
-    fn is_alive(&self, node: i32) -> bool {
+    fn is_alive(&self, node: NodeId) -> bool {
         self.membership.is_alive(node)
     }
 

@@ -35,8 +35,8 @@ use log_store::{ReplicaId, Threshold};
 pub(crate) use self::{balance::balance_leaders, controller::watch_controller, watch::watch_leaders};
 use super::placement::NodeState;
 use crate::{
-    Partition, context::NodeContext, controller::Controller, membership::Membership, metadata::TopicInfo,
-    peers::NodeRequest, tasks,
+    NodeId, Partition, context::NodeContext, controller::Controller, membership::Membership,
+    metadata::TopicInfo, peers::NodeRequest, tasks,
 };
 
 /// How often to check for leaderless Raft groups.
@@ -145,7 +145,7 @@ impl Elections {
     }
 
     /// The replica that takes over a Raft group in a controlled shutdown, if this node leads the group.
-    fn shutdown_successor(&self, partition: &Partition) -> Option<(i32, ReplicaId)> {
+    fn shutdown_successor(&self, partition: &Partition) -> Option<(NodeId, ReplicaId)> {
         if partition.replica() == self.context.metadata.replica() {
             return self.metadata_successor();
         }
@@ -166,7 +166,7 @@ impl Elections {
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
-    ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
+    ) -> impl Iterator<Item = (NodeId, ReplicaId)> + 'a {
         self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.accepts_leadership(*node))
     }
 
@@ -176,7 +176,7 @@ impl Elections {
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
-    ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
+    ) -> impl Iterator<Item = (NodeId, ReplicaId)> + 'a {
         let on_probation = self
             .in_sync_voters(partition, topic)
             .filter(|(node, _)| self.membership.is_only_on_probation(*node));
@@ -188,7 +188,7 @@ impl Elections {
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
-    ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
+    ) -> impl Iterator<Item = (NodeId, ReplicaId)> + 'a {
         self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.is_willing_to_lead(*node))
     }
 
@@ -197,7 +197,7 @@ impl Elections {
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
-    ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
+    ) -> impl Iterator<Item = (NodeId, ReplicaId)> + 'a {
         let in_sync = partition.in_sync();
         let own = self.context.node_id();
         let image = self.context.metadata();
@@ -217,7 +217,7 @@ impl Elections {
 
     /// Chooses the next controller, as (node, replica): the most up-to-date of the other live metadata voters. Prefers
     /// nodes that are not about to stop. Returns `None` if this node is not the controller.
-    fn metadata_successor(&self) -> Option<(i32, ReplicaId)> {
+    fn metadata_successor(&self) -> Option<(NodeId, ReplicaId)> {
         let metadata = &self.context.metadata;
         let progress = metadata.progress()?.match_indexes;
         if !self.context.is_metadata_leader() {
@@ -246,7 +246,7 @@ impl Elections {
     pub(crate) async fn transfer_leadership(
         &self,
         partition: Arc<Partition>,
-        (node, replica): (i32, ReplicaId),
+        (node, replica): (NodeId, ReplicaId),
     ) {
         // If the controller role is being transferred, first let the metadata changes in progress finish. New changes
         // wait during the transfer, and are then forwarded to the new controller.
@@ -273,7 +273,7 @@ impl Elections {
             {
                 tracing::warn!(
                     ?partition,
-                    node,
+                    node = node.0,
                     "a leader transfer timed out; asking its target to start an election"
                 );
                 let body = replica.0.to_be_bytes().to_vec().into();
@@ -308,7 +308,7 @@ impl Elections {
         &self,
         topic: &TopicInfo,
         partition: i32,
-        to: i32,
+        to: NodeId,
     ) -> Result<(), NotMoved> {
         let leader = self.membership.leader(topic, partition).ok_or(NotMoved::CannotLead)?;
         if leader.node == to {
@@ -328,7 +328,7 @@ impl Elections {
         let mut body = BytesMut::with_capacity(24);
         body.put_slice(topic.id.as_bytes());
         body.put_i32(partition);
-        body.put_i32(to);
+        body.put_i32(to.0);
 
         let moved = peer_transport
             .send_request(&address, NodeRequest::MoveLeader, body.freeze(), SHUTDOWN_TRANSFER_TIMEOUT)
@@ -345,7 +345,7 @@ impl Elections {
 }
 
 /// A partition's replicas as (node, replica), in assignment order.
-fn assignment(topic: &TopicInfo, partition: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
+fn assignment(topic: &TopicInfo, partition: i32) -> impl Iterator<Item = (NodeId, ReplicaId)> {
     let nodes = usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index));
     nodes.into_iter().flatten().copied().zip(topic.replicas_of(partition).iter().copied())
 }

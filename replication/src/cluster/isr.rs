@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::reconfiguration::{Convergence, Reconfiguration};
 use crate::{
-    FlusherStats, Partition,
+    FlusherStats, NodeId, Partition,
     context::{
         NodeContext,
         selection::{Cursor, SharedPartitions, Subset},
@@ -117,7 +117,7 @@ struct Scan {
     changes: Cursor,
     awake: Subset,
     shared: SharedPartitions,
-    live_peers: BTreeSet<i32>,
+    live_peers: BTreeSet<NodeId>,
     peer_starts: Option<u64>,
     /// The flusher's counters at the last check. If they have not changed since, no log has grown.
     written: Option<FlusherStats>,
@@ -357,7 +357,7 @@ impl IsrTracker {
         &self,
         partition: &Partition,
         topic: &TopicInfo,
-        nodes: &[i32],
+        nodes: &[NodeId],
         replicas: &[ReplicaId],
         progress: &[(ReplicaId, u64)],
         previous_commit_index: Option<u64>,
@@ -468,7 +468,7 @@ struct IsrChanges {
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct IsrChange {
-    node: i32,
+    node: NodeId,
     is_in_sync: bool,
 }
 
@@ -480,7 +480,7 @@ struct AffectedPartitions {
 impl IsrChanges {
     /// Counts the changes from the partition's current ISR to `in_sync`. Bit `i` of `in_sync` is set if `nodes[i]` is
     /// in sync.
-    fn add(&mut self, partition: &Partition, nodes: &[i32], in_sync: u32) {
+    fn add(&mut self, partition: &Partition, nodes: &[NodeId], in_sync: u32) {
         let changed = in_sync ^ partition.in_sync();
         for (position, node) in nodes.iter().enumerate() {
             let bit = 1 << position;

@@ -43,7 +43,7 @@ pub(crate) use self::{plan::Plan, rounds::place};
 use super::reconfiguration::Reconfiguration;
 pub use crate::metadata::node_settings::{NODE_SETTINGS, NodeState};
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     context::NodeContext,
     controller::Controller,
     lock,
@@ -58,7 +58,7 @@ pub struct Move {
     pub topic: Uuid,
     pub partition: i32,
     /// The target nodes, preferred leader first. `None` cancels the ongoing reassignment.
-    pub to: Option<Vec<i32>>,
+    pub to: Option<Vec<NodeId>>,
     /// Whether the balancer may change the assignment later.
     pub pinning: Pinning,
 }
@@ -81,14 +81,14 @@ pub struct DiskWaits {
     /// The new replicas that the cluster needs or a user has requested. Balancing is not listed.
     pub moves: Vec<WaitingMove>,
     /// The nodes that the next automatic moves, including those for balancing, would go to if they had room.
-    pub nodes: BTreeSet<i32>,
+    pub nodes: BTreeSet<NodeId>,
 }
 
 /// Checks that a node with `held` replicas can take `more`.
 ///
 /// # Errors
 /// [`MetadataError::Limit`], with a message that names the limits to raise.
-pub fn check_replica_limit(node: i32, held: u64, more: u64, limit: u64) -> Result<(), MetadataError> {
+pub fn check_replica_limit(node: NodeId, held: u64, more: u64, limit: u64) -> Result<(), MetadataError> {
     if held.saturating_add(more) <= limit {
         return Ok(());
     }
@@ -171,13 +171,13 @@ impl Placement {
         &self,
         image: &MetadataImage,
         plan: &mut Plan,
-        added: &mut BTreeMap<i32, u64>,
+        added: &mut BTreeMap<NodeId, u64>,
         request: Move,
     ) -> Result<(), MetadataError> {
         let topic = image.topics_by_id.get(&request.topic);
         let is_new =
-            |node: &i32| topic.is_some_and(|topic| topic.replica(request.partition, *node).is_none());
-        let new_nodes: Vec<i32> = request.to.iter().flatten().copied().filter(is_new).collect();
+            |node: &NodeId| topic.is_some_and(|topic| topic.replica(request.partition, *node).is_none());
+        let new_nodes: Vec<NodeId> = request.to.iter().flatten().copied().filter(is_new).collect();
         for node in &new_nodes {
             let held = image.replica_count(*node) + added.get(node).unwrap_or(&0);
             check_replica_limit(*node, held, 1, self.context.replica_limit(*node))?;
@@ -202,7 +202,7 @@ impl Placement {
     ///
     /// # Errors
     /// `MetadataError::Limit`, with the size of what does not fit.
-    pub(crate) async fn check_room_to_leave(&self, node: i32) -> Result<(), MetadataError> {
+    pub(crate) async fn check_room_to_leave(&self, node: NodeId) -> Result<(), MetadataError> {
         let mut image = (*self.context.metadata()).clone();
         image.assume_leaving(node);
         let survey = self.survey_for_decommission(&image).await;
@@ -244,7 +244,7 @@ impl Placement {
 
     /// Measures the disks, the partitions that are moving, and those that have a replica on a node that leaves.
     async fn survey_for_decommission(&self, image: &MetadataImage) -> Survey {
-        let mut leaving: Vec<i32> = image.brokers.keys().copied().collect();
+        let mut leaving: Vec<NodeId> = image.brokers.keys().copied().collect();
         leaving.retain(|node| image.node_state(*node) == NodeState::Leaves);
 
         let mut partitions: Vec<(&TopicInfo, i32)> = Vec::new();

@@ -32,7 +32,7 @@ use uuid::Uuid;
 use self::admission::Admission;
 use super::elections::Elections;
 use crate::{
-    Partition, ReplicationError,
+    NodeId, Partition, ReplicationError,
     context::NodeContext,
     controller::{Controller, client::ControllerClient},
     lock,
@@ -181,7 +181,7 @@ pub struct Quorum {
 /// A metadata replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumReplica {
-    pub node: i32,
+    pub node: NodeId,
     /// The ID of the node's data directory.
     pub directory: Uuid,
     /// Whether the replica is a voter. It is not until its promotion is committed.
@@ -288,7 +288,7 @@ pub(crate) struct Reconfiguration {
     /// When each local replica last passed a full scrub.
     verified: Mutex<HashMap<ReplicaId, Instant>>,
     /// On the controller: the nodes that have been down beyond `replica.absence.max.ms`.
-    lost: Mutex<BTreeSet<i32>>,
+    lost: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Reconfiguration {
@@ -314,7 +314,7 @@ impl Reconfiguration {
     }
 
     /// Records which nodes have been down for so long that they should leave the metadata quorum.
-    pub(crate) fn set_lost_nodes(&self, nodes: BTreeSet<i32>) {
+    pub(crate) fn set_lost_nodes(&self, nodes: BTreeSet<NodeId>) {
         *lock(&self.lost) = nodes;
     }
 

@@ -26,7 +26,7 @@ use uuid::Uuid;
 
 use super::{elections::Elections, placement::Plan};
 use crate::{
-    NodeFault, Partition, ReplicationError,
+    NodeFault, NodeId, Partition, ReplicationError,
     context::{NodeContext, selection::Subset},
     controller::{Controller, client::ControllerClient},
     lock,
@@ -188,7 +188,7 @@ impl Repair {
 
         let is_safe = |(topic, index): &(&TopicInfo, i32)| {
             let Some(leader) = self.membership.leader(topic, *index) else { return false };
-            let is_intact = |node: &i32| {
+            let is_intact = |node: &NodeId| {
                 let replica =
                     topic.replica(*index, *node).filter(|replica| !topic.moves.joining.contains(replica));
                 *node != self.context.node_id()
@@ -291,7 +291,7 @@ impl Repair {
             let may_start = !topic.is_moving(partition) || (is_offline && !has_other_repair);
             if may_start && self.can_repair(&survey, topic, partition, replica) {
                 lock(&self.repair_requests).remove(&replica);
-                tracing::warn!(topic = %topic.name, partition, node, "a damaged replica is replaced by a copy of the others");
+                tracing::warn!(topic = %topic.name, partition, node = node.0, "a damaged replica is replaced by a copy of the others");
                 plan.renew(topic, partition, replica);
                 coverage::mark("a corrupt replica is replaced");
                 renewed.push(format!("{}-{partition}", topic.name));

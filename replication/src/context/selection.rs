@@ -9,7 +9,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::NodeContext;
-use crate::{Partition, metadata::MetadataImage, partition::PartitionKey};
+use crate::{NodeId, Partition, metadata::MetadataImage, partition::PartitionKey};
 
 /// A [`Subset`] is rebuilt this often, as a safeguard against a change that was not recorded.
 const REBUILD_INTERVAL: Duration = Duration::from_secs(600);
@@ -87,12 +87,12 @@ impl Subset {
 pub(crate) struct SharedPartitions {
     /// The end of the metadata log from which `by_node` was built.
     offset: Option<i64>,
-    by_node: HashMap<i32, Vec<PartitionKey>>,
+    by_node: HashMap<NodeId, Vec<PartitionKey>>,
 }
 
 impl SharedPartitions {
     /// The partitions that this node shares with any of `nodes`.
-    pub(crate) fn with(&mut self, context: &NodeContext, nodes: &BTreeSet<i32>) -> Vec<PartitionKey> {
+    pub(crate) fn with(&mut self, context: &NodeContext, nodes: &BTreeSet<NodeId>) -> Vec<PartitionKey> {
         if nodes.is_empty() {
             return Vec::new();
         }
@@ -104,7 +104,7 @@ impl SharedPartitions {
         nodes.iter().filter_map(|node| self.by_node.get(node)).flatten().copied().collect()
     }
 
-    fn rebuild(&mut self, image: &MetadataImage, own_node: i32) {
+    fn rebuild(&mut self, image: &MetadataImage, own_node: NodeId) {
         self.offset = Some(image.next_offset);
         self.by_node.clear();
 

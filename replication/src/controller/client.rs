@@ -11,7 +11,7 @@ use bytes::{Buf, Bytes};
 use log_store::Threshold;
 
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     context::{CATCH_UP, NodeContext, release_pauses::BEFORE_RELEASE},
     lock,
     membership::{Membership, heartbeat::LIVENESS_TIMEOUT},
@@ -110,7 +110,7 @@ impl ControllerClient {
     /// The node does not respond in time, or its heartbeats stop meanwhile.
     pub(crate) async fn forward_to_node(
         &self,
-        node: i32,
+        node: NodeId,
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {

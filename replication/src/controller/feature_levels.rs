@@ -3,9 +3,12 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::Controller;
-use crate::metadata::{
-    MetadataError, MetadataImage, MetadataRecord,
-    features::{Cause, FeatureChange, FeatureLevels, Levels, known},
+use crate::{
+    NodeId,
+    metadata::{
+        MetadataError, MetadataImage, MetadataRecord,
+        features::{Cause, FeatureChange, FeatureLevels, Levels, known},
+    },
 };
 
 impl Controller {
@@ -77,7 +80,7 @@ impl Controller {
     }
 
     /// Whether a node's last handshake showed that it lacks a feature level that this version supports.
-    pub(crate) fn runs_older_version(&self, node: i32) -> bool {
+    pub(crate) fn runs_older_version(&self, node: NodeId) -> bool {
         let Some(reported) = self.reported_levels(node) else { return false };
         let own = FeatureLevels { epoch: 0, levels: known() };
         own.unknown_to(&reported).is_some()
@@ -85,13 +88,13 @@ impl Controller {
 
     /// Each node's supported levels from its last handshake, even if it is down now; `None` if there has been no
     /// handshake.
-    fn known_levels(&self, image: &MetadataImage) -> BTreeMap<i32, Option<Levels>> {
+    fn known_levels(&self, image: &MetadataImage) -> BTreeMap<NodeId, Option<Levels>> {
         let levels_of =
             |node| if node == self.context.node_id() { Some(known()) } else { self.reported_levels(node) };
         image.brokers.keys().map(|&node| (node, levels_of(node))).collect()
     }
 
-    fn reported_levels(&self, node: i32) -> Option<Levels> {
+    fn reported_levels(&self, node: NodeId) -> Option<Levels> {
         self.context.peer_transport.as_ref()?.registry.levels_of(node)
     }
 }

@@ -11,7 +11,7 @@ use proptest::{prelude::*, sample};
 use uuid::Uuid;
 
 use crate::{
-    Node, ReplicationError,
+    Node, NodeId, ReplicationError,
     metadata::{Configs, MetadataError, MetadataRecord, NewTopic, TopicInfo},
     raft::transport::NoPeers,
     replicas::Confirmation::Confirmed,
@@ -30,7 +30,7 @@ fn configs(set: &[(&str, &str)]) -> Configs {
 fn new_topic(name: &str, partitions: usize) -> NewTopic {
     NewTopic {
         name: name.to_owned(),
-        partitions: vec![vec![1]; partitions],
+        partitions: vec![vec![NodeId(1)]; partitions],
         configs: Configs::new(),
         is_pinned: false,
         is_automatic: false,
@@ -97,7 +97,7 @@ async fn settings_of_brokers_reach_partitions_at_once() {
         move |_: &Configs| Ok::<_, MetadataError>(configs(&[("log.retention.ms", value)]))
     };
     node.alter_broker(None, set("60000")).await.unwrap();
-    node.alter_broker(Some(1), set("30000")).await.unwrap();
+    node.alter_broker(Some(NodeId(1)), set("30000")).await.unwrap();
     clock.advance(31_000);
     node.retention(clock.now(), i64::MAX).await;
     assert_eq!(orders.offsets().unwrap().log_start, 1);
@@ -105,7 +105,7 @@ async fn settings_of_brokers_reach_partitions_at_once() {
     node.shutdown().await;
     drop((orders, node));
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
-    assert_eq!(node.metadata().broker_configs(Some(1)), &configs(&[("log.retention.ms", "30000")]));
+    assert_eq!(node.metadata().broker_configs(Some(NodeId(1))), &configs(&[("log.retention.ms", "30000")]));
     let orders = reopened(&node, "orders");
     clock.advance(31_000);
     node.retention(clock.now(), i64::MAX).await;
@@ -130,9 +130,9 @@ async fn partitions_are_added_and_the_others_keep_their_records() {
     {
         write(&node, topic, index, value).await;
     }
-    let raced = node.add_partitions(orders.id, 5, vec![vec![1]; 2], false).await;
+    let raced = node.add_partitions(orders.id, 5, vec![vec![NodeId(1)]; 2], false).await;
     assert!(matches!(raced, Err(MetadataError::PartitionCount { current: 2, wanted: 5 })), "{raced:?}");
-    let grown = node.add_partitions(orders.id, 4, vec![vec![1]; 2], false).await.unwrap();
+    let grown = node.add_partitions(orders.id, 4, vec![vec![NodeId(1)]; 2], false).await.unwrap();
     assert_eq!(grown.partitions.len(), 4);
     for (index, value) in [(2, "a2"), (3, "a3")] {
         write(&node, &orders, index, value).await;
@@ -165,7 +165,7 @@ async fn partitions_that_cannot_be_opened_are_not_added() {
     let node = Node::start(options_on(Arc::new(disk.clone()), dir.path(), &Clock::new())).await.unwrap();
     let orders = partition(&node, "orders").await;
     disk.fail_dirs(true);
-    let rejected = node.add_partitions(orders.topic_id(), 3, vec![vec![1]; 2], false).await;
+    let rejected = node.add_partitions(orders.topic_id(), 3, vec![vec![NodeId(1)]; 2], false).await;
     assert!(
         matches!(rejected, Err(MetadataError::Replication(ReplicationError::Storage(_)))),
         "{rejected:?}"
@@ -173,7 +173,7 @@ async fn partitions_that_cannot_be_opened_are_not_added() {
     assert_eq!((node.metadata().topics["orders"].partitions.len(), node.partition_count()), (1, 1));
     orders.append_committed(one_record_batch()).await.unwrap();
     disk.fail_dirs(false);
-    node.add_partitions(orders.topic_id(), 3, vec![vec![1]; 2], false).await.unwrap();
+    node.add_partitions(orders.topic_id(), 3, vec![vec![NodeId(1)]; 2], false).await.unwrap();
     assert_eq!(node.partition_count(), 3);
     node.shutdown().await;
 }
@@ -253,7 +253,7 @@ async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
     image.apply(MetadataRecord::Topic(TopicInfo {
         name: "later".into(),
         id: Uuid::from_u128(9),
-        partitions: vec![vec![1]],
+        partitions: vec![vec![NodeId(1)]],
         replicas: vec![vec![ReplicaId(image.next_replica() + 5)]],
         configs: Configs::new(),
         moves: Default::default(),
@@ -370,8 +370,10 @@ async fn check_steps(steps: Vec<Step>) {
             Step::Grow(at, added) => {
                 let Some(topic) = model.get_mut(&name(at)) else { continue };
                 let before = topic.partitions.len();
-                *topic =
-                    node.add_partitions(topic.id, before + added, vec![vec![1]; added], false).await.unwrap();
+                *topic = node
+                    .add_partitions(topic.id, before + added, vec![vec![NodeId(1)]; added], false)
+                    .await
+                    .unwrap();
                 fill(&node, topic, before).await;
             }
             Step::Alter(at, hours) => {

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Membership;
-use crate::{NodeFault, lock};
+use crate::{NodeFault, NodeId, lock};
 
 impl Membership {
     /// Publishes the faults that the broker's checks have found. A new node stays unproven until it `has_passed` them.
@@ -37,12 +37,12 @@ impl Membership {
     }
 
     /// Whether `node`, which may be this one, is alive and may get new replicas.
-    pub(crate) fn is_fit(&self, node: i32) -> bool {
+    pub(crate) fn is_fit(&self, node: NodeId) -> bool {
         if node == self.context.node_id() { !self.is_unfit() } else { self.is_fit_peer(node) }
     }
 
     /// The faults of `node`, which may be this one, with which it might not return after a stop.
-    pub(crate) fn restart_faults(&self, node: i32) -> Vec<NodeFault> {
+    pub(crate) fn restart_faults(&self, node: NodeId) -> Vec<NodeFault> {
         let is_own = node == self.context.node_id();
         let mut faults = if is_own { lock(&self.failed_checks).clone() } else { self.faults_of(node) };
         faults.retain(|fault| fault.endangers_restart());

@@ -9,7 +9,7 @@ use log_store::{ReplicaId, unclaimed::unclaimed};
 
 use super::{Membership, is_majority};
 use crate::{
-    Partition, lock,
+    NodeId, Partition, lock,
     metadata::{MetadataImage, STANDARD_REPLICATION_FACTOR, TopicInfo},
     partition::Health,
     replicas::log_config,
@@ -104,19 +104,19 @@ pub type PartitionName = (Arc<str>, i32);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Assessment {
     /// Nodes that send no heartbeats.
-    pub down_nodes: Vec<i32>,
+    pub down_nodes: Vec<NodeId>,
     /// The active controller.
-    pub controller: Option<i32>,
+    pub controller: Option<NodeId>,
     /// Node IDs of the metadata voters that are down; `None` for an unregistered voter.
-    pub down_voters: Vec<Option<i32>>,
+    pub down_voters: Vec<Option<NodeId>>,
     /// The nodes that the metadata quorum has yet to grow to, before it tolerates a failure.
-    pub pending_voters: Vec<i32>,
+    pub pending_voters: Vec<NodeId>,
     /// Partitions that lack a live leader with an in-sync majority.
     pub offline: Vec<PartitionName>,
     /// Online partitions with an out-of-sync replica, or that have yet to grow to three replicas.
     pub under_replicated: Vec<PartitionName>,
     /// Faults reported by live nodes.
-    pub faults: Vec<(i32, NodeFault)>,
+    pub faults: Vec<(NodeId, NodeFault)>,
 }
 
 impl Assessment {
@@ -198,7 +198,7 @@ impl Membership {
     }
 
     /// The nodes that do not vote, in a cluster that has the nodes for three voters but fewer voters.
-    pub(super) fn pending_voters(&self, image: &MetadataImage) -> Vec<i32> {
+    pub(super) fn pending_voters(&self, image: &MetadataImage) -> Vec<NodeId> {
         let voter_sets = self.context.metadata.electoral_sets();
         let voters = voter_sets.into_iter().min_by_key(|voters| voters.len()).unwrap_or_default();
         let mut nodes = image.eligible_nodes();
@@ -263,7 +263,7 @@ impl Membership {
     }
 
     /// Whether `node`, which may be this one, has found its data directory missing or unreadable.
-    pub(super) fn has_lost_data_directory(&self, node: i32) -> bool {
+    pub(super) fn has_lost_data_directory(&self, node: NodeId) -> bool {
         const FAULT: NodeFault = NodeFault::LostDataDirectory;
 
         if node == self.context.node_id() {

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 pub use self::leader_lookup::Leader;
 pub(crate) use self::polling::poll_heartbeats;
 use super::{ClusterView, Membership, leaders::LedPartitions};
-use crate::NodeFault;
+use crate::{NodeFault, NodeId};
 
 /// How often a node requests a heartbeat from each other node.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -102,8 +102,8 @@ impl PeerStatus {
         self.heard_at.is_some_and(|heard_at| now - heard_at < LIVENESS_TIMEOUT)
     }
 
-    fn reaches(&self, node: i32) -> bool {
-        self.nodes_and_flags.contains(&node)
+    fn reaches(&self, node: NodeId) -> bool {
+        self.nodes_and_flags.contains(&node.0)
     }
 
     fn reaches_any_node(&self) -> bool {
@@ -118,16 +118,16 @@ impl PeerStatus {
 impl ClusterView {
     /// Locks the peers' status. The lock is deliberately a mutex: locking it recursively by accident then deadlocks in
     /// every test. An `RwLock` would deadlock only if a writer happened to be waiting.
-    pub(super) fn peer_status(&self) -> MutexGuard<'_, HashMap<i32, PeerStatus>> {
+    pub(super) fn peer_status(&self) -> MutexGuard<'_, HashMap<NodeId, PeerStatus>> {
         crate::lock(&self.peer_status)
     }
 
-    fn is_alive(&self, node: i32) -> bool {
+    fn is_alive(&self, node: NodeId) -> bool {
         self.peer_status().get(&node).is_some_and(PeerStatus::is_alive)
     }
 
     /// Whether a heartbeat has been received from the node since startup.
-    pub(super) fn has_seen_node(&self, node: i32) -> bool {
+    pub(super) fn has_seen_node(&self, node: NodeId) -> bool {
         self.peer_status().contains_key(&node)
     }
 
@@ -149,7 +149,7 @@ impl ClusterView {
 
 /// A peer's decoded heartbeat.
 struct Heartbeat {
-    node: i32,
+    node: NodeId,
     /// The peer's leadership change counter.
     leads_version: u64,
     /// How far the peer's clock is ahead of the local monotonic clock.
@@ -170,7 +170,7 @@ impl Membership {
         }
 
         let mut out = BytesMut::with_capacity(32);
-        out.put_i32(self.context.node_id());
+        out.put_i32(self.context.node_id().0);
         out.put_u64(self.context.replicas.changes().version());
         out.put_i64((self.context.options.system_now)());
 
@@ -190,7 +190,7 @@ impl Membership {
         let fault_flags = FAULTS.map(|(fault, flag)| (flag, self.is_reporting_fault(fault)));
 
         for node in self.live_peers() {
-            out.put_i32(node);
+            out.put_i32(node.0);
         }
         for (flag, is_set) in flags.into_iter().chain(fault_flags) {
             if is_set {
@@ -202,7 +202,7 @@ impl Membership {
 
     /// Decodes a heartbeat that has just arrived. `None` if it is empty.
     fn decode_heartbeat(&self, mut bytes: Bytes) -> Option<Heartbeat> {
-        let node = bytes.try_get_i32().ok()?;
+        let node = NodeId(bytes.try_get_i32().ok()?);
         let leads_version = bytes.try_get_u64().ok()?;
         let system_time_ms = bytes.try_get_i64().ok()?;
         let mut heartbeat = Heartbeat {

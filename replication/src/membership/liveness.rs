@@ -15,7 +15,7 @@ use log_store::ReplicaId;
 use tokio::time::Instant;
 
 use super::{ClusterView, Membership, heartbeat::LIVENESS_TIMEOUT, is_majority};
-use crate::{NodeFault, lock, partition::ReplicationProgress};
+use crate::{NodeFault, NodeId, lock, partition::ReplicationProgress};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has been silent for this long is reported as down. A partition that has needed an election for this long
@@ -27,10 +27,10 @@ const METADATA_LAG: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Liveness {
     /// The `silent` nodes that no live peer reaches either.
-    down: ArcSwap<BTreeSet<i32>>,
+    down: ArcSwap<BTreeSet<NodeId>>,
     /// The nodes from which this node receives no heartbeats. Such a node may be down, or other nodes may still be able
     /// to reach it.
-    silent: Mutex<BTreeSet<i32>>,
+    silent: Mutex<BTreeSet<NodeId>>,
     /// When each local replica began to need an election.
     leaderless: Mutex<HashMap<ReplicaId, Instant>>,
     /// A bit for each [`NodeFault`] that this node's heartbeats report.
@@ -70,7 +70,7 @@ impl Membership {
     }
 
     /// Whether no heartbeat has arrived from `node` for `ELECTION_TIME`, even through a relay.
-    pub(crate) fn is_silent(&self, node: i32) -> bool {
+    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| lock(&cluster.liveness.silent).contains(&node))
     }
 
@@ -87,13 +87,13 @@ impl Membership {
     }
 
     /// The nodes that have been silent for `ELECTION_TIME` and that no live peer can reach either.
-    pub(crate) fn down_nodes(&self) -> Guard<Arc<BTreeSet<i32>>> {
-        static NONE: LazyLock<ArcSwap<BTreeSet<i32>>> = LazyLock::new(ArcSwap::default);
+    pub(crate) fn down_nodes(&self) -> Guard<Arc<BTreeSet<NodeId>>> {
+        static NONE: LazyLock<ArcSwap<BTreeSet<NodeId>>> = LazyLock::new(ArcSwap::default);
         self.cluster.as_ref().map_or(&*NONE, |cluster| &cluster.liveness.down).load()
     }
 
     /// `NodeContext::controller`, unless it is down or has lost its quorum.
-    pub(crate) fn active_controller(&self) -> Option<i32> {
+    pub(crate) fn active_controller(&self) -> Option<NodeId> {
         let metadata = &self.context.metadata;
         let controller = self.context.controller()?;
         let down = self.down_nodes();
@@ -119,9 +119,9 @@ impl Membership {
 /// State that `watch_nodes` keeps between checks.
 #[derive(Default)]
 struct Watch {
-    silent: BTreeMap<i32, Silence>,
+    silent: BTreeMap<NodeId, Silence>,
     /// The active controller that was last logged. `Some(None)` after logging that there is none.
-    logged_controller: Option<Option<i32>>,
+    logged_controller: Option<Option<NodeId>>,
     /// The version of the local replicas' change log at the last check for offline replicas.
     checked_changes: Option<u64>,
     /// Used only on the controller.
@@ -172,8 +172,8 @@ impl Watch {
     /// Updates `Liveness::silent` and `Liveness::down`.
     fn publish_down_nodes(&self, membership: &Membership, cluster: &ClusterView) {
         let long_silent = self.silent.iter().filter(|(_, silence)| silence.since.elapsed() >= ELECTION_TIME);
-        let silent: BTreeSet<i32> = long_silent.map(|(id, _)| *id).collect();
-        let down: BTreeSet<i32> =
+        let silent: BTreeSet<NodeId> = long_silent.map(|(id, _)| *id).collect();
+        let down: BTreeSet<NodeId> =
             silent.iter().copied().filter(|id| !membership.is_reached_by_a_peer(*id)).collect();
 
         *lock(&cluster.liveness.silent) = silent;

@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use log_store::ReplicaId;
 
 use super::Membership;
-use crate::{DiskSpace, metadata::TopicInfo, partition::Health, peers::NodeRequest};
+use crate::{DiskSpace, NodeId, metadata::TopicInfo, partition::Health, peers::NodeRequest};
 
 /// Timeout for a statistics request.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,9 +48,9 @@ pub(crate) struct ReplicaStats {
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     /// Disk usage by node ID.
-    pub(crate) used_percent: BTreeMap<i32, u8>,
+    pub(crate) used_percent: BTreeMap<NodeId, u8>,
     /// The disks of the nodes that were asked for `DISK`.
-    pub(crate) disks: BTreeMap<i32, DiskSpace>,
+    pub(crate) disks: BTreeMap<NodeId, DiskSpace>,
     pub(crate) replicas: HashMap<ReplicaId, ReplicaStats>,
 }
 
@@ -60,11 +60,11 @@ impl Survey {
         self.replicas.get(&replica).is_some_and(|stats| stats.compacted_upto != CORRUPT)
     }
 
-    pub(crate) fn has_responded(&self, node: i32) -> bool {
+    pub(crate) fn has_responded(&self, node: NodeId) -> bool {
         self.used_percent.contains_key(&node)
     }
 
-    fn add(&mut self, node: i32, mut response: Bytes) {
+    fn add(&mut self, node: NodeId, mut response: Bytes) {
         let Ok(used_percent) = response.try_get_u8() else { return };
         self.used_percent.insert(node, used_percent);
 
@@ -100,7 +100,7 @@ fn put_disk(out: &mut BytesMut, disk: DiskSpace) {
 
 impl Membership {
     /// Requests statistics for the given replicas from each node, which may include this one.
-    pub(crate) async fn survey(&self, requested: BTreeMap<i32, Vec<ReplicaId>>) -> Survey {
+    pub(crate) async fn survey(&self, requested: BTreeMap<NodeId, Vec<ReplicaId>>) -> Survey {
         let requests = requested
             .into_iter()
             .filter(|(node, _)| self.is_alive(*node))
@@ -116,7 +116,7 @@ impl Membership {
     }
 
     /// Returns one node's encoded response. `None` if the request fails.
-    async fn request_stats(&self, node: i32, replicas: &[ReplicaId]) -> Option<Bytes> {
+    async fn request_stats(&self, node: NodeId, replicas: &[ReplicaId]) -> Option<Bytes> {
         let request: Bytes = replicas.iter().flat_map(|replica| replica.0.to_be_bytes()).collect();
         if node == self.context.node_id() {
             return Some(self.encode_replica_stats(request));
@@ -215,7 +215,7 @@ impl Membership {
 
     /// Each partition's offsets at its leader. `flag` chooses where they begin: `LOG_START` or `LOCAL_START`.
     async fn ask_leaders(&self, partitions: &[(&TopicInfo, i32)], flag: u64) -> Vec<Option<Range<i64>>> {
-        let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+        let mut requested: BTreeMap<NodeId, Vec<ReplicaId>> = BTreeMap::new();
         // For each partition, the ID under which its leader responds.
         let mut ids = Vec::with_capacity(partitions.len());
         for (topic, partition) in partitions {
@@ -235,8 +235,8 @@ impl Membership {
     }
 }
 
-fn replicas_by_node(partitions: &[(&TopicInfo, i32)]) -> BTreeMap<i32, Vec<ReplicaId>> {
-    let mut replicas: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+fn replicas_by_node(partitions: &[(&TopicInfo, i32)]) -> BTreeMap<NodeId, Vec<ReplicaId>> {
+    let mut replicas: BTreeMap<NodeId, Vec<ReplicaId>> = BTreeMap::new();
     for (topic, partition) in partitions {
         for replica in topic.replicas_of(*partition) {
             if let Some(node) = topic.node_of(*partition, *replica) {

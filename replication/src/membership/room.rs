@@ -12,7 +12,7 @@ use log_store::ReplicaId;
 
 use super::{Membership, replica_stats::Survey};
 use crate::{
-    DiskSpace,
+    DiskSpace, NodeId,
     metadata::{MetadataImage, TopicInfo},
 };
 
@@ -27,16 +27,16 @@ pub struct WaitingMove {
     /// The size of the partition.
     pub bytes: u64,
     /// The node that the replica is assigned to. `None` if the controller finds no node with room for it.
-    pub node: Option<i32>,
+    pub node: Option<NodeId>,
 }
 
 /// The disk space that is left once the running moves are complete.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     /// Lacks the nodes that did not report their disk, on which everything counts as fitting.
-    disks: BTreeMap<i32, DiskSpace>,
+    disks: BTreeMap<NodeId, DiskSpace>,
     /// The bytes that each node has yet to receive.
-    incoming: BTreeMap<i32, u64>,
+    incoming: BTreeMap<NodeId, u64>,
     /// The size of each surveyed replica, in bytes.
     sizes: HashMap<ReplicaId, u64>,
     /// Whether each joining replica may be copied now.
@@ -49,7 +49,7 @@ struct Addition<'a> {
     topic: &'a TopicInfo,
     partition: i32,
     replica: ReplicaId,
-    node: i32,
+    node: NodeId,
     copied_bytes: u64,
 }
 
@@ -97,31 +97,31 @@ impl Room {
     }
 
     /// Whether a node would still accept writes with `bytes` more.
-    pub(crate) fn fits(&self, node: i32, bytes: u64) -> bool {
+    pub(crate) fn fits(&self, node: NodeId, bytes: u64) -> bool {
         let Some(disk) = self.disks.get(&node) else { return true };
         let spare = disk.free_bytes.saturating_sub(disk.required_bytes());
         bytes <= NEGLIGIBLE_BYTES || self.incoming_with(node, bytes) <= spare
     }
 
     /// Whether `bytes`, with those that are on their way, are at most a thousandth of a node's free space.
-    pub(crate) fn is_slight(&self, node: i32, bytes: u64) -> bool {
+    pub(crate) fn is_slight(&self, node: NodeId, bytes: u64) -> bool {
         self.disks.get(&node).is_some_and(|disk| self.incoming_with(node, bytes) <= disk.free_bytes / 1000)
     }
 
     /// A node's disk usage with `bytes` more, rounded up as by `df`.
-    pub(crate) fn used_percent_with(&self, node: i32, bytes: u64) -> Option<u8> {
+    pub(crate) fn used_percent_with(&self, node: NodeId, bytes: u64) -> Option<u8> {
         let disk = self.disks.get(&node)?;
         let total = u128::from(disk.used_bytes) + u128::from(disk.free_bytes);
         let used = u128::from(disk.used_bytes) + u128::from(self.incoming_with(node, bytes));
         Some((100 * used).div_ceil(total.max(1)).min(100) as u8)
     }
 
-    fn incoming_with(&self, node: i32, bytes: u64) -> u64 {
+    fn incoming_with(&self, node: NodeId, bytes: u64) -> u64 {
         self.incoming.get(&node).copied().unwrap_or(0).saturating_add(bytes)
     }
 
     /// Counts `bytes` as being on their way to a node.
-    pub(crate) fn reserve(&mut self, node: i32, bytes: u64) {
+    pub(crate) fn reserve(&mut self, node: NodeId, bytes: u64) {
         self.incoming.insert(node, self.incoming_with(node, bytes));
     }
 

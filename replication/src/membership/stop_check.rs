@@ -9,7 +9,10 @@ use super::{
     health::{NodeFault, PartitionName},
     replica_stats::Survey,
 };
-use crate::metadata::{MetadataImage, TopicInfo, node_settings::NodeState};
+use crate::{
+    NodeId,
+    metadata::{MetadataImage, TopicInfo, node_settings::NodeState},
+};
 
 /// What would fail if some nodes stopped now.
 #[derive(Debug, Default)]
@@ -19,7 +22,7 @@ pub struct StopCheck {
     /// The partitions that would reject writes with `acks=all`.
     pub partitions: BTreeMap<Shortfall, Vec<PartitionName>>,
     /// The other nodes that do not count.
-    pub absent: BTreeMap<i32, Absence>,
+    pub absent: BTreeMap<NodeId, Absence>,
     /// How many partitions they lead that have another replica.
     pub leaders: usize,
 }
@@ -60,37 +63,37 @@ impl fmt::Display for Absence {
 /// The members of the Raft groups, and which of them count.
 pub struct Layout {
     /// Two sets during a membership change, in which both need a majority. `None` stands for an unknown node.
-    voter_sets: Vec<Vec<Option<i32>>>,
+    voter_sets: Vec<Vec<Option<NodeId>>>,
     /// Why the quorum would need a voter.
     quorum_cause: Shortfall,
     partitions: Vec<Standing>,
-    absent: BTreeMap<i32, Absence>,
+    absent: BTreeMap<NodeId, Absence>,
 }
 
 /// The replicas of one partition.
 struct Standing {
     name: PartitionName,
-    nodes: Vec<i32>,
+    nodes: Vec<NodeId>,
     /// The replicas that are in sync, intact, and on nodes that count.
-    usable: Vec<i32>,
+    usable: Vec<NodeId>,
     /// How many of those a write with `acks=all` needs.
     required: usize,
     /// Why it would have too few.
     cause: Shortfall,
     /// `None` if it has no leader, or no other replica.
-    movable_leader: Option<i32>,
+    movable_leader: Option<NodeId>,
 }
 
 impl Layout {
-    pub fn without(&self, stopping: &[i32]) -> StopCheck {
-        let stays = |node: &&i32| !stopping.contains(node);
+    pub fn without(&self, stopping: &[NodeId]) -> StopCheck {
+        let stays = |node: &&NodeId| !stopping.contains(node);
         let mut check = StopCheck { absent: self.absent.clone(), ..StopCheck::default() };
         check.absent.retain(|node, _| !stopping.contains(node));
 
-        let can_vote = |node: &&i32| {
+        let can_vote = |node: &&NodeId| {
             stays(node) && self.absent.get(node).is_none_or(|cause| *cause == Absence::FullDisk)
         };
-        let lacks_majority = |voters: &Vec<Option<i32>>| {
+        let lacks_majority = |voters: &Vec<Option<NodeId>>| {
             voters.iter().flatten().filter(can_vote).count() < majority(voters.len())
         };
         check.quorum = self.voter_sets.iter().any(lacks_majority).then_some(self.quorum_cause);
@@ -120,7 +123,7 @@ impl Layout {
 impl Membership {
     /// Asks the other nodes directly, because heartbeats and the ISR take seconds to show a failure, and the ISR of an
     /// idle partition does not show a corrupt follower.
-    pub(crate) async fn check_stop(&self, image: &MetadataImage, node: i32) -> StopCheck {
+    pub(crate) async fn check_stop(&self, image: &MetadataImage, node: NodeId) -> StopCheck {
         let mut held = all_partitions(image);
         held.retain(|(topic, index)| topic.counted_nodes(*index).any(|other| other == node));
         let survey = self.survey_with_disks(&held).await;
@@ -133,10 +136,10 @@ impl Membership {
     }
 
     /// The layout once all moves have ended, with all nodes up.
-    pub(crate) fn settled_layout(&self, image: &MetadataImage, voters: Vec<i32>) -> Layout {
+    pub(crate) fn settled_layout(&self, image: &MetadataImage, voters: Vec<NodeId>) -> Layout {
         let mut partitions = Vec::new();
         for (topic, index) in all_partitions(image) {
-            let nodes: Vec<i32> = topic.wanted_nodes(index).collect();
+            let nodes: Vec<NodeId> = topic.wanted_nodes(index).collect();
             partitions.push(Standing { usable: nodes.clone(), ..self.standing(image, topic, index, nodes) });
         }
 
@@ -180,7 +183,7 @@ impl Membership {
     }
 
     /// A partition on `nodes`, none of which is usable yet.
-    fn standing(&self, image: &MetadataImage, topic: &TopicInfo, index: i32, nodes: Vec<i32>) -> Standing {
+    fn standing(&self, image: &MetadataImage, topic: &TopicInfo, index: i32, nodes: Vec<NodeId>) -> Standing {
         let min_in_sync = self.min_in_sync(image, topic);
         let factor = nodes.len().max(topic.former_factor(index));
         let required = min_in_sync.min(factor).max(majority(nodes.len()));
@@ -198,7 +201,7 @@ impl Membership {
         Standing { name, nodes, usable: Vec::new(), required, cause, movable_leader: None }
     }
 
-    fn absence(&self, image: &MetadataImage, survey: Option<&Survey>, node: i32) -> Option<Absence> {
+    fn absence(&self, image: &MetadataImage, survey: Option<&Survey>, node: NodeId) -> Option<Absence> {
         let is_full = match survey {
             Some(survey) => survey.disks.get(&node).is_some_and(|disk| disk.full),
             None if node == self.context.node_id() => self.context.is_disk_full(),

@@ -29,7 +29,7 @@ use super::{
     codec::{Chunks, malformed, take},
     lost_writes::Run,
 };
-use crate::{metadata::features::Levels, raft::transport::Channel};
+use crate::{NodeId, metadata::features::Levels, raft::transport::Channel};
 
 /// "ALVP" in ASCII.
 const MAGIC: u32 = 0x414c_5650;
@@ -64,7 +64,7 @@ const RESPONSE_HEAD: usize = 13;
 pub(crate) struct Hello {
     /// The cluster ID; empty if the node has not joined a cluster yet.
     pub(crate) cluster: String,
-    pub(crate) node: i32,
+    pub(crate) node: NodeId,
     /// The data directory ID.
     pub(crate) directory: Uuid,
     /// The ID of the node's replica in the metadata Raft group, which is not its node ID.
@@ -108,7 +108,7 @@ impl Hello {
     /// The fields have no tags, so an absent one ends the message.
     fn put_fields(&self, body: &mut BytesMut) {
         put_text(body, &self.cluster);
-        body.put_i32(self.node);
+        body.put_i32(self.node.0);
         body.put_slice(self.directory.as_bytes());
         body.put_u64(self.replica.0);
         put_text(body, &self.address);
@@ -146,7 +146,7 @@ impl Hello {
         // The fields are read in the order in which they are written here.
         Ok(Self {
             cluster: get_text(&mut body)?,
-            node: body.try_get_i32()?,
+            node: NodeId(body.try_get_i32()?),
             directory: Uuid::from_u128(body.try_get_u128()?),
             replica: ReplicaId(body.try_get_u64()?),
             address: get_text(&mut body)?,
@@ -480,7 +480,7 @@ mod tests {
     fn hello() -> Hello {
         Hello {
             cluster: "c".to_owned(),
-            node: 3,
+            node: NodeId(3),
             directory: Uuid::from_u128(4),
             replica: ReplicaId(5),
             address: "host:1".to_owned(),

@@ -11,11 +11,14 @@ use super::{
     PeerTransport,
     frame::{Hello, read_hello, write_hello},
 };
-use crate::net::{Net, PeerEncryption, Tcp};
+use crate::{
+    NodeId,
+    net::{Net, PeerEncryption, Tcp},
+};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The node ID that marks a handshake as a probe.
-pub(super) const PROBE_NODE_ID: i32 = -1;
+pub(super) const PROBE_NODE_ID: NodeId = NodeId(-1);
 
 /// Returns the handshake message of the node at `address`, or `None` if nothing is listening or it times out.
 ///
@@ -61,7 +64,7 @@ async fn identify(net: &dyn Net, address: &str) -> io::Result<Hello> {
 
 impl PeerTransport {
     /// Why a new TLS connection to a node fails, which the open ones would hide until the next network failure.
-    pub(crate) async fn try_new_connection(&self, node: i32) -> Option<String> {
+    pub(crate) async fn try_new_connection(&self, node: NodeId) -> Option<String> {
         self.net.encryption()?;
         let address =
             self.registry.address_of_node(node).filter(|address| self.relay_of(address).is_none())?;

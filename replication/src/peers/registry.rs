@@ -26,7 +26,7 @@ use super::{
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    Partition, ReplicationError, lock,
+    NodeId, Partition, ReplicationError, lock,
     metadata::{
         METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, cluster_id,
         features::{Levels, OLDEST_PEER, supports_baseline},
@@ -70,7 +70,7 @@ struct SplitBrain {
 #[derive(Debug, Default)]
 struct KnownPeers {
     /// Peer addresses by node ID.
-    nodes: HashMap<i32, Arc<str>>,
+    nodes: HashMap<NodeId, Arc<str>>,
     /// Peer addresses by metadata replica ID. They are kept here because they are needed before a metadata image
     /// exists.
     voters: HashMap<ReplicaId, Arc<str>>,
@@ -79,9 +79,9 @@ struct KnownPeers {
     /// Set if this node started as an initial voter without a cluster ID.
     fence: Option<BootstrapFence>,
     /// Each node's supported feature levels.
-    features: HashMap<i32, Levels>,
+    features: HashMap<NodeId, Levels>,
     /// The largest number of replicas that each node can hold.
-    replica_limits: HashMap<i32, u64>,
+    replica_limits: HashMap<NodeId, u64>,
     /// See [`PeerRegistry::block_former_addresses`].
     blocked: HashSet<Arc<str>>,
     /// When this node last warned about a peer that is too old.
@@ -89,7 +89,7 @@ struct KnownPeers {
 }
 
 /// The error message for a duplicate node ID.
-pub(crate) fn id_in_use(node: i32, address: &str) -> String {
+pub(crate) fn id_in_use(node: NodeId, address: &str) -> String {
     format!(
         "node {node} is running at {address}: give each node a --node-id of its own. To serve a backup beside its cluster, run \
          'alluvium recover --new-cluster' on it first"
@@ -97,7 +97,7 @@ pub(crate) fn id_in_use(node: i32, address: &str) -> String {
 }
 
 /// The error message for a decommissioned or fenced data directory.
-pub(crate) fn cannot_return(node: i32) -> String {
+pub(crate) fn cannot_return(node: NodeId) -> String {
     format!(
         "this data directory of node {node} was removed from the cluster (decommissioned, replaced, or dropped by \
          'alluvium recover' or a take-over), and cannot come back. Keep it if the cluster may lack its records: 'alluvium recover \
@@ -437,7 +437,7 @@ impl PeerRegistry {
     }
 
     /// The node that advertises an address. If several do, the one with the lowest ID.
-    pub(crate) fn node_at(&self, address: &str) -> Option<i32> {
+    pub(crate) fn node_at(&self, address: &str) -> Option<NodeId> {
         let peers = lock(&self.peers);
         peers
             .nodes
@@ -541,7 +541,7 @@ impl PeerRegistry {
     }
 
     /// A node's supported feature levels; `None` before the first handshake.
-    pub(crate) fn levels_of(&self, node: i32) -> Option<Levels> {
+    pub(crate) fn levels_of(&self, node: NodeId) -> Option<Levels> {
         lock(&self.peers).features.get(&node).cloned()
     }
 
@@ -618,17 +618,17 @@ impl PeerRegistry {
     }
 
     /// The node to which the metadata assigns a replica.
-    pub(super) fn node_of(&self, target: Target) -> Option<i32> {
+    pub(super) fn node_of(&self, target: Target) -> Option<NodeId> {
         let image = self.image.load();
         image.topics_by_id.get(&target.topic)?.node_of(target.partition, target.replica)
     }
 
     /// The largest number of replicas that a node can hold; `None` before the first handshake.
-    pub(crate) fn replica_limit_of(&self, node: i32) -> Option<u64> {
+    pub(crate) fn replica_limit_of(&self, node: NodeId) -> Option<u64> {
         lock(&self.peers).replica_limits.get(&node).copied()
     }
 
-    pub(crate) fn address_of_node(&self, node: i32) -> Option<Arc<str>> {
+    pub(crate) fn address_of_node(&self, node: NodeId) -> Option<Arc<str>> {
         lock(&self.peers).nodes.get(&node).cloned()
     }
 

@@ -128,7 +128,7 @@ impl PeerTransport {
         let worker = match other.channel {
             Some(Channel::Priority) | None => &self.runtimes.heartbeat,
             Some(Channel::Bulk(index)) => {
-                self.runtimes.bulk_worker(index, other.node.unsigned_abs() as usize)
+                self.runtimes.bulk_worker(index, other.node.0.unsigned_abs() as usize)
             }
         };
         let serving = tasks::boxed(Arc::clone(&self).serve_requests(stream, other));

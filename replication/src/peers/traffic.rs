@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use super::PeerTransport;
-use crate::lock;
+use crate::{NodeId, lock};
 
 #[derive(Debug, Default)]
 pub(super) struct Counters {
@@ -17,7 +17,7 @@ pub(super) struct Counters {
 /// The bytes of this node's requests to another, since it started.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerTraffic {
-    pub node: i32,
+    pub node: NodeId,
     pub replication: u64,
     /// The requests that were forwarded for clients, and their responses.
     pub forwarded: u64,
@@ -29,7 +29,7 @@ impl PeerTransport {
         Arc::clone(lock(&self.counters).entry(Arc::clone(address)).or_default())
     }
 
-    pub(crate) fn traffic_to(&self, node: i32) -> Option<PeerTraffic> {
+    pub(crate) fn traffic_to(&self, node: NodeId) -> Option<PeerTraffic> {
         let address = self.registry.address_of_node(node)?;
         let counters = Arc::clone(lock(&self.counters).get(&address)?);
         Some(PeerTraffic {

@@ -19,7 +19,7 @@ use openraft::{
 use uuid::Uuid;
 
 use super::{entry::TypeConfig, snapshot::SnapshotContents};
-use crate::metadata::MetadataImage;
+use crate::{NodeId, metadata::MetadataImage};
 
 /// A peer's response, or the reason why it is unreachable.
 pub(crate) type RpcFuture<'a, T> = BoxFuture<'a, Result<T, Unreachable<TypeConfig>>>;
@@ -63,7 +63,7 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
     ) -> RpcFuture<'_, AppendReply>;
 
     /// The ID of the peer's node, if it is known.
-    fn node_of(&self, _peer: Target) -> Option<i32> {
+    fn node_of(&self, _peer: Target) -> Option<NodeId> {
         None
     }
 

@@ -10,7 +10,7 @@ use log_store::{ReplicaId, config::LogConfig};
 
 use super::{NO_NODE, survivor::Survivor};
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     archive::{
         CLUSTER,
         cluster::ClusterBackup,
@@ -40,7 +40,7 @@ impl Uploaded {
     /// This node is the first of `survivors`.
     pub(super) fn load(
         unopened: &Unopened,
-        survivors: Vec<i32>,
+        survivors: Vec<NodeId>,
         is_preview: bool,
     ) -> BoxFuture<'static, Result<Self, ReplicationError>> {
         let mut image = Arc::clone(&unopened.known);
@@ -90,7 +90,7 @@ impl Uploaded {
         image: &MetadataImage,
         partitions: &[PartitionKey],
         mut replicas: HashMap<PartitionKey, Survivor>,
-        survivors: &[i32],
+        survivors: &[NodeId],
         defaults: &LogConfig,
     ) -> Vec<Behind> {
         let own = survivors[0];
@@ -123,7 +123,7 @@ impl Uploaded {
 async fn missed_records(
     archive: &Archive,
     image: &MetadataImage,
-    own: i32,
+    own: NodeId,
 ) -> Result<Vec<MetadataRecord>, ReplicationError> {
     let newer = newer_metadata(archive, image).await.map_err(unknown_bucket)?;
     for record in &newer {
@@ -168,7 +168,7 @@ async fn newer_metadata(
 }
 
 /// The part of a newer record that is needed to keep and to serve the uploaded records. Nothing is removed.
-fn missed(image: &MetadataImage, record: MetadataRecord, own: i32) -> Option<MetadataRecord> {
+fn missed(image: &MetadataImage, record: MetadataRecord, own: NodeId) -> Option<MetadataRecord> {
     let is_missed = match &record {
         MetadataRecord::Topic(newer) => return missed_topic(image, newer, own).map(MetadataRecord::Topic),
         MetadataRecord::Features(newer) => newer.unknown_to(&image.features.levels).is_some(),
@@ -183,7 +183,7 @@ fn missed(image: &MetadataImage, record: MetadataRecord, own: i32) -> Option<Met
 }
 
 /// The known topic with the newer settings and the added partitions. `None` if that changes nothing.
-fn missed_topic(image: &MetadataImage, newer: &TopicInfo, own: i32) -> Option<TopicInfo> {
+fn missed_topic(image: &MetadataImage, newer: &TopicInfo, own: NodeId) -> Option<TopicInfo> {
     if image.has_deleted(newer.id) {
         return None;
     }

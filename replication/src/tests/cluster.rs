@@ -75,7 +75,7 @@ use super::{
     sequenced,
 };
 use crate::{
-    Acks, ClusterOptions, Completion, Node, NodeOptions, Partition, ReplicationError, Waiting,
+    Acks, ClusterOptions, Completion, Node, NodeId, NodeOptions, Partition, ReplicationError, Waiting,
     cluster::placement::{Move, Pinning},
     lock,
     metadata::{BrokerInfo, Configs, MetadataRecord, NewTopic, TopicInfo},
@@ -83,6 +83,7 @@ use crate::{
     replicas::Confirmation::Confirmed,
     storage::flusher::{Faults, Mutation},
     tasks,
+    tests::node_ids,
 };
 
 /// A seeded, deterministic random number generator.
@@ -119,7 +120,7 @@ enum CrashKind {
 }
 
 struct Member {
-    id: i32,
+    id: NodeId,
     dir: tempfile::TempDir,
     disk: Arc<OverlayDisk>,
     /// The wrapper around `disk` that the running node uses. It lets tests set the free space.
@@ -136,7 +137,7 @@ struct Member {
 impl Member {
     fn new(id: i32) -> Self {
         Self {
-            id,
+            id: NodeId(id),
             dir: super::memory_dir(),
             disk: Arc::new(OverlayDisk::new(OverlayFaults::default())),
             limited: Mutex::default(),
@@ -173,13 +174,13 @@ struct Cluster {
     /// Whether the nodes bootstrap the cluster themselves and use the real peer protocol.
     uses_peer_protocol: bool,
     /// The seed nodes that every node is configured with.
-    seeds: Vec<i32>,
+    seeds: Vec<NodeId>,
     /// How long each sync takes on nodes with a slow disk.
-    slow_disks: Arc<Mutex<BTreeMap<i32, Duration>>>,
+    slow_disks: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
     /// Topic, offset and value of each acknowledged record sent by `Cluster::write`.
     acknowledged: Mutex<Vec<(Uuid, i64, String)>>,
     /// The latest incarnation of each node, registered as soon as it starts serving.
-    running: Arc<Mutex<BTreeMap<i32, Weak<Node>>>>,
+    running: Arc<Mutex<BTreeMap<NodeId, Weak<Node>>>>,
     /// If set, a power cut is only a kill while another node has not got over one, so that write caching loses nothing.
     cuts_one_at_a_time: bool,
 }
@@ -204,7 +205,7 @@ impl Cluster {
             fatal: Arc::default(),
             mutation,
             uses_peer_protocol: true,
-            seeds: (1..=nodes).collect(),
+            seeds: node_ids(1..=nodes),
             slow_disks: Arc::default(),
             acknowledged: Mutex::default(),
             running: Arc::default(),
@@ -216,7 +217,7 @@ impl Cluster {
     async fn found(seed: u64, nodes: i32, mutation: Mutation) -> Self {
         let mut cluster = Self::unstarted(seed, nodes, mutation);
         cluster.heal().await;
-        cluster.create_topics((1..=nodes).collect()).await;
+        cluster.create_topics(node_ids(1..=nodes)).await;
         cluster
     }
 
@@ -226,7 +227,7 @@ impl Cluster {
     }
 
     /// Creates the topics with a replica on each of these nodes.
-    async fn create_topics(&mut self, nodes: Vec<i32>) {
+    async fn create_topics(&mut self, nodes: Vec<NodeId>) {
         let cluster = self;
         let controller = cluster
             .members
@@ -246,7 +247,7 @@ impl Cluster {
     async fn start_with(seed: u64, nodes: i32, mutation: Mutation) -> Self {
         chance::seed(seed);
         let network = Network::new(seed + 1);
-        let ids: Vec<i32> = (1..=nodes).collect();
+        let ids = node_ids(1..=nodes);
         let mut number = 1 << 20;
         let topics = TOPICS.iter().enumerate().map(|(at, name)| {
             let replicas: Vec<ReplicaId> = ids
@@ -268,7 +269,7 @@ impl Cluster {
             }
         });
         let topics = topics.collect();
-        let members = ids.iter().copied().map(Member::new).collect();
+        let members = (1..=nodes).map(Member::new).collect();
         let mut cluster = Self {
             seed,
             chance: SeededRng::new(seed),
@@ -307,7 +308,7 @@ impl Cluster {
         // Each node picks a random number at startup, which its peers use to detect that it has lost acknowledged
         // writes. So use a different seed for each start.
         let own = Mutex::new(SeededRng::new(
-            self.seed + 1000 * member.id as u64 + (begun.elapsed().as_micros() as u64) * 10_000,
+            self.seed + 1000 * member.id.0 as u64 + (begun.elapsed().as_micros() as u64) * 10_000,
         ));
         let workers = 1 + lock(&own).below(4) as usize;
         let disk = lock(&member.limited).insert(TestDisk::over(member.disk.clone())).clone();
@@ -388,7 +389,7 @@ impl Cluster {
         let may_lose_tail = member.may_lack_tail() || crash_kind == CrashKind::PowerCut;
         let Some(node) = member.node.take() else { return };
         member.may_lose_tail = may_lose_tail;
-        tracing::info!(node = member.id, fall = ?crash_kind, "ends");
+        tracing::info!(node = member.id.0, fall = ?crash_kind, "ends");
         self.network.leave(member.id);
         lock(&self.running).remove(&member.id);
         let mut partitions = node.context.replicas.partitions();
@@ -509,7 +510,7 @@ impl Cluster {
     /// Starts or cancels a random partition reassignment.
     async fn reassign(&mut self) {
         let Some(node) = self.controller() else { return };
-        let mut nodes: Vec<i32> = self.members.iter().map(|member| member.id).collect();
+        let mut nodes: Vec<NodeId> = self.members.iter().map(|member| member.id).collect();
         for at in 0..nodes.len() {
             let other = self.chance.below(nodes.len() as u64) as usize;
             nodes.swap(at, other);

@@ -34,7 +34,7 @@ use super::{
     one_record_batch, options_on, partition, reopened, storage_model, until, values,
 };
 use crate::{
-    Acks, Completion, CompletionQueue, Node, Partition, ReplicationError,
+    Acks, Completion, CompletionQueue, Node, NodeId, Partition, ReplicationError,
     appends::completion::Ticket,
     metadata::{MetadataError, MetadataRecord, NewTopic, REWRITE_BATCH, REWRITE_RECORDS, TopicInfo},
     node::Opened,
@@ -183,7 +183,7 @@ fn large(number: usize) -> String {
 async fn partitions(bench: &Bench, topics: &[&str]) -> Vec<Arc<Partition>> {
     let topic = |name: &&str| NewTopic {
         name: name.to_string(),
-        partitions: vec![vec![1]],
+        partitions: vec![vec![NodeId(1)]],
         configs: Default::default(),
         is_pinned: false,
         is_automatic: false,
@@ -1104,7 +1104,7 @@ async fn failed_topic_creation_leaves_nothing_behind() {
     bench.disk.fail_dirs(true);
     let topic = |partitions| NewTopic {
         name: "orders".to_owned(),
-        partitions: vec![vec![1]; partitions],
+        partitions: vec![vec![NodeId(1)]; partitions],
         configs: Default::default(),
         is_pinned: false,
         is_automatic: false,
@@ -1144,7 +1144,7 @@ async fn a_deletion_that_cannot_rename_reports_an_error() {
     assert!(!bench.node.metadata().topics.contains_key("orders"), "it is deleted all the same");
     let topic = || NewTopic {
         name: "orders".to_owned(),
-        partitions: vec![vec![1]],
+        partitions: vec![vec![NodeId(1)]],
         configs: Default::default(),
         is_pinned: false,
         is_automatic: false,
@@ -1172,7 +1172,7 @@ async fn metadata_outlives_a_full_disk() {
         let bench = Bench::new(Mutation::None).await;
         let topic = |name: &str| NewTopic {
             name: name.to_owned(),
-            partitions: vec![vec![1]],
+            partitions: vec![vec![NodeId(1)]],
             configs: Default::default(),
             is_pinned: false,
             is_automatic: false,
@@ -1207,12 +1207,12 @@ async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
     let bench = Bench::new(Mutation::None).await;
     let topic = |name: &str| NewTopic {
         name: name.to_owned(),
-        partitions: vec![vec![1]],
+        partitions: vec![vec![NodeId(1)]],
         configs: Default::default(),
         is_pinned: false,
         is_automatic: false,
     };
-    let known = MetadataRecord::Broker(bench.node.metadata().brokers[&1].clone());
+    let known = MetadataRecord::Broker(bench.node.metadata().brokers[&NodeId(1)].clone());
     for _ in 0..REWRITE_RECORDS.get().div_ceil(REWRITE_BATCH.get()) {
         let records = vec![known.clone(); REWRITE_BATCH.get()];
         bench.node.context.metadata.append_committed(MetadataRecord::batch(&records, 0)).await.unwrap();
@@ -1253,8 +1253,8 @@ async fn a_committed_change_applies_even_if_reported_as_failed() {
     let reported_failed = TopicInfo {
         name: "b".into(),
         id: uuid::Uuid::from_u128(7),
-        replicas: image.number(&[vec![1]]),
-        partitions: vec![vec![1]],
+        replicas: image.number(&[vec![NodeId(1)]]),
+        partitions: vec![vec![NodeId(1)]],
         configs: Default::default(),
         moves: Default::default(),
         undeleted: None,

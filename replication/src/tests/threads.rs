@@ -11,7 +11,9 @@ use log_store::disk::RealDisk;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{Clock, batch, new_topic, options_on, sequenced, values};
-use crate::{ClusterOptions, Node, NodeOptions, Partition, metadata::NewTopic, tasks};
+use crate::{
+    ClusterOptions, Node, NodeId, NodeOptions, Partition, metadata::NewTopic, tasks, tests::node_ids,
+};
 
 /// Three nodes with one, two and three workers.
 struct Cluster {
@@ -47,7 +49,7 @@ impl Cluster {
                 cluster: Some(ClusterOptions::new(listener, address.clone(), seeds.clone(), false, None)),
                 ..options_on(Arc::new(RealDisk), &dir.path().join(id.to_string()), &Clock::new())
             };
-            (options.broker.id, options.broker.endpoints) = (id, Vec::new());
+            (options.broker.id, options.broker.endpoints) = (NodeId(id), Vec::new());
             Node::start(options)
         });
         let nodes: Vec<_> = join_all(starts).await.into_iter().map(Result::unwrap).collect();
@@ -55,7 +57,7 @@ impl Cluster {
             |node: &&Arc<Node>| node.is_active_controller() && node.metadata().brokers.len() == 3;
         let controller = eventually("a controller", || nodes.iter().find(is_complete)).await;
         let partitions =
-            (0..partitions as i32).map(|at| (0..3).map(|next| 1 + (at + next) % 3).collect()).collect();
+            (0..partitions as i32).map(|at| node_ids((0..3).map(|next| 1 + (at + next) % 3))).collect();
         let topic = NewTopic { partitions, is_pinned: true, ..new_topic("orders", 0) };
         controller.create_topics(vec![topic], false).await.remove(0).unwrap();
         Self { nodes, runtimes, _dir: dir }

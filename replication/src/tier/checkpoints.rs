@@ -38,7 +38,7 @@ use super::{
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     archive::{
         checkpoint::{Checkpoint, Position, Snapshot, snapshot_key},
         document::Writer,
@@ -293,7 +293,7 @@ impl Checkpointer {
         image: &MetadataImage,
         partitions: Vec<Position>,
     ) -> Result<Vec<Position>, ReplicationError> {
-        let mut by_node: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
+        let mut by_node: BTreeMap<NodeId, Vec<Position>> = BTreeMap::new();
         for position in &partitions {
             for node in &image.topics_by_id[&position.topic].partitions[position.partition as usize] {
                 by_node.entry(*node).or_default().push(*position);
@@ -389,7 +389,7 @@ impl Checkpointer {
         partitions: Vec<Position>,
     ) -> Vec<(Position, Answer)> {
         let mut answers = Vec::new();
-        let mut by_leader: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
+        let mut by_leader: BTreeMap<NodeId, Vec<Position>> = BTreeMap::new();
         let mut is_uploaded = BTreeMap::new();
         for position in partitions {
             let Some(topic) = image.topics_by_id.get(&position.topic) else { continue };
@@ -411,7 +411,7 @@ impl Checkpointer {
         &self,
         round: Round,
         step: Step,
-        by_node: BTreeMap<i32, Vec<Position>>,
+        by_node: BTreeMap<NodeId, Vec<Position>>,
     ) -> Vec<(Position, Answer)> {
         let asked =
             by_node.into_iter().map(|(node, partitions)| self.ask_node(round, step, node, partitions));
@@ -422,7 +422,7 @@ impl Checkpointer {
         &self,
         round: Round,
         step: Step,
-        node: i32,
+        node: NodeId,
         partitions: Vec<Position>,
     ) -> Vec<(Position, Answer)> {
         let per_request = if step == Step::Snapshot { 1 } else { PARTITIONS_PER_REQUEST };
@@ -448,7 +448,7 @@ impl Checkpointer {
         partitions.into_iter().zip(answers.into_iter().flatten()).collect()
     }
 
-    async fn send(&self, node: i32, request: Request) -> Result<Vec<Answer>, String> {
+    async fn send(&self, node: NodeId, request: Request) -> Result<Vec<Answer>, String> {
         let context = &self.resources.context;
         if node == context.node_id() {
             let answers = self.tier.upgrade().ok_or("it is stopping")?.answer(request);

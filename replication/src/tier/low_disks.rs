@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::{NodeFault, Partition, context::NodeContext, membership::Membership, metadata::MetadataImage};
+use crate::{
+    NodeFault, NodeId, Partition, context::NodeContext, membership::Membership, metadata::MetadataImage,
+};
 
 /// Long enough for the last release to have freed its space.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
@@ -15,7 +17,7 @@ pub(super) struct LowDisks {
     last_measured: Option<Instant>,
     /// The nodes that are short of space. It is cleared at the next tick, so that each measurement causes only one
     /// release.
-    nodes: BTreeSet<i32>,
+    nodes: BTreeSet<NodeId>,
 }
 
 impl LowDisks {

@@ -19,7 +19,7 @@ use std::{
 use log_store::{LogStoreError, data_directory::TAKEN_OVER, disk::write_file_atomically};
 
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     archive::store::Archive,
     context::NodeContext,
     controller::Controller,
@@ -118,7 +118,7 @@ impl TakeOverMonitor {
 
         // Every live node must know of the take-over.
         let is_unaware =
-            |node: &i32| self.membership.is_alive(*node) && !self.membership.reports_take_over(*node);
+            |node: &NodeId| self.membership.is_alive(*node) && !self.membership.reports_take_over(*node);
         let unaware = if self.context.is_superseded() {
             self.other_nodes(&image).find(is_unaware)
         } else {
@@ -147,7 +147,7 @@ impl TakeOverMonitor {
         self.context.knows_take_over.load(Ordering::Relaxed)
     }
 
-    fn other_nodes(&self, image: &MetadataImage) -> impl Iterator<Item = i32> {
+    fn other_nodes(&self, image: &MetadataImage) -> impl Iterator<Item = NodeId> {
         image.brokers.keys().copied().filter(|node| *node != self.context.node_id())
     }
 

@@ -18,7 +18,7 @@ use crate::{
 
 pub(super) async fn brokers(user: User) -> Reply<Value> {
     let cluster = topics::list(&user).await?;
-    let ids: Value = cluster.brokers.iter().map(|broker| broker.node_id).collect();
+    let ids: Value = cluster.brokers.iter().map(|broker| broker.node_id.0).collect();
     Ok(Json(json!({"brokers": ids})))
 }
 

@@ -17,7 +17,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::cluster::{self, Reassignment},
 };
-use replication::cluster::placement::Pinning;
+use replication::{NodeId, cluster::placement::Pinning};
 
 use super::error_response::{ErrorResponse, error_fields};
 
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
     let topics = request.topics.drain(..).map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| Reassignment {
             partition: partition.partition_index,
-            replicas: partition.replicas,
+            replicas: partition.replicas.map(|nodes| nodes.into_iter().map(NodeId).collect()),
         });
         (topic.name, partitions.collect())
     });

@@ -24,7 +24,10 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::cluster::status,
 };
-use replication::metadata::features::{FEATURES, FeatureLevels};
+use replication::{
+    NodeId,
+    metadata::features::{FEATURES, FeatureLevels},
+};
 
 pub async fn handle(
     broker: &Arc<Broker>,
@@ -91,7 +94,7 @@ fn validate(broker: &Broker, version: i16, request: &ApiVersionsRequest) -> Resu
     match (&request.cluster_id, request.node_id) {
         (None, -1) => Ok(()),
         (None, _) | (_, -1) => Err(ErrorCode::InvalidRequest),
-        (Some(cluster_id), node_id) if status::has_identity(broker, cluster_id, node_id) => Ok(()),
+        (Some(cluster_id), node_id) if status::has_identity(broker, cluster_id, NodeId(node_id)) => Ok(()),
         _ => Err(ErrorCode::RebootstrapRequired),
     }
 }

@@ -13,6 +13,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::topics::{self, MutationOptions, NewPartitions},
 };
+use replication::NodeId;
 
 use super::error_response::error_fields;
 
@@ -25,9 +26,11 @@ pub(crate) async fn handle(
     let requested = request.topics.into_iter().map(|topic| NewPartitions {
         name: topic.name,
         count: topic.count,
-        assignments: topic
-            .assignments
-            .map(|all| all.into_iter().map(|assignment| assignment.broker_ids).collect()),
+        assignments: topic.assignments.map(|all| {
+            all.into_iter()
+                .map(|assignment| assignment.broker_ids.into_iter().map(NodeId).collect())
+                .collect()
+        }),
     });
     let created =
         topics::create_partitions(broker, context, requested.collect(), request.validate_only, options).await;

@@ -21,6 +21,7 @@ use alluvium_service::{
     error::ServiceError,
     operations::topics::{self, CreatedTopic, MutationOptions, TopicSpec},
 };
+use replication::NodeId;
 
 use super::error_response::error_fields;
 
@@ -46,7 +47,9 @@ fn from_wire(topic: CreatableTopic) -> TopicSpec {
         assignments: topic
             .assignments
             .into_iter()
-            .map(|assignment| (assignment.partition_index, assignment.broker_ids))
+            .map(|assignment| {
+                (assignment.partition_index, assignment.broker_ids.into_iter().map(NodeId).collect())
+            })
             .collect(),
         configs: topic.configs.into_iter().map(|config| (config.name, config.value)).collect(),
     }

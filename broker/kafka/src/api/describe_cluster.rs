@@ -25,6 +25,7 @@ use alluvium_service::{
         topics::{self, ClusterQuery},
     },
 };
+use replication::NodeId;
 
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
@@ -50,7 +51,7 @@ pub(crate) async fn handle(
     }
 
     // This comes first, because it brings the node's metadata up to date.
-    let stop_checks = match stop_checks(broker, context, request.stopping_broker).await {
+    let stop_checks = match stop_checks(broker, context, NodeId(request.stopping_broker)).await {
         Ok(checks) => checks,
         Err(error) => {
             return DescribeClusterResponse {
@@ -84,7 +85,7 @@ pub(crate) async fn handle(
     let brokers = cluster.brokers.into_iter().map(|node| {
         let node_id = node.address.node_id;
         DescribeClusterBroker {
-            broker_id: node_id,
+            broker_id: node_id.0,
             http_url: urls.get(&node_id).map(|url| url.as_str().into()).unwrap_or_default(),
             software_version: versions.remove(&node_id).map(Str::from).unwrap_or_default(),
             free_bytes: free_bytes
@@ -110,7 +111,7 @@ pub(crate) async fn handle(
 
     DescribeClusterResponse {
         cluster_id: cluster.id,
-        controller_id: cluster.controller.unwrap_or(-1),
+        controller_id: cluster.controller.map_or(-1, |node| node.0),
         brokers: brokers.collect(),
         health: health.collect(),
         waiting_moves,
@@ -132,7 +133,7 @@ fn survival_check(row: cluster::Survival) -> SurvivalCheck {
 
 fn differences(broker: &Broker, context: &Context) -> Vec<StatedSetting> {
     let stated = configs::differences(broker, context).into_iter().map(|difference| StatedSetting {
-        broker_id: difference.node,
+        broker_id: difference.node.0,
         name: difference.name.into(),
         stated: difference.stated.into(),
     });
@@ -140,8 +141,8 @@ fn differences(broker: &Broker, context: &Context) -> Vec<StatedSetting> {
 }
 
 /// Empty for a negative `node`, which requests no check.
-async fn stop_checks(broker: &Broker, context: &Context, node: i32) -> Result<Vec<StopCheck>, ErrorCode> {
-    if node < 0 {
+async fn stop_checks(broker: &Broker, context: &Context, node: NodeId) -> Result<Vec<StopCheck>, ErrorCode> {
+    if node.0 < 0 {
         return Ok(Vec::new());
     }
 

@@ -34,7 +34,7 @@ pub(crate) async fn handle(
                 topic.topic_name.as_str() == METADATA_TOPIC && partition.partition_index == 0;
             if is_metadata_partition {
                 QuorumPartition {
-                    leader_id: quorum.leader,
+                    leader_id: quorum.leader.0,
                     leader_epoch: quorum.leader_epoch.get(),
                     high_watermark: quorum.high_watermark,
                     current_voters: quorum.voters.iter().map(replica_state).collect(),
@@ -58,7 +58,7 @@ pub(crate) async fn handle(
             host: endpoint.host.into(),
             port: endpoint.port,
         });
-        QuorumNode { node_id, listeners: listeners.collect() }
+        QuorumNode { node_id: node_id.0, listeners: listeners.collect() }
     });
 
     DescribeQuorumResponse {
@@ -70,7 +70,7 @@ pub(crate) async fn handle(
 
 fn replica_state(member: &QuorumMember) -> ReplicaState {
     ReplicaState {
-        replica_id: member.node,
+        replica_id: member.node.0,
         replica_directory_id: member.directory,
         log_end_offset: member.log_end_offset,
         last_fetch_timestamp: member.last_fetch_ms,

@@ -48,13 +48,13 @@ fn to_wire(topic: TopicMetadata) -> DescribeTopicPartitionsResponseTopic {
             // As in Kafka, a leaderless partition has leader ID -1 but no error code.
             error_code: ErrorCode::None.number(),
             partition_index: partition.index,
-            leader_id: partition.leader.unwrap_or(-1),
+            leader_id: partition.leader.map_or(-1, |node| node.0),
             leader_epoch: partition.leader_epoch.get(),
-            replica_nodes: partition.replicas,
-            isr_nodes: partition.in_sync,
+            replica_nodes: partition.replicas.into_iter().map(|node| node.0).collect(),
+            isr_nodes: partition.in_sync.into_iter().map(|node| node.0).collect(),
             eligible_leader_replicas: Some(Vec::new()),
             last_known_elr: Some(Vec::new()),
-            offline_replicas: partition.offline_replicas,
+            offline_replicas: partition.offline_replicas.into_iter().map(|node| node.0).collect(),
         }
     });
     DescribeTopicPartitionsResponseTopic {

@@ -64,7 +64,7 @@ pub(crate) async fn handle(
 fn partition_result((partition_id, result): (i32, ElectionResult)) -> PartitionResult {
     let mut partition = PartitionResult { partition_id, ..PartitionResult::default() };
     if let Ok(Some(election)) = &result {
-        partition.new_leader = election.node;
+        partition.new_leader = election.node.0;
         partition.end_offset = election.end_offset;
         partition.is_from_bucket = election.is_from_bucket;
         partition.loss = Str::from_static(cluster::loss_name(election.loss));

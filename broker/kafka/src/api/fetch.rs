@@ -142,7 +142,7 @@ fn encode(version: i16, result: FetchedPartition) -> PartitionRecords {
         aborted_transactions: result
             .aborted_transactions
             .map(|transactions| transactions.into_iter().map(aborted).collect()),
-        preferred_read_replica: result.preferred_replica.unwrap_or(-1),
+        preferred_read_replica: result.preferred_replica.map_or(-1, |node| node.0),
         records: Records(result.records),
         ..PartitionRecords::default()
     }

@@ -39,7 +39,7 @@ pub async fn handle(
 
     let mut coordinators = results.into_iter().map(|(key, result)| match result {
         Ok(BrokerAddress { node_id, host, port, .. }) => {
-            Coordinator { key, node_id, host, port, ..Default::default() }
+            Coordinator { key, node_id: node_id.0, host, port, ..Default::default() }
         }
         Err(error) => {
             let (error_code, error_message) = error.fields();

@@ -33,9 +33,9 @@ pub(crate) async fn handle(
     let topics = ongoing.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|reassignment| OngoingPartitionReassignment {
             partition_index: reassignment.partition,
-            replicas: reassignment.replicas,
-            adding_replicas: reassignment.adding,
-            removing_replicas: reassignment.removing,
+            replicas: reassignment.replicas.into_iter().map(|node| node.0).collect(),
+            adding_replicas: reassignment.adding.into_iter().map(|node| node.0).collect(),
+            removing_replicas: reassignment.removing.into_iter().map(|node| node.0).collect(),
         });
         OngoingTopicReassignment { name, partitions: partitions.collect() }
     });

@@ -116,7 +116,7 @@ fn encode(metadata: Metadata, version: i16) -> JoinHandle<Bytes> {
 
 fn to_response(metadata: Metadata) -> MetadataResponse {
     let brokers = metadata.brokers.into_iter().map(|broker| MetadataBroker {
-        node_id: broker.node_id,
+        node_id: broker.node_id.0,
         host: broker.host,
         port: broker.port,
         rack: broker.rack,
@@ -125,7 +125,7 @@ fn to_response(metadata: Metadata) -> MetadataResponse {
         throttle_time_ms: metadata.throttle_time_ms,
         brokers: brokers.collect(),
         cluster_id: Some(metadata.cluster_id),
-        controller_id: metadata.controller.unwrap_or(-1),
+        controller_id: metadata.controller.map_or(-1, |node| node.0),
         topics: metadata.topics.into_iter().map(to_wire).collect(),
         cluster_authorized_operations: metadata.authorized_operations.unwrap_or(OPERATIONS_NOT_ASKED),
         error_code: ErrorCode::None.number(),
@@ -139,11 +139,11 @@ fn to_wire(topic: TopicMetadata) -> MetadataTopic {
             None => ErrorCode::LeaderNotAvailable.number(),
         },
         partition_index: partition.index,
-        leader_id: partition.leader.unwrap_or(-1),
+        leader_id: partition.leader.map_or(-1, |node| node.0),
         leader_epoch: partition.leader_epoch.get(),
-        replica_nodes: partition.replicas,
-        isr_nodes: partition.in_sync,
-        offline_replicas: partition.offline_replicas,
+        replica_nodes: partition.replicas.into_iter().map(|node| node.0).collect(),
+        isr_nodes: partition.in_sync.into_iter().map(|node| node.0).collect(),
+        offline_replicas: partition.offline_replicas.into_iter().map(|node| node.0).collect(),
     });
     MetadataTopic {
         error_code: topic.error.unwrap_or(ErrorCode::None).number(),

@@ -35,7 +35,7 @@ use alluvium_service::{
         read::{CurrentLeader, node_address},
     },
 };
-use replication::{Acks, CompletionQueue};
+use replication::{Acks, CompletionQueue, NodeId};
 use uuid::Uuid;
 
 use crate::{connection::Close, output::EncodedResponse};
@@ -234,14 +234,14 @@ pub(super) fn topic_fields(key: TopicKey) -> (Str, Uuid) {
 
 pub(super) fn current_leader(leader: Option<CurrentLeader>) -> LeaderIdAndEpoch {
     let CurrentLeader { node, epoch } = leader.unwrap_or(CurrentLeader::UNKNOWN);
-    LeaderIdAndEpoch { leader_id: node, leader_epoch: epoch.get() }
+    LeaderIdAndEpoch { leader_id: node.0, leader_epoch: epoch.get() }
 }
 
 /// Returns the advertised addresses of `nodes` on a listener, for the leader hints sent with NOT_LEADER_OR_FOLLOWER.
-pub fn node_endpoints(broker: &Broker, listener: usize, nodes: &BTreeSet<i32>) -> Vec<NodeEndpoint> {
-    let endpoint = |node_id| {
+pub fn node_endpoints(broker: &Broker, listener: usize, nodes: &BTreeSet<NodeId>) -> Vec<NodeEndpoint> {
+    let endpoint = |node_id: NodeId| {
         let BrokerAddress { host, port, rack, .. } = node_address(broker, listener, node_id)?;
-        Some(NodeEndpoint { node_id, host, port, rack })
+        Some(NodeEndpoint { node_id: node_id.0, host, port, rack })
     };
     nodes.iter().copied().filter_map(endpoint).collect()
 }

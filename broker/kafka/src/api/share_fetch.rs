@@ -188,7 +188,7 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
         }
         if let Some(leader) = result.current_leader {
             data.current_leader =
-                LeaderIdAndEpoch { leader_id: leader.node, leader_epoch: leader.epoch.get() };
+                LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.get() };
         }
 
         match responses.last_mut() {
@@ -197,7 +197,8 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
         }
     }
 
-    let endpoint = |BrokerAddress { node_id, host, port, rack }| NodeEndpoint { node_id, host, port, rack };
+    let endpoint =
+        |BrokerAddress { node_id, host, port, rack }| NodeEndpoint { node_id: node_id.0, host, port, rack };
     ShareFetchResponse {
         throttle_time_ms: response.throttle_time_ms,
         acquisition_lock_timeout_ms: response.lock_timeout_ms,

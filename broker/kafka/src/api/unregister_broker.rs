@@ -10,6 +10,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::cluster,
 };
+use replication::NodeId;
 
 use super::error_response::{ErrorResponse, error_fields};
 
@@ -18,7 +19,7 @@ pub(crate) async fn handle(
     context: &Context,
     request: UnregisterBrokerRequest,
 ) -> UnregisterBrokerResponse {
-    let result = match cluster::unregister_broker(broker, context, request.broker_id).await {
+    let result = match cluster::unregister_broker(broker, context, NodeId(request.broker_id)).await {
         Ok(result) => result,
         Err(code) => return request.error_response(code.number()),
     };

@@ -429,7 +429,7 @@ fn check_equivalent<const N: usize>(
 #[cfg(test)]
 mod tests {
     use proptest::{collection::vec, prelude::*};
-    use replication::metadata::definitions::Definitions;
+    use replication::{NodeId, metadata::definitions::Definitions};
 
     use super::*;
 
@@ -446,7 +446,7 @@ mod tests {
             routing_key: String::new(),
             arguments: Table::default(),
         };
-        let owner = |node| Owner { node, id: u64::from(one) * 8 + u64::from(other) };
+        let owner = |node| Owner { node: NodeId(node), id: u64::from(one) * 8 + u64::from(other) };
         let topic_id = Uuid::from_u128(one.into());
         plan.apply(match kind {
             0 => Change::DeclareExchange(

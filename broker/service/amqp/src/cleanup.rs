@@ -15,6 +15,7 @@ use alluvium_service_core::{
 };
 use alluvium_service_queues::queues::{counts::Depth, settings::Settings};
 use futures_util::future::join_all;
+use replication::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -56,7 +57,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
 }
 
 /// Runs one round. What fails is tried again in the next round.
-async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
+async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<NodeId, Instant>) {
     let mut changes = deletions(broker).await;
     changes.extend(release_of_dead_nodes(broker, silent_since));
     if !changes.is_empty() {
@@ -73,7 +74,7 @@ async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
 }
 
 /// The change that removes the consumers and exclusive queues of nodes that have ended or timed out.
-fn release_of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<i32, Instant>) -> Option<Change> {
+fn release_of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<NodeId, Instant>) -> Option<Change> {
     let topology = known_topology(broker);
     let mut silent: BTreeSet<_> = topology.owned.keys().map(|owner| owner.node).collect();
     silent.retain(|node| !broker.node().is_alive(*node));

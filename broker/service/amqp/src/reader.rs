@@ -30,7 +30,7 @@ use alluvium_service_queues::queues::{
 use consumer_groups::{assigned::PartitionId, share::queue::FetchLimit};
 use futures_util::future::select_all;
 use log_store::LeaderEpoch;
-use replication::metadata::access::Quota;
+use replication::{NodeId, metadata::access::Quota};
 
 use super::{Amqp, handover, known_topology, sessions::Token, topology::Queue};
 
@@ -172,7 +172,7 @@ impl Member {
     }
 
     /// The leaders of the queue's partitions, in random order. The local node stands in for a missing leader.
-    async fn leaders(&self) -> Result<Vec<(i32, Vec<PartitionId>)>, ServiceError> {
+    async fn leaders(&self) -> Result<Vec<(NodeId, Vec<PartitionId>)>, ServiceError> {
         let broker = &self.caller.broker;
         let topic =
             broker.partitions().topic_by_id(self.queue.storage.topic_id).ok_or(ErrorCode::UnknownTopicId)?;

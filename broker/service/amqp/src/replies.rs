@@ -13,6 +13,7 @@ use alluvium_service_core::{
     rpc::{Call, record::WireRecord, routing::RouteTarget},
 };
 use bytes::Bytes;
+use replication::NodeId;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
@@ -79,13 +80,13 @@ impl Drop for Mailbox {
 }
 
 /// The node and the mailbox that a routing key addresses.
-pub(crate) fn parse_address(key: &str) -> Option<(i32, u128)> {
+pub(crate) fn parse_address(key: &str) -> Option<(NodeId, u128)> {
     let (node, id) = key.strip_prefix(REPLY_QUEUE)?.strip_prefix('.')?.split_once('.')?;
     Some((node.parse().ok()?, u128::from_str_radix(id, 16).ok()?))
 }
 
 /// Returns whether the reply has reached its mailbox.
-pub(crate) async fn send(broker: &Arc<Broker>, (node, id): (i32, u128), message: &Message) -> bool {
+pub(crate) async fn send(broker: &Arc<Broker>, (node, id): (NodeId, u128), message: &Message) -> bool {
     let reply = Reply { id, record: message.to_record().into() };
     broker.node().is_alive(node) && reply.send(broker, RouteTarget::Node(node)).await.unwrap_or(false)
 }

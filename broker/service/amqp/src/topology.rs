@@ -12,7 +12,10 @@ use alluvium_formats::amqp::table::Table;
 use alluvium_service_core::access::author::Author;
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
-use replication::metadata::{Configs, definitions::Definitions};
+use replication::{
+    NodeId,
+    metadata::{Configs, definitions::Definitions},
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
@@ -70,7 +73,7 @@ pub(crate) const BUILT_IN: [(&str, &str); 6] = [
 /// A connection or a consumer. The ID is random, so it is not used again after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Owner {
-    pub(crate) node: i32,
+    pub(crate) node: NodeId,
     pub(crate) id: u64,
 }
 

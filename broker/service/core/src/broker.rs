@@ -11,7 +11,7 @@ use alluvium_clock::Clock;
 use alluvium_config::{Config, ConfigError};
 use alluvium_protocol::Str;
 use alluvium_tracing::Exporter;
-use replication::Node;
+use replication::{Node, NodeId};
 
 pub use self::{internals::BrokerInternals, live_config::CurrentConfig};
 use self::{internals::Registry, lending::Lending, live_config::LiveConfig};
@@ -32,7 +32,7 @@ pub use options::node_options;
 
 /// There is one per server. The state of a single module is found with [`BrokerInternals::state`].
 pub struct Broker {
-    pub node_id: i32,
+    pub node_id: NodeId,
     pub(crate) live_config: Arc<LiveConfig>,
     /// Wall and monotonic time.
     pub clock: Clock,
@@ -80,10 +80,10 @@ impl Broker {
         let pools = Pools::new(&config, &limits);
         let rejections = Arc::new(Rejections::new());
         Ok(Self {
-            partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
+            partitions: Partitions::new(Arc::clone(&node), config.node(), config.log_defaults.clone()),
             exporter: self::options::exporter(&config, &metrics),
             metrics,
-            accounting: Accounting::new(node.metadata().rack(config.node_id).map(str::to_owned)),
+            accounting: Accounting::new(node.metadata().rack(config.node()).map(str::to_owned)),
             budget: Budget::for_requests(pools.limit(Pool::Requests), &rejections),
             fetch_session_budget: Budget::new(pools.limit(Pool::FetchSessions)),
             pools,
@@ -91,7 +91,7 @@ impl Broker {
             next_worker: AtomicUsize::new(0),
             registry: Registry::default(),
             lending: Lending::default(),
-            node_id: config.node_id,
+            node_id: config.node(),
             live_config,
             clock,
             node,
@@ -142,7 +142,7 @@ impl Broker {
 /// A broker's advertised address for the listener that a client connected to.
 #[derive(Debug)]
 pub struct BrokerAddress {
-    pub node_id: i32,
+    pub node_id: NodeId,
     pub host: Str,
     pub port: i32,
     pub rack: Option<Str>,

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Request};
+use replication::NodeId;
 
 use crate::{
     broker::{Broker, BrokerInternals},
@@ -55,7 +56,7 @@ impl Caller {
         Ok(())
     }
 
-    pub fn is_local(&self, node: i32) -> bool {
+    pub fn is_local(&self, node: NodeId) -> bool {
         node == self.broker.node_id
     }
 }
@@ -76,7 +77,7 @@ pub trait CallerInternals {
     /// Sends a request to another node, once. That node authorizes it with this caller's identity, but charges no quota.
     fn send<R: Request>(
         &self,
-        node: i32,
+        node: NodeId,
         request: &R,
         version: i16,
     ) -> impl Future<Output = Result<R::Response, ServiceError>>;
@@ -102,7 +103,7 @@ impl CallerInternals for Caller {
 
     async fn send<R: Request>(
         &self,
-        node: i32,
+        node: NodeId,
         request: &R,
         version: i16,
     ) -> Result<R::Response, ServiceError> {

@@ -11,7 +11,10 @@ use alluvium_config::{
 };
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
-use replication::metadata::{Configs, MetadataImage, MetadataRecord, stated::StatedSettings};
+use replication::{
+    NodeId,
+    metadata::{Configs, MetadataImage, MetadataRecord, stated::StatedSettings},
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -63,7 +66,7 @@ async fn state(broker: &Arc<Broker>) -> Result<(), ServiceError> {
 
 #[derive(Clone, Serialize, Deserialize)]
 struct State {
-    node: i32,
+    node: NodeId,
     statement: Configs,
 }
 
@@ -131,7 +134,7 @@ fn share_dynamic_values(image: &MetadataImage) -> Vec<MetadataRecord> {
     let Some(stated) = image.stated.values.as_ref().filter(|_| image.brokers.len() > 1) else {
         return Vec::new();
     };
-    let own = |node: &i32| image.broker_configs(Some(*node));
+    let own = |node: &NodeId| image.broker_configs(Some(*node));
     let mut names: BTreeSet<&String> = image.brokers.keys().flat_map(|node| own(node).keys()).collect();
     names.retain(|name| !may_differ_by_broker(name) && alluvium_config::find_dynamic(name).is_some());
     if names.is_empty() {

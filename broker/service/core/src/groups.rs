@@ -33,7 +33,7 @@ use consumer_groups::{
 use futures_util::future::BoxFuture;
 use log_store::config::LogConfig;
 use replication::{
-    Node, NodeFault,
+    Node, NodeFault, NodeId,
     metadata::{MetadataError, TopicInfo},
 };
 use tokio::time::Instant;
@@ -539,7 +539,7 @@ pub(crate) struct PartitionGroups {
     coordinator: Coordinator,
     /// Weak, so that a coordinator does not keep a stopped node alive.
     node: Weak<Node>,
-    node_id: i32,
+    node_id: NodeId,
     /// The default topic configuration from this broker's static settings.
     log_defaults: LogConfig,
     /// The largest batch that fits in a write-ahead log file.

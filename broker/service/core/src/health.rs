@@ -7,7 +7,7 @@ use std::{collections::HashSet, hash::Hash, sync::Arc, time::Duration};
 
 pub use alluvium_config::reports::{CONTROLLER_CHECK, MAX_LISTED};
 use replication::{
-    Assessment, Layout, PartitionName, cluster::placement::NodeState, metadata::MetadataImage,
+    Assessment, Layout, NodeId, PartitionName, cluster::placement::NodeState, metadata::MetadataImage,
 };
 use tokio::time::{Instant, sleep};
 
@@ -112,7 +112,7 @@ pub const FAULTS_CHECK: &str = "brokers without faults";
 
 /// Builds all checks. Counts include every partition, but only partitions of `visible` topics are listed by name.
 pub fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
-    let down_nodes = assessment.down_nodes.iter().map(i32::to_string);
+    let down_nodes = assessment.down_nodes.iter().map(NodeId::to_string);
     let down_voters = assessment.down_voters.iter().map(|voter| match voter {
         Some(node) => node.to_string(),
         None => "one that is not registered".to_owned(),
@@ -199,7 +199,7 @@ pub fn list_names(names: &[String], count: usize) -> String {
 }
 
 /// A broker's state, as `cluster info` and the console show it.
-pub(crate) fn state(broker: &Broker, image: &MetadataImage, node: i32) -> &'static str {
+pub(crate) fn state(broker: &Broker, image: &MetadataImage, node: NodeId) -> &'static str {
     match (broker.node.is_alive(node), image.node_state(node)) {
         (true, NodeState::Serves) => "up",
         (true, NodeState::Maintenance) => "maintenance",

@@ -102,7 +102,7 @@ impl Limits {
 
 #[cfg(test)]
 mod tests {
-    use replication::cluster::placement::check_replica_limit;
+    use replication::{NodeId, cluster::placement::check_replica_limit};
 
     use super::*;
 
@@ -110,14 +110,14 @@ mod tests {
     fn partitions_stop_at_the_nearer_limit_and_say_what_to_raise() {
         let limits = Limits { descriptors: 20_000, maps: 65_530 };
         assert_eq!((limits.written_segments(), limits.partitions()), (11_988, 47_952));
-        assert!(check_replica_limit(2, 47_000, 952, limits.partitions()).is_ok());
-        let words = check_replica_limit(2, 47_000, 953, limits.partitions()).unwrap_err().to_string();
+        assert!(check_replica_limit(NodeId(2), 47_000, 952, limits.partitions()).is_ok());
+        let words = check_replica_limit(NodeId(2), 47_000, 953, limits.partitions()).unwrap_err().to_string();
         assert!(
             ["node 2", "ulimit -n", "47952 partitions at most"].iter().all(|phrase| words.contains(phrase)),
             "{words}"
         );
         assert_eq!(Limits { descriptors: 1 << 20, maps: 65_530 }.written_segments(), 26_621);
-        assert!(check_replica_limit(2, u64::MAX, 1, limits.partitions()).is_err());
+        assert!(check_replica_limit(NodeId(2), u64::MAX, 1, limits.partitions()).is_err());
     }
 
     #[test]

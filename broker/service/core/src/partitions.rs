@@ -22,7 +22,7 @@ use arc_swap::ArcSwap;
 use imbl::{HashMap, ordmap::DiffItem};
 use log_store::config::LogConfig;
 use replication::{
-    Node, Partition, ReplicationError,
+    Node, NodeId, Partition, ReplicationError,
     metadata::{MetadataImage, TopicInfo},
 };
 use uuid::Uuid;
@@ -165,7 +165,7 @@ pub enum Lookup {
 /// All topics, by name and by id.
 pub struct Partitions {
     node: Arc<Node>,
-    node_id: i32,
+    node_id: NodeId,
     defaults: LogConfig,
     table: ArcSwap<Table>,
     /// This mutex is held while `table` is replaced, so that an older table cannot replace a newer one.
@@ -184,7 +184,7 @@ struct Table {
 
 impl Partitions {
     /// Creates a table that tracks the metadata of `node`. `defaults` is the default topic configuration.
-    pub(crate) fn new(node: Arc<Node>, node_id: i32, defaults: LogConfig) -> Self {
+    pub(crate) fn new(node: Arc<Node>, node_id: NodeId, defaults: LogConfig) -> Self {
         Self { node, node_id, defaults, table: ArcSwap::default(), updating: Mutex::default() }
     }
 

@@ -18,7 +18,7 @@ use alluvium_protocol::{
     messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest},
 };
 use replication::{
-    ReplicationError,
+    NodeId, ReplicationError,
     cluster::placement::{Candidate, by_racks, place_partitions},
     metadata::{MetadataError, NewTopic, TopicInfo},
 };
@@ -51,7 +51,7 @@ struct Creations {
 
 /// Places the partitions of a new topic. No preferred leader is a broker that is down, because the partition would have to
 /// wait for an election timeout.
-pub fn place_topic(broker: &Broker, partitions: i32, factor: i16) -> Result<Vec<Vec<i32>>, MetadataError> {
+pub fn place_topic(broker: &Broker, partitions: i32, factor: i16) -> Result<Vec<Vec<NodeId>>, MetadataError> {
     let brokers = candidates(broker, factor);
     let image = broker.node.metadata();
     // Each new topic starts one broker further. Topics that wait for their commit count, or they would all start alike.
@@ -64,7 +64,7 @@ pub fn place_topic(broker: &Broker, partitions: i32, factor: i16) -> Result<Vec<
         if live.first().is_some_and(|at| *at > 0) {
             replicas.swap(0, live[turn / brokers.len() % live.len()]);
         }
-        let is_preferred = |node: &i32| image.is_in_preferred_rack(*node) && broker.node.is_alive(*node);
+        let is_preferred = |node: &NodeId| image.is_in_preferred_rack(*node) && broker.node.is_alive(*node);
         if let Some(at) = replicas.iter().position(is_preferred) {
             replicas.swap(0, at);
         }
@@ -73,7 +73,11 @@ pub fn place_topic(broker: &Broker, partitions: i32, factor: i16) -> Result<Vec<
 }
 
 /// Places the partitions that bring a topic to `total`. They continue the round-robin order of the existing ones.
-pub fn place_added(broker: &Broker, topic: &TopicInfo, total: i32) -> Result<Vec<Vec<i32>>, MetadataError> {
+pub fn place_added(
+    broker: &Broker,
+    topic: &TopicInfo,
+    total: i32,
+) -> Result<Vec<Vec<NodeId>>, MetadataError> {
     let factor = i16::try_from(topic.partitions.first().map_or(1, Vec::len)).unwrap_or(i16::MAX);
     let brokers = candidates(broker, factor);
     let leader = topic.partitions.first().and_then(|replicas| replicas.first());

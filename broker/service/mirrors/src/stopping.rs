@@ -17,7 +17,10 @@ use alluvium_service_core::{
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use log_store::config::{MIRROR_SETTINGS, MIRROR_STATE, MirrorState};
-use replication::metadata::{MetadataImage, mirrors::MirrorEdits};
+use replication::{
+    NodeId,
+    metadata::{MetadataImage, mirrors::MirrorEdits},
+};
 use tokio::time::timeout;
 
 use super::{
@@ -74,7 +77,7 @@ fn has_changing_topic(view: &View) -> bool {
 /// Asks the leaders to stop the partitions of stopping topics, except those that are in `stopped` already.
 async fn stop_at_leaders(broker: &Arc<Broker>, view: &View, stopped: &mut Stopped) {
     let earlier = std::mem::take(stopped);
-    let mut by_leader: BTreeMap<i32, Vec<PartitionId>> = BTreeMap::new();
+    let mut by_leader: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
     for topic in view
         .mirrors
         .values()

@@ -30,6 +30,7 @@ use alluvium_service_core::{
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream};
 use log_store::LeaderEpoch;
+use replication::NodeId;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -104,9 +105,9 @@ struct View {
     sessions: HashMap<Bytes, Summary>,
     deadlines: BTreeSet<(i64, Bytes)>,
     /// The sessions that have a connection, by node.
-    connected: HashMap<i32, HashMap<u64, Bytes>>,
+    connected: HashMap<NodeId, HashMap<u64, Bytes>>,
     groups: HashMap<String, GroupUse>,
-    missed_rolls: HashMap<i32, u32>,
+    missed_rolls: HashMap<NodeId, u32>,
     /// The bytes that each user's sessions store.
     sizes: Sizes,
 }

@@ -27,7 +27,10 @@ use alluvium_service_core::{
 };
 use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
-use replication::metadata::access::{Quota, acl::Operation};
+use replication::{
+    NodeId,
+    metadata::access::{Quota, acl::Operation},
+};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -43,7 +46,7 @@ pub(crate) type Page = Arc<BTreeMap<String, Subscription>>;
 /// The connection that has the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
-    pub(crate) node: i32,
+    pub(crate) node: NodeId,
     pub(crate) connection: u64,
 }
 

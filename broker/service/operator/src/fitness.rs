@@ -34,7 +34,7 @@ use alluvium_service_core::{
     tasks,
 };
 use futures_util::future::join_all;
-use replication::{NodeFault, supervise};
+use replication::{NodeFault, NodeId, supervise};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -180,7 +180,7 @@ pub fn own_findings(broker: &Broker) -> Findings {
 }
 
 /// The findings of the nodes that respond, by node ID.
-pub(crate) async fn findings(broker: &Arc<Broker>) -> BTreeMap<i32, Findings> {
+pub(crate) async fn findings(broker: &Arc<Broker>) -> BTreeMap<NodeId, Findings> {
     let pulls = broker.live_peers().into_iter().map(|node| async move {
         Some((node, PullFindings.send(broker, RouteTarget::Node(node)).await.ok()?))
     });

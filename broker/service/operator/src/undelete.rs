@@ -23,7 +23,7 @@ use alluvium_service_core::{
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::{BoxFuture, join_all};
 use replication::{
-    Partition,
+    NodeId, Partition,
     metadata::{Configs, TopicInfo, UndeleteStage},
     tier::Description,
 };
@@ -106,7 +106,7 @@ impl Safekeeper for Bucket {
     fn before_defaults<'a>(
         &self,
         broker: &'a Arc<Broker>,
-        scope: Option<i32>,
+        scope: Option<NodeId>,
         planned: &'a Configs,
     ) -> BoxFuture<'a, ()> {
         Box::pin(removed::prepare_defaults(broker, scope, planned))

@@ -9,7 +9,7 @@ use super::fields::{
     LENGTH_BYTES, get_configs, get_list, get_text, get_uuid, malformed, put_configs, put_text,
 };
 use crate::{
-    Moves, TopicInfo, UndeleteStage, Undeleted,
+    Moves, NodeId, TopicInfo, UndeleteStage, Undeleted,
     delta::{Assignment, TopicDelta},
 };
 
@@ -57,7 +57,7 @@ pub(super) fn put(out: &mut BytesMut, topic: &TopicInfo, version: u16) {
         for nodes in &topic.partitions {
             out.put_u32(nodes.len() as u32);
             for node in nodes {
-                out.put_i32(*node);
+                out.put_i32(node.0);
             }
         }
     } else {
@@ -105,12 +105,12 @@ fn get_undeleted(bytes: &mut &[u8]) -> io::Result<Undeleted> {
     Ok(Undeleted { directory, stage })
 }
 
-fn get_nodes(bytes: &mut &[u8]) -> io::Result<Vec<i32>> {
-    get_list(bytes, NODE_BYTES, |bytes| Ok(bytes.try_get_i32()?))
+fn get_nodes(bytes: &mut &[u8]) -> io::Result<Vec<NodeId>> {
+    get_list(bytes, NODE_BYTES, |bytes| Ok(NodeId(bytes.try_get_i32()?)))
 }
 
 /// Numbers the replicas partition by partition.
-fn consecutive_ids(first: u64, partitions: &[Vec<i32>]) -> io::Result<Vec<Vec<ReplicaId>>> {
+fn consecutive_ids(first: u64, partitions: &[Vec<NodeId>]) -> io::Result<Vec<Vec<ReplicaId>>> {
     let mut start = first;
     let mut replicas = Vec::with_capacity(partitions.len());
     for nodes in partitions {
@@ -150,18 +150,18 @@ pub(super) fn get_delta(bytes: &mut &[u8]) -> io::Result<TopicDelta> {
     Ok(TopicDelta { id, assignments, configs, gained, lost })
 }
 
-fn put_assignment(out: &mut BytesMut, nodes: &[i32], replicas: &[ReplicaId]) {
+fn put_assignment(out: &mut BytesMut, nodes: &[NodeId], replicas: &[ReplicaId]) {
     out.put_u32(nodes.len() as u32);
     for (node, replica) in nodes.iter().zip(replicas) {
-        out.put_i32(*node);
+        out.put_i32(node.0);
         out.put_u64(replica.0);
     }
 }
 
 /// Reads one partition's nodes and replica IDs.
-fn get_assignment(bytes: &mut &[u8]) -> io::Result<(Vec<i32>, Vec<ReplicaId>)> {
+fn get_assignment(bytes: &mut &[u8]) -> io::Result<(Vec<NodeId>, Vec<ReplicaId>)> {
     let pairs = get_list(bytes, NODE_BYTES + REPLICA_BYTES, |bytes| {
-        let node = bytes.try_get_i32()?;
+        let node = NodeId(bytes.try_get_i32()?);
         let replica = bytes.try_get_u64()?;
         // The image stores the ID that follows the highest one.
         if replica == u64::MAX {

@@ -11,7 +11,9 @@ use log_store::ReplicaId;
 use tokio::time::Instant;
 
 use super::{Elections, MAX_CONCURRENT_ELECTIONS, names};
-use crate::{Partition, cluster::placement::NodeState, context::selection::Subset, metadata::TopicInfo};
+use crate::{
+    NodeId, Partition, cluster::placement::NodeState, context::selection::Subset, metadata::TopicInfo,
+};
 
 /// How often to check for leaders that are not the preferred replica.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -24,14 +26,14 @@ const URGENT_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_CONCURRENT_TRANSFERS: usize = 50;
 
 /// A partition that this node leads, and its possible successors as (node, replica).
-type Candidates = (Arc<Partition>, Vec<(i32, ReplicaId)>);
+type Candidates = (Arc<Partition>, Vec<(NodeId, ReplicaId)>);
 
 impl Elections {
     /// Transfers each partition's leadership to its first candidate that is online and not corrupt. The candidates are
     /// asked directly: followers of an idle partition are never contacted, so even an ISR member may be offline or
     /// corrupt. Returns the number of partitions moved.
     pub(crate) async fn transfer_leaders(&self, candidates: Vec<Candidates>, reason: &str) -> usize {
-        let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+        let mut requested: BTreeMap<NodeId, Vec<ReplicaId>> = BTreeMap::new();
         for (node, replica) in candidates.iter().flat_map(|(_, successors)| successors) {
             requested.entry(*node).or_default().push(*replica);
         }

@@ -16,7 +16,7 @@ use super::{
     candidate::{self, PreVote},
     watch::ELECTION_STAGGER,
 };
-use crate::{metadata::NO_REPLICA, raft::entry::vote_to_raft};
+use crate::{NodeId, metadata::NO_REPLICA, raft::entry::vote_to_raft};
 
 /// A denied pre-vote would otherwise wait for the old controller's response, and delay the next attempt.
 const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(150);
@@ -40,7 +40,7 @@ impl Elections {
         // Right after this node's start, every node seems to be down.
         let was_up = self.membership.last_heard_ago(controller).is_some();
 
-        let mut nodes: Vec<i32> = metadata.voters().into_iter().filter_map(node_of).collect();
+        let mut nodes: Vec<NodeId> = metadata.voters().into_iter().filter_map(node_of).collect();
         if !was_up || !self.membership.is_gone(controller, &nodes) {
             return None;
         }

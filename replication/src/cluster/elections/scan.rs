@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::Elections;
 use crate::{
-    Partition,
+    NodeId, Partition,
     context::selection::{Cursor, SharedPartitions},
     membership::heartbeat::{NodesAndFlags, is_node_id},
     partition::PartitionKey,
@@ -28,7 +28,7 @@ const FULL_SCAN_DELAY_PER_REPLICA: Duration = Duration::from_millis(1);
 
 /// The nodes that each live peer can reach, and its heartbeat flags. A changed flag selects no partition by itself, but
 /// schedules a full scan.
-type Views = BTreeMap<i32, NodesAndFlags>;
+type Views = BTreeMap<NodeId, NodesAndFlags>;
 
 /// What the last check has seen.
 #[derive(Default)]
@@ -78,7 +78,7 @@ impl Scan {
 
 /// The nodes whose partitions are affected by a change of the views. A link matters only to the partitions that have a
 /// replica at both of its ends, so one end is enough.
-fn changed_nodes(before: &Views, now: &Views, own: i32) -> BTreeSet<i32> {
+fn changed_nodes(before: &Views, now: &Views, own: NodeId) -> BTreeSet<NodeId> {
     let mut changed = BTreeSet::new();
     for peer in before.keys().chain(now.keys()).filter(|peer| before.get(peer) != now.get(peer)) {
         let (Some(before), Some(now)) = (before.get(peer), now.get(peer)) else {
@@ -88,7 +88,8 @@ fn changed_nodes(before: &Views, now: &Views, own: i32) -> BTreeSet<i32> {
 
         let nodes = before.iter().chain(now).filter(|entry| is_node_id(**entry));
         let flipped = nodes.filter(|node| before.contains(node) != now.contains(node));
-        changed.extend(flipped.map(|node| if *node == own { *peer } else { *node }));
+        changed
+            .extend(flipped.map(|entry| NodeId(*entry)).map(|node| if node == own { *peer } else { node }));
     }
     changed
 }
@@ -99,10 +100,13 @@ mod tests {
 
     #[test]
     fn a_change_of_the_views_affects_only_the_nodes_concerned() {
-        let views =
-            |all: &[(i32, &[i32])]| all.iter().map(|(peer, it)| (*peer, it.to_vec())).collect::<Views>();
+        let views = |all: &[(i32, &[i32])]| {
+            all.iter().map(|(peer, it)| (NodeId(*peer), it.to_vec())).collect::<Views>()
+        };
         let whole = views(&[(2, &[1, 3, 4]), (3, &[1, 2, 4]), (4, &[1, 2, 3])]);
-        let changed = |now: &[(i32, &[i32])]| Vec::from_iter(changed_nodes(&whole, &views(now), 1));
+        let changed = |now: &[(i32, &[i32])]| -> Vec<i32> {
+            changed_nodes(&whole, &views(now), NodeId(1)).iter().map(|node| node.0).collect()
+        };
         assert_eq!(changed(&[(2, &[1, 3]), (3, &[1, 2, 4])]), [4], "node 4 is down");
         assert_eq!(
             changed(&[(2, &[3, 4]), (3, &[1, 2, 4]), (4, &[1, 2, 3])]),

@@ -40,7 +40,7 @@ use tokio::sync::Semaphore;
 
 use super::uploaded::{Behind, CONCURRENT_FILLS, check_all, is_bucket_ahead, manifests};
 use crate::{
-    Partition, ReplicationError,
+    NodeId, Partition, ReplicationError,
     archive::store::Stored,
     cluster::placement::Plan,
     context::NodeContext,
@@ -113,7 +113,7 @@ pub enum Loss {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncleanElection {
     /// The new leader's node.
-    pub node: i32,
+    pub node: NodeId,
     /// The new leader's log end offset.
     pub end_offset: i64,
     pub loss: Loss,
@@ -418,15 +418,15 @@ impl UncleanElections {
         &self,
         node_request: NodeRequest,
         head: &[u8],
-        replicas: impl Iterator<Item = (i32, ReplicaId)>,
-    ) -> BTreeMap<i32, Result<Bytes, Failure>> {
-        let mut bodies: BTreeMap<i32, BytesMut> = BTreeMap::new();
+        replicas: impl Iterator<Item = (NodeId, ReplicaId)>,
+    ) -> BTreeMap<NodeId, Result<Bytes, Failure>> {
+        let mut bodies: BTreeMap<NodeId, BytesMut> = BTreeMap::new();
         for (node, replica) in replicas {
             bodies.entry(node).or_insert_with(|| head.into()).put_u64(replica.0);
         }
 
         let timeout = if node_request == NodeRequest::LeadAlone { LEAD_TIMEOUT } else { TIMEOUT };
-        let send_request = async |node: i32, body: Bytes| {
+        let send_request = async |node: NodeId, body: Bytes| {
             if node != self.context.node_id()
                 && let Some(peer_transport) = &self.context.peer_transport
             {
@@ -559,7 +559,7 @@ impl UncleanElections {
     }
 
     /// Asks replicas, given as (node, replica), where their logs end and, `with_starts`, also where they start.
-    async fn request_log_ends(&self, mut replicas: Vec<(i32, ReplicaId)>, with_starts: bool) -> Reports {
+    async fn request_log_ends(&self, mut replicas: Vec<(NodeId, ReplicaId)>, with_starts: bool) -> Reports {
         if with_starts {
             for (node, replica) in replicas.clone() {
                 replicas.extend([LOCAL_START, LOG_START].map(|bit| (node, ReplicaId(replica.0 | bit))));
@@ -579,7 +579,7 @@ impl UncleanElections {
 }
 
 /// A partition's replicas as (node, replica).
-fn placed_replicas(topic: &TopicInfo, index: i32) -> Vec<(i32, ReplicaId)> {
+fn placed_replicas(topic: &TopicInfo, index: i32) -> Vec<(NodeId, ReplicaId)> {
     let replicas = topic.replicas_of(index).iter();
     replicas.filter_map(|replica| Some((topic.node_of(index, *replica)?, *replica))).collect()
 }
@@ -587,7 +587,7 @@ fn placed_replicas(topic: &TopicInfo, index: i32) -> Vec<(i32, ReplicaId)> {
 /// Fails an election if the `LeadAlone` request to its winner's node has failed.
 fn confirmed(
     election: UncleanElection,
-    responses: &BTreeMap<i32, Result<Bytes, Failure>>,
+    responses: &BTreeMap<NodeId, Result<Bytes, Failure>>,
 ) -> Result<UncleanElection, NotElected> {
     let node = election.node;
     let Some(Err(failure)) = responses.get(&node) else { return Ok(election) };
@@ -607,7 +607,7 @@ fn confirmed(
 struct Reports {
     ends: HashMap<ReplicaId, LogEnd>,
     /// The nodes that have responded, even if their replicas are offline.
-    responding: BTreeSet<i32>,
+    responding: BTreeSet<NodeId>,
 }
 
 impl Reports {
@@ -621,14 +621,14 @@ impl Reports {
 struct Decisions<'a> {
     reports: Reports,
     /// The nodes that are known to be down.
-    down: BTreeSet<i32>,
+    down: BTreeSet<NodeId>,
     uploaded: &'a Uploaded,
     stage: Stage<'a>,
     plan: Plan,
     /// The winning replicas. A partition that the request names twice is planned only once.
     chosen: BTreeSet<ReplicaId>,
     /// The (node, replica) pairs to send `LeadAlone` for.
-    winners: Vec<(i32, ReplicaId)>,
+    winners: Vec<(NodeId, ReplicaId)>,
     names: Vec<String>,
     behind: Vec<Behind>,
 }
@@ -638,7 +638,7 @@ impl Decisions<'_> {
     fn decide(&mut self, topic: &Arc<TopicInfo>, index: i32) -> Result<UncleanElection, NotElected> {
         let reports = &self.reports;
         let nodes = placed_replicas(topic, index).into_iter().map(|(node, _)| node);
-        let silent: Vec<i32> = nodes.filter(|node| !reports.responding.contains(node)).collect();
+        let silent: Vec<NodeId> = nodes.filter(|node| !reports.responding.contains(node)).collect();
         let choice = choose(topic.replicas_of(index), &reports.ends, silent.is_empty());
         if !matches!(choice, Err(NotElected::NotNeeded))
             && let Some(node) = silent.iter().find(|node| !self.down.contains(node))

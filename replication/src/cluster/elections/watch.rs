@@ -17,7 +17,7 @@ use super::{
     scan::Scan,
 };
 use crate::{
-    Partition,
+    NodeId, Partition,
     cluster::placement::NodeState,
     lock,
     metadata::MetadataImage,
@@ -102,7 +102,7 @@ impl ElectionTimer {
 }
 
 /// The nodes of a partition's voters, in assignment order.
-fn voter_nodes(image: &MetadataImage, partition: &Partition) -> Vec<i32> {
+fn voter_nodes(image: &MetadataImage, partition: &Partition) -> Vec<NodeId> {
     let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return Vec::new() };
 
     // Exclude learners that are still catching up, and removed replicas.
@@ -124,7 +124,7 @@ impl Elections {
     }
 
     /// Why a local replica needs an election, if it does. `nodes` are those of its Raft group's voters.
-    fn needs_election(&self, partition: &Partition, nodes: &[i32]) -> Option<ElectionReason> {
+    fn needs_election(&self, partition: &Partition, nodes: &[NodeId]) -> Option<ElectionReason> {
         let Some((leader, epoch)) = partition.leader() else { return Some(ElectionReason::Leaderless) };
         // The leader's node can be unknown: if the leader was removed from the Raft group, the replica assignment may
         // no longer list it.
@@ -155,21 +155,21 @@ impl Elections {
 
     /// This node's election rank among a Raft group's live nodes; lower ranks campaign first. `None` if no majority is
     /// alive or the local disk is stalled.
-    pub(super) fn election_rank(&self, nodes: &[i32]) -> Option<u32> {
+    pub(super) fn election_rank(&self, nodes: &[NodeId]) -> Option<u32> {
         let progress = self.context.replicas.progress();
         if progress.is_disk_stalled() {
             return None;
         }
 
         let image = self.context.metadata();
-        let mut live: Vec<i32> =
+        let mut live: Vec<NodeId> =
             nodes.iter().copied().filter(|node| !self.membership.is_gone(*node, nodes)).collect();
         // Nodes that are about to stop campaign last.
         live.sort_by_key(|node| image.node_state(*node) != NodeState::Serves);
         let position = live.iter().position(|node| *node == self.context.node_id())?;
 
         let is_unreachable = self.membership.is_unreachable();
-        let is_connected = |node: i32| {
+        let is_connected = |node: NodeId| {
             self.membership.live_peers().contains(&node) && !self.membership.is_isolated(node, nodes)
         };
         let peers_have_majority =
@@ -193,7 +193,7 @@ struct Candidacy {
     partition: Arc<Partition>,
     /// The replica's vote when the timer expired.
     vote: Option<Vote>,
-    voter_nodes: Vec<i32>,
+    voter_nodes: Vec<NodeId>,
 }
 
 /// The queue of local replicas that are waiting to start an election.

@@ -25,6 +25,7 @@ use super::{
     scope::{ROUND_PARTITIONS, Scope, Slice},
 };
 use crate::{
+    NodeId,
     membership::room::WaitingMove,
     metadata::{MetadataImage, STANDARD_REPLICATION_FACTOR, TopicInfo},
 };
@@ -41,7 +42,7 @@ pub(super) enum Outcome {
     /// Nothing can start now, but that may change soon.
     Later,
     /// Some replicas should move but cannot, because the disks of these nodes are too full.
-    DisksFull(BTreeSet<i32>),
+    DisksFull(BTreeSet<NodeId>),
 }
 
 #[derive(Default)]
@@ -49,7 +50,7 @@ pub(super) struct Backlog {
     image: Arc<MetadataImage>,
     presence: Presence,
     /// The nodes that are lost or being decommissioned.
-    draining: BTreeSet<i32>,
+    draining: BTreeSet<NodeId>,
     urgent: BTreeSet<Slice>,
     other: BTreeSet<Slice>,
     /// A round begins after this slice, so that those that cannot move hold up no others.
@@ -59,7 +60,7 @@ pub(super) struct Backlog {
     /// The slices whose last round found full disks.
     blocked: BTreeSet<Slice>,
     retry_blocked_at: Option<Instant>,
-    full_nodes: BTreeSet<i32>,
+    full_nodes: BTreeSet<NodeId>,
     waiting: BTreeMap<Slice, Vec<WaitingMove>>,
 }
 

@@ -18,6 +18,7 @@ use super::{
     scope::ROUND_PARTITIONS,
 };
 use crate::{
+    NodeId,
     membership::replica_stats::Survey,
     metadata::{BrokerInfo, MetadataImage, MetadataRecord, Moves, TopicInfo},
     tests::cluster::large::cpu_time,
@@ -27,8 +28,8 @@ const NODES: i32 = 50;
 /// The partition counts of the topics, which repeat.
 const TOPIC_SIZES: [usize; 8] = [1, 3, 6, 12, 12, 30, 100, 336];
 
-fn rack_of(node: i32) -> String {
-    format!("zone-{}", node % 3)
+fn rack_of(node: NodeId) -> String {
+    format!("zone-{}", node.0 % 3)
 }
 
 #[derive(Default)]
@@ -53,14 +54,14 @@ struct Effort {
 }
 
 impl Model {
-    fn add_node(&mut self, id: i32) {
+    fn add_node(&mut self, id: NodeId) {
         let broker = BrokerInfo { id, endpoints: Vec::new(), rack: Some(rack_of(id)), peer: None };
         self.image.apply(MetadataRecord::Broker(broker));
         self.presence.alive.insert(id);
     }
 
     fn create_topic(&mut self, size: usize) {
-        let candidate = |node: &i32| Candidate { node: *node, rack: Some(rack_of(*node)) };
+        let candidate = |node: &NodeId| Candidate { node: *node, rack: Some(rack_of(*node)) };
         let brokers: Vec<Candidate> = self.presence.alive.iter().map(candidate).collect();
         let number = self.image.topics.len();
         let partitions = place_partitions(&brokers, number, &[], size, 3).unwrap();
@@ -142,7 +143,7 @@ fn fifty_nodes_are_planned_in_bounded_rounds() {
     let partitions: usize = std::env::var("ALLUVIUM_PARTITIONS").map_or(5000, |count| count.parse().unwrap());
     let mut model = Model::default();
     for node in 1..=NODES {
-        model.add_node(node);
+        model.add_node(NodeId(node));
     }
 
     let begun = cpu_time();
@@ -170,19 +171,20 @@ fn fifty_nodes_are_planned_in_bounded_rounds() {
     assert_eq!([one_topic.widest, one_topic.copied], [12, 0]);
 
     for node in NODES + 1..=NODES + 10 {
-        model.add_node(node);
+        model.add_node(NodeId(node));
     }
     let growing = model.converge("ten nodes join");
     let share_of_new_nodes = 3 * partitions / 6;
     assert!(growing.copied <= share_of_new_nodes * 5 / 4, "more is copied than the new nodes need");
     model.assert_balanced();
 
-    model.image.assume_leaving(7);
+    model.image.assume_leaving(NodeId(7));
     model.converge("one node is drained");
-    assert_eq!(model.image.replica_count(7), 0);
+    assert_eq!(model.image.replica_count(NodeId(7)), 0);
     model.assert_balanced();
 
-    let rack = BTreeSet::from_iter((1..=NODES + 10).filter(|node| rack_of(*node) == rack_of(7)));
+    let rack =
+        BTreeSet::from_iter((1..=NODES + 10).map(NodeId).filter(|node| rack_of(*node) == rack_of(NodeId(7))));
     model.presence.alive.retain(|node| !rack.contains(node));
     model.presence.lost.clone_from(&rack);
     model.converge("a rack is lost");
@@ -194,18 +196,18 @@ fn fifty_nodes_are_planned_in_bounded_rounds() {
 fn replicas_of_a_lost_node_are_planned_before_any_balancing() {
     let mut model = Model::default();
     for node in 1..=3 {
-        model.add_node(node);
+        model.add_node(NodeId(node));
     }
     for _ in 0..3 {
         model.create_topic(ROUND_PARTITIONS.get());
     }
     for node in 4..=6 {
-        model.add_node(node);
+        model.add_node(NodeId(node));
     }
     model.create_topic(2);
-    model.presence.alive.remove(&6);
-    model.presence.lost.insert(6);
-    assert_eq!(model.image.replica_count(6), 1);
+    model.presence.alive.remove(&NodeId(6));
+    model.presence.lost.insert(NodeId(6));
+    assert_eq!(model.image.replica_count(NodeId(6)), 1);
 
     model.backlog.follow(&Arc::new(model.image.clone()), &model.presence);
     let mut plan = Plan::new(&model.image, model.presence, &Survey::default());

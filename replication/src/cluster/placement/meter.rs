@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
+    NodeId,
     membership::replica_stats::Survey,
     metadata::{MetadataImage, TopicInfo},
     partition::PartitionKey,
@@ -61,8 +62,8 @@ pub(super) struct Total {
 /// The load of each node, once the running moves are complete.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Totals {
-    pub(super) of_replicas: BTreeMap<i32, Total>,
-    pub(super) of_leaders: BTreeMap<i32, Total>,
+    pub(super) of_replicas: BTreeMap<NodeId, Total>,
+    pub(super) of_leaders: BTreeMap<NodeId, Total>,
 }
 
 const ADD: f64 = 1.0;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::metadata::MetadataError;
+use crate::{NodeId, metadata::MetadataError};
 
 /// A broker that can receive new replicas.
 #[derive(Clone, Debug)]
 pub struct Candidate {
-    pub node: i32,
+    pub node: NodeId,
     pub rack: Option<String>,
 }
 
@@ -40,10 +40,10 @@ pub fn by_racks<'a>(brokers: impl Iterator<Item = &'a Candidate>) -> Vec<&'a Can
 pub fn place_partitions(
     brokers: &[Candidate],
     first: usize,
-    existing: &[Vec<i32>],
+    existing: &[Vec<NodeId>],
     total: usize,
     factor: usize,
-) -> Result<Vec<Vec<i32>>, MetadataError> {
+) -> Result<Vec<Vec<NodeId>>, MetadataError> {
     if factor > brokers.len() || brokers.is_empty() {
         return Err(MetadataError::ReplicationFactor { factor, brokers: brokers.len() });
     }
@@ -87,11 +87,12 @@ fn rack_mates(brokers: &[Candidate], at: usize, others: &[usize]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::node_ids;
 
     /// One broker for each character, which names its rack. A space means no rack.
     fn brokers(racks: &str) -> Vec<Candidate> {
         let mut all = Vec::new();
-        for (node, rack) in (1..).zip(racks.chars()) {
+        for (node, rack) in (1..).map(NodeId).zip(racks.chars()) {
             all.push(Candidate { node, rack: (rack != ' ').then(|| rack.to_string()) });
         }
         by_racks(all.iter()).into_iter().cloned().collect()
@@ -99,10 +100,10 @@ mod tests {
 
     #[test]
     fn leaders_go_round_robin() {
-        assert_eq!(place_partitions(&brokers("  "), 0, &[], 3, 1).unwrap(), [[1], [2], [1]]);
+        assert_eq!(place_partitions(&brokers("  "), 0, &[], 3, 1).unwrap(), [[1], [2], [1]].map(node_ids));
         assert_eq!(
             place_partitions(&brokers("   "), 1, &[], 3, 3).unwrap(),
-            [[2, 3, 1], [3, 1, 2], [1, 2, 3]]
+            [[2, 3, 1], [3, 1, 2], [1, 2, 3]].map(node_ids)
         );
         assert!(matches!(
             place_partitions(&brokers(" "), 0, &[], 1, 2),
@@ -113,8 +114,8 @@ mod tests {
     #[test]
     fn replicas_are_spread_over_racks() {
         let placed = |racks| place_partitions(&brokers(racks), 0, &[], 4, 3).unwrap();
-        assert_eq!(placed("aabbcc"), [[1, 4, 6], [3, 5, 2], [5, 4, 1], [2, 6, 3]]);
-        assert_eq!(placed("aaab"), [[1, 4, 2], [4, 3, 1], [2, 4, 3], [3, 4, 1]]);
+        assert_eq!(placed("aabbcc"), [[1, 4, 6], [3, 5, 2], [5, 4, 1], [2, 6, 3]].map(node_ids));
+        assert_eq!(placed("aaab"), [[1, 4, 2], [4, 3, 1], [2, 4, 3], [3, 4, 1]].map(node_ids));
     }
 
     #[test]
@@ -127,7 +128,7 @@ mod tests {
         assert_eq!(nodes.len(), 30, "{placed:?}");
 
         placed.extend(place_partitions(&brokers, 7, &placed, 34, 3).unwrap());
-        let held = |node| placed.iter().filter(|nodes| nodes.contains(&node)).count();
+        let held = |node| placed.iter().filter(|nodes| nodes.contains(&NodeId(node))).count();
         assert!((1..=51).all(|node| held(node) == 2), "{placed:?}");
     }
 }

@@ -17,7 +17,7 @@ use super::{
     scope::{Scope, Selection},
 };
 use crate::{
-    PartitionName,
+    NodeId, PartitionName,
     membership::{
         replica_stats::Survey,
         room::{Room, WaitingMove, moving_partitions},
@@ -39,11 +39,11 @@ const MAX_INCOMING: usize = 4;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Presence {
     /// Nodes that send heartbeats.
-    pub(super) alive: BTreeSet<i32>,
+    pub(super) alive: BTreeSet<NodeId>,
     /// Nodes that have been down for so long that their replicas are reassigned.
-    pub(super) lost: BTreeSet<i32>,
+    pub(super) lost: BTreeSet<NodeId>,
     /// Live nodes that must get no new replicas.
-    pub(super) unfit: BTreeSet<i32>,
+    pub(super) unfit: BTreeSet<NodeId>,
 }
 
 /// Moves that are being planned.
@@ -55,11 +55,11 @@ pub(crate) struct Plan {
     /// The planned version of each topic that changes.
     records: BTreeMap<Uuid, TopicInfo>,
     /// The planned replica count of each live node that accepts new replicas.
-    load: BTreeMap<i32, usize>,
+    load: BTreeMap<NodeId, usize>,
     /// The planned replica count on each node, for the topics that the plan has looked at.
-    topic_load: HashMap<Uuid, BTreeMap<i32, usize>>,
+    topic_load: HashMap<Uuid, BTreeMap<NodeId, usize>>,
     /// The disk usage of each node.
-    used_percent: BTreeMap<i32, u8>,
+    used_percent: BTreeMap<NodeId, u8>,
     /// The disk space that the running and the planned moves leave.
     room: Room,
     /// If set, every replica fits. That shows which moves only disk space prevents.
@@ -67,9 +67,9 @@ pub(crate) struct Plan {
     /// The partitions that must move or grow, but fit on no node.
     pub(super) waiting: BTreeMap<PartitionName, WaitingMove>,
     /// The largest number of replicas that each node can hold, if known.
-    pub(super) limits: BTreeMap<i32, u64>,
+    pub(super) limits: BTreeMap<NodeId, u64>,
     /// The number of large replicas being copied to each node.
-    incoming: BTreeMap<i32, usize>,
+    incoming: BTreeMap<NodeId, usize>,
     max_incoming: usize,
     /// The next replica ID to allocate.
     next_replica: u64,
@@ -153,7 +153,7 @@ impl Plan {
     }
 
     /// Adjusts the replica counts of `nodes` by `change`.
-    fn adjust_load(&mut self, topic: Uuid, nodes: &[i32], change: isize) {
+    fn adjust_load(&mut self, topic: Uuid, nodes: &[NodeId], change: isize) {
         let apply = |count: &mut usize| *count = count.saturating_add_signed(change);
         let of_topic = self.topic_load.entry(topic).or_default();
         for node in nodes {
@@ -163,7 +163,7 @@ impl Plan {
     }
 
     /// Records that each of `nodes` is receiving one more large replica.
-    fn add_incoming(&mut self, nodes: &[i32]) {
+    fn add_incoming(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             *self.incoming.entry(*node).or_default() += 1;
         }
@@ -180,7 +180,7 @@ impl Plan {
     }
 
     /// A plan that gives new replicas only to these nodes.
-    pub(crate) fn among(image: &MetadataImage, alive: BTreeSet<i32>) -> Self {
+    pub(crate) fn among(image: &MetadataImage, alive: BTreeSet<NodeId>) -> Self {
         Self::new(image, Presence { alive, ..Presence::default() }, &Survey::default())
     }
 
@@ -212,7 +212,7 @@ impl Plan {
     }
 
     /// Replaces all replicas of a node whose data directory is lost.
-    pub(crate) fn renew_node(&mut self, node: i32) {
+    pub(crate) fn renew_node(&mut self, node: NodeId) {
         for topic in self.image.clone().topics.values() {
             for (partition, lost) in topic.placed_on(node) {
                 self.renew(topic, partition, lost);
@@ -233,7 +233,13 @@ impl Plan {
     }
 
     /// Puts a replica that `renew_node` once replaced back in the place of its successor, which has not caught up.
-    pub(crate) fn take_back(&mut self, topic: &Arc<TopicInfo>, partition: i32, node: i32, former: ReplicaId) {
+    pub(crate) fn take_back(
+        &mut self,
+        topic: &Arc<TopicInfo>,
+        partition: i32,
+        node: NodeId,
+        former: ReplicaId,
+    ) {
         let topic = self.planned(topic);
         let Some(successor) = topic.replica(partition, node) else { return };
         let replicas = usize::try_from(partition).ok().and_then(|index| topic.replicas.get_mut(index));
@@ -266,7 +272,7 @@ impl Plan {
         let Some(winner_node) = topic.node_of(partition, winner) else { return };
         self.count_replicas(topic);
 
-        let before: Vec<i32> = topic.wanted_nodes(partition).collect();
+        let before: Vec<NodeId> = topic.wanted_nodes(partition).collect();
         let mut wanted = before.clone();
         for (position, node) in before.iter().enumerate() {
             if !self.presence.alive.contains(node)
@@ -321,7 +327,7 @@ impl Plan {
     /// for too long or is being decommissioned.
     fn is_stuck(&self, topic: &TopicInfo, partition: i32) -> bool {
         let (joining, leaving) = topic.moving(partition);
-        let cannot_join = |node: &i32| {
+        let cannot_join = |node: &NodeId| {
             self.presence.lost.contains(node) || self.image.node_state(*node) == NodeState::Leaves
         };
         joining.iter().any(|node| !leaving.contains(node) && cannot_join(node))
@@ -329,12 +335,12 @@ impl Plan {
 
     /// Whether a majority of the original replicas is alive, which a membership change requires.
     fn has_live_majority(&self, topic: &TopicInfo, partition: i32) -> bool {
-        let counting: Vec<i32> = topic.counted_nodes(partition).collect();
+        let counting: Vec<NodeId> = topic.counted_nodes(partition).collect();
         2 * counting.iter().filter(|node| self.presence.alive.contains(node)).count() > counting.len()
     }
 
     /// Sets a partition's target nodes. They come first in its assignment, followed by the nodes that it leaves.
-    fn place(&mut self, topic: &Arc<TopicInfo>, partition: usize, wanted: &[i32]) -> &mut TopicInfo {
+    fn place(&mut self, topic: &Arc<TopicInfo>, partition: usize, wanted: &[NodeId]) -> &mut TopicInfo {
         let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
         let before: Vec<_> = topic.partitions[partition]
             .iter()
@@ -378,13 +384,13 @@ impl Plan {
     }
 
     /// Whether a node has the disk space and the descriptors for another replica of this size.
-    fn has_room(&self, node: i32, bytes: u64) -> bool {
+    fn has_room(&self, node: NodeId, bytes: u64) -> bool {
         let load = self.load.get(&node).map_or(0, |load| *load as u64);
         self.has_disk_space(node, bytes) && self.limits.get(&node).is_none_or(|limit| load < *limit)
     }
 
     /// Whether a node would accept writes and stay within `replica.moves.disk.max.percent` with `bytes` more.
-    fn has_disk_space(&self, node: i32, bytes: u64) -> bool {
+    fn has_disk_space(&self, node: NodeId, bytes: u64) -> bool {
         if self.ignores_disks {
             return true;
         }
@@ -402,13 +408,19 @@ impl Plan {
     /// Picks the node for a partition's new replica. `placed` lists the nodes that have a replica now. `leaver` is the
     /// node being replaced, if any. Prefers the rack that has the fewest of its replicas. Ties go to the node with
     /// the fewest replicas of this topic, then to the node with the fewest replicas overall.
-    fn best_node(&self, topic: &TopicInfo, index: i32, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
+    fn best_node(
+        &self,
+        topic: &TopicInfo,
+        index: i32,
+        placed: &[NodeId],
+        leaver: Option<NodeId>,
+    ) -> Option<NodeId> {
         let bytes = self.room.size(topic, index);
         let stay = without(placed, leaver);
         let free =
             self.load.iter().filter(|(node, _)| !placed.contains(node) && self.has_room(**node, bytes));
         let topic_load = self.topic_load.get(&topic.id);
-        let of_topic = |node: i32| topic_load.and_then(|counts| counts.get(&node)).copied().unwrap_or(0);
+        let of_topic = |node: NodeId| topic_load.and_then(|counts| counts.get(&node)).copied().unwrap_or(0);
         free.min_by_key(|(node, load)| (self.rack_mates(**node, &stay), of_topic(**node), **load))
             .map(|(node, _)| *node)
     }
@@ -461,14 +473,14 @@ impl Plan {
 
     /// Plans an automatic move of a partition. If a manual assignment had pinned the partition, the move unpins it.
     /// Returns `false` if a concurrency limit is reached, or a new replica does not fit.
-    fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
+    fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[NodeId], wanted: &[NodeId]) -> bool {
         let Ok(partition) = usize::try_from(index) else { return false };
         if self.remaining_moves == 0 {
             return false;
         }
 
         let bytes = self.room.size(topic, index);
-        let new: Vec<i32> = wanted.iter().copied().filter(|node| !placed.contains(node)).collect();
+        let new: Vec<NodeId> = wanted.iter().copied().filter(|node| !placed.contains(node)).collect();
         if !new.iter().all(|node| self.has_disk_space(*node, bytes)) {
             return false;
         }
@@ -491,13 +503,13 @@ impl Plan {
     }
 
     /// Plans a move for each movable partition for which `better` returns a new assignment.
-    fn improve(&mut self, mut better: impl FnMut(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
+    fn improve(&mut self, mut better: impl FnMut(&Self, &TopicInfo, i32, &[NodeId]) -> Option<Vec<NodeId>>) {
         for Selection { topic, partitions } in &self.select() {
             for &index in partitions {
                 if self.remaining_moves == 0 {
                     return;
                 }
-                let placed: Vec<i32> = topic.wanted_nodes(index).collect();
+                let placed: Vec<NodeId> = topic.wanted_nodes(index).collect();
                 if self.is_movable(topic, index)
                     && let Some(wanted) = better(self, topic, index, &placed)
                 {
@@ -508,7 +520,7 @@ impl Plan {
     }
 
     /// Like `improve`, for moves that the cluster needs. Those that only disk space prevents are added to `waiting`.
-    fn improve_or_wait(&mut self, better: impl Fn(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
+    fn improve_or_wait(&mut self, better: impl Fn(&Self, &TopicInfo, i32, &[NodeId]) -> Option<Vec<NodeId>>) {
         self.improve(&better);
         if self.used_percent.is_empty() || self.ignores_disks {
             return;
@@ -516,7 +528,7 @@ impl Plan {
 
         for Selection { topic, partitions } in &self.select() {
             for &index in partitions {
-                let placed: Vec<i32> = topic.wanted_nodes(index).collect();
+                let placed: Vec<NodeId> = topic.wanted_nodes(index).collect();
                 if !self.is_movable(topic, index) || better(self, topic, index, &placed).is_some() {
                     continue;
                 }
@@ -543,7 +555,7 @@ impl Plan {
     }
 
     /// The nodes that get a replica from this plan.
-    pub(super) fn recipients(&self) -> BTreeSet<i32> {
+    pub(super) fn recipients(&self) -> BTreeSet<NodeId> {
         let first_new = ReplicaId(self.image.next_replica());
         let mut recipients = BTreeSet::new();
         for topic in self.records.values() {
@@ -555,7 +567,7 @@ impl Plan {
 
     /// Adds replicas to partitions that have too few.
     fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool, meter: &Meter) {
-        let eligible: Vec<i32> = self.load.keys().copied().collect();
+        let eligible: Vec<NodeId> = self.load.keys().copied().collect();
         let coordinator_factor = self.image.coordinator_factor(&eligible);
         self.improve_or_wait(|plan, topic, index, placed| {
             let grows_by_default = !topic.moves.fixed && grows(topic);
@@ -600,17 +612,17 @@ impl Plan {
     /// Moves replicas off decommissioning nodes and, with `also_lost`, off nodes that have been down for too long.
     fn drain(&mut self, also_lost: bool, meter: &Meter) {
         let brokers = self.image.brokers.keys().copied();
-        let must_drain = |node: &i32| {
+        let must_drain = |node: &NodeId| {
             self.image.node_state(*node) == NodeState::Leaves
                 || (also_lost && self.presence.lost.contains(node))
         };
-        let draining: BTreeSet<i32> = brokers.filter(must_drain).collect();
+        let draining: BTreeSet<NodeId> = brokers.filter(must_drain).collect();
         if draining.is_empty() {
             return;
         }
 
         let eligible = self.image.eligible_nodes();
-        let remaining: Vec<i32> =
+        let remaining: Vec<NodeId> =
             eligible.iter().copied().filter(|node| !self.presence.lost.contains(node)).collect();
         let coordinator_factor = self.image.coordinator_factor(&remaining);
         self.improve_or_wait(|plan, topic, index, placed| {
@@ -634,7 +646,7 @@ impl Plan {
     }
 
     /// Drops the replicas that are least worth keeping, until at most `factor` are left.
-    fn shrink(&self, nodes: &mut Vec<i32>, factor: usize) {
+    fn shrink(&self, nodes: &mut Vec<NodeId>, factor: usize) {
         while nodes.len() > factor {
             let worst = nodes.iter().copied().max_by_key(|node| {
                 let is_leaving = self.image.node_state(*node) == NodeState::Leaves;
@@ -702,7 +714,7 @@ impl Plan {
     }
 
     /// Checks that `wanted` names distinct nodes, at least one, that exist and are not being decommissioned.
-    fn check_assignment(&self, wanted: &[i32]) -> Result<(), MetadataError> {
+    fn check_assignment(&self, wanted: &[NodeId]) -> Result<(), MetadataError> {
         let reject = |reason: String| Err(MetadataError::Assignment(reason));
         if wanted.is_empty() {
             return reject("a partition needs a replica".to_owned());
@@ -721,13 +733,13 @@ impl Plan {
 }
 
 /// The nodes that a partition returns to if its reassignment is cancelled. Fails if all that is going on is a repair.
-fn original_nodes(topic: &TopicInfo, partition: i32) -> Result<Vec<i32>, MetadataError> {
-    let is_repaired = |node: &i32| {
+fn original_nodes(topic: &TopicInfo, partition: i32) -> Result<Vec<NodeId>, MetadataError> {
+    let is_repaired = |node: &NodeId| {
         topic.replica(partition, *node).is_some_and(|replica| topic.moves.replacements.contains(&replica))
     };
-    let is_counted = |node: &i32| topic.counted_nodes(partition).any(|counted| counted == *node);
+    let is_counted = |node: &NodeId| topic.counted_nodes(partition).any(|counted| counted == *node);
     let nodes = topic.replicas_of(partition).iter().filter_map(|replica| topic.node_of(partition, *replica));
-    let original: Vec<i32> = nodes.filter(|node| is_repaired(node) || is_counted(node)).collect();
+    let original: Vec<NodeId> = nodes.filter(|node| is_repaired(node) || is_counted(node)).collect();
 
     match original.iter().find(|node| is_repaired(node)) {
         Some(node) if topic.wanted_nodes(partition).eq(original.iter().copied()) => {
@@ -739,29 +751,29 @@ fn original_nodes(topic: &TopicInfo, partition: i32) -> Result<Vec<i32>, Metadat
     }
 }
 
-fn without(nodes: &[i32], one: Option<i32>) -> Vec<i32> {
+fn without(nodes: &[NodeId], one: Option<NodeId>) -> Vec<NodeId> {
     nodes.iter().copied().filter(|node| Some(*node) != one).collect()
 }
 
-fn replaced(nodes: &[i32], old: i32, new: i32) -> Vec<i32> {
+fn replaced(nodes: &[NodeId], old: NodeId, new: NodeId) -> Vec<NodeId> {
     nodes.iter().map(|node| if *node == old { new } else { *node }).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{membership::replica_stats::ReplicaStats, metadata::BrokerInfo};
+    use crate::{membership::replica_stats::ReplicaStats, metadata::BrokerInfo, tests::node_ids};
 
     /// Five nodes, and a partition with replicas on the first three.
     fn image() -> MetadataImage {
-        cluster("     ", vec![vec![1, 2, 3]])
+        cluster("     ", vec![node_ids([1, 2, 3])])
     }
 
     /// Builds the metadata of a cluster that has one topic with these partitions. Each character of `racks` creates one
     /// node and names that node's rack. A space means no rack.
-    pub(super) fn cluster(racks: &str, partitions: Vec<Vec<i32>>) -> MetadataImage {
+    pub(super) fn cluster(racks: &str, partitions: Vec<Vec<NodeId>>) -> MetadataImage {
         let mut image = MetadataImage::default();
-        for (id, rack) in (1..).zip(racks.chars()) {
+        for (id, rack) in (1..).map(NodeId).zip(racks.chars()) {
             let rack = (rack != ' ').then(|| rack.to_string());
             image.apply(MetadataRecord::Broker(BrokerInfo { id, endpoints: Vec::new(), rack, peer: None }));
         }
@@ -780,7 +792,7 @@ mod tests {
 
     /// Runs one planning pass with all nodes alive. Returns whether anything moves.
     fn plan_moves(image: &mut MetadataImage, survey: &Survey) -> bool {
-        let mut plan = Plan::new(image, presence(&image.eligible_nodes(), &[]), survey);
+        let mut plan = Plan::new(image, all_alive(image.eligible_nodes()), survey);
         let moves = plan.plan_moves(|_| true, &Meter::default()).is_some();
         for record in plan.into_records() {
             image.apply(record);
@@ -791,10 +803,10 @@ mod tests {
     #[test]
     fn no_quorum_that_can_have_missed_a_commit_initializes_a_group() {
         for (replicas, lost, initial_voters) in [(3, 1, 2), (3, 2, 0), (5, 1, 4), (5, 2, 0)] {
-            let mut image = cluster("     ", vec![Vec::from_iter(1..=replicas)]);
+            let mut image = cluster("     ", vec![node_ids(1..=replicas)]);
             for node in 1..=lost {
                 let mut plan = Plan::of_all(&image);
-                plan.renew_node(node);
+                plan.renew_node(NodeId(node));
                 for record in plan.into_records() {
                     image.apply(record);
                 }
@@ -809,17 +821,17 @@ mod tests {
 
     #[test]
     fn the_factor_before_a_recovery_holds_until_the_topics_factor_is_set() {
-        let mut image = cluster("     ", vec![vec![1], vec![1]]);
+        let mut image = cluster("     ", vec![node_ids([1]), node_ids([1])]);
         let mut topic = (*image.topics["orders"]).clone();
         topic.moves.former_factor = Some(3);
         image.apply(MetadataRecord::Topic(topic));
         for (to, pinning, factors) in [
-            (Some(vec![1, 2]), Pinning::Pin, [2, 3]),
+            (Some(node_ids([1, 2])), Pinning::Pin, [2, 3]),
             (None, Pinning::Pin, [3, 3]),
-            (Some(vec![1]), Pinning::Pin, [1, 3]),
-            (Some(vec![1]), Pinning::Keep, [0, 0]),
+            (Some(node_ids([1])), Pinning::Pin, [1, 3]),
+            (Some(node_ids([1])), Pinning::Keep, [0, 0]),
         ] {
-            let mut plan = Plan::new(&image, presence(&image.eligible_nodes(), &[]), &Survey::default());
+            let mut plan = Plan::new(&image, all_alive(image.eligible_nodes()), &Survey::default());
             plan.reassign(Move { topic: image.topics["orders"].id, partition: 0, to, pinning }).unwrap();
             for record in plan.into_records() {
                 image.apply(record);
@@ -829,7 +841,7 @@ mod tests {
     }
 
     /// The assignment after planning has converged.
-    fn converged(racks: &str, mut partitions: Vec<Vec<i32>>) -> Vec<Vec<i32>> {
+    fn converged(racks: &str, mut partitions: Vec<Vec<NodeId>>) -> Vec<Vec<NodeId>> {
         for _ in 0..100 {
             let mut image = cluster(racks, partitions.clone());
             if !plan_moves(&mut image, &Survey::default()) {
@@ -846,14 +858,14 @@ mod tests {
         /// up with about the same number of replicas.
         #[test]
         fn replicas_spread_over_racks_and_nodes(
-            partitions in proptest::collection::vec(proptest::sample::subsequence(vec![1, 2, 3, 4, 5], 3), 1..80),
+            partitions in proptest::collection::vec(proptest::sample::subsequence(node_ids([1, 2, 3, 4, 5]), 3), 1..80),
         ) {
             let placed = converged("aabbc", partitions);
             for nodes in &placed {
-                let racks: BTreeSet<i32> = nodes.iter().map(|node| (node - 1) / 2).collect();
+                let racks: BTreeSet<i32> = nodes.iter().map(|node| (node.0 - 1) / 2).collect();
                 assert_eq!(racks.len(), 3, "{placed:?}");
             }
-            let load = |node| placed.iter().filter(|nodes| nodes.contains(&node)).count();
+            let load = |node| placed.iter().filter(|nodes| nodes.contains(&NodeId(node))).count();
             let uneven = 4.max(placed.len() * 3 / 25);
             assert!(load(1).abs_diff(load(2)) < uneven && load(3).abs_diff(load(4)) < uneven, "{placed:?}");
         }
@@ -864,12 +876,13 @@ mod tests {
         let incoming = |bytes, used| {
             let holding = ReplicaStats { offsets: 0..1, bytes, compacted_upto: 0 };
             let replicas = (100..190).map(|number| (ReplicaId(number), holding.clone())).collect();
-            let survey = Survey { used_percent: BTreeMap::from([(4, used)]), replicas, ..Survey::default() };
-            let mut image = cluster("    ", vec![vec![1, 2, 3]; 30]);
+            let survey =
+                Survey { used_percent: BTreeMap::from([(NodeId(4), used)]), replicas, ..Survey::default() };
+            let mut image = cluster("    ", vec![node_ids([1, 2, 3]); 30]);
             for _ in 0..3 {
                 plan_moves(&mut image, &survey);
             }
-            (0..30).filter(|at| image.topics["orders"].moving(*at).0 == [4]).count()
+            (0..30).filter(|at| image.topics["orders"].moving(*at).0 == [NodeId(4)]).count()
         };
         assert_eq!([incoming(1 << 30, 80), incoming(1 << 30, 81), incoming(1000, 81)], [MAX_INCOMING, 0, 0]);
         assert!(incoming(1000, 80) >= 20);
@@ -877,7 +890,7 @@ mod tests {
 
     #[test]
     fn an_explicit_assignment_stays_until_it_is_released_or_loses_a_node() {
-        let mut image = cluster("aaabc", vec![vec![3, 1, 2]]);
+        let mut image = cluster("aaabc", vec![node_ids([3, 1, 2])]);
         reassign(&mut image, Some(&[3, 1, 2]));
         assert!(!plan_moves(&mut image, &Survey::default()), "although its replicas share a rack");
         let after = |change: &dyn Fn(&mut Plan), presence| {
@@ -895,12 +908,16 @@ mod tests {
         assert!(lost.topics["orders"].is_moving(0) && !lost.topics["orders"].is_pinned(0));
     }
 
-    pub(super) fn presence(alive: &[i32], lost: &[i32]) -> Presence {
+    fn presence(alive: &[i32], lost: &[i32]) -> Presence {
         Presence {
-            alive: alive.iter().copied().collect(),
-            lost: lost.iter().copied().collect(),
+            alive: alive.iter().copied().map(NodeId).collect(),
+            lost: lost.iter().copied().map(NodeId).collect(),
             ..Presence::default()
         }
+    }
+
+    pub(super) fn all_alive(nodes: impl IntoIterator<Item = NodeId>) -> Presence {
+        Presence { alive: nodes.into_iter().collect(), ..Presence::default() }
     }
 
     /// Requests or cancels a reassignment. Returns the target nodes, or `None` if there is nothing to cancel.
@@ -909,14 +926,14 @@ mod tests {
         plan.reassign(Move {
             topic: Uuid::from_u128(7),
             partition: 0,
-            to: to.map(<[i32]>::to_vec),
+            to: to.map(|nodes| node_ids(nodes.to_vec())),
             pinning: Pinning::Pin,
         })
         .ok()?;
         for record in plan.into_records() {
             image.apply(record);
         }
-        Some(image.topics["orders"].wanted_nodes(0).collect())
+        Some(image.topics["orders"].wanted_nodes(0).map(|node| node.0).collect())
     }
 
     /// A repeated cancellation must not undo the first one.
@@ -950,7 +967,7 @@ mod tests {
             for record in records {
                 after.apply(record);
             }
-            after.topics["orders"].wanted_nodes(0).collect::<Vec<_>>()
+            after.topics["orders"].wanted_nodes(0).map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(planned(&image, presence(&[1, 2, 4, 5], &[])), [1, 2, 3]);
         assert_eq!(planned(&image, presence(&[1, 2, 4, 5], &[3])), [1, 2, 4]);

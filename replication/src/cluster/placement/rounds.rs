@@ -17,7 +17,7 @@ use super::{
     scope::{Scope, partitions_of},
 };
 use crate::{
-    ReplicationError, lock,
+    NodeId, ReplicationError, lock,
     membership::{
         replica_stats::Survey,
         room::{WaitingMove, moving_partitions},
@@ -36,9 +36,9 @@ struct Planner {
     /// Shared with the thread that plans, and changed only between plans.
     meter: Arc<Meter>,
     /// When each node that is down was first seen so.
-    down_since: BTreeMap<i32, Instant>,
+    down_since: BTreeMap<NodeId, Instant>,
     /// The nodes whose full disks the last event has named.
-    reported_full: BTreeSet<i32>,
+    reported_full: BTreeSet<NodeId>,
 }
 
 /// Plans replica moves until the node is dropped.
@@ -89,7 +89,7 @@ impl Planner {
 
     /// Finds the nodes that are alive or lost.
     fn presence(&mut self, placement: &Placement, image: &MetadataImage) -> Presence {
-        let alive: BTreeSet<i32> =
+        let alive: BTreeSet<NodeId> =
             image.brokers.keys().copied().filter(|node| placement.membership.is_alive(*node)).collect();
         self.down_since.retain(|node, _| image.brokers.contains_key(node) && !alive.contains(node));
 
@@ -224,7 +224,7 @@ impl Round {
     }
 }
 
-fn leaving_nodes(image: &MetadataImage) -> impl Iterator<Item = i32> {
+fn leaving_nodes(image: &MetadataImage) -> impl Iterator<Item = NodeId> {
     image.brokers.keys().copied().filter(|node| image.node_state(*node) == NodeState::Leaves)
 }
 

@@ -11,7 +11,7 @@ use log_store::ReplicaId;
 use tokio::time::Instant;
 
 use super::{Reconfiguration, is_majority};
-use crate::{Partition, lock, membership::replica_stats::Survey, partition::Health, tasks};
+use crate::{NodeId, Partition, lock, membership::replica_stats::Survey, partition::Health, tasks};
 
 /// How long a successful scrub stays valid. Each result is used only once.
 const VERIFIED_FOR: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ impl Reconfiguration {
         &self,
         partition: &Partition,
         successor_ids: Vec<ReplicaId>,
-    ) -> Option<(i32, ReplicaId)> {
+    ) -> Option<(NodeId, ReplicaId)> {
         let survey = self.survey_members(partition, successor_ids.iter().copied()).await;
         let successor = successor_ids.into_iter().find(|replica| survey.is_intact(*replica))?;
         Some((self.context.node_of_replica(partition, successor)?, successor))

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use log_store::ReplicaId;
 
 use super::{Members, Reconfiguration};
-use crate::{cluster::placement::NodeState, metadata::MetadataImage};
+use crate::{NodeId, cluster::placement::NodeState, metadata::MetadataImage};
 
 impl Reconfiguration {
     /// The nodes that would vote with this metadata, if all were up and in sync.
-    pub(crate) fn planned_voters(&self, image: &MetadataImage) -> Vec<i32> {
+    pub(crate) fn planned_voters(&self, image: &MetadataImage) -> Vec<NodeId> {
         let voters = self.context.metadata.voters();
         let all: BTreeSet<u64> =
             image.brokers.keys().filter_map(|node| Some(image.peer(*node)?.replica.0)).collect();
@@ -29,7 +29,7 @@ impl Reconfiguration {
 }
 
 /// The target set of metadata voters. Nodes in `lost` are demoted if enough others are available.
-pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i32>) -> BTreeSet<u64> {
+pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<NodeId>) -> BTreeSet<u64> {
     let broker = |replica: u64| {
         image
             .brokers
@@ -91,7 +91,7 @@ mod tests {
                 PeerInfo { address: String::new(), replica: ReplicaId(id as u64), directory: Uuid::nil() };
             let rack = (rack != ' ').then(|| rack.to_string());
             image.apply(MetadataRecord::Broker(BrokerInfo {
-                id,
+                id: NodeId(id),
                 endpoints: Vec::new(),
                 rack,
                 peer: Some(peer),
@@ -107,7 +107,7 @@ mod tests {
             offline: down.iter().copied().collect(),
             unfit: BTreeSet::new(),
         };
-        choose(&image, &members, &lost.iter().copied().collect()).into_iter().collect()
+        choose(&image, &members, &lost.iter().copied().map(NodeId).collect()).into_iter().collect()
     }
 
     #[test]

@@ -19,6 +19,7 @@ use super::{
     returning::{change_directory, dependent_partitions},
 };
 use crate::{
+    NodeId,
     cluster::placement::Plan,
     context::metadata_store::ChangeGuard,
     metadata::{BrokerInfo, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo},
@@ -27,7 +28,7 @@ use crate::{
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-fn too_early(node: i32) -> Failure {
+fn too_early(node: NodeId) -> Failure {
     unreachable(format!("the previous node {node} has not been down long enough"))
 }
 
@@ -71,7 +72,7 @@ impl Registration {
     /// while. Its registered address is also probed, and the check fails if `is_holder` recognizes the response.
     pub(super) async fn check_holder_is_down(
         &self,
-        node: i32,
+        node: NodeId,
         is_holder: fn(&Bytes) -> bool,
     ) -> Result<(), Failure> {
         self.probe_holder(node, is_holder).await?;
@@ -80,7 +81,7 @@ impl Registration {
 
     /// Fails if the node ID `node` is still in use. To find out, requests a heartbeat from the address registered for
     /// that ID. `is_holder` decides whether the response comes from a node that holds the ID.
-    async fn probe_holder(&self, node: i32, is_holder: fn(&Bytes) -> bool) -> Result<(), Failure> {
+    async fn probe_holder(&self, node: NodeId, is_holder: fn(&Bytes) -> bool) -> Result<(), Failure> {
         if !self.context.is_metadata_leader() {
             return Err(unreachable("the node that was asked is not the controller"));
         }

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use super::{Registration, returning::HeldReplica};
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     cluster::{
         bootstrap::{Bootstrap, log_throttled},
         placement::Plan,
@@ -38,7 +38,7 @@ use crate::{
 /// their Raft group. In a response, it lists the replicas to keep.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RejoinMessage {
-    node: i32,
+    node: NodeId,
     metadata: ReplicaId,
     others: BTreeSet<ReplicaId>,
     /// In a response: whether the controller replaced the node's replicas. It does so only if the request names the
@@ -59,13 +59,13 @@ struct Directory {
 const END_OF_OTHERS: u64 = u64::MAX;
 
 impl RejoinMessage {
-    fn response(node: i32, metadata: ReplicaId, kept: BTreeSet<ReplicaId>, is_new: bool) -> Bytes {
+    fn response(node: NodeId, metadata: ReplicaId, kept: BTreeSet<ReplicaId>, is_new: bool) -> Bytes {
         Self { node, metadata, others: kept, is_new, directory: None }.encode()
     }
 
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_i32(self.node);
+        out.put_i32(self.node.0);
         out.put_u8(self.is_new.into());
         out.put_u64(self.metadata.0);
         for replica in &self.others {
@@ -85,7 +85,7 @@ impl RejoinMessage {
     }
 
     fn decode(mut bytes: Bytes) -> Result<Self, Failure> {
-        let node = bytes.try_get_i32().map_err(unreachable)?;
+        let node = NodeId(bytes.try_get_i32().map_err(unreachable)?);
         let is_new = bytes.try_get_u8().map_err(unreachable)? != 0;
         let metadata = ReplicaId(bytes.try_get_u64().map_err(unreachable)?);
         let ids = std::iter::from_fn(|| bytes.try_get_u64().ok());
@@ -278,7 +278,7 @@ impl Registration {
     async fn plan_rejoin(
         &self,
         image: &MetadataImage,
-        node: i32,
+        node: NodeId,
         alone: &BTreeSet<ReplicaId>,
     ) -> Result<RejoinPlan, Failure> {
         let mut rejoin = RejoinPlan {
@@ -338,7 +338,7 @@ mod tests {
                 let id = Uuid::from_u128(id);
                 Directory { id, replicas: vec![HeldReplica { topic_id: id, partition, replica: ReplicaId(replica) }] }
             });
-            let holding = RejoinMessage { node, metadata: ReplicaId(metadata), others, is_new, directory };
+            let holding = RejoinMessage { node: NodeId(node), metadata: ReplicaId(metadata), others, is_new, directory };
             prop_assert_eq!(RejoinMessage::decode(holding.encode()), Ok(holding));
             let _ = RejoinMessage::decode(noise.into());
         }

@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::Registration;
 use crate::{
+    NodeId,
     cluster::placement::Plan,
     context::metadata_store::ChangeGuard,
     metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
@@ -31,7 +32,7 @@ fn established(topic: &TopicInfo, partition: i32) -> impl Iterator<Item = Replic
 }
 
 /// The partitions that have no majority without their replica on `node`.
-pub(super) fn dependent_partitions(image: &MetadataImage, node: i32) -> Vec<String> {
+pub(super) fn dependent_partitions(image: &MetadataImage, node: NodeId) -> Vec<String> {
     let mut names = Vec::new();
     for topic in image.topics.values() {
         for (partition, replica) in topic.placed_on(node) {
@@ -107,7 +108,7 @@ impl Registration {
     async fn awaited_replicas(
         &self,
         image: &MetadataImage,
-        node: i32,
+        node: NodeId,
         held: &[HeldReplica],
     ) -> Vec<HeldReplica> {
         let mut candidates = Vec::new();

@@ -9,7 +9,7 @@ use log_store::{LeaderEpoch, ReplicaId};
 use tokio::time::Instant;
 
 use crate::{
-    Partition,
+    NodeId, Partition,
     membership::{ClusterView, Membership, is_majority},
     metadata::TopicInfo,
 };
@@ -20,10 +20,10 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A partition's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
-    pub node: i32,
+    pub node: NodeId,
     pub epoch: LeaderEpoch,
     /// The node IDs of the ISR, including the leader.
-    pub in_sync: Vec<i32>,
+    pub in_sync: Vec<NodeId>,
 }
 
 impl Membership {
@@ -77,7 +77,7 @@ impl Membership {
         let leader = topic.node_of(partition, followed).filter(|node| *node != own)?;
         // The new leader has not reported its ISR yet, so assume that the live replicas are in sync.
         let is_in_sync =
-            |node: &i32| *node == leader || (self.is_alive(*node) && !assignment.is_joining(*node));
+            |node: &NodeId| *node == leader || (self.is_alive(*node) && !assignment.is_joining(*node));
         Some(Leader { node: leader, epoch, in_sync: nodes.iter().copied().filter(is_in_sync).collect() })
     }
 
@@ -99,7 +99,8 @@ impl Membership {
         let now = Instant::now();
         let peers = cluster.peer_status();
 
-        let is_alive = |node: i32| node == own || peers.get(&node).is_some_and(|peer| peer.is_alive_at(now));
+        let is_alive =
+            |node: NodeId| node == own || peers.get(&node).is_some_and(|peer| peer.is_alive_at(now));
         let unreachable = topic.counted_nodes(index).filter(|node| !is_alive(*node)).count();
         if is_majority(unreachable, topic.counted_nodes(index).count()) || self.has_withdrawn() {
             return true;
@@ -114,7 +115,7 @@ impl Membership {
     }
 
     /// Whether `node` has reported that `replica` is leader in `epoch` or later.
-    pub(crate) fn is_reported_leader(&self, node: i32, replica: ReplicaId, epoch: LeaderEpoch) -> bool {
+    pub(crate) fn is_reported_leader(&self, node: NodeId, replica: ReplicaId, epoch: LeaderEpoch) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         let peers = cluster.peer_status();
         let lead = peers.get(&node).and_then(|peer| peer.leads.get(&replica));
@@ -130,7 +131,7 @@ impl Membership {
     }
 
     /// The approximate lag in bytes of each follower, by node ID. Empty unless this node is the leader.
-    pub(crate) fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(i32, u64)> {
+    pub(crate) fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(NodeId, u64)> {
         if partition.is_alone() || !partition.is_leader() {
             return Vec::new();
         }
@@ -177,7 +178,7 @@ impl Membership {
 struct Assignment<'a> {
     topic: &'a TopicInfo,
     partition: i32,
-    nodes: &'a [i32],
+    nodes: &'a [NodeId],
 }
 
 impl Assignment<'_> {
@@ -194,7 +195,7 @@ impl Assignment<'_> {
 
     /// Decodes an ISR bitmask, in which bit N stands for `nodes[N]`. A joining replica may have been added after the
     /// leader last checked the ISR, so it is not reported as in sync.
-    fn in_sync_nodes(&self, leader: i32, bitmask: u32) -> Vec<i32> {
+    fn in_sync_nodes(&self, leader: NodeId, bitmask: u32) -> Vec<NodeId> {
         let mut in_sync = Vec::new();
         for (position, &node) in self.nodes.iter().enumerate() {
             let is_set = (bitmask >> position) & 1 == 1;
@@ -205,7 +206,7 @@ impl Assignment<'_> {
         in_sync
     }
 
-    fn is_joining(&self, node: i32) -> bool {
+    fn is_joining(&self, node: NodeId) -> bool {
         let topic = self.topic;
         !topic.is_settled()
             && topic

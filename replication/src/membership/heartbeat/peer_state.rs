@@ -9,19 +9,19 @@ use super::{
     ONLY_ON_PROBATION, PeerStatus,
 };
 use crate::{
-    NodeFault, Partition,
+    NodeFault, NodeId, Partition,
     membership::{Membership, is_majority},
 };
 
 /// Liveness and connectivity.
 impl Membership {
     /// Whether a node sends heartbeats. Always true for the local node.
-    pub(crate) fn is_alive(&self, node: i32) -> bool {
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         node == self.context.node_id() || self.cluster.as_ref().is_some_and(|cluster| cluster.is_alive(node))
     }
 
     /// The IDs of the other live nodes, sorted.
-    pub(crate) fn live_peers(&self) -> Vec<i32> {
+    pub(crate) fn live_peers(&self) -> Vec<NodeId> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let peers = cluster.peer_status();
         let mut live: Vec<_> =
@@ -31,14 +31,14 @@ impl Membership {
     }
 
     /// Time since a node's last heartbeat. `None` if none has arrived since this node started.
-    pub(crate) fn last_heard_ago(&self, node: i32) -> Option<Duration> {
+    pub(crate) fn last_heard_ago(&self, node: NodeId) -> Option<Duration> {
         let peers = self.cluster.as_ref()?.peer_status();
         let peer = peers.get(&node)?;
         Some(peer.heard_at.or(peer.ended_at)?.elapsed())
     }
 
     /// Time since a node's process exited. `None` if it is running or its host is unreachable.
-    pub(crate) fn ended_ago(&self, node: i32) -> Option<Duration> {
+    pub(crate) fn ended_ago(&self, node: NodeId) -> Option<Duration> {
         let peers = self.cluster.as_ref()?.peer_status();
         let peer = peers.get(&node)?;
         if peer.heard_at.is_some() {
@@ -89,7 +89,7 @@ impl Membership {
 
     /// Whether `node` reports that it cannot reach a majority of `nodes`. Only outbound connectivity matters, because a
     /// leader replicates over connections that it opens.
-    pub(crate) fn is_isolated(&self, node: i32, nodes: &[i32]) -> bool {
+    pub(crate) fn is_isolated(&self, node: NodeId, nodes: &[NodeId]) -> bool {
         self.peer_reports(node, |peer| {
             let reached = nodes.iter().filter(|other| **other == node || peer.reaches(**other)).count();
             !is_majority(reached, nodes.len())
@@ -109,7 +109,7 @@ impl Membership {
 
     /// Whether `node` is another node that at most half of `nodes` can reach. A peer's report that it reaches `node`
     /// counts only while that peer is alive.
-    pub(crate) fn is_gone(&self, node: i32, nodes: &[i32]) -> bool {
+    pub(crate) fn is_gone(&self, node: NodeId, nodes: &[NodeId]) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         let own = self.context.node_id();
         if node == own {
@@ -117,7 +117,7 @@ impl Membership {
         }
 
         let peers = cluster.peer_status();
-        let reaches_node = |observer: i32| {
+        let reaches_node = |observer: NodeId| {
             observer == node
                 || (observer == own && peers.get(&node).is_some_and(PeerStatus::is_alive))
                 || peers.get(&observer).is_some_and(|peer| peer.is_alive() && peer.reaches(node))
@@ -127,37 +127,37 @@ impl Membership {
     }
 
     /// Whether any live peer reports that it can reach `node`.
-    pub(crate) fn is_reached_by_a_peer(&self, node: i32) -> bool {
+    pub(crate) fn is_reached_by_a_peer(&self, node: NodeId) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         cluster.peer_status().values().any(|peer| peer.is_alive() && peer.reaches(node))
     }
 
     /// The reachable nodes and the flags that each live peer last reported, by the peer's ID. The results of
     /// `Self::is_gone` cannot change unless this map changes.
-    pub(crate) fn nodes_and_flags_by_peer(&self) -> BTreeMap<i32, NodesAndFlags> {
+    pub(crate) fn nodes_and_flags_by_peer(&self) -> BTreeMap<NodeId, NodesAndFlags> {
         let Some(cluster) = &self.cluster else { return BTreeMap::new() };
         let peers = cluster.peer_status();
         let live = peers.iter().filter(|(_, peer)| peer.is_alive());
         live.map(|(node, peer)| (*node, peer.nodes_and_flags.clone())).collect()
     }
 
-    fn is_congested(&self, node: i32) -> bool {
+    fn is_congested(&self, node: NodeId) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.peer_transport.is_congested(node))
     }
 
     /// Whether `node` is a live peer whose last heartbeat satisfies `holds`, which runs under the peers' lock.
-    fn peer_reports(&self, node: i32, holds: impl FnOnce(&PeerStatus) -> bool) -> bool {
+    fn peer_reports(&self, node: NodeId, holds: impl FnOnce(&PeerStatus) -> bool) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         cluster.peer_status().get(&node).is_some_and(|peer| peer.is_alive() && holds(peer))
     }
 
     /// Whether `node` is a live peer whose last heartbeat has `flag`.
-    fn peer_has_flag(&self, node: i32, flag: i32) -> bool {
+    fn peer_has_flag(&self, node: NodeId, flag: i32) -> bool {
         self.peer_reports(node, |peer| peer.has_flag(flag))
     }
 
     /// Whether `node` is a live peer whose last heartbeat lacks `flag`.
-    fn peer_lacks_flag(&self, node: i32, flag: i32) -> bool {
+    fn peer_lacks_flag(&self, node: NodeId, flag: i32) -> bool {
         self.peer_reports(node, |peer| !peer.has_flag(flag))
     }
 }
@@ -166,34 +166,34 @@ impl Membership {
 impl Membership {
     /// Whether leadership may be transferred to a node: it is alive, can connect to this node, and does not decline
     /// leadership.
-    pub(crate) fn accepts_leadership(&self, node: i32) -> bool {
+    pub(crate) fn accepts_leadership(&self, node: NodeId) -> bool {
         let own = self.context.node_id();
         self.is_willing_to_lead(node) && self.peer_reports(node, |peer| peer.reaches(own))
     }
 
     /// Whether another node is alive and does not decline leadership.
-    pub(crate) fn is_willing_to_lead(&self, node: i32) -> bool {
+    pub(crate) fn is_willing_to_lead(&self, node: NodeId) -> bool {
         self.peer_lacks_flag(node, DECLINES_LEADERSHIP)
     }
 
-    pub(in crate::membership) fn is_fit_peer(&self, node: i32) -> bool {
+    pub(in crate::membership) fn is_fit_peer(&self, node: NodeId) -> bool {
         self.peer_lacks_flag(node, IS_UNFIT)
     }
 
     /// Whether a peer would accept leadership from this node, except that it stalled recently.
-    pub(crate) fn is_only_on_probation(&self, node: i32) -> bool {
+    pub(crate) fn is_only_on_probation(&self, node: NodeId) -> bool {
         self.peer_reports(node, |peer| {
             peer.has_flag(ONLY_ON_PROBATION) && peer.reaches(self.context.node_id())
         })
     }
 
     /// Whether another node reports that a restored cluster has taken the archive over.
-    pub(crate) fn reports_take_over(&self, node: i32) -> bool {
+    pub(crate) fn reports_take_over(&self, node: NodeId) -> bool {
         self.peer_has_flag(node, IS_SUPERSEDED)
     }
 
     /// The faults that another node reports.
-    pub(crate) fn faults_of(&self, node: i32) -> Vec<NodeFault> {
+    pub(crate) fn faults_of(&self, node: NodeId) -> Vec<NodeFault> {
         let reported = FAULTS.iter().filter(|(_, flag)| self.peer_has_flag(node, *flag));
         reported.map(|(fault, _)| *fault).collect()
     }
@@ -214,7 +214,7 @@ impl Membership {
         let image = self.context.metadata();
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return false };
 
-        let has_space = |node: &i32| {
+        let has_space = |node: &NodeId| {
             if *node == self.context.node_id() {
                 !self.context.is_disk_full()
             } else {
@@ -234,7 +234,7 @@ impl Membership {
 
         let image = self.context.metadata();
         let Some(topic) = image.topics_by_id.get(&topic) else { return false };
-        let is_full = |node: &i32| {
+        let is_full = |node: &NodeId| {
             if *node == self.context.node_id() {
                 is_own_disk_full
             } else {
@@ -261,7 +261,7 @@ impl Membership {
     }
 
     /// Whether `node` is a live peer that reports no slow disk.
-    fn has_working_disk(&self, node: i32) -> bool {
+    fn has_working_disk(&self, node: NodeId) -> bool {
         self.peer_lacks_flag(node, DISK_IS_SLOW)
     }
 

@@ -60,7 +60,7 @@ impl Opened {
 fn open_directory(options: &NodeOptions) -> Result<DataDirectory, ReplicationError> {
     let random_uuid = || Uuid::from_u64_pair((options.entropy)(), (options.entropy)());
     let opener = Opener {
-        node_id: options.broker.id,
+        node_id: options.broker.id.0,
         // A cluster member learns the cluster ID when it joins.
         new_cluster_id: match &options.cluster {
             Some(_) => String::new(),

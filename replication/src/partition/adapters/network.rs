@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use super::{pipeline::Pipeline, throttle::Throttle};
 use crate::{
-    Partition,
+    NodeId, Partition,
     metadata::METADATA_TOPIC_ID,
     raft::{
         entry::TypeConfig,
@@ -73,7 +73,7 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn node(&self) -> Option<i32> {
+    pub(super) fn node(&self) -> Option<NodeId> {
         self.transport.node_of(self.target)
     }
 

@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{Partition, lock};
+use crate::{NodeId, Partition, lock};
 
 /// Replication to a replica is throttled if the replica is missing more than this many bytes of committed data. The
 /// throttle does not apply while a commit is waiting for that replica.
@@ -33,7 +33,7 @@ pub(crate) struct Throttle {
     /// Keeps the waiting requests in order.
     turn: tokio::sync::Mutex<()>,
     /// By the receiving node. A request holds a slot until its response.
-    slots: Mutex<BTreeMap<Option<i32>, Arc<Semaphore>>>,
+    slots: Mutex<BTreeMap<Option<NodeId>, Arc<Semaphore>>>,
     /// Whether replication to learners is paused.
     pub(super) paused: watch::Sender<bool>,
 }
@@ -85,20 +85,20 @@ impl Throttle {
         self.paused.send_if_modified(|was| std::mem::replace(was, paused) != paused);
     }
 
-    fn slots_of(&self, node: Option<i32>) -> Arc<Semaphore> {
+    fn slots_of(&self, node: Option<NodeId>) -> Arc<Semaphore> {
         let new = || Arc::new(Semaphore::new(MAX_CATCH_UP_IN_FLIGHT));
         Arc::clone(lock(&self.slots).entry(node).or_insert_with(new))
     }
 
     /// A slot for a request to `node`, if no rate is set and one is free.
-    pub(super) fn admit_at_once(&self, node: Option<i32>) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn admit_at_once(&self, node: Option<NodeId>) -> Option<OwnedSemaphorePermit> {
         if self.has_rate() { None } else { self.slots_of(node).try_acquire_owned().ok() }
     }
 
     /// Waits until the rate limit admits `bytes`, and for `slots`. Returns without them once `is_urgent` returns true.
     pub(super) async fn admit(
         &self,
-        node: Option<i32>,
+        node: Option<NodeId>,
         slots: usize,
         bytes: u64,
         is_urgent: impl Fn() -> bool,
@@ -191,15 +191,15 @@ mod tests {
     #[tokio::test]
     async fn all_partitions_share_the_slots_of_a_receiving_node() {
         let throttle = Throttle::default();
-        let mut slots: Vec<_> = std::iter::from_fn(|| throttle.admit_at_once(Some(2))).collect();
+        let mut slots: Vec<_> = std::iter::from_fn(|| throttle.admit_at_once(Some(NodeId(2)))).collect();
         assert_eq!(slots.len(), MAX_CATCH_UP_IN_FLIGHT);
-        assert!(throttle.admit_at_once(Some(3)).is_some(), "a slow node holds up no other");
+        assert!(throttle.admit_at_once(Some(NodeId(3))).is_some(), "a slow node holds up no other");
         assert!(
-            throttle.admit(Some(2), 1, 1, || true).now_or_never().is_some(),
+            throttle.admit(Some(NodeId(2)), 1, 1, || true).now_or_never().is_some(),
             "a commit waits for no slot"
         );
 
-        let mut waiting = pin!(throttle.admit(Some(2), 1, 1, || false));
+        let mut waiting = pin!(throttle.admit(Some(NodeId(2)), 1, 1, || false));
         assert!((&mut waiting).now_or_never().is_none());
         slots.pop();
         assert!(waiting.await.is_some());

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::{Cluster, CrashKind, Member, Mutation, on_virtual_time, sleep_ms};
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     metadata::MetadataImage,
     tests::planted::{self, Bug},
 };
@@ -28,7 +28,7 @@ impl Cluster {
         for ((at, _), started) in nodes.iter().zip(join_all(starts).await) {
             match started {
                 Ok(Ok(node)) => self.members[*at].node = Some(node),
-                Ok(Err(ReplicationError::Rejected(_))) | Err(_) => self.network.leave(*at as i32 + 1),
+                Ok(Err(ReplicationError::Rejected(_))) | Err(_) => self.network.leave(NodeId(*at as i32 + 1)),
                 Ok(Err(error)) => panic!("seed {}: {error}", self.seed),
             }
         }
@@ -73,7 +73,7 @@ async fn return_during_a_second_bootstrap(seed: u64) {
     let mut cluster = Cluster::unstarted(seed, 3, Mutation::None);
     assert_eq!(cluster.start_after(&[(0, 0), (1, 0)]).await, 2, "seed {seed}");
     let first = cluster.elected().await.metadata();
-    let kept = usize::from(cluster.elected().await.context.node_id() == 2);
+    let kept = usize::from(cluster.elected().await.context.node_id() == NodeId(2));
     let wiped = 1 - kept;
     for at in [kept, wiped] {
         cluster.crash_node(at, CrashKind::PowerCut).await;

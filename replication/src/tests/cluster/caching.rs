@@ -28,7 +28,7 @@ use super::{
     sleep_ms,
 };
 use crate::{
-    Acks, Completion, Partition, ProducerKey, UNCLEAN_EPOCH_STEP, lock,
+    Acks, Completion, NodeId, Partition, ProducerKey, UNCLEAN_EPOCH_STEP, lock,
     metadata::{Configs, MetadataError},
     partition::Health,
     storage::flusher::Mutation,
@@ -241,7 +241,7 @@ impl History {
         let count = self.cluster.members.len();
         let at = self.cluster.node_of(&leader);
         drop(leader);
-        let id = |step: usize| ((at + step) % count + 1) as i32;
+        let id = |step: usize| NodeId(((at + step) % count + 1) as i32);
 
         for step in count / 2 + 1..count {
             self.cluster.network.sever(id(0), id(step));

@@ -12,6 +12,7 @@ use crate::{
     lock,
     metadata::{Configs, MetadataError},
     storage::flusher::Mutation,
+    tests::node_ids,
     tests::{batch, disk::Event, sequenced},
 };
 
@@ -65,7 +66,7 @@ fn a_small_partition_moves_within_a_second() {
         cluster.wait_for_leader(0).await.append_committed(batch(&["a"])).await.unwrap();
         sleep_ms(1000).await;
 
-        let to = Some(vec![1, 2, 3, 4]);
+        let to = Some(node_ids([1, 2, 3, 4]));
         let change = Move { topic: cluster.topics[0].id, partition: 0, to, pinning: Pinning::Pin };
         cluster.elected().await.reassign(vec![change]).await.remove(0).unwrap();
         assert!(cluster.is_moving().await);
@@ -92,11 +93,11 @@ fn a_repair_cannot_be_cancelled_but_a_reassignment_beside_it_can() {
         };
         let error = reassign(None).await.unwrap_err().to_string();
         assert!(error.contains("node 3") && error.contains("cannot be cancelled"), "{error}");
-        reassign(Some(vec![1, 2, 4])).await.unwrap();
+        reassign(Some(node_ids([1, 2, 4]))).await.unwrap();
         reassign(None).await.unwrap();
         cluster.set_throttle(1 << 30).await;
         cluster.settle().await;
-        assert_eq!(cluster.elected().await.metadata().topics_by_id[&topic].partitions, [[1, 2, 3]]);
+        assert_eq!(cluster.elected().await.metadata().topics_by_id[&topic].partitions, [node_ids([1, 2, 3])]);
         cluster.end().await;
     });
 }
@@ -104,7 +105,7 @@ fn a_repair_cannot_be_cancelled_but_a_reassignment_beside_it_can() {
 #[test]
 fn a_reassignment_that_needs_a_corrupt_replica_has_it_repaired() {
     // The last of the nodes has the corrupt replica: one that stays, or a new one.
-    for to in [vec![1, 3], vec![1, 2, 4]] {
+    for to in [node_ids([1, 3]), node_ids([1, 2, 4])] {
         on_virtual_time(async {
             let mut cluster = Cluster::found(1, 3, Mutation::None).await;
             cluster.network.corrupt_no_frames();
@@ -114,7 +115,7 @@ fn a_reassignment_that_needs_a_corrupt_replica_has_it_repaired() {
             let topic = cluster.topics[0].id;
             let change = Move { topic, partition: 0, to: Some(to.clone()), pinning: Pinning::Pin };
             cluster.elected().await.reassign(vec![change]).await.remove(0).unwrap();
-            let replica = || cluster.node(to[to.len() - 1] as usize - 1).partition(topic, 0);
+            let replica = || cluster.node(to[to.len() - 1].0 as usize - 1).partition(topic, 0);
             let deadline = Instant::now() + Duration::from_secs(60);
             while !replica().is_some_and(|it| it.has_raft_task() || !it.is_blank()) {
                 assert!(Instant::now() < deadline, "the replica was not created");

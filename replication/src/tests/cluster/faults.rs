@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::{Cluster, CrashKind, Member, sleep_ms};
-use crate::{Node, lock, partition::Health, tests::batch};
+use crate::{Node, NodeId, lock, partition::Health, tests::batch};
 
 /// With a healthy, connected majority, writes resume within this time even while the fault persists.
 pub(super) const RESUME_WITHIN: Duration = Duration::from_secs(5);
@@ -152,8 +152,8 @@ impl Cluster {
         meanwhile: impl AsyncFnOnce(&Self),
     ) {
         let (id, next) = (self.members[at].id, self.members[(at + 1) % self.members.len()].id);
-        let others: Vec<i32> = self.members.iter().map(|it| it.id).filter(|it| *it != id).collect();
-        tracing::info!(now = ?self.begun.elapsed(), ?fault, node = id, "fault");
+        let others: Vec<NodeId> = self.members.iter().map(|it| it.id).filter(|it| *it != id).collect();
+        tracing::info!(now = ?self.begun.elapsed(), ?fault, node = id.0, "fault");
         self.network.corrupt_no_frames();
         match fault {
             Fault::Killed => self.crash_node(at, CrashKind::PowerCut).await,
@@ -199,7 +199,7 @@ impl Cluster {
             }
             Fault::EmptyDirectory => {
                 self.crash_node(at, CrashKind::PowerCut).await;
-                self.members[at] = Member::new(id);
+                self.members[at] = Member::new(id.0);
             }
             Fault::RaftTasksCrash => {
                 let node = self.node(at);
@@ -269,7 +269,7 @@ impl Cluster {
     }
 
     /// Makes every sync on these nodes take `sync_takes`, and restores normal speed on all others.
-    pub(super) fn slow_down(&self, nodes: &[i32], sync_takes: Duration) {
+    pub(super) fn slow_down(&self, nodes: &[NodeId], sync_takes: Duration) {
         *lock(&self.slow_disks) = nodes.iter().map(|node| (*node, sync_takes)).collect();
     }
 

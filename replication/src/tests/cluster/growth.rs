@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 use super::{Cluster, CrashKind, Member, on_virtual_time, send, sleep_ms};
-use crate::lock;
+use crate::{NodeId, lock};
 
 /// The learners have the entry that makes them voters, and the only voter has lost it. They campaign while it starts.
 #[test]
@@ -18,7 +18,7 @@ fn an_only_voter_starts_although_its_learners_campaign() {
 async fn crash_during_promotion(seed: u64) {
     let mut cluster = Cluster::alone(seed).await;
     let topic = cluster.topics[0].id;
-    lock(&cluster.slow_disks).insert(1, Duration::from_millis(200));
+    lock(&cluster.slow_disks).insert(NodeId(1), Duration::from_millis(200));
     cluster.members.extend([Member::new(2), Member::new(3)]);
     cluster.heal().await;
     let promoted = async {

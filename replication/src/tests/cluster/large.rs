@@ -9,9 +9,10 @@ use tokio::time::Instant;
 
 use super::{Cluster, CrashKind, Member, Mutation, on_virtual_time, sleep_ms};
 use crate::{
-    Node,
+    Node, NodeId,
     cluster::placement::{Candidate, place_partitions},
     metadata::{Configs, MetadataError, NewTopic},
+    tests::node_ids,
 };
 
 const TOPIC_PARTITIONS: usize = 100;
@@ -59,23 +60,23 @@ fn size(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |size| size.parse().unwrap())
 }
 
-fn rack_of(node: i32) -> Option<String> {
-    Some(format!("zone-{}", node % 3))
+fn rack_of(node: NodeId) -> Option<String> {
+    Some(format!("zone-{}", node.0 % 3))
 }
 
 impl Cluster {
     async fn add_in_racks(&mut self, nodes: RangeInclusive<i32>) {
-        self.members.extend(nodes.map(|id| Member { rack: rack_of(id), ..Member::new(id) }));
+        self.members.extend(nodes.map(|id| Member { rack: rack_of(NodeId(id)), ..Member::new(id) }));
         self.heal().await;
     }
 
-    async fn set(&self, node: Option<i32>, name: &str, value: &str) {
+    async fn set(&self, node: Option<NodeId>, name: &str, value: &str) {
         let configs = Configs::from([(name.to_owned(), value.to_owned())]);
         self.elected().await.alter_broker(node, |_| Ok::<_, MetadataError>(configs)).await.unwrap();
     }
 
     /// The replicas that are assigned to these nodes, without those that are still joining.
-    async fn replicas_on(&self, nodes: &[i32]) -> u64 {
+    async fn replicas_on(&self, nodes: &[NodeId]) -> u64 {
         let image = self.elected().await.metadata();
         let mut count = 0;
         for topic in image.topics.values() {
@@ -86,7 +87,7 @@ impl Cluster {
     }
 
     /// Waits until `needed` replicas, or `MOVES_PER_STEP`, have moved to or from these nodes.
-    async fn await_moves(&self, nodes: &[i32], needed: u64) {
+    async fn await_moves(&self, nodes: &[NodeId], needed: u64) {
         let before = self.replicas_on(nodes).await;
         for _ in 0..300 {
             sleep_ms(1000).await;
@@ -124,7 +125,8 @@ fn a_large_cluster_grows_drains_a_node_and_loses_a_rack() {
         LONGEST_POLLS.set(Some(HashMap::new()));
 
         let begun = Instant::now();
-        let brokers = Vec::from_iter((1..=nodes).map(|node| Candidate { node, rack: rack_of(node) }));
+        let brokers =
+            Vec::from_iter((1..=nodes).map(NodeId).map(|node| Candidate { node, rack: rack_of(node) }));
         for number in 0..partitions / TOPIC_PARTITIONS {
             let topic = NewTopic {
                 name: format!("topic-{number}"),
@@ -141,21 +143,22 @@ fn a_large_cluster_grows_drains_a_node_and_loses_a_rack() {
 
         let begun = Instant::now();
         let all = nodes + nodes / 5;
-        let new_nodes = Vec::from_iter(nodes + 1..=all);
+        let new_nodes = node_ids(nodes + 1..=all);
         cluster.add_in_racks(nodes + 1..=all).await;
         cluster.await_moves(&new_nodes, partitions as u64 / 4).await;
         report("a fifth more nodes join", begun);
 
         let begun = Instant::now();
-        cluster.elected().await.check_room_to_leave(7).await.unwrap();
-        let held = cluster.replicas_on(&[7]).await;
-        cluster.set(Some(7), "node.state", "leaves").await;
-        cluster.await_moves(&[7], held * 9 / 10).await;
+        let drained = NodeId(7);
+        cluster.elected().await.check_room_to_leave(drained).await.unwrap();
+        let held = cluster.replicas_on(&[drained]).await;
+        cluster.set(Some(drained), "node.state", "leaves").await;
+        cluster.await_moves(&[drained], held * 9 / 10).await;
         report("one node is drained", begun);
 
-        let rack = Vec::from_iter((1..=all).filter(|node| rack_of(*node) == rack_of(2)));
+        let rack = Vec::from_iter((1..=all).map(NodeId).filter(|node| rack_of(*node) == rack_of(NodeId(2))));
         cluster.set(None, "replica.absence.max.ms", "20000").await;
-        for (node, other) in rack.iter().flat_map(|node| (1..=all).map(move |other| (*node, other))) {
+        for (node, other) in rack.iter().flat_map(|node| (1..=all).map(move |other| (*node, NodeId(other)))) {
             cluster.network.cut(node, other, true);
             cluster.network.cut(other, node, true);
         }
@@ -165,7 +168,7 @@ fn a_large_cluster_grows_drains_a_node_and_loses_a_rack() {
         report("a rack is cut off, and all partitions have leaders again", begun);
 
         for node in &rack {
-            cluster.crash_node(*node as usize - 1, CrashKind::Killed).await;
+            cluster.crash_node(node.0 as usize - 1, CrashKind::Killed).await;
         }
         cluster.await_moves(&rack, partitions as u64 * 9 / 10).await;
         report("the rack's replicas are rebuilt", begun);

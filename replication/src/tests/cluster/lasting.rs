@@ -19,7 +19,7 @@ use super::{
     on_virtual_time, sleep_ms,
 };
 use crate::{
-    Acks, Completion,
+    Acks, Completion, NodeId,
     cluster::{
         elections::candidate::step_down_and_campaign,
         placement::{Move, Pinning},
@@ -27,6 +27,7 @@ use crate::{
     metadata::{Configs, MetadataError, NewTopic},
     partition::Health,
     tests::batch,
+    tests::node_ids,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -38,12 +39,12 @@ impl Cluster {
         let mut cluster = Self::unstarted(seed, 3, Mutation::None);
         cluster.heal().await;
         // Until its first heartbeat, a node counts as down.
-        while (0..3).any(|at| (1..=3).any(|id| !cluster.node(at).is_alive(id))) {
+        while (0..3).any(|at| (1..=3).any(|id| !cluster.node(at).is_alive(NodeId(id)))) {
             sleep_ms(1).await;
         }
-        let first = cluster.elected().await.context.options.broker.id as usize - 1;
+        let first = cluster.elected().await.context.options.broker.id.0 as usize - 1;
         let order = [first, (first + 1) % 3, (first + 2) % 3];
-        cluster.create_topics(order.map(|at| at as i32 + 1).into()).await;
+        cluster.create_topics(order.map(|at| NodeId(at as i32 + 1)).into()).await;
         cluster.longest_gap(usize::MAX, 3 * SECOND).await;
         assert_eq!(cluster.node_of(&*cluster.wait_for_leader(0).await), first);
         (cluster, order)
@@ -255,7 +256,7 @@ fn an_election_ends_although_all_disks_are_slow() {
         on_virtual_time(async {
             let (mut cluster, [leader, other, _]) = Cluster::led_by_controller(91).await;
             let epoch = cluster.wait_for_leader(0).await.offsets().unwrap().epoch;
-            cluster.slow_down(&[1, 2, 3], Duration::from_millis(round_ms));
+            cluster.slow_down(&node_ids(1..=3), Duration::from_millis(round_ms));
             cluster.crash_node(leader, CrashKind::Killed).await;
             let gap = cluster.longest_gap(leader, 20 * SECOND).await;
             let replica = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
@@ -320,7 +321,7 @@ fn disks_that_stall_together_cause_no_election() {
         let (cluster, _) = Cluster::led_by_controller(71).await;
         let leader = cluster.wait_for_leader(0).await;
         let epoch = leader.offsets().unwrap().epoch;
-        cluster.slow_down(&[1, 2, 3], 4 * SECOND);
+        cluster.slow_down(&node_ids(1..=3), 4 * SECOND);
         cluster.longest_gap(usize::MAX, 20 * SECOND).await;
         cluster.slow_down(&[], Duration::ZERO);
         cluster.assert_serves(usize::MAX).await;
@@ -442,7 +443,7 @@ fn stale_names_split_no_cluster() {
             let node = cluster.node(at);
             assert_eq!(node.membership.live_peers().len(), 2);
             assert!((1..=3).all(|id| {
-                node.context.peer_transport.as_ref().unwrap().relay_of(&super::address(id)).is_none()
+                node.context.peer_transport.as_ref().unwrap().relay_of(&super::address(NodeId(id))).is_none()
             }));
         }
         cluster.end().await;
@@ -490,7 +491,7 @@ fn a_controller_that_commits_nothing_is_replaced() {
         let (old, begun) = (cluster.node(at), Instant::now());
         let large = NewTopic {
             name: "large".to_owned(),
-            partitions: vec![vec![1, 2, 3]; 100],
+            partitions: vec![node_ids([1, 2, 3]); 100],
             configs: Configs::new(),
             is_pinned: true,
             is_automatic: false,
@@ -515,7 +516,7 @@ fn a_controller_that_cannot_begin_is_replaced() {
         cluster.network.corrupt_no_frames();
         let large = NewTopic {
             name: "large".to_owned(),
-            partitions: vec![vec![1, 2, 3]; 100],
+            partitions: vec![node_ids([1, 2, 3]); 100],
             configs: Configs::new(),
             is_pinned: true,
             is_automatic: false,
@@ -738,7 +739,7 @@ fn a_reassignment_keeps_an_intact_replica() {
     on_virtual_time(async {
         let (mut cluster, [first, second, _]) = Cluster::led_by_controller(88).await;
         let (topic, ids) = (cluster.topics[0].id, [first, second].map(|at| cluster.members[at].id));
-        let reassign = async |cluster: &Cluster, to: &[i32]| {
+        let reassign = async |cluster: &Cluster, to: &[NodeId]| {
             let to = Move { topic, partition: 0, to: Some(to.into()), pinning: Pinning::Pin };
             cluster.elected().await.reassign(vec![to]).await.remove(0).unwrap();
             sleep_ms(10_000).await;
@@ -912,7 +913,7 @@ fn a_killed_replica_remembers_what_was_committed() {
             let (mut cluster, [lagging, restored, witness]) = Cluster::led_by_controller(91).await;
             cluster.move_controller(lagging, witness).await;
             let kept = cluster.snapshot(restored);
-            let id = |at: usize| at as i32 + 1;
+            let id = |at: usize| NodeId(at as i32 + 1);
             for at in [restored, witness] {
                 cluster.network.sever(id(lagging), id(at));
             }

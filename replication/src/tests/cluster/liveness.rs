@@ -11,10 +11,12 @@ use std::{
 
 use super::{Cluster, CrashKind, Mutation, SeededRng, faults::Fault, produce, seeds, simulate_all, sleep_ms};
 use crate::{
+    NodeId,
     cluster::placement::{Move, Pinning},
     lock,
     metadata::{Configs, MetadataError},
     tasks,
+    tests::node_ids,
 };
 
 const FAULTS_PER_HISTORY: usize = 2;
@@ -23,12 +25,12 @@ const FAULTS_PER_HISTORY: usize = 2;
 #[derive(Clone, Debug)]
 enum Operation {
     Reassign(Move),
-    Decommission(i32),
+    Decommission(NodeId),
 }
 
 impl Cluster {
     fn random_operation(&mut self, fault: Fault, is_last: bool) -> Option<Operation> {
-        let mut nodes: Vec<i32> = self.members.iter().map(|member| member.id).collect();
+        let mut nodes: Vec<NodeId> = self.members.iter().map(|member| member.id).collect();
         shuffle(&mut nodes, &mut self.chance);
         if is_last && nodes.len() > 3 && self.chance.one_in(3) {
             return Some(Operation::Decommission(nodes[0]));
@@ -63,7 +65,7 @@ impl Cluster {
     }
 
     /// Waits until a node that is being decommissioned has left, and stops it.
-    async fn finish_decommission(&mut self, id: i32) {
+    async fn finish_decommission(&mut self, id: NodeId) {
         self.heal().await;
         sleep_ms(5000).await;
         let image = self.elected().await.metadata();
@@ -79,7 +81,7 @@ impl Cluster {
     }
 }
 
-fn shuffle(nodes: &mut [i32], chance: &mut SeededRng) {
+fn shuffle(nodes: &mut [NodeId], chance: &mut SeededRng) {
     for at in 0..nodes.len() {
         nodes.swap(at, chance.below(nodes.len() as u64) as usize);
     }
@@ -89,7 +91,7 @@ async fn history(seed: u64) -> String {
     let mut cluster = Cluster::unstarted(seed, 3 + (seed % 3) as i32, Mutation::None);
     cluster.network.corrupt_no_frames();
     cluster.heal().await;
-    cluster.create_topics(vec![1, 2, 3]).await;
+    cluster.create_topics(node_ids([1, 2, 3])).await;
     let stop = Arc::new(AtomicBool::new(false));
     let producers: Vec<_> = (0..)
         .zip(&cluster.topics)

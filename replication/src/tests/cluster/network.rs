@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::{SeededRng, wires::IncomingConnections};
 use crate::{
-    Partition, lock,
+    NodeId, Partition, lock,
     raft::{
         entry::{Payload, RaftEntry, TypeConfig},
         snapshot::SnapshotContents,
@@ -46,23 +46,23 @@ pub(super) struct Network {
 #[derive(Default)]
 struct State {
     /// The replicas of each running node, by node ID.
-    nodes: BTreeMap<i32, Arc<Replicas>>,
+    nodes: BTreeMap<NodeId, Arc<Replicas>>,
     /// The node that hosts each replica.
-    places: BTreeMap<ReplicaId, i32>,
+    places: BTreeMap<ReplicaId, NodeId>,
     /// Links that are cut: from, to.
-    cut: BTreeSet<(i32, i32)>,
+    cut: BTreeSet<(NodeId, NodeId)>,
     /// (client, server) node pairs whose connections drop all traffic.
-    blocked: BTreeSet<(i32, i32)>,
+    blocked: BTreeSet<(NodeId, NodeId)>,
     /// Connections last used before this time silently drop all traffic.
     silenced: Option<Instant>,
     /// A node whose large frames never arrive.
-    small_frames_only: Option<i32>,
+    small_frames_only: Option<NodeId>,
     /// Stale DNS entries: an entry `(a, b)` makes node `a`'s host name resolve to node `b`.
-    names: BTreeMap<i32, i32>,
+    names: BTreeMap<NodeId, NodeId>,
     /// A node whose name does not resolve yet.
-    unresolved: Option<i32>,
+    unresolved: Option<NodeId>,
     /// A slow node, and the delay added to its responses.
-    slow: Option<(i32, Duration)>,
+    slow: Option<(NodeId, Duration)>,
     /// Percentage of messages dropped.
     lost: u64,
     /// Bytes per second of each connection.
@@ -76,7 +76,7 @@ struct State {
     /// How many bytes were written to connections.
     carried_bytes: usize,
     /// The listener of each running node.
-    ports: BTreeMap<i32, IncomingConnections>,
+    ports: BTreeMap<NodeId, IncomingConnections>,
 }
 
 impl Network {
@@ -84,34 +84,34 @@ impl Network {
         Arc::new(Self { chance: Mutex::new(SeededRng::new(seed)), state: Mutex::default() })
     }
 
-    pub(super) fn place(&self, replica: ReplicaId, node: i32) {
+    pub(super) fn place(&self, replica: ReplicaId, node: NodeId) {
         lock(&self.state).places.insert(replica, node);
     }
 
-    pub(super) fn join(&self, node: i32, replicas: &Arc<Replicas>) {
+    pub(super) fn join(&self, node: NodeId, replicas: &Arc<Replicas>) {
         lock(&self.state).nodes.insert(node, Arc::clone(replicas));
     }
 
-    pub(super) fn leave(&self, node: i32) {
+    pub(super) fn leave(&self, node: NodeId) {
         let mut state = lock(&self.state);
         state.nodes.remove(&node);
         state.ports.remove(&node);
     }
 
-    pub(super) fn open_port(&self, node: i32, port: IncomingConnections) {
+    pub(super) fn open_port(&self, node: NodeId, port: IncomingConnections) {
         lock(&self.state).ports.insert(node, port);
     }
 
-    pub(super) fn port(&self, node: i32) -> Option<IncomingConnections> {
+    pub(super) fn port(&self, node: NodeId) -> Option<IncomingConnections> {
         lock(&self.state).ports.get(&node).cloned()
     }
 
-    pub(super) fn is_cut(&self, from: i32, to: i32) -> bool {
+    pub(super) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         lock(&self.state).cut.contains(&(from, to))
     }
 
     /// Cuts or restores one direction of a link.
-    pub(super) fn cut(&self, from: i32, to: i32, cut: bool) {
+    pub(super) fn cut(&self, from: NodeId, to: NodeId, cut: bool) {
         let mut state = lock(&self.state);
         if cut {
             state.cut.insert((from, to))
@@ -121,16 +121,16 @@ impl Network {
     }
 
     /// Cuts both directions of a link.
-    pub(super) fn sever(&self, a: i32, b: i32) {
+    pub(super) fn sever(&self, a: NodeId, b: NodeId) {
         lock(&self.state).cut.extend([(a, b), (b, a)]);
     }
 
     /// Blocks the connections that one node opens to another, as a firewall does.
-    pub(super) fn block_calls(&self, caller: i32, called: i32) {
+    pub(super) fn block_calls(&self, caller: NodeId, called: NodeId) {
         lock(&self.state).blocked.insert((caller, called));
     }
 
-    pub(super) fn is_blocked(&self, call: (i32, i32)) -> bool {
+    pub(super) fn is_blocked(&self, call: (NodeId, NodeId)) -> bool {
         lock(&self.state).blocked.contains(&call)
     }
 
@@ -144,25 +144,25 @@ impl Network {
         lock(&self.state).silenced.is_some_and(|at| last_used <= at)
     }
 
-    pub(super) fn drop_large_frames(&self, from: i32) {
+    pub(super) fn drop_large_frames(&self, from: NodeId) {
         lock(&self.state).small_frames_only = Some(from);
     }
 
-    pub(super) fn drops_large_frames(&self, from: i32) -> bool {
+    pub(super) fn drops_large_frames(&self, from: NodeId) -> bool {
         lock(&self.state).small_frames_only == Some(from)
     }
 
     /// Makes the host name of node `name` resolve to node `to`.
-    pub(super) fn misdirect(&self, name: i32, to: i32) {
+    pub(super) fn misdirect(&self, name: NodeId, to: NodeId) {
         lock(&self.state).names.insert(name, to);
     }
 
     /// Blocks DNS lookups for a node; `None` unblocks them.
-    pub(super) fn delay_lookups(&self, name: Option<i32>) {
+    pub(super) fn delay_lookups(&self, name: Option<NodeId>) {
         lock(&self.state).unresolved = name;
     }
 
-    pub(super) async fn resolve(&self, name: i32) -> i32 {
+    pub(super) async fn resolve(&self, name: NodeId) -> NodeId {
         while lock(&self.state).unresolved == Some(name) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -170,7 +170,7 @@ impl Network {
     }
 
     /// Delays every response from `node` by `time`.
-    pub(super) fn slow(&self, node: i32, time: Duration) {
+    pub(super) fn slow(&self, node: NodeId, time: Duration) {
         lock(&self.state).slow = Some((node, time));
     }
 
@@ -262,7 +262,7 @@ impl Network {
         Duration::from_micros(100 + chance.below(longest))
     }
 
-    fn connects(&self, from: i32, to: i32) -> Option<Arc<Replicas>> {
+    fn connects(&self, from: NodeId, to: NodeId) -> Option<Arc<Replicas>> {
         let state = lock(&self.state);
         state.nodes.get(&to).filter(|_| !state.cut.contains(&(from, to))).cloned()
     }
@@ -270,7 +270,7 @@ impl Network {
 
 /// One node incarnation's Raft transport over the simulated network.
 pub(super) struct SimulatedTransport {
-    pub(super) node: i32,
+    pub(super) node: NodeId,
     pub(super) network: Arc<Network>,
 }
 

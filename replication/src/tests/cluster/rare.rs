@@ -34,6 +34,7 @@ use crate::{
     NodeOptions, Tuning,
     metadata::{Configs, NewTopic},
     storage::flusher::Mutation,
+    tests::node_ids,
     tests::planted::{self, Bug},
 };
 
@@ -74,7 +75,7 @@ pub(super) fn with_drawn_settings(options: NodeOptions) -> NodeOptions {
         settings: Configs::from([("log.cleaner.backoff.ms".to_owned(), backoff_ms.to_string())]),
         log_defaults: LogConfig {
             // Replicas of one partition roll at different offsets.
-            segment_bytes: Threshold::new("segment", 800..=8000).get() + 100 * options.broker.id as u64,
+            segment_bytes: Threshold::new("segment", 800..=8000).get() + 100 * options.broker.id.0 as u64,
             index_interval_bytes: 200,
             retention_ms: Some(Threshold::new("retention", 8000..=600_000).get()),
             delete_retention_ms: Threshold::new("tombstone retention", 0..=5000).get(),
@@ -104,7 +105,7 @@ impl History {
         cluster.heal().await;
         let topics = TOPICS.into_iter().zip(["delete", "compact,delete"]).map(|(name, policy)| NewTopic {
             name: name.to_owned(),
-            partitions: vec![vec![1, 2, 3]],
+            partitions: vec![node_ids([1, 2, 3])],
             configs: Configs::from([("cleanup.policy".to_owned(), policy.to_owned())]),
             is_pinned: true,
             is_automatic: false,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{Cluster, CrashKind, Member, Mutation, contents, on_virtual_time, seeds, simulate_all, sleep_ms};
 use crate::{
-    Loss, NotElected, ReplicationError, UncleanElection, cluster::elections::unclean::lead_alone, lock,
-    tests::batch,
+    Loss, NodeId, NotElected, ReplicationError, UncleanElection, cluster::elections::unclean::lead_alone,
+    lock, tests::batch, tests::node_ids,
 };
 
 impl Cluster {
@@ -14,7 +14,7 @@ impl Cluster {
         let mut cluster = Self::unstarted(seed, 5, Mutation::None);
         cluster.network.corrupt_no_frames();
         cluster.heal().await;
-        cluster.create_topics(nodes.into()).await;
+        cluster.create_topics(node_ids(nodes.to_vec())).await;
         cluster.longest_gap(usize::MAX, Duration::from_secs(2)).await;
         cluster
     }
@@ -37,8 +37,8 @@ async fn old_majority_returns(seed: u64) -> String {
     let topic = cluster.topics[0].id;
     let healthy = cluster.elected().await.elect_unclean(vec![(topic, 0)], false).await;
     assert!(matches!(healthy[..], [Err(NotElected::NotNeeded)]), "seed {seed}");
-    for node in 1..=3 {
-        for other in [4, 5] {
+    for node in node_ids(1..=3) {
+        for other in node_ids([4, 5]) {
             cluster.network.sever(node, other);
         }
     }
@@ -56,8 +56,8 @@ async fn old_majority_returns(seed: u64) -> String {
     drop(old_leader);
 
     let preview = cluster.elect_unclean(true).await.unwrap();
-    assert_eq!((preview.node, preview.loss), (1, Loss::Possible), "seed {seed}");
-    assert_eq!(cluster.node(0).metadata().topics_by_id[&topic].partitions, [[1, 4, 5]]);
+    assert_eq!((preview.node, preview.loss), (NodeId(1), Loss::Possible), "seed {seed}");
+    assert_eq!(cluster.node(0).metadata().topics_by_id[&topic].partitions, [node_ids([1, 4, 5])]);
     assert_eq!(cluster.elect_unclean(false).await.unwrap(), preview, "seed {seed}");
     assert!(matches!(cluster.elect_unclean(false).await, Err(NotElected::NotNeeded)), "seed {seed}");
     let winner = cluster.node(0).partition(topic, 0).unwrap();
@@ -118,7 +118,7 @@ fn empty_nodes_elect_nobody() {
         }
         let both = cluster.topics.iter().map(|topic| (topic.id, 0)).collect();
         let elections = cluster.elected().await.elect_unclean(both, false).await;
-        assert!(elections.iter().all(|it| it.as_ref().is_ok_and(|it| it.node == 1)), "{elections:?}");
+        assert!(elections.iter().all(|it| it.as_ref().is_ok_and(|it| it.node == NodeId(1))), "{elections:?}");
         cluster.recover().await;
         cluster.assert_nothing_lost().await;
         cluster.end().await;

@@ -16,7 +16,7 @@ async fn with_a_record() -> (Cluster, usize) {
     cluster.network.corrupt_no_frames();
     cluster.wait_for_leader(0).await.append_committed(batch(&["kept"])).await.unwrap();
     cluster.agree().await;
-    let at = cluster.elected().await.context.node_id() as usize % 3;
+    let at = cluster.elected().await.context.node_id().0 as usize % 3;
     (cluster, at)
 }
 

@@ -9,11 +9,12 @@ use tokio::time::{Instant, timeout};
 
 use super::{Cluster, CrashKind, Member, Mutation, contents, on_virtual_time, scenarios::append, sleep_ms};
 use crate::{
-    Isolation, Partition, ReplicationError, Waiting,
+    Isolation, NodeId, Partition, ReplicationError, Waiting,
     cluster::placement::{Move, Pinning},
     metadata::{Configs, MetadataError, MetadataRecord, NewTopic, TopicInfo},
     node::start::Opened,
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
+    tests::node_ids,
     tests::{Clock, batch, options_on, sequenced},
 };
 
@@ -49,7 +50,7 @@ impl Cluster {
         panic!("the replicas of an idle partition do not hibernate");
     }
 
-    async fn create_topic(&self, name: &str, partitions: Vec<Vec<i32>>) -> Arc<TopicInfo> {
+    async fn create_topic(&self, name: &str, partitions: Vec<Vec<NodeId>>) -> Arc<TopicInfo> {
         let new = NewTopic {
             name: name.to_owned(),
             partitions,
@@ -102,7 +103,7 @@ fn a_leader_that_was_deposed_in_hibernation_appends_nothing() {
         let cluster = Cluster::found(2, 3, Mutation::None).await;
         let old = cluster.hibernating_leader().await;
         let (id, end) = (cluster.members[cluster.node_of(&old)].id, old.log().last_log_id());
-        for other in 1..=3 {
+        for other in node_ids(1..=3) {
             cluster.network.cut(id, other, true);
             cluster.network.cut(other, id, true);
         }
@@ -312,9 +313,9 @@ fn a_failure_costs_traffic_only_for_the_leaders_that_changed() {
         cluster.heal().await;
         cluster.members.extend((4..=nodes).map(Member::new));
         cluster.heal().await;
-        let bystanders = (1..nodes).flat_map(|node| vec![vec![node]; 40]).collect();
+        let bystanders = (1..nodes).flat_map(|node| vec![vec![NodeId(node)]; 40]).collect();
         cluster.create_topic("bystanders", bystanders).await;
-        let affected = cluster.create_topic("affected", vec![vec![nodes, 1, 2]; 4]).await;
+        let affected = cluster.create_topic("affected", vec![node_ids([nodes, 1, 2]); 4]).await;
         sleep_ms(6000).await;
         for count in [&LEADER_BYTES, &FULL_SCANS, &SELECTED] {
             count.set(0);
@@ -323,7 +324,11 @@ fn a_failure_costs_traffic_only_for_the_leaders_that_changed() {
         sleep_ms(3000).await;
         for at in 0..nodes as usize - 1 {
             let leaders = affected.indexes().map(|index| cluster.node(at).leader(&affected, index).unwrap());
-            assert!(leaders.into_iter().all(|it| it.node <= 2 && it.in_sync == [1, 2]), "node {}", at + 1);
+            assert!(
+                leaders.into_iter().all(|it| it.node <= NodeId(2) && it.in_sync == node_ids([1, 2])),
+                "node {}",
+                at + 1
+            );
         }
         let (bytes, scans) = (LEADER_BYTES.get() / (nodes as usize - 1), FULL_SCANS.get());
         let visits = SELECTED.get() / 2;
@@ -342,11 +347,11 @@ fn a_failure_costs_traffic_only_for_the_leaders_that_changed() {
 fn a_reassignment_writes_only_what_changed() {
     on_virtual_time(async {
         let mut cluster = Cluster::found(1, 3, Mutation::None).await;
-        let topic = cluster.create_topic("wide", vec![vec![1]; 100]).await.id;
+        let topic = cluster.create_topic("wide", vec![vec![NodeId(1)]; 100]).await.id;
         let written = async |cluster: &Cluster, partition| {
             let node = cluster.elected().await;
             let before = node.context.metadata.size();
-            let to = Some(vec![2]);
+            let to = Some(vec![NodeId(2)]);
             node.reassign(vec![Move { topic, partition, to, pinning: Pinning::Pin }])
                 .await
                 .remove(0)
@@ -362,7 +367,7 @@ fn a_reassignment_writes_only_what_changed() {
         let delta = written(&cluster, 1).await;
         assert!(delta * 4 < whole, "{delta} bytes, and {whole} for whole records");
         let expected = Arc::clone(&cluster.elected().await.metadata().topics_by_id[&topic]);
-        assert_eq!(expected.partitions[..3], [[2], [2], [1]]);
+        assert_eq!(expected.partitions[..3], [[2], [2], [1]].map(node_ids));
         for at in 0..3 {
             cluster.crash_node(at, CrashKind::PowerCut).await;
         }
@@ -377,7 +382,7 @@ fn a_reassignment_writes_only_what_changed() {
 fn the_balancer_respects_the_limit_of_a_new_node() {
     on_virtual_time(async {
         let mut cluster = Cluster::found(1, 3, Mutation::None).await;
-        let partitions = vec![vec![1, 2, 3]; 8];
+        let partitions = vec![node_ids([1, 2, 3]); 8];
         let topic = NewTopic {
             name: "wide".to_owned(),
             partitions,
@@ -389,7 +394,7 @@ fn the_balancer_respects_the_limit_of_a_new_node() {
         cluster.members.push(Member { replica_limit: 2, ..Member::new(4) });
         cluster.heal().await;
         sleep_ms(60_000).await;
-        assert_eq!(cluster.elected().await.metadata().replica_count(4), 2);
+        assert_eq!(cluster.elected().await.metadata().replica_count(NodeId(4)), 2);
         cluster.end().await;
     });
 }
@@ -404,7 +409,7 @@ fn a_reassignment_respects_the_limit_of_its_target() {
         let to_new_node = |topic: &TopicInfo| Move {
             topic: topic.id,
             partition: 0,
-            to: Some(vec![1, 2, 4]),
+            to: Some(node_ids([1, 2, 4])),
             pinning: Pinning::Pin,
         };
         let results = node.reassign(cluster.topics.iter().map(to_new_node).collect()).await;
@@ -412,7 +417,10 @@ fn a_reassignment_respects_the_limit_of_its_target() {
             matches!(&results[..], [Ok(()), Err(MetadataError::Limit(why))] if why.contains("node 4")),
             "{results:?}"
         );
-        assert_eq!((node.metadata().replica_count(4), node.metadata().replica_count(1)), (1, 2));
+        assert_eq!(
+            (node.metadata().replica_count(NodeId(4)), node.metadata().replica_count(NodeId(1))),
+            (1, 2)
+        );
         drop(node);
         cluster.end().await;
     });
@@ -424,14 +432,14 @@ fn a_controlled_shutdown_transfers_all_leaders() {
     on_virtual_time(async {
         let cluster = Cluster::found(1, 3, Mutation::None).await;
         cluster.network.corrupt_no_frames();
-        let topic = cluster.create_topic("wide", vec![vec![1, 2, 3]; 150]).await;
+        let topic = cluster.create_topic("wide", vec![node_ids([1, 2, 3]); 150]).await;
         sleep_ms(6000).await;
         let led_by = |node| {
             topic.indexes().filter(|it| cluster.node(1).leader(&topic, *it).unwrap().node == node).count()
         };
-        assert_eq!(led_by(1), 150);
+        assert_eq!(led_by(NodeId(1)), 150);
         cluster.node(0).prepare_shutdown().await;
-        assert_eq!(led_by(2) + led_by(3), 150);
+        assert_eq!(led_by(NodeId(2)) + led_by(NodeId(3)), 150);
         cluster.end().await;
     });
 }
@@ -441,13 +449,14 @@ fn a_controlled_shutdown_avoids_a_successor_that_fails_meanwhile() {
     on_virtual_time(async {
         let cluster = Cluster::found(1, 3, Mutation::None).await;
         cluster.network.corrupt_no_frames();
-        let topic = cluster.create_topic("wide", vec![vec![1, 2, 3]; 400]).await;
+        let topic = cluster.create_topic("wide", vec![node_ids([1, 2, 3]); 400]).await;
         sleep_ms(6000).await;
-        for other in [1, 3] {
-            cluster.network.sever(2, other);
+        for other in node_ids([1, 3]) {
+            cluster.network.sever(NodeId(2), other);
         }
         cluster.node(0).prepare_shutdown().await;
-        let moved = topic.indexes().filter(|it| cluster.node(2).leader(&topic, *it).unwrap().node == 3);
+        let moved =
+            topic.indexes().filter(|it| cluster.node(2).leader(&topic, *it).unwrap().node == NodeId(3));
         assert_eq!(moved.count(), 400);
         cluster.end().await;
     });

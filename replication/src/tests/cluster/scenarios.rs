@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{Cluster, CrashKind, Member, Mutation, contents, copy, on_virtual_time, send, sleep_ms};
 use crate::{
-    Partition, ReplicationError,
+    NodeId, Partition, ReplicationError,
     cluster::{
         placement::{Move, Pinning},
         reconfiguration::{self, Settled},
@@ -24,6 +24,7 @@ use crate::{
     partition::adapters::log::RaftLog,
     raft::entry::{to_raft, vote_to_raft},
     storage::flusher::{AfterDurable, Work},
+    tests::node_ids,
     tests::{batch, sequenced},
 };
 
@@ -208,7 +209,7 @@ fn a_flapping_link_deposes_nobody() {
         let epochs = || leaders.iter().map(|leader| leader.offsets().map(|offsets| offsets.epoch).ok());
         let before: Vec<_> = epochs().collect();
         let own = cluster.members[cluster.node_of(&leaders[0])].id;
-        let other = own % 3 + 1;
+        let other = NodeId(own.0 % 3 + 1);
         for round in 0..600 {
             cluster.network.cut(own, other, round % 2 == 0);
             cluster.network.cut(other, own, round % 2 == 0);
@@ -559,7 +560,7 @@ fn a_cluster_moves_to_other_nodes() {
             }
             let node = cluster.members[gone].node.clone().unwrap();
             if gone == 2 {
-                for other in 4..=6 {
+                for other in node_ids(4..=6) {
                     cluster.network.cut(id, other, true);
                     cluster.network.cut(other, id, true);
                 }
@@ -589,7 +590,7 @@ fn a_cluster_moves_to_other_nodes() {
             }
         }
         let node = cluster.elected().await;
-        assert_eq!(node.metadata().brokers.keys().copied().collect::<Vec<_>>(), [4, 5, 6]);
+        assert_eq!(node.metadata().brokers.keys().copied().collect::<Vec<_>>(), node_ids([4, 5, 6]));
         assert_eq!(node.context.metadata.voters().len(), 3);
         drop(node);
         let found = contents(&*cluster.wait_for_leader(0).await);
@@ -597,7 +598,7 @@ fn a_cluster_moves_to_other_nodes() {
         assert_eq!(found.len(), expected.len() + 30);
         let rejected = cluster.try_boot(0).await;
         assert!(matches!(rejected, Err(ReplicationError::Removed(_))), "{:?}", rejected.err());
-        cluster.network.leave(1);
+        cluster.network.leave(NodeId(1));
         cluster.end().await;
     });
 }
@@ -611,7 +612,7 @@ fn a_late_node_initializes_no_separate_raft_group() {
         cluster.crash_node(2, CrashKind::Killed).await;
         let late = NewTopic {
             name: "late".to_owned(),
-            partitions: vec![vec![1, 2, 3]],
+            partitions: vec![node_ids([1, 2, 3])],
             configs: Configs::new(),
             is_pinned: true,
             is_automatic: false,
@@ -626,8 +627,12 @@ fn a_late_node_initializes_no_separate_raft_group() {
         };
         cluster.topics.push((*created).clone());
         append(&cluster.wait_for_leader(2).await, 7, 0..20).await;
-        let moves =
-            vec![Move { topic: created.id, partition: 0, to: Some(vec![4, 5, 3]), pinning: Pinning::Pin }];
+        let moves = vec![Move {
+            topic: created.id,
+            partition: 0,
+            to: Some(node_ids([4, 5, 3])),
+            pinning: Pinning::Pin,
+        }];
         while !cluster.controller().is_some_and(|node| node.is_metadata_leader())
             || cluster.controller().unwrap().reassign(moves.clone()).await.remove(0).is_err()
         {
@@ -702,7 +707,7 @@ fn a_stale_report_does_not_complete_a_newer_reassignment() {
         let cluster = Cluster::found(1, 3, Mutation::None).await;
         let (node, topic) = (cluster.elected().await, cluster.topics[0].id);
         let before = node.metadata().next_offset;
-        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![2]), pinning: Pinning::Pin }])
+        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![NodeId(2)]), pinning: Pinning::Pin }])
             .await
             .remove(0)
             .unwrap();
@@ -716,7 +721,7 @@ fn a_stale_report_does_not_complete_a_newer_reassignment() {
             .unwrap();
         assert_eq!(node.metadata().topics_by_id[&topic].partitions[0].len(), 3);
         sleep_ms(10_000).await;
-        assert_eq!(node.metadata().topics_by_id[&topic].partitions[0], [2]);
+        assert_eq!(node.metadata().topics_by_id[&topic].partitions[0], [NodeId(2)]);
         drop(node);
         cluster.end().await;
     });
@@ -743,10 +748,15 @@ fn a_move_keeps_its_rate_and_can_be_paused() {
         let new = cluster.members[3].node.clone().unwrap();
         let copied = || new.context.replicas.partition(topic, 0).unwrap().size();
         set("false").await;
-        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![1, 2, 4]), pinning: Pinning::Pin }])
-            .await
-            .remove(0)
-            .unwrap();
+        node.reassign(vec![Move {
+            topic,
+            partition: 0,
+            to: Some(node_ids([1, 2, 4])),
+            pinning: Pinning::Pin,
+        }])
+        .await
+        .remove(0)
+        .unwrap();
         sleep_ms(3000).await;
         let before = copied();
         sleep_ms(10_000).await;
@@ -846,7 +856,7 @@ fn a_node_that_lost_writes_rejoins() {
         on_virtual_time(async {
             let mut cluster = Cluster::found(40 + seed, 3, Mutation::None).await;
             let at = seed as usize % 3;
-            let (own, other) = (at as i32 + 1, (at as i32 + 1) % 3 + 1);
+            let (own, other) = (NodeId(at as i32 + 1), NodeId((at as i32 + 1) % 3 + 1));
             for (name, nodes) in [("two", vec![other, own]), ("one", vec![own])] {
                 let new = NewTopic {
                     name: name.to_owned(),
@@ -911,7 +921,7 @@ fn a_node_that_lost_writes_waits_for_a_majority_of_others() {
         let moves = cluster.topics.iter().map(|it| Move {
             topic: it.id,
             partition: 0,
-            to: Some(vec![1, 4, 5]),
+            to: Some(node_ids([1, 4, 5])),
             pinning: Pinning::Pin,
         });
         let moves = moves.collect();
@@ -949,17 +959,22 @@ fn other_nodes_learn_the_leader_of_a_single_replica_partition() {
         let mut cluster = Cluster::found(48, 3, Mutation::None).await;
         let single = NewTopic {
             name: "single".to_owned(),
-            partitions: vec![vec![2]],
+            partitions: vec![vec![NodeId(2)]],
             configs: Configs::new(),
             is_pinned: true,
             is_automatic: false,
         };
         let node = cluster.elected().await;
         let topic = node.create_topics(vec![single], false).await.remove(0).unwrap();
-        node.reassign(vec![Move { topic: topic.id, partition: 0, to: Some(vec![2]), pinning: Pinning::Pin }])
-            .await
-            .remove(0)
-            .unwrap();
+        node.reassign(vec![Move {
+            topic: topic.id,
+            partition: 0,
+            to: Some(vec![NodeId(2)]),
+            pinning: Pinning::Pin,
+        }])
+        .await
+        .remove(0)
+        .unwrap();
         drop(node);
         for round in 0..20 {
             for at in 0..3 {
@@ -968,7 +983,11 @@ fn other_nodes_learn_the_leader_of_a_single_replica_partition() {
             cluster.heal().await;
             sleep_ms(1000).await;
             for node in cluster.members.iter().flat_map(|member| &member.node) {
-                assert_eq!(node.leader(&topic, 0).map(|leader| leader.node), Some(2), "round {round}");
+                assert_eq!(
+                    node.leader(&topic, 0).map(|leader| leader.node),
+                    Some(NodeId(2)),
+                    "round {round}"
+                );
             }
         }
         cluster.end().await;

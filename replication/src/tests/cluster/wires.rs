@@ -18,6 +18,7 @@ use tokio::{
 
 use super::{faults::LARGE_FRAME, network::Network};
 use crate::{
+    NodeId,
     net::{Net, Stream},
     tasks,
 };
@@ -35,7 +36,7 @@ pub(super) type IncomingConnections = mpsc::UnboundedSender<Box<dyn Stream>>;
 
 /// The endpoint through which a node opens and accepts simulated connections. A restarted node gets a new endpoint.
 pub(super) struct Port {
-    node: i32,
+    node: NodeId,
     network: Arc<Network>,
     arriving: Mutex<mpsc::UnboundedReceiver<Box<dyn Stream>>>,
     is_closed: AtomicBool,
@@ -48,12 +49,12 @@ impl fmt::Debug for Port {
 }
 
 /// The address of a node. Addresses sort in reverse order of node ID.
-pub(super) fn address(node: i32) -> String {
-    format!("node-{:02}:1", 99 - node)
+pub(super) fn address(node: NodeId) -> String {
+    format!("node-{:02}:1", 99 - node.0)
 }
 
 impl Port {
-    pub(super) fn open(node: i32, network: &Arc<Network>) -> Arc<Self> {
+    pub(super) fn open(node: NodeId, network: &Arc<Network>) -> Arc<Self> {
         let (sender, arriving) = mpsc::unbounded_channel();
         network.open_port(node, sender);
         Arc::new(Self {
@@ -69,7 +70,8 @@ impl Net for Port {
     fn connect<'a>(&'a self, to: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         async move {
             let from = self.node;
-            let to = 99 - to.trim_start_matches("node-").trim_end_matches(":1").parse::<i32>().unwrap();
+            let to =
+                NodeId(99 - to.trim_start_matches("node-").trim_end_matches(":1").parse::<i32>().unwrap());
             let to = self.network.resolve(to).await;
             sleep(self.network.latency()).await;
             while self.network.is_blocked((from, to))
@@ -106,8 +108,8 @@ impl Net for Port {
 /// Forwards one direction of a connection. `call` is the (client, server) node pair.
 async fn carry(
     network: Arc<Network>,
-    call: (i32, i32),
-    (from, to): (i32, i32),
+    call: (NodeId, NodeId),
+    (from, to): (NodeId, NodeId),
     mut source: ReadHalf<DuplexStream>,
     mut sink: WriteHalf<DuplexStream>,
 ) {

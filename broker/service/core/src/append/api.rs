@@ -23,7 +23,7 @@ use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use log_store::RecordBatch;
 use replication::{
-    Acks,
+    Acks, NodeId,
     metadata::{TopicInfo, access::Quota},
 };
 use uuid::Uuid;
@@ -82,7 +82,7 @@ pub async fn produce(
 /// One attempt of `produce`.
 async fn produce_on(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     topic: Uuid,
     index: i32,
     batch: Bytes,

@@ -9,7 +9,7 @@ use std::{
 use alluvium_protocol::Str;
 use alluvium_tracing::Exporter;
 use futures_util::{FutureExt, future::BoxFuture};
-use replication::{Node, metadata::BrokerInfo, supervise};
+use replication::{Node, NodeId, metadata::BrokerInfo, supervise};
 
 use super::{Broker, BrokerAddress, live_config::LiveConfig};
 use crate::{
@@ -63,7 +63,7 @@ pub trait BrokerInternals {
     fn spawn_tasks(self: &Arc<Self>);
 
     /// The other nodes that are alive.
-    fn live_peers(&self) -> Vec<i32>;
+    fn live_peers(&self) -> Vec<NodeId>;
 
     /// A runtime for an operation that did not arrive on a Kafka connection. The workers take turns.
     fn worker(&self) -> &replication::Worker;
@@ -140,8 +140,8 @@ impl BrokerInternals for Broker {
         }
     }
 
-    fn live_peers(&self) -> Vec<i32> {
-        let is_live_peer = |node: &i32| *node != self.node_id && self.node.is_alive(*node);
+    fn live_peers(&self) -> Vec<NodeId> {
+        let is_live_peer = |node: &NodeId| *node != self.node_id && self.node.is_alive(*node);
         self.node.metadata().brokers.keys().copied().filter(is_live_peer).collect()
     }
 

@@ -48,7 +48,7 @@ impl LiveConfig {
         let statement = own.statement();
         let own = own.with_bucket(&own.bucket_of_cluster(&image))?;
 
-        let without_dynamic = own.with_stated(&image.stated_after(own.node_id, &statement))?;
+        let without_dynamic = own.with_stated(&image.stated_after(own.node(), &statement))?;
         without_dynamic.check_new_node(&image.stated)?;
         let current = Arc::new(without_dynamic.with_dynamic(image.broker_configs(None))?);
         let basis = Basis {
@@ -109,7 +109,7 @@ impl LiveConfig {
     }
 
     fn replace(&self, basis: &mut Basis, image: &MetadataImage) -> Result<(), ConfigError> {
-        let node_id = self.own.node_id;
+        let node_id = self.own.node();
         let is_committed = image.stated.by_node.get(&node_id) == Some(&self.statement);
         let stated =
             if is_committed { &*image.stated } else { &image.stated_after(node_id, &self.statement) };

@@ -53,7 +53,7 @@ pub fn node_options(
         progress: Arc::new(progress),
         synced: Arc::new(move |took| fsync_seconds.observe(took.as_secs_f64())),
         broker: BrokerInfo {
-            id: config.node_id,
+            id: config.node(),
             endpoints: endpoints
                 .iter()
                 .map(|endpoint| (endpoint.listener.clone(), endpoint.host.clone(), endpoint.port))

@@ -2,7 +2,7 @@
 
 pub use alluvium_config::reports::PROTOCOLS;
 use alluvium_protocol::ErrorCode;
-use replication::metadata::access::acl::Operation;
+use replication::{NodeId, metadata::access::acl::Operation};
 use serde::{Deserialize, Serialize};
 
 use super::calls::{CloseClient, ListClients, format_id, nodes, parse_id};
@@ -24,7 +24,7 @@ pub const CLOSE_REASON: &str = "an operator has closed the connection";
 pub struct Client {
     /// Unique in the cluster.
     pub id: String,
-    pub node: i32,
+    pub node: NodeId,
     pub protocol: String,
     /// Without the prefix `User:`.
     pub user: String,
@@ -58,7 +58,7 @@ pub struct Listing {
     /// By node, and then the oldest first.
     pub clients: Vec<Client>,
     /// The nodes that are down or slow.
-    pub silent_nodes: Vec<i32>,
+    pub silent_nodes: Vec<NodeId>,
     pub is_truncated: bool,
 }
 

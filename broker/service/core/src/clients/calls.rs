@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use alluvium_security::Principal;
 use futures_util::future::join_all;
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::api::{Client, Filter, Listing, Source};
@@ -25,16 +26,16 @@ const MAX_BYTES: usize = 2 << 20;
 const CLIENT_BYTES: usize = 256;
 const SOURCE_BYTES: usize = 64;
 
-pub(super) fn format_id(node: i32, number: u64) -> String {
+pub(super) fn format_id(node: NodeId, number: u64) -> String {
     format!("{node}-{number:010x}")
 }
 
-pub(super) fn parse_id(id: &str) -> Option<(i32, u64)> {
+pub(super) fn parse_id(id: &str) -> Option<(NodeId, u64)> {
     let (node, number) = id.split_once('-')?;
     Some((node.parse().ok()?, u64::from_str_radix(number, 16).ok()?))
 }
 
-pub(super) fn nodes(broker: &Broker) -> BTreeSet<i32> {
+pub(super) fn nodes(broker: &Broker) -> BTreeSet<NodeId> {
     broker.node.metadata().brokers.keys().copied().chain([broker.node_id]).collect()
 }
 
@@ -79,7 +80,7 @@ impl Call for ListClients {
 
 impl ListClients {
     pub(super) async fn send_to_all(self, broker: &Arc<Broker>) -> Listing {
-        let (asked, silent_nodes): (Vec<i32>, Vec<i32>) = nodes(broker)
+        let (asked, silent_nodes): (Vec<NodeId>, Vec<NodeId>) = nodes(broker)
             .into_iter()
             .partition(|node| *node == broker.node_id || broker.node.is_alive(*node));
         let calls: Vec<_> =
@@ -115,7 +116,7 @@ impl ListClients {
             && consumes.as_deref().is_none_or(consumes_source)
     }
 
-    fn client_if_matching(&self, node: i32, state: &State) -> Option<Client> {
+    fn client_if_matching(&self, node: NodeId, state: &State) -> Option<Client> {
         let details = lock(&state.details);
         if !details.is_described() || state.is_closed() || !self.matches(&details) {
             return None;

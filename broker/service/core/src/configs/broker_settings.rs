@@ -2,7 +2,7 @@
 
 use alluvium_config::{Config, find_dynamic, is_applied_by_config, may_differ_by_broker};
 use alluvium_protocol::ErrorCode;
-use replication::metadata::Configs;
+use replication::{NodeId, metadata::Configs};
 
 use crate::{broker::Broker, error::ServiceError};
 
@@ -31,7 +31,7 @@ pub fn config_with(broker: &Broker, dynamic: &Configs) -> Result<Config, Service
 /// Checks the `next` dynamic settings of one broker or of all.
 pub(crate) fn check_broker_change(
     broker: &Broker,
-    node: Option<i32>,
+    node: Option<NodeId>,
     next: &Configs,
 ) -> Result<(), ServiceError> {
     let image = broker.node.metadata();

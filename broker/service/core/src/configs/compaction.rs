@@ -13,6 +13,7 @@ use alluvium_security::Principal;
 use futures_util::future::{join_all, try_join_all};
 use log_store::config::LogConfig;
 use replication::{
+    NodeId,
     metadata::{Configs, TopicInfo},
     tier::ReleasePause,
 };
@@ -52,7 +53,7 @@ impl Survey {
     }
 
     /// For the `next` settings of one broker or of all.
-    pub(super) async fn of_defaults(broker: &Arc<Broker>, scope: Option<i32>, next: &Configs) -> Self {
+    pub(super) async fn of_defaults(broker: &Arc<Broker>, scope: Option<NodeId>, next: &Configs) -> Self {
         let topics = inheriting_compaction(broker, scope, next);
         if topics.is_empty() {
             return Self::default();
@@ -88,7 +89,7 @@ impl Survey {
     pub(super) fn check_defaults(
         &self,
         broker: &Broker,
-        scope: Option<i32>,
+        scope: Option<NodeId>,
         next: &Configs,
     ) -> Result<(), ServiceError> {
         for topic in inheriting_compaction(broker, scope, next) {
@@ -125,7 +126,7 @@ fn topic_becomes_compacted(broker: &Broker, current: &Configs, next: &Configs) -
 }
 
 /// The tiered topics that would become compacted through the `next` settings of one broker or of all.
-fn inheriting_compaction(broker: &Broker, scope: Option<i32>, next: &Configs) -> Vec<Arc<TopicInfo>> {
+fn inheriting_compaction(broker: &Broker, scope: Option<NodeId>, next: &Configs) -> Vec<Arc<TopicInfo>> {
     if !has_bucket(broker) {
         return Vec::new();
     }

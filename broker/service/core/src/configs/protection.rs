@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use alluvium_protocol::ErrorCode;
 use log_store::config::LogConfig;
-use replication::metadata::{Configs, MetadataError};
+use replication::{
+    NodeId,
+    metadata::{Configs, MetadataError},
+};
 use uuid::Uuid;
 
 use crate::{broker::Broker, caller::Caller, error::ServiceError};
@@ -57,7 +60,7 @@ pub fn check_topic(
 /// Rejects the `next` settings of one broker or of all, if a protected topic that inherits them would keep fewer records.
 pub(super) fn check_defaults(
     broker: &Broker,
-    scope: Option<i32>,
+    scope: Option<NodeId>,
     next: &Configs,
 ) -> Result<(), ServiceError> {
     let image = broker.node.metadata();

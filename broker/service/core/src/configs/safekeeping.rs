@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use replication::{
-    Partition,
+    NodeId, Partition,
     metadata::{Configs, TopicInfo},
 };
 use tokio::time::Instant;
@@ -60,7 +60,7 @@ pub trait Safekeeper: Sync {
     fn before_defaults<'a>(
         &self,
         broker: &'a Arc<Broker>,
-        scope: Option<i32>,
+        scope: Option<NodeId>,
         planned: &'a Configs,
     ) -> BoxFuture<'a, ()>;
 }

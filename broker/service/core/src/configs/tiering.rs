@@ -3,7 +3,10 @@
 use alluvium_config::bucket::URL;
 use alluvium_protocol::ErrorCode;
 use log_store::config::{LogConfig, REMOTE_STORAGE};
-use replication::metadata::{Configs, MetadataImage};
+use replication::{
+    NodeId,
+    metadata::{Configs, MetadataImage},
+};
 
 use crate::{broker::Broker, error::ServiceError};
 
@@ -52,7 +55,7 @@ pub fn check_topic(
 
 /// The topic defaults of `node`. Once the cluster has an archive, topics are tiered by default, even if this node lacks
 /// the bucket's URL.
-pub fn log_defaults(broker: &Broker, image: &MetadataImage, node: i32) -> LogConfig {
+pub fn log_defaults(broker: &Broker, image: &MetadataImage, node: NodeId) -> LogConfig {
     let mut defaults = image.log_defaults(node, &broker.config().log_defaults);
     defaults.remote.is_enabled |= image.archive.is_some();
     defaults

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use replication::{Layout, PartitionName, StopCheck, metadata::MetadataImage};
+use replication::{Layout, NodeId, PartitionName, StopCheck, metadata::MetadataImage};
 
 use super::list_partitions;
 use crate::broker::Broker;
@@ -34,8 +34,8 @@ pub struct Survival {
 }
 
 /// The nodes of each rack. Empty unless there are two racks: the loss of the only one needs no check.
-pub fn racks(image: &MetadataImage) -> BTreeMap<&str, Vec<i32>> {
-    let mut racks: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
+pub fn racks(image: &MetadataImage) -> BTreeMap<&str, Vec<NodeId>> {
+    let mut racks: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for node in image.brokers.keys() {
         if let Some(rack) = image.rack(*node) {
             racks.entry(rack).or_default().push(*node);
@@ -74,7 +74,7 @@ pub fn survival(
     rows
 }
 
-pub fn restart_risks(broker: &Broker, node: i32) -> Vec<String> {
+pub fn restart_risks(broker: &Broker, node: NodeId) -> Vec<String> {
     let faults = broker.node.restart_faults(node).into_iter();
     faults.map(|fault| format!("broker {node} might not return: {fault}")).collect()
 }

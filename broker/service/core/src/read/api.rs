@@ -15,7 +15,7 @@ pub mod search;
 
 pub use alluvium_config::topic_names::MAX_NAME;
 use log_store::segment::SegmentSummary;
-use replication::Isolation;
+use replication::{Isolation, NodeId};
 
 use crate::broker::{Broker, BrokerAddress, BrokerInternals};
 pub use crate::{
@@ -34,7 +34,7 @@ pub use routed::{leader_offsets, offsets};
 
 /// Returns a node's advertised address on a listener, for responses that name the current leader. As in Metadata
 /// responses, any client may see it.
-pub fn node_address(broker: &Broker, listener: usize, node: i32) -> Option<BrokerAddress> {
+pub fn node_address(broker: &Broker, listener: usize, node: NodeId) -> Option<BrokerAddress> {
     broker.address_of(broker.node.metadata().brokers.get(&node)?, listener)
 }
 

@@ -10,6 +10,7 @@ use alluvium_security::Principal;
 use consumer_groups::{EpochPosition, Survivors, assigned::PartitionId};
 use futures_util::future::join_all;
 use log_store::LeaderEpoch;
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -60,7 +61,7 @@ pub(crate) struct Findings {
 /// Asks no leader whose epoch has not jumped, because no other election loses records (`partitions::losses`).
 pub(crate) async fn find_losses(broker: &Arc<Broker>, positions: BTreeSet<EpochPosition>) -> Findings {
     let mut findings = Findings::default();
-    let mut by_node: BTreeMap<i32, Vec<EpochPosition>> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, Vec<EpochPosition>> = BTreeMap::new();
     for position in positions {
         let PartitionId { topic_id, index } = position.partition;
         let Some(topic) = broker.partitions.topic_by_id(topic_id) else { continue };

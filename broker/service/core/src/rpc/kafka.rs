@@ -6,7 +6,7 @@ use std::{net::SocketAddr, time::Duration};
 use alluvium_protocol::{Request, Str, apis::APIS, decode_response, encode_request};
 use alluvium_security::Principal;
 use bytes::Bytes;
-use replication::ReplicationError;
+use replication::{NodeId, ReplicationError};
 
 use super::routing::REQUEST_TIMEOUT;
 use crate::{
@@ -87,7 +87,7 @@ pub async fn send_to_controller<R: Request>(
 /// The request times out, or the response cannot be decoded.
 pub(crate) async fn forward_to_node<R: Request>(
     broker: &Broker,
-    node: i32,
+    node: NodeId,
     request: &R,
     version: i16,
     timeout: Duration,
@@ -100,7 +100,7 @@ pub(crate) async fn forward_to_node<R: Request>(
 pub(crate) async fn forward_as<R: Request>(
     broker: &Broker,
     context: &Context,
-    node: i32,
+    node: NodeId,
     request: &R,
     version: i16,
 ) -> Result<R::Response, ReplicationError> {

@@ -6,7 +6,7 @@ use alluvium_clock::entropy;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{assigned::PartitionId, partition_for};
 use futures_util::future::BoxFuture;
-use replication::{metadata::TopicInfo, tier::SUPERSEDED};
+use replication::{NodeId, metadata::TopicInfo, tier::SUPERSEDED};
 use tokio::time::Instant;
 
 use crate::{broker::Broker, error::ServiceError};
@@ -61,7 +61,7 @@ impl RetryBackoff {
         &self,
         broker: &Broker,
         target: RouteTarget<'_>,
-        attempt: impl Fn(i32) -> F,
+        attempt: impl Fn(NodeId) -> F,
     ) -> Result<T, ServiceError> {
         self.retry(|| async { attempt(target.node(broker).await?).await }).await
     }
@@ -70,7 +70,7 @@ impl RetryBackoff {
 /// The node that a request must be routed to.
 #[derive(Clone, Copy)]
 pub enum RouteTarget<'a> {
-    Node(i32),
+    Node(NodeId),
     /// A call to it returns once the local metadata reflects the change.
     Controller,
     Leader(&'a TopicInfo, i32),
@@ -83,7 +83,7 @@ pub enum RouteTarget<'a> {
 }
 
 impl RouteTarget<'_> {
-    pub async fn node(self, broker: &Broker) -> Result<i32, ServiceError> {
+    pub async fn node(self, broker: &Broker) -> Result<NodeId, ServiceError> {
         let partition = match self {
             Self::Node(node) => return Ok(node),
             Self::Controller => {
@@ -120,7 +120,7 @@ pub async fn by_leader(
     broker: &Broker,
     topic: &TopicInfo,
     partitions: impl IntoIterator<Item = i32>,
-) -> BTreeMap<Option<i32>, Vec<i32>> {
+) -> BTreeMap<Option<NodeId>, Vec<i32>> {
     let mut nodes: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for index in partitions {
         let leader = RouteTarget::Leader(topic, index).node(broker).await.ok();

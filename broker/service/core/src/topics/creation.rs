@@ -6,7 +6,7 @@ use alluvium_config::topic_names::{CONSUMER_OFFSETS, TRANSACTION_STATE};
 use alluvium_protocol::ErrorCode;
 use futures_util::future::BoxFuture;
 use replication::{
-    ReplicationError,
+    NodeId, ReplicationError,
     metadata::{MetadataError, NewTopic, TopicInfo},
 };
 use tokio::sync::oneshot;
@@ -119,7 +119,7 @@ pub async fn add_partitions_within_limits(
     broker: &Broker,
     topic: Uuid,
     total: usize,
-    added: Vec<Vec<i32>>,
+    added: Vec<Vec<NodeId>>,
     is_pinned: bool,
 ) -> Result<Arc<TopicInfo>, MetadataError> {
     let _guard = broker.state::<Creations>().limits.lock().await;
@@ -131,7 +131,7 @@ pub async fn add_partitions_within_limits(
 /// leave capacity for the offsets topic.
 pub fn check_limits<'a>(
     broker: &Broker,
-    partitions: impl Iterator<Item = &'a Vec<i32>>,
+    partitions: impl Iterator<Item = &'a Vec<NodeId>>,
     is_offsets: bool,
 ) -> Result<(), MetadataError> {
     let image = broker.node.metadata();

@@ -98,7 +98,10 @@ async fn reassign_via_controller(
 
     let partitions = moves
         .into_iter()
-        .map(|planned| ReassignablePartition { partition_index: planned.partition, replicas: planned.to })
+        .map(|planned| ReassignablePartition {
+            partition_index: planned.partition,
+            replicas: planned.to.map(|nodes| nodes.into_iter().map(|node| node.0).collect()),
+        })
         .collect();
     let request = AlterPartitionReassignmentsRequest {
         topics: vec![ReassignableTopic { name: Str::from(&*topic.name), partitions }],

@@ -21,7 +21,7 @@ use consumer_groups::{
     transactions::{Request, Response},
 };
 use log_store::LeaderEpoch;
-use replication::{Partition, ProducerPosition};
+use replication::{NodeId, Partition, ProducerPosition};
 use tokio::time::Instant;
 
 use super::{Transactions, markers::End};
@@ -75,7 +75,7 @@ async fn is_live(broker: &Broker, partition: &Partition, producer_id: ProducerId
     let image = broker.node.confirmed_metadata().await.ok()?;
     let Some(topic) = image.topics.get(TRANSACTION_STATE) else { return Some(false) };
 
-    let mut by_node: BTreeMap<i32, Led> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, Led> = BTreeMap::new();
     for index in (0..).take(topic.partitions.len()) {
         let leader = broker.node.leader(topic, index)?;
         by_node.entry(leader.node).or_default().push(LedPartition { index, leader_epoch: leader.epoch });
@@ -116,7 +116,7 @@ async fn is_live_here(
 
 async fn is_live_at(
     broker: &Broker,
-    node: i32,
+    node: NodeId,
     led: Led,
     partition: &Partition,
     producer_id: ProducerId,
@@ -146,7 +146,7 @@ async fn is_live_at(
 }
 
 /// Succeeds if the node still leads these partitions in these epochs.
-async fn confirm_epochs(broker: &Broker, node: i32, led: Led) -> Option<()> {
+async fn confirm_epochs(broker: &Broker, node: NodeId, led: Led) -> Option<()> {
     let partitions = led.into_iter().map(|LedPartition { index, leader_epoch }| OffsetForLeaderPartition {
         partition: index,
         current_leader_epoch: leader_epoch.get(),

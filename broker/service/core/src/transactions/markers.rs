@@ -13,7 +13,7 @@ use consumer_groups::{
 };
 use futures_util::future::join_all;
 use log_store::{LeaderEpoch, Marker};
-use replication::{Completion, ProducerKey, metadata::MetadataImage};
+use replication::{Completion, NodeId, ProducerKey, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
 use super::{Transactions, hanging};
@@ -140,9 +140,9 @@ async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
 }
 
 /// Groups the partitions by leader node ID.
-fn leaders(broker: &Broker, left: &Partitions) -> BTreeMap<i32, Targets> {
+fn leaders(broker: &Broker, left: &Partitions) -> BTreeMap<NodeId, Targets> {
     let image = broker.node.metadata();
-    let mut by_leader: BTreeMap<i32, Targets> = BTreeMap::new();
+    let mut by_leader: BTreeMap<NodeId, Targets> = BTreeMap::new();
     for (name, indexes) in left {
         let Some(topic) = image.topics.get(name) else { continue };
         for index in indexes {
@@ -157,7 +157,7 @@ fn leaders(broker: &Broker, left: &Partitions) -> BTreeMap<i32, Targets> {
 
 async fn write_at(
     broker: &Arc<Broker>,
-    node: i32,
+    node: NodeId,
     end: End,
     partitions: Targets,
 ) -> Vec<(Arc<str>, i32, ErrorCode)> {

@@ -16,6 +16,7 @@ use consumer_groups::{
     Producer, partition_for,
     transactions::{Partitions, Request, Response, TransactionError},
 };
+use replication::NodeId;
 use tokio::time::Instant;
 
 use super::Transactions;
@@ -88,7 +89,7 @@ async fn join_once(
 /// Sends AddPartitionsToTxn to the coordinator on another node, and returns the first error in its response.
 async fn join_at(
     broker: &Broker,
-    node: i32,
+    node: NodeId,
     id: &str,
     producer: Producer,
     partitions: &Partitions,

@@ -27,7 +27,10 @@ use alluvium_service_core::{
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use log_store::config::MIRROR_STATE;
-use replication::metadata::{MetadataImage, TopicInfo, access::acl::Operation::Alter};
+use replication::{
+    NodeId,
+    metadata::{MetadataImage, TopicInfo, access::acl::Operation::Alter},
+};
 use uuid::Uuid;
 
 pub use crate::returns::{ReturnProducer, ReturnStep};
@@ -164,7 +167,7 @@ pub async fn final_ends(caller: &Caller, name: &str, ids: Vec<Uuid>) -> Result<F
     let image = broker.node().metadata();
 
     let mut topics = Vec::new();
-    let mut by_node: BTreeMap<i32, Vec<PartitionId>> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
     for id in ids.into_iter().collect::<HashSet<_>>() {
         let Some(topic) = image.topics_by_id.get(&id) else {
             return Err(rejected(format!("the topic with ID {id} has been deleted here")));

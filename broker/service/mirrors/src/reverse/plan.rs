@@ -26,13 +26,16 @@ use alluvium_service_core::{
     rpc::{Call, routing::RouteTarget},
 };
 use log_store::config::{LogConfig, MIRROR_NAME, RETURN_MIRROR};
-use replication::metadata::{
-    TopicInfo,
-    access::acl::{
-        Operation::{Alter, Delete},
-        ResourceType,
+use replication::{
+    NodeId,
+    metadata::{
+        TopicInfo,
+        access::acl::{
+            Operation::{Alter, Delete},
+            ResourceType,
+        },
+        features::MIRRORS,
     },
-    features::MIRRORS,
 };
 
 use super::{
@@ -459,7 +462,7 @@ fn share_starts(
 async fn require_space(broker: &Broker, candidates: &[Candidate]) -> Result<(), ServiceError> {
     let disks = broker.node().disks().await;
     for candidate in candidates.iter().filter(|candidate| candidate.is_replaced()) {
-        let mut needed: BTreeMap<i32, u64> = BTreeMap::new();
+        let mut needed: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (index, extent) in (0..).zip(&candidate.extents) {
             for node in candidate.info.wanted_nodes(index) {
                 *needed.entry(node).or_default() += extent.bytes;

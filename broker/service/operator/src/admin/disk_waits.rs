@@ -8,6 +8,7 @@ use alluvium_service_core::{
     error::ServiceError,
     rpc::{Call, CallId, routing::RouteTarget},
 };
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// `replication::cluster::placement::DiskWaits`, as it travels between nodes.
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub(super) struct DiskWaits {
     pub(super) moves: Vec<WaitingReplica>,
     /// The nodes that the next automatic moves would go to if they had room.
-    pub(super) nodes: Vec<i32>,
+    pub(super) nodes: Vec<NodeId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -24,7 +25,7 @@ pub(super) struct WaitingReplica {
     pub(super) partition: i32,
     pub(super) bytes: u64,
     /// The node that lacks the room. `None` if no node has enough.
-    pub(super) node: Option<i32>,
+    pub(super) node: Option<NodeId>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]

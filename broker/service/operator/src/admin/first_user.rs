@@ -32,7 +32,10 @@ use alluvium_service_core::{
     error::ServiceError,
     rpc::{Call, CallId, routing::RouteTarget},
 };
-use replication::metadata::access::{Access, AccessChange, Credential, Scram, Secret};
+use replication::{
+    NodeId,
+    metadata::access::{Access, AccessChange, Credential, Scram, Secret},
+};
 use serde::{Deserialize, Serialize};
 
 use self::last_password::LastPassword;
@@ -43,7 +46,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node whose settings this password came from, or that generated it. `None` if a client has set it.
-fn set_by_node(credential: &Credential) -> Option<i32> {
+fn set_by_node(credential: &Credential) -> Option<NodeId> {
     let salt = str::from_utf8(&credential.salt.0).ok()?;
     let (node, _) = salt.strip_prefix(SALT_PREFIX)?.split_once('-')?;
     node.parse().ok()
@@ -213,7 +216,7 @@ impl AdminSetup {
         Some(None)
     }
 
-    fn call(&self, node_id: i32) -> SetAdminPassword {
+    fn call(&self, node_id: NodeId) -> SetAdminPassword {
         let salt = format!("{SALT_PREFIX}{node_id}-{}", scram::random_text());
         let salted =
             |scram: &Scram| scram::salted(*scram, &self.password.0, salt.as_bytes(), *ITERATIONS.start());

@@ -18,7 +18,7 @@ use log_store::{
     data_directory::REACHED_ADDRESSES,
     disk::{RealDisk, write_file_atomically},
 };
-use replication::NodeFault;
+use replication::{NodeFault, NodeId};
 use tokio::time::Instant;
 
 use super::{
@@ -171,7 +171,7 @@ async fn probe(broker: &Arc<Broker>) -> Option<BTreeMap<usize, Failing>> {
     Some(failing)
 }
 
-fn describe(node: i32, Endpoint { listener, host, port }: &Endpoint, failure: &Failure) -> Failing {
+fn describe(node: NodeId, Endpoint { listener, host, port }: &Endpoint, failure: &Failure) -> Failing {
     let text = format!(
         "other brokers cannot use its listener {listener} at {host}:{port}: {} (if clients can, confirm that on such a \
          client with 'alluvium cluster config get --node {node}')",

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use alluvium_service_core::broker::{Broker, BrokerInternals};
 use futures_util::future::join_all;
-use replication::NodeFault;
+use replication::{NodeFault, NodeId};
 use tokio::time::Instant;
 
 use super::Round;
@@ -15,9 +15,9 @@ const RETRY: Duration = Duration::from_secs(2);
 
 pub(super) struct NewConnections {
     /// The nodes to which the last attempt failed.
-    failed: BTreeSet<i32>,
+    failed: BTreeSet<NodeId>,
     /// Those to which the attempt before it failed too, and why.
-    failing: Vec<(i32, String)>,
+    failing: Vec<(NodeId, String)>,
     due: Instant,
 }
 

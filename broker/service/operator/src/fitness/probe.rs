@@ -20,7 +20,10 @@ use alluvium_service_core::{
     rpc::{Call, CallId},
 };
 use futures_util::future::join_all;
-use replication::metadata::{BrokerInfo, MetadataImage};
+use replication::{
+    NodeId,
+    metadata::{BrokerInfo, MetadataImage},
+};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -68,7 +71,7 @@ pub(super) struct OwnListener {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ProbeListeners {
-    pub(super) node: i32,
+    pub(super) node: NodeId,
     /// Whether that node has just joined, and has yet to pass its checks.
     pub(super) is_new: bool,
     pub(super) listeners: Vec<OwnListener>,
@@ -143,7 +146,7 @@ fn is_loopback(host: &str) -> bool {
 }
 
 /// Whether `node` advertises a loopback host, although it is on another machine than the other nodes.
-pub(super) fn is_private(image: &MetadataImage, node: i32, host: &str) -> bool {
+pub(super) fn is_private(image: &MetadataImage, node: NodeId, host: &str) -> bool {
     let peer_address = image.peer(node).and_then(|peer| peer.address.rsplit_once(':'));
     is_loopback(host) && peer_address.is_some_and(|(peer_host, _)| !is_loopback(peer_host))
 }
@@ -155,7 +158,7 @@ struct Prober<'a> {
 }
 
 impl Prober<'_> {
-    async fn connect(&self, node: i32, target: &Endpoint) -> Result<(), Failure> {
+    async fn connect(&self, node: NodeId, target: &Endpoint) -> Result<(), Failure> {
         if is_private(self.image, node, &target.host) {
             return Err(Failure::new(Reach::Nowhere, "only its own machine reaches a loopback address"));
         }
@@ -178,12 +181,12 @@ impl Prober<'_> {
         }
     }
 
-    async fn ask_for_identity(&self, mut stream: TcpStream, node: i32) -> io::Result<()> {
+    async fn ask_for_identity(&self, mut stream: TcpStream, node: NodeId) -> io::Result<()> {
         let request = ApiVersionsRequest {
             client_software_name: Str::from_static(OWN_SOFTWARE),
             client_software_version: Str::from_static(env!("CARGO_PKG_VERSION")),
             cluster_id: Some(self.image.cluster_id.as_str().into()),
-            node_id: node,
+            node_id: node.0,
         };
         stream.write_all(&encode_request(&request, IDENTITY_VERSION, 0, &Str::from_static("broker"))).await?;
 

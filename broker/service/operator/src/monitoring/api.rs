@@ -20,7 +20,10 @@ use alluvium_service_core::{
     caller::Caller,
     lock,
 };
-use replication::metadata::access::acl::{Operation::Describe, ResourceType::Group};
+use replication::{
+    NodeId,
+    metadata::access::acl::{Operation::Describe, ResourceType::Group},
+};
 
 use super::{Monitor, calls};
 pub use crate::monitoring::{
@@ -69,7 +72,7 @@ pub fn own_url(broker: &Broker) -> Option<&str> {
 }
 
 /// The HTTP URLs of the other brokers, with their node IDs. Like a broker's Kafka address, they are not secret.
-pub fn peer_urls(broker: &Broker) -> Vec<(i32, String)> {
+pub fn peer_urls(broker: &Broker) -> Vec<(NodeId, String)> {
     let image = broker.node().metadata();
     let history = lock(&broker.state::<Monitor>().history);
 
@@ -89,7 +92,7 @@ pub fn peer_urls(broker: &Broker) -> Vec<(i32, String)> {
 }
 
 /// The HTTP URLs of all brokers that have one, by node ID.
-pub async fn http_urls(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
+pub async fn http_urls(broker: &Arc<Broker>) -> BTreeMap<NodeId, String> {
     discover_peers(broker).await;
     let own = own_url(broker).map(|url| (broker.node_id, url.to_owned()));
     peer_urls(broker).into_iter().chain(own).collect()

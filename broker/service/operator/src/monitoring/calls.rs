@@ -12,7 +12,7 @@ use alluvium_service_core::{
     tasks::blocking::run_cancellable,
 };
 use futures_util::future::join_all;
-use replication::ReplicationError;
+use replication::{NodeId, ReplicationError};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -32,9 +32,9 @@ pub(super) fn register(broker: &mut Broker) {
 }
 
 pub(super) struct Responses<T> {
-    pub(super) by_node: BTreeMap<i32, T>,
+    pub(super) by_node: BTreeMap<NodeId, T>,
     /// The nodes that are down, have failed the call, or run an older version.
-    pub(super) silent_nodes: Vec<i32>,
+    pub(super) silent_nodes: Vec<NodeId>,
 }
 
 /// Sends a call to every node, including this one.
@@ -124,7 +124,7 @@ impl Call for PullVersion {
 }
 
 /// The version of each node that responds, by node ID.
-pub async fn versions(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
+pub async fn versions(broker: &Arc<Broker>) -> BTreeMap<NodeId, String> {
     let pulls = broker.live_peers().into_iter().map(|peer| async move {
         let version = PullVersion.send(broker, RouteTarget::Node(peer)).await.ok()?;
         Some((peer, version))

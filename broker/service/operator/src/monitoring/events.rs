@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// The number of rebalances that are kept, and of other events. A flood of rebalances does not displace the others.
@@ -11,20 +12,20 @@ const MAX_EVENTS: usize = 500;
 pub struct Event {
     pub at_ms: i64,
     /// The node that reported the event.
-    pub node: i32,
+    pub node: NodeId,
     pub kind: EventKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
-    BrokerDown(i32),
-    BrokerUp(i32),
+    BrokerDown(NodeId),
+    BrokerUp(NodeId),
     /// The reporting node started. A quick restart may not show as `BrokerDown`.
     Started,
     /// The reporting node became the controller.
     Controller,
     /// A broker's state changed to `up`, `maintenance`, `decommissioning` or `removed`.
-    BrokerState(i32, String),
+    BrokerState(NodeId, String),
     /// A leader change or a replica move. `partitions` names the first of `count` partitions.
     Replicas {
         what: String,
@@ -42,7 +43,7 @@ pub(crate) struct EventLog {
     cluster: VecDeque<Event>,
     rebalances: VecDeque<Event>,
     /// When each broker that is down stopped responding.
-    pub(crate) down_since: BTreeMap<i32, i64>,
+    pub(crate) down_since: BTreeMap<NodeId, i64>,
 }
 
 impl EventLog {
@@ -76,13 +77,13 @@ mod tests {
     #[test]
     fn an_outage_is_listed_once_and_outlasts_a_flood_of_rebalances() {
         let mut log = EventLog::default();
-        for (at_ms, kind) in (0..).zip([BrokerUp(3), BrokerDown(3), BrokerDown(3), BrokerUp(3), BrokerUp(3)])
-        {
-            log.add(&Event { at_ms, node: 1, kind });
+        let kinds = [BrokerUp, BrokerDown, BrokerDown, BrokerUp, BrokerUp].map(|kind| kind(NodeId(3)));
+        for (at_ms, kind) in (0..).zip(kinds) {
+            log.add(&Event { at_ms, node: NodeId(1), kind });
         }
         let kind = Rebalance { group: "g".into(), cause: String::new() };
         for _ in 0..2 * MAX_EVENTS {
-            log.add(&Event { at_ms: 9, node: 1, kind: kind.clone() });
+            log.add(&Event { at_ms: 9, node: NodeId(1), kind: kind.clone() });
         }
         assert_eq!(log.iter().take(3).map(|event| event.at_ms).collect::<Vec<_>>(), [1, 3, 9]);
         assert_eq!((log.iter().count(), log.down_since.len()), (2 + MAX_EVENTS, 0));

@@ -6,6 +6,7 @@ use std::{
 };
 
 use alluvium_service_core::metrics::SECONDS;
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -79,7 +80,7 @@ pub(crate) struct Point {
     /// The number of sampling intervals that this point has data for.
     pub(crate) steps: u32,
     /// The traffic of all topics but the internal ones, by node ID.
-    pub(crate) nodes: Vec<(i32, Traffic)>,
+    pub(crate) nodes: Vec<(NodeId, Traffic)>,
     pub(crate) topics: Vec<(Uuid, Traffic)>,
     /// Whether `topics` omits a topic that had traffic.
     pub(crate) omits_topics: bool,
@@ -188,7 +189,7 @@ pub(crate) struct History {
     fine: BTreeMap<i64, Point>,
     /// The older, merged points.
     coarse: BTreeMap<i64, Point>,
-    pub(crate) sources: BTreeMap<i32, Source>,
+    pub(crate) sources: BTreeMap<NodeId, Source>,
     pub(crate) events: EventLog,
 }
 
@@ -201,7 +202,7 @@ fn add_steps(points: &mut BTreeMap<i64, Point>, start_ms: i64, step_ms: i64, poi
 
 impl History {
     /// Adds a node's sample, unless it has been added before.
-    pub(crate) fn add(&mut self, node: i32, sample: &Sample) {
+    pub(crate) fn add(&mut self, node: NodeId, sample: &Sample) {
         let source = self.sources.entry(node).or_default();
         if !sample.id.follows(source.last) {
             return;
@@ -263,7 +264,7 @@ impl History {
 mod tests {
     use super::*;
 
-    fn sample(node: i32, step: i64, topics: u128) -> Sample {
+    fn sample(node: NodeId, step: i64, topics: u128) -> Sample {
         let traffic = |bytes_in| Traffic { bytes_in, ..Traffic::default() };
         let mut point = Point {
             steps: 1,
@@ -280,7 +281,7 @@ mod tests {
     fn two_hours_of_samples_stay_within_the_bound_and_keep_their_averages() {
         let (mut history, steps) = (History::default(), 2 * RETAINED_MS / STEP_MS);
         for step in 0..steps {
-            for node in [1, 2, 2] {
+            for node in [1, 2, 2].map(NodeId) {
                 history.add(node, &sample(node, step, 40));
             }
             history.age(step * STEP_MS);
@@ -300,7 +301,7 @@ mod tests {
     fn an_interval_is_shown_once_every_node_has_reported_it() {
         let mut history = History::default();
         for (node, step) in [(1, 8), (2, 8), (1, 9)] {
-            history.add(node, &sample(node, step, 0));
+            history.add(NodeId(node), &sample(NodeId(node), step, 0));
         }
         assert_eq!([1, 2].map(|nodes| history.complete_until(10 * STEP_MS + 1, nodes) / STEP_MS), [10, 9]);
         assert_eq!(history.complete_until(20 * STEP_MS, 2) / STEP_MS, 18, "silence becomes a gap");

@@ -11,6 +11,7 @@ use alluvium_service_core::{
     tasks::blocking::run_cancellable,
 };
 use consumer_groups::request::{ListGroups, ListedGroup, Request, Response};
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -28,7 +29,7 @@ pub(crate) struct Report {
     /// Whether `groups` is incomplete, because there are too many or a coordinator is loading.
     pub(crate) omits_groups: bool,
     /// The node IDs of the metadata voters, if this node is the controller.
-    pub(crate) voters: Option<Vec<i32>>,
+    pub(crate) voters: Option<Vec<NodeId>>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]

@@ -19,7 +19,7 @@ use alluvium_service_core::{
     health::MAX_LISTED,
     lock,
 };
-use replication::cluster::placement::NodeState;
+use replication::{NodeId, cluster::placement::NodeState};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -84,7 +84,7 @@ struct Sampler {
     lag_due: u64,
     events_until_ms: i64,
     rebalances_until_ms: i64,
-    brokers: BTreeMap<i32, SeenBroker>,
+    brokers: BTreeMap<NodeId, SeenBroker>,
     is_controller: bool,
     /// Whether this node reached no majority of the brokers when it last checked which are up.
     is_cut_off: bool,
@@ -143,7 +143,8 @@ impl Sampler {
         }
         self.latency = latency;
 
-        let seems_down = |id: i32, seen: &SeenBroker| seen.is_up == Some(true) && !broker.node().is_alive(id);
+        let seems_down =
+            |id: NodeId, seen: &SeenBroker| seen.is_up == Some(true) && !broker.node().is_alive(id);
         if self.brokers.iter().any(|(id, seen)| seems_down(*id, seen)) {
             sleep(HEARTBEAT_WAIT).await;
         }
@@ -315,7 +316,7 @@ impl Sampler {
 
     /// Whether a broker is up. Returns `was_up` if its missing heartbeats prove nothing, because this node has just
     /// started or was paused.
-    fn is_up(&self, broker: &Broker, id: i32, was_up: Option<bool>) -> Option<bool> {
+    fn is_up(&self, broker: &Broker, id: NodeId, was_up: Option<bool>) -> Option<bool> {
         if broker.node().is_alive(id) {
             return Some(true);
         }

@@ -17,7 +17,7 @@ use alluvium_service_core::{
 };
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::{join_all, join4};
-use replication::{Assessment, PartitionName, metadata::MetadataImage};
+use replication::{Assessment, NodeId, PartitionName, metadata::MetadataImage};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
@@ -44,8 +44,8 @@ pub(crate) struct Snapshot {
     pub(crate) image: Arc<MetadataImage>,
     pub(crate) assessment: Assessment,
     /// The reports of the nodes that responded.
-    pub(crate) reports: BTreeMap<i32, Report>,
-    pub(crate) versions: BTreeMap<i32, String>,
+    pub(crate) reports: BTreeMap<NodeId, Report>,
+    pub(crate) versions: BTreeMap<NodeId, String>,
     /// Sorted by name.
     pub(crate) topics: Vec<Arc<TopicStatus>>,
 }
@@ -78,7 +78,7 @@ pub struct TopicStatus {
 
 #[derive(Default)]
 pub struct PartitionStatus {
-    pub leader: Option<i32>,
+    pub leader: Option<NodeId>,
     pub replicas: Vec<ReplicaStatus>,
     /// From the log start offset to the high watermark. `None` if the leader does not report.
     pub offsets: Option<Range<i64>>,
@@ -98,7 +98,7 @@ impl PartitionStatus {
 }
 
 pub struct ReplicaStatus {
-    pub node: i32,
+    pub node: NodeId,
     pub is_in_sync: bool,
     /// Whether a reassignment adds or removes this replica.
     pub is_adding: bool,
@@ -134,8 +134,8 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
 
 fn assemble(
     broker: &Broker,
-    mut reports: BTreeMap<i32, Report>,
-    versions: BTreeMap<i32, String>,
+    mut reports: BTreeMap<NodeId, Report>,
+    versions: BTreeMap<NodeId, String>,
     in_bucket: &HashMap<PartitionId, u64>,
 ) -> Snapshot {
     let leaders_version = broker.node().leaders_version();
@@ -183,7 +183,7 @@ fn assemble(
 fn add_reported_replicas(
     topic: Uuid,
     partitions: &mut [PartitionStatus],
-    reports: &mut BTreeMap<i32, Report>,
+    reports: &mut BTreeMap<NodeId, Report>,
 ) {
     for (node, report) in reports {
         for reported in report.replicas.remove(&topic).unwrap_or_default() {
@@ -199,7 +199,7 @@ fn add_reported_replicas(
 }
 
 /// A partition's leader and replicas, without what the nodes report.
-fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[i32]) -> PartitionStatus {
+fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[NodeId]) -> PartitionStatus {
     let leader = broker.node().leader(&topic.info, index).filter(|leader| !down.contains(&leader.node));
     let (adding, removing) = topic.info.moving(index);
     let replicas: Vec<_> = topic.info.partitions[index as usize]

@@ -6,6 +6,7 @@ use alluvium_service_core::{
     accounting::{Flow, Route},
     broker::{Broker, BrokerInternals},
 };
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,7 +35,7 @@ pub(super) struct Traffic {
     /// Whether the bytes stay within the rack, cross racks, or have an end whose rack is unknown.
     pub(super) route: Route,
     /// `None` for clients.
-    pub(super) peer: Option<i32>,
+    pub(super) peer: Option<NodeId>,
 }
 
 /// The bytes since this node started. Between two nodes, the one that sends the request counts.

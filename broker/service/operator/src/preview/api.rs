@@ -15,6 +15,7 @@ use alluvium_service_core::{
 };
 use alluvium_service_queues::queues::retention::CONCURRENT_TOPICS;
 use futures_util::{FutureExt, StreamExt, stream};
+use replication::NodeId;
 use tokio::time::timeout;
 
 use super::{
@@ -48,7 +49,7 @@ pub enum Change {
     },
     /// Without a node, the settings of the whole cluster.
     BrokerSettings {
-        node: Option<i32>,
+        node: Option<NodeId>,
         settings: Edits,
     },
     GroupSettings {
@@ -73,11 +74,11 @@ pub enum Change {
         queue: String,
     },
     Decommission {
-        node: i32,
+        node: NodeId,
     },
     /// The nodes start again with their current files.
     Restart {
-        nodes: Vec<i32>,
+        nodes: Vec<NodeId>,
     },
 }
 
@@ -125,7 +126,7 @@ async fn losses_of(caller: &Caller, change: &Change) -> Result<Vec<Loss>, Servic
 
 async fn broker_settings(
     caller: &Caller,
-    node: Option<i32>,
+    node: Option<NodeId>,
     edits: &Edits,
 ) -> Result<Vec<Loss>, ServiceError> {
     let mut losses = topics::change_defaults(caller, node, edits).await?;

@@ -15,7 +15,7 @@ use alluvium_service_core::{
     tasks::blocking::run_cancellable,
 };
 use replication::{
-    Layout, PartitionName, StopCheck,
+    Layout, NodeId, PartitionName, StopCheck,
     metadata::{
         MetadataImage,
         access::acl::Operation::{AlterConfigs, Describe},
@@ -24,7 +24,7 @@ use replication::{
 
 use super::loss::{Effect, Loss};
 
-pub(super) async fn decommission(caller: &Caller, node: i32) -> Result<Vec<Loss>, ServiceError> {
+pub(super) async fn decommission(caller: &Caller, node: NodeId) -> Result<Vec<Loss>, ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     if !access.is_allowed(Describe, CLUSTER) {
         access.require(AlterConfigs, CLUSTER)?;

@@ -17,18 +17,21 @@ use alluvium_service_core::{
     rpc::{Call, CallId, routing::RouteTarget},
     tasks::blocking::run_cancellable,
 };
-use replication::metadata::{Configs, access::acl::Operation::Alter};
+use replication::{
+    NodeId,
+    metadata::{Configs, access::acl::Operation::Alter},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{cluster, loss::Loss, settings::Edits, topics};
 
 /// Requires ALTER on the cluster, because each node runs its installed binary.
-pub(super) async fn restart(caller: &Caller, nodes: &[i32]) -> Result<Vec<Loss>, ServiceError> {
+pub(super) async fn restart(caller: &Caller, nodes: &[NodeId]) -> Result<Vec<Loss>, ServiceError> {
     let Caller { broker, context } = caller;
     AccessCheck::new(broker, context).require(Alter, CLUSTER)?;
 
     let image = broker.node().metadata();
-    let all: Vec<i32> = image.brokers.keys().copied().collect();
+    let all: Vec<NodeId> = image.brokers.keys().copied().collect();
     let mut stated = (*image.stated).clone();
     for &node in all.iter().filter(|node| nodes.contains(node)) {
         stated.state(node, &NextStatement.send(broker, RouteTarget::Node(node)).await?, &all);

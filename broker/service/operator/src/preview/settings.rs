@@ -14,7 +14,7 @@ use alluvium_service_core::{
     partitions::Topic,
 };
 use log_store::config::LogConfig;
-use replication::metadata::Configs;
+use replication::{NodeId, metadata::Configs};
 use serde::{Deserialize, Serialize};
 
 /// New values by name. `None` restores the default.
@@ -35,7 +35,7 @@ pub(super) enum Proposal {
     Topic(Edits),
     /// The defaults of one broker, or of all.
     Broker {
-        node: Option<i32>,
+        node: Option<NodeId>,
         edits: Edits,
     },
 }
@@ -50,7 +50,7 @@ impl Proposal {
     }
 
     /// The configuration that `node` would apply to a topic. `None` if the settings are invalid.
-    pub(super) fn config_of(&self, broker: &Broker, topic: &Topic, node: i32) -> Option<LogConfig> {
+    pub(super) fn config_of(&self, broker: &Broker, topic: &Topic, node: NodeId) -> Option<LogConfig> {
         let image = broker.node().metadata();
         let config = match self {
             Self::Topic(edits) => {

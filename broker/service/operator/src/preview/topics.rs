@@ -18,7 +18,10 @@ use alluvium_service_queues::queues::{
 };
 use futures_util::{FutureExt, StreamExt, stream};
 use log_store::config::LogConfig;
-use replication::metadata::access::acl::{Operation::DescribeConfigs, ResourceType};
+use replication::{
+    NodeId,
+    metadata::access::acl::{Operation::DescribeConfigs, ResourceType},
+};
 
 use super::{
     loss::{Effect, Loss},
@@ -66,7 +69,7 @@ pub(super) async fn change_settings(
 /// The losses of all topics that inherit a broker's settings, including those that the caller may not describe.
 pub(super) async fn change_defaults(
     caller: &Caller,
-    node: Option<i32>,
+    node: Option<NodeId>,
     edits: &Edits,
 ) -> Result<Vec<Loss>, ServiceError> {
     let Caller { broker, context } = caller;
@@ -165,7 +168,7 @@ fn is_trimmed_for_disk_target(config: &LogConfig) -> bool {
     config.has_disk_target && !config.releases()
 }
 
-fn lowers_disk_target(broker: &Broker, scope: Option<i32>, edits: &Edits) -> bool {
+fn lowers_disk_target(broker: &Broker, scope: Option<NodeId>, edits: &Edits) -> bool {
     let before = broker.node().metadata();
     let after = before.with_broker_configs(scope, edited(before.broker_configs(scope), edits));
     before.brokers.keys().any(|node| {

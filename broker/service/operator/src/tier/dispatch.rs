@@ -11,6 +11,7 @@ use alluvium_service_core::{
     rpc::{Call, routing::RouteTarget},
 };
 use futures_util::future::join_all;
+use replication::NodeId;
 use uuid::Uuid;
 
 use super::{
@@ -57,7 +58,7 @@ pub(super) async fn run(
     }
 
     // Each leader's subjects, with their positions in `items`.
-    let mut by_leader: BTreeMap<i32, Vec<(usize, Subject)>> = BTreeMap::new();
+    let mut by_leader: BTreeMap<NodeId, Vec<(usize, Subject)>> = BTreeMap::new();
     for topic in topics {
         for index in 0..topic.partition_count() as i32 {
             if let Ok(node) = RouteTarget::Leader(&topic.info, index).node(broker).await {
@@ -88,7 +89,7 @@ pub(super) async fn run(
 async fn send(
     broker: &Arc<Broker>,
     user: &Principal,
-    node: i32,
+    node: NodeId,
     call: RunTierTask,
 ) -> Vec<Result<Option<Outcome>, ServiceError>> {
     let count = call.subjects.len();

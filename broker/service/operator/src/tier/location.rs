@@ -20,7 +20,10 @@ use alluvium_service_core::{
     rpc::{Call, CallId, routing::RouteTarget},
 };
 use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
-use replication::metadata::{ArchiveInfo, TopicInfo, access::acl::Operation::Alter};
+use replication::{
+    NodeId,
+    metadata::{ArchiveInfo, TopicInfo, access::acl::Operation::Alter},
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -112,7 +115,7 @@ pub struct Removal {
     pub url: String,
     pub archive: Uuid,
     /// The nodes that still have a URL. Only a preview succeeds with any.
-    pub nodes_with_url: Vec<i32>,
+    pub nodes_with_url: Vec<NodeId>,
 }
 
 /// Makes the cluster forget its archive, unless records are released. The objects stay. Requires ALTER on the cluster.
@@ -152,7 +155,7 @@ async fn require_unreleased(broker: &Arc<Broker>, topic: &TopicInfo) -> Result<(
     ))
 }
 
-async fn nodes_with_url(broker: &Arc<Broker>) -> Result<Vec<i32>, ServiceError> {
+async fn nodes_with_url(broker: &Arc<Broker>) -> Result<Vec<NodeId>, ServiceError> {
     let mut buckets = pull_buckets(broker, PullBucket { reads_marker: false }).await?;
     buckets.retain(|_, bucket| bucket.url.is_some());
     Ok(buckets.into_keys().collect())
@@ -238,8 +241,8 @@ impl Call for ChangeArchive {
 async fn pull_buckets(
     broker: &Arc<Broker>,
     call: PullBucket,
-) -> Result<BTreeMap<i32, NodeBucket>, ServiceError> {
-    let nodes: Vec<i32> = broker.node().metadata().brokers.keys().copied().collect();
+) -> Result<BTreeMap<NodeId, NodeBucket>, ServiceError> {
+    let nodes: Vec<NodeId> = broker.node().metadata().brokers.keys().copied().collect();
     let mut pulls = Vec::new();
     for node in nodes {
         pulls.push(async move {

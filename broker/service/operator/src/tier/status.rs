@@ -17,7 +17,10 @@ use alluvium_service_core::{
 };
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
-use replication::tier::{self, TierState};
+use replication::{
+    NodeId,
+    tier::{self, TierState},
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -42,16 +45,16 @@ pub struct Status {
     pub checkpoint: Checkpoint,
     pub unknown_directories: Vec<String>,
     /// By node: why it cannot use the bucket.
-    pub problems: BTreeMap<i32, String>,
+    pub problems: BTreeMap<NodeId, String>,
     /// By node: why it did not report.
-    pub silent_nodes: BTreeMap<i32, String>,
+    pub silent_nodes: BTreeMap<NodeId, String>,
     pub partitions: Vec<PartitionStatus>,
 }
 
 pub struct PartitionStatus {
     pub topic: Arc<str>,
     pub partition: i32,
-    pub leader: Option<i32>,
+    pub leader: Option<NodeId>,
     /// The leader's report, or why there is none.
     pub storage: Result<Storage, String>,
 }
@@ -140,7 +143,7 @@ impl Call for PullTierStatus {
     }
 }
 
-async fn pull(broker: &Arc<Broker>, node: i32, topics: &[Uuid]) -> Result<NodeReport, ServiceError> {
+async fn pull(broker: &Arc<Broker>, node: NodeId, topics: &[Uuid]) -> Result<NodeReport, ServiceError> {
     if node != broker.node_id && !broker.node().is_alive(node) {
         return Err(ServiceError::new(ErrorCode::NetworkException, "it is down"));
     }

@@ -24,7 +24,7 @@ use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use log_store::config::LogConfig;
 use replication::{
-    Partition,
+    NodeId, Partition,
     metadata::{Configs, TopicInfo, UndeleteStage, Undeleted},
     tier::Description,
 };
@@ -57,7 +57,7 @@ pub(super) async fn prepare_settings(broker: &Arc<Broker>, id: Uuid, planned: &C
 }
 
 /// The same for the topics that inherit their retention from the `planned` settings of one broker or of all.
-pub(super) async fn prepare_defaults(broker: &Arc<Broker>, scope: Option<i32>, planned: &Configs) {
+pub(super) async fn prepare_defaults(broker: &Arc<Broker>, scope: Option<NodeId>, planned: &Configs) {
     let image = broker.node().metadata();
     let node = scope.unwrap_or(broker.node_id);
     let before = log_defaults(broker, &image, node);

@@ -19,7 +19,7 @@ use alluvium_service_core::{
 };
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
-use replication::{Partition, metadata::TopicInfo};
+use replication::{NodeId, Partition, metadata::TopicInfo};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use uuid::Uuid;
@@ -64,7 +64,7 @@ pub(super) async fn unseal(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>]) {
 
 /// The followers are sealed too, because one may be elected during the upload.
 async fn seal(broker: &Arc<Broker>, topics: &[Arc<TopicInfo>], lease: Duration) {
-    let mut nodes: BTreeSet<i32> =
+    let mut nodes: BTreeSet<NodeId> =
         topics.iter().flat_map(|topic| &topic.partitions).flatten().copied().collect();
     nodes.retain(|node| broker.node().is_alive(*node));
 
@@ -95,7 +95,7 @@ pub(super) async fn upload(
     let begun = Instant::now();
     let mut uploaded = BTreeSet::new();
     loop {
-        let mut by_leader: BTreeMap<i32, Vec<PartitionId>> = BTreeMap::new();
+        let mut by_leader: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
         let mut has_failure = false;
         for topic in topics {
             for index in topic.indexes() {

@@ -14,6 +14,7 @@ use alluvium_service_core::{
 };
 use consumer_groups::assigned::PartitionId;
 use futures_util::{StreamExt, future::join_all, stream};
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -29,7 +30,7 @@ const TRIM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The bytes of one replica of each partition. Those of a leader that does not respond are left out. With `trims`, the
 /// leaders first delete the finished records.
 pub async fn measure(broker: &Arc<Broker>, topics: &[Uuid], trims: bool) -> u64 {
-    let mut nodes = BTreeMap::<i32, Vec<PartitionId>>::new();
+    let mut nodes = BTreeMap::<NodeId, Vec<PartitionId>>::new();
     for id in topics {
         let Some(topic) = broker.partitions().topic_by_id(*id) else { continue };
         for (node, indexes) in by_leader(broker, &topic.info, 0..topic.partition_count() as i32).await {

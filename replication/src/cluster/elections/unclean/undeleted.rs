@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::{FROM_BUCKET, UncleanElections, placed_replicas};
 use crate::{
-    ReplicationError,
+    NodeId, ReplicationError,
     cluster::placement::Plan,
     metadata::{TopicInfo, UndeleteStage},
     peers::NodeRequest,
@@ -45,7 +45,7 @@ struct Progress {
 #[derive(Clone, Copy)]
 struct First {
     partition: i32,
-    node: i32,
+    node: NodeId,
     replica: ReplicaId,
 }
 

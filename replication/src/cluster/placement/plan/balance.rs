@@ -17,6 +17,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{Plan, replaced, without};
 use crate::{
+    NodeId,
     cluster::placement::{
         NodeState,
         meter::{Meter, Total, Weight},
@@ -43,17 +44,17 @@ const TRAFFIC_WEIGHT: f64 = 16.0;
 const MIN_GAIN: f64 = 1e-12;
 
 /// The load of each node.
-type Loads = BTreeMap<i32, f64>;
+type Loads = BTreeMap<NodeId, f64>;
 
 /// The nodes between which a replica or a leader moves. They are equal if it stays.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Route {
-    from: i32,
-    to: i32,
+    from: NodeId,
+    to: NodeId,
 }
 
 impl Route {
-    fn staying_on(node: i32) -> Self {
+    fn staying_on(node: NodeId) -> Self {
         Self { from: node, to: node }
     }
 
@@ -169,12 +170,12 @@ impl Side {
     /// `nodes` are those that take part.
     fn new(
         role: &Role,
-        nodes: &[i32],
-        totals: &BTreeMap<i32, Total>,
+        nodes: &[NodeId],
+        totals: &BTreeMap<NodeId, Total>,
         selections: &[Selection],
         meter: &Meter,
     ) -> Self {
-        let total = |node: &i32| totals.get(node).copied().unwrap_or_default();
+        let total = |node: &NodeId| totals.get(node).copied().unwrap_or_default();
         let count = nodes.iter().map(|node| (*node, total(node).count)).collect();
         let amount = nodes.iter().map(|node| (*node, total(node).amount)).collect();
 
@@ -199,7 +200,7 @@ impl Side {
     }
 
     /// Whether a node takes a share of this load.
-    fn includes(&self, node: i32) -> bool {
+    fn includes(&self, node: NodeId) -> bool {
         self.count.loads.contains_key(&node)
     }
 
@@ -225,7 +226,7 @@ struct Item<'a> {
     topic: &'a Arc<TopicInfo>,
     index: i32,
     /// The target nodes, preferred leader first.
-    nodes: Vec<i32>,
+    nodes: Vec<NodeId>,
     of_replica: Share,
     of_leader: Share,
 }
@@ -246,24 +247,24 @@ struct Change {
     gain: f64,
     replica: Route,
     /// The new preferred leader.
-    leader: i32,
+    leader: NodeId,
 }
 
 impl Item<'_> {
     /// The partition's nodes after `change`.
-    fn nodes_after(&self, change: &Change) -> Vec<i32> {
+    fn nodes_after(&self, change: &Change) -> Vec<NodeId> {
         led_by(replaced(&self.nodes, change.replica.from, change.replica.to), change.leader)
     }
 
-    fn leader_route(&self, to: i32) -> Route {
+    fn leader_route(&self, to: NodeId) -> Route {
         Route { from: self.nodes[0], to }
     }
 
-    fn is_led_by(&self, node: i32) -> bool {
+    fn is_led_by(&self, node: NodeId) -> bool {
         self.nodes.first() == Some(&node)
     }
 
-    fn followers(&self) -> impl Iterator<Item = i32> {
+    fn followers(&self) -> impl Iterator<Item = NodeId> {
         self.nodes.iter().copied().skip(1)
     }
 }
@@ -284,7 +285,7 @@ fn items<'a>(selections: &'a [Selection], meter: &Meter) -> Vec<Item<'a>> {
 }
 
 /// Makes `leader` the first of `nodes`.
-fn led_by(mut nodes: Vec<i32>, leader: i32) -> Vec<i32> {
+fn led_by(mut nodes: Vec<NodeId>, leader: NodeId) -> Vec<NodeId> {
     let position = nodes.iter().position(|node| *node == leader).unwrap_or(0);
     nodes.swap(0, position);
     nodes
@@ -296,7 +297,7 @@ impl Plan {
         let image = self.image.clone();
         // Do not balance while a node is temporarily down or being decommissioned: the target loads are about to
         // change.
-        let is_settled = |node: &i32| {
+        let is_settled = |node: &NodeId| {
             let stays_up = self.presence.alive.contains(node) && image.node_state(*node) != NodeState::Leaves;
             stays_up || self.presence.lost.contains(node)
         };
@@ -306,7 +307,7 @@ impl Plan {
 
         let selections = self.select();
         let totals = meter.totals(&image);
-        let mut nodes: Vec<i32> = self.load.keys().copied().collect();
+        let mut nodes: Vec<NodeId> = self.load.keys().copied().collect();
         let mut replicas = Side::new(&REPLICAS, &nodes, &totals.of_replicas, &selections, meter);
         if self.has_preferred_nodes() {
             nodes.retain(|node| image.is_in_preferred_rack(*node));
@@ -410,12 +411,12 @@ impl Plan {
     }
 
     /// The nodes that have no replica of a partition.
-    fn other_nodes(&self, item: &Item<'_>) -> impl Iterator<Item = i32> {
+    fn other_nodes(&self, item: &Item<'_>) -> impl Iterator<Item = NodeId> {
         self.load.keys().copied().filter(|node| !item.nodes.contains(node))
     }
 
     /// The nodes that can take over the replica on `from`.
-    fn targets(&self, item: &Item<'_>, from: i32) -> impl Iterator<Item = i32> {
+    fn targets(&self, item: &Item<'_>, from: NodeId) -> impl Iterator<Item = NodeId> {
         self.other_nodes(item).filter(move |to| self.allows(item, Route { from, to: *to }))
     }
 
@@ -459,18 +460,21 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
     use tokio::time::Instant;
 
-    use super::super::tests::{cluster, presence};
+    use super::super::tests::{all_alive, cluster};
     use super::*;
-    use crate::membership::replica_stats::{ReplicaStats, Survey};
+    use crate::{
+        membership::replica_stats::{ReplicaStats, Survey},
+        tests::node_ids,
+    };
 
     /// Balances a topic until its assignment stops changing. `sizes` gives the MiB that each partition received in one
     /// minute. Returns the final assignment and the number of replicas copied.
     fn converged(
         racks: &str,
-        mut placed: Vec<Vec<i32>>,
+        mut placed: Vec<Vec<NodeId>>,
         sizes: &[u64],
         internal: &'static [&str],
-    ) -> (Vec<Vec<i32>>, usize) {
+    ) -> (Vec<Vec<NodeId>>, usize) {
         let (mut meter, image) = (Meter::new(internal), cluster(racks, placed.clone()));
         let (topic, now) = (&image.topics["orders"], Instant::now());
         for minutes in 0..2 {
@@ -491,7 +495,7 @@ mod tests {
         let mut copied = 0;
         for _ in 0..100 {
             let image = cluster(racks, placed.clone());
-            let mut plan = Plan::new(&image, presence(&image.eligible_nodes(), &[]), &Survey::default());
+            let mut plan = Plan::new(&image, all_alive(image.eligible_nodes()), &Survey::default());
             if plan.balance(&meter).is_none() {
                 return (placed, copied);
             }
@@ -502,18 +506,18 @@ mod tests {
         panic!("replicas move for ever: {placed:?}");
     }
 
-    fn on_three_nodes(partitions: usize) -> Vec<Vec<i32>> {
-        (0..partitions as i32).map(|at| (0..3).map(|step| (at + step) % 3 + 1).collect()).collect()
+    fn on_three_nodes(partitions: usize) -> Vec<Vec<NodeId>> {
+        (0..partitions as i32).map(|at| node_ids((0..3).map(|step| (at + step) % 3 + 1))).collect()
     }
 
     /// The largest difference between a node's load and the mean load of the five nodes, as a fraction of the mean.
     /// Only the first `take` replicas of each partition count as load.
-    fn deviation(placed: &[Vec<i32>], sizes: &[u64], take: usize) -> f64 {
+    fn deviation(placed: &[Vec<NodeId>], sizes: &[u64], take: usize) -> f64 {
         let load = |node| {
             placed
                 .iter()
                 .zip(sizes)
-                .filter(|(it, _)| it[..take].contains(&node))
+                .filter(|(it, _)| it[..take].contains(&NodeId(node)))
                 .map(|(_, size)| *size)
                 .sum::<u64>()
         };
@@ -536,7 +540,7 @@ mod tests {
     #[test]
     fn a_busy_partition_is_traded_for_several_quiet_ones() {
         let stuck = "513 432 452 423 315 241 541 235 354 341 251 243 125 251 134".split(' ');
-        let stuck = stuck.map(|nodes| nodes.bytes().map(|it| i32::from(it - b'0')).collect()).collect();
+        let stuck = stuck.map(|nodes| node_ids(nodes.bytes().map(|it| i32::from(it - b'0')))).collect();
         let sizes = [4, 1, 1].repeat(5);
         let (placed, copied) = converged("     ", stuck, &sizes, &[]);
         assert!(
@@ -549,7 +553,7 @@ mod tests {
     #[test]
     fn a_large_replica_is_swapped_for_a_small_one() {
         let stuck = "341 435 152 215 234 512 413 435 352 521 235 124 143 541 342".split(' ');
-        let stuck = stuck.map(|nodes| nodes.bytes().map(|it| i32::from(it - b'0')).collect()).collect();
+        let stuck = stuck.map(|nodes| node_ids(nodes.bytes().map(|it| i32::from(it - b'0')))).collect();
         let sizes = [4, 1, 1].repeat(5);
         let (placed, copied) = converged("     ", stuck, &sizes, &[]);
         assert!(copied <= 4 && deviation(&placed, &sizes, 3) <= 0.2, "{placed:?}");
@@ -563,8 +567,8 @@ mod tests {
 
     #[test]
     fn leaders_are_balanced_without_moving_data() {
-        let (placed, copied) = converged("   ", vec![vec![1, 2, 3]; 300], &[], &[]);
-        let leads = [1, 2, 3].map(|node| placed.iter().filter(|it| it[0] == node).count());
+        let (placed, copied) = converged("   ", vec![node_ids([1, 2, 3]); 300], &[], &[]);
+        let leads = [1, 2, 3].map(|node| placed.iter().filter(|it| it[0] == NodeId(node)).count());
         assert!(copied == 0 && leads.iter().all(|count| (90..=110).contains(count)), "{leads:?}");
     }
 
@@ -597,7 +601,7 @@ mod tests {
         #[test]
         fn balancing_always_converges(
             racks in "[ ab]{5,7}",
-            partitions in vec((proptest::sample::subsequence(vec![1, 2, 3, 4, 5], 1..4), 0..1000_u64), 1..40),
+            partitions in vec((proptest::sample::subsequence(node_ids([1, 2, 3, 4, 5]), 1..4), 0..1000_u64), 1..40),
         ) {
             let (placed, sizes): (_, Vec<_>) = partitions.into_iter().unzip();
             converged(&racks, placed, &sizes, &[]);

@@ -1,10 +1,11 @@
 //! Spreads replicas over racks, and keeps leaders in the preferred one.
 
 use super::{Plan, replaced, without};
+use crate::NodeId;
 
 impl Plan {
     /// Counts the other `nodes` in the rack of `node`.
-    pub(super) fn rack_mates(&self, node: i32, nodes: &[i32]) -> usize {
+    pub(super) fn rack_mates(&self, node: NodeId, nodes: &[NodeId]) -> usize {
         let Some(rack) = self.image.rack(node) else { return 0 };
         nodes.iter().filter(|other| **other != node && self.image.rack(**other) == Some(rack)).count()
     }
@@ -16,7 +17,7 @@ impl Plan {
                 return None;
             }
 
-            let crowding = |node: &&i32| (plan.rack_mates(**node, placed), plan.load.get(node));
+            let crowding = |node: &&NodeId| (plan.rack_mates(**node, placed), plan.load.get(node));
             let from = *placed.iter().max_by_key(crowding)?;
             let mates_before = plan.rack_mates(from, placed);
             if mates_before == 0 {
@@ -46,8 +47,9 @@ impl Plan {
                 return None;
             }
 
-            let is_preferred = |node: &i32| plan.image.is_in_preferred_rack(*node);
-            let (mut first, mut rest): (Vec<i32>, Vec<i32>) = placed.iter().copied().partition(is_preferred);
+            let is_preferred = |node: &NodeId| plan.image.is_in_preferred_rack(*node);
+            let (mut first, mut rest): (Vec<NodeId>, Vec<NodeId>) =
+                placed.iter().copied().partition(is_preferred);
             if first.is_empty() && may_copy && placed.iter().all(|node| plan.load.contains_key(node)) {
                 let bytes = plan.room.size(topic, index);
                 let free = plan.load.keys().filter(|node| is_preferred(node) && plan.has_room(**node, bytes));
@@ -76,29 +78,30 @@ mod tests {
     use proptest::{collection::vec, sample::subsequence, strategy::Strategy};
 
     use super::{
-        super::tests::{cluster, presence},
+        super::tests::{all_alive, cluster},
         Plan,
     };
     use crate::{
+        NodeId,
         cluster::placement::meter::Meter,
         membership::replica_stats::Survey,
         metadata::{Configs, MetadataRecord},
+        tests::node_ids,
     };
 
     /// The assignment of a topic once nothing moves any more, with one dynamic setting on `broker`.
     fn converged(
         racks: &str,
-        mut placed: Vec<Vec<i32>>,
+        mut placed: Vec<Vec<NodeId>>,
         meter: &Meter,
-        broker: Option<i32>,
+        broker: Option<NodeId>,
         [name, value]: [&str; 2],
-    ) -> Vec<Vec<i32>> {
+    ) -> Vec<Vec<NodeId>> {
         for _ in 0..200 {
             let mut image = cluster(racks, placed.clone());
             let configs = Configs::from([(name.to_owned(), value.to_owned())]);
             image.apply(MetadataRecord::BrokerConfigs { broker, configs });
-            let all = Vec::from_iter(image.brokers.keys().copied());
-            let mut plan = Plan::new(&image, presence(&all, &[]), &Survey::default());
+            let mut plan = Plan::new(&image, all_alive(image.brokers.keys().copied()), &Survey::default());
             if plan.plan_moves(|_| true, meter).is_none() {
                 return placed;
             }
@@ -111,8 +114,8 @@ mod tests {
         panic!("replicas move for ever: {placed:?}");
     }
 
-    fn racks_of(racks: &str, nodes: &[i32]) -> String {
-        let mut used = Vec::from_iter(nodes.iter().filter_map(|node| racks.chars().nth(*node as usize - 1)));
+    fn racks_of(racks: &str, nodes: &[NodeId]) -> String {
+        let mut used = Vec::from_iter(nodes.iter().filter_map(|node| racks.chars().nth(node.0 as usize - 1)));
         used.sort_unstable();
         String::from_iter(used)
     }
@@ -120,11 +123,11 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn leaders_spread_over_the_preferred_rack(
-            partitions in vec(subsequence(vec![1, 2, 3, 4, 5, 6], 3).prop_shuffle(), 1..30),
+            partitions in vec(subsequence(node_ids([1, 2, 3, 4, 5, 6]), 3).prop_shuffle(), 1..30),
         ) {
             let racks = "aabbcd";
             let placed = converged(racks, partitions, &Meter::default(), None, ["leader.preferred.rack", "b"]);
-            let leads = |node| placed.iter().filter(|nodes| nodes[0] == node).count();
+            let leads = |node| placed.iter().filter(|nodes| nodes[0] == NodeId(node)).count();
             assert_eq!(leads(3) + leads(4), placed.len(), "{placed:?}");
             assert!(leads(3).abs_diff(leads(4)) <= 3, "{placed:?}");
             for nodes in &placed {
@@ -145,9 +148,15 @@ mod tests {
             ("aaaaa", &[1, 2, 3, 4], "leaves", "aaaa"),
             ("aabbcc", &[1, 2, 3, 4, 5], "leaves", "abbcc"),
         ] {
-            let placed = converged(racks, vec![before.to_vec()], &meter, Some(1), ["node.state", state_of_1]);
+            let placed = converged(
+                racks,
+                vec![node_ids(before.to_vec())],
+                &meter,
+                Some(NodeId(1)),
+                ["node.state", state_of_1],
+            );
             assert_eq!(racks_of(racks, &placed[0]), expected, "{racks}");
-            assert!(state_of_1 == "serves" || !placed[0].contains(&1), "{racks}");
+            assert!(state_of_1 == "serves" || !placed[0].contains(&NodeId(1)), "{racks}");
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{
     workload::FIRST_DELETED_KEY,
 };
 use crate::{
-    Acks, Completion, Partition,
+    Acks, Completion, NodeId, Partition,
     cluster::placement::{Move, Pinning},
     lock, tasks,
 };
@@ -113,7 +113,7 @@ impl History {
     fn reassign(&mut self) {
         let topic = self.any_topic();
         let Some(controller) = self.cluster.controller() else { return };
-        let mut nodes: Vec<i32> = self.cluster.members.iter().map(|it| it.id).collect();
+        let mut nodes: Vec<NodeId> = self.cluster.members.iter().map(|it| it.id).collect();
         nodes.rotate_left(self.any_node());
         let is_full = controller.metadata().topics_by_id[&topic].wanted(0).count() == nodes.len();
         nodes.truncate(if is_full { 2 } else { 3 });
@@ -217,7 +217,7 @@ impl History {
         match self.cluster.chance.below(3) {
             0 => {
                 self.cluster.crash_node(at, CrashKind::PowerCut).await;
-                self.cluster.members[at] = Member::new(self.cluster.members[at].id);
+                self.cluster.members[at] = Member::new(self.cluster.members[at].id.0);
             }
             1 => {
                 let old = self.cluster.snapshot(at);
@@ -248,7 +248,7 @@ impl History {
         if lost.is_empty() || 2 * lost.len() >= self.cluster.members.len() {
             return;
         }
-        self.isolate(*survivor as usize - 1);
+        self.isolate(survivor.0 as usize - 1);
         sleep_ms(self.cluster.chance.below(2000)).await;
         // What is in the bucket must survive, unless an earlier loss has left that in conflict with the log.
         let at = self.cluster.topics.iter().position(|it| it.id == topic).unwrap();
@@ -270,7 +270,7 @@ impl History {
         });
         self.note_loss();
         for node in lost {
-            self.cluster.crash_node(*node as usize - 1, CrashKind::PowerCut).await;
+            self.cluster.crash_node(node.0 as usize - 1, CrashKind::PowerCut).await;
         }
         self.cluster.network.heal_all();
         while self.cluster.elected().await.elect_unclean(vec![(topic, 0)], false).await[0].is_err() {

@@ -22,9 +22,10 @@ use super::{
     checks::{batches, offsets_of, read_committed},
 };
 use crate::{
-    Acks, Completion, Node, Partition, lock,
+    Acks, Completion, Node, NodeId, Partition, lock,
     metadata::{Configs, NewTopic, mirrors::MirrorEdits},
     tasks,
+    tests::node_ids,
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -92,7 +93,7 @@ impl Source {
 pub(super) struct Mirror {
     seed: u64,
     network: Arc<Network>,
-    nodes: Arc<Mutex<BTreeMap<i32, Weak<Node>>>>,
+    nodes: Arc<Mutex<BTreeMap<NodeId, Weak<Node>>>>,
     topic: Uuid,
     source: Mutex<Source>,
     /// The highest offset up to which a copy was acknowledged.
@@ -110,7 +111,7 @@ impl Mirror {
     pub(super) async fn create(cluster: &Cluster) -> Arc<Self> {
         let topic = NewTopic {
             name: "mirrored".to_owned(),
-            partitions: vec![vec![1, 2, 3]],
+            partitions: vec![node_ids([1, 2, 3])],
             configs: configs(Some(MirrorState::Mirroring)),
             is_pinned: true,
             is_automatic: false,

@@ -22,10 +22,11 @@ use super::{
     COMPACTED,
 };
 use crate::{
-    Acks, Completion, Node, ProducerKey, ReplicationError, lock,
+    Acks, Completion, Node, NodeId, ProducerKey, ReplicationError, lock,
     metadata::{Configs, MetadataError, MetadataRecord, NewTopic},
     tasks,
     tests::batch,
+    tests::node_ids,
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,7 +67,7 @@ impl Model {
 
 pub(super) struct Workload {
     network: Arc<Network>,
-    nodes: Arc<Mutex<BTreeMap<i32, Weak<Node>>>>,
+    nodes: Arc<Mutex<BTreeMap<NodeId, Weak<Node>>>>,
     topics: Vec<Uuid>,
     /// If set, other keys get the tombstones each second, so that no later record hides a lost one.
     rotates_keys_since: Option<Instant>,
@@ -316,7 +317,7 @@ impl Workload {
             (0 | 1, None) => {
                 let new = NewTopic {
                     name,
-                    partitions: vec![vec![1, 2, 3]],
+                    partitions: vec![node_ids([1, 2, 3])],
                     configs,
                     is_pinned: true,
                     is_automatic: false,

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use replication::metadata::{Configs, access::acl::ResourceType};
+use replication::{
+    NodeId,
+    metadata::{Configs, access::acl::ResourceType},
+};
 use serde::{Deserialize, Serialize};
 
 /// Nodes exchange it with `postcard`, so its fields cannot change. It has no enum, so that a node can show the actions
@@ -11,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub struct Entry {
     pub at_ms: i64,
     /// The node that recorded the change.
-    pub node: i32,
+    pub node: NodeId,
     pub action: String,
     /// `None` if the broker acted on its own.
     pub user: Option<String>,

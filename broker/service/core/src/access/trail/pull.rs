@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_security::Principal;
 use futures_util::future::join_all;
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -22,7 +23,7 @@ pub(super) fn register(broker: &mut Broker) {
 }
 
 /// Skips a peer that does not respond, or whose version has no audit trail.
-pub async fn pull(broker: &Arc<Broker>, peers: Vec<i32>) {
+pub async fn pull(broker: &Arc<Broker>, peers: Vec<NodeId>) {
     let store = &broker.state::<Trail>().0;
     let pulls = peers.into_iter().map(|peer| async move {
         let known = lock(store).pulled_from(peer);

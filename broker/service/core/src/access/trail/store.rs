@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Entry;
@@ -42,7 +43,7 @@ pub(super) struct Store {
     by_kind: BTreeMap<Kind, BTreeMap<Position, Entry>>,
     latest: EntryId,
     /// The `latest` of each peer's last update.
-    pulled: BTreeMap<i32, EntryId>,
+    pulled: BTreeMap<NodeId, EntryId>,
 }
 
 impl Store {
@@ -70,7 +71,7 @@ impl Store {
         self.by_kind.values().flat_map(BTreeMap::values)
     }
 
-    pub(super) fn pulled_from(&self, peer: i32) -> Option<EntryId> {
+    pub(super) fn pulled_from(&self, peer: NodeId) -> Option<EntryId> {
         self.pulled.get(&peer).copied()
     }
 
@@ -91,7 +92,7 @@ impl Store {
         Update { entries, latest: self.latest }
     }
 
-    pub(super) fn apply(&mut self, peer: i32, update: Update) {
+    pub(super) fn apply(&mut self, peer: NodeId, update: Update) {
         for (id, entry) in update.entries {
             self.add(id, entry);
         }

@@ -15,6 +15,7 @@ use std::{
 
 use alluvium_security::Principal;
 use futures_util::future::join_all;
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{entries, is_counted, max_entries};
@@ -40,10 +41,10 @@ pub(super) fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
 
 /// The last report of each other node.
 #[derive(Default)]
-pub(super) struct Followers(Mutex<BTreeMap<i32, Report>>);
+pub(super) struct Followers(Mutex<BTreeMap<NodeId, Report>>);
 
 /// The local replicas that another node has too, by preferred leader.
-type Shared = BTreeMap<i32, Replicas>;
+type Shared = BTreeMap<NodeId, Replicas>;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Replicas {
@@ -70,7 +71,7 @@ impl Report {
     }
 
     /// The highest usage that `node` may have reached, judging by the partitions that are led here.
-    fn usage(&self, node: i32, nodes: usize, shared: &Shared) -> f64 {
+    fn usage(&self, node: NodeId, nodes: usize, shared: &Shared) -> f64 {
         let mut highest = 0.0_f64;
         for (leader, replicas) in shared.iter().filter(|(_, replicas)| replicas.is_led_here) {
             let earlier = self.shared.get(leader).map_or(0, |replicas| replicas.entries);
@@ -124,8 +125,8 @@ impl Followers {
     }
 }
 
-fn shared_by_node(broker: &Broker) -> BTreeMap<i32, Shared> {
-    let mut by_node: BTreeMap<i32, Shared> = BTreeMap::new();
+fn shared_by_node(broker: &Broker) -> BTreeMap<NodeId, Shared> {
+    let mut by_node: BTreeMap<NodeId, Shared> = BTreeMap::new();
     for (topic, index, replica) in broker.node.partitions() {
         if !is_counted(&replica) {
             continue;
@@ -173,12 +174,12 @@ mod tests {
 
     #[test]
     fn one_leader_can_fill_a_follower_in_a_cluster_of_any_size_but_not_at_once() {
-        let shared = |entries| Shared::from([(1, Replicas { entries, is_led_here: true })]);
+        let shared = |entries| Shared::from([(NodeId(1), Replicas { entries, is_led_here: true })]);
         for nodes in [3, 6, 50] {
             let report = Report::new(ProducerCount { entries: 0, limit: 98_304 }, shared(50_000));
-            assert!((0.5..0.51).contains(&report.usage(2, nodes, &shared(50_000))));
+            assert!((0.5..0.51).contains(&report.usage(NodeId(2), nodes, &shared(50_000))));
             let burst = quota(98_304, nodes, false) / 2;
-            assert!(report.usage(2, nodes, &shared(50_000 + burst)) > 1.0);
+            assert!(report.usage(NodeId(2), nodes, &shared(50_000 + burst)) > 1.0);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use alluvium_protocol::messages::produce::{PartitionData, ProduceRequest, TopicData};
 use bytes::Bytes;
+use replication::NodeId;
 use uuid::Uuid;
 
 use crate::{
@@ -16,7 +17,7 @@ const ACKS_ALL: i16 = -1;
 /// Returns the batch's base offset.
 pub(super) async fn produce(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     topic_id: Uuid,
     index: i32,
     batch: Bytes,

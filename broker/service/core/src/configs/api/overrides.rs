@@ -6,6 +6,7 @@ use alluvium_config::{self as config, topic_names};
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::config::{LogConfig, TopicSetting, normalized};
 use replication::{
+    NodeId,
     cluster::placement::{NODE_SETTINGS, NodeState},
     metadata::{Configs, MetadataImage, features::CONFIG},
 };
@@ -178,7 +179,7 @@ pub(super) async fn update(
 /// The broker cannot be decommissioned.
 pub async fn set_node_state(
     broker: &Arc<Broker>,
-    node: i32,
+    node: NodeId,
     state: &'static str,
 ) -> Result<(), ServiceError> {
     let set = move |current: &Configs, _: Find| {
@@ -196,7 +197,7 @@ fn is_leaving(configs: &Configs) -> bool {
 /// Validates the dynamic broker settings that are not topic defaults.
 fn check_node_settings(
     image: &MetadataImage,
-    node: Option<i32>,
+    node: Option<NodeId>,
     current: &Configs,
     next: &Configs,
 ) -> Result<(), ServiceError> {

@@ -4,7 +4,7 @@ use alluvium_protocol::{
     ErrorCode,
     messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource},
 };
-use replication::metadata::access::acl::Operation::DescribeConfigs;
+use replication::{NodeId, metadata::access::acl::Operation::DescribeConfigs};
 
 use super::{BROKER, ConfigEntry, Source, describe};
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Describes all settings of a broker, with their documentation. Requires DESCRIBE_CONFIGS on the cluster.
-pub async fn describe_broker(caller: &Caller, node: i32) -> Result<Vec<ConfigEntry>, ServiceError> {
+pub async fn describe_broker(caller: &Caller, node: NodeId) -> Result<Vec<ConfigEntry>, ServiceError> {
     if caller.is_local(node) {
         return describe(caller, BROKER, &node.to_string()).await;
     }

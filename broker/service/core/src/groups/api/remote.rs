@@ -13,6 +13,7 @@ use alluvium_protocol::messages::{
     share_group_describe::{Member as ShareMember, ShareGroupDescribeRequest},
 };
 use consumer_groups::assigned::{Kind, MemberHeartbeatResponse, PartitionId};
+use replication::NodeId;
 
 use super::{
     ByTopic, Commit, MemberUpdate,
@@ -23,7 +24,7 @@ use crate::{
     error::ServiceError,
 };
 
-pub(super) async fn list(caller: &Caller, node: i32) -> Result<Vec<(String, GroupListing)>, ServiceError> {
+pub(super) async fn list(caller: &Caller, node: NodeId) -> Result<Vec<(String, GroupListing)>, ServiceError> {
     let response = caller.send(node, &ListGroupsRequest::default(), 5).await?;
     ServiceError::check(response.error_code, None)?;
 
@@ -37,7 +38,7 @@ pub(super) async fn list(caller: &Caller, node: i32) -> Result<Vec<(String, Grou
 
 pub(super) async fn describe(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     group: &str,
     kind: Option<Kind>,
 ) -> Result<GroupSummary, ServiceError> {
@@ -75,7 +76,7 @@ pub(super) async fn describe(
     }
 }
 
-pub(super) async fn delete(caller: &Caller, node: i32, group: &str) -> Result<(), ServiceError> {
+pub(super) async fn delete(caller: &Caller, node: NodeId, group: &str) -> Result<(), ServiceError> {
     let request = DeleteGroupsRequest { groups_names: vec![group.into()] };
     let result = only(caller.send(node, &request, 2).await?.results)?;
     ServiceError::check(result.error_code, None)
@@ -83,7 +84,7 @@ pub(super) async fn delete(caller: &Caller, node: i32, group: &str) -> Result<()
 
 pub(super) async fn consumer_heartbeat(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     update: &MemberUpdate,
 ) -> Result<MemberHeartbeatResponse, ServiceError> {
     let update = update.clone();
@@ -116,7 +117,7 @@ pub(super) async fn consumer_heartbeat(
 
 pub(super) async fn committed(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     group: &str,
     partitions: Option<ByTopic<i32>>,
 ) -> Result<BTreeMap<String, Commits>, ServiceError> {
@@ -143,7 +144,7 @@ pub(super) async fn committed(
     Ok(topics.collect())
 }
 
-pub(super) async fn commit(caller: &Caller, node: i32, commit: &Commit) -> Result<(), ServiceError> {
+pub(super) async fn commit(caller: &Caller, node: NodeId, commit: &Commit) -> Result<(), ServiceError> {
     let commit = commit.clone();
     let topics = commit.topics.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|offset| OffsetCommitRequestPartition {

@@ -8,6 +8,7 @@ use consumer_groups::{
     consumer_protocol::{TopicPartitions, decode_assignment},
     request::ListGroups,
 };
+use replication::NodeId;
 use uuid::Uuid;
 
 use super::{
@@ -310,7 +311,7 @@ pub async fn on_coordinator<T, L, R>(
     group: &str,
     api: &'static str,
     local: impl FnOnce(Caller) -> L + Clone,
-    remote: impl Fn(i32) -> R,
+    remote: impl Fn(NodeId) -> R,
 ) -> Result<T, ServiceError>
 where
     T: Send + 'static,
@@ -324,7 +325,7 @@ where
 /// Runs `local` if `node` is this node, or else `remote`. `api` names the operation in the audit log.
 async fn on_node<T, L>(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     api: &'static str,
     local: impl FnOnce(Caller) -> L,
     remote: impl Future<Output = Result<T, ServiceError>>,

@@ -23,7 +23,7 @@ use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use log_store::{EpochEnd, LeaderEpoch, LogSlice, log::Waiting, producer_state::AbortedTransaction};
 use replication::{
-    FetchWaiter, Isolation, Offsets, Partition, ReadOutcome, Readiness, ReplicationError,
+    FetchWaiter, Isolation, NodeId, Offsets, Partition, ReadOutcome, Readiness, ReplicationError,
     metadata::access::{
         Quota,
         acl::{Operation, ResourceType},
@@ -117,7 +117,7 @@ pub struct FetchedPartition {
     pub log_start_offset: i64,
     /// If the client's log has diverged: the last common epoch and its end offset.
     pub diverging_epoch: Option<EpochEnd>,
-    pub preferred_replica: Option<i32>,
+    pub preferred_replica: Option<NodeId>,
     /// See `FetchOptions::leader_hints`.
     pub leader: Option<CurrentLeader>,
     pub aborted_transactions: Option<Vec<AbortedTransaction>>,
@@ -617,7 +617,7 @@ impl Read {
     }
 
     /// The result that sends the client to a follower in its rack.
-    fn redirect(&self, follower: i32, offsets: &Offsets) -> FetchedPartition {
+    fn redirect(&self, follower: NodeId, offsets: &Offsets) -> FetchedPartition {
         // A follower without readers learns the high watermark late, and the client would take its old one for the end
         // of the partition. The heartbeats that confirm the leadership carry the current one.
         let has_records_to_read = self.wanted.offset < offsets.high_watermark;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use replication::{Node, Partition};
+use replication::{Node, NodeId, Partition};
 
 use crate::{broker::Broker, partitions::Topic};
 
@@ -10,7 +10,7 @@ use crate::{broker::Broker, partitions::Topic};
 pub(super) struct RackFollowers {
     node: Arc<Node>,
     topic: Arc<Topic>,
-    followers: Vec<i32>,
+    followers: Vec<NodeId>,
 }
 
 impl RackFollowers {
@@ -34,7 +34,7 @@ impl RackFollowers {
 
     /// A follower whose log reaches the fetch offset, from which the leader has just read `read_bytes`. A follower lacks
     /// only the end of the log, so it has the first of those batches if it lags by less than their size.
-    pub(super) fn select(&self, partition: &Partition, read_bytes: usize) -> Option<i32> {
+    pub(super) fn select(&self, partition: &Partition, read_bytes: usize) -> Option<NodeId> {
         let lags = self.node.bytes_behind(&self.topic.info, partition).into_iter();
         let (follower, lag) =
             lags.filter(|(replica, _)| self.followers.contains(replica)).min_by_key(|(_, lag)| *lag)?;

@@ -8,6 +8,7 @@ use alluvium_protocol::{
     },
 };
 use log_store::producer_state::AbortedTransaction;
+use replication::NodeId;
 
 use super::{
     PartitionFetch, Positions,
@@ -23,7 +24,7 @@ const LIST_OFFSETS_VERSION: i16 = 7;
 
 pub(super) async fn fetch(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     request: NodeFetch,
 ) -> Result<Vec<LoadedPartition>, ServiceError> {
     let encode = |wanted: PartitionFetch| FetchPartition {
@@ -68,7 +69,7 @@ pub(super) async fn fetch(
 
 pub(super) async fn offsets(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     name: Str,
     partitions: Vec<i32>,
     timestamp: i64,

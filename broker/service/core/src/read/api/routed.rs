@@ -6,7 +6,7 @@ use alluvium_formats::records;
 use alluvium_protocol::{ErrorCode, Str};
 use bytes::Bytes;
 use log_store::{LeaderEpoch, producer_state::AbortedTransaction};
-use replication::{ReplicationError, metadata::TopicInfo};
+use replication::{NodeId, ReplicationError, metadata::TopicInfo};
 use uuid::Uuid;
 
 use super::{
@@ -95,7 +95,7 @@ pub(super) struct LoadedPartition {
 /// partitions are at their ends: one that waits for the bucket fails with `ServiceError::is_downloading`.
 pub(super) async fn fetch(
     caller: &Caller,
-    leader: Option<i32>,
+    leader: Option<NodeId>,
     request: NodeFetch,
 ) -> Result<Vec<LoadedPartition>, ServiceError> {
     let node = leader.ok_or(ErrorCode::LeaderNotAvailable)?;

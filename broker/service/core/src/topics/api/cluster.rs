@@ -6,7 +6,7 @@ use std::{collections::HashSet, time::Duration};
 use alluvium_config::topic_names::TRANSACTION_STATE;
 use alluvium_protocol::Str;
 use replication::{
-    PartitionName,
+    NodeId, PartitionName,
     metadata::{BrokerInfo, MetadataImage},
 };
 
@@ -33,7 +33,7 @@ pub struct ClusterQuery {
 
 pub struct ClusterDescription {
     pub id: Str,
-    pub controller: Option<i32>,
+    pub controller: Option<NodeId>,
     pub brokers: Vec<BrokerDescription>,
     pub health: Vec<Check>,
     /// Bit set of the operations that the caller may perform on the cluster (KIP-430).
@@ -91,14 +91,14 @@ pub struct ClusterStatus {
     pub id: String,
     pub is_healthy: bool,
     pub checks: Vec<Check>,
-    pub controller: Option<i32>,
+    pub controller: Option<NodeId>,
     pub nodes: Vec<NodeStatus>,
     pub offline: Vec<PartitionName>,
     pub under_replicated: Vec<PartitionName>,
 }
 
 pub struct NodeStatus {
-    pub id: i32,
+    pub id: NodeId,
     /// The advertised host and port. `None` if the node does not have the listener that the caller connected to.
     pub address: Option<(Str, i32)>,
     pub rack: Option<String>,

@@ -8,9 +8,12 @@ use std::{
 use alluvium_config::topic_names;
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::config::{JOB_SETTINGS, normalized};
-use replication::metadata::{
-    MetadataError, NewTopic,
-    access::acl::{Operation::DescribeConfigs, ResourceType::Topic},
+use replication::{
+    NodeId,
+    metadata::{
+        MetadataError, NewTopic,
+        access::acl::{Operation::DescribeConfigs, ResourceType::Topic},
+    },
 };
 use uuid::Uuid;
 
@@ -43,7 +46,7 @@ pub struct TopicSpec {
     pub replication_factor: i16,
     /// The index and replicas of each partition. If this is not empty, `num_partitions` and `replication_factor` must
     /// be -1.
-    pub assignments: Vec<(i32, Vec<i32>)>,
+    pub assignments: Vec<(i32, Vec<NodeId>)>,
     pub configs: Vec<(Str, Option<Str>)>,
 }
 
@@ -231,7 +234,7 @@ fn check(broker: &Broker, context: &Context, topic: &TopicSpec) -> Result<NewTop
 }
 
 /// Spreads replicas over the brokers, using the requested partition count and replication factor.
-fn assign_replicas(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>, ServiceError> {
+fn assign_replicas(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<NodeId>>, ServiceError> {
     let count = match topic.num_partitions {
         -1 => broker.config().num_partitions,
         count if count > 0 => count,
@@ -256,7 +259,7 @@ fn assign_replicas(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>, 
 }
 
 /// Validates and returns the replica assignment given in the request.
-fn manual_assignment(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>, ServiceError> {
+fn manual_assignment(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<NodeId>>, ServiceError> {
     if topic.num_partitions != -1 || topic.replication_factor != -1 {
         return Err(ServiceError::invalid(
             "the partition count and replication factor must be -1 when a replica assignment is given",
@@ -281,7 +284,7 @@ fn manual_assignment(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>
         if let Some(unknown) = replicas.iter().find(|id| !image.brokers.contains_key(id)) {
             return reject(format!("there is no broker {unknown}"));
         }
-        if partitions.first().is_some_and(|first: &Vec<i32>| first.len() != replicas.len()) {
+        if partitions.first().is_some_and(|first: &Vec<NodeId>| first.len() != replicas.len()) {
             return reject("all partitions must have the same number of replicas".to_owned());
         }
         partitions.push(replicas.clone());

@@ -4,9 +4,12 @@ use std::{collections::HashSet, sync::Arc};
 
 use alluvium_config::topic_names;
 use alluvium_protocol::{ErrorCode, Str};
-use replication::metadata::{
-    TopicInfo,
-    access::acl::{Operation::Alter, ResourceType::Topic},
+use replication::{
+    NodeId,
+    metadata::{
+        TopicInfo,
+        access::acl::{Operation::Alter, ResourceType::Topic},
+    },
 };
 use tokio::time::Instant;
 
@@ -28,7 +31,7 @@ pub struct NewPartitions {
     /// The topic's total partition count after the addition.
     pub count: i32,
     /// The replicas of each added partition. With `None`, the controller assigns the replicas.
-    pub assignments: Option<Vec<Vec<i32>>>,
+    pub assignments: Option<Vec<Vec<NodeId>>>,
 }
 
 /// Adds partitions to one topic until it has `count`.
@@ -141,7 +144,7 @@ fn assign_replicas(
     broker: &Broker,
     info: &TopicInfo,
     topic: &NewPartitions,
-) -> Result<Vec<Vec<i32>>, ServiceError> {
+) -> Result<Vec<Vec<NodeId>>, ServiceError> {
     if topic_names::is_internal(&info.name) {
         let reason = format!(
             "the partition count of '{}' is fixed, because coordinator lookup depends on it",
@@ -174,11 +177,11 @@ fn assign_replicas(
 
 /// Validates and returns the replica assignment given in the request.
 fn manual_assignment(
-    assignments: &[Vec<i32>],
+    assignments: &[Vec<NodeId>],
     added: usize,
     factor: usize,
-    brokers: &[i32],
-) -> Result<Vec<Vec<i32>>, ServiceError> {
+    brokers: &[NodeId],
+) -> Result<Vec<Vec<NodeId>>, ServiceError> {
     let reject = |reason: String| Err(ServiceError::new(ErrorCode::InvalidReplicaAssignment, reason));
     if assignments.len() != added {
         return reject(format!("{added} new partitions, but {} replica assignments", assignments.len()));

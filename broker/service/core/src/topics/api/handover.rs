@@ -5,6 +5,7 @@
 
 use std::{sync::Mutex, time::Duration};
 
+use replication::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -62,7 +63,7 @@ async fn await_leader(broker: &Broker, topic_id: Uuid, partition: &mut Partition
 }
 
 /// Whether there are several replicas, and a majority of them is alive.
-fn can_elect(broker: &Broker, replicas: &[i32]) -> bool {
+fn can_elect(broker: &Broker, replicas: &[NodeId]) -> bool {
     let alive = replicas.iter().filter(|node| broker.node.is_alive(**node)).count();
     replicas.len() > 1 && alive > replicas.len() / 2
 }

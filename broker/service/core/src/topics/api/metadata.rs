@@ -5,7 +5,10 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use alluvium_config::topic_names;
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::LeaderEpoch;
-use replication::metadata::{MetadataError, MetadataImage, TopicInfo, access::acl::ResourceType};
+use replication::{
+    NodeId,
+    metadata::{MetadataError, MetadataImage, TopicInfo, access::acl::ResourceType},
+};
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout},
@@ -50,7 +53,7 @@ pub struct MetadataQuery {
 
 pub struct Metadata {
     pub cluster_id: Str,
-    pub controller: Option<i32>,
+    pub controller: Option<NodeId>,
     pub brokers: Vec<BrokerAddress>,
     pub topics: Vec<TopicMetadata>,
     /// Bit set of the operations that the caller may perform on the cluster (KIP-430).
@@ -72,12 +75,12 @@ pub struct TopicMetadata {
 
 pub struct PartitionMetadata {
     pub index: i32,
-    pub leader: Option<i32>,
+    pub leader: Option<NodeId>,
     /// Without a leader, the last leader's epoch, or -1 if this node does not know it.
     pub leader_epoch: LeaderEpoch,
-    pub replicas: Vec<i32>,
-    pub in_sync: Vec<i32>,
-    pub offline_replicas: Vec<i32>,
+    pub replicas: Vec<NodeId>,
+    pub in_sync: Vec<NodeId>,
+    pub offline_replicas: Vec<NodeId>,
 }
 
 /// An opaque cache key for the result of [`all_metadata`].
@@ -314,7 +317,7 @@ impl Metadata {
 }
 
 impl PartitionMetadata {
-    pub(super) fn of(broker: &Broker, topic: &TopicInfo, index: i32, replicas: &[i32]) -> Self {
+    pub(super) fn of(broker: &Broker, topic: &TopicInfo, index: i32, replicas: &[NodeId]) -> Self {
         let node = &broker.node;
         match node.leader(topic, index) {
             Some(leader) => Self {

@@ -15,6 +15,7 @@ use alluvium_protocol::{
         delete_topics::{DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse},
     },
 };
+use replication::NodeId;
 
 use super::{CreatedTopic, NewPartitions, Results, TopicDetails, TopicRef, TopicSpec};
 use crate::{configs::api::Source, error::ServiceError};
@@ -24,8 +25,10 @@ pub(super) fn create_topics(
     validate_only: bool,
     timeout_ms: i32,
 ) -> CreateTopicsRequest {
-    let assignment =
-        |(partition_index, broker_ids)| CreatableReplicaAssignment { partition_index, broker_ids };
+    let assignment = |(partition_index, nodes): (i32, Vec<NodeId>)| CreatableReplicaAssignment {
+        partition_index,
+        broker_ids: nodes.into_iter().map(|node| node.0).collect(),
+    };
     let config = |(name, value)| CreatableTopicConfig { name, value };
     let topics = topics.iter().map(|topic| CreatableTopic {
         name: topic.name.clone(),
@@ -58,7 +61,9 @@ pub(super) fn create_partitions(
     validate_only: bool,
     timeout_ms: i32,
 ) -> CreatePartitionsRequest {
-    let assignment = |broker_ids| CreatePartitionsAssignment { broker_ids };
+    let assignment = |nodes: Vec<NodeId>| CreatePartitionsAssignment {
+        broker_ids: nodes.into_iter().map(|node| node.0).collect(),
+    };
     let topics = topics.iter().map(|topic| CreatePartitionsTopic {
         name: topic.name.clone(),
         count: topic.count,

@@ -10,6 +10,7 @@ use alluvium_protocol::{
 };
 use consumer_groups::transactions::{Transaction, TransactionState};
 use futures_util::future::join_all;
+use replication::NodeId;
 
 use super::{ListFilter, TRANSACTION_STATE};
 use crate::{
@@ -32,7 +33,7 @@ pub struct Summary {
     /// As in the Kafka protocol.
     pub state: Str,
     pub producer_id: i64,
-    pub coordinator: i32,
+    pub coordinator: NodeId,
     /// `None` if the transaction is finished, or exceeds `MAX_DESCRIBED_PER_NODE`.
     pub details: Option<Details>,
 }
@@ -64,7 +65,7 @@ impl Summary {
         state.name() == &*self.state
     }
 
-    fn of_local(coordinator: i32, id: Str, transaction: &Transaction) -> Self {
+    fn of_local(coordinator: NodeId, id: Str, transaction: &Transaction) -> Self {
         let mut partitions = Vec::new();
         for (topic, indexes) in &transaction.partitions {
             let topic = Str::from(&**topic);
@@ -79,7 +80,7 @@ impl Summary {
             .with(details)
     }
 
-    fn of_remote(coordinator: i32, described: TransactionDescription) -> Result<Self, ServiceError> {
+    fn of_remote(coordinator: NodeId, described: TransactionDescription) -> Result<Self, ServiceError> {
         ServiceError::check(described.error_code, None)?;
 
         let mut partitions = Vec::new();
@@ -130,7 +131,7 @@ pub async fn list(caller: &Caller, filter: &str) -> Summaries {
     all
 }
 
-async fn summarize(caller: &Caller, node: i32, filter: &str) -> Result<Vec<Summary>, ServiceError> {
+async fn summarize(caller: &Caller, node: NodeId, filter: &str) -> Result<Vec<Summary>, ServiceError> {
     let mut listed = list_on(caller, node).await?;
     listed.retain(|summary| summary.id.to_lowercase().contains(filter));
 
@@ -191,7 +192,7 @@ async fn describe(caller: &Caller, id: &str) -> Result<Summary, ServiceError> {
     }
 }
 
-async fn list_on(caller: &Caller, coordinator: i32) -> Result<Vec<Summary>, ServiceError> {
+async fn list_on(caller: &Caller, coordinator: NodeId) -> Result<Vec<Summary>, ServiceError> {
     if !caller.is_local(coordinator) {
         let response = caller.send(coordinator, &ListTransactionsRequest::default(), 0).await?;
         ServiceError::check(response.error_code, None)?;
@@ -222,7 +223,7 @@ async fn list_on(caller: &Caller, coordinator: i32) -> Result<Vec<Summary>, Serv
 
 async fn describe_on(
     caller: &Caller,
-    coordinator: i32,
+    coordinator: NodeId,
     ids: Vec<Str>,
 ) -> Result<Vec<Result<Summary, ServiceError>>, ServiceError> {
     if !caller.is_local(coordinator) {
@@ -242,7 +243,12 @@ async fn describe_on(
     with_api(caller, "DescribeTransactions", 0).run(local).await
 }
 
-async fn fence_on(caller: &Caller, coordinator: i32, id: Str, timeout_ms: i32) -> Result<(), ServiceError> {
+async fn fence_on(
+    caller: &Caller,
+    coordinator: NodeId,
+    id: Str,
+    timeout_ms: i32,
+) -> Result<(), ServiceError> {
     if !caller.is_local(coordinator) {
         let request = InitProducerIdRequest {
             transactional_id: Some(id),

@@ -11,7 +11,7 @@ use alluvium_service_core::{
     error::ServiceError,
     health::survival::racks,
 };
-use replication::metadata::access::acl::Operation::Describe;
+use replication::{NodeId, metadata::access::acl::Operation::Describe};
 
 use crate::monitoring::{
     calls::ask_all,
@@ -23,12 +23,12 @@ pub struct Capacity {
     /// Sentences: the limit that growth meets first, and when a disk is full.
     pub outlook: Vec<String>,
     /// The brokers whose load is unknown. The figures after a loss are then unknown too.
-    pub silent_nodes: Vec<i32>,
+    pub silent_nodes: Vec<NodeId>,
 }
 
 /// One resource of one broker. Shares go from 0 to 1, and beyond for an overload.
 pub struct Usage {
-    pub node: i32,
+    pub node: NodeId,
     /// `cpu`, `memory`, `disk` or `replicas`.
     pub resource: &'static str,
     /// Which part of the resource is the fullest, if it has several.
@@ -71,16 +71,16 @@ pub async fn capacity(caller: &Caller) -> Result<Capacity, ServiceError> {
 }
 
 struct Cluster {
-    loads: BTreeMap<i32, Load>,
+    loads: BTreeMap<NodeId, Load>,
     /// The sets of nodes whose loss is considered.
-    nodes: Vec<Vec<i32>>,
-    racks: Vec<Vec<i32>>,
+    nodes: Vec<Vec<NodeId>>,
+    racks: Vec<Vec<NodeId>>,
 }
 
 impl Cluster {
     /// For each node and resource, the part that is the fullest in the worst case.
     fn rows(&self) -> Vec<Usage> {
-        let mut rows: BTreeMap<(i32, Resource), Usage> = BTreeMap::new();
+        let mut rows: BTreeMap<(NodeId, Resource), Usage> = BTreeMap::new();
         for (&node, load) in &self.loads {
             for gauge in load.gauges.iter().filter(|gauge| gauge.limit > 0.0) {
                 let usage = self.usage(node, gauge, load);
@@ -92,8 +92,8 @@ impl Cluster {
         rows.into_values().collect()
     }
 
-    fn usage(&self, node: i32, gauge: &Gauge, load: &Load) -> Usage {
-        let after_worst = |losses: &[Vec<i32>]| {
+    fn usage(&self, node: NodeId, gauge: &Gauge, load: &Load) -> Usage {
+        let after_worst = |losses: &[Vec<NodeId>]| {
             let of_others = losses.iter().filter(|lost| !lost.contains(&node));
             of_others.map(|lost| (gauge.used + self.taken_over(gauge, lost)) / gauge.limit).reduce(f64::max)
         };
@@ -121,7 +121,7 @@ impl Cluster {
     }
 
     /// What each remaining node adds to its `gauge`.
-    fn taken_over(&self, gauge: &Gauge, lost: &[i32]) -> f64 {
+    fn taken_over(&self, gauge: &Gauge, lost: &[NodeId]) -> f64 {
         let remaining = self.loads.len().saturating_sub(lost.len()).max(1);
         let gauges = lost.iter().filter_map(|node| self.loads.get(node)).flat_map(|load| &load.gauges);
         let alike = gauges.filter(|other| other.resource == gauge.resource && other.part == gauge.part);
@@ -165,17 +165,19 @@ mod tests {
 
     /// Each node uses 1 of 4 cores, and 40 of 100 bytes for partitions with three replicas. Node 1 adds 10 bytes a day.
     fn rows(racks: &[&[i32]]) -> Vec<Usage> {
-        let load = |node: i32| {
+        let load = |node: NodeId| {
             let disk =
                 Gauge { passed_on: [(3, 40.0)].into(), ..Gauge::of_clients(Resource::Disk, "", 40.0, 100.0) };
             let gauges = vec![Gauge::of_clients(Resource::Cpu, "cores", 1.0, 4.0), disk];
-            (node, Load { gauges, disk_bytes_per_day: Some(if node == 1 { 10.0 } else { 0.0 }) })
+            (node, Load { gauges, disk_bytes_per_day: Some(if node == NodeId(1) { 10.0 } else { 0.0 }) })
         };
+        let racks: Vec<Vec<NodeId>> =
+            racks.iter().map(|rack| rack.iter().copied().map(NodeId).collect()).collect();
         let nodes = racks.concat();
         let cluster = Cluster {
             loads: nodes.iter().copied().map(load).collect(),
             nodes: nodes.iter().map(|node| vec![*node]).collect(),
-            racks: racks.iter().map(|rack| rack.to_vec()).collect(),
+            racks,
         };
         cluster.rows()
     }

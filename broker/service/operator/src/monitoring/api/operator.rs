@@ -16,7 +16,7 @@ use log_store::{
     recovery::{self, UNCLAIMED},
 };
 use replication::{
-    Assessment, Event, Node, PartitionName,
+    Assessment, Event, Node, NodeId, PartitionName,
     metadata::{STANDARD_REPLICATION_FACTOR, TopicInfo},
 };
 use tokio::time::timeout;
@@ -148,7 +148,7 @@ impl Operator {
 /// Counts this broker's partitions whose ISR fails `is_enough`, or that are still to get more replicas. While there are
 /// any, it is unsafe to stop another broker. Other single-replica partitions are ignored, because they have no follower
 /// to wait for.
-fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> bool) -> usize {
+fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[NodeId]) -> bool) -> usize {
     let partitions = broker.node().partitions();
     let image = broker.node().metadata();
     let can_grow = image.brokers.len() >= STANDARD_REPLICATION_FACTOR && !image.moves_are_paused();

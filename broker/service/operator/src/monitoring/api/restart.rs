@@ -24,7 +24,7 @@ use alluvium_service_core::{
     stopping::Stopping,
     tasks::blocking::run_cancellable,
 };
-use replication::metadata::access::acl::Operation::Alter;
+use replication::{NodeId, metadata::access::acl::Operation::Alter};
 use serde::{Deserialize, Serialize};
 
 use super::{operator::Operator, shutdown};
@@ -78,7 +78,7 @@ pub async fn requested(broker: &Broker) {
 /// POLICY_VIOLATION for a problem that waiting does not solve.
 pub async fn restart(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     run: Option<&str>,
     is_forced: bool,
 ) -> Result<RestartProgress, ServiceError> {
@@ -129,14 +129,14 @@ pub async fn restart(
     })
 }
 
-fn problem(node: i32, what: &str) -> ServiceError {
+fn problem(node: NodeId, what: &str) -> ServiceError {
     ServiceError::new(ErrorCode::PolicyViolation, format!("broker {node} {what}"))
 }
 
 /// A state, and what it waits for.
 type Step = (RestartState, Option<String>);
 
-fn after_restart(node: i32, status: &Status) -> Result<Step, ServiceError> {
+fn after_restart(node: NodeId, status: &Status) -> Result<Step, ServiceError> {
     if !status.faults.is_empty() {
         return Err(problem(node, &format!("has restarted, but {}", status.faults.join("; "))));
     }
@@ -145,7 +145,7 @@ fn after_restart(node: i32, status: &Status) -> Result<Step, ServiceError> {
 }
 
 /// Why the broker cannot stop yet, if there is a reason. Fails if waiting would not remove it.
-async fn risk_of_stop(caller: &Caller, node: i32) -> Result<Option<String>, ServiceError> {
+async fn risk_of_stop(caller: &Caller, node: NodeId) -> Result<Option<String>, ServiceError> {
     let check = check_stop(&caller.broker, &caller.context, node).await?;
     let risks = check.risks.join("; ");
     if check.is_permanent || !caller.broker.node().restart_faults(node).is_empty() {
@@ -154,7 +154,12 @@ async fn risk_of_stop(caller: &Caller, node: i32) -> Result<Option<String>, Serv
     Ok(Some(risks).filter(|risks| !risks.is_empty()))
 }
 
-async fn begin(caller: &Caller, node: i32, status: &Status, is_forced: bool) -> Result<Step, ServiceError> {
+async fn begin(
+    caller: &Caller,
+    node: NodeId,
+    status: &Status,
+    is_forced: bool,
+) -> Result<Step, ServiceError> {
     let Caller { broker, context } = caller;
     let mut obstacle = if is_forced { None } else { risk_of_stop(caller, node).await? };
     if obstacle.is_none() {

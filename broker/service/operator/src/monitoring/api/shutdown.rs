@@ -20,7 +20,7 @@ use alluvium_service_core::{
     rpc::{self, Call, CallId, routing::RouteTarget},
 };
 use futures_util::future::join_all;
-use replication::PartitionName;
+use replication::{NodeId, PartitionName};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -41,7 +41,7 @@ pub(crate) fn register(broker: &mut Broker) {
 struct Shutdown {
     phase: Mutex<Phase>,
     /// When each other node last announced that it wants to stop.
-    announced: Mutex<BTreeMap<i32, Instant>>,
+    announced: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ enum Phase {
 
 #[derive(Clone, Serialize, Deserialize)]
 struct AnnounceStop {
-    node: i32,
+    node: NodeId,
     phase: Phase,
 }
 
@@ -133,7 +133,7 @@ async fn wait_for_turn(broker: &Arc<Broker>) {
 }
 
 struct Peer {
-    node: i32,
+    node: NodeId,
     /// Its response to `AnnounceStop`, or `None` if it is down.
     status: Option<(Phase, bool)>,
 }
@@ -167,7 +167,7 @@ async fn announce(broker: &Arc<Broker>, phase: Phase) -> Vec<Peer> {
     let mut peers = join_all(others.map(|node| ask(broker, node, phase))).await;
     peers.sort_by_key(|peer| peer.status.is_some());
 
-    let down: Vec<i32> = peers.iter().filter(|peer| peer.status.is_none()).map(|peer| peer.node).collect();
+    let down: Vec<NodeId> = peers.iter().filter(|peer| peer.status.is_none()).map(|peer| peer.node).collect();
     if !down.is_empty() && can_stop_beside(broker, &down).await {
         peers.retain(|peer| peer.status.is_some());
     }
@@ -176,7 +176,7 @@ async fn announce(broker: &Arc<Broker>, phase: Phase) -> Vec<Peer> {
 
 /// Whether the metadata and the partitions of the nodes that are `down` can do without this node as well. That is so once
 /// their replicas are rebuilt elsewhere.
-async fn can_stop_beside(broker: &Broker, down: &[i32]) -> bool {
+async fn can_stop_beside(broker: &Broker, down: &[NodeId]) -> bool {
     let image = broker.node().metadata();
     let check = broker.node().check_stop(&image, broker.node_id).await;
     let lacks_replica = |(name, index): &PartitionName| {
@@ -185,7 +185,7 @@ async fn can_stop_beside(broker: &Broker, down: &[i32]) -> bool {
     check.quorum.is_none() && !check.partitions.values().flatten().any(lacks_replica)
 }
 
-async fn ask(broker: &Arc<Broker>, node: i32, phase: Phase) -> Peer {
+async fn ask(broker: &Arc<Broker>, node: NodeId, phase: Phase) -> Peer {
     let call = AnnounceStop { node: broker.node_id, phase };
     let status = match call.send(broker, RouteTarget::Node(node)).await {
         Ok(status) => Some(status),

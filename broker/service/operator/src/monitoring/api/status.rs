@@ -15,11 +15,14 @@ use alluvium_service_core::{
     topics::api::find,
 };
 use alluvium_service_queues::queues::awaited::Awaited;
-use replication::metadata::{
-    MetadataImage,
-    access::acl::{
-        Operation::{Describe, DescribeConfigs},
-        ResourceType,
+use replication::{
+    NodeId,
+    metadata::{
+        MetadataImage,
+        access::acl::{
+            Operation::{Describe, DescribeConfigs},
+            ResourceType,
+        },
     },
 };
 
@@ -145,7 +148,7 @@ pub async fn groups(caller: &Caller) -> Result<Groups, ServiceError> {
 
 /// Whether every partition of the offsets topic has a leader that has reported all of its groups.
 fn has_all_groups(snapshot: &Snapshot) -> bool {
-    let has_reported = |node: i32| snapshot.reports.get(&node).is_some_and(|report| !report.omits_groups);
+    let has_reported = |node: NodeId| snapshot.reports.get(&node).is_some_and(|report| !report.omits_groups);
     let offsets_topic = snapshot.topics.iter().find(|status| &**status.topic.name() == CONSUMER_OFFSETS);
     offsets_topic.is_none_or(|status| {
         status.partitions.iter().all(|partition| partition.leader.is_some_and(has_reported))
@@ -156,7 +159,7 @@ pub struct Brokers {
     pub brokers: Vec<BrokerStatus>,
     pub is_healthy: bool,
     pub checks: Vec<Check>,
-    pub controller: Option<i32>,
+    pub controller: Option<NodeId>,
     /// Whether the node that responds is cut off from the cluster, so that all of this may be out of date.
     pub is_stale: bool,
     pub moves_are_paused: bool,
@@ -165,7 +168,7 @@ pub struct Brokers {
 }
 
 pub struct BrokerStatus {
-    pub id: i32,
+    pub id: NodeId,
     pub address: Option<BrokerAddress>,
     pub rack: Option<String>,
     pub http_url: Option<String>,

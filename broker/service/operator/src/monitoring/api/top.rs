@@ -16,9 +16,12 @@ use alluvium_service_core::{
     caller::Caller,
     error::ServiceError,
 };
-use replication::metadata::{
-    MetadataImage,
-    access::acl::{Operation, ResourceType},
+use replication::{
+    NodeId,
+    metadata::{
+        MetadataImage,
+        access::acl::{Operation, ResourceType},
+    },
 };
 use uuid::Uuid;
 
@@ -44,7 +47,7 @@ pub struct Top {
     pub rows: Vec<TopRow>,
     pub zones: Vec<ZoneRow>,
     /// The nodes whose traffic is missing.
-    pub silent_nodes: Vec<i32>,
+    pub silent_nodes: Vec<NodeId>,
     /// Whether a node has left out its least busy rows, so that some sums are too low.
     pub is_truncated: bool,
 }

@@ -24,7 +24,7 @@ pub(super) fn add_brokers(broker: &Broker, families: &mut Families) {
 /// Metadata log metrics, under the names that KRaft dashboards expect.
 pub(super) fn add_metadata_log(broker: &Broker, families: &mut Families) {
     let mut add = |name, help, value: i64| families.gauge(name, help, &[], value);
-    let leader = i64::from(broker.node().active_controller().unwrap_or(-1));
+    let leader = i64::from(broker.node().active_controller().map_or(-1, |node| node.0));
     add("kafka_server_raftmetrics_current_leader", "Node ID of the active controller", leader);
 
     let Ok(offsets) = broker.node().metadata_offsets() else { return };

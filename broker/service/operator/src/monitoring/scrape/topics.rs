@@ -7,7 +7,7 @@ use alluvium_service_core::{
     lock,
     partitions::{Lookup, Topic},
 };
-use replication::{Offsets, metadata::MetadataImage};
+use replication::{NodeId, Offsets, metadata::MetadataImage};
 
 use super::{SeriesBudget, families::Families};
 
@@ -37,14 +37,14 @@ struct Totals {
     under_replicated: i64,
     under_min_isr: i64,
     /// The replication lag of each follower, by node ID.
-    bytes_behind: BTreeMap<i32, u64>,
+    bytes_behind: BTreeMap<NodeId, u64>,
 }
 
 /// A partition that this broker leads.
 struct LedPartition<'a> {
     topic: &'a str,
     index: i32,
-    replicas: &'a [i32],
+    replicas: &'a [NodeId],
     in_sync: usize,
     is_under_replicated: bool,
     offsets: Offsets,
@@ -118,7 +118,7 @@ fn add_partitions(
     families.gauge("kafka_cluster_partition_atminisr", help, &labels, at_min_isr);
 }
 
-fn add_led_partition(node_id: i32, partition: &LedPartition<'_>, families: &mut Families) {
+fn add_led_partition(node_id: NodeId, partition: &LedPartition<'_>, families: &mut Families) {
     let index = partition.index.to_string();
     let labels = [("topic", partition.topic), ("partition", &*index)];
     let is_preferred = i64::from(partition.replicas.first() == Some(&node_id));
@@ -128,7 +128,7 @@ fn add_led_partition(node_id: i32, partition: &LedPartition<'_>, families: &mut 
     let mut add = |name, help, value: i64| families.gauge(name, help, &labels, value);
     add("kafka_topic_partition_current_offset", "High watermark", partition.offsets.high_watermark);
     add("kafka_topic_partition_oldest_offset", "Log start offset", partition.offsets.log_start);
-    add("kafka_topic_partition_leader", "Node id of the leader", i64::from(node_id));
+    add("kafka_topic_partition_leader", "Node id of the leader", i64::from(node_id.0));
     add(
         "kafka_topic_partition_leader_is_preferred",
         "Whether the preferred replica is the leader",

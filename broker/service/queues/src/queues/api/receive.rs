@@ -32,7 +32,7 @@ use consumer_groups::{
     share::queue::{AckType, FetchLimit, receipts::Settlement},
 };
 use futures_util::future::select_all;
-use replication::metadata::access::Quota;
+use replication::{NodeId, metadata::access::Quota};
 use tokio::time::{Duration, Instant};
 use uuid::Uuid;
 
@@ -247,7 +247,7 @@ fn are_all_redeliveries(records: &[Delivery]) -> bool {
 /// Waits for a few seconds, or until the partitions of this leader have records. Returns whether they are still empty.
 async fn wait_at(
     Caller { broker, context }: &Caller,
-    node: i32,
+    node: NodeId,
     group: String,
     partitions: Vec<PartitionId>,
     deadline: Instant,
@@ -273,7 +273,7 @@ impl Attempt {
         caller: Caller,
         consumer: ShareConsumer,
         topic: Arc<Topic>,
-        (node, take): (i32, Take),
+        (node, take): (NodeId, Take),
         _reserved: Share,
     ) -> Result<Self, ServiceError> {
         let partitions = take.partitions.clone();

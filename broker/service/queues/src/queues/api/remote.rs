@@ -14,12 +14,13 @@ use alluvium_service_core::{
     error::ServiceError,
 };
 use consumer_groups::share::queue::Counts;
+use replication::NodeId;
 
 use super::{Counted, SharePartition, ShareTopic};
 
 pub(crate) async fn share_offsets(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     group: &str,
 ) -> Result<Vec<ShareTopic>, ServiceError> {
     let request = DescribeShareGroupOffsetsRequest {
@@ -56,7 +57,7 @@ fn share_partition(response: &ResponsePartition) -> SharePartition {
 
 pub(crate) async fn alter_share_offsets(
     caller: &Caller,
-    node: i32,
+    node: NodeId,
     group: &str,
     topic: &str,
     offsets: &BTreeMap<i32, i64>,

@@ -35,6 +35,7 @@ use crate::{
     restore::{GroupLog, Lowered, RestoredPartition},
     tasks,
     tests::cluster::{SeededRng, sleep_ms},
+    tests::node_ids,
 };
 
 pub(super) const GROUP_TOPIC: &str = "__consumer_offsets";
@@ -111,7 +112,7 @@ impl History {
     pub(super) async fn start_committing(&mut self) -> JoinHandle<()> {
         let new_topic = NewTopic {
             name: GROUP_TOPIC.to_owned(),
-            partitions: vec![vec![1, 2, 3]],
+            partitions: vec![node_ids([1, 2, 3])],
             configs: Configs::from([("retention.ms".to_owned(), "-1".to_owned())]),
             is_pinned: true,
             is_automatic: false,

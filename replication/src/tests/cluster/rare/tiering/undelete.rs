@@ -14,6 +14,7 @@ use crate::{
     Offsets, ReplicationError, lock,
     metadata::{MetadataError, NewTopic, TopicInfo, UndeleteStage},
     tests::cluster::{CrashKind, sleep_ms},
+    tests::node_ids,
     tier::Description,
 };
 
@@ -98,7 +99,7 @@ impl History {
             let controller = self.cluster.elected().await;
             let new = NewTopic {
                 name: NAME.to_owned(),
-                partitions: vec![vec![1, 2, 3]],
+                partitions: vec![node_ids([1, 2, 3])],
                 configs: old.configs.clone(),
                 is_pinned: false,
                 is_automatic: false,

@@ -7,7 +7,7 @@ use alluvium_service_core::{
     broker::{Broker, BrokerInternals},
     context::Context,
 };
-use replication::metadata::access::acl::Operation::Describe;
+use replication::{NodeId, metadata::access::acl::Operation::Describe};
 
 use crate::admin::disk_waits;
 
@@ -18,7 +18,7 @@ pub struct WaitingMove {
 }
 
 /// The free bytes of each broker that reports them. Empty without DESCRIBE on the cluster.
-pub async fn free_bytes(broker: &Broker, context: &Context) -> BTreeMap<i32, u64> {
+pub async fn free_bytes(broker: &Broker, context: &Context) -> BTreeMap<NodeId, u64> {
     if !AccessCheck::new(broker, context).is_allowed(Describe, CLUSTER) {
         return BTreeMap::new();
     }

@@ -14,24 +14,24 @@ use alluvium_service_core::{
     error::ServiceError,
 };
 use log_store::LeaderEpoch;
-use replication::{cluster::placement::NodeState, metadata::access::acl::Operation};
+use replication::{NodeId, cluster::placement::NodeState, metadata::access::acl::Operation};
 use uuid::Uuid;
 
 use super::remote;
 
 pub struct QuorumDescription {
-    pub leader: i32,
+    pub leader: NodeId,
     pub leader_epoch: LeaderEpoch,
     pub high_watermark: i64,
     pub voters: Vec<QuorumMember>,
     pub observers: Vec<QuorumMember>,
     /// Each node's endpoints, keyed by node ID.
-    pub endpoints: BTreeMap<i32, Vec<Endpoint>>,
+    pub endpoints: BTreeMap<NodeId, Vec<Endpoint>>,
 }
 
 /// Timestamps are milliseconds since the epoch, or -1 if unknown.
 pub struct QuorumMember {
-    pub node: i32,
+    pub node: NodeId,
     pub directory: Uuid,
     pub log_end_offset: i64,
     pub last_fetch_ms: i64,
@@ -49,7 +49,7 @@ pub async fn describe_quorum(broker: &Broker, context: &Context) -> Result<Quoru
 pub async fn unregister_broker(
     broker: &Arc<Broker>,
     context: &Context,
-    node: i32,
+    node: NodeId,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
 

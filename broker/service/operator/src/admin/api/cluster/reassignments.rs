@@ -12,6 +12,7 @@ use alluvium_service_core::{
     error::ServiceError,
 };
 use replication::{
+    NodeId,
     cluster::placement::{Move, Pinning},
     metadata::{
         MetadataError, TopicInfo,
@@ -24,7 +25,7 @@ use super::{ByTopic, remote};
 pub struct Reassignment {
     pub partition: i32,
     /// `None` cancels the reassignment in progress.
-    pub replicas: Option<Vec<i32>>,
+    pub replicas: Option<Vec<NodeId>>,
 }
 
 /// A partition index, and whether its reassignment was committed.
@@ -32,9 +33,9 @@ pub type ReassignmentResult = (i32, Result<(), ServiceError>);
 
 pub struct OngoingReassignment {
     pub partition: i32,
-    pub replicas: Vec<i32>,
-    pub adding: Vec<i32>,
-    pub removing: Vec<i32>,
+    pub replicas: Vec<NodeId>,
+    pub adding: Vec<NodeId>,
+    pub removing: Vec<NodeId>,
 }
 
 /// Returns once the reassignments are committed to the metadata. Requires ALTER on the cluster.

@@ -26,7 +26,7 @@ use alluvium_service_core::{
     rpc::kafka::{on_controller, send_to_controller},
 };
 use log_store::LeaderEpoch;
-use replication::{Loss, UncleanElection, cluster::placement::Pinning, metadata::METADATA_TOPIC};
+use replication::{Loss, NodeId, UncleanElection, cluster::placement::Pinning, metadata::METADATA_TOPIC};
 
 use super::{
     ByTopic, ElectionResult, FeatureUpdate, QuorumDescription, QuorumMember, Reassignment,
@@ -48,7 +48,10 @@ pub(super) async fn alter_reassignments(
         let topics = topics.iter().map(|(name, partitions)| {
             let partitions = partitions.iter().map(|reassignment| ReassignablePartition {
                 partition_index: reassignment.partition,
-                replicas: reassignment.replicas.clone(),
+                replicas: reassignment
+                    .replicas
+                    .as_ref()
+                    .map(|nodes| nodes.iter().map(|node| node.0).collect()),
             });
             ReassignableTopic { name: name.clone(), partitions: partitions.collect() }
         });
@@ -104,7 +107,7 @@ pub(super) async fn elect_unclean(
                 .into_iter()
                 .find(|loss| loss_name(*loss) == &*result.loss);
             let election = loss.map(|loss| UncleanElection {
-                node: result.new_leader,
+                node: NodeId(result.new_leader),
                 end_offset: result.end_offset,
                 loss,
                 is_from_bucket: result.is_from_bucket,
@@ -138,7 +141,7 @@ pub(super) async fn describe_quorum(
         check(quorum.error_code)?;
 
         let member = |replica: ReplicaState| QuorumMember {
-            node: replica.replica_id,
+            node: NodeId(replica.replica_id),
             directory: replica.replica_directory_id,
             log_end_offset: replica.log_end_offset,
             last_fetch_ms: replica.last_fetch_timestamp,
@@ -150,11 +153,11 @@ pub(super) async fn describe_quorum(
                 host: listener.host.to_string(),
                 port: listener.port,
             });
-            (node.node_id, endpoints.collect())
+            (NodeId(node.node_id), endpoints.collect())
         });
 
         Ok(QuorumDescription {
-            leader: quorum.leader_id,
+            leader: NodeId(quorum.leader_id),
             leader_epoch: LeaderEpoch::new(quorum.leader_epoch),
             high_watermark: quorum.high_watermark,
             voters: quorum.current_voters.into_iter().map(member).collect(),
@@ -168,10 +171,10 @@ pub(super) async fn describe_quorum(
 pub(super) async fn unregister_broker(
     broker: &Broker,
     context: &Context,
-    broker_id: i32,
+    broker_id: NodeId,
     local: impl Future<Output = Result<Result<(), ServiceError>, ErrorCode>>,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
-    let request = || UnregisterBrokerRequest { broker_id };
+    let request = || UnregisterBrokerRequest { broker_id: broker_id.0 };
     let read =
         |response: UnregisterBrokerResponse| controller_result(response.error_code, response.error_message);
     on_controller(broker, context, request, read, local).await

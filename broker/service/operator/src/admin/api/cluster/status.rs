@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use alluvium_service_core::broker::{Broker, BrokerInternals};
-use replication::metadata::features::FeatureLevels;
+use replication::{NodeId, metadata::features::FeatureLevels};
 
 /// A node whose port refuses connections counts as exited, but only for this long. The refusals may also come from a
 /// firewall, or the node may have restarted where this one cannot reach it.
@@ -14,7 +14,7 @@ pub fn feature_levels(broker: &Broker) -> Arc<FeatureLevels> {
     Arc::clone(&broker.node().metadata().features)
 }
 
-pub fn has_identity(broker: &Broker, cluster_id: &str, node_id: i32) -> bool {
+pub fn has_identity(broker: &Broker, cluster_id: &str, node_id: NodeId) -> bool {
     broker.node_id == node_id && broker.node().metadata().cluster_id.as_str() == cluster_id
 }
 

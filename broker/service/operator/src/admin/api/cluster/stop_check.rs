@@ -13,7 +13,7 @@ use alluvium_service_core::{
     },
 };
 use replication::{
-    Shortfall,
+    NodeId, Shortfall,
     metadata::access::acl::Operation::{AlterConfigs, Describe},
 };
 use tokio::time::timeout;
@@ -32,7 +32,7 @@ pub struct StopCheck {
 
 /// Checks all partitions, but names only those of topics that the caller may describe. Requires DESCRIBE on the cluster,
 /// or the ALTER_CONFIGS that maintenance requires.
-pub async fn check_stop(broker: &Broker, context: &Context, node: i32) -> Result<StopCheck, ErrorCode> {
+pub async fn check_stop(broker: &Broker, context: &Context, node: NodeId) -> Result<StopCheck, ErrorCode> {
     let access = AccessCheck::new(broker, context);
     if !access.is_allowed(Describe, CLUSTER) {
         access.require(AlterConfigs, CLUSTER)?;
