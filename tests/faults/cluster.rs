@@ -669,3 +669,22 @@ fn a_topics_size_is_unknown_while_a_partition_has_no_running_replica() {
     cluster.end(2, StopMode::Killed);
     assert_eq!(bytes(&cluster), serde_json::Value::Null);
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_position_of_a_voter_that_never_answered_the_controller_is_unknown() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let voters = |cluster: &Cluster| {
+        let quorum: serde_json::Value =
+            serde_json::from_str(&run(cluster, "cluster quorum -O json")).expect("JSON");
+        quorum["data"].as_array().expect("rows").clone()
+    };
+    run(&cluster, "cluster health --wait");
+    let controller = voters(&cluster).iter().position(|voter| voter["role"] == "leader").expect("a leader");
+
+    cluster.end(controller, StopMode::Killed);
+    eventually("the new controller knows nothing of the old one", || {
+        let former = &voters(&cluster)[controller];
+        former["role"] == "voter" && former["log_end"].is_null() && former["behind"].is_null()
+    });
+}

@@ -587,6 +587,11 @@ impl Reconfiguration {
         let progress = self.context.metadata.progress().unwrap_or_default().match_indexes;
         let end_of = |replica: ReplicaId| {
             let (_, matched) = *progress.iter().find(|(member, _)| *member == replica)?;
+            // The match index is 0 until the replica has answered this leader.
+            if matched == 0 {
+                return None;
+            }
+
             // The replica's log end offset is the offset of the first entry that it lacks.
             let next = log.heads(matched + 1..matched + 2).ok()?.into_iter().next();
             Some(next.map_or(offsets.log_end, |head| match head {
