@@ -154,7 +154,8 @@ impl Search<'_> {
     async fn print_all_matches(&mut self) -> Result<(), CommandError> {
         let wanted = self.arguments.num.unwrap_or(u64::MAX);
 
-        // `wants` may drop a page's records, so the limit doubles: a small `--num` would otherwise take many requests.
+        // The first request asks for only `--num` records. `next_matches` may drop some, such as those outside the time
+        // range, so each further request asks for twice as many. A small `--num` could otherwise take many requests.
         let mut limit = wanted.min(MAX_PAGE_RECORDS);
         while self.printed < wanted && !self.pages.is_done() {
             let matches = self.next_matches(limit).await?;

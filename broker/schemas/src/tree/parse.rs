@@ -122,6 +122,7 @@ struct Parser<'a> {
     position: usize,
     /// The lengths of the arrays and objects that have not begun yet.
     lengths: std::vec::IntoIter<u32>,
+    /// Whether `items` has met a syntax error, after which it parses no further item.
     has_failed: bool,
 }
 
@@ -140,18 +141,21 @@ impl Parser<'_> {
 
     /// Parses an array or an object, from its opening bracket to the bracket `closing`.
     ///
-    /// `Arc` allocates only once if its iterator has a known length. The iterator therefore cannot stop at an error,
-    /// and yields `filler` for the remaining items.
+    /// The items are collected into `C`, an `Arc` of a slice. That takes a single allocation only if the iterator has an
+    /// exact length, so it always yields as many items as the first pass has counted. From a syntax error on, it yields
+    /// placeholders from `filler`, and the result is discarded: `[1, x, 3]` collects `[1, null, null]` and returns `None`.
     fn items<T, C: FromIterator<T>>(
         &mut self,
         closing: u8,
         parse_item: fn(&mut Self) -> Option<T>,
         filler: fn() -> T,
     ) -> Option<C> {
+        // Skip the opening bracket.
         self.position += 1;
         let length = self.lengths.next()?;
 
         let next_item = |index: u32| {
+            // Each item but the first follows a comma.
             let is_at_item = !self.has_failed && (index == 0 || self.skip(b','));
             let item = if is_at_item { parse_item(self) } else { None };
             self.has_failed = item.is_none();

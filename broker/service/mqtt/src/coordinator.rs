@@ -365,8 +365,8 @@ impl View {
             let missing = response.ok();
             let missed = self.missed_rolls.entry(node).or_default();
             *missed = if missing.is_some() { 0 } else { missed.saturating_add(1) };
-            let has_failed = *missed > 0 && broker.node().ended_ago(node).is_some()
-                || *missed >= MISSED_ROLLS && !broker.node().is_alive(node);
+            let has_failed = (*missed > 0 && broker.node().ended_ago(node).is_some())
+                || (*missed >= MISSED_ROLLS && !broker.node().is_alive(node));
 
             let Some(connections) = self.connected.get(&node) else { continue };
             for (&connection, key) in connections {

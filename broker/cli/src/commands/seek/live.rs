@@ -88,10 +88,13 @@ impl PausedGroup {
     pub(super) async fn pause(&mut self, scopes: Vec<Scope>, max_wait: Duration) -> Result<(), Failure> {
         let until_ms = self.client.status().await?.now_ms + (max_wait + COMMIT_MARGIN).as_millis() as i64;
 
-        // Note the pause first, so that `resume` ends it: a request without a response may still have taken effect.
+        // Set `own_pause` before the request is sent, so that `resume` ends the pause even if no response arrives.
         let own_pause = self.own_pause.insert(OwnPause { scopes, until_ms });
         let Err(failure) = self.client.pause(&own_pause.scopes, Some(until_ms)).await else { return Ok(()) };
-        if failure.exit() != Exit::Unreachable {
+
+        let may_have_paused = failure.exit() == Exit::Unreachable;
+        if !may_have_paused {
+            // The request was refused, so `resume` has nothing to end.
             self.own_pause = None;
         }
         Err(failure)

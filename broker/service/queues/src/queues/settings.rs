@@ -63,7 +63,9 @@ pub struct Settings {
     /// Whether sampled records get spans.
     pub(super) is_traced: bool,
     pub(super) is_mirrored: bool,
-    is_named: bool,
+    /// Whether the group is the queue of the topic that has its name (a named queue or a job queue), and not an ordinary
+    /// share group.
+    is_named_or_jobs: bool,
 }
 
 #[derive(Clone)]
@@ -116,7 +118,7 @@ impl Settings {
                 .topics
                 .get(topic)
                 .is_some_and(|topic| topic.configs.contains_key(MIRROR_STATE)),
-            is_named: layers.group.kind != QueueKind::Plain,
+            is_named_or_jobs: layers.group.kind != QueueKind::Plain,
 
             isolation: resolved.isolation,
             may_renew: resolved.may_renew,
@@ -162,10 +164,18 @@ impl Settings {
         cause == Cause::TimeToLive && self.drops_expired
     }
 
-    /// Whether losing a lock in a failover would do enough harm that the consumer should wait until it is stored.
+    /// Whether a consumer gets its records, or the renewal of their locks, only after the locks are stored.
+    ///
+    /// A failover loses a lock that is not stored yet, and its record is then delivered again at once. A lock without
+    /// `terms.is_stored` is never stored, so there is nothing to wait for. Any other is worth the wait if:
+    ///
+    /// - the queue is a named queue or a job queue;
+    /// - the consumer has chosen the lock's duration (`terms.duration_ms`);
+    /// - the queue delivers the records of each key in order; or
+    /// - the queue's locks are long.
     pub(super) fn waits_for_store(&self, terms: LockTerms) -> bool {
         terms.is_stored
-            && (self.is_named
+            && (self.is_named_or_jobs
                 || terms.duration_ms.is_some()
                 || self.policy.orders_by_key
                 || self.policy.lock_ms > LONG_LOCK_MS)

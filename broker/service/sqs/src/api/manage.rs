@@ -1,7 +1,8 @@
 //! Creates, changes and deletes SQS queues.
 //!
-//! A queue's *definition* is its attributes and tags, in the catalog of its topic. A queue that is created on an
-//! existing topic *adopts* it, and the topic then outlives the queue.
+//! A queue's *definition* is its attributes and tags, in the catalog of its topic. The queue, its topic and its share
+//! group have the same name. The topic is either the queue's *own*, and is deleted with it, or *adopted*, and outlives
+//! it. [`create`] decides which.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +44,7 @@ use crate::{calls::Define, definition::ENTRY, policy};
 /// A message of 1 MiB, and the headers that it may get as a dead letter.
 const MAX_RECORD_BYTES: &str = "1114112";
 
+/// The settings of a queue's own topic.
 fn topic_configs<'a>(name: &'a str, attributes: &Attributes) -> impl Iterator<Item = (&'a str, &'a str)> {
     let index = attributes.fifo.map(|_| ("key.index.enable", "true"));
     queue_topic::settings(name).chain([("max.message.bytes", MAX_RECORD_BYTES)]).chain(index)
@@ -64,21 +66,25 @@ async fn define(
     call.send_with_retries(&caller.broker, RouteTarget::Controller).await
 }
 
-/// Records the *author* of the redrive policy: the user on whose behalf the broker moves dead letters.
+/// Records the *author* of the redrive policy: the user on whose behalf the broker moves dead letters. The broker
+/// stops moving them while the author lacks a permission for that. A policy that was set without ACLs has no author,
+/// and needs no permissions.
 ///
-/// A caller who changes the policy becomes its author. One who repeats it does so only if the policy has an author, and
-/// the caller is authorized for it.
+/// - A caller who changes the policy becomes its author. `check` then authorizes the caller.
+/// - A caller who repeats the policy replaces its author only if it has the permissions. `check` skips an unchanged
+///   policy, so the repetition could otherwise stop the dead letters.
+/// - A repeated policy that has no author gets none.
 fn set_author(
     Caller { broker, context }: &Caller,
     name: &str,
     before: Option<&Attributes>,
     next: &mut Definition,
 ) {
-    let is_same = before.is_some_and(|before| before.redrive == next.attributes.redrive);
-    let is_allowed = policy::dead_letter_route(name, next)
+    let is_repeated = before.is_some_and(|before| before.redrive == next.attributes.redrive);
+    let caller_has_permissions = policy::dead_letter_route(name, next)
         .zip(Author::of(broker, context))
         .is_some_and(|(route, author)| author.denial(broker, &route.needs).is_none());
-    if !is_same || (is_allowed && next.author.is_some()) {
+    if !is_repeated || (caller_has_permissions && next.author.is_some()) {
         next.author = match next.attributes.redrive {
             Some(_) => Author::of(broker, context),
             None => None,
@@ -137,8 +143,19 @@ fn check_redrive(
     Ok(())
 }
 
-/// Creates a queue, or returns the one that exists, whose attributes may differ. An existing topic of this name becomes the
-/// queue's topic. A call that is interrupted can be repeated.
+/// Creates a queue, or returns the one that exists, whose attributes may differ. A call that is interrupted can be
+/// repeated.
+///
+/// The topic is the queue's own if it ends up with all of `topic_configs`, and is adopted otherwise:
+///
+/// | The topic of this name | What happens to it | Result |
+/// | --- | --- | --- |
+/// | does not exist | it is created with `topic_configs` | own |
+/// | was auto-created for a client, and is unused | it is *claimed*: it gets `topic_configs` | own |
+/// | has `topic_configs` from an interrupted or concurrent call | nothing | own |
+/// | is any other | it keeps its settings | adopted, if `check_adoption` allows |
+///
+/// `prepare_topic` has the conditions for a claim, and one exception to the first row.
 pub async fn create(
     caller: &Caller,
     name: &str,
@@ -166,21 +183,24 @@ pub async fn create(
 
     let attributes = &definition.attributes;
     prepare_topic(caller, name, attributes).await?;
-    let is_new = broker.partitions().topic(name).is_none() && create_topic(caller, name, attributes).await?;
+    let is_created_here =
+        broker.partitions().topic(name).is_none() && create_topic(caller, name, attributes).await?;
     let topic = topics::find(caller, name, false).await?;
-    if !is_new {
+    if !is_created_here {
+        // Another client may have created the topic since `prepare_topic` checked, so check again.
         check_adoption(caller, &topic, attributes)?;
     }
 
     definition.is_adopted = !is_own(&topic, attributes);
     if definition.is_adopted {
+        // The topic may be a queue of another protocol already.
         check_policy(caller, name, policy::values(&definition), &[])?;
         mutations::admit(caller).await;
     }
 
     if let Err(error) = named::reserve_group(broker, &topic).await {
-        if is_new && error.error == ErrorCode::DuplicateResource {
-            // If this fails, the next attempt uses the topic.
+        if is_created_here && error.error == ErrorCode::DuplicateResource {
+            // A consumer group has the name, so undo the creation. If that fails, the next attempt uses the topic.
             let _ = topics::delete(&Caller::of(broker), name).await;
         }
         return Err(error);
@@ -191,15 +211,19 @@ pub async fn create(
     find_current(caller, name).await
 }
 
-/// Checks that the caller may create or adopt the topic, and removes what an earlier queue of this name has left.
-/// Before that, it creates a reserved topic, or claims an automatically created one that is unused.
+/// Creates a reserved topic or claims an unused one, if the caller may create the topic. Then checks that the caller
+/// may create or adopt it, and only then removes the group settings that an earlier queue of this name has left.
 async fn prepare_topic(caller: &Caller, name: &str, attributes: &Attributes) -> Result<(), ServiceError> {
     let Caller { broker, context } = caller;
+
+    // MQTT and the schema registry *reserve* the names of their topics. If such a topic is missing, it is created as that
+    // feature would create it, and from here on counts as an existing topic.
     if reserved::settings(broker, name).is_some() && AccessCheck::new(broker, context).creates(name).is_ok() {
         reserved::create_before_queue(broker, name).await?;
     }
 
-    // Only a new topic can get the key index of a FIFO queue.
+    // Claim a topic that `auto.create.topics.enable` has created, if it is unused: it has no records, settings or queue.
+    // A FIFO queue claims none, because it needs a key index, which a topic can get only at its creation.
     if attributes.fifo.is_none()
         && let Some(topic) = broker.partitions().topic(name)
         && topic.info.is_automatic()
@@ -227,13 +251,14 @@ async fn create_topic(caller: &Caller, name: &str, attributes: &Attributes) -> R
     }
 }
 
-/// Whether `create` has made the topic, in this call or in one that was interrupted.
+/// Whether `create` has created or claimed the topic, in this call or another. The topic's settings show that.
 fn is_own(topic: &Topic, attributes: &Attributes) -> bool {
     topic_configs(topic.name(), attributes)
-        .all(|(name, value)| topic.info.configs.get(name).is_some_and(|own| own == value))
+        .all(|(name, value)| topic.info.configs.get(name).is_some_and(|actual| actual == value))
 }
 
-/// Fails unless the caller may make an existing topic the queue's, and the topic is suitable.
+/// Fails unless the caller may make an existing topic the queue's, and the topic is suitable. For an own topic,
+/// the permission to create it is enough.
 fn check_adoption(caller: &Caller, topic: &Topic, attributes: &Attributes) -> Result<(), ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     let name = &**topic.name();
@@ -257,8 +282,11 @@ fn check_adoption(caller: &Caller, topic: &Topic, attributes: &Attributes) -> Re
     Err(ServiceError::new(ErrorCode::DuplicateResource, format!("topic '{name}' exists, and {reason}")))
 }
 
-/// Fails if `values`, the group settings that the attributes stand for, contradict another protocol's declaration of
-/// the queue, or one of the group's own settings that are not `replaced`.
+/// Fails if the SQS attributes contradict what is set for the queue elsewhere: in another protocol's declaration of it,
+/// or in the settings of its share group.
+///
+/// `values` are the attributes, expressed as group settings. `replaced` names the group settings that the request
+/// overrides, which therefore cannot conflict.
 fn check_policy(
     Caller { broker, .. }: &Caller,
     name: &str,
@@ -266,17 +294,18 @@ fn check_policy(
     replaced: &[&str],
 ) -> Result<(), ServiceError> {
     let image = broker.node().metadata();
-    let mut own = image.group_configs.get(name).cloned().unwrap_or_default();
-    own.retain(|name, _| !replaced.contains(&&**name));
+    let mut kept_settings = image.group_configs.get(name).cloned().unwrap_or_default();
+    kept_settings.retain(|setting, _| !replaced.contains(&&**setting));
 
-    let mut others = QueuePolicy::of(broker, &image, name);
-    others.group = others.group.with_own(Some(&own));
-    others.declarations.retain(|declared| declared.protocol != Protocol::Sqs);
+    // The queue's policy as it would be without the SQS attributes and the replaced settings.
+    let mut without_sqs = QueuePolicy::of(broker, &image, name);
+    without_sqs.group = without_sqs.group.with_own(Some(&kept_settings));
+    without_sqs.declarations.retain(|declared| declared.protocol != Protocol::Sqs);
 
     let has_dead_letters = values.iter().any(|(setting, _)| *setting == DEAD_LETTERS);
-    // A dead-letter queue rules out an AMQP dead-letter exchange.
+    // A dead-letter queue rules out an AMQP dead-letter exchange. The empty value conflicts with any exchange that is set.
     let no_exchange = has_dead_letters.then(|| (DEAD_LETTER_EXCHANGE, String::new()));
-    others.check_declaration(&no_exchange.into_iter().chain(values).collect())
+    without_sqs.check_declaration(&no_exchange.into_iter().chain(values).collect())
 }
 
 /// Changes the attributes or tags of a queue. `given` names the attributes in the request, which replace the group

@@ -154,7 +154,7 @@ struct PartitionCheck<'a> {
 struct LatestRecord {
     offset: i64,
     digest: u64,
-    /// Whether the target's last record with that key agrees.
+    /// Whether the target's last record with that key agrees. If the target has none, whether this is a tombstone.
     is_copied: bool,
 }
 
@@ -184,19 +184,27 @@ impl PartitionCheck<'_> {
     }
 
     /// Requires only the last record of each key, because each cluster compacts on its own.
+    ///
+    /// If the source's last record is a tombstone, the target may also have no record with that key, because compaction
+    /// removes tombstones too.
     async fn compare_by_key(mut self, first: ConsumedRecord) -> Result<usize, Failure> {
+        // Find the source's last record of each key.
         let mut latest_by_key = HashMap::new();
         let mut checked = 0;
         let mut next = Some(first);
         while let Some(original) = next {
-            // A tombstone needs no copy, because compaction also removes tombstones.
-            let is_copied = original.value.is_none();
-            let latest = LatestRecord { offset: original.offset, digest: self.digest(&original), is_copied };
+            let is_tombstone = original.value.is_none();
+            let latest = LatestRecord {
+                offset: original.offset,
+                digest: self.digest(&original),
+                is_copied: is_tombstone,
+            };
             latest_by_key.insert(self.hasher.hash_one(&original.key), latest);
             checked += 1;
             next = self.originals.next().await?;
         }
 
+        // Each record of the target overwrites `is_copied`, so the last one of its key decides.
         while let Some(copy) = self.copies.next().await? {
             if let Some(latest) = latest_by_key.get_mut(&self.hasher.hash_one(&copy.key)) {
                 latest.is_copied = self.digest(&copy) == latest.digest;

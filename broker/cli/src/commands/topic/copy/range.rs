@@ -89,11 +89,15 @@ async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
     }
 
     let started_ms = job.context.clock.now_ms();
+
+    // Within `ranges`, only records with timestamps in `from_ms..to_ms` are copied. `times` returns these limits only
+    // for a range that ends at a time.
     let (mut from_ms, to_ms) = job.spec.times();
     if let Bound::Time(time) = job.spec.from
         && time > started_ms
     {
-        // A start in the future has no offset yet, so the records are filtered by their timestamps.
+        // A start in the future needs the limit too. Its offset is usually just the end of the log, so a later run
+        // would otherwise copy the records that arrive before that time.
         from_ms = Some(time);
     }
 
@@ -117,11 +121,13 @@ async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Fail
     let watermarks = watermarks(job).await?;
     let ends = client.resolve(end_bound(job), &watermarks).await?;
 
-    // All records of an added partition are newer than the copy.
-    let added_start = if let Bound::Offset(offset) = job.spec.from { offset } else { 0 };
+    // A partition that the finished copy lacks has been added since, so all its records are new. It is copied from
+    // offset 0, unless `--offset` starts at an exact offset, which applies to every partition.
+    let added_partition_start = if let Bound::Offset(offset) = job.spec.from { offset } else { 0 };
     let mut ranges = BTreeMap::new();
     for (partition, &(_, log_end)) in &watermarks {
-        let start = finished.ranges.get(&partition.partition).map_or(added_start, |copied| copied.end);
+        let start =
+            finished.ranges.get(&partition.partition).map_or(added_partition_start, |copied| copied.end);
         ranges.insert(partition.partition, Range::new(start, ends[partition].min(log_end)));
     }
 

@@ -88,13 +88,15 @@ pub async fn alter_credentials(
         audit::change_requested(context, "set a password", &upsertion.name);
     }
 
-    let local = async {
+    // This block runs only if this node is the controller. Otherwise `remote` forwards the request there.
+    let alter_here = async {
+        // The audit trail needs the credentials as they were before the change.
         let earlier = Arc::clone(&broker.node().metadata().access);
         let results = commit(broker, by_user(deletions, upsertions)).await;
         record(broker, context, &earlier, deletions, upsertions, &results);
         Ok(results)
     };
-    remote::alter_credentials(broker, context, deletions, upsertions, local).await
+    remote::alter_credentials(broker, context, deletions, upsertions, alter_here).await
 }
 
 /// Adds the changes that can lock a user out to the audit trail.
