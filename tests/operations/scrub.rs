@@ -2,6 +2,8 @@
 
 use std::{fs, os::unix::fs::FileExt, thread, time::Duration};
 
+use rustix::process::Signal;
+
 use super::run;
 use crate::support::{
     broker::Broker,
@@ -17,7 +19,6 @@ fn the_check_of_closed_segments_continues_after_a_restart() {
     let data = folder.path().join("data");
     let mut broker = Broker::on(&data, &[]);
     run(&broker.bootstrap, "topic create orders -p 1 --config segment.bytes=4194304", "").succeeds();
-    // The check takes six seconds for this.
     let records = format!("{}\n", "x".repeat(100_000)).repeat(1200);
     run(&broker.bootstrap, "produce orders", &records).succeeds();
     broker.terminate();
@@ -28,9 +29,15 @@ fn the_check_of_closed_segments_continues_after_a_restart() {
         progress.split_whitespace().nth(2)?.parse::<i64>().ok()
     };
     let mut broker = Broker::on(&data, &EVERY_SECOND);
-    wait_for(next_offset);
+    // The progress is saved once a second, and a whole check takes less. So the broker runs only in short slices.
+    let offset = wait_for(|| {
+        broker.signal(Signal::CONT);
+        thread::sleep(Duration::from_millis(10));
+        broker.signal(Signal::STOP);
+        thread::sleep(Duration::from_millis(300));
+        next_offset().filter(|offset| *offset > 0)
+    });
     broker.kill();
-    let offset = next_offset().expect("an unfinished check");
 
     // A check from the start would find the first of these before the second.
     let segments = [0, offset].map(|base| format!("{base:020}.log"));
