@@ -200,9 +200,13 @@ impl Tiered {
     /// Appends records whose values are their offsets, padded with spaces, in batches of ten.
     #[track_caller]
     pub(super) fn append(&self, topic: &str, offsets: Range<i64>, value_bytes: usize) {
+        const NOT_ENOUGH_REPLICAS: i16 = 19;
         for first in offsets.clone().step_by(10) {
             let batch = numbered(first..offsets.end.min(first + 10), value_bytes);
-            assert_eq!(self.produce(topic, 0, &batch), (0, first), "{topic}");
+            // A new leader rejects writes until a follower is in sync, and appends nothing then.
+            let is_accepted = |(error, _): &(i16, i64)| *error != NOT_ENOUGH_REPLICAS;
+            let produced = wait_for(|| Some(self.produce(topic, 0, &batch)).filter(is_accepted));
+            assert_eq!(produced, (0, first), "{topic}");
         }
     }
 
