@@ -71,7 +71,7 @@ fn a_body_has_at_most_16_mib() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_flood_and_consumers_that_do_not_read_stay_within_the_budget() {
     const BUDGET: u64 = 32 << 20;
     let budget = format!("--set=queued.max.request.bytes={BUDGET}");

@@ -162,7 +162,7 @@ fn a_queue_owns_a_topic_that_was_only_looked_up_and_no_other() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn idle_queues_and_their_consumers_leave_memory_for_the_others() {
     let small = ["--set=queued.max.request.bytes=16777216", "--set=socket.request.max.bytes=1048576"];
     let broker = Broker::ephemeral_with(&[SETTINGS, small].concat());

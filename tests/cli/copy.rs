@@ -330,7 +330,7 @@ fn a_key_in_two_source_partitions_stays_in_order_across_kills() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_merge_keeps_the_order_of_more_than_its_buffer_holds() {
     create_grown("bulky", 4000, 10_000);
     run_ok("topic create bulky-to -p 12");

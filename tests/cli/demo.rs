@@ -282,7 +282,7 @@ fn demo_banner_and_queue_work() {
 /// The demo begins by writing a million events and replaying them twice, while the console responds. It then deletes
 /// the burst's topic, groups and files.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn the_burst_is_counted_and_its_space_is_given_back() {
     let folder = folder();
     let keep = folder.path().join("data");
@@ -312,7 +312,7 @@ fn the_burst_is_counted_and_its_space_is_given_back() {
 /// The topic of a burst is deleted after Ctrl-C, or by the next run after a kill. A user's topic with a similar name
 /// stays.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn an_unfinished_burst_leaves_nothing_behind() {
     const OF_USER: &str = "demo-burst-0123456789abcdef";
     let folder = folder();
@@ -428,7 +428,7 @@ fn demo_fails_if_a_later_broker_cannot_start() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
     let folder = tempfile::tempdir().expect("a directory");
     let keep = folder.path().to_str().expect("a path");
@@ -475,7 +475,7 @@ fn the_dashboard_keeps_its_members_through_the_suggested_replay() {
 
 /// The count of lost and duplicated records is of the topic, so a group that reads records twice does not change it.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn the_suggested_replay_is_not_counted_as_duplicates() {
     let folder = folder();
     let (mut demo, first, _) = start(folder.path(), &["--chaos"]);
@@ -492,7 +492,7 @@ fn the_suggested_replay_is_not_counted_as_duplicates() {
 /// leader or group coordinator. The broker keeps its ports, and the demo's queue worker and its other
 /// clients continue afterwards.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn demo_survives_its_chaos() {
     let folder = folder();
     let (mut demo, first, _) = start(folder.path(), &["--chaos"]);

@@ -206,7 +206,7 @@ fn an_import_that_cannot_read_a_queues_settings_does_not_overwrite_them() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn two_thousand_queues_are_imported() {
     let broker = Broker::ephemeral_with(&SETTINGS);
     let queues = Vec::from_iter((0..2000).map(|it| json!({"name": format!("q{it}")})));

@@ -333,7 +333,7 @@ fn followers_compact_as_their_leader_does() {
 /// A replica that was down gets a compacted log by its size, not one empty batch for each that was ever written. It
 /// still has that log after a crash.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_compacted_log_is_copied_by_its_size() {
     let mut cluster = Cluster::start(&mut one_coordinator);
     cluster.set_for_all("log.cleaner.backoff.ms", "100");

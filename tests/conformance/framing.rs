@@ -99,7 +99,7 @@ fn array_lengths_are_validated() {
 /// Sends requests with forged array lengths for every API version. The forged length is placed at various byte offsets
 /// near the start of the request body. Any response is acceptable, but the broker's memory use must stay bounded.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn forged_array_lengths_use_bounded_memory() {
     let broker = Broker::ephemeral();
     still_serves(&broker.bootstrap);

@@ -155,7 +155,7 @@ fn stored_state_loads_after_a_restart_with_less_memory() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_small_node_serves_what_large_ones_accepted() {
     let settings = |total| Vec::from([PORTS[0], PORTS[1], total].map(str::to_owned));
     let mut cluster = Cluster::start(&mut || settings(LARGE));

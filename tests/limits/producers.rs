@@ -137,7 +137,7 @@ fn leaders_share_a_follower_by_need_and_leave_room_for_other_users() {
 /// markers with empty transactions. Node 3 must still admit another user's new producers. Node 1 coordinates the
 /// transactions and has no replica of the topic.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
     let cluster = Cluster::start(&mut || SMALL_BUDGET.map(str::to_owned).into());
     let leader = cluster.nodes[2].as_ref().expect("a node");

@@ -273,7 +273,7 @@ fn each_preview_equals_the_loss() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn each_preview_equals_the_loss_on_three_nodes() {
     check_all(&Bench::start(Cluster::start));
 }

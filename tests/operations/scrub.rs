@@ -54,7 +54,7 @@ fn the_check_of_closed_segments_continues_after_a_restart() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_restart_does_not_hide_what_the_check_has_found() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");

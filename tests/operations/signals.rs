@@ -325,7 +325,7 @@ fn all_signals_agree_about_nodes_and_links() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn all_signals_agree_about_disks_and_partitions() {
     let mut site = Site::of(3);
     site.create_on("orders", &[1, 2, 3]);

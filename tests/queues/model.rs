@@ -291,7 +291,7 @@ fn a_queue_follows_the_model_through_every_protocol() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_queue_follows_the_model_on_three_nodes() {
     let mut seeds = Random::new(seed());
     for _ in 0..3 {

@@ -251,7 +251,7 @@ fn each_effect_ends_with_a_permission() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn each_effect_ends_with_each_of_its_permissions() {
     let (_broker, target) = start();
     for round in 0..ROUNDS {

@@ -164,7 +164,7 @@ fn definitions_and_sessions_count_against_quotas() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn queues_and_consumers_are_capped_but_each_connection_may_have_a_few() {
     let settings = [AMQP, "authorizer.class.name=StandardAuthorizer", "allow.everyone.if.no.acl.found=true"];
     let arguments = Vec::from_iter(settings.into_iter().flat_map(|it| ["--set", it]));

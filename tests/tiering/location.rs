@@ -93,7 +93,7 @@ fn a_paused_cluster_is_not_taken_for_lost() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_needless_resumption_that_fails_pauses_nothing() {
     let mut tiered = Tiered::three_nodes(&[]);
     tiered.create_released("t", 10, 1);

@@ -188,7 +188,7 @@ fn fetch_until_served(connection: &mut Connection, offset: i64) {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_thousand_cold_readers_share_a_small_cache() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more descriptors");

@@ -96,7 +96,7 @@ fn response_of(mut connection: TcpStream) -> String {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_thousand_long_polls_on_a_topic_wait_for_their_record() {
     let _turn = heavy_test();
     let cluster = small_cluster();
@@ -129,7 +129,7 @@ fn a_thousand_long_polls_on_a_queue_wait_without_reserving_memory() {
 }
 
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run long, not drawn"]
 fn a_thousand_streams_wait_without_reserving_memory() {
     let _turn = heavy_test();
     let cluster = small_cluster();
