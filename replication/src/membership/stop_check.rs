@@ -62,7 +62,7 @@ impl fmt::Display for Absence {
 
 /// The members of the Raft groups, and which of them count.
 pub struct Layout {
-    /// Two sets during a membership change, in which both need a majority. `None` stands for an unknown node.
+    /// Several sets during a membership change, which each need a majority. `None` stands for an unknown node.
     voter_sets: Vec<Vec<Option<NodeId>>>,
     /// Why the quorum would need a voter.
     quorum_cause: Shortfall,

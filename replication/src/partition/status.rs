@@ -342,14 +342,14 @@ impl Partition {
     }
 
     /// The voter sets that an election may need a majority of. Until a change of the voters is committed, some replicas
-    /// may not have it, so the sets from before it count too.
+    /// may not have it, so the sets from before it count too. The newest set is the last.
     pub(crate) fn electoral_sets(&self) -> Vec<BTreeSet<u64>> {
         let mut sets = self.voter_sets();
         if let Some(raft_handle) = self.raft_handle() {
             let committed = Arc::clone(&raft_handle.metrics().borrow_watched().committed_membership_config);
-            for voters in committed.membership().get_joint_config() {
+            for voters in committed.membership().get_joint_config().iter().rev() {
                 if !voters.is_empty() && !sets.contains(voters) {
-                    sets.push(voters.clone());
+                    sets.insert(0, voters.clone());
                 }
             }
         }
