@@ -197,12 +197,14 @@ fn an_import_that_cannot_read_a_queues_settings_does_not_overwrite_them() {
     admin("group config q amqp.max.length=99", "");
     admin("user create ann", PASSWORD);
     admin("acl create ann all cluster topic:* group:*", "");
-    admin("acl create ann describe group:q --deny", "");
 
     let as_ann = format!("--yes --url {} -X user=ann -X password={PASSWORD}", broker.http);
-    let ran = import(&broker, &as_ann, export);
-    assert!(admin("group config q -O csv", "").contains("amqp.max.length,99"), "{ran:?}");
-    assert!(ran.code != 0 && ran.stderr.contains("without its policy"), "{ran:?}");
+    for denied in ["describe-configs group:q topic:q", "describe group:q"] {
+        admin(&format!("acl create ann {denied} --deny"), "");
+        let ran = import(&broker, &as_ann, export);
+        assert!(admin("group config q -O csv", "").contains("amqp.max.length,99"), "{denied}: {ran:?}");
+        assert!(ran.code == 5 && ran.stderr.contains("without its policy"), "{denied}: {ran:?}");
+    }
 }
 
 #[test]

@@ -147,6 +147,16 @@ async fn apply_settings(api: &Api, item: &Item, topic: &str) -> Result<(), Failu
         failure.with_message(message)
     };
     let queue: Queue = api.call_for(&item.name, details::request(topic)).await.map_err(without_policy)?;
+    // The broker lists every setting, or none if the user may not see them.
+    if queue.settings.is_empty() {
+        let message = "its settings cannot be read without describe-configs on the group";
+        return Err(without_policy(Failure::local(
+            Exit::Denied,
+            "GROUP_AUTHORIZATION_FAILED",
+            &item.name,
+            message,
+        )));
+    }
 
     let mut settings = item.settings.clone();
     for own in queue.settings.iter().filter(|setting| setting.source == SettingSource::Queue) {
