@@ -11,12 +11,11 @@ use std::{
 };
 
 use alluvium_clock::entropy;
-use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use alluvium_service_core::{
     broker::{Broker, BrokerInternals},
     error::ServiceError,
-    health, lock,
+    lock,
     rpc::{self, Call, CallId, routing::RouteTarget},
 };
 use futures_util::future::join_all;
@@ -187,15 +186,8 @@ async fn can_stop_beside(broker: &Broker, down: &[NodeId]) -> bool {
 
 async fn ask(broker: &Arc<Broker>, node: NodeId, phase: Phase) -> Peer {
     let call = AnnounceStop { node: broker.node_id, phase };
-    let status = match call.send(broker, RouteTarget::Node(node)).await {
-        Ok(status) => Some(status),
-        // An older node cannot tell, so it counts as caught up if all partitions are in sync.
-        Err(error) if error.error == ErrorCode::UnsupportedVersion => {
-            let cluster = health::assess(broker).await;
-            Some((Phase::Running, cluster.offline.is_empty() && cluster.under_replicated.is_empty()))
-        }
-        Err(_) => None,
-    };
+    let status = call.send(broker, RouteTarget::Node(node)).await.ok();
+
     // A node with a stalled disk may still respond.
     let has_responded = status.is_some() && broker.node().is_alive(node);
     Peer { node, status: if has_responded { status } else { None } }
