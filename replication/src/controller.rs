@@ -14,6 +14,7 @@ pub(crate) mod client;
 mod definitions;
 mod feature_levels;
 mod mirrors;
+mod pauses;
 mod replacement;
 mod undelete;
 
@@ -219,6 +220,8 @@ impl Controller {
         let mut records: Vec<_> =
             topics.iter().flatten().map(|topic| MetadataRecord::TopicDeleted { id: topic.id }).collect();
         records.extend(topics.iter().flatten().filter_map(|topic| end_of_queue(&image, topic)));
+        let names = topics.iter().flatten().map(|topic| &*topic.name).collect();
+        pauses::end_with_topics(&image, &names, &mut records);
         if !records.is_empty() {
             self.commit_and_reconcile(&change_lock, &records).await?;
         }
