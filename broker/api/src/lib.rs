@@ -31,6 +31,7 @@ pub mod redrive;
 pub mod registry;
 pub mod schedules;
 pub mod search;
+pub mod seeks;
 pub mod sqs_queues;
 pub mod tier;
 pub mod topics;

@@ -52,7 +52,8 @@ pub struct PauseRequest {
     /// Each is `TOPIC` or `TOPIC:PARTITION`. Without any, everything is paused.
     #[serde(default, deserialize_with = "bounded")]
     pub partitions: Vec<String>,
-    /// The pause ends after this time. Without it and `until_ms`, it lasts until the group is resumed.
+    /// The pause ends after this time, and is rejected if an earlier one lasts longer. Without this and `until_ms`, it lasts
+    /// until the group is resumed.
     pub duration_ms: Option<u64>,
     /// The pause ends at this time. Unlike a request with a duration, one with this adds no second entry if it is repeated.
     pub until_ms: Option<i64>,

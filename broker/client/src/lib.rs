@@ -16,12 +16,12 @@ pub mod transaction;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    fmt,
     sync::atomic::{AtomicBool, Ordering},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
+pub use alluvium_formats::topic_partition::TopicPartition;
 use alluvium_protocol::{
     ErrorCode, Request, Str,
     messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataTopic},
@@ -34,18 +34,6 @@ use crate::{
     failure::{Exit, Failure},
     sasl::Credentials,
 };
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct TopicPartition {
-    pub topic: Arc<str>,
-    pub partition: i32,
-}
-
-impl fmt::Display for TopicPartition {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}-{}", self.topic, self.partition)
-    }
-}
 
 /// Delay before retrying after a retriable error.
 pub const BACKOFF: Duration = Duration::from_millis(100);

@@ -13,3 +13,4 @@ pub mod sqs;
 pub mod text_input;
 pub mod time;
 pub mod time_zone;
+pub mod topic_partition;

@@ -8,7 +8,10 @@ use alluvium_api::{
 };
 use alluvium_service::{
     error::ServiceError,
-    operations::groups::pauses::{self, Holder, PauseStatus, Pauses, Scope},
+    operations::groups::{
+        pauses::{self, Holder, PauseStatus, Pauses, Scope},
+        seek,
+    },
 };
 use axum::Json;
 
@@ -50,6 +53,13 @@ async fn pause_group(
 ) -> Reply<PauseState> {
     let until_ms = end_of_pause(&user, &pause)?;
     let scopes = parse_scopes(&pause.partitions)?;
+    // `until_ms` is for programs, which add a pause beside others and end it by its entries.
+    if pause.duration_ms.is_some()
+        && let Some(until_ms) = until_ms
+    {
+        seek::check_pause_ends(&user, &group, &scopes, until_ms).await?;
+    }
+
     let uncommitted = pause.uncommitted.map(|place| match place {
         Uncommitted::Start => pauses::Uncommitted::Start,
         Uncommitted::End => pauses::Uncommitted::End,

@@ -1,25 +1,20 @@
 //! Endpoints to move the offsets of groups and queues.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
+use alluvium_api::{pauses::Uncommitted, preview::PlannedChange, seeks::Jump};
+use alluvium_formats::topic_partition::TopicPartition;
 use alluvium_protocol::ErrorCode;
+use alluvium_seek::{Approach, Offsets};
 use alluvium_service::{
     error::ServiceError,
     operations::{
-        groups::{
-            pauses::{self, Uncommitted},
-            routed::{self, GroupSummary},
-            seek::{self, Offsets},
-        },
-        queues,
-        read::{Positions, format_cursor, locate},
-        topics::find,
+        groups::seek::{self, Destination, Planned},
+        read::{Positions, format_cursor},
     },
 };
 use axum::Json;
-use consumer_groups::assigned::Kind;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use crate::{
     Reply, User,
@@ -38,16 +33,22 @@ routes! {
 const DEFAULT_MAX_WAIT: Duration = Duration::from_secs(300);
 const LONGEST_MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// Where to go: `topic` with `to` or `by`, or else `offsets`.
-#[derive(Deserialize)]
+/// Where to go: one of `to`, `by`, `offsets`, `committed_at_ms` and `undo`.
+#[derive(Clone, Default, Deserialize, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Seek {
+    /// Seek only in this topic; by default in all that the group reads.
     topic: Option<String>,
     /// The target position, in the same format as the `offset` parameter for reading records.
     to: Option<String>,
-    /// The distance from the committed offset: 1 skips a record, and -10 replays ten.
+    /// The distance from the committed offset: 1 skips the next record that the group would get, and -10 replays ten offsets.
     by: Option<i64>,
+    /// Return to the offsets that the group had committed at this time.
+    committed_at_ms: Option<i64>,
+    /// Take back the last seek. This needs `shown`.
+    #[serde(default)]
+    undo: bool,
     /// Seek only in this partition.
     partition: Option<i32>,
     /// From the preview. The request is rejected if the topic has been deleted and created again since.
@@ -55,6 +56,10 @@ struct Seek {
     /// Offsets in any topics of a consumer group, which are moved all or none.
     #[serde(default, deserialize_with = "crate::body::bounded")]
     offsets: Vec<SeekOffset>,
+    /// The `partitions` of the preview. A skip is rejected if its next record has changed since, and an undo moves no
+    /// partition in another direction.
+    #[serde(default, deserialize_with = "crate::body::bounded")]
+    shown: Vec<Jump>,
     /// Pause the partitions of a consumer group, wait until its members have given them up, seek, and resume them.
     #[serde(default)]
     live: bool,
@@ -66,7 +71,7 @@ struct Seek {
     uncommitted: Option<Uncommitted>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct SeekOffset {
@@ -76,135 +81,145 @@ struct SeekOffset {
 }
 
 impl Seek {
-    /// The offsets to which the group would go now.
-    async fn resolve(&self, user: &User, group: &str) -> Result<Offsets, ServiceError> {
-        let Some(name) = &self.topic else { return self.listed_offsets(user).await };
-        let topic = previewed(user, name, self.topic_id.as_deref()).await?;
-        if !self.offsets.is_empty() {
-            return Err(no_single_target());
+    async fn plan(&self, user: &User, group: &str) -> Result<Planned, ServiceError> {
+        if let Some(topic) = &self.topic
+            && self.topic_id.is_some()
+        {
+            previewed(user, topic, self.topic_id.as_deref()).await?;
         }
 
-        let mut positions = match (&self.to, self.by) {
-            (Some(to), None) => locate(user, &topic, self.partition, to).await?,
-            (None, Some(distance)) => {
-                let current = current_offsets(user, group, name).await?;
-                let starts = locate(user, &topic, self.partition, "start").await?;
-                self.shifted(group, name, starts, &current, distance)?
-            }
-            _ => return Err(no_single_target()),
+        let request = seek::Seek {
+            destination: self.destination()?,
+            topic: self.topic.clone(),
+            partition: self.partition,
+            uncommitted: self.uncommitted,
+            shown: (!self.shown.is_empty()).then(|| self.shown.clone()),
         };
-
-        let ends = locate(user, &topic, self.partition, "end").await?;
-        for (index, offset) in &mut positions {
-            *offset = ends[index].min(*offset);
-        }
-        Ok(Offsets::from([(name.clone(), positions)]))
+        seek::plan(user, group, request).await
     }
 
-    /// Counts `distance` from the `current` offset of each partition in `starts`, or from its log start offset if that is
-    /// higher or the group has no offset. No result is below the log start offset.
-    fn shifted(
-        &self,
-        group: &str,
-        topic: &str,
-        starts: Positions,
-        current: &Positions,
-        distance: i64,
-    ) -> Result<Positions, ServiceError> {
-        let mut positions = starts;
-        for (index, offset) in &mut positions {
-            // `End` says that the group does not continue at the log start offset, so the count cannot begin there.
-            if self.uncommitted == Some(Uncommitted::End) && !current.contains_key(index) {
-                let reason =
-                    format!("group '{group}' has no committed offset in {topic}-{index} to count from");
-                return Err(ServiceError::invalid(reason));
+    fn destination(&self) -> Result<Destination, ServiceError> {
+        let is_narrowed = self.topic.is_some() || self.partition.is_some();
+        match (&self.to, self.by, self.committed_at_ms, self.undo, &self.offsets[..]) {
+            (Some(position), None, None, false, []) => Ok(Destination::Position(position.clone())),
+            (None, Some(distance), None, false, []) => Ok(Destination::Distance(distance)),
+            (None, None, Some(time_ms), false, []) => Ok(Destination::CommittedAt(time_ms)),
+            (None, None, None, true, []) => Ok(Destination::Undo),
+            (None, None, None, false, listed @ [_, ..]) if !is_narrowed => {
+                let mut offsets = Offsets::new();
+                for SeekOffset { topic, partition, offset } in listed {
+                    offsets.insert(
+                        TopicPartition { topic: topic.as_str().into(), partition: *partition },
+                        *offset,
+                    );
+                }
+                Ok(Destination::Offsets(offsets))
             }
-
-            let start = *offset;
-            let from = current.get(index).map_or(start, |committed| start.max(*committed));
-            *offset = from.saturating_add(distance).max(start);
+            _ => Err(ServiceError::invalid(
+                "the body needs exactly one of 'to', 'by', 'committed_at_ms', 'undo' and 'offsets', and 'offsets' takes no 'topic' or 'partition'",
+            )),
         }
-        Ok(positions)
     }
 
-    /// Returns the request's `offsets`, each clamped between its partition's log start offset and end offset.
-    async fn listed_offsets(&self, user: &User) -> Result<Offsets, ServiceError> {
-        if self.offsets.is_empty() || self.to.is_some() || self.by.is_some() || self.partition.is_some() {
-            return Err(no_single_target());
+    /// The request that does what the preview of this one has shown. `only` is set if that is within one topic.
+    fn confirmed(self, jumps: &[Jump], only: Option<&OnlyTopic>) -> Self {
+        let mut confirmed =
+            Self { max_wait_ms: self.max_wait_ms, uncommitted: self.uncommitted, ..Self::default() };
+        if let Some(only) = only {
+            confirmed.topic = Some(only.name.clone());
+            confirmed.topic_id = Some(only.id.clone());
         }
 
-        let mut offsets = Offsets::new();
-        for listed in &self.offsets {
-            offsets.entry(listed.topic.clone()).or_default().insert(listed.partition, listed.offset);
+        if self.by.is_some() || self.undo {
+            return Self {
+                by: self.by,
+                undo: self.undo,
+                partition: self.partition,
+                shown: jumps.to_vec(),
+                ..confirmed
+            };
+        }
+        if let Some(only) = only {
+            return Self { to: Some(only.cursor.clone()), ..confirmed };
         }
 
-        for (name, positions) in &mut offsets {
-            let topic = find(user, name, /* auto_create */ false).await?;
-            let starts = locate(user, &topic, None, "start").await?;
-            let ends = locate(user, &topic, None, "end").await?;
-            for (index, offset) in positions {
-                let (Some(start), Some(end)) = (starts.get(index), ends.get(index)) else {
-                    let reason = format!("topic '{name}' has no partition {index}");
-                    return Err(ServiceError::new(ErrorCode::UnknownTopicOrPartition, reason));
-                };
-                *offset = (*offset).min(*end).max(*start);
-            }
-        }
-        Ok(offsets)
+        let offset = |jump: &Jump| SeekOffset {
+            topic: jump.topic.clone(),
+            partition: jump.partition,
+            offset: jump.to,
+        };
+        Self { offsets: jumps.iter().map(offset).collect(), ..confirmed }
     }
+}
 
-    fn max_wait(&self) -> Duration {
-        self.max_wait_ms.map_or(DEFAULT_MAX_WAIT, Duration::from_millis).min(LONGEST_MAX_WAIT)
-    }
+/// The topic of a seek that has only one.
+struct OnlyTopic {
+    name: String,
+    id: String,
+    /// The new offsets.
+    cursor: String,
 }
 
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct SeekPreview {
-    /// Pass this as `to`, to seek to exactly these offsets.
-    to: String,
-    topic_id: String,
+    /// Send this to `seek`, to do what the preview shows. It is null if the members must stop first, as those of a queue must.
+    request: Option<Seek>,
+    /// Pass this as `to`, to seek to exactly these offsets. It is null if they are in several topics.
+    to: Option<String>,
+    topic_id: Option<String>,
     /// The number of members. If there are any, the seek must be `live`, or the partitions paused.
     members: usize,
     partitions: Vec<Jump>,
+    /// The effect in words, such as "replays 5 records". It is null if the group has no offset in these partitions.
+    outcome: Option<String>,
+    warnings: Vec<String>,
+    /// The time that `to` was understood as.
+    time_ms: Option<i64>,
+    /// When the offsets of `committed_at_ms` were recorded, or the time of the seek that `undo` takes back.
+    recorded_ms: Option<i64>,
+    /// Send these to `POST /v1/preview`, to measure what is skipped.
+    changes: Vec<PlannedChange>,
 }
 
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-struct Jump {
-    partition: i32,
-    /// The current offset, or the log start offset if that is higher; null if the group has no offset.
-    from: Option<i64>,
-    to: i64,
-}
-
-/// Show what a seek in one topic would replay or skip, without changing anything
+/// Show what a seek would replay or skip, without changing anything
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/groups/{group}/seek/preview", request_body = Seek,
     responses((status = 200, body = SeekPreview), (status = "default", body = crate::Failure))))]
 async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<SeekPreview> {
-    let Json(described) = describe_group(user.clone(), Path(group.clone())).await?;
-    let offsets = seek.resolve(&user, &group).await?;
-    let (name, positions) = only_topic(offsets, "a preview")?;
+    let planned = seek.plan(&user, &group).await?;
+    let plan = &planned.plan;
 
-    let topic = find(&user, &name, /* auto_create */ false).await?;
-    let starts = locate(&user, &topic, seek.partition, "start").await?;
-    let current = offsets_in(&described, &name);
+    let mut topics = by_topic(&plan.offsets());
+    let only = match topics.pop_first() {
+        Some((name, positions)) if topics.is_empty() => {
+            let id = previewed(&user, &name, None).await?.id().to_string();
+            Some(OnlyTopic { name, id, cursor: format_cursor(&positions) })
+        }
+        _ => None,
+    };
 
-    let mut partitions = Vec::new();
-    for (&partition, &to) in &positions {
-        let start = starts.get(&partition).copied().unwrap_or(0);
-        partitions.push(Jump {
-            partition,
-            from: current.get(&partition).map(|offset| start.max(*offset)),
-            to,
-        });
+    let approach = planned.approach(false).or_else(|_| planned.approach(true)).ok();
+    let confirmed = seek.confirmed(&plan.jumps, only.as_ref());
+
+    // A skip has counted its records itself.
+    let mut changes = Vec::new();
+    if planned.request.records_to_skip().is_none() {
+        for (topic, offsets) in by_topic(&plan.forward()) {
+            changes.push(PlannedChange::Seek { group: group.clone(), topic, offsets });
+        }
     }
 
     Ok(Json(SeekPreview {
-        to: format_cursor(&positions),
-        topic_id: topic.id().to_string(),
-        members: described.members.len(),
-        partitions,
+        request: approach.map(|approach| Seek { live: approach == Approach::Live, ..confirmed }),
+        to: only.as_ref().map(|only| only.cursor.clone()),
+        topic_id: only.map(|only| only.id),
+        members: planned.members.len(),
+        partitions: plan.jumps.clone(),
+        outcome: plan.outcome(),
+        warnings: plan.warnings.iter().cloned().chain(plan.unknown_effect(&group)).collect(),
+        time_ms: planned.request.time_ms(),
+        recorded_ms: planned.recorded_ms,
+        changes,
     }))
 }
 
@@ -212,86 +227,26 @@ async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Se
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/groups/{group}/seek", request_body = Seek,
     responses((status = 200, body = Group), (status = "default", body = crate::Failure))))]
 async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<Group> {
-    let GroupSummary { kind, members, .. } = routed::describe(&user, &group).await?;
-    let offsets = seek.resolve(&user, &group).await?;
-
-    if kind == Some(Kind::Share) {
-        seek_queue(&user, &group, offsets, !members.is_empty()).await?;
-    } else if seek.live {
-        // In a task, so that the partitions are resumed even if the client disconnects.
-        let task = tokio::spawn(seek_live(user.clone(), group.clone(), seek, offsets));
-        let aborted =
-            |_| ServiceError::new(ErrorCode::UnknownServerError, "the seek was aborted; see the broker log");
-        task.await.map_err(aborted)??;
-    } else if members.is_empty() {
-        seek::commit(&user, &group, &offsets, Instant::now()).await?;
-    } else {
-        seek_paused(&user, &group, &seek, &offsets).await?;
+    if seek.undo && seek.shown.is_empty() {
+        let reason = "an undo may replay or skip records: preview it, and send the preview's 'request'";
+        return Err(ServiceError::invalid(reason).into());
     }
+
+    let planned = seek.plan(&user, &group).await?;
+    let max_wait = seek.max_wait_ms.map_or(DEFAULT_MAX_WAIT, Duration::from_millis).min(LONGEST_MAX_WAIT);
+
+    // In a task, so that the partitions are resumed even if the client disconnects.
+    let task = tokio::spawn(seek::run(planned, seek.live, max_wait));
+    let aborted =
+        |_| ServiceError::new(ErrorCode::UnknownServerError, "the seek was aborted; see the broker log");
+    task.await.map_err(aborted)??;
     describe_group(user, Path(group)).await
 }
 
-async fn seek_queue(
-    user: &User,
-    group: &str,
-    offsets: Offsets,
-    has_members: bool,
-) -> Result<(), ServiceError> {
-    if has_members {
-        let reason = format!("group '{group}' has members: stop them first");
-        return Err(ServiceError::new(ErrorCode::NonEmptyGroup, reason));
+fn by_topic(offsets: &Offsets) -> BTreeMap<String, Positions> {
+    let mut topics: BTreeMap<String, Positions> = BTreeMap::new();
+    for (partition, offset) in offsets {
+        topics.entry(partition.topic.to_string()).or_default().insert(partition.partition, *offset);
     }
-
-    let (topic, positions) = only_topic(offsets, "the seek of a queue")?;
-    queues::routed::alter_share_offsets(user, group, &topic, &positions).await
-}
-
-/// Pauses the partitions, seeks, and ends that pause whether or not the seek succeeded.
-async fn seek_live(user: User, group: String, seek: Seek, planned: Offsets) -> Result<(), ServiceError> {
-    let added_pauses = seek::pause(&user, &group, &planned, seek.max_wait(), seek.uncommitted).await?;
-    let result = seek_paused(&user, &group, &seek, &planned).await;
-
-    // A failure here must not look like one of the seek, which the client would repeat. The pause expires by itself.
-    if let Err(error) = pauses::end(&user, &group, &added_pauses).await {
-        tracing::warn!(
-            group,
-            reason = error.reason,
-            "a group stays paused after a seek, until the pause expires"
-        );
-    }
-    result
-}
-
-/// Waits until the members have given up the paused partitions, and then seeks.
-async fn seek_paused(user: &User, group: &str, seek: &Seek, planned: &Offsets) -> Result<(), ServiceError> {
-    let deadline = Instant::now() + seek.max_wait();
-    seek::wait_for_release(user, group, planned, deadline).await?;
-
-    // Resolve the target again, because the members may have committed since `planned` was computed.
-    let offsets = seek.resolve(user, group).await?;
-    seek::commit(user, group, &offsets, deadline).await
-}
-
-fn no_single_target() -> ServiceError {
-    ServiceError::invalid("the body needs either 'topic' with one of 'to' and 'by', or 'offsets'")
-}
-
-/// Fails unless the offsets are all in one topic. `what` names the operation that needs this.
-fn only_topic(mut offsets: Offsets, what: &str) -> Result<(String, Positions), ServiceError> {
-    match offsets.pop_first() {
-        Some(only) if offsets.is_empty() => Ok(only),
-        _ => Err(ServiceError::invalid(format!("{what} covers one topic at a time"))),
-    }
-}
-
-/// The offsets that a group or queue has in a topic.
-async fn current_offsets(user: &User, group: &str, topic: &str) -> Result<Positions, ServiceError> {
-    let described = describe_group(user.clone(), Path(group.to_owned())).await;
-    let Json(described) = described.map_err(|failure| failure.0)?;
-    Ok(offsets_in(&described, topic))
-}
-
-fn offsets_in(group: &Group, topic: &str) -> Positions {
-    let known = group.partitions.iter().filter(|standing| standing.topic == topic && standing.offset >= 0);
-    known.map(|standing| (standing.partition, standing.offset)).collect()
+    topics
 }

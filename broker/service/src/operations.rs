@@ -95,7 +95,9 @@ pub mod groups {
     }
 
     pub mod seek {
-        pub use alluvium_service_core::groups::api::seek::{Offsets, commit, pause, wait_for_release};
+        pub use alluvium_service_operator::seek::api::{
+            Destination, Planned, Seek, check_pause_ends, plan, run,
+        };
     }
 }
 

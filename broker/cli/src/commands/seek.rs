@@ -1,28 +1,22 @@
 //! `alluvium group seek`: resets the committed offsets of a group.
 //!
-//! `plan` works out the new offsets, from the flags, a `file` or the group's `history`. If the group has members, `live`
-//! pauses the partitions, and waits for their *release*: until the members have given them up. `commit` then stores
-//! the offsets.
+//! The crate `alluvium_seek` has the rules and the steps. This module makes its request from the flags, a `file` or the
+//! group's `history`, gets the user's `consent`, and connects it to the `cluster`.
 
-mod commit;
+pub(crate) mod cluster;
+pub(crate) mod consent;
 pub(crate) mod file;
 mod history;
-mod live;
-mod plan;
 pub(crate) mod selection;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::{
     confirmation::Consent,
     error::CommandError,
-    notice::note,
-    output::{Column, Report, count_of},
+    notice::{note, warn},
+    output::{Column, Report},
     signals::interruptible,
 };
 use alluvium_client::{
@@ -30,25 +24,32 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_formats::{offset_spec::SeekTarget, time::UTC_ASSUMED};
+use alluvium_formats::{
+    offset_spec::SeekTarget,
+    time::{Rfc3339, UTC_ASSUMED},
+};
+use alluvium_protocol::messages::describe_groups::DescribedGroup;
+use alluvium_seek::{Approach, Cluster, Offsets, PauseControl, PausedSeek, Plan, Request, Target, retry};
 use clap::Args;
+use consumer_groups::{assigned::Kind, pause::Pauses};
 use serde_json::json;
 use tokio::time::Instant;
 
 use self::{
-    commit::{Codes, commit_offsets},
+    cluster::{Codes, KafkaCluster},
     history::Moment,
-    live::{Approach, PausedGroup},
-    plan::{Destination, Plan, Planner},
     selection::Selection,
 };
 use crate::commands::{
-    group::{described, pause::warn_of_non_members, uncommitted::UncommittedArgs},
-    preview,
+    group::{
+        described, known,
+        pause::warn_of_non_members,
+        uncommitted::{Uncommitted, UncommittedArgs},
+    },
+    pauses::PauseClient,
     produce::positive_duration,
+    topic::resolve_topics,
 };
-
-type Offsets = BTreeMap<TopicPartition, i64>;
 
 #[derive(Args)]
 #[command(group(clap::ArgGroup::new("target").required(true).args(["to", "to_group", "to_file", "to_committed", "undo"])))]
@@ -56,7 +57,7 @@ pub(crate) struct SeekArgs {
     /// The group
     #[arg(value_name = "GROUP")]
     group: String,
-    /// start, end, an offset, @TIME (@2026-11-21T09:00Z, @-2h), or +N and -N relative to the committed offset
+    /// start, end, an offset, @TIME (@2026-11-21T09:00Z, @-2h), +N to skip the next N records, or -N to go back N offsets
     #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
     to: Option<String>,
     /// Copy the committed offsets of another group
@@ -69,7 +70,7 @@ pub(crate) struct SeekArgs {
     /// Return to the offsets that the group had committed at this time (@-40m, @2026-11-21T09:00Z)
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     to_committed: Option<String>,
-    /// Take back the group's last seek; a second --undo takes back the first
+    /// Take back the group's last seek, after asking; a second --undo takes back the first
     #[arg(long)]
     undo: bool,
     /// Only these topics; orders:0,2 names partitions [default: those with a committed offset]
@@ -81,10 +82,13 @@ pub(crate) struct SeekArgs {
     /// Leave a partition alone unless the target is before its committed offset, so that nothing is skipped
     #[arg(long)]
     back_only: bool,
+    /// Create the group if it does not exist, so that it has offsets before its first start
+    #[arg(long)]
+    create: bool,
     /// Seek while the consumers run: pause the partitions, move them, and resume them
     #[arg(long)]
     live: bool,
-    /// How long to wait for the members to give up paused partitions; after that, nothing is moved
+    /// How long to wait for the members to give up paused partitions, or for an election; after that, nothing is moved
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
     max_wait: Duration,
     #[command(flatten)]
@@ -93,44 +97,119 @@ pub(crate) struct SeekArgs {
     consent: Consent,
 }
 
+/// What the flags ask for, as far as that is known without a broker.
+enum Destination<'a> {
+    Place(SeekTarget),
+    Group(&'a str),
+    File(Offsets),
+    History(Moment),
+}
+
 impl SeekArgs {
-    async fn destination(
-        &self,
-        context: &Context,
-        selection: &Selection,
-    ) -> Result<Destination<'_>, Failure> {
-        let now_ms = context.clock.now_ms();
+    fn destination(&self, now_ms: i64) -> Result<Destination<'_>, Failure> {
         if let Some(time) = &self.to_committed {
-            let moment = Moment::parse(time, now_ms)?;
-            return history::offsets(context, &self.group, moment, selection).await.map(Destination::Offsets);
+            return Moment::parse(time, now_ms).map(Destination::History);
         }
         if self.undo {
-            let moment = Moment::BeforeSeek;
-            return history::offsets(context, &self.group, moment, selection).await.map(Destination::Offsets);
+            return Ok(Destination::History(Moment::BeforeSeek));
         }
         if let Some(path) = &self.to_file {
-            return file::read_offsets(path, &self.group).map(Destination::Offsets);
+            return file::read_offsets(path, &self.group).map(Destination::File);
         }
         if let Some(other) = &self.to_group {
             return Ok(Destination::Group(other));
         }
-
-        let text = self.to.as_deref().unwrap_or_default();
-        let (target, utc_assumed) = SeekTarget::parse(text, now_ms).map_err(|reason| {
-            Failure::usage("--to", format!("--to {text}: {reason}"))
-                .hint("start, end, 42, +10, -10, @2026-11-21T09:00Z or @-2h")
-        })?;
-        if utc_assumed {
-            note(format!("--to {text}: {UTC_ASSUMED}"));
-        }
-        Ok(Destination::Place(target))
+        parse_place(self.to.as_deref().unwrap_or_default(), now_ms).map(Destination::Place)
     }
+
+    async fn target(
+        &self,
+        context: &Context,
+        client: &Client,
+        destination: &Destination<'_>,
+        selection: &Selection,
+    ) -> Result<Target, Failure> {
+        let mut offsets = match destination {
+            Destination::Place(place) => {
+                let partitions = selected_partitions(client, &self.group, selection).await?;
+                return Ok(Target::Place { place: *place, partitions });
+            }
+            Destination::Group(other) => known(client, other).await?.committed,
+            Destination::File(offsets) => offsets.clone(),
+            Destination::History(moment) => {
+                history::offsets(context, &self.group, *moment, selection).await?
+            }
+        };
+
+        selection.apply(&mut offsets)?;
+        Ok(if self.undo { Target::Undo(offsets) } else { Target::Offsets(offsets) })
+    }
+
+    /// Fails if the group does not exist, because its name is then more likely misspelled than new.
+    async fn describe_group(&self, client: &Client) -> Result<DescribedGroup, Failure> {
+        let group = self.group.as_str();
+        let described = described(client, group).await?;
+
+        // The history proves the name of a group that has been deleted.
+        let may_be_new = self.create || self.undo || self.to_committed.is_some();
+        if is_unknown(&described) && !may_be_new {
+            known(client, group).await.map_err(|failure| {
+                if failure.exit() != Exit::NotFound || failure.hint.is_some() {
+                    return failure;
+                }
+                failure
+                    .with_message(format!("nothing was moved: there is no group '{group}'"))
+                    .hint("--create gives a new group its first offsets")
+            })?;
+        }
+        Ok(described)
+    }
+}
+
+/// Parses the value of `--to`.
+pub(crate) fn parse_place(text: &str, now_ms: i64) -> Result<SeekTarget, Failure> {
+    let (place, utc_assumed) = SeekTarget::parse(text, now_ms).map_err(|reason| {
+        Failure::usage("--to", format!("--to {text}: {reason}"))
+            .hint("start, end, 42, +10, -10, @2026-11-21T09:00Z or @-2h")
+    })?;
+    if utc_assumed {
+        note(format!("--to {text}: {UTC_ASSUMED}"));
+    }
+    Ok(place)
+}
+
+fn is_unknown(described: &DescribedGroup) -> bool {
+    &*described.group_state == "Dead"
+}
+
+/// `None` selects the partitions in which the group has an offset when it is moved.
+async fn selected_partitions(
+    client: &Client,
+    group: &str,
+    selection: &Selection,
+) -> Result<Option<Vec<TopicPartition>>, Failure> {
+    if selection.is_everything() {
+        return Ok(None);
+    }
+
+    let patterns = selection.patterns();
+    let mut candidates = if patterns.is_empty() {
+        client.committed(group).await?
+    } else {
+        let (names, missing) = resolve_topics(client, &patterns).await?;
+        if let Some(failure) = missing.into_iter().next() {
+            return Err(failure);
+        }
+        client.partitions(&names).await?.into_iter().map(|partition| (partition, 0)).collect()
+    };
+    selection.apply(&mut candidates)?;
+    Ok(Some(candidates.into_keys().collect()))
 }
 
 /// What remains to be done when a seek has ended, however it ends.
 #[derive(Default)]
 struct Aftermath {
-    paused: Option<PausedGroup>,
+    paused: Option<(KafkaCluster, PausedSeek<PauseClient>)>,
     /// The offsets that were committed while the group was paused.
     moved: Offsets,
 }
@@ -138,8 +217,19 @@ struct Aftermath {
 pub(crate) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit, CommandError> {
     let mut aftermath = Aftermath::default();
     let result = interruptible(seek(context, arguments, &mut aftermath)).await;
-    if let Some(paused) = &aftermath.paused {
-        paused.resume(&aftermath.moved).await;
+
+    if let Some((cluster, paused)) = &aftermath.paused {
+        match paused.resume(cluster).await {
+            Ok(()) => remind_of_pause(paused.control(), &aftermath.moved).await,
+            Err((failure, until_ms)) => {
+                let group = &arguments.group;
+                warn(format!(
+                    "group '{group}' may stay paused until {}: {}",
+                    Rfc3339(until_ms),
+                    failure.message
+                ));
+            }
+        }
     }
     result
 }
@@ -150,97 +240,99 @@ async fn seek(
     aftermath: &mut Aftermath,
 ) -> Result<Exit, CommandError> {
     let group = arguments.group.as_str();
+    let now_ms = context.clock.now_ms();
     let selection = Selection::parse(&arguments.topics, &arguments.partitions)?;
-    let destination = arguments.destination(context, &selection).await?;
-    let client = Client::connect(&context.settings).await?;
-    if arguments.live {
-        client.outlast_failovers();
-    }
+    let destination = arguments.destination(now_ms)?;
 
-    let described = described(&client, group).await?;
-    let approach = Approach::choose(context, arguments, &described).await?;
-    let planner = Planner::new(&client, arguments, destination, selection).await?;
-
-    // Running members go on committing, so their group is planned again after the release.
-    let first_plan = planner.plan().await?;
-    match &approach {
-        // Without `--live`, the existing pauses must cover every partition that moves.
-        Approach::AlreadyPaused(_, status) if live::first_running(status, &first_plan.new).is_some() => {
-            return Err(live::has_members(group, &described.members).into());
-        }
-        Approach::Live(_) if described.members.is_empty() => warn_of_non_members(group),
-        Approach::Live(_) => planner.check_uncommitted(&first_plan).await?,
-        _ => {}
-    }
-    if !accept_skips(context, &arguments.consent, group, &first_plan.committed, &first_plan.new).await? {
-        return seek_report(group, &first_plan, &Codes::new()).print(&context.terminal);
-    }
-
-    let paused = match approach {
-        Approach::Direct => {
-            let codes = commit_offsets(&client, group, &first_plan.new).await?;
-            live::remind_of_pause(context, group, &first_plan.new).await;
-            return seek_report(group, &first_plan, &codes).print(&context.terminal);
-        }
-        Approach::AlreadyPaused(pauses, _) => aftermath.paused.insert(PausedGroup::new(pauses)),
-        Approach::Live(pauses) => {
-            let paused = aftermath.paused.insert(PausedGroup::new(pauses));
-            paused.pause(planner.scopes(&first_plan).await?, arguments.max_wait).await?;
-            paused
-        }
-    };
+    let cluster =
+        KafkaCluster::discover(Client::connect(&context.settings).await?, group, Kind::Consumer).await?;
+    let client = &*cluster.client;
+    let place = arguments.uncommitted.place;
+    let control = PauseClient::connect(context, group).await.map(|control| control.with_uncommitted(place));
 
     let deadline = Instant::now() + arguments.max_wait;
-    let status = paused.wait_for_release(&first_plan.new, deadline).await?;
+    let described = retry(&cluster, deadline, || arguments.describe_group(client)).await?;
+    let target =
+        retry(&cluster, deadline, || arguments.target(context, client, &destination, &selection)).await?;
+    let request =
+        Request { target, back_only: arguments.back_only, uncommitted: place.map(Into::into), now_ms };
+    let shown = retry(&cluster, deadline, || request.plan(&cluster)).await?;
 
-    // The members have read on, and made their last commits. Those may include a first one in some partition.
-    let mut plan = planner.plan().await?;
-    plan.new.retain(|partition, _| live::covers(&status, partition));
-    if plan.new.iter().all(|(partition, offset)| plan.committed.get(partition) == Some(offset)) {
-        note("the group is already there, so nothing is replayed or skipped");
+    let approach = choose_approach(&cluster, arguments, &described, &control, &shown).await?;
+    if !consent::accept(context, &arguments.consent, group, &request, &shown).await? {
+        return seek_report(group, &shown, &Codes::new()).print(&context.terminal);
     }
 
-    let codes = live::commit(&client, group, &plan.new, deadline).await?;
+    if approach == Approach::Direct {
+        let offsets = shown.offsets();
+        let codes = retry(&cluster, Instant::now() + arguments.max_wait, || cluster.commit(&offsets)).await?;
+        if let Ok(control) = &control {
+            remind_of_pause(control, &offsets).await;
+        }
+        return seek_report(group, &shown, &codes).print(&context.terminal);
+    }
+
+    let (_, paused) =
+        aftermath.paused.insert((cluster.clone(), PausedSeek::new(control?, arguments.max_wait)));
+    if approach == Approach::Live {
+        paused.pause(&cluster, &request, &shown).await?;
+    }
+
+    let (plan, codes) = paused.commit(&cluster, &request, &shown, Some(&shown.jumps)).await?;
+    if plan.jumps.iter().all(|jump| jump.from == Some(jump.to)) {
+        note("the group is already there, so nothing is replayed or skipped");
+    }
     if codes.values().all(|code| *code == 0) {
-        aftermath.moved = plan.new.clone();
+        aftermath.moved = plan.offsets();
     }
     seek_report(group, &plan, &codes).print(&context.terminal)
 }
 
-/// Shows what a group or queue skips by moving from its `current` offsets to `new`. Returns whether to go ahead.
-pub(crate) async fn accept_skips(
-    context: &Context,
-    consent: &Consent,
-    group: &str,
-    current: &Offsets,
-    new: &Offsets,
-) -> Result<bool, Failure> {
-    let known_topics: BTreeSet<&str> = current.keys().map(|partition| &*partition.topic).collect();
-    let mut forward = BTreeMap::new();
-    let mut skipped = 0;
-    for (partition, offset) in new {
-        // A group that has an offset in some partitions of a topic has read nothing of the others.
-        let from = current.get(partition).copied().unwrap_or(0);
-        if known_topics.contains(&*partition.topic) && from < *offset {
-            forward.insert(partition.clone(), *offset);
-            skipped += offset.abs_diff(from) as usize;
+/// Also warns of what a live seek cannot control. `control` is an error with Kafka, which has no pauses.
+async fn choose_approach(
+    cluster: &KafkaCluster,
+    arguments: &SeekArgs,
+    described: &DescribedGroup,
+    control: &Result<PauseClient, Failure>,
+    plan: &Plan,
+) -> Result<Approach, Failure> {
+    let group = arguments.group.as_str();
+    let deadline = Instant::now() + arguments.max_wait;
+    let mut members = Vec::new();
+    for member in &described.members {
+        members.push(format!("{} at {}", member.client_id, member.client_host.trim_start_matches('/')));
+    }
+
+    let is_live = arguments.live && !is_unknown(described);
+    let active = match control {
+        Err(failure) if is_live => return Err(failure.clone()),
+        Ok(control) if !is_live && !members.is_empty() => {
+            retry(cluster, deadline, || control.status()).await?.pauses
         }
-    }
-
-    if forward.is_empty() {
-        return Ok(!consent.is_dry_run());
-    }
-
-    // Shown only if the broker cannot count the skipped records itself.
-    let suspected = vec![format!("group '{group}': skips up to {}.", count_of(skipped, "record"))];
-    let question = match forward.len() {
-        1 => "Skip them?".to_owned(),
-        partitions => format!("Skip records in {partitions} partitions? --partitions would select some."),
+        _ => Pauses::default(),
     };
-    preview::accept(context, consent, &preview::seeks(group, &forward), suspected, &question).await
+
+    // Without `--uncommitted`, the broker waits a moment for missing commits, and rejects the pause if they do not come.
+    let place = arguments.uncommitted.place;
+    if is_live && members.is_empty() {
+        warn_of_non_members(group);
+    } else if is_live && (place.is_some() || arguments.consent.is_dry_run()) {
+        retry(cluster, deadline, || Uncommitted::find(&cluster.client, group)).await?.warn(group, place);
+    }
+    Approach::choose(is_live, members, &active, plan).map_err(|refusal| cluster.error(refusal))
 }
 
-fn seek_report(group: &str, Plan { committed, new }: &Plan, codes: &Codes) -> Report {
+/// Notes that moved partitions stay paused. A group's consumers may also have been stopped during a pause.
+async fn remind_of_pause(control: &PauseClient, moved: &Offsets) {
+    if !moved.is_empty()
+        && let Ok(status) = control.status().await
+        && moved.keys().any(|partition| status.pauses.names(&partition.topic, partition.partition))
+    {
+        note(format!("the group stays paused until 'alluvium group resume {}'", control.group));
+    }
+}
+
+fn seek_report(group: &str, plan: &Plan, codes: &Codes) -> Report {
     let mut report = Report::new(
         "group seek",
         &[
@@ -253,22 +345,22 @@ fn seek_report(group: &str, Plan { committed, new }: &Plan, codes: &Codes) -> Re
         ],
     );
 
-    for (partition, new_offset) in new {
-        if let Some(code) = codes.get(partition).copied().filter(|code| *code != 0) {
+    for jump in &plan.jumps {
+        let partition = TopicPartition { topic: jump.topic.as_str().into(), partition: jump.partition };
+        if let Some(code) = codes.get(&partition).copied().filter(|code| *code != 0) {
             let item = partition.to_string();
             let what = format!("{item} of group '{group}' was not moved");
             report.fail(kafka_failure(code, &item, &what, None));
             continue;
         }
 
-        let current = committed.get(partition);
         report.row(json!({
-            "topic": &*partition.topic,
-            "partition": partition.partition,
-            "now": current,
-            "then": new_offset,
-            "replayed": current.map(|current| (current - new_offset).max(0)),
-            "skipped": current.map(|current| (new_offset - current).max(0)),
+            "topic": jump.topic,
+            "partition": jump.partition,
+            "now": jump.from,
+            "then": jump.to,
+            "replayed": jump.replayed,
+            "skipped": jump.skipped,
         }));
     }
     report

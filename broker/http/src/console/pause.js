@@ -3,7 +3,8 @@
 import { ApiError, now, read, send } from "./api.js";
 import { ask, choice, field, row, whenLoaded } from "./dialog.js";
 import { badge, h, notice, path } from "./dom.js";
-import { and, clock, count, dateTime, groupLabel, label, longDuration, parseDuration, plural, sum } from "./format.js";
+import { and, clock, count, dateTime, groupLabel, label, longDuration, plural, sum } from "./format.js";
+import { understand } from "./grammar.js";
 import { messageOf } from "./live.js";
 import { readQueue } from "./queue.js";
 
@@ -109,7 +110,7 @@ function scopesOf({ topic, partitions = "" }, topics) {
 
 /** Asks where a running group continues in partitions without a committed offset, if it has any. @param {Group} group */
 export function uncommittedField({ kind, members, partitions }) {
-  const committed = new Set(partitions.map(({ topic, partition }) => `${topic}:${partition}`));
+  const committed = new Set(partitions.filter(({ offset }) => (offset ?? -1) >= 0).map(({ topic, partition }) => `${topic}:${partition}`));
   const assigned = members.flatMap(({ assignment }) => Object.entries(assignment)).flatMap(([topic, indexes]) => indexes.map((index) => `${topic}:${index}`));
   const places = { "": "Not chosen", start: "At their start, skipping nothing", end: "At their end, skipping what is unread" };
   return kind !== "share" && assigned.some((name) => !committed.has(name)) && choice("In uncommitted partitions, continue", "uncommitted", places);
@@ -153,7 +154,7 @@ export const pauseGroup = (name) => whenLoaded(`Pause ${label(name)}`, describe(
   ];
   ask(`Pause ${groupLabel(queue ?? { name })}`, content, "Pause", async (values) => {
     const partitions = scopesOf(values, topics);
-    const duration = values.duration.trim() ? parseDuration(values.duration) : null;
+    const duration = values.duration.trim() ? (await understand("duration", values.duration)).value : null;
     /** @type {PauseStatus} */
     const { released } = await send("POST", path`groups/${name}/pause`, { partitions, duration_ms: duration, uncommitted: values.uncommitted || undefined });
     return released ? "The pause is in effect." : "The pause takes effect once the members have committed.";

@@ -24,7 +24,6 @@ export type Cluster = Api["ClusterStats"];
 export type ClusterEvent = Api["Event"];
 export type Conditions = Api["Conditions"];
 export type Counts = Api["QueueCounts"];
-export type EarlierOffsets = Refined<Api["EarlierOffsets"], { offsets: NonNull<Api["EarlierOffset"]>[] }>;
 export type Exchange = Api["Exchange"];
 export type Group = Api["Group"];
 export type GroupRow = Refined<Api["GroupStats"], { amqp: AmqpName | null }>;

@@ -1,8 +1,9 @@
-//! What operators use: administration, checks of new nodes, monitoring, previews of changes, tiered storage, and undeleting topics.
+//! What operators use: administration, checks of new nodes, monitoring, previews of changes, seeks, tiered storage, and undeleting topics.
 
 pub mod admin;
 pub mod fitness;
 pub mod monitoring;
 pub mod preview;
+pub mod seek;
 pub mod tier;
 pub mod undelete;

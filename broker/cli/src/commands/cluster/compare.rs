@@ -183,7 +183,8 @@ impl Comparison {
 
         let seek =
             if is_share_group { format!("queue seek {name}") } else { format!("group seek {name} --topics") };
-        let hint = format!("if it has finished the topic: alluvium {seek} {} --to end", partition.topic);
+        let hint =
+            format!("if it has finished the topic: alluvium {seek} {} --to end --create", partition.topic);
         Err(missing(name, format!("group '{name}' has no offset for {partition}")).hint(hint))
     }
 }

@@ -16,6 +16,7 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_formats::time::Rfc3339;
+use alluvium_seek::{PauseControl, PauseStatus, Refusal, check_pause_ends, wait_for_release};
 use clap::Args;
 use consumer_groups::pause::Scope;
 use serde_json::json;
@@ -23,9 +24,9 @@ use tokio::time::Instant;
 
 use super::uncommitted::{Uncommitted, UncommittedArgs};
 use crate::commands::{
-    pauses::{PauseClient, PauseStatus, cannot_be_paused},
+    pauses::PauseClient,
     produce::positive_duration,
-    seek::selection::Selection,
+    seek::{cluster::failure_of, selection::Selection},
 };
 
 #[derive(Args)]
@@ -68,11 +69,11 @@ pub(super) async fn pause(context: &Context, arguments: &PauseArgs) -> Result<Ex
     }
 
     let until_ms = start(&client, &scopes, arguments.duration).await?;
-    let status = client.wait_for_release(Instant::now() + arguments.max_wait).await?;
+    let status = wait_for_release(&client, Instant::now() + arguments.max_wait).await?;
     if let Some(reason) = &status.without_effect {
         // The members cannot follow the pause, so take it back.
         client.end(&scopes, until_ms).await?;
-        return Err(cannot_be_paused(group, reason).into());
+        return Err(failure_of(group, &Refusal::CannotBePaused { reason: reason.clone() }).into());
     }
 
     let mut report = report("group pause", group, &status);
@@ -111,19 +112,13 @@ pub(crate) async fn start(
     scopes: &[Scope],
     duration: Option<Duration>,
 ) -> Result<Option<i64>, Failure> {
-    let now_ms = client.status().await?.now_ms;
+    let PauseStatus { pauses, now_ms, .. } = client.status().await?;
     let until_ms = duration.map(|duration| now_ms + duration.as_millis() as i64);
-    let status = client.pause(scopes, until_ms).await?;
-
-    // A pause without an end time lasts until it is resumed.
-    let ends_later = |end_ms: Option<i64>| until_ms.is_some_and(|own| end_ms.is_none_or(|end| end > own));
-    let is_outlasted =
-        status.pauses.entries().iter().any(|pause| {
-            ends_later(pause.until_ms) && scopes.iter().any(|scope| pause.scope.includes(scope))
-        });
-    if is_outlasted {
-        note("an earlier pause lasts longer, and still holds");
+    if let Some(until_ms) = until_ms {
+        check_pause_ends(&pauses, scopes, until_ms).map_err(|refusal| failure_of(&client.group, &refusal))?;
     }
+
+    client.pause(scopes, until_ms).await?;
     Ok(until_ms)
 }
 

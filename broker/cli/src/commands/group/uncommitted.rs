@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_api::pauses;
 use alluvium_cli_terminal::{notice::warn, output::count_of};
 use alluvium_client::{Client, TopicPartition, failure::Failure};
 use clap::{Args, ValueEnum};
@@ -18,6 +19,15 @@ const MAX_NAMED: usize = 5;
 pub(crate) enum Place {
     Start,
     End,
+}
+
+impl From<Place> for pauses::Uncommitted {
+    fn from(place: Place) -> Self {
+        match place {
+            Place::Start => Self::Start,
+            Place::End => Self::End,
+        }
+    }
 }
 
 // The flag of the commands that pause a consumer group.
@@ -45,10 +55,6 @@ impl Uncommitted {
             }
         }
         Ok(Self(records))
-    }
-
-    pub(crate) fn contains(&self, partition: &TopicPartition) -> bool {
-        self.0.contains_key(partition)
     }
 
     /// Warns of the records that `place` skips or repeats, or that the flag is needed.

@@ -17,6 +17,7 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_formats::time::Rfc3339;
+use alluvium_seek::PauseControl;
 use clap::Args;
 use consumer_groups::pause::{Pause, Scope};
 use serde_json::json;

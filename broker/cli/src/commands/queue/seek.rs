@@ -1,18 +1,25 @@
 //! `alluvium queue seek`: resets the start offsets of a queue that has no members.
 
-use std::collections::BTreeMap;
+use std::{sync::Arc, time::Duration};
 
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::{confirmation::Consent, notice::note};
-use alluvium_client::{Client, TopicPartition, failure::Failure};
-use alluvium_formats::offset_spec::OffsetSpec;
-use alluvium_protocol::messages::alter_share_group_offsets::{
-    AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic,
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
 };
+use alluvium_formats::offset_spec::{Bound, SeekTarget};
+use alluvium_protocol::ErrorCode;
+use alluvium_seek::{Cluster, Offsets, Request, Target, retry};
 use clap::Args;
+use consumer_groups::assigned::Kind;
+use tokio::time::Instant;
 
 use super::names::{QueueName, VhostArgs};
-use crate::commands::seek::{accept_skips, selection::Selection};
+use crate::commands::seek::{cluster::KafkaCluster, consent::accept, parse_place, selection::Selection};
+
+/// How long a seek is retried during elections.
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
 pub(crate) struct SeekArgs {
@@ -20,12 +27,15 @@ pub(crate) struct SeekArgs {
     pub(super) group: String,
     /// The topic [default: the queue's own]
     topic: Option<String>,
-    /// start, end, 10, -5 (the last 5 of each partition), @2026-02-14 or @-1h
+    /// start, end, 10, +1 (skip a record), -5 (the last 5 of each partition), @2026-02-14 or @-1h
     #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
     to: String,
     /// Only these partitions [default: all]
     #[arg(short, long, value_name = "N,..", value_delimiter = ',')]
     partitions: Vec<i32>,
+    /// Create the share group if it does not exist, so that it has offsets before its first start
+    #[arg(long)]
+    create: bool,
     #[command(flatten)]
     pub(super) vhost: VhostArgs,
     #[command(flatten)]
@@ -35,65 +45,53 @@ pub(crate) struct SeekArgs {
 /// Moves the queue. Returns whether it did, which it does not in a dry run.
 pub(super) async fn run(
     context: &Context,
-    client: &Client,
+    client: &Arc<Client>,
     queue: &QueueName,
     arguments: &SeekArgs,
 ) -> Result<bool, Failure> {
-    let SeekArgs { topic, to, partitions, consent, .. } = arguments;
-    let group = &queue.stored;
-    let topic = queue.topic(topic.as_deref());
-    let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(to, context.clock.now_ms()) else {
-        return Err(Failure::usage("--to", format!("--to {to}: not a valid offset or time"))
-            .hint("start, end, 10, -5, @2026-02-14 or @-1h"));
+    let SeekArgs { topic, to, partitions, create, consent, .. } = arguments;
+    let group = queue.stored.as_str();
+    let now_ms = context.clock.now_ms();
+    let place = match parse_place(to, now_ms)? {
+        SeekTarget::Shift(distance @ ..0) => SeekTarget::Bound(Bound::BeforeEnd(-distance)),
+        place => place,
     };
 
-    let watermarks = client.watermarks(&client.partitions(&[topic.as_str().into()]).await?).await?;
-    let mut starts = client.resolve(from, &watermarks).await?;
-    // Keep only the partitions that `--partitions` names.
-    Selection::parse(&[], partitions)?.apply(&mut starts)?;
-    for (partition, offset) in &mut starts {
-        let (log_start, log_end) = watermarks[partition];
-        *offset = (*offset).clamp(log_start, log_end);
+    let cluster = KafkaCluster::discover(Arc::clone(client), group, Kind::Share).await?;
+    let deadline = Instant::now() + MAX_WAIT;
+    let topics: [Arc<str>; 1] = [queue.topic(topic.as_deref()).into()];
+    let all = retry(&cluster, deadline, || client.partitions(&topics)).await?;
+    let mut selected: Offsets = all.into_iter().map(|partition| (partition, 0)).collect();
+    Selection::parse(&[], partitions)?.apply(&mut selected)?;
+
+    if !create && !retry(&cluster, deadline, || exists(&cluster, group)).await? {
+        let message = format!("nothing was moved: there is no queue '{}'", queue.given);
+        return Err(Failure::kafka(ErrorCode::GroupIdNotFound.number(), group, message)
+            .hint("--create gives a new share group its first offsets"));
     }
 
-    let mut current = BTreeMap::new();
-    for (partition, state) in client.share_group_offsets(group, false).await? {
-        if state.start_offset >= 0 {
-            current.insert(partition, state.start_offset);
-        }
-    }
-    if !accept_skips(context, consent, group, &current, &starts).await? {
+    let target = Target::Place { place, partitions: Some(selected.into_keys().collect()) };
+    let request = Request { target, back_only: false, uncommitted: None, now_ms };
+    let plan = retry(&cluster, deadline, || request.plan(&cluster)).await?;
+    if !accept(context, consent, group, &request, &plan).await? {
         note("nothing was changed; these are the current offsets");
         return Ok(false);
     }
 
-    alter_offsets(client, group, &topic, starts).await?;
+    let starts = plan.offsets();
+    retry(&cluster, Instant::now() + MAX_WAIT, || cluster.commit(&starts)).await?;
     Ok(true)
 }
 
-async fn alter_offsets(
-    client: &Client,
-    group: &str,
-    topic: &str,
-    starts: BTreeMap<TopicPartition, i64>,
-) -> Result<(), Failure> {
-    let partitions = starts
-        .into_iter()
-        .map(|(partition, start_offset)| RequestPartition {
-            partition_index: partition.partition,
-            start_offset,
-        })
-        .collect();
-    let request = AlterShareGroupOffsetsRequest {
-        group_id: group.into(),
-        topics: vec![RequestTopic { topic_name: topic.into(), partitions }],
-    };
+/// Before its first consumer, a queue may have only its topic.
+async fn exists(cluster: &KafkaCluster, queue: &str) -> Result<bool, Failure> {
+    if !cluster.committed().await?.is_empty() || cluster.client.share_group(queue).await?.is_some() {
+        return Ok(true);
+    }
 
-    let moved = client.request_coordinator(group, &request, |response| {
-        let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
-        let mut codes = partitions.map(|partition| partition.error_code);
-        codes.find(|code| *code != 0).unwrap_or(response.error_code)
-    });
-    moved.await?;
-    Ok(())
+    match cluster.partition_count(queue).await {
+        Ok(_) => Ok(true),
+        Err(failure) if failure.exit() == Exit::Unreachable => Err(failure),
+        Err(_) => Ok(false),
+    }
 }

@@ -17,9 +17,10 @@ use alluvium_formats::{
     offset_spec::{Bound, SeekTarget},
     time::{Rfc3339, UTC_ASSUMED},
 };
+use alluvium_seek::Offsets;
 use hyper::Method;
 
-use super::{Offsets, selection::Selection};
+use super::selection::Selection;
 
 /// The number of partitions that a warning names.
 const MAX_NAMED: usize = 5;

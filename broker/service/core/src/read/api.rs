@@ -29,7 +29,7 @@ pub use fetch::{
 pub use offsets::{
     ByTopic, ListedOffset, OffsetQuery, PartitionQuery, PartitionResult, epoch_end_offsets, list_offsets,
 };
-pub use positions::{Positions, format_cursor, format_with_epochs, locate};
+pub use positions::{Positions, format_cursor, format_with_epochs, locate, parse_cursor};
 pub use routed::{leader_offsets, offsets};
 
 /// Returns a node's advertised address on a listener, for responses that name the current leader. As in Metadata

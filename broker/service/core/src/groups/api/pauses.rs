@@ -160,7 +160,7 @@ fn check_exists(caller: &Caller, scope: &Scope) -> Result<(), ServiceError> {
     }
 }
 
-pub(super) fn partition_count(broker: &Broker, topic: &str) -> Option<i32> {
+fn partition_count(broker: &Broker, topic: &str) -> Option<i32> {
     broker.node.metadata().topics.get(topic).map(|topic| topic.partitions.len() as i32)
 }
 

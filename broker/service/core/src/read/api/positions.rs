@@ -58,7 +58,7 @@ impl Position {
 }
 
 /// The inverse of [`format_with_epochs`].
-pub(super) fn parse_cursor(text: &str) -> Option<(Positions, Epochs)> {
+pub fn parse_cursor(text: &str) -> Option<(Positions, Epochs)> {
     let mut positions = Positions::new();
     let mut epochs = Epochs::new();
     for pair in text.split(',') {
