@@ -74,7 +74,10 @@ pub(super) async fn offsets(
 
     let time = Rfc3339(earlier.time_ms);
     match moment {
-        Moment::At(_) => note(format!("using the offsets that were recorded at {time}")),
+        Moment::At(asked_ms) => note(format!(
+            "using the offsets that were recorded at {time}, the last before {}",
+            Rfc3339(asked_ms)
+        )),
         Moment::BeforeSeek => note(format!(
             "using the offsets from before the seek at {time}; a reset by a tool that joins the group counts as no seek"
         )),
