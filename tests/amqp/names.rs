@@ -129,7 +129,7 @@ fn a_name_never_leads_to_another_queue() {
 
     // A share group keeps its name when an AMQP queue gets the same one.
     cli("topic create mails");
-    cli("queue seek mail:send mails --to start");
+    cli("queue seek mail:send mails --to start --create");
     root.queue("mail:send", []);
     let plain = run(&broker, "queue describe mail:send -O name");
     assert!(plain.stdout == "mails\n" && plain.stderr.contains("--vhost /"), "{}", plain.stderr);

@@ -156,7 +156,7 @@ fn a_queue_owns_a_topic_that_was_only_looked_up_and_no_other() {
         &broker,
         "POST /v1/groups/written/seek",
         json!({"topic": "written", "to": "start"}),
-        "stop them first",
+        "stop 1 member first",
     );
     assert_eq!(ok(&broker.http, "DELETE /v1/queues/written", Value::Null)["deleted_topics"], json!([]));
 }
@@ -188,7 +188,7 @@ fn a_queue_neither_inherits_a_dead_ones_settings_nor_removes_those_of_another_gr
     for line in [
         "queue create gone --attempts 2",
         "topic delete gone --yes",
-        "queue seek plain gone.dead --to start",
+        "queue seek plain gone.dead --to start --create",
         "group config plain share.delivery.count.limit=9",
     ] {
         run_ok(&broker.bootstrap, line, "");

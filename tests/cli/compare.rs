@@ -33,7 +33,7 @@ fn duplicates_and_compaction_pass_but_missing_records_and_offsets_do_not() {
     expect("", 0, "");
     on(&target, "produce table --key k old");
     expect("", 6, "table-0: the source's record at offset 1");
-    on(&source, "group seek readers --topics log --to end");
+    on(&source, "group seek readers --topics log --to end --create");
     expect("log", 6, "group 'readers' has no offset");
     expect(&format!("-B {}", source.bootstrap), 2, "same cluster");
 }

@@ -73,7 +73,7 @@ fn out_of_range_commit_falls_back_to_the_offset_option() {
             "{response:?}"
         );
     };
-    run_ok("group seek outsiders --to start --topics outside");
+    run_ok("group seek outsiders --to start --topics outside --create");
     commit();
     let ran = run_ok("consume outside -g outsiders -n 10 --jsonl");
     assert_eq!(ran.stdout.lines().count(), 10);

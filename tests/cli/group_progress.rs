@@ -22,7 +22,7 @@ fn progress(broker: &str, group: &str) -> Value {
 #[test]
 fn describe_says_why_a_group_lags() {
     topic("unread", 4);
-    run_ok("group seek absent --topics unread --to start");
+    run_ok("group seek absent --topics unread --to start --create");
 
     let table = run_ok("group describe absent");
     assert!(table.stderr.contains("group 'absent' has no members"), "{table:?}");
@@ -106,8 +106,8 @@ fn pauses_are_shown_beside_the_lag() {
         ran
     };
     super::topic_at(&broker.bootstrap, "orders", 4);
-    run_ok("group seek billing --topics orders --to end", "");
-    run_ok("group seek other --topics orders --to end", "");
+    run_ok("group seek billing --topics orders --to end --create", "");
+    run_ok("group seek other --topics orders --to end --create", "");
     let commands = ["group list", "group lag", "group lag billing", "group describe billing"];
     let as_csv = || commands.map(|line| run_ok(&format!("{line} -O csv"), "").stdout);
     let before = as_csv();
@@ -132,7 +132,7 @@ fn pauses_are_shown_beside_the_lag() {
     let mut watch = Running::start(&broker.bootstrap, "group lag billing --watch -O csv");
     assert_eq!(watch.line(), "group,topic,partition,committed,log-end,lag");
     let table = run_ok("group lag billing", "").stdout;
-    run_ok("group seek restored --to-file -", &table);
+    run_ok("group seek restored --to-file - --create", &table);
     assert_eq!(run_ok("group export restored", "").stdout, "orders 0 2\norders 1 2\n");
 
     run_ok("produce orders -p 1 late", "");

@@ -24,8 +24,8 @@ fn lag_of_all_groups_has_a_total() {
             "{\"value\":\"a\",\"partition\":0}\n{\"value\":\"b\",\"partition\":1}\n",
         );
     }
-    run_ok("group seek behind --topics one,two --to start", "");
-    run_ok("group seek ahead --topics one --to end", "");
+    run_ok("group seek behind --topics one,two --to start --create", "");
+    run_ok("group seek ahead --topics one --to end --create", "");
     let table = run_ok("group lag", "").stdout;
     let expected = "\
 GROUP   STATE  PARTITIONS  LAG
@@ -59,13 +59,13 @@ TOTAL                   6    4
 #[test]
 fn group_seek_reads_an_export() {
     topic("exported", 10);
-    run_ok("group seek from --topics exported --to 3");
+    run_ok("group seek from --topics exported --to 3 --create");
     let exported = run_ok("group export from").stdout;
     assert_eq!(exported, "exported 0 3\nexported 1 3\n");
     let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("offsets.txt");
     std::fs::write(&file, &exported).expect("writing");
-    run_ok(&format!("group seek onto --to-file {}", file.display()));
+    run_ok(&format!("group seek onto --to-file {} --create", file.display()));
     assert_eq!(run_ok("group export onto").stdout, exported);
     let row = serde_json::json!({"topic": "exported", "partition": 0, "offset": 3});
     assert_eq!(rows(&run_ok("group export onto -O json"))[0], row);
@@ -92,7 +92,7 @@ fn group_delete_offsets_removes_unsubscribed_topics() {
     for name in ["forget.a", "forget.b", "kept"] {
         topic(name, 4);
     }
-    run_ok("group seek forgetful --topics forget.a,forget.b,kept --to 1");
+    run_ok("group seek forgetful --topics forget.a,forget.b,kept --to 1 --create");
     let committed = || rows(&run_ok("group export forgetful -O json")).len();
     let rejected = run("group delete-offsets forgetful --topics forget.*");
     assert_eq!(rejected.code, 2, "{rejected:?}");

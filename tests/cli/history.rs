@@ -119,7 +119,9 @@ fn a_group_returns_to_its_earlier_offsets_and_a_seek_is_undone() {
 
     succeed(at, "group seek billing --undo --yes");
     assert_eq!(offsets(at, "billing"), [15, 16]);
-    succeed(at, "group seek billing --undo");
+    assert_fails(at, "group seek billing --undo", 2, "the undo replays 24 records");
+    assert_eq!(offsets(at, "billing"), [15, 16], "a script must confirm an undo");
+    succeed(at, "group seek billing --undo --yes");
     assert_eq!(offsets(at, "billing"), [3, 4], "the second undo takes back the first");
 
     // The consumer goes on after a seek of one partition.
@@ -156,7 +158,7 @@ fn a_running_consumer_reads_on_from_its_earlier_offsets() {
     succeed(at, "group seek billing --undo --yes");
     assert_eq!(offsets(at, "billing"), [4, 4]);
     succeed(at, "group resume billing");
-    succeed(at, "group seek billing --undo --live");
+    succeed(at, "group seek billing --undo --live --yes");
     assert_eq!(consumer.line(), "value 1");
 }
 

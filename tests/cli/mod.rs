@@ -239,7 +239,7 @@ const PRINT_ROWS: [(&str, &str); 41] = [
     ("topic trim every --before 1 --dry-run", "RECORDS"),
     ("topic delete every --dry-run", "RECORDS"),
     ("topic offsets every", "TOPIC"),
-    ("queue seek workers every --to start", "BACKLOG"),
+    ("queue seek workers every --to start --create", "BACKLOG"),
     ("queue describe workers", "BACKLOG"),
     ("queue list", "IN-FLIGHT"),
     ("queue pause workers every:0", "PAUSED"),
@@ -600,13 +600,16 @@ fn group_seek_stays_within_the_log() {
     let file = folder.path().join("offsets");
     let seek = |text: &str| {
         std::fs::write(&file, text).expect("writing");
-        run(&format!("group seek moved-far --to-file {} -O json", file.display()))
+        run(&format!("group seek moved-far --to-file {} -O json --create", file.display()))
     };
     assert_eq!(seek("").code, 2);
     let wrong = seek("inside 0 1\ninside 9 1\n");
     assert_ne!(wrong.code, 0, "{wrong:?}");
     assert_ne!(run("group describe moved-far").code, 0, "nothing was to be moved");
-    let ran = seek("inside 0 99999\n");
+    let beyond = seek("inside 0 99999\n");
+    assert_eq!(beyond.code, 2, "{beyond:?}");
+    assert_ne!(run("group describe moved-far").code, 0, "nothing was to be moved");
+    let ran = seek("inside 0 3\n");
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(document(&ran)["data"][0]["then"], 3, "{ran:?}");
 }

@@ -225,11 +225,11 @@ fn group_seek_commits_the_resolved_offsets() {
         ("-1", [5, 0]),
         ("+2", [7, 2]),
         ("@-1m", [12, 8]),
-        ("2", [5, 2]),
-        ("100", [12, 8]),
+        ("5", [5, 5]),
+        ("8", [8, 8]),
         ("6", [6, 6]),
     ] {
-        let line = format!("group seek mover --topics grammar --to {to}");
+        let line = format!("group seek mover --topics grammar --to {to} --create");
         let then = [Some(first), Some(second)];
         let replayed = [0, 1].map(|at| committed[at].map(|now| (now - then[at].unwrap_or_default()).max(0)));
         let skipped = [0, 1].map(|at| committed[at].map(|now| (then[at].unwrap_or_default() - now).max(0)));
@@ -248,13 +248,25 @@ fn group_seek_commits_the_resolved_offsets() {
     }
 }
 
-/// An offset that looks like a timestamp is rejected. A dry run rejects the same input as a real run.
+/// A target that the log lacks is rejected, and so is a misspelled group. A dry run rejects the same input as a real run.
 #[test]
 fn group_seek_rejects_likely_mistakes() {
-    run_ok("group seek careful --topics grammar --to 6");
+    run_ok("group seek careful --topics grammar --to 6 --create");
     let ran = run_with(broker(), "group seek careful --to 1700000420", "");
     assert_eq!(ran.code, 2, "{ran:?}");
     assert!(ran.stderr.contains("--to @1700000420, which is the time 2023-11-14T22:20:20.000Z"), "{ran:?}");
+    for (line, code, reason) in [
+        ("group seek careful --to 9", 2, "grammar-1 has no offset 9"),
+        ("group seek careful --to 4", 2, "grammar-0 has no offset 4"),
+        ("group seek careful --to @2999-01-01T00:00Z", 2, "2999-01-01T00:00:00.000Z is in the future"),
+        ("group seek carful --topics grammar --to 6 --live", 3, "there is no group 'carful'"),
+        ("queue seek carful grammar --to 6", 3, "there is no queue 'carful'"),
+        ("queue seek carful grammar --to 9 --create", 2, "grammar-1 has no offset 9"),
+    ] {
+        let ran = run_with(broker(), line, "");
+        assert!(ran.code == code && ran.stderr.contains(reason), "{line}: {ran:?}");
+    }
+    assert_eq!(run_with(broker(), "group describe carful", "").code, 3);
     assert_eq!(both("group lag careful", "committed"), [Some(6), Some(6)]);
 
     let mut member = Running::start(broker(), "consume grammar -g careful -f %o\\n");
@@ -272,7 +284,7 @@ fn group_seek_rejects_likely_mistakes() {
 /// Windows.
 #[test]
 fn group_seek_reads_what_other_commands_write() {
-    run_ok("group seek kept --topics grammar --to 6");
+    run_ok("group seek kept --topics grammar --to 6 --create");
     let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("offsets");
     for text in [
@@ -296,7 +308,7 @@ fn group_seek_reads_what_other_commands_write() {
 fn group_seek_follows_another_group() {
     run_ok("topic create aside --partitions 1");
     run_ok("produce aside a b c");
-    run_ok("group seek leader --topics grammar --to end");
+    run_ok("group seek leader --topics grammar --to end --create");
     run_ok("group seek leader --topics grammar --to -3");
     run_ok("group seek leader --topics aside --to 2");
     let committed = |group: &str| -> BTreeMap<String, i64> {
@@ -313,7 +325,7 @@ fn group_seek_follows_another_group() {
     };
     let everything = at(&[("aside-0", 2), ("grammar-0", 9), ("grammar-1", 5)]);
     assert_eq!(committed("leader"), everything);
-    run_ok("group seek follower --to-group leader");
+    run_ok("group seek follower --to-group leader --create");
     assert_eq!(committed("follower"), everything);
     run_ok("group seek leader --topics grammar --to start");
     run_ok("group seek follower --to-group leader --topics grammar");

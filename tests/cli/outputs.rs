@@ -60,7 +60,7 @@ fn listings_match_the_expected_output() {
         run_ok(&format!("produce orders {n} -p {}", i32::from(n == 11)), "");
     }
     run_ok("produce audit-of-orders one", "");
-    run_ok("group seek accounting --to 9 --topics orders", "");
+    run_ok("group seek accounting --to-file - --create", "orders 0 9\norders 1 1\n");
     let mut member = Running::start(&broker.bootstrap, "consume audit-of-orders -g live --jsonl");
     member.line();
     let live = || rows(&run_with(&broker.bootstrap, "group describe live -O json", ""));
@@ -159,7 +159,7 @@ fn csv_is_independent_of_table_wording() {
         ("topic trim t --before 1 --dry-run", "log-start,then", "LOG-START NEW-LOG-START"),
         ("group seek g --to start --dry-run", "partition,now,then", "PARTITION CURRENT NEW"),
         ("group config g", "value,from,meaning", "VALUE SOURCE DESCRIPTION"),
-        ("queue seek q t --to start", "start,unfinished", "START BACKLOG"),
+        ("queue seek q t --to start --create", "start,unfinished", "START BACKLOG"),
         ("cluster info", "controller,leads", "CONTROLLER LEADERS"),
         ("cluster health --wait", "well,wrong,which\nbrokers that answer", "OK COUNT FAILING brokers up"),
         ("cluster maintenance off 1", "state,leads\n1,serves", "STATE LEADERS 1 active"),

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Broker, CliOutput, Running, rows, run_with};
+use super::{Broker, CliOutput, Running, history::commit, rows, run_with};
 use crate::support::{
     http::{ok, send_json},
     wait::eventually,
@@ -89,6 +89,36 @@ fn a_running_group_replays_from_where_it_is_told() {
     member.interrupt();
     member.end();
     assert_eq!(shop.ok("group export billing").stdout, "orders 0 2\norders 1 2\n");
+}
+
+#[test]
+fn a_skip_and_an_undo_do_only_what_their_preview_has_shown() {
+    let shop = Shop::open();
+    shop.produce(0, &["a0", "a1", "a2"]);
+    commit(&shop.broker.bootstrap, "billing", "orders", &[0]);
+    let post =
+        |path: &str, body| send_json(&shop.broker.http, &format!("POST /v1/groups/billing/{path}"), body);
+    let skip = json!({"topic": "orders", "partition": 0, "by": 1});
+
+    let (_, stale) = post("seek/preview", skip.clone());
+    assert_eq!(stale["partitions"][0]["next"]["value"], "a0", "{stale}");
+    commit(&shop.broker.bootstrap, "billing", "orders", &[1]);
+    let (status, refusal) = post("seek", stale["request"].clone());
+    assert!(status == 400 && refusal.to_string().contains("has read on in orders-0"), "{refusal}");
+
+    let (_, fresh) = post("seek/preview", skip);
+    assert_eq!(post("seek", fresh["request"].clone()).0, 200);
+    assert_eq!(post("seek", fresh["request"].clone()).0, 400, "a repeated request skips no second record");
+    assert_eq!(shop.ok("group export billing").stdout, "orders 0 2\n");
+
+    // An undo that was shown as the end of a replay does not begin another.
+    shop.ok("group seek billing --to start");
+    assert_eq!(post("seek", json!({"undo": true})).0, 400);
+    let (_, undo) = post("seek/preview", json!({"undo": true}));
+    assert_eq!(undo["outcome"], "skips 2 records");
+    commit(&shop.broker.bootstrap, "billing", "orders", &[3]);
+    assert_eq!(post("seek", undo["request"].clone()).0, 200);
+    assert_eq!(shop.ok("group export billing").stdout, "orders 0 3\n");
 }
 
 #[test]
@@ -192,7 +222,7 @@ fn a_pause_first_stores_the_offsets_that_a_group_lacks() {
 fn the_seek_of_a_stopped_group_recalls_its_pause() {
     let shop = Shop::open();
     shop.produce(0, &["a0"]);
-    shop.ok("group seek billing --topics orders --to end");
+    shop.ok("group seek billing --topics orders --to end --create");
     shop.ok("group pause billing");
 
     let moved = shop.run("group seek billing --to start");
@@ -204,7 +234,7 @@ fn a_seek_that_may_only_go_back_skips_nothing() {
     let shop = Shop::open();
     shop.produce(0, &["a0", "a1", "a2"]);
     shop.produce(1, &["b0", "b1", "b2"]);
-    shop.ok("group seek billing --topics orders:0 --to 3");
+    shop.ok("group seek billing --topics orders:0 --to 3 --create");
     shop.ok("group seek billing --topics orders:1 --to 1");
 
     shop.ok("group seek billing --to 2 --back-only");
@@ -215,7 +245,7 @@ fn a_seek_that_may_only_go_back_skips_nothing() {
 fn pauses_add_up_and_mistakes_are_named() {
     let shop = Shop::open();
     shop.ok("topic create refunds --partitions 1");
-    shop.ok("group seek billing --topics orders,refunds --to start");
+    shop.ok("group seek billing --topics orders,refunds --to start --create");
 
     shop.fails("group pause biling", 3, "there is no group 'biling'");
     shop.fails("group resume biling", 3, "there is no group 'biling'");
@@ -227,11 +257,14 @@ fn pauses_add_up_and_mistakes_are_named() {
 
     assert!(shop.ok("group pause billing").stderr.contains("has no members"));
     assert_eq!(shop.paused_after("group resume billing orders:0"), ["orders:1", "refunds"]);
-    assert!(shop.ok("group pause billing refunds --for 1h").stderr.contains("lasts longer"));
+    shop.fails("group pause billing refunds --for 1h", 2, "already paused in refunds until it is resumed");
+    let timed = json!({"partitions": ["refunds"], "duration_ms": 60_000});
+    assert_eq!(send_json(&shop.broker.http, "POST /v1/groups/billing/pause", timed).0, 400);
 
     shop.ok("topic create other");
     assert!(shop.ok("group pause billing other").stderr.contains("does not read topic 'other'"));
-    shop.ok("group resume billing other");
+    shop.ok("topic delete other --yes");
+    assert!(!shop.pauses().to_string().contains("other"), "a pause ends with its topic");
 
     // A live seek ends only its own pause.
     assert!(shop.ok("group seek billing --to end --live").stderr.contains("stays paused"));

@@ -144,10 +144,14 @@ impl<'a> RunningGroup<'a> {
     }
 
     /// Runs a live seek, and checks that the members make exactly the jumps that the command reports.
-    fn seek(&mut self, arguments: &str) -> Seek {
+    /// It then ends the `earlier_pause`, if there is one.
+    fn seek(&mut self, arguments: &str, earlier_pause: Option<&str>) -> Seek {
         let started = Instant::now();
         let printed = self.run("seek", &format!("{arguments} --live --yes -O jsonl"));
         let returned = started.elapsed();
+        if let Some(scope) = earlier_pause {
+            self.run("resume", scope);
+        }
 
         let mut jumps = Vec::new();
         for line in printed.lines() {
@@ -179,7 +183,7 @@ impl<'a> RunningGroup<'a> {
 
     /// Replays all partitions, and returns the time until each had delivered its first record.
     fn seek_back(&mut self) -> Duration {
-        let seek = self.seek(&format!("--to {TARGET} --topics {TOPIC}"));
+        let seek = self.seek(&format!("--to {TARGET} --topics {TOPIC}"), None);
 
         let targets: Vec<i64> = seek.jumps.iter().map(|jump| jump.to).collect();
         assert_eq!(targets, [TARGET; PARTITIONS]);
@@ -187,9 +191,11 @@ impl<'a> RunningGroup<'a> {
     }
 
     fn skip_one_record(&mut self) {
-        // A seek stops at the end of the log, so it skips nothing if it comes before the producer's next record.
-        let mut tries = (0..30).map(|_| self.seek(&format!("--to +1 --topics {TOPIC}:{CHOSEN}")).jumps);
-        let jumps = tries.find(|jumps| !jumps.is_empty()).expect("a record to skip");
+        // A skip is refused if the group reads on after its record was shown.
+        let scope = format!("{TOPIC}:{CHOSEN}");
+        self.run("pause", &scope);
+        self.setup.producer.wait_for_more(2);
+        let jumps = self.seek(&format!("--to +1 --topics {scope}"), Some(&scope)).jumps;
 
         let from = jumps[0].from;
         assert_eq!(jumps, [Jump { partition: CHOSEN, from, to: from + 1 }]);

@@ -83,9 +83,11 @@ fn traffic_sizes_and_lag_are_reported_with_their_history() {
         "POST /v1/groups/billing/seek/preview",
         json!({"topic": "orders", "to": "100", "partition": 0}),
     );
+    assert!(preview["topic_id"].is_string(), "{preview}");
+    let jump = json!({"topic": "orders", "partition": 0, "from": 400, "to": 100, "replayed": 300, "skipped": 0, "next": null});
     assert_eq!(
-        preview,
-        json!({"to": "0:100", "topic_id": preview["topic_id"].as_str().expect("an ID"), "members": 0, "partitions": [{"partition": 0, "from": 400, "to": 100}]})
+        json!([preview["to"], preview["members"], preview["partitions"], preview["outcome"]]),
+        json!(["0:100", 0, [jump], "replays 300 records"])
     );
     assert_eq!(get(base, "groups/billing")["partitions"][0]["offset"], 400, "a preview changes nothing");
 }

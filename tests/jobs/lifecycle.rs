@@ -218,7 +218,7 @@ fn jobs_that_expire_together_all_fail_and_their_dead_letters_do_not_expire() {
     let broker = start();
     let base = &broker.http;
     ok(base, "PUT /v1/queues/q", json!({"jobs": true}));
-    run_ok(&broker.bootstrap, "queue seek inspectors q.dead --to start", "");
+    run_ok(&broker.bootstrap, "queue seek inspectors q.dead --to start --create", "");
     // The queue expires them in the order of their priorities, not of their offsets.
     let job = |n: u8| {
         let headers = json!({"alluvium-ttl": "500", "alluvium-priority": (n % 3).to_string()});

@@ -87,7 +87,7 @@ const CASES: &[Case] = &[
     Case { name: "awaited", setup: &["topic config set NAME retention.wait.for.groups=NAME retention.ms=30"], command: "topic config unset NAME retention.wait.for.groups", ..DELETES },
     Case { name: "leave", setup: &[RELEASE], command: "topic config set NAME remote.storage.enable=false remote.log.delete.on.disable=true", ..DELETES },
     Case { name: "queue-delete", reader: Reader::Queue, command: "queue delete NAME", always_asks: true, trace: "topic_deleted", ..DELETES },
-    Case { name: "seek", command: "group seek NAME --to +1", records: 1, trace: "offsets_reset", ..SKIPS },
+    Case { name: "seek", command: "group seek NAME --to 31", records: 1, trace: "offsets_reset", ..SKIPS },
     Case { name: "seek-end", command: "group seek NAME --to end", trace: "offsets_reset", ..SKIPS },
     Case { name: "queue-seek", reader: Reader::Queue, command: "queue seek NAME NAME --to 100", records: 70, trace: "offsets_reset", ..SKIPS },
     Case { name: "purge", reader: Reader::Queue, command: "queue purge NAME", always_asks: true, trace: "queue_purged", ..SKIPS },
@@ -147,7 +147,7 @@ impl Case {
         }
 
         match self.reader {
-            Reader::Group => run(&format!("group seek NAME --topics NAME --to {POSITION}")),
+            Reader::Group => run(&format!("group seek NAME --topics NAME --to {POSITION} --create")),
             Reader::Queue | Reader::AmqpQueue => run(&format!("queue seek NAME NAME --to {POSITION}")),
         };
         for template in self.setup {

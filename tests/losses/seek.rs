@@ -1,8 +1,10 @@
-//! Seeks in some of a topic's partitions.
+//! Seeks in some of a topic's partitions, and skips.
+
+use serde_json::json;
 
 use crate::{
     mirrors::site::Site,
-    support::{broker::Broker, toolchain},
+    support::{broker::Broker, http::ok, toolchain, wait::eventually},
 };
 
 #[test]
@@ -13,7 +15,7 @@ fn a_seek_moves_only_the_partitions_that_it_names() {
     for partition in 0..3 {
         site.ok(&format!("produce t -p {partition} a b c d"));
     }
-    site.ok("group seek g --topics t --to start");
+    site.ok("group seek g --topics t --to start --create");
     let offsets = || site.ok("group export g");
 
     site.ok("group seek g --to +1 --partitions 1");
@@ -28,12 +30,49 @@ fn a_seek_moves_only_the_partitions_that_it_names() {
     }
     assert_eq!(offsets(), "t 0 1\nt 1 2\nt 2 3\n");
 
-    site.ok("group seek partly --topics t:0 --to end");
+    site.ok("group seek partly --topics t:0 --to end --create");
     let preview = site.run("group seek partly --topics t --to end --dry-run").stderr;
-    assert!(preview.contains("skips 8 records"), "it has read nothing of the other partitions: {preview}");
+    assert!(
+        preview.contains("no committed offset in t-1, t-2: it may not have read the 8 records"),
+        "{preview}"
+    );
+    assert!(!preview.contains("skips"), "{preview}");
 
-    site.ok("queue seek q t --to start");
+    site.ok("queue seek q t --to start --create");
     site.ok("queue seek q t --to end --partitions 2");
     let described = site.ok("queue describe q -O csv");
     assert_eq!(described.lines().skip(1).collect::<Vec<_>>(), ["t,0,0,4", "t,1,0,4", "t,2,4,0"]);
+}
+
+#[test]
+fn a_skip_passes_the_next_records_that_the_group_would_get() {
+    let broker = Broker::ephemeral_with(&[
+        "--set=offsets.topic.num.partitions=1",
+        "--set=transaction.state.log.num.partitions=1",
+    ]);
+    let site = Site::at(&broker.bootstrap);
+    site.ok("topic create t -p 1");
+
+    // The records are at offsets 0, 2, 4 and 6, and a marker follows each.
+    let mut producer = site.producer("till");
+    for (value, commits) in [("one", true), ("aborted", false), ("poison", true), ("two", true)] {
+        eventually("the previous transaction has ended", || site.write_in(&mut producer, "t", value) == 0);
+        site.end(&producer, commits);
+        site.wait_until_stable("t");
+    }
+    site.ok("group seek g --topics t --to 1 --create");
+
+    let preview = ok(&broker.http, "POST /v1/groups/g/seek/preview", json!({"topic": "t", "by": 1}));
+    let jump = &preview["partitions"][0];
+    assert_eq!(json!([jump["next"]["value"], jump["to"], jump["skipped"]]), json!(["poison", 5, 1]));
+
+    let shown = site.run("group seek g --to +1").stderr;
+    for part in ["t-0 has offset 4", "value poison", "skips 1 record."] {
+        assert!(shown.contains(part), "{shown}");
+    }
+    assert_eq!(site.ok("group export g"), "t 0 5\n");
+
+    assert!(site.run("group seek g --to +5").stderr.contains("skips 1 record."));
+    assert!(site.run("group seek g --to +1").stderr.contains("t-0 has no record to skip"));
+    assert_eq!(site.ok("group export g"), "t 0 7\n");
 }

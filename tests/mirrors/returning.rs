@@ -188,7 +188,7 @@ fn running_groups_are_refused_and_share_groups_and_mirrored_topics_get_their_off
     target.write_transactions("t");
     target.write("t", "a b");
     target.commit("early", "copy", 2);
-    target.ok("queue seek workers t --to 5 --yes");
+    target.ok("queue seek workers t --to 5 --yes --create");
 
     for (site, group, words) in
         [(&target, "here", "members here"), (&source, "there", "members at the source")]

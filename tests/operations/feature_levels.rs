@@ -148,7 +148,7 @@ fn a_cluster_of_0_3_0_is_upgraded_and_goes_back() {
             format!("produce cached-{at} kept --tx=billing-{at}"),
             format!("queue create tasks-{at}"),
             format!("job submit reports-{at} first"),
-            format!("group seek billing-{at} --topics cached-{at} --to start"),
+            format!("group seek billing-{at} --topics cached-{at} --to start --create"),
             format!("group pause billing-{at}"),
         ] {
             run(node, &line, "").succeeds();

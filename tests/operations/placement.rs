@@ -27,7 +27,7 @@ fn groups_and_transactions_survive_two_failures_of_five_nodes() {
     let mut site = Site::of(3);
     // The offsets topic grows with the cluster, and the transactions' topic is created on five nodes.
     site.run("topic create early -p 1").succeeds();
-    site.run("group seek billing --to start --topics early").succeeds();
+    site.run("group seek billing --to start --topics early --create").succeeds();
     site.start(&[4, 5]);
     site.run("topic delete early --yes").succeeds();
     site.run("topic create orders -p 1 -r 5").succeeds();

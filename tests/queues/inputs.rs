@@ -74,7 +74,7 @@ fn cli_parses_a_file_or_explains_the_error() {
         ),
         ("produce t --jsonl", r#"{"value":"x","timestamp":2013011510}"#, false, "2033-10-15"),
         (&format!("produce t {}", file.display()), "", true, "sends its contents"),
-        ("group seek g --to-file /dev/stdin", "t,0,999999", true, "so 999999 becomes"),
+        ("group seek g --to-file /dev/stdin --create", "t,0,999999", false, "t-0 has no offset 999999"),
         ("topic config set t retention.days=1", "", false, "'retention.ms', which is in milliseconds"),
         ("topic create u -c log.retention.days=1", "", false, "'retention.ms', which is in milliseconds"),
         (

@@ -325,7 +325,7 @@ fn a_pause_ends_with_its_queue() {
     let create = |queue: &str| match queue.split('-').next() {
         Some("amqp") => Amqp::open(&broker.amqp).queue(queue, []),
         Some("sqs") => drop(sqs::Queue::create(&broker.http, queue, json!({}))),
-        Some("plain") => drop(cli(&broker, &format!("queue seek {queue} events --to start"))),
+        Some("plain") => drop(cli(&broker, &format!("queue seek {queue} events --to start --create"))),
         _ => drop(cli(&broker, &format!("queue create {queue}"))),
     };
     let delete = |queue: &str| match queue {

@@ -159,7 +159,7 @@ fn a_seek_that_lacks_a_permission_moves_nothing() {
         "topic create open closed",
         "produce open x",
         "produce closed x",
-        "group seek billing --topics open,closed --to end",
+        "group seek billing --topics open,closed --to end --create",
         "user create ann",
         "acl create ann read topic:open group:billing",
         "acl create ann describe topic:closed",

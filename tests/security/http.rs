@@ -28,7 +28,7 @@ fn commands_and_previews_work_without_the_http_port() {
         "topic create secret",
         "produce q a b",
         "produce secret a b c",
-        "group seek spy --topics q --to start",
+        "group seek spy --topics q --to start --create",
     ] {
         run_ok(&endpoints.open, line);
     }

@@ -210,7 +210,7 @@ fn each_dangerous_action_leaves_one_trace_with_its_user() {
         case(Commit(7), &[]),
         case(Command("group delete g --yes"), &["group_deleted: deleted group 'g' with its offsets"]),
         case(
-            Command("queue seek shared t --to 4"),
+            Command("queue seek shared t --to 4 --create"),
             &["offsets_reset: moved the offsets of group 'shared' in topic 't': partition 0 to 4"],
         ),
         case(
@@ -369,7 +369,7 @@ fn a_change_is_shown_only_to_those_who_may_describe_its_resource() {
         "topic create open secret",
         "topic config set open retention.ms=90000000",
         "topic config set secret retention.ms=90000000",
-        "group seek g --to end --topics secret",
+        "group seek g --to end --topics secret --create",
         "acl create u1 describe topic:open group:g",
         "acl create u2 describe,describe-configs topic:open",
         "acl create u3 read topic:secret --deny",
@@ -392,7 +392,7 @@ fn without_an_authorizer_a_deletion_is_logged_and_outlasts_a_flood_of_other_chan
     let broker = Broker::ephemeral();
     run_ok(&broker.bootstrap, "topic create doomed t");
     run_ok(&broker.bootstrap, "topic delete doomed --yes");
-    run_ok(&broker.bootstrap, "group seek g --to end --topics t");
+    run_ok(&broker.bootstrap, "group seek g --to end --topics t --create");
 
     let mut tool = Wire::open_as(&broker.bootstrap, "adminclient-1");
     for offset in (1..).take(KEPT + 10) {
@@ -443,7 +443,7 @@ fn a_forwarded_change_leaves_one_trace_with_its_user_which_outlives_its_node() {
     run_ok(&brokers, "cluster health --wait");
     run_ok(&brokers, "topic create t d0 d1 d2 pair -p 1 --replication-factor 3");
     run_ok(&brokers, "produce t 0 1 2 3");
-    run_ok(&brokers, "group seek g --to start --topics t");
+    run_ok(&brokers, "group seek g --to start --topics t --create");
 
     // Whichever node is the controller, the leader or the coordinator, the other two forward.
     let mut expected = Vec::new();

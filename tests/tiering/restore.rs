@@ -86,7 +86,7 @@ fn groups_and_queues_beyond_a_restored_end_skip_no_new_record() {
     tiered.commit("behind", "t", 1);
     tiered.ok("group config busy share.auto.offset.reset=earliest");
     tiered.ok("consume t --share-group busy -n 5 --ack");
-    tiered.ok("queue seek unused t --to end");
+    tiered.ok("queue seek unused t --to end --create");
     tiered.ok("tier flush");
 
     let clone = start_clone(&tiered, "clone");

@@ -221,7 +221,7 @@ fn assert_queues_are_lowered(count: usize) {
     let lost = Value::from(held.split_off(2));
     assert!(acknowledge(&nodes, "locked", &held.into()) < 300);
     // No leader loads this queue before the power cut.
-    nodes.ok("queue seek unread cached --to end --yes");
+    nodes.ok("queue seek unread cached --to end --yes --create");
 
     nodes.kill_and_restart_all();
     nodes.write("cached", "1 2 3 4 5");

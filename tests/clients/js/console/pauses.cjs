@@ -94,6 +94,7 @@ exports.pauseGroup = (user, kafkajs, bootstrap) => withMember(user, kafkajs, boo
   await sees("Give the distance with its sign");
   await type("Distance", "+1\n");
   await sees("This skips 1 record.");
+  await sees("The next record of orders-1 has offset 10");
   await press(`Reset offsets of ${GROUP}`);
   await sees("were reset. It stays paused.");
 
