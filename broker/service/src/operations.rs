@@ -61,8 +61,8 @@ pub mod cluster {
 pub mod configs {
     pub use alluvium_service_core::configs::api::{
         BROKER, CLIENT_METRICS, ChangeKind, ConfigChange, ConfigEntry, ConfigResource, ConfigValues,
-        DescribeOptions, GROUP, ResourceKind, Source, TOPIC, alter, alter_configs, describe, describe_broker,
-        describe_configs, differences, list_resources, replace_configs,
+        DescribeOptions, GROUP, ResourceKind, Source, TOPIC, alter, alter_configs, broker_overrides,
+        describe, describe_broker, describe_configs, differences, list_resources, replace_configs,
     };
 }
 

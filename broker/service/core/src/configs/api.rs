@@ -25,7 +25,7 @@ pub(crate) use entries::topic_entries;
 pub use entries::{ConfigEntry, Source};
 pub use overrides::set_node_state;
 use replication::metadata::access::acl::{Operation::DescribeConfigs, ResourceType};
-pub use routed::describe_broker;
+pub use routed::{broker_overrides, describe_broker};
 
 use crate::{
     access::{AccessCheck, CLUSTER, Resource},

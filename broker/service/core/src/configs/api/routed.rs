@@ -1,5 +1,7 @@
 //! Describes the settings of any broker. Only that broker knows its static settings.
 
+use std::collections::BTreeMap;
+
 use alluvium_protocol::{
     ErrorCode,
     messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource},
@@ -12,6 +14,20 @@ use crate::{
     caller::{Caller, CallerInternals, only},
     error::ServiceError,
 };
+
+/// By setting, the brokers that have a value of their own, even if they are down. Requires DESCRIBE_CONFIGS on the cluster.
+pub fn broker_overrides(caller: &Caller) -> Result<BTreeMap<String, Vec<NodeId>>, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(DescribeConfigs, CLUSTER)?;
+
+    let image = caller.broker.node.metadata();
+    let mut overrides: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
+    for node in image.brokers.keys() {
+        for name in image.broker_configs(Some(*node)).keys() {
+            overrides.entry(name.clone()).or_default().push(*node);
+        }
+    }
+    Ok(overrides)
+}
 
 /// Describes all settings of a broker, with their documentation. Requires DESCRIBE_CONFIGS on the cluster.
 pub async fn describe_broker(caller: &Caller, node: NodeId) -> Result<Vec<ConfigEntry>, ServiceError> {
