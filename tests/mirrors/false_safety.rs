@@ -121,3 +121,29 @@ fn a_promotion_waits_for_schedules_to_pause_and_names_the_records_that_repeat() 
     let warning = "queue 'tasks' delivers up to 3 finished records again";
     assert!(promoted.success && promoted.stderr.contains(warning), "{}", promoted.stderr);
 }
+
+#[test]
+fn the_lag_of_a_paused_or_cut_off_mirror_is_unknown() {
+    let mut source = Node::start(&[]);
+    let target = Node::start(&[]);
+    source.ok("topic create t -p 1");
+    source.write("t", "a");
+    target.mirror(&source);
+    target.wait_for_copy(&source, "t", 1);
+    eventually("the metric has the lag", || target.metric("lag_offsets") == Some(0.0));
+
+    target.ok("mirror pause m");
+    source.write("t", "b c");
+    let topic = target.status()["topics"][0].take();
+    assert!(topic["lag"].is_null() && topic["lag_at_least"].is_i64(), "{topic}");
+    assert!(target.ok("mirror status m -O json").contains(r#""lag":null"#));
+    assert_eq!(target.metric("lag_offsets"), None);
+    assert!(target.metric("lag_seconds").is_some(), "the alert needs this series");
+
+    target.ok("mirror resume m");
+    target.wait_for_copy(&source, "t", 1);
+    source.broker.kill();
+    target.wait_for_topic("t", |topic| topic["lag"].is_null() && topic["lag_at_least"] == 0);
+    assert_eq!(target.metric("lag_offsets"), None);
+    assert!(target.ok("mirror failover m --dry-run -O json").contains(r#""lag":0"#));
+}

@@ -69,9 +69,11 @@ pub struct MirrorTopic {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub state: TopicState,
     pub partitions: usize,
-    /// The offsets that the source had at the last contact, and that are missing here. For a stopped topic, these are the
-    /// source's later writes. Null if that is unknown for a partition.
+    /// The source's offsets that are missing here. For a stopped topic, these are the source's later writes. Null if that is
+    /// unknown, as it is while the mirror is paused or a partition cannot be fetched.
     pub lag: Option<i64>,
+    /// The lag at the last contact with the source. Null if a partition's leader has had none.
+    pub lag_at_least: Option<i64>,
     /// How long ago every partition had all that the source had. Null if one has never caught up, or the topic is stopped.
     pub behind_ms: Option<i64>,
     /// The offsets that the source's retention deleted before they were copied.

@@ -190,7 +190,13 @@ fn parse_settings(body: &[u8]) -> Result<BTreeMap<String, Option<String>>, Servi
     Ok(values.map(|(name, value)| (name.to_string(), value.map(|text| text.to_string()))).collect())
 }
 
-fn to_mirror(mirror: mirrors::MirrorStatus) -> Mirror {
+fn to_mirror(mut mirror: mirrors::MirrorStatus) -> Mirror {
+    let mut topics = Vec::new();
+    for topic in std::mem::take(&mut mirror.topics) {
+        let lag = mirror.lag_of(&topic);
+        topics.push(to_topic(topic, lag));
+    }
+
     Mirror {
         name: mirror.name,
         settings: mirror.settings,
@@ -202,7 +208,7 @@ fn to_mirror(mirror: mirrors::MirrorStatus) -> Mirror {
         offsets_stale: mirror.are_offsets_stale,
         offsets_problem: mirror.offsets_problem,
         groups: mirror.groups,
-        topics: mirror.topics.into_iter().map(to_topic).collect(),
+        topics,
         skipped: mirror.skipped,
         uncopied_groups: mirror.uncopied_groups.into_iter().map(to_uncopied_group).collect(),
         groups_ahead: mirror.groups_ahead,
@@ -219,7 +225,7 @@ fn to_uncopied_group(uncopied: mirrors::UncopiedGroup) -> MirrorUncopiedGroup {
     }
 }
 
-fn to_topic(topic: mirrors::TopicStatus) -> MirrorTopic {
+fn to_topic(topic: mirrors::TopicStatus, lag: Option<i64>) -> MirrorTopic {
     let state = match topic.state {
         mirrors::TopicState::Mirroring => TopicState::Mirroring,
         mirrors::TopicState::Promoting => TopicState::Promoting,
@@ -233,7 +239,8 @@ fn to_topic(topic: mirrors::TopicStatus) -> MirrorTopic {
         name: topic.name,
         state,
         partitions: topic.partitions,
-        lag: topic.lag,
+        lag,
+        lag_at_least: topic.last_lag,
         behind_ms: topic.behind_ms,
         missed: topic.missed,
         open_transactions: topic.open_transactions,

@@ -23,8 +23,11 @@ const isActive = (mirror) => mirror.adds_topics || mirrored(mirror).length > 0;
 /** @param {Mirror} mirror */
 const sourceOf = (mirror) => label(mirror.settings["bootstrap.servers"] ?? "");
 
-/** A total is unknown if a part is. @param {Mirror} mirror */
-const totalLag = (mirror) => (mirrored(mirror).some((it) => it.lag === null) ? null : sum(mirrored(mirror), (it) => it.lag));
+/** A total is unknown if a part is. @param {MirrorTopic[]} topics */
+function lagOf(topics) {
+  if (!topics.length) return NONE;
+  return topics.some((it) => it.lag === null) ? "Unknown" : count(sum(topics, (it) => it.lag));
+}
 
 /** @param {Mirror} mirror */
 function mostBehind(mirror) {
@@ -93,7 +96,7 @@ export function mirrorsPage(page) {
     { title: "Source", style: "wide", cell: sourceOf },
     { title: "State", cell: mirrorBadge },
     { title: "Topics", style: "number", cell: (it) => count(it.topics.length) },
-    { title: "Lag", style: "number", cell: (it) => count(totalLag(it)) },
+    { title: "Lag", style: "number", cell: (it) => lagOf(mirrored(it)) },
     { title: "Behind", style: "number", cell: (it) => duration(mostBehind(it)) },
     { title: "Missed", style: "number", cell: (it) => count(sum(it.topics, (topic) => topic.missed)) },
     { title: "Age of group offsets", style: "number", cell: (it) => duration(it.offsets_age_ms) },
@@ -143,7 +146,7 @@ function summary(mirror) {
   return [
     figures({
       State: mirrorBadge(mirror),
-      Lag: count(totalLag(mirror)),
+      Lag: lagOf(mirrored(mirror)),
       Behind: duration(mostBehind(mirror)),
       Groups: count(mirror.groups),
       "Age of group offsets": duration(mirror.offsets_age_ms),
@@ -171,7 +174,7 @@ const topicColumns = (mirror) => [
   { title: "Topic", style: "name", cell: (it) => link(path`topics/${it.name}`, label(it.name)) },
   { title: "State", sort: "state", cell: (it) => topicBadge(it, mirror) },
   { title: "Partitions", style: "number minor", cell: (it) => count(it.partitions) },
-  { title: "Lag", style: "number", sort: "lag", cell: (it) => count(it.lag) },
+  { title: "Lag", style: "number", sort: "lag", cell: (it) => (it.state.startsWith("return") ? NONE : lagOf([it])) },
   { title: "Behind", style: "number", sort: "behind", cell: (it) => duration(it.behind_ms) },
   { title: "Missed", style: "number", sort: "missed", cell: (it) => count(it.missed) },
   { title: "Details", style: "wide", cell: details },

@@ -33,6 +33,7 @@ mod exclusions;
 mod facts;
 pub mod group_notes;
 mod groups;
+mod lag;
 mod local_log;
 pub mod progress;
 mod readiness;

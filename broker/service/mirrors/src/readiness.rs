@@ -326,7 +326,7 @@ async fn caught_up(broker: &Arc<Broker>, mirror: &Mirror, findings: &Findings, s
     for topic in &status.topics {
         let is_copied = matches!(topic.state, TopicState::Mirroring | TopicState::Promoting);
         if is_copied && !is_after_since(topic.behind_ms) {
-            let reason = match topic.lag {
+            let reason = match status.lag_of(topic) {
                 Some(lag @ 1..) => format!("topic '{}' has a lag of {lag}", topic.name),
                 _ => format!("topic '{}' has not caught up yet", topic.name),
             };

@@ -80,8 +80,8 @@ pub struct TopicStatus {
     pub state: TopicState,
     pub partitions: usize,
     /// The offsets that the source had at the last contact, and that are missing here. For a stopped topic, these are the
-    /// source's later writes. `None` if that is unknown for a partition.
-    pub lag: Option<i64>,
+    /// source's later writes. `None` if that is unknown for a partition. [`MirrorStatus::lag_of`] gives the present lag.
+    pub last_lag: Option<i64>,
     /// How long ago every partition had all that the source had. `None` if one has never caught up, or the topic is stopped.
     pub behind_ms: Option<i64>,
     /// The offsets that the source's retention deleted before they were copied.

@@ -105,7 +105,7 @@ pub(super) fn add_to_status(image: &MetadataImage, mirror: &Mirror, topics: &mut
     for topic in topics.iter_mut() {
         if let Some(state) = mirror.returns.get(&topic.name) {
             topic.state = topic_state(*state);
-            topic.lag = None;
+            topic.last_lag = None;
         }
     }
 
@@ -117,7 +117,7 @@ pub(super) fn add_to_status(image: &MetadataImage, mirror: &Mirror, topics: &mut
             name: name.clone(),
             state: topic_state(*state),
             partitions: image.topics.get(name.as_str()).map_or(0, |topic| topic.partitions.len()),
-            lag: None,
+            last_lag: None,
             behind_ms: None,
             missed: 0,
             open_transactions: 0,

@@ -107,9 +107,7 @@ fn mirrored(
         name: topic.name().to_string(),
         state,
         partitions: topic.indexes().len(),
-        lag: partitions()
-            .map(|progress| Some((progress?.source_end? - progress?.high_watermark).max(0)))
-            .sum(),
+        last_lag: partitions().map(|progress| progress?.last_lag()).sum(),
         behind_ms: behind_ms.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max()),
         missed: topic.missed(),
         open_transactions: partitions().flatten().map(|progress| progress.open_transactions).sum(),
@@ -122,14 +120,14 @@ fn mirrored(
 /// The status of a topic that was promoted or failed over. Its lag is what was written at the source since.
 fn stopped(mirror: &Mirror, name: &str, topic: &StoppedTopic, report: &SourceReport) -> TopicStatus {
     let is_checked = !mirror.excludes(name);
-    let lag = if is_checked { report.later_writes.get(name).copied() } else { None };
+    let last_lag = if is_checked { report.later_writes.get(name).copied() } else { None };
     let obstacle = if is_checked && !mirror.is_paused() { report.unchecked.get(name) } else { None };
 
     TopicStatus {
         name: name.to_owned(),
         state: TopicState::Stopped,
         partitions: topic.ends.len(),
-        lag,
+        last_lag,
         behind_ms: None,
         missed: topic.missed,
         open_transactions: 0,

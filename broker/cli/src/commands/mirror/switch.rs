@@ -116,7 +116,7 @@ pub(super) async fn fail_over(
         report.row(json!({
             "topic": topic.name,
             "state": current.get(&*topic.name).unwrap_or(&topic).state,
-            "lag": topic.lag,
+            "lag": least_loss(topic),
             "behind_ms": topic.behind_ms,
             "open_transactions": topic.open_transactions,
             "offsets_age_ms": before.offsets_age_ms,
@@ -187,9 +187,14 @@ fn warn_of_groups(status: &MirrorStatus, names: &[String]) {
     }
 }
 
+/// The offsets that a failover is known to lose. A broker of 0.3.0 reports them as the lag.
+fn least_loss(topic: &MirrorTopic) -> Option<i64> {
+    topic.lag_at_least.or(topic.lag)
+}
+
 /// Says what a failover of this topic gives up.
 fn describe_loss(topic: &MirrorTopic) -> String {
-    let lost = match topic.lag {
+    let lost = match least_loss(topic) {
         Some(lag) => format!("at least {}", offsets(lag)),
         None => "an unknown number of offsets".to_owned(),
     };

@@ -16,6 +16,10 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
     for (name, mirror) in &view::current(broker).mirrors {
         if is_controller && let Some(report) = lock(&state.reports).get(name) {
             for (topic, count) in &report.later_writes {
+                // A paused mirror does not look for late writes.
+                if *count == 0 && mirror.is_paused() {
+                    continue;
+                }
                 let help = "Offsets that the source has beyond the copy of a stopped topic";
                 let labels = [("mirror", name.as_str()), ("topic", topic.as_str())];
                 families.gauge("alluvium_mirror_late_offsets", help, &labels, *count as f64);
@@ -51,20 +55,19 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
             let behind_ms = led.iter().map(|partition| partition.behind_ms.unwrap_or(stored_behind_ms)).max();
             let Some(behind_ms) = behind_ms else { continue };
 
-            let mut lag: i64 = 0;
             let mut failed: usize = 0;
             for partition in &led {
-                if let Some(source_end) = partition.source_end {
-                    lag += (source_end - partition.high_watermark).max(0);
-                }
                 if partition.problem.as_ref().is_some_and(|problem| problem.0 >= Severity::Failed) {
                     failed += 1;
                 }
             }
 
-            let help =
-                "Offsets that the source had at the last contact, and that this node's partitions lack";
-            gauge("alluvium_mirror_lag_offsets", help, &labels, lag as f64);
+            let lag: Option<i64> = led.iter().map(|partition| partition.lag(mirror.is_paused())).sum();
+            if let Some(lag) = lag {
+                let help =
+                    "Offsets of the source that this node's partitions lack; absent while that is unknown";
+                gauge("alluvium_mirror_lag_offsets", help, &labels, lag as f64);
+            }
             let help = "Time since this node's partitions last had all records of the source";
             gauge("alluvium_mirror_lag_seconds", help, &labels, behind_ms.max(0) as f64 / 1e3);
             let help = "Partitions of this node that have failed or diverged";
