@@ -210,7 +210,12 @@ pub async fn promote(
         check_nothing_left(caller, name).await?;
     }
     let timeout_ms = timeout.as_millis() as i64;
-    change(caller, name, "promote a mirror", Change::Promote { topics, timeout_ms }).await
+    let started = change(caller, name, "promote a mirror", Change::Promote { topics, timeout_ms }).await?;
+
+    let what = format!("started a promotion of mirror '{name}'");
+    let change = trail::Change::new("mirror_promotion_started", CLUSTER, what);
+    trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    Ok(started)
 }
 
 /// Fails if no topic is being copied, but the source has one that the mirror wants. A promotion would then end the

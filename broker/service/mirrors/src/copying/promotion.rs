@@ -11,6 +11,10 @@ use std::{
     time::Duration,
 };
 
+use alluvium_service_core::access::{
+    CLUSTER,
+    trail::{self, Actor},
+};
 use consumer_groups::assigned::PartitionId;
 use tokio::time::Instant;
 
@@ -93,12 +97,25 @@ pub(crate) async fn advance(context: &Context, reading: &Reading, obstacles: &[O
         } else {
             let checked =
                 promotion.topics.values().map(|topic| (topic.id(), topic.indexes().len())).collect();
-            if let Err(error) = context.finish_promotion(id, checked).await {
-                waits.insert(id, error.reason);
+            match context.finish_promotion(id, checked).await {
+                Ok(()) => record_promoted(context, &promotion),
+                Err(error) => _ = waits.insert(id, error.reason),
             }
         }
     }
     context.report(|report| report.promotions = waits);
+}
+
+/// Adds the promoted topics to the audit trail. A promotion that has just gained a topic or a partition has none yet.
+fn record_promoted(context: &Context, promotion: &Promotion<'_>) {
+    let view = crate::view::current(&context.broker);
+    let Some(mirror) = view.mirrors.get(&context.name) else { return };
+
+    for topic in promotion.topics.values().filter(|topic| !mirror.wants(topic.name())) {
+        let what = format!("promoted topic '{}' of mirror '{}'", topic.name(), mirror.name);
+        let change = trail::Change::new("mirror_promoted", CLUSTER, what).in_topic(topic.name());
+        trail::record(&context.broker, Actor::Broker("the copy is complete"), change);
+    }
 }
 
 impl Promotions {
