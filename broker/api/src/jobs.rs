@@ -21,7 +21,7 @@ pub struct Job {
     pub submitted_at: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updated_at: Option<i64>,
-    /// The earliest time of the next attempt, after one has failed.
+    /// The earliest time of the next attempt, if the job is delayed or an attempt has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_at: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]

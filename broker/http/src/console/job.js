@@ -1,6 +1,6 @@
 // One job, with its attempts, payload and result.
 
-import { read, send } from "./api.js";
+import { now, read, send } from "./api.js";
 import { indented, toText } from "./bytes.js";
 import { ask } from "./dialog.js";
 import { badge, button, card, figures, h, link, path } from "./dom.js";
@@ -16,7 +16,11 @@ import { table } from "./table.js";
 const SHOWN = 20000;
 
 /** @param {string} state */
-export const stateBadge = (state) => badge(state === "completed" ? "good" : state === "failed" ? "bad" : state === "running" ? "warn" : "plain", capitalized(state));
+const stateBadge = (state) => badge(state === "completed" ? "good" : state === "failed" ? "bad" : state === "running" ? "warn" : "plain", capitalized(state));
+
+/** The state, and for a job that is delayed, until when. @param {Job} job */
+export const jobState = ({ state, retry_at: due }) =>
+  [stateBadge(state), state === "pending" && due > now() && h("small", { class: "faint" }, " delayed until ", h("time", {}, dateTime(due)))];
 
 /** @param {string} queue @param {string} id */
 export const jobLink = (queue, id) => link(path`jobs/${queue}?job=${id}`, label(id));
@@ -52,10 +56,9 @@ export function jobView({ name: queue, query: { job: id }, signal }) {
       h("div", { class: "toolbar" }, h("h2", { class: "grow" }, label(id)), hasEnded ? button("Run again", retry) : button("Cancel", cancel)),
       job.state === "pending" && pauseNotice(pause?.pauses, pause),
       figures({
-        State: stateBadge(job.state),
+        State: jobState(job),
         Attempts: count(job.attempts),
         ...(job.progress && { Progress: printable(job.progress) }),
-        ...(job.retry_at && { "Next attempt": dateTime(job.retry_at) }),
       }),
       card("History", null, table("History", HISTORY, history)),
       contents("Payload", job.payload),

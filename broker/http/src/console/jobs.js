@@ -5,7 +5,7 @@ import { preview } from "./bytes.js";
 import { ask, field, row, textField } from "./dialog.js";
 import { button, empty, figures, h, link, path, search, span } from "./dom.js";
 import { capitalized, count, dateTime, label, printable } from "./format.js";
-import { jobLink, jobView, stateBadge } from "./job.js";
+import { jobLink, jobState, jobView } from "./job.js";
 import { live } from "./live.js";
 import { pauseBadge, pauseGroup, pauseNotice, readPause, readPaused, resumeGroup } from "./pause.js";
 import { go, tabs } from "./route.js";
@@ -68,7 +68,7 @@ function jobsView(page) {
   /** @type {Column<Job>[]} */
   const columns = [
     { title: "Job", style: "name", cell: (it) => jobLink(queue, it.id) },
-    { title: "State", cell: (it) => stateBadge(it.state) },
+    { title: "State", cell: jobState },
     { title: "Attempts", style: "number", cell: (it) => count(it.attempts) },
     { title: "Changed", cell: (it) => h("time", {}, dateTime(it.updated_at)) },
     { title: "Progress or error", style: "wide clipped", cell: (it) => printable((it.state === "running" ? it.progress : it.error) ?? "") },

@@ -27,6 +27,7 @@ mod disk_target;
 pub mod disk_use;
 pub mod driver;
 pub mod drops;
+pub(crate) mod due;
 mod fences;
 pub mod hosted;
 mod idle;

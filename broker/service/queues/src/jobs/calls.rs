@@ -23,6 +23,7 @@ use super::{
     store::{self, Job, Tracked},
     transitions::cancellation,
 };
+use crate::queues::settings::Settings;
 
 pub(super) fn register(broker: &mut Broker) {
     rpc::register::<ListJobs>(broker);
@@ -54,7 +55,8 @@ impl Call for ListJobs {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Listed, ServiceError> {
         let indexed = broker.state::<Keys>().open(broker, self.partition)?;
-        let mut listed = listing::list(&indexed, self.state, self.before, self.limit).await?;
+        let delay_ms = queue_delay_ms(broker, &indexed);
+        let mut listed = listing::list(&indexed, self.state, self.before, self.limit, delay_ms).await?;
         attempts::add_progress(broker, &indexed.partition, listed.jobs.iter_mut().map(|(_, status)| status));
         Ok(listed)
     }
@@ -115,9 +117,15 @@ async fn read(
     }
 
     let Some(last) = last else { return Ok(None) };
-    let mut job = store::describe(&indexed.partition, last.offset).await?;
+    let mut job = store::describe(&indexed.partition, last.offset, queue_delay_ms(broker, indexed)).await?;
     attempts::add_progress(broker, &indexed.partition, job.iter_mut().map(|job| &mut job.status));
     Ok(job)
+}
+
+/// The delay of the jobs that have none of their own.
+fn queue_delay_ms(broker: &Broker, indexed: &IndexedPartition) -> i64 {
+    let topic = broker.partitions().topic_by_id(indexed.partition.topic_id());
+    topic.map_or(0, |topic| Settings::of(broker, topic.name(), topic.name()).policy.delay_ms)
 }
 
 /// Asks the controller to store or delete a schedule in its topic's catalog.

@@ -15,6 +15,8 @@ use consumer_groups::share::Cause;
 use log_store::batch::record::Record;
 use serde::{Deserialize, Serialize};
 
+use crate::queues::due::Delay;
+
 pub(crate) const STATE: &[u8] = b"alluvium-job";
 const DETAIL: &[u8] = b"alluvium-job-detail";
 pub(crate) const TOTALS: &[u8] = b"alluvium-job-totals";
@@ -100,6 +102,23 @@ impl Status {
             ..Event::default()
         };
         Self { offset: record.offset, time_ms: record.timestamp, event: event.unwrap_or_else(own) }
+    }
+
+    /// Like `of`, for users: a job that has no event yet also gets the time at which its delay ends.
+    pub(crate) fn shown(record: &Record<'_>, queue_delay_ms: i64) -> Self {
+        let mut status = Self::of(record);
+        if status.event.job != status.offset {
+            return status;
+        }
+
+        let mut delay = Delay::default();
+        for (name, value) in record.headers {
+            if let Ok(Some(option)) = parse_delivery_header(name, value.unwrap_or_default()) {
+                delay.note(option);
+            }
+        }
+        status.event.due_at = delay.due_ms(record.timestamp, queue_delay_ms);
+        status
     }
 
     /// The approximate size in bytes.

@@ -43,6 +43,7 @@ pub(super) async fn list(
     state: Option<State>,
     before: i64,
     limit: usize,
+    queue_delay_ms: i64,
 ) -> Result<Listed, ServiceError> {
     let known = indexed.synchronize().await?;
     let log_start = indexed.offsets()?.log_start;
@@ -61,7 +62,9 @@ pub(super) async fn list(
         let begun = Instant::now();
         let range = (start - step).max(log_start)..start;
         start = range.start;
-        let found = run_blocking(&indexed.partition, move |partition| scan(partition, range, state)).await?;
+        let found =
+            run_blocking(&indexed.partition, move |partition| scan(partition, range, state, queue_delay_ms))
+                .await?;
 
         // Only a job's last record is its status.
         let hashes: Vec<_> = found.iter().map(|(id, _)| indexed.hash(Term::Key(id))).collect();
@@ -93,6 +96,7 @@ fn scan(
     partition: &Arc<Partition>,
     range: Range<i64>,
     state: Option<State>,
+    queue_delay_ms: i64,
 ) -> Result<Vec<(Bytes, Status)>, ServiceError> {
     let mut found = Vec::new();
     let mut offset = range.start;
@@ -105,7 +109,7 @@ fn scan(
                     && state.is_none_or(|state| State::of(&record) == state)
                     && let Some(id) = record.key
                 {
-                    found.push((Bytes::copy_from_slice(id), Status::of(&record)));
+                    found.push((Bytes::copy_from_slice(id), Status::shown(&record, queue_delay_ms)));
                 }
                 ControlFlow::Continue(())
             });

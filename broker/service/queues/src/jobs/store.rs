@@ -184,12 +184,16 @@ impl Job {
 }
 
 /// Reads the job whose last record is at `offset`.
-pub(crate) async fn describe(partition: &Arc<Partition>, offset: i64) -> Result<Option<Job>, ServiceError> {
+pub(crate) async fn describe(
+    partition: &Arc<Partition>,
+    offset: i64,
+    queue_delay_ms: i64,
+) -> Result<Option<Job>, ServiceError> {
     run_blocking(partition, move |partition| {
         let read = |offset| {
             let mut found = None;
             visit(partition, &[offset], |record| {
-                found = Some((Status::of(&record), WireRecord::from(record)));
+                found = Some((Status::shown(&record, queue_delay_ms), WireRecord::from(record)));
                 ControlFlow::Break(())
             })
             .map(|()| found)

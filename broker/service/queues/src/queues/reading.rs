@@ -23,7 +23,10 @@ use log_store::{RecordBatch, batch::compression::Codec, log::Waiting, producer_s
 use replication::{Isolation, Partition};
 use siphasher::sip::SipHasher13;
 
-use super::settings::{KeyFilter, Settings};
+use super::{
+    due::Delay,
+    settings::{KeyFilter, Settings},
+};
 
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
@@ -194,8 +197,7 @@ impl Scan {
         let ordering_key = if policy.orders_by_key { key } else { None };
 
         let mut queue_delay_ms = policy.delay_ms;
-        let mut delay_ms = None;
-        let mut at_ms = None;
+        let mut delay = Delay::default();
         let mut priority = 0;
         let mut ttl_ms = policy.ttl_ms;
         let mut is_traced = false;
@@ -203,10 +205,9 @@ impl Scan {
         for (name, value) in record.into_iter().flat_map(|record| record.headers) {
             has_envelope |= ENVELOPES.contains(&name);
             match parse_delivery_header(name, value.unwrap_or_default()) {
-                Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = Some(ms),
-                Ok(Some(DeliveryOption::At(ms))) => at_ms = Some(ms),
                 Ok(Some(DeliveryOption::Priority(level))) => priority = level,
                 Ok(Some(DeliveryOption::TimeToLive(ms))) => ttl_ms = ms,
+                Ok(Some(option)) => delay.note(option),
                 _ if self.settings.is_traced && name == TRACEPARENT.as_bytes() => {
                     is_traced = value.and_then(Parent::sampled).is_some()
                 }
@@ -221,11 +222,7 @@ impl Scan {
             }
         }
 
-        let delay_ms = delay_ms.unwrap_or(queue_delay_ms);
-        // The due time is the header's time, or else the timestamp plus the header's delay, or else plus the queue's.
-        // A record with no delay gets due time 0 instead of its timestamp. It is then due immediately, even if the
-        // producer's clock is ahead.
-        let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
+        let due_ms = delay.due_ms(timestamp, queue_delay_ms).unwrap_or(0);
 
         let expires_ms = if ttl_ms <= 0 || timestamp < 0 {
             // The record never expires.
