@@ -78,8 +78,32 @@ fn a_job_that_fails_for_good_is_dead_lettered_and_can_run_again() {
     let again = take(base, "");
     assert_eq!(
         (&again["value"], &again["delivery_count"], counts(base)),
-        (&json!("input"), &json!(1), json!([0, 1, 0, 2, 0]))
+        (&json!("input"), &json!(1), json!([0, 1, 0, 0, 0]))
     );
+}
+
+#[test]
+fn a_job_that_is_submitted_again_is_counted_once_also_after_a_crash() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = start_on(data.path());
+    ok(&broker.http, "PUT /v1/queues/q", json!({"jobs": true}));
+    for id in ["a", "b"] {
+        submit(&broker.http, &format!("id={id}"), "");
+        settle(&broker.http, "reject", &take(&broker.http, ""), json!({}));
+    }
+    submit(&broker.http, "id=a&reuse=true&delay=1h", "");
+    assert_eq!(counts(&broker.http), json!([1, 0, 0, 1, 0]));
+
+    broker.kill();
+    let broker = start_on(data.path());
+    let base = &broker.http;
+    assert_eq!(counts(base), json!([1, 0, 0, 1, 0]));
+    assert_eq!(each(&get(base, "jobs/q?state=failed")["jobs"], "id"), json!(["b"]));
+
+    for delayed in [get(base, "jobs/q/a"), get(base, "jobs/q?state=pending")["jobs"][0].take()] {
+        let due_at = delayed["submitted_at"].as_i64().expect("a time") + 3_600_000;
+        assert_eq!(delayed["retry_at"], due_at);
+    }
 }
 
 #[test]

@@ -112,7 +112,7 @@ pub struct JobQueue {
     pub counts: Option<JobTotals>,
 }
 
-/// The final states also count jobs that were replaced or deleted since, until retention has emptied a partition.
+/// The final states also count jobs that retention has deleted, until it has emptied a partition.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JobTotals {

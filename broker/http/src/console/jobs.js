@@ -78,7 +78,8 @@ function jobsView(page) {
   const load = (signal) => Promise.all([read(`${path`jobs/${queue}`}${search({ state, cursor, limit: PAGE_ROWS })}`, { signal }), readPause(queue, signal)]);
   const view = live(page.signal, load, ([{ counts, jobs, next }, pause]) => {
     resume.hidden = !pause?.pauses.length;
-    const none = next ? empty("None among these records", "Continue with the older ones.") : empty(state ? `No ${state} jobs` : "No jobs");
+    const isExpired = !cursor && STATES.some((it) => it === state && counts[it] > 0);
+    const none = next ? empty("None among these records", "Continue with the older ones.") : empty(state ? `No ${state} jobs` : "No jobs", isExpired && "Retention has deleted those that are counted.");
     const footer = (next || cursor) && h("footer", {}, cursor && link(to({ state }), "Newest"), next && link(to({ state, cursor: next }), "Older"));
     return [
       pauseNotice(pause?.pauses, pause),

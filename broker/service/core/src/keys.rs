@@ -20,6 +20,7 @@ pub mod lifecycle;
 mod memory;
 pub(crate) mod produce;
 pub mod recount;
+mod reuse;
 mod tail;
 mod window;
 mod writer;

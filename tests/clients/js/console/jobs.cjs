@@ -295,6 +295,11 @@ exports.followJob = async ({ page, open, sees, press, type, inspect, api }) => {
   await press("Cancel the job");
   await sees("Job cancelled.");
 
+  await api("jobs/reports?id=later&delay=1h", {});
+  await open("jobs/reports");
+  await page.getByRole("row", { name: /^later Pending delayed until/ }).waitFor();
+  assert.match(await page.locator('dt:text-is("Completed") + dd').innerText(), /^0/);
+
   await press("Schedules");
   await press("New schedule");
   await type("Name", "nightly");

@@ -15,6 +15,7 @@ use super::{
     entry::{Entry, Term, header, visit},
     index::IndexedPartition,
     recount::unfinished,
+    reuse::replaced_states,
 };
 use crate::{
     broker::{Broker, BrokerInternals},
@@ -65,6 +66,7 @@ pub(crate) fn lifecycle_of(broker: &Broker, topic: &Topic) -> Option<&'static dy
 /// The running totals of a partition.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
+    /// The offsets that do not stand for a key: the events, and the first records of the keys that were used again.
     pub events: u64,
     /// The number of keys in each state. That of `INITIAL` stays 0, because `count` derives it.
     pub by_state: [u64; STATES],
@@ -79,7 +81,7 @@ impl Totals {
         lifecycle: &'static dyn Lifecycle,
         end: i64,
     ) -> Result<Self, ServiceError> {
-        let stored = Self::read(indexed, lifecycle).await?;
+        let stored = Self::read(indexed, lifecycle, end).await?;
         let gap_ends = indexed.range(indexed.hash(Term::Gap), 0, usize::MAX).await?;
         let gaps = gap_ends
             .iter()
@@ -125,11 +127,20 @@ impl Totals {
     async fn read(
         indexed: &Arc<IndexedPartition>,
         lifecycle: &'static dyn Lifecycle,
+        end: i64,
     ) -> Result<Self, ServiceError> {
         if let Some(Entry { offset, .. }) = indexed.last(&[indexed.hash(Term::Totals)]).await?[0] {
             let read =
                 run_blocking(&indexed.partition, move |partition| totals_at(partition, lifecycle, offset));
-            if let Some(totals) = read.await? {
+            if let Some(mut totals) = read.await? {
+                let replaced = match replaced_states(indexed, lifecycle, offset + 1..end).await {
+                    // A corrupt batch must not stop the other keys.
+                    Err(error) if error.error == ErrorCode::KafkaStorageError => Vec::new(),
+                    replaced => replaced?,
+                };
+                for state in replaced {
+                    totals.replace(state);
+                }
                 return Ok(totals);
             }
         }
@@ -143,6 +154,15 @@ impl Totals {
         self.events += 1;
         self.by_state[usize::from(from)] = self.by_state[usize::from(from)].saturating_sub(1);
         self.by_state[usize::from(to)] += u64::from(to != INITIAL);
+    }
+
+    /// Takes a key out of its final state, because a client has used it again.
+    pub(super) fn replace(&mut self, state: KeyState) {
+        let count = &mut self.by_state[usize::from(state)];
+        if *count > 0 {
+            *count -= 1;
+            self.events += 1;
+        }
     }
 
     /// The keys in a state, in a log that ends at `end`. Each offset that is not an event began in `INITIAL`.

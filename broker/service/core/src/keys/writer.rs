@@ -124,7 +124,7 @@ impl Writer {
                     let last = found.into_iter().flatten().map(|entry| (entry.hash, entry)).collect();
                     let plan = self.plan(&topic, end, &last, &mut requests);
                     self.indexed.inbox.put_back(requests);
-                    self.commit(&topic, plan).await;
+                    self.commit(&topic, plan, &last).await;
                 }
                 Err(error) => {
                     for request in requests {
@@ -272,7 +272,8 @@ impl Writer {
     }
 
     /// Appends what a plan accepted, indexes it, and replies to all of the plan's requests.
-    async fn commit(&mut self, topic: &Topic, AppendPlan { batches, events, rejected }: AppendPlan) {
+    async fn commit(&mut self, topic: &Topic, plan: AppendPlan, last: &LastEntries) {
+        let AppendPlan { batches, events, rejected } = plan;
         let (event_batch, totals) = self.pack_events(&events);
         let event_bytes = event_batch.as_ref().map_or(0, RecordBatch::size);
         let client_batches = batches.iter().filter_map(|request| match &request.content {
@@ -294,9 +295,14 @@ impl Writer {
 
         let end_before = self.end;
         let mut replies = Vec::new();
+        let mut replaced = Vec::new();
         for (request, result) in batches.into_iter().zip(&results) {
-            if let Ok(appended) = result {
-                self.index(appended, std::slice::from_ref(&request));
+            if let Ok(appended) = result
+                && self.index(appended, std::slice::from_ref(&request))
+                && self.indexed.lifecycle.is_some()
+            {
+                let earlier = request.checks.iter().filter_map(|check| last.get(&check.key?));
+                replaced.extend(earlier.map(|entry| entry.state));
             }
             replies.push((request.reply, result.clone().map(Decision::Stored).map_err(ServiceError::from)));
         }
@@ -317,6 +323,9 @@ impl Writer {
             }));
         }
 
+        for state in replaced {
+            self.totals.replace(state);
+        }
         self.publish(topic);
         for (reply, result) in replies {
             reply(result);

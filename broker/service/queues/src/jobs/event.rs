@@ -9,7 +9,7 @@
 //! ```
 
 use alluvium_formats::records::json::ProducedRecord;
-use alluvium_service_core::keys::entry::header;
+use alluvium_service_core::{append::delivery_headers::parse_delivery_header, keys::entry::header};
 use bytes::Bytes;
 use consumer_groups::share::Cause;
 use log_store::batch::record::Record;
@@ -143,7 +143,7 @@ impl Status {
     }
 }
 
-/// The number of jobs in each state. The final states also count jobs that were replaced or deleted since, as long as the
+/// The number of jobs in each state. The final states also count jobs that retention has deleted, as long as the
 /// partition retains any event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobCounts {

@@ -31,7 +31,7 @@ use super::{
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredTotals {
-    /// The number of records that report a change of a job's state. Each other record is a job.
+    /// The number of records that report a change of a job's state, or whose job was replaced. Each other record is a job.
     events: u64,
     running: u64,
     completed: u64,
