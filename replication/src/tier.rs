@@ -94,7 +94,10 @@ use crate::{
     tasks,
 };
 pub use crate::{
-    archive::{deleted::Description, store::Traffic},
+    archive::{
+        deleted::Description,
+        store::{PAUSED, Traffic},
+    },
     context::release_pauses::ReleasePause,
 };
 

@@ -13,6 +13,9 @@ pub struct TierStatus {
     pub archive: Option<String>,
     /// Whether the cluster is a clone, which uploads nothing.
     pub read_only: bool,
+    /// Whether an operator has paused the uploads. Each node then reports that as its problem.
+    #[serde(default)]
+    pub paused: bool,
     /// When the controller last uploaded the metadata.
     pub metadata_uploaded_ms: Option<i64>,
     /// The time of the group and queue offsets that a restore would get. Null until there is a checkpoint.
@@ -41,7 +44,7 @@ pub struct TierPartition {
     pub topic: String,
     pub partition: i32,
     pub leader: Option<i32>,
-    /// `tiered`, `backup`, `read-only`, `failing`, `conflict`, or `unknown` if no leader reported; the numbers are then null.
+    /// `tiered`, `backup`, `read-only`, `paused`, `failing`, `conflict`, or `unknown` if no leader reported; the numbers are then null.
     pub state: String,
     pub problem: Option<String>,
     pub log_start: Option<i64>,

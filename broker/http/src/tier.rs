@@ -49,6 +49,7 @@ async fn describe_tier(user: User, Query(query): Query<StatusParams>) -> Reply<T
         url: status.url,
         archive: status.archive.map(|archive| archive.to_string()),
         read_only: status.is_read_only,
+        paused: status.is_paused,
         metadata_uploaded_ms: status.metadata_uploaded_ms,
         checkpoint_ms: status.checkpoint.taken_ms,
         checkpoint_problem: status.checkpoint.holdup,

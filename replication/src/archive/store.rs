@@ -32,7 +32,7 @@ const CONCURRENT_REQUESTS: usize = 32;
 const CONCURRENT_DELETES: usize = CONCURRENT_REQUESTS / 4;
 
 /// Why nothing is written while the archive is paused.
-pub(crate) const PAUSED: &str = "uploads are paused until 'alluvium tier resume'";
+pub const PAUSED: &str = "uploads are paused until 'alluvium tier resume'";
 
 /// A node's requests since it started, without the client's own retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -34,10 +34,11 @@ export function watchTier(signal, to, changed) {
 const total = ({ partitions }, field) => (partitions.some((it) => it[field] === null) ? NONE : size(sum(partitions, (it) => it[field])));
 
 /** The badge of the worst problem, if there is one. @param {Tier} tier */
-function problemBadge({ partitions, problems }) {
+function problemBadge({ partitions, problems, paused }) {
   const has = (/** @type {string} */ state) => partitions.some((it) => it.state === state);
   if (has("conflict")) return badge("bad", "Conflict");
-  if (has("failing") || problems.length) return badge("bad", "Failing");
+  if (has("failing") || (problems.length && !paused)) return badge("bad", "Failing");
+  if (paused) return badge("warn", "Paused");
   return has("unknown") ? badge("warn", "Unknown") : null;
 }
 
@@ -60,8 +61,10 @@ export function bucketCard(tier) {
   ];
   /** @param {TierPartition} it */
   const describe = (it) => [link(path`topics/${it.topic}`, `${it.topic}-${it.partition}`), `: ${printable(it.problem ?? "")}`];
-  const failed = tier.partitions.filter((it) => it.problem !== null);
-  const lines = [...tier.problems.concat(tier.silent_nodes).map((it) => `Broker ${it.node}: ${printable(it.problem)}`), ...failed.slice(0, SHOWN_PROBLEMS).map(describe)];
+  const failed = tier.partitions.filter((it) => it.problem !== null && it.state !== "paused");
+  const faulty = tier.paused ? tier.silent_nodes : tier.problems.concat(tier.silent_nodes);
+  const pause = tier.paused && h("footer", { class: "warn" }, span("", "Uploads are paused until ", h("code", {}, "alluvium tier resume"), "."));
+  const lines = [...faulty.map((it) => `Broker ${it.node}: ${printable(it.problem)}`), ...failed.slice(0, SHOWN_PROBLEMS).map(describe)];
   const aside = failed.length > SHOWN_PROBLEMS && span("faint", `${SHOWN_PROBLEMS} of ${count(failed.length)} partitions with a problem`);
-  return card("Bucket", aside, table("Bucket", columns, [tier]), lines.map((it) => h("footer", { class: "bad" }, span("", it))));
+  return card("Bucket", aside, table("Bucket", columns, [tier]), pause, lines.map((it) => h("footer", { class: "bad" }, span("", it))));
 }

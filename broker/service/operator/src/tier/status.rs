@@ -41,6 +41,7 @@ pub struct Status {
     pub url: Option<String>,
     pub archive: Option<Uuid>,
     pub is_read_only: bool,
+    pub is_paused: bool,
     pub metadata_uploaded_ms: Option<i64>,
     pub checkpoint: Checkpoint,
     pub unknown_directories: Vec<String>,
@@ -177,12 +178,13 @@ pub(crate) async fn remote_sizes(broker: &Arc<Broker>, limit: Duration) -> HashM
 }
 
 /// Asks every node for its report, and lists each partition of `topics` as its leader sees it.
-pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Status {
+pub(crate) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Status {
     let image = broker.node().metadata();
     let mut status = Status {
         url: bucket_url(broker),
         archive: image.archive.as_ref().map(|archive| archive.id),
         is_read_only: image.archive.is_some() && !image.owns_archive(),
+        is_paused: image.is_archive_paused(),
         ..Status::default()
     };
 
@@ -201,7 +203,11 @@ pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Statu
                 if broker.node().active_controller() == Some(node) {
                     status.unknown_directories = report.unknown_directories;
                 }
-                for (topic, index, storage) in report.partitions {
+                for (topic, index, mut storage) in report.partitions {
+                    // An upload that the pause has refused is no failure.
+                    if storage.problem.as_ref().is_some_and(|problem| problem.ends_with(tier::PAUSED)) {
+                        storage.state = "paused".to_owned();
+                    }
                     reported.insert((node, topic, index), storage);
                 }
                 if let Some(problem) = report.problem {
