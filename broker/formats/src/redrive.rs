@@ -135,6 +135,17 @@ impl Sent {
         offset < self.below || self.runs.iter().any(|run| run.contains(&offset))
     }
 
+    /// The first offset from `start` on that has not been redriven.
+    pub fn first_missing(&self, start: i64) -> i64 {
+        let mut offset = start.max(self.below);
+        for run in &self.runs {
+            if run.contains(&offset) {
+                offset = run.end;
+            }
+        }
+        offset
+    }
+
     /// Keeps only the `dead_letters` that match `selection` and have not been redriven yet, and marks those records as
     /// redriven. They come from the offsets `read`.
     pub fn choose(

@@ -16,7 +16,9 @@ const STALE_MS = 8000;
 export function messageOf(error) {
   const text = printable(error instanceof Error ? error.message : String(error));
   const resource = error instanceof ApiError && /^(\w+)_AUTHORIZATION_FAILED$/.exec(error.code)?.[1].toLowerCase();
-  return resource ? `No ACL allows you this operation on the ${resource}.` : capitalized(/[.?]$/.test(text) ? text : `${text}.`);
+  // Unless the broker names the missing permission, its message only repeats the code.
+  if (resource && text.endsWith("authorization failed")) return `No ACL allows you this operation on the ${resource}.`;
+  return capitalized(/[.?]$/.test(text) ? text : `${text}.`);
 }
 
 /** What stands in place of content that could not be loaded. @param {unknown} error */

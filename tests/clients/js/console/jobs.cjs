@@ -213,6 +213,8 @@ exports.grantTopic = async ({ page, base, open, sees, press, type, toggle, inspe
   await type("Password", "secret\n");
   await sees("User ann was created.");
   assert.equal((await produce("orders")).status, 403);
+  const redrive = await fetch(`${base}/v1/queues/mailers/redrive`, { method: "POST", headers: { Authorization: `Basic ${btoa("ann:secret")}` } });
+  assert.deepEqual([redrive.status, (await redrive.json()).message], [403, "a redrive needs READ on group 'mailers.redrive'"]);
   await press("Grant a topic: ann");
   await type("Topic", "orders");
   await toggle("May consume");

@@ -14,6 +14,7 @@ use std::{
 use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use alluvium_protocol::ErrorCode;
 use alluvium_service_core::{
+    access::AccessCheck,
     append::api::{append_moved, validate_record, wait_for_quota},
     broker::{Broker, BrokerInternals},
     caller::{Caller, CallerInternals},
@@ -26,6 +27,7 @@ use alluvium_service_core::{
     tasks,
     topics::api::find,
 };
+use replication::metadata::access::acl::{Operation::Describe, ResourceType::Group};
 
 use super::{
     Delivery, Disposition, HoldTerms, Lock, LockHolder, ReceiveOptions, dead_letter_topic, receive,
@@ -63,7 +65,10 @@ pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Re
     let has_exchange = QueuePolicy::of(&caller.broker, &caller.broker.node().metadata(), &group)
         .dead_letter_exchange()
         .is_some();
-    authorize_join(caller, &if has_exchange { group.clone() } else { redrive_group(&group) })?;
+    let needed = if has_exchange { group.clone() } else { redrive_group(&group) };
+    authorize_join(caller, &needed).map_err(|error| {
+        ServiceError::new(error, format!("a redrive needs READ on group '{needed:.250}'"))
+    })?;
 
     let broker = Arc::clone(&caller.broker);
     let caller = caller.clone();
@@ -89,6 +94,29 @@ pub async fn progress(caller: &Caller, group: &str) -> Result<Vec<(i32, Sent)>, 
     let committed =
         routed::committed(caller, &redrive_group(group)).await?.remove(&topic).unwrap_or_default();
     Ok(committed.into_iter().map(|(index, (below, metadata))| (index, Sent::of(below, &metadata))).collect())
+}
+
+/// Whether the queue's dead-letter topic has a record that its redrives have not handled. `None` if it has no such
+/// topic, or the caller may not see the progress.
+pub async fn has_pending(caller: &Caller, group: &str) -> Option<bool> {
+    let name = dead_letter_topic(caller, group)?;
+    // A refusal would reach the audit log each time that the queue is described.
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    if !access.is_allowed(Describe, (Group, &redrive_group(group))) || !access.may_describe_topic(&name) {
+        return None;
+    }
+
+    let topic = find(caller, &name, false).await.ok()?;
+    let starts = locate(caller, &topic, None, "start").await.ok()?;
+    let ends = locate(caller, &topic, None, "end").await.ok()?;
+    let mut sent: BTreeMap<i32, Sent> = progress(caller, group).await.ok()?.into_iter().collect();
+
+    for (partition, start) in starts {
+        if sent.remove(&partition).unwrap_or_default().first_missing(start) < *ends.get(&partition)? {
+            return Some(true);
+        }
+    }
+    Some(false)
 }
 
 async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
