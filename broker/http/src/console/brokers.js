@@ -76,6 +76,17 @@ function startMaintenance(broker) {
   whenLoaded(title, read(`stats/cluster?stop=${id}`), open);
 }
 
+/** Ends a maintenance or a decommission. That does not start a broker that is down. @param {Broker} broker */
+function returnToService(broker) {
+  const { id, alive } = broker;
+  const effect = alive ? h("p", {}, "Leaders and replicas return to it automatically.") : notice("warn", `Broker ${id} is down. Leaders and replicas return to it only after you start it.`);
+  ask(`Return broker ${id} to service?`, effect, "Return to service", async () => {
+    await setState(broker, "up");
+    const { brokers } = await cluster();
+    return brokers.some((it) => it.id === id && it.alive) ? `Broker ${id} is back in service.` : `Broker ${id} is still down. It returns to service when you start it.`;
+  });
+}
+
 /** Has the broker check its configuration with the installed binary, and asks. @param {Broker} broker */
 function restart({ id }) {
   const title = `Restart broker ${id}?`;
@@ -97,12 +108,8 @@ function actions(broker) {
   const { id, state, replicas } = broker;
   /** @param {string} text @param {() => unknown} click */
   const action = (text, click) => button(text, click, { "aria-label": `${text}: broker ${id}` });
-  /** @param {string} title @param {string} text @param {string} verb @param {string} next @param {string} done */
-  const confirm = (title, text, verb, next, done) => () => ask(title, h("p", {}, text), verb, () => setState(broker, next).then(() => done));
-  if (state !== "up") {
-    const verb = state === "maintenance" ? "End maintenance" : "Cancel decommission";
-    return action(verb, confirm(`Return broker ${id} to service?`, "Leaders and replicas return to it automatically.", "Return to service", "up", `Broker ${id} is back in service.`));
-  }
+  if (state !== "up") return action(state === "maintenance" ? "End maintenance" : "Cancel decommission", () => returnToService(broker));
+
   const remove = `Its ${plural(replicas, "replica")} move to other brokers. The broker then leaves the cluster for good, and stops. You can cancel until then.`;
   return [
     action("Maintenance", () => startMaintenance(broker)),

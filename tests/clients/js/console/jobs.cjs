@@ -259,8 +259,16 @@ exports.drainBroker = async ({ page, open, sees, press, type, inspect, api }) =>
   await press("Maintenance: broker 4");
   await press("Start maintenance");
   await page.getByRole("row", { name: /^4 .*Maintenance/ }).getByRole("button", { name: "End maintenance: broker 4" }).waitFor();
+  await page.route("**/v1/stats/cluster*", async (route) => {
+    const json = await (await route.fetch()).json();
+    json.brokers.find((it) => it.id === 4).alive = false;
+    await route.fulfill({ json });
+  });
+  await sees("Down · maintenance");
   await press("End maintenance: broker 4");
   await press("Return to service");
+  await sees("Broker 4 is still down.");
+  await page.unrouteAll({ behavior: "wait" });
   await press("Decommission: broker 4");
   await type("Type broker 4 to confirm", "broker 4\n");
   await page.getByRole("group", { name: "Replica moves" }).getByRole("cell", { name: "broker 4" }).first().waitFor();
