@@ -1,4 +1,4 @@
-// The dialogs that create a mirror and promote its topics. Both show what will happen first.
+// The dialog that creates a mirror. It first shows what will be copied.
 
 import { now, read, send } from "./api.js";
 import { askWithPreview, checkbox, choice, field, row, textField } from "./dialog.js";
@@ -6,15 +6,13 @@ import { h, notice, path } from "./dom.js";
 import { capitalized, count, label, plural, position, printable } from "./format.js";
 import { go } from "./route.js";
 
-/** @import { Api, Mirror } from "./types.js" */
+/** @import { Api } from "./types.js" */
 /** @typedef {Api["MirrorPlan"]} Plan */
 
 const SHOWN_LINES = 8;
-const PROMOTION_TIMEOUT_MS = 60_000;
-const POLL_INTERVAL_MS = 300;
 
 /** @param {"warn" | "bad"} tone @param {string[]} lines */
-function notices(tone, lines) {
+export function notices(tone, lines) {
   const shown = lines.slice(0, SHOWN_LINES).map((line) => notice(tone, capitalized(printable(line))));
   return [shown, lines.length > SHOWN_LINES && notice(tone, `And ${count(lines.length - SHOWN_LINES)} more.`)];
 }
@@ -103,43 +101,5 @@ export function newMirror() {
       return `Mirror ${name} was created.`;
     }
     return { content: planContent(plan), action: "Create", tone: "primary", run };
-  });
-}
-
-/** Returns when all of these topics are writable. @param {string} name @param {string[]} started */
-async function waitForPromotion(name, started) {
-  const deadline = performance.now() + 2 * PROMOTION_TIMEOUT_MS;
-  for (;;) {
-    /** @type {Mirror} */
-    const mirror = await read(path`mirrors/${name}`);
-    const topics = mirror.topics.filter((topic) => started.includes(topic.name));
-    const refused = topics.find((topic) => topic.state === "mirroring");
-    if (refused) throw new Error(`Topic ${refused.name} was not promoted: ${refused.note ?? "the time has run out"}`);
-
-    const pending = topics.find((topic) => topic.state !== "stopped");
-    if (!pending) return;
-    if (performance.now() > deadline) throw new Error(`Topic ${pending.name} is still ${pending.state}. The mirror's page shows why.`);
-    await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
-  }
-}
-
-/** @param {string} name */
-export function promote(name) {
-  const content = [
-    h("p", {}, "A promotion makes the topics writable here, and ends their copy for good. First stop their producers and consumers at the source."),
-    field("Topics", "topics", { placeholder: "all" }, "Names, with commas"),
-  ];
-  askWithPreview(`Promote mirror ${label(name)}`, content, async (values) => {
-    const topics = values.topics.split(",").map((topic) => topic.trim()).filter(Boolean);
-    /** @type {Api["MirrorReadiness"]} */
-    const { obstacles, warnings } = await read(path`mirrors/${name}/readiness`, { method: "POST", body: { promote: topics } });
-    async function run() {
-      /** @type {Api["MirrorSwitch"]} */
-      const started = await send("POST", path`mirrors/${name}/promote`, { topics, timeout_ms: PROMOTION_TIMEOUT_MS });
-      await waitForPromotion(name, started.topics);
-      return `${plural(started.topics.length, "topic")} promoted.`;
-    }
-    if (obstacles.length) return { content: [h("p", {}, "The promotion would wait for this:"), notices("warn", obstacles.map((it) => it.reason))], run };
-    return { content: [notice("good", "Nothing is missing, and no client uses these topics at the source."), notices("warn", warnings)], action: "Promote", run };
   });
 }

@@ -5,7 +5,8 @@ import { ask } from "./dialog.js";
 import { badge, button, empty, figures, h, link, notice, path } from "./dom.js";
 import { capitalized, count, duration, label, NONE, plural, printable, sum } from "./format.js";
 import { live } from "./live.js";
-import { newMirror, promote } from "./mirror-actions.js";
+import { newMirror } from "./mirror-actions.js";
+import { deleteMirror, failOver, promote } from "./mirror-cutover.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
@@ -141,7 +142,11 @@ function details({ state, lag, note, problems }) {
 /** @param {Mirror} mirror */
 function summary(mirror) {
   const skipped = Object.entries(mirror.skipped);
-  const promoteButton = isActive(mirror) && button("Promote", () => promote(mirror.name));
+  const actions = [
+    pauseButton(mirror),
+    isActive(mirror) && [button("Promote", () => promote(mirror.name)), button("Fail over", () => failOver(mirror.name))],
+    !mirrored(mirror).length && button("Delete mirror", () => deleteMirror(mirror), { class: "destructive" }),
+  ];
   const uncopied = [...(mirror.uncopied_groups ?? []).map((it) => it.reason), ...(mirror.definition_problems ?? [])];
   return [
     figures({
@@ -151,7 +156,8 @@ function summary(mirror) {
       Groups: count(mirror.groups),
       "Age of group offsets": duration(mirror.offsets_age_ms),
     }),
-    h("p", {}, `The source is ${sourceOf(mirror)}, cluster ${label(mirror.source_cluster_id)}. `, !mirror.adds_topics && "Its new topics are not copied. ", pauseButton(mirror), " ", promoteButton),
+    h("p", {}, `The source is ${sourceOf(mirror)}, cluster ${label(mirror.source_cluster_id)}. `, !mirror.adds_topics && "Its new topics are not copied."),
+    h("div", { class: "buttons" }, actions),
     mirror.source_error !== null && isActive(mirror) && !mirror.paused && notice("bad", h("strong", {}, "The source is unavailable: "), printable(mirror.source_error)),
     mirror.offsets_problem !== null && notice("warn", h("strong", {}, "Group offsets: "), printable(mirror.offsets_problem)),
     uncopied.slice(0, SHOWN_PROBLEMS).map((reason) => notice("bad", capitalized(printable(reason)))),

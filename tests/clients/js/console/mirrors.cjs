@@ -1,4 +1,4 @@
-// A migration from the mirror's creation to a late write at its source.
+// A migration from the mirror's creation to a late write at its source, and the mirror's deletion.
 const assert = require("node:assert/strict");
 const { user: userOf } = require("./user.cjs");
 
@@ -34,10 +34,19 @@ exports.migrate = async ({ page, open, sees, press, type, inspect, api }, source
   await api("mirrors/old/pause", {});
   await write(source, "second");
   await open("mirrors/old");
+  assert.equal(await page.locator('dt:text-is("Lag") + dd').innerText(), "Unknown");
   await press("Promote");
   await press("Preview");
   await page.getByRole("dialog").getByText(/paused/).waitFor();
   assert.equal(await page.getByRole("dialog").getByRole("button", { name: "Promote" }).count(), 0);
+  await press("Fail over instead");
+  await page.getByRole("dialog", { name: "Fail over mirror old" }).waitFor();
+  await press("Preview");
+  await sees("Topic orders loses");
+  await inspect("fail-over");
+  await page.keyboard.press("Escape");
+  await page.getByRole("dialog").waitFor({ state: "detached" });
+  await press("Promote");
 
   await api("mirrors/old/resume", {});
   while ((await api("mirrors/old/readiness", { promote: [] })).obstacles.length) await page.waitForTimeout(200);
@@ -46,6 +55,7 @@ exports.migrate = async ({ page, open, sees, press, type, inspect, api }, source
   await inspect("promote-mirror");
   await press("Promote");
   await sees("1 topic promoted.");
+  while (!JSON.stringify(await api("events")).includes("promoted topic 'orders' of mirror 'old'")) await page.waitForTimeout(200);
   await write(api, "third");
   assert.equal((await api("stats/topics/orders")).topic.mirror_state, null);
 
@@ -55,4 +65,9 @@ exports.migrate = async ({ page, open, sees, press, type, inspect, api }, source
   await inspect("failing-mirror");
   await press("old");
   await sees("Is a producer still writing there?");
+
+  await press("Delete mirror");
+  await sees("The source has 1 offset of topic orders that did not arrive here.");
+  await type("Type old to confirm", "old\n");
+  await sees("No mirrors yet");
 };
