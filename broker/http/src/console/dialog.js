@@ -85,7 +85,10 @@ export function form(content, buttons, submit) {
     if (element.ariaBusy === "true") return;
     element.ariaBusy = "true";
     replace(errors, null);
-    await submit(valuesOf(element)).catch((error) => replace(errors, notice("bad", messageOf(error))));
+    await submit(valuesOf(element)).catch((error) => {
+      replace(errors, notice("bad", messageOf(error)));
+      errors.scrollIntoView({ block: "nearest" });
+    });
     element.ariaBusy = "false";
   }
   return element;
@@ -143,11 +146,15 @@ export function askWithPreview(title, content, preview) {
         first.inert = false;
       }
     };
-    if (version === edits) replace(result, [content, action && form(null, h("button", { class: tone }, action), confirm)]);
+    if (version !== edits) return;
+    replace(result, [content, action && form(null, h("button", { class: tone }, action), confirm)]);
+    result.scrollIntoView({ block: "nearest" });
   });
   first.addEventListener("input", () => {
     edits += 1;
     replace(result, null);
   });
+  // An action that runs for a while adds its progress and its buttons at the end.
+  new ResizeObserver(() => first.inert && result.scrollIntoView({ block: "end" })).observe(result);
   const element = dialog(title, [first, result]);
 }

@@ -11,6 +11,12 @@ exports.migrate = async ({ page, open, sees, press, type, inspect, api }, source
 
   await open("mirrors");
   await press("New mirror");
+  await page.setViewportSize({ width: 1280, height: 800 });
+  await page.getByLabel("Security protocol").selectOption("SASL_SSL");
+  const { y, height } = await page.getByRole("button", { name: "Preview" }).boundingBox();
+  const frame = await page.getByRole("dialog").boundingBox();
+  assert(y + height <= frame.y + frame.height, "the button is in view");
+  await page.getByLabel("Security protocol").selectOption("PLAINTEXT");
   await type("Name", "old");
   await type("Source", sourceBootstrap);
   await type("Copy from", "yesterday-ish");
