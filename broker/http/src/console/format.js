@@ -34,8 +34,8 @@ export const rate = (value) => (value == null ? NONE : `${amount(value)}/s`);
 export const byteRate = (value) => (value == null ? NONE : `${size(value)}/s`);
 /** @param {number} number @param {string} noun */
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
-/** @param {string} text */
-export const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+/** Leaves a text alone that begins with a name, such as views-0 or start.position. @param {string} text */
+export const capitalized = (text) => (/^[a-z']+[.,:;?]?(\s|$)/.test(text) ? text.charAt(0).toUpperCase() + text.slice(1) : text);
 /** @param {(string | number)[]} items */
 export const and = (items) => new Intl.ListFormat("en").format(items.map(String));
 /** @template T @param {T[]} items @param {(item: T) => Figure} of */

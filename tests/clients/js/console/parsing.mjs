@@ -43,3 +43,6 @@ assert.deepEqual(["30m", " 1h30m ", "1.5 hours", "1 day 2 s"].map(parseDuration)
 for (const typed of ["30", "1h30", "0s", "-5m", "3M", "2 months", "soon", "1,5h", `${"9".repeat(20)}d`]) {
   assert.throws(() => parseDuration(typed), /is not a duration/, typed);
 }
+
+const { capitalized } = await import(`data:text/javascript;base64,${source}`);
+assert.deepEqual(["pending", "the end.", "views-0 is full", "start.position is invalid"].map(capitalized), ["Pending", "The end.", "views-0 is full", "start.position is invalid"]);
