@@ -270,3 +270,17 @@ fn schemas_and_amqp_queues_outlast_the_truncation() {
     assert_eq!(each(&queues["queues"], "name"), json!(["mail"]));
     assert_eq!(first.read("mail").listing(), "0:a 1:b");
 }
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_reversal_leaves_a_providers_topics_alone() {
+    let (first, second) = after_failover();
+    first.ok("topic create __metrics -p 1");
+    first.write("__metrics", "here");
+    second.ok("topic create __metrics _confluent-metrics -p 1");
+
+    let preview = reverse(&first, &second, "--dry-run -O name");
+    assert!(preview.success, "{}", preview.stderr);
+    assert_eq!(preview.stdout, "t\n");
+    assert!(preview.stderr.contains("left out: __metrics, _confluent-metrics"), "{}", preview.stderr);
+}

@@ -176,6 +176,7 @@ pub async fn reverse(
 
     audit::change_requested(context, "connect to a mirror's source", parsed.bootstrap_servers.join(","));
     let mut survey = Mirrors::source(broker)?.survey(Arc::clone(&parsed)).await.map_err(unusable)?;
+    crate::exclusions::leave_out(&parsed, &mut survey);
     if survey.cluster_id == broker.node().metadata().cluster_id {
         return Err(ServiceError::invalid("the source is this cluster: give the address of the other one"));
     }
