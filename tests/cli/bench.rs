@@ -48,6 +48,18 @@ fn e2e_reads_what_it_writes() {
 }
 
 #[test]
+fn a_temporary_topic_that_stays_is_an_error() {
+    let broker = Broker::ephemeral_with(&["--set=delete.topic.enable=false"]);
+    let ran = run_with(&broker.bootstrap, "bench produce --duration 100ms --rate 100 -p 1 --json", "");
+    assert_eq!((ran.code, rows(&ran).len()), (1, 1), "{ran:?}");
+
+    let left = rows(&run_with(&broker.bootstrap, "topic list -O json", ""));
+    let error = &document(&ran)["errors"][0];
+    assert_eq!(error["item"], left[0]["name"], "{error}");
+    assert!(error["message"].as_str().is_some_and(|message| message.contains("was not deleted")), "{error}");
+}
+
+#[test]
 fn json_flag_applies_to_errors() {
     for (line, code) in [("bench produce no-such-topic --json", 3), ("bench e2e --duration never --json", 2)]
     {

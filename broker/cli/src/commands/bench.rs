@@ -14,15 +14,18 @@ use std::time::Duration;
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::{
     error::CommandError,
+    notice::warn,
     output::{OutputMode, Progress, Report},
     signals::interrupted,
 };
 use alluvium_client::{
     Client,
+    connection::kafka_failure,
     failure::{Exit, Failure},
     producer::{acks_parser, codec_parser},
 };
 use alluvium_formats::time::parse_duration;
+use alluvium_protocol::ErrorCode;
 use clap::{Args, Subcommand};
 use log_store::batch::compression::Codec;
 use serde_json::json;
@@ -93,15 +96,15 @@ pub(crate) async fn run(context: &Context, command: BenchCommand) -> Result<Exit
         terminal.mode = OutputMode::Json;
     }
 
-    let measurement = match measure_on_topic(context, &command, arguments).await {
-        Ok(Some(measurement)) => measurement,
+    let (measurement, cleanup) = match measure_on_topic(context, &command, arguments).await {
+        Ok(Some(outcome)) => outcome,
         Ok(None) => return Ok(Exit::Interrupted),
         Err(failure) => return Ok(terminal.end(command.name(), &failure.into())),
     };
 
     let mut report = Report::new(command.name(), &COLUMNS);
     report.row(json!(measurement.row));
-    if let Some(failure) = measurement.failure {
+    for failure in measurement.failure.into_iter().chain(cleanup) {
         report.fail(failure);
     }
     report.print(&terminal)
@@ -115,12 +118,13 @@ struct Benchmark<'a> {
     duration: Duration,
 }
 
-/// Runs the benchmark on the given topic, or on a temporary one. Returns `None` if interrupted.
+/// Runs the benchmark on the given topic, or on a temporary one. Returns `None` if interrupted, and otherwise the
+/// measurement with the error of deleting the temporary topic, if there is one.
 async fn measure_on_topic(
     context: &Context,
     command: &BenchCommand,
     arguments: &BenchArgs,
-) -> Result<Option<Measurement>, Failure> {
+) -> Result<Option<(Measurement, Option<Failure>)>, Failure> {
     let duration = parse_run_time(&arguments.duration)?;
     let client = Client::connect(&context.settings).await?;
 
@@ -143,16 +147,39 @@ async fn measure_on_topic(
     };
     drop(progress);
 
-    if is_temporary {
-        // Do not wait for the records to be uploaded to the bucket first.
-        let is_final = true;
-        let deleted = client.delete_topics([topic], is_final).await;
-        // A benchmark error takes precedence over a cleanup error.
-        if measured.is_ok() {
-            deleted?;
+    let cleanup = if is_temporary { delete_temporary(&client, topic).await.err() } else { None };
+    match measured {
+        Ok(Some(measurement)) => Ok(Some((measurement, cleanup))),
+        // The benchmark's error or the interrupt decides the exit code.
+        unfinished => {
+            if let Some(failure) = cleanup {
+                warn(failure);
+            }
+            unfinished.map(|_| None)
         }
     }
-    measured
+}
+
+async fn delete_temporary(client: &Client, topic: &str) -> Result<(), Failure> {
+    let what = format!("the temporary topic '{topic}' was not deleted");
+    let hint = format!("alluvium topic delete {topic}");
+
+    // Do not wait for the records to be uploaded to the bucket first.
+    let is_final = true;
+    let results = client.delete_topics([topic], is_final).await.map_err(|failure| {
+        let message = format!("{what}: {}", failure.message);
+        failure.with_message(message).hint(&hint)
+    })?;
+
+    for result in results {
+        // A retried request finds the topic gone.
+        let is_gone = [0, ErrorCode::UnknownTopicOrPartition.number()].contains(&result.error_code);
+        if !is_gone {
+            let reason = result.error_message.as_deref();
+            return Err(kafka_failure(result.error_code, topic, &what, reason).hint(hint));
+        }
+    }
+    Ok(())
 }
 
 async fn measure(command: &BenchCommand, benchmark: &Benchmark<'_>) -> Result<Measurement, Failure> {
