@@ -39,7 +39,10 @@ fn a_user_gets_permissions() {
         "xxx"
     );
     fails(&endpoints.secured, &format!("produce orders-us x {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
-    fails(&endpoints.secured, "topic list", 4, "-X user=");
+    for line in ["topic list", "produce orders-eu x", "schema list", "bench produce"] {
+        fails(&endpoints.secured, line, 5, "requires SASL authentication");
+    }
+    fails(&endpoints.secured, "topic list", 5, "-X user=");
     fails(&endpoints.secured, "topic list -X user=ann", 2, "ALLUVIUM_SASL_PASSWORD");
 
     assert_eq!(

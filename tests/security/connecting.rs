@@ -121,7 +121,7 @@ fn an_error_says_what_the_listener_needs() {
         .says("-X ca=")
         .says("alluvium profile create");
     let with_tls = format!("-B {address} -X ca=certs/ca.pem");
-    list(&with_tls).exits(4).says("requires SASL authentication (SCRAM-SHA-256)").says("-X user=");
+    list(&with_tls).exits(5).says("requires SASL authentication (SCRAM-SHA-256)").says("-X user=");
     list(&format!("{with_tls} -X user=admin -X mechanism=PLAIN"))
         .exits(5)
         .says("SCRAM-SHA-256")

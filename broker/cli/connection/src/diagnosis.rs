@@ -1,7 +1,8 @@
 //! Explains a failed connection. A listener that needs TLS or SASL just closes a connection that lacks it, so this
 //! connects to the same address again, without credentials, to find out which it is.
 //!
-//! Only the message and the hint change. Scripts depend on the exit code and the error's name.
+//! The error keeps its name, on which scripts depend. Its exit code changes only for missing credentials, which are a
+//! denial like wrong ones.
 
 use std::{io, time::Duration};
 
@@ -127,7 +128,8 @@ fn describe(mismatch: &Mismatch, failure: Failure) -> Failure {
                 format!("{address} requires SASL authentication ({}), and closed the connection", mechanisms.join(", "));
             let has_tokens = mechanisms.iter().any(|mechanism| mechanism == "OAUTHBEARER");
             let login = if has_tokens { "; with single sign-on, run `alluvium login`" } else { "" };
-            failure.with_message(message).hint(format!("{}; {SAVE_HINT}{login}", credential_flags(mechanisms)))
+            Failure::local(Exit::Denied, &failure.name, &*address, message)
+                .hint(format!("{}; {SAVE_HINT}{login}", credential_flags(mechanisms)))
         }
     }
 }

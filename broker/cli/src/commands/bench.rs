@@ -11,7 +11,7 @@ mod stats;
 
 use std::time::Duration;
 
-use alluvium_cli_connection::context::Context;
+use alluvium_cli_connection::{context::Context, diagnosis};
 use alluvium_cli_terminal::{
     error::CommandError,
     notice::warn,
@@ -99,7 +99,10 @@ pub(crate) async fn run(context: &Context, command: BenchCommand) -> Result<Exit
     let (measurement, cleanup) = match measure_on_topic(context, &command, arguments).await {
         Ok(Some(outcome)) => outcome,
         Ok(None) => return Ok(Exit::Interrupted),
-        Err(failure) => return Ok(terminal.end(command.name(), &failure.into())),
+        Err(failure) => {
+            let explained = diagnosis::explain(&context.settings, failure).await;
+            return Ok(terminal.end(command.name(), &explained.into()));
+        }
     };
 
     let mut report = Report::new(command.name(), &COLUMNS);
