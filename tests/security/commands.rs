@@ -13,7 +13,7 @@ fn rows(brokers: &str, line: &str) -> Value {
 
 #[test]
 fn a_user_gets_permissions() {
-    let (_broker, endpoints) = start(&["sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512"]);
+    let (broker, endpoints) = start(&["sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512"]);
     let (admin, ann) = (&endpoints.open, format!("-X user=a=n,n -X password={PASSWORD}"));
     run_ok(admin, "topic create orders-eu orders-us");
     run_ok(admin, "user create a=n,n");
@@ -44,6 +44,13 @@ fn a_user_gets_permissions() {
     }
     fails(&endpoints.secured, "topic list", 5, "-X user=");
     fails(&endpoints.secured, "topic list -X user=ann", 2, "ALLUVIUM_SASL_PASSWORD");
+
+    // Without credentials, a connection opens, and its Metadata request fails.
+    let folder = tempfile::tempdir().expect("a directory");
+    let file = folder.path().join("bundle.tar.zst");
+    let line = format!("bundle -f {} --admin {} --unit no-such-unit", file.display(), broker.admin);
+    let parts = run_ok(&endpoints.secured, &line);
+    assert!(parts.contains("settings-of-brokers") && file.exists(), "{parts}");
 
     assert_eq!(
         rows(admin, "acl check a=n,n read orders-us"),

@@ -89,7 +89,7 @@ struct Part {
 pub(crate) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit, CommandError> {
     let settings = &context.settings;
     let mut parts = Vec::new();
-    let cluster_id = add_broker_settings(settings, &mut parts).await?;
+    let cluster_id = add_broker_settings(settings, &mut parts).await;
 
     for (name, line) in COMMANDS {
         // If no OAuth token can be obtained, the command runs without one, and its error goes into the bundle.
@@ -119,22 +119,26 @@ pub(crate) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
 }
 
 /// Adds a part with the settings of each broker. Returns the cluster ID, if a broker tells it.
-async fn add_broker_settings(settings: &Settings, parts: &mut Vec<Part>) -> Result<Option<String>, Failure> {
-    let client = match Client::connect(settings).await {
-        Ok(client) => client,
+async fn add_broker_settings(settings: &Settings, parts: &mut Vec<Part>) -> Option<String> {
+    let discovery = async {
+        let client = Client::connect(settings).await?;
+        let metadata = client.metadata(Some(&[])).await?;
+        Ok::<_, Failure>((client, metadata))
+    };
+    let (client, metadata) = match discovery.await {
+        Ok(discovered) => discovered,
         Err(failure) => {
             parts.push(Part { name: "settings-of-brokers".to_owned(), content: Err(failure.message) });
-            return Ok(None);
+            return None;
         }
     };
 
-    let metadata = client.metadata(Some(&[])).await?;
     for broker in &metadata.brokers {
         let name = format!("settings-of-broker-{}.txt", broker.node_id);
         let content = client.settings_of_broker(broker.node_id).await.map_err(|failure| failure.message);
         parts.push(Part { name, content: content.map(String::into_bytes) });
     }
-    Ok(metadata.cluster_id.as_deref().map(str::to_owned))
+    metadata.cluster_id.as_deref().map(str::to_owned)
 }
 
 fn report(parts: &[Part], file: &Path) -> Report {
