@@ -110,3 +110,13 @@ fn a_result_is_escaped_only_on_a_terminal() {
     let shown = answer_prompt(&broker.bootstrap, "job wait q 1", String::new);
     assert_eq!(shown, (Some(0), r"\u{1b}]0;title\u{7}\u{202e}done".to_owned()));
 }
+
+#[test]
+fn a_first_row_with_an_amount_is_no_second_header() {
+    run_ok("topic create amounts");
+    for price in ["5 €", "$5", "EUR 5", "12%"] {
+        let table = format!("name;city;price\nJosé;Köln;{price}\nZoë;Åre;7\n");
+        let ran = succeed(shared(), "produce amounts --csv", &table);
+        assert!(!ran.stderr.contains("header"), "{price}: {ran:?}");
+    }
+}

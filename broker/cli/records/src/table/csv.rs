@@ -180,14 +180,14 @@ impl Csv {
             if above.iter().zip(cells).enumerate().any(is_label) {
                 notes.line = earlier;
                 notes.warn("second header", || {
-                    format!("this row is taken as data, although it looks like a second header row; --from-line {line} skips it, and --columns names the columns")
+                    format!("this row is taken as data, although it looks like a second header row; if it is one, --from-line {line} skips it, and --columns names the columns")
                 });
             }
         }
 
         if std::mem::take(&mut self.follows_header)
             && line >= self.from_line
-            && !cells.iter().any(|cell| numbers::is_number(cell))
+            && !cells.iter().any(|cell| numbers::has_figure(cell))
         {
             self.possible_header = Some(Cells { line, cells: cells.to_vec() });
         }

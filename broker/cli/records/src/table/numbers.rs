@@ -153,6 +153,14 @@ pub(super) fn is_number(text: &str) -> bool {
     Mark::BOTH.into_iter().any(|mark| Number::parse(text.trim(), mark).is_some())
 }
 
+/// Whether a word of the text is or begins with a figure, as in `5 €`, `$5`, `12kg` or a date, but not in `m2` or `Q1`.
+pub(super) fn has_figure(text: &str) -> bool {
+    text.split_whitespace().any(|word| {
+        let first = word.chars().find(|character| character.is_alphanumeric());
+        first.is_some_and(|first| first.is_ascii_digit())
+    })
+}
+
 /// Whether two neighbouring cells could be one number with a comma.
 pub fn may_be_cut(left: &str, right: &str) -> bool {
     !left.is_empty() && !right.is_empty() && is_number(&format!("{left},{right}"))

@@ -275,6 +275,7 @@ fn rows_are_read_as_people_save_them() {
         ("", "a, b\n\"1\" , \"x\" y", json!({"a": "1", "b": "\"x\" y"}), ""),
         ("", "a,b\n1, x", json!({"a": "1", "b": " x"}), ""),
         ("", "a,b\n,kg\nx,2", json!({"a": "", "b": "kg"}), "--from-line 3"),
+        ("", "a,b\n,m2\nx,2", json!({"a": "", "b": "m2"}), "--from-line 3"),
         ("--no-header", "19,5;2,5", json!({"column 1": "19,5", "column 2": "2,5"}), "';' is taken"),
         ("--columns a,b", "1,2", json!({"a": "1", "b": "2"}), ""),
     ] {
