@@ -71,7 +71,8 @@ fn the_first_partition_count_survives_a_restart_but_not_its_topic() {
     let mut broker = Broker::restart(folder.path(), at, &settings);
     topic_at(at, "orders", 10);
     commit(at, "billing", "orders", &[5]);
-    assert_eq!(succeed(at, "topic add-partitions orders -p 5").stderr, "");
+    let stderr = succeed(at, "topic add-partitions orders -p 5").stderr;
+    assert!(stderr.lines().count() == 1 && stderr.contains("keys will move"), "{stderr}");
     commit(at, "billing", "orders", &[5, 5, 0, -1]);
 
     broker.kill();

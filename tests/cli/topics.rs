@@ -136,6 +136,16 @@ fn topic_config_changes_settings() {
     assert_eq!(value("conf.a", "retention.ms"), was("604800000", "default"));
 }
 
+#[test]
+fn topic_add_partitions_says_that_keys_move() {
+    run_ok("topic create rehashed --partitions 2 -c cleanup.policy=compact");
+    for (flags, percent) in [("-p 3 --dry-run", 67), ("-p 4 --dry-run", 50), ("-p 5", 80)] {
+        let ran = run_ok(&format!("topic add-partitions rehashed {flags}"));
+        assert!(ran.stderr.contains(&format!("about {percent} % of the keys will move")), "{ran:?}");
+    }
+    assert!(!run("topic add-partitions rehashed -p 3").stderr.contains("will move"));
+}
+
 /// `topic add-partitions` accepts either the new total or an increment.
 #[test]
 fn topic_add_partitions_adds() {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, str::FromStr, sync::Arc, time::Duration};
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::{
     error::CommandError,
-    notice::note,
+    notice::{note, warn},
     output::{Column, Report, count_of},
 };
 use alluvium_client::{
@@ -71,6 +71,29 @@ struct Growth {
     new: i32,
 }
 
+impl Growth {
+    /// The share of keys that get another partition, if a producer takes a hash modulo the number of partitions.
+    fn moved_percent(&self) -> f64 {
+        // A key stays with the probability gcd(current, new) / new.
+        let (mut divisor, mut remainder) = (self.new, self.current);
+        while remainder > 0 {
+            (divisor, remainder) = (remainder, divisor % remainder);
+        }
+        100.0 * (1.0 - f64::from(divisor) / f64::from(self.new))
+    }
+
+    fn warn_of_moving_keys(&self) {
+        warn(format!(
+            "topic '{}': with {} partitions, about {:.0} % of the keys will move to another partition, while their \
+             existing records stay. Consumers can then read a key's records out of order, and in a compacted topic, \
+             neither a new value nor a tombstone removes the old value",
+            self.topic,
+            self.new,
+            self.moved_percent()
+        ));
+    }
+}
+
 pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new("topic add-partitions", &COLUMNS);
@@ -99,22 +122,24 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
     }
 
     let mut grown = BTreeSet::new();
-    for Growth { topic, current, new } in planned {
-        let response = responses.iter().find(|response| *response.name == *topic);
+    for growth in planned {
+        let Growth { topic, current, new } = &growth;
+        let response = responses.iter().find(|response| *response.name == **topic);
         if let Some(response) = response
             && response.error_code != 0
         {
-            report.fail(not_added(&topic, response.error_code, response.error_message.as_deref()));
+            report.fail(not_added(topic, response.error_code, response.error_message.as_deref()));
             continue;
         }
 
         report.row(json!({
-            "name": &*topic,
+            "name": &**topic,
             "now": current,
             "then": new,
             "result": if arguments.dry_run { "would be added" } else { "added" },
         }));
-        grown.insert(topic);
+        growth.warn_of_moving_keys();
+        grown.insert(growth.topic);
     }
 
     let exit = report.print(&context.terminal)?;
