@@ -65,6 +65,9 @@ fn schemas_are_checked_configured_and_deleted() {
         1,
         "READER_FIELD_MISSING_DEFAULT_VALUE at /b",
     );
+    assert_fails(run(at, "schema check basse -", &avro(&["b:int"])), 3, "'base', if that was meant");
+    assert!(run_ok(at, "schema check basse - --allow-new", &avro(&["b:int"])).contains("true"));
+    assert_fails(run(at, "schema check base - --allow-new", &avro(&["b:int"])), 1, "READER_FIELD");
     assert_fails(run(at, "schema register base -", &avro(&["b:int"])), 1, "incompatible");
     assert_eq!(
         run_ok(at, "schema config base --compatibility forward -O csv", ""),

@@ -25,6 +25,7 @@ use alluvium_formats::printable;
 use alluvium_schemas::registry::{Code, SchemaValue};
 use clap::{Args, Subcommand};
 use hyper::Method;
+use log_store::config::closest;
 use serde::Serialize;
 use serde_json::json;
 
@@ -45,7 +46,7 @@ pub(crate) enum SchemaCommand {
     /// Print a schema
     Get(GetArgs),
     /// Check whether a schema is compatible with a subject; exits with status 1 if not
-    Check(SchemaFile),
+    Check(CheckArgs),
     /// Delete a subject or one version; its records stay readable unless --permanent is given
     Delete(DeleteArgs),
     /// Show or set the compatibility level, of a subject or of the whole registry
@@ -56,6 +57,15 @@ pub(crate) enum SchemaCommand {
     Import(ImportArgs),
     /// Take over the schemas topic of a stopped registry, or of a restored backup, and skip 1,000 IDs
     Adopt(UrlArgs),
+}
+
+#[derive(Args)]
+pub(crate) struct CheckArgs {
+    #[command(flatten)]
+    file: SchemaFile,
+    /// Accept a subject that has no version yet, and so takes any valid schema
+    #[arg(long)]
+    allow_new: bool,
 }
 
 #[derive(Args)]
@@ -115,7 +125,7 @@ impl SchemaCommand {
     fn urls(&self) -> &UrlArgs {
         match self {
             Self::Register(SchemaFile { urls, .. })
-            | Self::Check(SchemaFile { urls, .. })
+            | Self::Check(CheckArgs { file: SchemaFile { urls, .. }, .. })
             | Self::List(ListArgs { urls, .. })
             | Self::Get(GetArgs { urls, .. })
             | Self::Delete(DeleteArgs { urls, .. })
@@ -178,7 +188,7 @@ pub(crate) async fn run(context: &Context, command: SchemaCommand) -> Result<Exi
 
     let report = match command {
         SchemaCommand::Register(file) => register(name, api, &file).await?,
-        SchemaCommand::Check(file) => check(name, api, &file).await?,
+        SchemaCommand::Check(arguments) => check(name, api, &arguments).await?,
         SchemaCommand::List(ListArgs { subject: None, .. }) => {
             let request = Request::new(Method::GET, "subjects".to_owned());
             subjects_report(name, api.call_for("subjects", request).await?)
@@ -226,11 +236,15 @@ async fn register(name: &'static str, api: &Api, file: &SchemaFile) -> Result<Re
     Ok(report)
 }
 
-async fn check(name: &'static str, api: &Api, file: &SchemaFile) -> Result<Report, Failure> {
+async fn check(name: &'static str, api: &Api, arguments: &CheckArgs) -> Result<Report, Failure> {
+    let file = &arguments.file;
     let path = format!("compatibility/{}?verbose=true", versions_path(&file.subject));
     let request = Request::at_root(Method::POST, path).body(file.body()?);
     let checked: Compatibility =
         api.call_for(&file.subject, request).await.map_err(|failure| file.name_in(failure))?;
+    if checked.is_compatible && !arguments.allow_new {
+        require_subject(api, &file.subject).await?;
+    }
 
     let mut report =
         Report::new(name, &[Column::left("SUBJECT", "subject"), Column::left("COMPATIBLE", "compatible")]);
@@ -239,6 +253,26 @@ async fn check(name: &'static str, api: &Api, file: &SchemaFile) -> Result<Repor
         report.fail(Failure::local(Exit::Failed, "INCOMPATIBLE_SCHEMA", &*file.subject, problem));
     }
     Ok(report)
+}
+
+/// Fails if the subject has no version. The registry calls every schema compatible with such a subject.
+async fn require_subject(api: &Api, subject: &str) -> Result<(), Failure> {
+    let (status, body) = api.send(&get(versions_path(subject))).await?;
+    if status == 200 {
+        return Ok(());
+    }
+    if !has_code(&body, Code::SUBJECT_NOT_FOUND) {
+        return Err(failure(subject, status, &body));
+    }
+
+    let known: Vec<String> = api.call_for(subject, get("subjects".to_owned())).await.unwrap_or_default();
+    let if_new = "--allow-new, if this is the subject's first schema";
+    let hint = match closest(subject, known.iter().map(String::as_str)) {
+        Some(similar) => format!("'{similar}', if that was meant, or {if_new}"),
+        None => format!("alluvium schema list, or {if_new}"),
+    };
+    let message = format!("there is no subject '{subject}', so there is nothing to check the schema against");
+    Err(Failure::local(Exit::NotFound, "SUBJECT_NOT_FOUND", subject, message).hint(hint))
 }
 
 async fn list_versions(name: &'static str, api: &Api, subject: &str) -> Result<Report, Failure> {
