@@ -67,6 +67,31 @@ fn a_harmless_word_gets_no_destructive_suggestion() {
     assert!(tips("topic delete orders --dryrun").contains("'--dry-run'"));
 }
 
+#[test]
+fn a_command_of_rpk_gets_its_equivalent() {
+    for (line, equivalent) in [
+        ("topic consume orders -n 1", "consume"),
+        ("topic -O json produce orders", "produce"),
+        ("topic alter-config orders --set retention.ms=1", "topic config set"),
+        ("topic trim-prefix orders --offset 5", "topic trim"),
+        ("group offset-delete billing", "group delete-offsets"),
+        ("registry", "schema"),
+        ("registry schema create orders-value --schema a.avsc", "schema register"),
+        ("security user update ann", "user create --replace"),
+        ("cluster metadata", "cluster info"),
+        ("cluster partitions move-status", "cluster moves"),
+        ("cluster config export", "cluster export"),
+        ("debug bundle", "bundle"),
+    ] {
+        let ran = run(line);
+        let tips: Vec<&str> = ran.stderr.lines().filter(|line| line.contains("tip:")).collect();
+        assert_eq!((ran.code, tips.len()), (2, 1), "{line}: {ran:?}");
+        assert!(tips[0].ends_with(&format!("use 'alluvium {equivalent}'")), "{line}: {ran:?}");
+        run_ok(&format!("{equivalent} --help"));
+    }
+    assert!(!run("topic lst consume").stderr.contains("rpk"));
+}
+
 /// Misspells every command and each destructive flag.
 #[test]
 #[ignore = ".ci/run long"]

@@ -23,7 +23,7 @@ use alluvium_cli::{
     terminal::{
         confirmation, notice,
         output::{ColorChoice, OutputMode, Terminal, process_env},
-        suggestions,
+        rpk, suggestions,
     },
 };
 use alluvium_client::failure::{Exit, Failure};
@@ -49,7 +49,7 @@ fn run(words: &[OsString], server: Server) -> Exit {
     let known_variables = command_line::variables(&parser);
     let arguments = match command_line::parse(parser, words) {
         Ok(arguments) => arguments,
-        Err(error) => return print_usage(error),
+        Err(error) => return print_usage(error, words),
     };
     if !matches!(arguments.command, Command::Server(_)) {
         warn_of_misspelled_variables(known_variables);
@@ -83,8 +83,9 @@ fn run(words: &[OsString], server: Server) -> Exit {
 }
 
 /// Prints what clap has to say: an error, the help or the version.
-fn print_usage(mut error: clap::Error) -> Exit {
+fn print_usage(mut error: clap::Error, words: &[OsString]) -> Exit {
     suggestions::remove_destructive(&mut error);
+    rpk::suggest_equivalent(&mut error, words);
 
     // Ignore write errors: the stream may be closed.
     let _ = error.print();

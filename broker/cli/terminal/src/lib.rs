@@ -4,6 +4,7 @@ pub mod confirmation;
 pub mod error;
 pub mod notice;
 pub mod output;
+pub mod rpk;
 pub mod signals;
 pub mod suggestions;
 pub mod units;
