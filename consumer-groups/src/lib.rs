@@ -49,6 +49,15 @@ pub use record::{Key, Record};
 pub use request::{Request, Response, Token};
 pub use state::State;
 
+/// Begins the ID of each group in which `topic copy` stores its progress.
+pub const COPY_GROUP_PREFIX: &str = "alluvium-copy.";
+
+/// Whether a group only stores the progress of a copy. It has no consumers, so lists for people leave it out. Kafka's
+/// ListGroups has it.
+pub fn is_copy_group(group_id: &str) -> bool {
+    group_id.starts_with(COPY_GROUP_PREFIX)
+}
+
 /// Maps a group ID to its partition of `__consumer_offsets`, or a transactional ID to its partition of
 /// `__transaction_state`. Uses Java's `String.hashCode` (over UTF-16), as Kafka's clients and tools do.
 pub fn partition_for(group_id: &str, partitions: i32) -> i32 {

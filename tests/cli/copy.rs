@@ -270,6 +270,11 @@ fn a_copy_leaves_a_group_without_lag_whose_deletion_allows_another() {
     let copy = rows(&succeed(at, "topic copy left left-to -O json", ""));
     let group = copy[0]["group"].as_str().expect("a name");
 
+    for line in ["group list", "group lag"] {
+        let listed = succeed(at, line, "").stdout;
+        assert!(listed.contains("left-reader") && !listed.contains("alluvium-copy"), "{line}: {listed}");
+    }
+
     eventually("lag is exported", || http_get(&broker.admin, "/metrics").contains("left-reader"));
     let metrics = http_get(&broker.admin, "/metrics");
     assert!(!metrics.lines().any(|line| line.contains("_lag") && line.contains(group)), "{metrics}");

@@ -38,14 +38,14 @@ impl CoordinatorType {
 
 impl Client {
     /// Lists all groups by ID, each with its coordinator's node ID. Also returns an error for each broker that did not
-    /// respond.
+    /// respond. Leaves out the groups that store the progress of a copy.
     pub async fn groups(&self) -> Result<(BTreeMap<String, (i32, ListedGroup)>, Vec<Failure>), Failure> {
         let (responses, failures) =
             self.request_all_brokers(&ListGroupsRequest::default(), "groups", |it| it.error_code).await?;
         let groups = responses.into_iter().flat_map(|(node, response)| {
             response.groups.into_iter().map(move |group| (group.group_id.to_string(), (node, group)))
         });
-        Ok((groups.collect(), failures))
+        Ok((groups.filter(|(id, _)| !consumer_groups::is_copy_group(id)).collect(), failures))
     }
 
     /// Sends `request` to every broker. Returns the responses by node ID, and the errors from brokers that failed.

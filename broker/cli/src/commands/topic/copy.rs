@@ -53,7 +53,7 @@ use self::{
 };
 
 /// Begins the name of each copy's group and transactional ID.
-const NAME_PREFIX: &str = "alluvium-copy.";
+const NAME_PREFIX: &str = consumer_groups::COPY_GROUP_PREFIX;
 /// How long a step is retried, which is enough for a failover.
 const RETRY_TIME: Duration = Duration::from_secs(30);
 const CONTINUE: &str = "repeat the command to continue without duplicates";

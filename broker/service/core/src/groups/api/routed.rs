@@ -94,6 +94,7 @@ pub async fn list(caller: &Caller) -> Result<BTreeMap<String, GroupListing>, Ser
             }
         }
     }
+    groups.retain(|id, _| !consumer_groups::is_copy_group(id));
     Ok(groups)
 }
 
