@@ -142,6 +142,23 @@ fn deleting_a_user_opens_no_topic_and_never_stops_halfway() {
 }
 
 #[test]
+fn a_super_user_deletes_itself_last_and_completely() {
+    let broker = Broker::ephemeral_with(&["--secure", &format!("--set=admin.password={PASSWORD}")]);
+    let admin = as_admin(PASSWORD);
+    for line in ["user create ann", "user create bob", "acl create ann all cluster"] {
+        run_ok(&broker.bootstrap, &format!("{line} {admin}"));
+    }
+
+    let deleted = run_ok(&broker.bootstrap, &format!("user delete admin bob --yes -O csv {admin}"));
+    assert_eq!(deleted, "user,result\nbob,deleted\nadmin,deleted\n");
+    assert!(!accepts(&broker, PASSWORD));
+
+    // The list has every user with a credential for any mechanism.
+    let left = run_ok(&broker.bootstrap, &format!("user list -O name -X user=ann -X password={PASSWORD}"));
+    assert_eq!(left, "ann\n");
+}
+
+#[test]
 fn an_open_peer_port_is_no_way_around_the_passwords() {
     let data = tempfile::tempdir().expect("a directory");
     let check = |more: &str| check_config(data.path(), &format!("--secure --node-id 1 --peer-listen {more}"));

@@ -166,13 +166,17 @@ impl Users<'_> {
         urls: &UrlArgs,
         report: &mut Report,
     ) -> Result<(), Failure> {
-        let (to_delete, unknown): (Vec<_>, Vec<_>) =
+        let (mut to_delete, unknown): (Vec<_>, Vec<_>) =
             users.into_iter().partition(|user| self.find(user).is_some());
         for user in unknown {
             let message = format!("there is no user '{user}'");
             let failure = Failure::local(Exit::NotFound, "USER_NOT_FOUND", &user, message);
             report.fail(failure.hint("alluvium user list"));
         }
+
+        // The command's own user goes last, because the command can do nothing after that.
+        let own_user = lockout::administrator(&self.context.settings).user;
+        to_delete.sort_by_key(|user| own_user.as_ref() == Some(user));
 
         routes::preview(self.context, urls, &to_delete).await;
         let changes: Vec<_> = to_delete.iter().cloned().map(Change::DeleteUser).collect();

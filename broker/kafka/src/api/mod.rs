@@ -339,6 +339,12 @@ pub fn may_wait(api: usize) -> bool {
     releases_frame_early(api) || long_polls.contains(&api_at(api).key)
 }
 
+/// Whether the connection must withhold the API's response if the user was deleted while the request waited. The
+/// handler of RelayHttp decides that itself.
+pub fn rechecks_user(api: usize) -> bool {
+    may_wait(api) && api_at(api).key != RelayHttpRequest::KEY
+}
+
 /// The API names, in the order of `APIS` and `EXTENSIONS`.
 pub fn names() -> Vec<&'static str> {
     APIS.iter().chain(EXTENSIONS).map(|api| api.name).collect()

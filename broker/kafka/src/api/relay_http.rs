@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::messages::relay_http::{RelayHttpRequest, RelayHttpResponse};
+use alluvium_protocol::{
+    ErrorCode,
+    messages::relay_http::{RelayHttpRequest, RelayHttpResponse},
+};
 use alluvium_service::{broker::Context, caller::Caller};
 
 use super::error_response::ErrorResponse;
@@ -14,7 +17,15 @@ pub(crate) async fn handle(
     request: RelayHttpRequest,
 ) -> RelayHttpResponse {
     let caller = Caller { broker: Arc::clone(&kafka.broker), context: context.clone() };
-    (kafka.http_relay)(caller, request).await
+    let response = (kafka.http_relay)(caller, request).await;
+
+    // A user that was deleted during a long poll gets no data. A response without a body has none, and may confirm that
+    // very deletion.
+    if !response.body.is_empty() && kafka.broker.has_deleted(context) {
+        let error_code = ErrorCode::ClusterAuthorizationFailed.number();
+        return RelayHttpResponse { error_code, ..RelayHttpResponse::default() };
+    }
+    response
 }
 
 impl ErrorResponse for RelayHttpRequest {

@@ -189,8 +189,7 @@ impl Connection {
         if let Some(Running { api, started, waits_since, mut share, .. }) = self.running.take() {
             let response = handled?;
             let now = Instant::now();
-            if api::may_wait(api) {
-                // The user may have been deleted while the request waited.
+            if api::rechecks_user(api) {
                 self.check_user()?;
             }
             self.throttle(response.delay, context);
