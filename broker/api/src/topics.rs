@@ -1,4 +1,4 @@
-//! A cluster's topics, nodes and health: `GET /v1/topics` and `GET /v1/cluster`.
+//! A cluster's topics, nodes and health: `GET /v1/topics` and `GET /v1/cluster`. Also the result of a dry run of a write.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,4 +46,22 @@ pub struct Node {
     pub controller: bool,
     pub leaders: usize,
     pub replicas: usize,
+}
+
+/// The result of checking record batches without storing them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CheckedBatches {
+    pub rejected: Vec<RejectedBatch>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RejectedBatch {
+    /// The batch's position in the request, from 0.
+    pub batch: usize,
+    /// The Kafka error code that a Produce request would get.
+    pub code: i16,
+    /// What is wrong with the batch, or with its first invalid record.
+    pub message: String,
 }

@@ -30,7 +30,7 @@ pub mod amqp {
 pub mod append {
     pub use alluvium_service_core::append::api::{
         AppendError, AppendOptions, AppendedRecords, MAX_RECORDS, PendingAppend, Submission, TokenParts,
-        TopicKey, Transaction, WithinQuota, append, authorize_append, single_use_producer_id,
+        TopicKey, Transaction, WithinQuota, append, authorize_append, dry_run, single_use_producer_id,
         validate_record, wait_for_quota,
     };
 }

@@ -9,6 +9,7 @@
 
 mod checks;
 mod delivery;
+mod dry_run;
 pub mod keyed;
 mod pending;
 mod records;
@@ -37,6 +38,7 @@ use crate::{
     rpc::routing::REQUEST_TIMEOUT,
 };
 pub use crate::{error::AppendError, partitions::TopicKey};
+pub use dry_run::dry_run;
 pub use pending::{PendingAppend, TokenParts};
 pub use records::{
     AppendedRecords, MAX_RECORDS, RecordResults, append, append_moved, single_use_producer_id,

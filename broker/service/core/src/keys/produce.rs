@@ -45,6 +45,19 @@ pub(crate) fn admit(
     index: i32,
     batch: &Validated,
 ) -> Result<Admitted, ServiceError> {
+    Ok(Admitted {
+        checks: checks_of(broker, topic, index, batch)?,
+        indexed: broker.state::<Keys>().open(broker, PartitionId::new(topic.id(), index))?,
+    })
+}
+
+/// Applies the rules of an indexed topic that do not depend on its records, and returns the checks that do.
+pub(crate) fn checks_of(
+    broker: &Broker,
+    topic: &Topic,
+    index: i32,
+    batch: &Validated,
+) -> Result<Vec<Check>, ServiceError> {
     if batch.header().is_transactional() {
         return Err(ServiceError::new(
             ErrorCode::InvalidRecord,
@@ -52,10 +65,7 @@ pub(crate) fn admit(
         ));
     }
     let Validated::Whole(batch) = batch else { return Err(too_large()) };
-    Ok(Admitted {
-        checks: checks::of_batch(broker, topic, index, batch)?,
-        indexed: broker.state::<Keys>().open(broker, PartitionId::new(topic.id(), index))?,
-    })
+    checks::of_batch(broker, topic, index, batch)
 }
 
 fn too_large() -> ServiceError {

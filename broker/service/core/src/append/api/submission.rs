@@ -149,11 +149,7 @@ impl<'a> Submission<'a> {
             }
         };
 
-        let rules = ProduceRules {
-            transactional: self.options.transaction.is_some(),
-            check_header: super::validation::header_check(&topic),
-            ..ProduceRules::new(&topic.config, self.options.allows_zstd)
-        };
+        let rules = rules_of(&topic, self.options.transaction.is_some(), self.options.allows_zstd);
         for (index, records) in batches {
             report(index, self.submit_batch(&topic, &rules, acks, index, records));
         }
@@ -221,12 +217,7 @@ impl<'a> Submission<'a> {
     ) -> Result<AdmittedBatch, AppendError> {
         let reject = |code, message| Err(AppendError::from_static(code, message));
 
-        if topic.is_internal() && &*self.context.client_id != ADMIN_CLIENT_ID {
-            return reject(ErrorCode::InvalidTopicException, "clients may not write to an internal topic");
-        }
-        if ownership::is_owned(self.broker, topic) {
-            return reject(ErrorCode::PolicyViolation, OWNED);
-        }
+        check_open_to_client(self.broker, self.context, topic)?;
 
         let partition = match self.broker.partitions.replica(topic, index) {
             Ok(partition) => partition,
@@ -369,6 +360,30 @@ impl<'a> Submission<'a> {
             }
         }
         check_result
+    }
+}
+
+/// Fails if only the broker may write the topic.
+pub(super) fn check_open_to_client(
+    broker: &Broker,
+    context: &Context,
+    topic: &Topic,
+) -> Result<(), AppendError> {
+    if topic.is_internal() && &*context.client_id != ADMIN_CLIENT_ID {
+        let message = "clients may not write to an internal topic";
+        return Err(AppendError::from_static(ErrorCode::InvalidTopicException, message));
+    }
+    if ownership::is_owned(broker, topic) {
+        return Err(AppendError::from_static(ErrorCode::PolicyViolation, OWNED));
+    }
+    Ok(())
+}
+
+pub(super) fn rules_of(topic: &Topic, transactional: bool, allows_zstd: bool) -> ProduceRules {
+    ProduceRules {
+        transactional,
+        check_header: super::validation::header_check(topic),
+        ..ProduceRules::new(&topic.config, allows_zstd)
     }
 }
 
