@@ -168,6 +168,8 @@ pub struct DeadLetterTarget {
     pub routing_key: Option<String>,
     /// The queues that the exchange may route them to.
     pub queues: Vec<String>,
+    /// Whether records wait there for a redrive. Null if that is unknown.
+    pub pending: Option<bool>,
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(ignore))]
     pub unknown: UnknownFields,

@@ -1,5 +1,7 @@
 //! Lists and describes queues of every kind.
 
+use std::time::Duration;
+
 use alluvium_api::{
     UnknownFields,
     queue_descriptions::{
@@ -17,6 +19,7 @@ use alluvium_service::{
     },
 };
 use axum::Json;
+use tokio::time::timeout;
 
 use crate::{
     Reply, User,
@@ -27,6 +30,9 @@ use crate::{
     parameters::Path,
     pauses::pause_entries,
 };
+
+/// A dead-letter topic without a leader must not hold up the description of its queue.
+const PENDING_TIMEOUT: Duration = Duration::from_secs(2);
 
 routes! {
     get "/v1/queues" => list_queues,
@@ -64,6 +70,15 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
     let mut pause_warnings = queues::pause_warnings(&user, &group, &topics);
     pause_warnings.extend(queue.pause_warnings);
 
+    let counts = total_counts(&partitions);
+    let pending = match &counts {
+        Some(counts) if counts.dead_lettered == 0 => Some(false),
+        _ => timeout(PENDING_TIMEOUT, has_pending_letters(&user, &group, &queue.dead_letters))
+            .await
+            .ok()
+            .flatten(),
+    };
+
     let consumers = queues::consumers(&user, &group).await?;
     Ok(Json(Queue {
         amqp: amqp_name(&user, &group),
@@ -72,10 +87,10 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
         name: group,
         kind,
         state,
-        counts: total_counts(&partitions),
+        counts,
         owned_topics: queue.owned_topics,
         settings: queue.settings.into_iter().map(setting_body).collect(),
-        dead_letters: dead_letter_target_body(queue.dead_letters),
+        dead_letters: dead_letter_target_body(queue.dead_letters, pending),
         declarations: queue.declarations.into_iter().map(declaration_body).collect(),
         bindings: queue.bindings.into_iter().map(binding_body).collect(),
         consumers: consumers.into_iter().map(describe_client).collect(),
@@ -84,6 +99,25 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
         warnings: queue.warnings,
         unknown: UnknownFields::new(),
     }))
+}
+
+/// Whether dead letters wait for a redrive, or `None` if that is unknown. A redrive takes those in a queue out of it, and
+/// keeps track of those in a plain topic.
+async fn has_pending_letters(user: &User, group: &str, target: &queues::DeadLetterTarget) -> Option<bool> {
+    let holders = match &target.topic {
+        _ if target.exchange.is_some() => &target.queues[..],
+        Some(topic) if QueueKind::from(queues::kind_of(user, topic)) != QueueKind::Share => {
+            std::slice::from_ref(topic)
+        }
+        _ => return queues::redrive::has_pending(user, group).await,
+    };
+
+    for holder in holders {
+        if total_counts(&queues_of(user, holder).await.ok()?)?.ready > 0 {
+            return Some(true);
+        }
+    }
+    Some(false)
 }
 
 /// The state of a queue's share group. A queue that was created or declared exists even if its group does not yet.
@@ -113,9 +147,9 @@ fn setting_body(setting: queues::QueueSetting) -> QueueSetting {
     }
 }
 
-fn dead_letter_target_body(target: queues::DeadLetterTarget) -> DeadLetterTarget {
+fn dead_letter_target_body(target: queues::DeadLetterTarget, pending: Option<bool>) -> DeadLetterTarget {
     let queues::DeadLetterTarget { topic, exchange, routing_key, queues } = target;
-    DeadLetterTarget { topic, exchange, routing_key, queues, unknown: UnknownFields::new() }
+    DeadLetterTarget { topic, exchange, routing_key, queues, pending, unknown: UnknownFields::new() }
 }
 
 fn declaration_body((protocol, declared): (&str, Vec<queues::Attribute>)) -> Declaration {

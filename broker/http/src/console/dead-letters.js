@@ -5,7 +5,7 @@ import { preview, toText } from "./bytes.js";
 import { ask, valuesOf } from "./dialog.js";
 import { badge, button, card, empty, h, link, path, replace, search, span } from "./dom.js";
 import { count, dateTime, label, plural, printable } from "./format.js";
-import { failure } from "./live.js";
+import { failure, live } from "./live.js";
 import { pager } from "./pager.js";
 import { exchangeLink, readQueue, warnings } from "./queue.js";
 import { showRecord } from "./record.js";
@@ -29,8 +29,11 @@ function outcome({ sent, omitted, refused }) {
   return `${[`${count(sent)} redriven`, ...problems].filter(Boolean).join("; ")}.`;
 }
 
-/** @param {Page} page @param {string} topic @param {Progress[]} progress @returns {Child} */
-function letters(page, topic, progress) {
+/**
+ * @param {Page} page @param {string} topic @param {Progress[]} progress
+ * @param {number | undefined} total How many records the queue had dead-lettered when the list was loaded. @returns {Child}
+ */
+function letters(page, topic, progress, total) {
   const { name: queue, query } = page;
   /** @type {Set<string>} */
   const chosen = new Set();
@@ -93,6 +96,21 @@ function letters(page, topic, progress) {
     selection.disabled = !chosen.size;
     selection.textContent = chosen.size ? `Redrive ${chosen.size} selected` : "Redrive selected";
   }
+
+  /** @param {[Queue, Progress[]]} current */
+  function follow([{ counts }, redriven]) {
+    progress = redriven;
+    // New letters belong on the first page. A search may be long, so only the user repeats it.
+    if (counts && counts.dead_lettered !== total && !query.cursor && !query.filter) {
+      total = counts.dead_lettered;
+      void list.load();
+    } else if (list.shown().length) {
+      draw();
+    }
+    return null;
+  }
+  live(page.signal, (signal) => Promise.all([readQueue(queue, signal), readProgress(queue)]), follow);
+
   /** @param {Event} event */
   const submit = (event) => {
     event.preventDefault();
@@ -130,7 +148,7 @@ async function destination(page, queue) {
   const { name } = page;
   if (queue.dead_letters.exchange !== null) return exchangeCard(queue, queue.dead_letters.exchange);
   const { topic } = queue.dead_letters;
-  if (topic) return letters(page, topic, await readProgress(name));
+  if (topic) return letters(page, topic, await readProgress(name), queue.counts?.dead_lettered);
   const [noun, setting] = queue.kind === "amqp" ? ["exchange", "amqp.dead.letter.exchange"] : ["topic", "errors.deadletterqueue.topic.name"];
   const advice = "Records that are rejected or reach the delivery limit are dropped. To keep them, set";
   return h("div", { class: "card" }, empty(`This queue has no dead-letter ${noun}`, advice, link(path`queues/${name}/settings?filter=dead`, setting)));

@@ -60,7 +60,7 @@ function summary(name, group, queue, history) {
     Ready: count(counts?.ready),
     "In flight": count(counts?.in_flight),
     Delayed: count(counts?.delayed),
-    "Dead-lettered": deadLetters(name, counts?.dead_lettered),
+    "Dead-lettered": deadLetters(name, counts?.dead_lettered, queue),
     Oldest: duration(counts?.oldest_age_ms),
   });
 }

@@ -41,8 +41,14 @@ function refreshCounts(queues, redraw) {
   }
 }
 
-/** @param {string} name @param {number | undefined} dead */
-export const deadLetters = (name, dead) => (dead ? link(path`queues/${name}/dead-letters`, badge("bad", count(dead))) : count(dead));
+/**
+ * The total of a queue's dead letters, which stands out while some wait for a redrive.
+ * @param {string} name @param {number | undefined} dead @param {Queue | null} [queue]
+ */
+export function deadLetters(name, dead, queue) {
+  if (!dead) return count(dead);
+  return link(path`queues/${name}/dead-letters`, queue?.dead_letters.pending ? badge("bad", count(dead)) : count(dead));
+}
 
 /** @param {History} history @param {GroupRow[]} queues @param {() => void} redraw @returns {Record<string, Column<GroupRow>>} */
 export function queueColumns(history, queues, redraw) {
@@ -60,7 +66,7 @@ export function queueColumns(history, queues, redraw) {
     ready: { title: "Ready", style: "number", cell: (it) => count(counts(it)?.ready) },
     inFlight: { title: "In flight", style: "number", cell: (it) => count(counts(it)?.in_flight) },
     delayed: { title: "Delayed", style: "number", cell: (it) => count(counts(it)?.delayed) },
-    dead: { title: "Dead-lettered", style: "number", cell: (it) => deadLetters(it.name, counts(it)?.dead_lettered) },
+    dead: { title: "Dead-lettered", style: "number", cell: (it) => deadLetters(it.name, counts(it)?.dead_lettered, known.get(it.name)?.queue) },
     oldest: { title: "Oldest", style: "number", cell: (it) => duration(counts(it)?.oldest_age_ms) },
     done: { title: "Finished", style: "number", cell: (it) => rate(latest(series(it)?.consumed)) },
   };

@@ -197,7 +197,18 @@ exports.redriveOne = async ({ page, open, sees, press, toggle, inspect, api }) =
   await press("Redrive all");
   await press("Redrive all dead letters");
   await sees("2 redriven.");
-  assert.deepEqual(await redriven(), ["first", "third"]);
+  const again = await receive();
+  assert.deepEqual(again.map((it) => it.value), ["first", "third"]);
+
+  assert.equal((await api(`queues/${queue}`)).dead_letters.pending, false);
+  await api(`queues/${queue}/reject`, { receipts: [again[0].receipt], reason: "still broken" });
+  await sees("still broken");
+  await press("Progress");
+  const total = page.locator('dt:text-is("Dead-lettered") + dd');
+  await total.locator(".badge").waitFor();
+  await api(`queues/${queue}/redrive`, {});
+  await total.locator(".badge").waitFor({ state: "detached" });
+  assert.equal(await total.innerText(), "5");
 };
 
 exports.grantTopic = async ({ page, base, open, sees, press, type, toggle, inspect }, password, token) => {
