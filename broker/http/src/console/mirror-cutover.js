@@ -92,7 +92,7 @@ export function promote(name) {
 
 /** @param {MirrorTopic} topic */
 function lossOf({ name, lag_at_least: lost, behind_ms: behind, open_transactions: open }) {
-  const offsets = lost === null ? "an unknown number of offsets" : `at least ${plural(lost, "offset")}`;
+  const offsets = lost == null ? "an unknown number of offsets" : `at least ${plural(lost, "offset")}`;
   const complete = behind === null ? "It was never known to be complete." : `It was last complete ${duration(behind)} ago.`;
   return `Topic ${name} loses ${offsets}${open ? `, and aborts ${plural(open, "open transaction")}` : ""}. ${complete}`;
 }
