@@ -23,6 +23,8 @@ exports.migrate = async ({ page, open, sees, press, type, inspect, api }, source
   await press("Preview");
   await sees(/is not start, end or a time/);
   await type("Copy from", "2d ago");
+  const capitalize = async (texts) => texts.map((await import("/console/format.js")).capitalized);
+  assert.deepEqual(await page.evaluate(capitalize, ["the end.", "views-0 is full", "start.position is bad"]), ["The end.", "views-0 is full", "start.position is bad"]);
   await type("Other settings", "topics.exclude=scr.*");
   await press("Preview");
   await sees("The mirror copies 1 topic and the offsets of 0 groups: orders");
