@@ -7,6 +7,7 @@ mod consume;
 mod copy;
 mod definitions;
 mod demo;
+mod dry_run;
 mod dump;
 mod exchanges;
 mod flags;

@@ -39,6 +39,8 @@ fn a_user_gets_permissions() {
         "xxx"
     );
     fails(&endpoints.secured, &format!("produce orders-us x {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
+    fails(&endpoints.secured, &format!("produce orders-us x --dry-run {ann}"), 5, "orders-us");
+    run_ok(&endpoints.secured, &format!("produce orders-eu x --dry-run {ann}"));
     for line in ["topic list", "produce orders-eu x", "schema list", "bench produce"] {
         fails(&endpoints.secured, line, 5, "requires SASL authentication");
     }

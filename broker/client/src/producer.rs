@@ -195,6 +195,16 @@ impl Producer {
         Ok(())
     }
 
+    /// Returns the partition that `send` would choose, and a batch with only this record. Sends nothing.
+    pub fn rehearse(&mut self, record: ProducedRecord) -> Result<(i32, RecordBatch), Failure> {
+        let partition = self.partition_for(&record, size_of(&record))?;
+        let timestamp = record.timestamp.unwrap_or_else(|| (self.now_ms)());
+
+        let identity = self.options.transaction.as_ref().map(|transaction| transaction.producer);
+        let producer = identity.map(|(id, epoch)| (id, epoch, 0));
+        Ok((partition, encode_batch(&self.options, &[Queued { record, timestamp, token: 0 }], producer)))
+    }
+
     /// Whether the record names a partition that exists, but is not the one for its key.
     pub fn splits_key(&self, record: &ProducedRecord) -> bool {
         let (Some(partition), Some(key)) = (record.partition, &record.key) else { return false };
@@ -237,6 +247,29 @@ impl Producer {
             )
         })
     }
+}
+
+/// `producer` is the producer ID, the producer epoch and the first sequence number.
+fn encode_batch(
+    options: &ProducerOptions,
+    records: &[Queued],
+    producer: Option<(i64, i16, i32)>,
+) -> RecordBatch {
+    let bytes = records.iter().map(|queued| size_of(&queued.record)).sum();
+    let mut builder = BatchBuilder::new(options.codec).capacity(bytes);
+    if let Some((id, epoch, sequence)) = producer {
+        builder = builder.producer(id, epoch, sequence);
+    }
+    if options.transaction.is_some() {
+        builder = builder.attributes(TRANSACTIONAL_BIT);
+    }
+
+    for Queued { record, timestamp, .. } in records {
+        let headers: Vec<(&[u8], Option<&[u8]>)> =
+            record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
+        builder.append(*timestamp, record.key.as_deref(), record.value.as_deref(), &headers);
+    }
+    builder.build()
 }
 
 /// Estimates a record's encoded size in a batch.
@@ -405,20 +438,8 @@ impl PartitionSender {
     }
 
     fn encode(&self, records: Vec<Queued>, producer: Option<(i64, i16, i32)>, deadline: Instant) -> Batch {
-        let bytes = records.iter().map(|queued| size_of(&queued.record)).sum();
-        let mut builder = BatchBuilder::new(self.options.codec).capacity(bytes);
-        if let Some((id, epoch, sequence)) = producer {
-            builder = builder.producer(id, epoch, sequence);
-        }
-        if self.options.transaction.is_some() {
-            builder = builder.attributes(TRANSACTIONAL_BIT);
-        }
-        for Queued { record, timestamp, .. } in &records {
-            let headers: Vec<(&[u8], Option<&[u8]>)> =
-                record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
-            builder.append(*timestamp, record.key.as_deref(), record.value.as_deref(), &headers);
-        }
-        Batch { batch: builder.build(), records, deadline, response: None, in_doubt: false }
+        let batch = encode_batch(&self.options, &records, producer);
+        Batch { batch, records, deadline, response: None, in_doubt: false }
     }
 
     async fn identity(&mut self, deadline: Instant) -> Result<(i64, i16), Failure> {

@@ -17,11 +17,13 @@ use alluvium_protocol::{
         },
     },
 };
+use log_store::config::LogConfig;
 
 use super::{
     ADMIN_TIMEOUT, Client, ConnectionError, Failure, PerPartition, TopicPartition, kafka_failure, lock,
     millis,
 };
+use crate::failure::Exit;
 
 /// Resource types in config requests.
 const TOPIC: i8 = 2;
@@ -30,6 +32,17 @@ const BROKER: i8 = 4;
 /// IncrementalAlterConfigs operation codes.
 const SET: i8 = 0;
 const UNSET: i8 = 1;
+
+/// The settings that decide which records a topic accepts, and how it stores their timestamps.
+const PRODUCE_SETTINGS: [&str; 7] = [
+    "cleanup.policy",
+    "jobs.enable",
+    "key.index.enable",
+    "max.message.bytes",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.before.max.ms",
+    "message.timestamp.type",
+];
 
 /// Disk usage of a partition's replicas.
 #[derive(Clone, Copy, Default)]
@@ -118,6 +131,28 @@ impl Client {
             ..Default::default()
         };
         Ok(self.request(&request).await?.results)
+    }
+
+    /// The settings that decide which records a topic accepts. The other fields have their defaults.
+    pub async fn produce_config(&self, topic: &str) -> Result<LogConfig, Failure> {
+        let what = format!("settings of topic '{topic}'");
+        let mut settings = BTreeMap::new();
+        for result in self.settings_of(&[topic.into()]).await? {
+            if result.error_code != 0 {
+                return Err(kafka_failure(result.error_code, topic, &what, result.error_message.as_deref()));
+            }
+            for setting in result.configs {
+                if PRODUCE_SETTINGS.contains(&&*setting.name)
+                    && let Some(value) = setting.value
+                {
+                    settings.insert(setting.name.to_string(), value.to_string());
+                }
+            }
+        }
+
+        LogConfig::from_settings(&settings, &LogConfig::default()).map_err(|error| {
+            Failure::local(Exit::Failed, "INVALID_CONFIG", topic, format!("{what}: {error}"))
+        })
     }
 
     /// Reads `delete.topic.enable` from one broker. Assumes true if the broker does not report it.

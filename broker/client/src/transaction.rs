@@ -29,6 +29,13 @@ pub struct Transaction {
     pub producer: (i64, i16),
 }
 
+fn or_random(id: &str) -> Str {
+    match id {
+        "" => Str::from(format!("alluvium-{:016x}", uuid::Uuid::new_v4().as_u64_pair().1)),
+        id => Str::from(id),
+    }
+}
+
 impl Transaction {
     /// Initializes a producer for transactional ID `id`, or for a random one if `id` is empty.
     ///
@@ -37,12 +44,14 @@ impl Transaction {
         Self::begin_with_timeout(client, id, TRANSACTION_TIMEOUT).await
     }
 
+    /// Stands in for the result of `begin` in a dry run. No coordinator knows it, and it fences no producer.
+    pub fn rehearsed(id: &str) -> Self {
+        Self { id: or_random(id), producer: (0, 0) }
+    }
+
     /// Like `begin`. The coordinator aborts a transaction that stays open for `timeout`.
     pub async fn begin_with_timeout(client: &Client, id: &str, timeout: Duration) -> Result<Self, Failure> {
-        let id = match id {
-            "" => Str::from(format!("alluvium-{:016x}", uuid::Uuid::new_v4().as_u64_pair().1)),
-            id => Str::from(id),
-        };
+        let id = or_random(id);
         let request = InitProducerIdRequest {
             transactional_id: Some(id.clone()),
             transaction_timeout_ms: millis(timeout),

@@ -18,6 +18,7 @@ mod clients;
 mod console;
 mod declarations;
 mod deleted_topics;
+mod dry_run;
 mod erased;
 mod exchanges;
 mod failure;
@@ -102,7 +103,7 @@ fn registry_routes() -> Router {
 
 openapi::routes! {
     topics, deleted_topics,
-    producing,
+    producing, dry_run,
     reading, streaming,
     groups, pauses, seek,
     queues,

@@ -1,6 +1,9 @@
 //! `alluvium produce`: records from arguments, standard input or a file.
 
+mod checker;
+mod dry_run;
 mod input;
+mod remarks;
 mod stats;
 mod stream;
 
@@ -21,7 +24,7 @@ use alluvium_cli_terminal::{
     error::CommandError,
     notice::{note, warn},
     output::{Column, Report},
-    signals::interrupted,
+    signals::{interrupted, interruptible},
 };
 use alluvium_client::{
     Client,
@@ -41,6 +44,8 @@ use serde_json::json;
 use tokio::{sync::mpsc, time::Instant};
 
 use self::{
+    checker::Checker,
+    dry_run::DryRun,
     input::{Input, Reader},
     stream::produce_stream,
 };
@@ -119,6 +124,9 @@ pub(crate) struct ProduceArgs {
     /// Time limit for delivering a record, including retries [default: 60s]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     delivery_timeout: Option<Duration>,
+    /// Check the whole input as the broker would, name each invalid record, and store nothing
+    #[arg(long)]
+    dry_run: bool,
 }
 
 pub(crate) fn positive_duration(text: &str) -> Result<Duration, &'static str> {
@@ -160,15 +168,16 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         .iter()
         .map(|value| Some(Bytes::from(value.clone())))
         .chain(arguments.tombstone.then_some(None));
-    let given = values.zip(1..).map(|(value, number)| {
-        apply_flags(ProducedRecord { value, ..Default::default() })
-            .map_err(|reason| Failure::usage("VALUE", format!("value {number}: {reason}; nothing was sent")))
-    });
+    let given = values.map(|value| apply_flags(ProducedRecord { value, ..Default::default() }));
     // Encoding with a schema may need a larger stack than this thread has.
-    let given: Vec<_> = with_stack(|| given.collect::<Result<_, _>>())?;
+    let given: Vec<Result<ProducedRecord, String>> = with_stack(|| given.collect());
+    if !arguments.dry_run {
+        require_valid(&given)?;
+    }
 
     let client = Client::connect(&context.settings).await?;
     let transaction = match &arguments.tx {
+        Some(id) if arguments.dry_run => Some(Transaction::rehearsed(id)),
         Some(id) => Some(Transaction::begin(&client, id).await?),
         None => None,
     };
@@ -183,15 +192,31 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         made => made?,
     };
 
-    let produced = match opened {
-        None => produce_values(context, &arguments, producer, deliveries, given).await,
-        Some(text) => {
-            if arguments.file.is_none() && io::stdin().is_terminal() && io::stderr().is_terminal() {
-                note("each line becomes a record; press Ctrl-D to finish");
-            }
-            let input = Input::start(text, reader, arguments.from_line, apply_flags);
-            produce_stream(context, &arguments, producer, deliveries, input).await
+    let input = opened.map(|text| {
+        if arguments.file.is_none() && io::stdin().is_terminal() && io::stderr().is_terminal() {
+            note("each line becomes a record; press Ctrl-D to finish");
         }
+        Input::start(text, reader, arguments.from_line, arguments.dry_run, apply_flags)
+    });
+
+    if arguments.dry_run {
+        let check_all = async {
+            let checker = Checker::connect(context, client, &arguments.topic, transaction).await?;
+            let dry_run = DryRun::new(context, &arguments, producer, checker);
+            match input {
+                None => dry_run.of_values(given).await,
+                Some(input) => dry_run.of_input(input).await,
+            }
+        };
+        return interruptible(check_all).await;
+    }
+
+    let produced = match input {
+        None => {
+            let records = given.into_iter().flatten().collect();
+            produce_values(context, &arguments, producer, deliveries, records).await
+        }
+        Some(input) => produce_stream(context, &arguments, producer, deliveries, input).await,
     };
 
     if let Some(transaction) = transaction {
@@ -202,6 +227,16 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         }
     }
     produced
+}
+
+/// Fails for the first of the values in the arguments that could not be encoded.
+fn require_valid(given: &[Result<ProducedRecord, String>]) -> Result<(), Failure> {
+    for (number, encoded) in (1..).zip(given) {
+        if let Err(reason) = encoded {
+            return Err(Failure::usage("VALUE", format!("value {number}: {reason}; nothing was sent")));
+        }
+    }
+    Ok(())
 }
 
 fn parse_headers(arguments: &ProduceArgs) -> Result<Vec<(Bytes, Option<Bytes>)>, Failure> {

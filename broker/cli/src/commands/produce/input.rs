@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 const CHUNK_TIME: Duration = Duration::from_millis(1);
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A record with its line or record number. An error ends the stream.
+/// A record with its line or record number.
 pub(super) type Parsed = Result<(u64, ProducedRecord), InputError>;
 
 /// The parser that splits the input into records.
@@ -64,10 +64,12 @@ pub(super) struct Input {
 
 impl Input {
     /// Reads on a separate thread, because standard input can block indefinitely. Skips what precedes `from_line`.
+    /// The stream ends after the first error, or with `reads_past_errors` after the first fatal one.
     pub(super) fn start(
         text: TextInput,
         reader: Reader,
         from_line: u64,
+        reads_past_errors: bool,
         apply_flags: impl Fn(ProducedRecord) -> Result<ProducedRecord, String> + Send + 'static,
     ) -> Self {
         let unit = match &reader {
@@ -95,8 +97,8 @@ impl Input {
                     Err(invalid) => Err(invalid),
                 };
                 is_all_skipped = false;
-                let is_error = next.is_err();
-                if !sender.send(next) || is_error {
+                let is_last = next.as_ref().is_err_and(|invalid| invalid.last || !reads_past_errors);
+                if !sender.send(next) || is_last {
                     return;
                 }
             }

@@ -3,7 +3,6 @@
 use std::{collections::VecDeque, time::Duration};
 
 use alluvium_cli_connection::context::Context;
-use alluvium_cli_records::record_format::UNSPLIT_LINES;
 use alluvium_cli_terminal::{
     error::CommandError,
     notice::{note, warn},
@@ -14,19 +13,16 @@ use alluvium_client::{
     failure::{Exit, Failure},
     producer::{Delivery, Producer},
 };
-use alluvium_formats::records::json::{NO_VALUE, ProducedRecord};
 use bytes::Bytes;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
     ProduceArgs,
-    input::{Input, Parsed, input_format_warning},
+    input::{Input, Parsed},
     pace,
+    remarks::Remarks,
     stats::DeliveryStats,
 };
-
-const SPLITS_KEY: &str = "the record names another partition than Kafka's default partitioner chooses for its key, so later \
-    records with this key may go elsewhere; --ignore-partitions partitions by key";
 
 /// Produces records from a file or standard input, and prints one summary row.
 pub(super) async fn produce_stream(
@@ -58,7 +54,7 @@ pub(super) async fn produce_stream(
         began,
         unsent: VecDeque::new(),
         stats: DeliveryStats::default(),
-        remarks: Vec::new(),
+        remarks: Remarks::new(arguments, &input),
         last_sent: 0,
     };
     // Setting this to `None` stops sending; the loop still waits for in-flight records.
@@ -145,8 +141,7 @@ struct Stream<'a> {
     began: Instant,
     unsent: VecDeque<Parsed>,
     stats: DeliveryStats,
-    /// The notes and warnings about the input that have been printed. Each is printed only once.
-    remarks: Vec<&'static str>,
+    remarks: Remarks<'a>,
     /// The line of the last record that was sent.
     last_sent: u64,
 }
@@ -174,7 +169,7 @@ impl Stream<'_> {
                 let failure = Failure::usage(&self.input.name, invalid.reason + &hint);
                 self.input.stopped_at(invalid.number, invalid.last, failure)
             })?;
-            self.print_remarks(number, &record, producer);
+            self.remarks.print(number, &record, producer);
 
             let bytes =
                 record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len);
@@ -184,29 +179,6 @@ impl Stream<'_> {
             self.last_sent = number;
         }
         Ok(())
-    }
-
-    fn print_remarks(&mut self, number: u64, record: &ProducedRecord, producer: &Producer) {
-        let Self { arguments, input, remarks, .. } = self;
-        if let Some(remark) = record.remark.filter(|remark| !remarks.contains(remark)) {
-            let notify = if [NO_VALUE, UNSPLIT_LINES].contains(&remark) { warn } else { note };
-            notify(format!("{}: {remark}", input.position(number)));
-            remarks.push(remark);
-        }
-
-        let is_first_plain_line =
-            number == 1 && arguments.format.is_none() && !arguments.jsonl && !arguments.table.is_table();
-        if is_first_plain_line
-            && let Some(warning) =
-                input_format_warning(&input.name, record.value.as_deref().unwrap_or_default())
-        {
-            warn(format!("{}: {warning}", input.name));
-        }
-
-        if arguments.partition.is_none() && !remarks.contains(&SPLITS_KEY) && producer.splits_key(record) {
-            warn(format!("{}: {SPLITS_KEY}", input.position(number)));
-            remarks.push(SPLITS_KEY);
-        }
     }
 
     fn not_sent(&self, number: u64, failure: Failure) -> Failure {

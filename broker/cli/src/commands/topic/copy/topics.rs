@@ -20,17 +20,6 @@ use super::NAME_PREFIX;
 const READ: i32 = 1 << 3;
 const WRITE: i32 = 1 << 4;
 
-/// The settings that decide which records a topic accepts, and how it stores their timestamps.
-const RULES: [&str; 7] = [
-    "cleanup.policy",
-    "jobs.enable",
-    "key.index.enable",
-    "max.message.bytes",
-    "message.timestamp.after.max.ms",
-    "message.timestamp.before.max.ms",
-    "message.timestamp.type",
-];
-
 pub(super) struct Topic {
     pub(super) name: Arc<str>,
     pub(super) id: Uuid,
@@ -55,7 +44,7 @@ pub(super) struct Topics {
     pub(super) client: Arc<Client>,
     pub(super) source: Topic,
     pub(super) target: Topic,
-    /// The target's values of the settings in `RULES`. The other fields have their defaults.
+    /// The result of `Client::produce_config`.
     pub(super) target_config: LogConfig,
 }
 
@@ -86,7 +75,7 @@ impl Topics {
             return Err(Failure::usage("TARGET", format!("'{target}' is an internal topic")));
         }
 
-        let target_config = match config_of(&client, target).await {
+        let target_config = match client.produce_config(target).await {
             Err(failure) if failure.exit() == Exit::Denied => return Err(denied("describe-configs", target)),
             config => config?,
         };
@@ -166,24 +155,4 @@ fn check_error_code(topic: &MetadataTopic, name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     Err(kafka_failure(topic.error_code, name, &format!("topic '{name}'"), None))
-}
-
-async fn config_of(client: &Client, topic: &str) -> Result<LogConfig, Failure> {
-    let what = format!("settings of topic '{topic}'");
-    let mut settings = BTreeMap::new();
-    for result in client.settings_of(&[topic.into()]).await? {
-        if result.error_code != 0 {
-            return Err(kafka_failure(result.error_code, topic, &what, result.error_message.as_deref()));
-        }
-        for setting in result.configs {
-            if RULES.contains(&&*setting.name)
-                && let Some(value) = setting.value
-            {
-                settings.insert(setting.name.to_string(), value.to_string());
-            }
-        }
-    }
-
-    LogConfig::from_settings(&settings, &LogConfig::default())
-        .map_err(|error| Failure::local(Exit::Failed, "INVALID_CONFIG", topic, format!("{what}: {error}")))
 }
