@@ -24,7 +24,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 17] = [
+pub const TARGETS: [Target; 18] = [
     Target {
         name: "amqp",
         parse: amqp_frames,
@@ -51,6 +51,7 @@ pub const TARGETS: [Target; 17] = [
         seeds: &[br#"[{"key":{"a": "\u00fc"},"value":{"base64":"YQ=="},"headers":[["h",null]],"timestamp":"2013-01-15T10:00:00Z"}]"#],
     },
     Target { name: "cron", parse: cron_schedule, seeds: &[b"*/5 30 2-4 L * MON#2", b"@daily", b"cron(0/5 22-2 L-3 * ? *)", b"0 0 * * FRI-MON/2", b"@every 1h", b"rate(2 days)"] },
+    Target { name: "typed", parse: typed_value, seeds: &[b"1d 12.5h", b"1,500 MiB", b"3 months ago", b"@2026-02-14 8:00+01:09:30", b"-5:end"] },
     Target { name: "search", parse: search_condition, seeds: &[br#"a.b[0] >= 7 and c = "x or y" || d != 'z'"#] },
     Target {
         name: "schemas",
@@ -152,6 +153,29 @@ fn mirrored_batches(input: &[u8]) {
 fn search_condition(input: &[u8]) {
     let matcher = alluvium_formats::records::matcher::Matcher::default();
     assert!(!matcher.with_field(&String::from_utf8_lossy(input)).is_ok_and(|matcher| matcher.is_empty()));
+}
+
+fn typed_value(input: &[u8]) {
+    use alluvium_formats::{
+        offset_spec::{Bound, OffsetSpec},
+        quantity, setting_units, time_zone,
+    };
+    const NOW_MS: i64 = 1_800_000_000_000;
+
+    let text = String::from_utf8_lossy(input);
+    _ = OffsetSpec::parse(&text, NOW_MS);
+    _ = setting_units::plain_value("log.retention.hours", &text);
+    if let Ok(ms) = quantity::duration(&text) {
+        assert_eq!(quantity::duration(&quantity::format_duration(ms)), Ok(ms));
+    }
+    if let Ok(bytes) = quantity::size(&text) {
+        assert_eq!(quantity::size(&quantity::format_size(bytes)), Ok(bytes));
+    }
+
+    let zone = time_zone::find("America/Sao_Paulo").expect("a built-in zone");
+    if let Ok((position, _)) = Bound::parse(&text, NOW_MS, &zone) {
+        assert!(!position.describe(&zone).is_empty());
+    }
 }
 
 fn cron_schedule(input: &[u8]) {

@@ -19,6 +19,8 @@ fn settings_take_units() {
 
     for (name, typed, plain) in [
         ("retention.ms", "1h30m", "5400000"),
+        ("retention.ms", "1.5days", "129600000"),
+        ("retention.bytes", "2G", "2000000000"),
         ("retention.ms", "2Weeks", "1209600000"),
         ("retention.ms", "unlimited", "-1"),
         ("delete.retention.ms", "forever", "9223372036854775807"),
@@ -49,21 +51,48 @@ fn settings_take_units() {
 #[test]
 fn a_wrong_unit_is_explained() {
     for (line, reason) in [
-        ("topic create wrong-unit -c retention.ms=5GiB", "5GiB is a size"),
-        ("topic config set wrong-unit retention.bytes=30d", "30d is a duration"),
-        ("topic config set wrong-unit retention.bytes=5G", "use B, kB, MB"),
+        ("topic create wrong-unit -c retention.ms=5GiB", "'5GiB' is a size"),
+        ("topic config set wrong-unit retention.bytes=30d", "'30d' is a duration"),
+        ("topic config set wrong-unit retention.bytes=5X", "such as 500 MB, 2G or 1.5 GiB"),
         ("topic config set wrong-unit retention.ms=3M", "write months and years as days"),
         ("cluster config set log.retention.ms=3months", "write months and years as days"),
-        ("cluster config set log.retention.ms=99999999999999999999d", "cannot be as large"),
-        ("queue config wrong-unit share.record.ttl.ms=1MB", "1MB is a size"),
-        ("quota set --for-user wrong-unit consumer_byte_rate=1h", "1h is a duration"),
-        ("mirror create wrong-unit --from 127.0.0.1:1 --set max.bytes.per.second=1h", "1h is a duration"),
+        ("cluster config set log.retention.ms=99999999999999999999d", "is too large"),
+        ("queue config wrong-unit share.record.ttl.ms=1MB", "'1MB' is a size"),
+        ("quota set --for-user wrong-unit consumer_byte_rate=1h", "'1h' is a duration"),
+        ("mirror create wrong-unit --from 127.0.0.1:1 --set max.bytes.per.second=1h", "'1h' is a duration"),
         ("server --check-config --set log.retention.hours=90m", "takes whole hours"),
+        ("queue create wrong-unit --ttl 7", "give each number a unit"),
+        ("job submit wrong-unit payload --ttl 7", "give each number a unit"),
     ] {
         let ran = run(line);
         assert_eq!(ran.code, 2, "{line}: {ran:?}");
         assert!(ran.stderr.contains(reason), "{line}: {ran:?}");
     }
+}
+
+#[test]
+fn a_configuration_file_takes_units() {
+    let file = tempfile::Builder::new().suffix(".toml").tempfile().expect("a file");
+    std::fs::write(&file, "'log.retention.ms' = '1d 12h'\n").expect("its contents");
+    let check = format!("server --check-config -c {}", file.path().display());
+    assert_eq!(value_in(&check, "log.retention.ms"), "129600000");
+}
+
+#[test]
+fn a_trim_shows_the_time_that_it_understood() {
+    topic("understood", 1);
+    for (typed, shown) in [
+        ("2013-01-15T8:00", "is 2013-01-15 08:00:00 UTC"),
+        ("2013-01-15T08:00+01:00", "is 2013-01-15 07:00:00 UTC"),
+        ("8:00", " 08:00:00 UTC"),
+        ("01:30", " 01:30:00 UTC"),
+    ] {
+        let ran = run_ok(&format!("topic trim understood --before {typed} --dry-run"));
+        assert!(ran.stderr.contains(shown), "{typed}: {ran:?}");
+    }
+
+    let ambiguous = run("topic trim understood --before 10:20 --dry-run");
+    assert!(ambiguous.code == 2 && ambiguous.stderr.contains("write @10:20"), "{ambiguous:?}");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 mod administration;
 pub(crate) mod browser;
+mod grammar;
 mod search;
 mod settings;
 mod statistics;

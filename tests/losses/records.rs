@@ -93,7 +93,7 @@ const CASES: &[Case] = &[
     Case { name: "purge", reader: Reader::Queue, command: "queue purge NAME", always_asks: true, trace: "queue_purged", ..SKIPS },
     Case { name: "ttl", reader: Reader::Queue, command: "queue config NAME share.record.ttl.ms=30", ..SKIPS },
     Case { name: "recreate", reader: Reader::Queue, command: "queue create NAME --ttl 30ms --no-dead-letters", ..SKIPS },
-    Case { name: "seconds", reader: Reader::Queue, command: "queue create NAME --ttl 0.03 --no-dead-letters", ..SKIPS },
+    Case { name: "seconds", reader: Reader::Queue, command: "queue create NAME --ttl 0.03s --no-dead-letters", ..SKIPS },
     Case { name: "length", reader: Reader::AmqpQueue, command: "queue config NAME amqp.max.length=10", records: 80, ..SKIPS },
     Case { name: "group-delete", command: "group delete NAME", always_asks: true, fate: UNPOSITIONS, trace: "group_deleted", ..SKIPS },
     Case { name: "offsets", command: "group delete-offsets NAME --topics NAME", always_asks: true, fate: UNPOSITIONS, trace: "offsets_deleted", ..SKIPS },
@@ -332,7 +332,7 @@ fn a_new_queue_previews_what_it_skips_of_an_existing_topic() {
     bench.site.ok("topic create t -p 1");
     bench.site.ok("produce t first second");
 
-    let preview = bench.warnings_of("queue create t --ttl 1 --no-dead-letters").concat();
+    let preview = bench.warnings_of("queue create t --ttl 1s --no-dead-letters").concat();
     assert!(preview.contains("up to 2 records"), "{preview}");
 }
 

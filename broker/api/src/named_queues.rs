@@ -28,7 +28,7 @@ pub struct NewQueue {
     /// How long a record stays locked for its consumer.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub lock: Option<Box<RawValue>>,
-    /// How long a record may wait before it expires; 0 for ever.
+    /// How long a record may wait before it expires, with a unit, as in `1h`; 0 for ever.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub ttl: Option<Box<RawValue>>,
     /// The number of unfinished records per partition at which appends get status 429; -1 for no limit.

@@ -9,7 +9,7 @@
 //! commands     one file or folder per command
 //! records      records as text: formats, tables and filters
 //! connection   settings, profiles, logins, and the client of the HTTP API
-//! terminal     reports, notices, prompts, units and signals
+//! terminal     reports, notices, prompts and signals
 //! ```
 //! Conventions for all commands: data on stdout and everything else on stderr; `-O` chooses how results are
 //! printed and never changes the exit code; a failed item is a row of `errors` and makes the exit code non-zero;

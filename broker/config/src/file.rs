@@ -13,7 +13,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use alluvium_formats::text_input::decode_text;
+use alluvium_formats::{setting_units, text_input::decode_text};
 
 use super::{
     ConfigError, Origin, SETTINGS, bucket,
@@ -183,7 +183,9 @@ pub(super) fn is_kafka_name(name: &str) -> bool {
 fn tiering_mistake(name: &str, value: &str) -> Option<String> {
     let is_tiering = |name: &&str| name.starts_with("remote.") || name.starts_with("log.local.");
     match (find(canonical(name)), is_kafka_name(name)) {
-        (Some(setting), true) if is_tiering(&name) => check(setting, value).err(),
+        (Some(setting), true) if is_tiering(&name) => {
+            setting_units::convert(name, value).and_then(|plain| check(setting, &plain)).err()
+        }
         (None, false) => suggestion(name).filter(is_tiering).map(|meant| format!("did you mean '{meant}'?")),
         _ => None,
     }

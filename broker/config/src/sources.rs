@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, ffi::OsString, fmt, path::PathBuf};
 
+use alluvium_formats::setting_units;
+
 use super::{
     Config, ConfigError, SETTINGS, Values,
     bucket::CloudVariables,
@@ -101,6 +103,21 @@ pub fn config_files(env: &dyn Fn(&str) -> Option<String>) -> Vec<PathBuf> {
         .collect()
 }
 
+/// Converts values such as `7d` to plain numbers. A value with a wrong unit is left out, and added to `errors`.
+fn convert_units(
+    given: Vec<(String, String, Origin)>,
+    errors: &mut Vec<ConfigError>,
+) -> Vec<(String, String, Origin)> {
+    let mut converted = Vec::new();
+    for (name, value, origin) in given {
+        match setting_units::convert(&name, &value) {
+            Ok(plain) => converted.push((name, plain, origin)),
+            Err(reason) => errors.push(ConfigError::Invalid { origin, name, value, reason }),
+        }
+    }
+    converted
+}
+
 /// Warns of each value from a file or a variable that the command line replaces with another. `given` has (name, value,
 /// origin) in ascending precedence.
 fn hidden_values(given: &[(String, String, Origin)]) -> Vec<String> {
@@ -173,6 +190,7 @@ impl Config {
                 given.push((name.to_owned(), value.clone(), Origin::Environment(variable)));
             }
         }
+        let mut given = convert_units(given, &mut errors);
         given.extend(sources.set.iter().map(|(name, value)| (name.clone(), value.clone(), Origin::Set)));
         let flags = sources.flags.iter().filter(|(flag, ..)| *flag != fallbacks::FLAG);
         given

@@ -8,13 +8,23 @@
 //! :end                   from the start to the end offset when the command starts
 //! @TIME                  from the first record at or after TIME
 //! @TIME:TIME  @:TIME     records with timestamps from the first TIME up to the second, exclusive
-//! TIME                   2026-02-14 | 2026-02-14T09:00[:SS[.mmm]]Z | ms (13 digits) | s (10 digits)
-//!                        | -48h (before now) | 1h (as the second TIME: after the first) | end
+//! TIME                   2026-02-14 | 2026-02-14T09:00[:SS[.mmm]]Z | ms (13 digits) | s (10 digits) | 09:00 | now
+//!                        | -48h | 48h ago | 1h (as the second TIME: after the first) | end
 //! ```
-//! All bounds are per partition; the grammar is rpk's. The `@` may be left out where what follows can only be a time, and may
-//! be repeated before the second one.
+//! All bounds are per partition; the grammar extends rpk's. The `@` may be left out where what follows can only be a time, and
+//! may be repeated before the second one. Nobody pads an offset with a zero, so `08:30` and `8:00` are times. `10:20` is a
+//! range for `OffsetSpec`, and a time for `Bound::parse`, which takes no ranges.
 
-use super::time::{Instant, Rfc3339, TIME_FORMS, from_epoch, parse_duration};
+use std::fmt;
+
+use crate::{
+    quantity::whole_number,
+    time::{
+        Instant, LocalTime, Rfc3339, TYPED_TIME_FORMS, TimeOfDay, from_epoch, not_a_time, parse_duration,
+        parse_time,
+    },
+    time_zone::TimeZone,
+};
 
 /// One end of a range, resolved against each partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +44,35 @@ pub enum Bound {
 }
 
 impl Bound {
+    /// Parses a single position. A time without a zone is in `zone`. The returned flag is true if UTC was assumed.
+    pub fn parse(text: &str, now_ms: i64, zone: &TimeZone) -> Result<(Self, bool), String> {
+        if let Some(bound) = parse_bound(text) {
+            return Ok((bound, false));
+        }
+        if let Some(time) = parse_time(text, now_ms, zone) {
+            return Ok((Self::Time(time.ms), time.utc_assumed()));
+        }
+
+        if OffsetSpec::parse(text, now_ms).is_ok() {
+            return Err("expected a single position, not a range".to_owned());
+        }
+        Err(not_a_position(text))
+    }
+
+    /// Tells a user what was understood. A time is shown in `zone`.
+    pub fn describe(self, zone: &TimeZone) -> String {
+        let offsets =
+            |count: i64| if count == 1 { "1 offset".to_owned() } else { format!("{count} offsets") };
+        match self {
+            Self::Start => "the start".to_owned(),
+            Self::End => "the end".to_owned(),
+            Self::Offset(offset) => format!("offset {offset}"),
+            Self::AfterStart(count) => format!("{} after the start", offsets(count)),
+            Self::BeforeEnd(count) => format!("{} before the end", offsets(count)),
+            Self::Time(ms) => LocalTime(ms, zone).to_string(),
+        }
+    }
+
     /// The offset in a log that holds `start..end`. `by_time` is the result of looking up a [`Bound::Time`], which is
     /// negative if no record is that new. An exact offset is returned unchanged, even if it is out of range.
     pub fn resolve(self, (start, end): (i64, i64), by_time: i64) -> i64 {
@@ -44,6 +83,20 @@ impl Bound {
             Self::Offset(offset) => offset,
             Self::AfterStart(count) => start.saturating_add(count).min(end),
             Self::BeforeEnd(count) => end.saturating_sub(count).max(start),
+        }
+    }
+}
+
+/// Writes the position so that it means the same at any time and in any zone.
+impl fmt::Display for Bound {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Start => write!(formatter, "start"),
+            Self::End => write!(formatter, "end"),
+            Self::Offset(offset) => write!(formatter, "{offset}"),
+            Self::AfterStart(count) => write!(formatter, "+{count}"),
+            Self::BeforeEnd(count) => write!(formatter, "-{count}"),
+            Self::Time(ms) => write!(formatter, "@{}", Rfc3339(ms)),
         }
     }
 }
@@ -61,15 +114,15 @@ impl OffsetSpec {
     /// Parses the grammar in the module documentation. Relative times are based on `now_ms`. The returned flag is true
     /// if a time had no zone and UTC was assumed.
     pub fn parse(text: &str, now_ms: i64) -> Result<(Self, bool), String> {
-        if let Some(times) = text.strip_prefix('@') {
-            return parse_times(times, now_ms)
-                .unwrap_or_else(|| Err(format!("'{times}' is not a valid time; use {TIME_FORMS}")));
+        if text.starts_with('@') || is_padded_time(text) {
+            let times = text.strip_prefix('@').unwrap_or(text);
+            return parse_times(times, now_ms).unwrap_or_else(|| Err(not_a_time(times)));
         }
         let (from, to) = match text.split_once(':') {
             None => (text, None),
             Some((from, to)) => (from, Some(to)),
         };
-        let bound = |text: &str| parse_bound(text).ok_or_else(|| format!("'{text}' is not a valid offset"));
+        let bound = |part: &str| parse_bound(part).ok_or_else(|| not_a_position(text));
         let bounds = || -> Result<(Bound, Option<Bound>), String> {
             let from = match from {
                 "" if to.is_some_and(|to| !to.is_empty()) => Bound::Start,
@@ -86,7 +139,10 @@ impl OffsetSpec {
         if let (Bound::Offset(from), Some(Bound::Offset(to))) = (from, to)
             && to < from
         {
-            return Err(format!("the range ends at {to}, before it starts at {from}"));
+            return Err(format!(
+                "the range ends at {to}, before it starts at {from}{}",
+                time_of_day_hint(text)
+            ));
         }
         Ok((Self { from, to }, false))
     }
@@ -106,19 +162,33 @@ pub fn timestamp_hint(offset: i64) -> Option<String> {
     from_epoch(offset).map(|ms| format!("@{offset}, which is the time {}", Rfc3339(ms)))
 }
 
+/// Whether `text` is a time of day that no pair of numbers would be written as, such as `01:30` or `8:00`.
+pub fn is_padded_time(text: &str) -> bool {
+    TimeOfDay::parse(text).is_some() && text.split(':').any(|part| part.len() == 2 && part.starts_with('0'))
+}
+
+/// The end of an error message about a range such as `20:10`, which may have been meant as a time. Otherwise it is empty.
+pub fn time_of_day_hint(range: &str) -> String {
+    match TimeOfDay::parse(range) {
+        Some(_) => format!("; for the time of day, write @{range}"),
+        None => String::new(),
+    }
+}
+
+fn not_a_position(text: &str) -> String {
+    format!(
+        "'{text:.100}' is not a valid offset or time; use start, end, an offset, +N, -N, or a time such as {TYPED_TIME_FORMS}"
+    )
+}
+
 fn parse_bound(text: &str) -> Option<Bound> {
-    let number = |text: &str| {
-        (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()))
-            .then(|| text.parse().ok())
-            .flatten()
-    };
     match text {
         "start" | "earliest" | "beginning" | "oldest" => Some(Bound::Start),
         "end" | "latest" | "newest" => Some(Bound::End),
         _ => match text.split_at_checked(1)? {
-            ("+", rest) => number(rest).map(Bound::AfterStart),
-            ("-", rest) => number(rest).map(Bound::BeforeEnd),
-            _ => number(text).map(Bound::Offset),
+            ("+", rest) => whole_number(rest).map(Bound::AfterStart),
+            ("-", rest) => whole_number(rest).map(Bound::BeforeEnd),
+            _ => whole_number(text).map(Bound::Offset),
         },
     }
 }
@@ -126,7 +196,14 @@ fn parse_bound(text: &str) -> Option<Bound> {
 /// Parses a time or a time range; `None` if the text is neither. Times can contain colons, so every colon is tried as
 /// the separator.
 fn parse_times(text: &str, now_ms: i64) -> Option<Result<(OffsetSpec, bool), String>> {
-    if let Some(from) = parse_time(text, now_ms) {
+    /// No range is longer. The limit bounds the work, which is quadratic.
+    const MAX_BYTES: usize = 200;
+    if text.len() > MAX_BYTES {
+        return None;
+    }
+
+    let utc = TimeZone::UTC;
+    if let Some(from) = parse_time(text, now_ms, &utc) {
         return Some(Ok((OffsetSpec { from: Bound::Time(from.ms), to: None }, from.utc_assumed())));
     }
     for (colon, _) in text.match_indices(':') {
@@ -134,19 +211,23 @@ fn parse_times(text: &str, now_ms: i64) -> Option<Result<(OffsetSpec, bool), Str
         let to = to.strip_prefix('@').unwrap_or(to);
         let from = match from {
             "" => None,
-            _ => match parse_time(from, now_ms) {
+            _ => match parse_time(from, now_ms, &utc) {
                 Some(from) => Some(from),
                 None => continue,
             },
         };
+        // A time of day or a duration counts from the start of the range.
         let behind = || {
+            if let Some(time_of_day) = TimeOfDay::parse(to) {
+                return time_of_day.next(from?.ms, &utc);
+            }
             let ms = from.map_or(now_ms, |from| from.ms).checked_add(parse_duration(to)?)?;
             Some(Instant::exact(ms))
         };
         let (to_bound, to) = match to {
             "" if from.is_some() => (None, None),
             "end" | "latest" | "newest" => (Some(Bound::End), None),
-            _ => match behind().or_else(|| parse_time(to, now_ms)) {
+            _ => match behind().or_else(|| parse_time(to, now_ms, &utc)) {
                 Some(to) => (Some(Bound::Time(to.ms)), Some(to)),
                 None => continue,
             },
@@ -163,17 +244,6 @@ fn parse_times(text: &str, now_ms: i64) -> Option<Result<(OffsetSpec, bool), Str
     None
 }
 
-/// Parses an absolute time, or a relative one such as `-48h` (48 hours ago).
-fn parse_time(text: &str, now_ms: i64) -> Option<Instant> {
-    match text.strip_prefix('-') {
-        Some(ago) => {
-            let ms = now_ms.checked_sub(parse_duration(ago)?)?;
-            Some(Instant::exact(ms))
-        }
-        None => Instant::parse(text),
-    }
-}
-
 /// The argument of `group seek --to`, applied to each of the group's partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeekTarget {
@@ -187,18 +257,13 @@ impl SeekTarget {
     /// Parses `start`, `end`, `@TIME` (or a bare time), an offset, or `+N` and `-N` relative to the committed offset.
     /// The returned flag is true if a time had no zone and UTC was assumed.
     pub fn parse(text: &str, now_ms: i64) -> Result<(Self, bool), String> {
-        let position = if text.starts_with('@') { None } else { parse_bound(text) };
-        if let Some(position) = position {
-            return Ok(match position {
-                Bound::AfterStart(count) => (Self::Shift(count), false),
-                Bound::BeforeEnd(count) => (Self::Shift(-count), false),
-                bound => (Self::Bound(bound), false),
-            });
-        }
-        match parse_time(text.strip_prefix('@').unwrap_or(text), now_ms) {
-            Some(time) => Ok((Self::Bound(Bound::Time(time.ms)), time.utc_assumed())),
-            None => Err(format!("'{text}' is not a valid offset or time")),
-        }
+        let (position, utc_assumed) = Bound::parse(text, now_ms, &TimeZone::UTC)?;
+        let target = match position {
+            Bound::AfterStart(count) => Self::Shift(count),
+            Bound::BeforeEnd(count) => Self::Shift(-count),
+            bound => Self::Bound(bound),
+        };
+        Ok((target, utc_assumed))
     }
 }
 
@@ -269,6 +334,22 @@ mod tests {
         }
         assert_eq!(spec("-48h:-24h"), spec("@-48h:-24h"));
         assert_eq!(spec("@2026-02-14:latest"), (Bound::Time(day), Some(Bound::End)));
+    }
+
+    #[test]
+    fn times_of_day_are_not_taken_for_offsets() {
+        // `NOW` is 08:00 UTC.
+        let early = Bound::Time(NOW - 13 * HOUR / 2);
+        for text in ["01:30", "@1:30", "6h30m ago", "@6.5 hours ago"] {
+            assert_eq!(spec(text), (early, None), "{text}");
+        }
+        assert_eq!(spec("8:00"), spec("08:00"));
+        assert_eq!(spec("@1:30:9:00"), (early, Some(Bound::Time(NOW + HOUR))));
+        assert_eq!(spec("6h30m ago:now"), (early, Some(Bound::Time(NOW))));
+
+        assert_eq!(spec("1:30"), (Bound::Offset(1), Some(Bound::Offset(30))));
+        assert_eq!(Bound::parse("1:30", NOW, &TimeZone::UTC), Ok((early, true)));
+        assert!(OffsetSpec::parse("20:10", NOW).unwrap_err().contains("write @20:10"));
     }
 
     #[test]

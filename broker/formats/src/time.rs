@@ -1,11 +1,16 @@
-//! Parses user-supplied times and durations, and formats timestamps in UTC.
+//! Parses the times that users type, and formats timestamps.
+//!
+//! [`Instant::parse`] takes the absolute times that data may hold. [`parse_time`] adds those that depend on the clock.
 
 use std::fmt;
 
-use jiff::{Timestamp, civil::Date, tz::Offset};
+use jiff::{
+    Span, Timestamp,
+    civil::{Date, Time},
+    tz::{Offset, TimeZone},
+};
 
-const SECOND: i64 = 1_000;
-const DAY: i64 = 86_400 * SECOND;
+use crate::quantity::{self, DAY, SECOND};
 
 /// Parses a number of seconds, or a duration with units, into milliseconds.
 pub fn parse_seconds_or_duration(text: &str) -> Option<i64> {
@@ -16,31 +21,121 @@ pub fn parse_seconds_or_duration(text: &str) -> Option<i64> {
     (ms >= 0).then_some(ms)
 }
 
-/// Parses a duration such as `90s`, `1h30m`, `7d` or `250ms` into milliseconds. Units are required.
+/// Like [`quantity::duration`], for callers that have their own error message.
 pub fn parse_duration(text: &str) -> Option<i64> {
-    let mut rest = text;
-    let mut total: i64 = 0;
-    if rest.is_empty() {
-        return None;
+    quantity::duration(text).ok()
+}
+
+/// Parses a time as a person types it, with an optional `@` before it:
+///
+/// - anything that [`Instant::parse`] takes;
+/// - `now`, `1h30m ago` or `-1h30m`, and by the calendar `3 months ago` or `1 year ago`;
+/// - a time of day such as `8:00`, which is its latest occurrence, so it is never in the future.
+///
+/// A time without a zone of its own is in `zone`.
+pub fn parse_time(text: &str, now_ms: i64, zone: &TimeZone) -> Option<Instant> {
+    let text = text.trim();
+    let text = text.strip_prefix('@').unwrap_or(text);
+
+    if text.eq_ignore_ascii_case("now") {
+        return Some(Instant::exact(now_ms));
     }
-    while !rest.is_empty() {
-        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let number: i64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-        let letters = rest.bytes().take_while(u8::is_ascii_alphabetic).count();
-        let unit = match &rest[..letters] {
-            "ms" => 1,
-            "s" => SECOND,
-            "m" => 60 * SECOND,
-            "h" => 3_600 * SECOND,
-            "d" => DAY,
-            "w" => 7 * DAY,
-            _ => return None,
+    if let Some(duration) = text.strip_prefix('-') {
+        return now_ms.checked_sub(parse_duration(duration)?).map(Instant::exact);
+    }
+    if let Some((duration, last_word)) = text.rsplit_once(' ')
+        && last_word.eq_ignore_ascii_case("ago")
+    {
+        let ms = match parse_duration(duration) {
+            Some(ms) => now_ms.checked_sub(ms)?,
+            None => months_ago(duration.trim(), now_ms, zone)?,
         };
-        rest = &rest[letters..];
-        total = total.checked_add(number.checked_mul(unit)?)?;
+        return Some(Instant::exact(ms));
     }
-    Some(total)
+    if let Some(time_of_day) = TimeOfDay::parse(text) {
+        return time_of_day.latest(now_ms, zone);
+    }
+
+    let instant = Instant::parse(text)?;
+    if !instant.utc_assumed() || is_utc(zone) {
+        return Some(instant);
+    }
+    let written = Offset::UTC.to_datetime(Timestamp::from_millisecond(instant.ms).ok()?);
+    Some(Instant::exact(zone.to_timestamp(written).ok()?.as_millisecond()))
+}
+
+/// Examples of what [`parse_time`] takes, for error messages.
+pub const TYPED_TIME_FORMS: &str = "2026-02-14 08:00, 2026-02-14T08:00Z, 08:00 or 1h30m ago";
+
+/// The error message for text that [`parse_time`] rejects.
+pub fn not_a_time(text: &str) -> String {
+    format!("'{text:.100}' is not a valid time; use one such as {TYPED_TIME_FORMS}")
+}
+
+/// The same local time `3 months` or `1 year` earlier, on the last day of that month if it is too short.
+fn months_ago(text: &str, now_ms: i64, zone: &TimeZone) -> Option<i64> {
+    let (count, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    let months_in_unit = match unit.to_ascii_lowercase().as_str() {
+        "month" | "months" => 1,
+        "year" | "years" => 12,
+        _ => return None,
+    };
+    let months = Span::new().try_months(digits(count.trim())?.checked_mul(months_in_unit)?).ok()?;
+
+    let now = zone.to_datetime(Timestamp::from_millisecond(now_ms).ok()?);
+    Some(zone.to_timestamp(now.checked_sub(months).ok()?).ok()?.as_millisecond())
+}
+
+fn is_utc(zone: &TimeZone) -> bool {
+    zone.iana_name() == Some("UTC")
+}
+
+/// A time without a date: `H:MM[:SS[.fraction]]`, and optionally a zone.
+pub(crate) struct TimeOfDay {
+    time: Time,
+    offset: Option<Offset>,
+}
+
+impl TimeOfDay {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (clock, offset_ms) = split_zone(text)?;
+
+        // With a comma, or with fewer digits, the text is more likely a list of partitions and offsets.
+        let mut parts = clock.split('.').next()?.split(':');
+        if parts.next()?.len() > 2 || parts.any(|part| part.len() != 2) {
+            return None;
+        }
+
+        let time = Offset::UTC.to_datetime(Timestamp::from_millisecond(parse_clock(clock)?).ok()?).time();
+        let offset = match offset_ms {
+            Some(ms) => Some(Offset::from_seconds((ms / SECOND).try_into().ok()?).ok()?),
+            None => None,
+        };
+        Some(Self { time, offset })
+    }
+
+    /// The last occurrence at or before `limit_ms`.
+    fn latest(&self, limit_ms: i64, zone: &TimeZone) -> Option<Instant> {
+        self.occurrences_around(limit_ms, zone)?.into_iter().rfind(|time| time.ms <= limit_ms)
+    }
+
+    /// The first occurrence at or after `limit_ms`.
+    pub(crate) fn next(&self, limit_ms: i64, zone: &TimeZone) -> Option<Instant> {
+        self.occurrences_around(limit_ms, zone)?.into_iter().find(|time| time.ms >= limit_ms)
+    }
+
+    /// The occurrences on the day of `ms`, and on the days before and after it, in order.
+    fn occurrences_around(&self, ms: i64, default_zone: &TimeZone) -> Option<[Instant; 3]> {
+        let remark = (self.offset.is_none() && is_utc(default_zone)).then_some(UTC_ASSUMED);
+        let zone = self.offset.map_or_else(|| default_zone.clone(), TimeZone::fixed);
+        let on = |date: Date| {
+            let timestamp = zone.to_timestamp(date.to_datetime(self.time)).ok()?;
+            Some(Instant { ms: timestamp.as_millisecond(), remark })
+        };
+
+        let date = zone.to_datetime(Timestamp::from_millisecond(ms).ok()?).date();
+        Some([on(date.yesterday().ok()?)?, on(date)?, on(date.tomorrow().ok()?)?])
+    }
 }
 
 /// Accepted time formats, for parse error messages.
@@ -113,13 +208,7 @@ impl Instant {
         if rest.is_empty() {
             return Some(Self { ms: midnight, remark: Some(UTC_ASSUMED) });
         }
-        let rest = rest.strip_prefix(['T', 't', ' '])?;
-        let end = rest.find(|character: char| !(character.is_ascii_digit() || ":.,".contains(character)));
-        let (clock, zone) = rest.split_at(end.unwrap_or(rest.len()));
-        let zone = match zone.trim_start() {
-            "" => None,
-            zone => Some(parse_zone(zone)?),
-        };
+        let (clock, zone) = split_zone(rest.strip_prefix(['T', 't', ' '])?)?;
         let ms = midnight + parse_clock(clock)? - zone.unwrap_or(0);
         Some(Self { ms, remark: if zone.is_none() { Some(UTC_ASSUMED) } else { None } })
     }
@@ -152,6 +241,16 @@ fn epoch_text(text: &str) -> Option<Instant> {
 fn millis_of(fraction: &str) -> Option<i64> {
     let all_digits = !fraction.is_empty() && fraction.bytes().all(|byte| byte.is_ascii_digit());
     all_digits.then(|| format!("{fraction:0<3}")[..3].parse().ok()).flatten()
+}
+
+/// Splits a time of day from the zone that may follow it, and returns the zone's offset in milliseconds.
+fn split_zone(text: &str) -> Option<(&str, Option<i64>)> {
+    let end = text.find(|character: char| !(character.is_ascii_digit() || ":.,".contains(character)));
+    let (clock, zone) = text.split_at(end.unwrap_or(text.len()));
+    match zone.trim_start() {
+        "" => Some((clock, None)),
+        zone => Some((clock, Some(parse_zone(zone)?))),
+    }
 }
 
 /// Parses `HH:MM[:SS[.fraction]]` into milliseconds since midnight.
@@ -217,6 +316,42 @@ impl fmt::Display for Rfc3339 {
     }
 }
 
+/// A timestamp in milliseconds, shown in a zone and with it: `2026-02-14 08:00:00 Europe/Berlin (UTC+01:00)`.
+#[derive(Clone, Copy, Debug)]
+pub struct LocalTime<'a>(pub i64, pub &'a TimeZone);
+
+impl fmt::Display for LocalTime<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(ms, zone) = *self;
+        let Ok(timestamp) = Timestamp::from_millisecond(ms) else {
+            return write!(formatter, "{}", Rfc3339(ms));
+        };
+
+        let local = zone.to_datetime(timestamp);
+        write!(
+            formatter,
+            "{} {:02}:{:02}:{:02}",
+            local.date(),
+            local.hour(),
+            local.minute(),
+            local.second()
+        )?;
+        if local.millisecond() != 0 {
+            write!(formatter, ".{:03}", local.millisecond())?;
+        }
+
+        if is_utc(zone) {
+            return write!(formatter, " UTC");
+        }
+        if let Some(name) = zone.iana_name() {
+            write!(formatter, " {name}")?;
+        }
+        let minutes = zone.to_offset(timestamp).seconds() / 60;
+        let sign = if minutes < 0 { '-' } else { '+' };
+        write!(formatter, " (UTC{sign}{:02}:{:02})", minutes.abs() / 60, minutes.abs() % 60)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -228,13 +363,51 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
-        assert_eq!(parse_duration("1h30m"), Some(5_400_000));
-        assert_eq!(parse_duration("250ms"), Some(250));
-        assert_eq!(parse_duration("7d"), Some(7 * DAY));
-        for invalid in ["", "5", "h", "5x", "-5s", "99999999999999999999s", "1h 3m"] {
-            assert_eq!(parse_duration(invalid), None, "{invalid}");
+    fn typed_times_are_in_the_given_zone() {
+        let berlin = crate::time_zone::find("Europe/Berlin").unwrap();
+        let now_ms = parse_instant("2026-05-31T08:00Z").unwrap();
+        let typed = |text| parse_time(text, now_ms, &berlin).map(|time| time.ms);
+
+        for (text, instant) in [
+            ("2026-02-14 8:00", "2026-02-14T07:00Z"),
+            ("@2026-02-14 08:00", "2026-02-14T07:00Z"),
+            ("2026-02-14", "2026-02-13T23:00Z"),
+            ("2026-02-14 08:00Z", "2026-02-14T08:00Z"),
+            ("8:00", "2026-05-31T06:00Z"),
+            ("08:00", "2026-05-31T06:00Z"),
+            ("08:00 UTC", "2026-05-31T08:00Z"),
+            ("23:00:30", "2026-05-30T21:00:30Z"),
+            ("now", "2026-05-31T08:00Z"),
+            ("1h30m ago", "2026-05-31T06:30Z"),
+            ("-1d 12h", "2026-05-29T20:00Z"),
+            ("3 months ago", "2026-02-28T09:00Z"),
+            ("1 Year ago", "2025-05-31T08:00Z"),
+        ] {
+            assert_eq!(typed(text), Some(parse_instant(instant).unwrap()), "{text}");
         }
+        for invalid in [
+            "7",
+            "-7",
+            "7 ago",
+            "3M ago",
+            "3 mo ago",
+            "2 decades ago",
+            "999999999 years ago",
+            "2026-02-30",
+            "24:00",
+            "1:5",
+            "0:12,1:40",
+        ] {
+            assert_eq!(typed(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn a_local_time_is_shown_with_its_zone() {
+        let ms = parse_instant("2026-02-14T07:00Z").unwrap();
+        let zone = crate::time_zone::find("America/St_Johns").unwrap();
+        assert_eq!(LocalTime(ms, &zone).to_string(), "2026-02-14 03:30:00 America/St_Johns (UTC-03:30)");
+        assert_eq!(LocalTime(ms + 5, &TimeZone::UTC).to_string(), "2026-02-14 07:00:00.005 UTC");
     }
 
     #[test]
@@ -334,7 +507,7 @@ mod tests {
 
         #[test]
         fn never_panics(text in "\\PC*|[0-9:.,+ TZ/-]{0,30}|2013-01-15[T ][0-9:.,+ TZ-]{0,16}") {
-            let _ = (parse_instant(&text), parse_duration(&text));
+            let _ = (parse_time(&text, 1_800_000_000_000, &TimeZone::UTC), parse_duration(&text));
         }
     }
 }

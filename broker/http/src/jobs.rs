@@ -31,7 +31,7 @@ use crate::{
     Reply, User,
     failure::HttpError,
     openapi::routes,
-    parameters::{Path, Query, duration_ms},
+    parameters::{Path, Query, duration_ms, ttl_ms},
     reading::{limit_of, wait_of},
 };
 
@@ -67,7 +67,7 @@ struct SubmitParams {
     delay: Option<String>,
     /// 0 (the default) to 255. Higher priorities run first.
     priority: Option<u8>,
-    /// The job fails if it is still waiting this long after its submission.
+    /// The job fails if it is still waiting this long after its submission. It needs a unit, as in `1h`.
     ttl: Option<String>,
     /// Whether to replace a job with this ID that has ended.
     reuse: Option<bool>,
@@ -78,13 +78,11 @@ struct SubmitParams {
 impl SubmitParams {
     /// The headers that carry these options in the job's record.
     fn record_headers(&self) -> Result<Vec<Header>, ServiceError> {
-        let in_ms = |name: &str, text: Option<&str>| -> Result<Option<String>, ServiceError> {
-            let Some(text) = text else { return Ok(None) };
-            Ok(Some(duration_ms(name, text)?.to_string()))
-        };
+        let delay = self.delay.as_deref().map(|text| duration_ms("delay", text)).transpose()?;
+        let time_to_live = self.ttl.as_deref().map(ttl_ms).transpose()?;
         let options: [(&[u8], _); 4] = [
-            (b"alluvium-delay", in_ms("delay", self.delay.as_deref())?),
-            (b"alluvium-ttl", in_ms("ttl", self.ttl.as_deref())?),
+            (b"alluvium-delay", delay.map(|ms| ms.to_string())),
+            (b"alluvium-ttl", time_to_live.map(|ms| ms.to_string())),
             (b"alluvium-priority", self.priority.map(|priority| priority.to_string())),
             (REUSE, self.reuse.map(|reuse| reuse.to_string())),
         ];

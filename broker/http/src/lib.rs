@@ -38,6 +38,7 @@ mod named_queues;
 mod openapi;
 mod operations;
 mod parameters;
+mod parse;
 mod pauses;
 mod port;
 mod preview;
@@ -112,7 +113,7 @@ openapi::routes! {
     schedules,
     exchanges, declarations, sqs_queues,
     settings,
-    preview,
+    preview, parse,
     search,
     stats,
     brokers, operations,

@@ -25,7 +25,7 @@ use crate::{
     body::Sent,
     failure::HttpError,
     openapi::routes,
-    parameters::{Path, Query, duration_ms},
+    parameters::{Path, Query, duration_ms, ttl_ms},
 };
 
 /// How long a purge with a cursor works in one request.
@@ -82,11 +82,12 @@ fn queue_spec(new: &NewQueue) -> Result<QueueSpec, ServiceError> {
         0 => i16::MAX.to_string(),
         limit => limit.to_string(),
     });
+    let time_to_live = new.ttl.as_deref().map(|json| ttl_ms(json.get())).transpose()?;
     let settings = [
         ("share.delivery.count.limit", delivery_limit),
         ("share.retry.backoff.ms", duration_setting("backoff", new.backoff.as_deref())?),
         ("share.record.lock.duration.ms", duration_setting("lock", new.lock.as_deref())?),
-        ("share.record.ttl.ms", duration_setting("ttl", new.ttl.as_deref())?),
+        ("share.record.ttl.ms", time_to_live.map(|ms| ms.to_string())),
         ("share.max.records", new.max_records.map(|limit| limit.to_string())),
         ("share.order", new.order.clone()),
     ];

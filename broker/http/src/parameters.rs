@@ -1,6 +1,6 @@
 //! Extracts the parameters of a URL's query and path, with errors that name the parameter and what it takes.
 
-use alluvium_formats::{records::json_errors::explain_parameters, time::parse_seconds_or_duration};
+use alluvium_formats::{quantity, records::json_errors::explain_parameters, time::parse_seconds_or_duration};
 use alluvium_service::error::ServiceError;
 use axum::{
     extract::{self, FromRequestParts, RawPathParams},
@@ -18,6 +18,12 @@ pub(crate) fn duration_ms(name: &str, text: &str) -> Result<i64, ServiceError> {
             "the {name} '{text:.100}' is neither seconds nor a duration such as 1h30m"
         ))
     })
+}
+
+/// Parses the parameter or field `ttl`, which needs a unit.
+pub(crate) fn ttl_ms(text: &str) -> Result<i64, ServiceError> {
+    quantity::time_to_live(text.trim_matches('"'))
+        .map_err(|reason| ServiceError::invalid(format!("the ttl {reason}")))
 }
 
 /// Like axum's `Query`, with better errors.

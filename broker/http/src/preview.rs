@@ -8,7 +8,7 @@ use alluvium_service::{
 use axum::Json;
 use replication::NodeId;
 
-use crate::{Reply, User, body::Sent, openapi::routes};
+use crate::{Reply, User, body::Sent, openapi::routes, settings::plain_setting};
 
 routes! {
     post "/v1/preview" => preview_changes,
@@ -19,15 +19,34 @@ const MAX_CHANGES: usize = 10_000;
 /// Show which records a deletion, seek or change of settings would lose, without changing anything
 #[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/preview", request_body = PlannedChanges,
     responses((status = 200, body = LossPreview), (status = "default", body = crate::Failure))))]
-async fn preview_changes(user: User, Sent(planned): Sent<PlannedChanges>) -> Reply<LossPreview> {
+async fn preview_changes(user: User, Sent(mut planned): Sent<PlannedChanges>) -> Reply<LossPreview> {
     if planned.changes.len() > MAX_CHANGES {
         return Err(ServiceError::invalid(format!("a preview takes at most {MAX_CHANGES} changes")).into());
+    }
+
+    for change in &mut planned.changes {
+        convert_units(change)?;
     }
 
     let changes = planned.changes.into_iter().map(service_change).collect();
     let losses = preview::preview(&user, changes).await;
     let lines = preview::lines(&losses);
     Ok(Json(LossPreview { losses: losses.into_iter().map(record_loss).collect(), lines }))
+}
+
+/// A preview must read a setting as the request that changes it does.
+fn convert_units(change: &mut PlannedChange) -> Result<(), ServiceError> {
+    if let PlannedChange::TopicSettings { settings, .. }
+    | PlannedChange::BrokerSettings { settings, .. }
+    | PlannedChange::GroupSettings { settings, .. } = change
+    {
+        for (name, value) in settings {
+            if let Some(value) = value {
+                *value = plain_setting(name, value)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn service_change(change: PlannedChange) -> Change {

@@ -7,7 +7,7 @@ use alluvium_formats::{
         json::ConsumedRecord,
         json_parts::{Part, header_parts},
     },
-    time::parse_duration,
+    time::parse_seconds_or_duration,
 };
 use alluvium_schemas::{JsonStyle, Notes};
 use alluvium_service::{
@@ -124,13 +124,11 @@ pub(super) struct ReadParams {
 /// Parses the parameter `wait`, and caps it at `MAX_WAIT`.
 pub(super) fn wait_of(text: Option<&str>) -> Result<Duration, ServiceError> {
     let text = text.unwrap_or("0");
-    let seconds = text.parse().ok().or_else(|| parse_duration(text).map(|ms| ms as f64 / 1e3));
-
-    let Some(wait) = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()) else {
+    let Some(wait_ms) = parse_seconds_or_duration(text) else {
         let reason = format!("wait={text:.100} is neither seconds nor a duration such as 500ms");
         return Err(ServiceError::invalid(reason));
     };
-    Ok(wait.min(MAX_WAIT))
+    Ok(Duration::from_millis(wait_ms.unsigned_abs()).min(MAX_WAIT))
 }
 
 /// Checks the parameter `limit`.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_formats::setting_units::plain_value;
+use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
     operations::configs::{self, BROKER, ConfigEntry, ConfigValues, GROUP, ResourceKind, Source, TOPIC},
@@ -81,7 +83,7 @@ impl Setting {
     }
 }
 
-/// New values by setting name. A null value resets the setting to its default.
+/// New values by setting name. Durations and sizes may have units. A null value resets the setting to its default.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, serde_json::Value>))]
@@ -160,7 +162,7 @@ async fn change_cluster_settings(user: User, Sent(changes): Sent<Changes>) -> Re
     change(&user, BROKER, ALL_BROKERS, changes).await
 }
 
-/// Turns JSON values into the text of settings. Null stands for the default.
+/// Turns JSON values into the text of settings. Null stands for the default, and units are converted.
 pub(super) fn values_of(values: Values) -> Result<ConfigValues, ServiceError> {
     let mut settings = ConfigValues::new();
     for (name, json) in values {
@@ -176,11 +178,16 @@ pub(super) fn values_of(values: Values) -> Result<ConfigValues, ServiceError> {
         } else {
             // A number or a boolean is taken as it is written.
             let text: String = serde_json::from_str(json).unwrap_or_else(|_| json.to_owned());
-            Some(text.into())
+            Some(plain_setting(&name, &text)?.into())
         };
         settings.push((name.into(), value));
     }
     Ok(settings)
+}
+
+/// Converts a value such as `7d` to the number that the setting takes.
+pub(super) fn plain_setting(name: &str, value: &str) -> Result<String, ServiceError> {
+    plain_value(name, value).map_err(|reason| ServiceError::new(ErrorCode::InvalidConfig, reason))
 }
 
 pub(super) async fn show(user: &User, kind: ResourceKind, name: &str) -> Reply<Settings> {

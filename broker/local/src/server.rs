@@ -10,10 +10,10 @@ use std::{
 use alluvium_cli::terminal::{
     error::CommandError,
     output::{Column, OutputMode, Report, Terminal},
-    units,
 };
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{Config, ConfigError, Sources, environment_name};
+use alluvium_formats::setting_units::plain_value;
 use alluvium_service::{
     clock::SYSTEM_OFFSET_MS,
     launch::{Addresses, ServerOptions, Sockets},
@@ -182,7 +182,7 @@ pub(crate) fn parse_settings(pairs: &[String]) -> Result<Vec<(String, String)>, 
             Failure::usage("--set", format!("--set {pair}: not KEY=VALUE"))
                 .hint("--set log.retention.hours=24")
         })?;
-        let value = units::plain_value(name, value).map_err(|reason| Failure::usage("--set", reason))?;
+        let value = plain_value(name, value).map_err(|reason| Failure::usage("--set", reason))?;
         Ok((name.to_owned(), value))
     };
     pairs.iter().map(parse).collect()

@@ -24,7 +24,7 @@ use alluvium_client::{
     failure::{Exit, Failure},
     producer::{acks_parser, codec_parser},
 };
-use alluvium_formats::time::parse_duration;
+use alluvium_formats::{quantity, time::parse_duration};
 use alluvium_protocol::ErrorCode;
 use clap::{Args, Subcommand};
 use log_store::batch::compression::Codec;
@@ -64,8 +64,8 @@ pub(crate) struct BenchArgs {
     /// Number of concurrent clients
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
     clients: u16,
-    /// Record value size in bytes
-    #[arg(long, default_value_t = 100, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(16..=1_000_000))]
+    /// Record value size, such as 100 or 10kB
+    #[arg(long, default_value_t = 100, value_name = "BYTES", value_parser = parse_value_size)]
     size: u32,
     /// Records per second across all clients [default: unlimited for produce, 1000 for e2e]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -77,8 +77,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, default_value = "all", value_name = "ACKS", value_parser = acks_parser(),
           allow_negative_numbers = true)]
     acks: i16,
-    /// Maximum batch size in bytes
-    #[arg(long, default_value_t = 16384, value_name = "BYTES")]
+    /// Maximum batch size, such as 16384 or 1MiB
+    #[arg(long, default_value_t = 16384, value_name = "BYTES", value_parser = parse_batch_size)]
     batch: usize,
     /// Compression codec
     #[arg(short = 'z', long, default_value = "none", value_name = "CODEC", value_parser = codec_parser())]
@@ -197,6 +197,17 @@ async fn measure(command: &BenchCommand, benchmark: &Benchmark<'_>) -> Result<Me
         }
         BenchCommand::E2e(_) => end_to_end::measure(benchmark).await,
     }
+}
+
+fn parse_value_size(text: &str) -> Result<u32, String> {
+    match u32::try_from(quantity::size(text)?) {
+        Ok(bytes @ 16..=1_000_000) => Ok(bytes),
+        _ => Err("expected a size from 16 B to 1 MB".to_owned()),
+    }
+}
+
+fn parse_batch_size(text: &str) -> Result<usize, String> {
+    usize::try_from(quantity::size(text)?).map_err(|error| error.to_string())
 }
 
 /// Parses the value of `--duration`, which must be positive.

@@ -31,7 +31,7 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_formats::time::parse_duration;
+use alluvium_formats::quantity;
 use alluvium_protocol::{
     ErrorCode,
     messages::metadata::{MetadataPartition, MetadataResponse},
@@ -137,8 +137,8 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Parses the value of `--max-wait`.
-fn parse_max_wait(text: &str) -> Result<Duration, &'static str> {
-    let millis = parse_duration(text).ok_or("expected a number with a unit: 90s, 10m")?;
+fn parse_max_wait(text: &str) -> Result<Duration, String> {
+    let millis = quantity::duration(text)?;
     Ok(Duration::from_millis(millis.unsigned_abs()))
 }
 

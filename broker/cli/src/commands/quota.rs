@@ -6,13 +6,13 @@ use alluvium_cli_terminal::{
     error::CommandError,
     notice::note,
     output::{Column, Report},
-    units::plain_value,
 };
 use alluvium_client::{
     Client,
     connection::succeeded,
     failure::{Exit, Failure},
 };
+use alluvium_formats::setting_units::plain_value;
 use alluvium_protocol::{
     Str,
     messages::{
@@ -186,7 +186,7 @@ fn json_number(value: f64) -> Value {
 /// Parses `QUOTA=NUMBER`. The number may have a unit, as in `1MiB/s`.
 fn parse_quota(text: &str) -> Result<OpData, String> {
     let (key, value) = text.split_once('=').ok_or("expected QUOTA=NUMBER")?;
-    let number = plain_value(key.trim(), value.trim().trim_end_matches("/s"))?;
+    let number = plain_value(key.trim(), value.trim())?;
     let value = number.parse().map_err(|_| format!("'{value}' is not a number"))?;
     Ok(OpData { key: Str::from(key.trim()), value, remove: false })
 }

@@ -1,4 +1,4 @@
-//! What the user sees and types: reports, notices, questions, units and signals.
+//! What the user sees and types: reports, notices, questions and signals.
 
 pub mod confirmation;
 pub mod error;
@@ -7,4 +7,3 @@ pub mod output;
 pub mod rpk;
 pub mod signals;
 pub mod suggestions;
-pub mod units;

@@ -61,7 +61,7 @@ pub(crate) struct GetArgs {
 #[derive(Args)]
 pub(crate) struct SetArgs {
     /// Settings, such as replica.absence.max.ms=1h
-    #[arg(required = true, value_name = "KEY=VALUE", value_parser = alluvium_cli_terminal::units::plain_pair)]
+    #[arg(required = true, value_name = "KEY=VALUE", value_parser = alluvium_formats::setting_units::plain_pair)]
     settings: Vec<String>,
     #[command(flatten)]
     scope: Scope,

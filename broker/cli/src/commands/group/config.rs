@@ -6,13 +6,13 @@ use alluvium_cli_terminal::{
     error::CommandError,
     notice::note,
     output::{Column, Report},
-    units::plain_value,
 };
 use alluvium_client::{
     Client,
     connection::succeeded,
     failure::{Exit, Failure},
 };
+use alluvium_formats::setting_units::plain_value;
 use alluvium_protocol::messages::{
     describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult},
     incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},

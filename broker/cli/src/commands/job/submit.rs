@@ -14,6 +14,7 @@ use alluvium_cli_connection::{
 };
 use alluvium_cli_terminal::{error::CommandError, notice::note};
 use alluvium_client::failure::{Exit, Failure};
+use alluvium_formats::quantity::time_to_live;
 use clap::Args;
 use hyper::Method;
 use log_store::config::closest;
@@ -45,8 +46,8 @@ pub(crate) struct SubmitArgs {
     #[arg(long, value_name = "N")]
     priority: Option<u8>,
     /// Fail the job if it is still waiting after this long
-    #[arg(long, value_name = "DURATION")]
-    ttl: Option<String>,
+    #[arg(long, value_name = "DURATION", value_parser = time_to_live)]
+    ttl: Option<i64>,
     /// Wait for the job to end and print its result, as `job wait` does
     #[arg(long)]
     wait: bool,
@@ -66,7 +67,7 @@ pub(super) async fn run(context: &Context, arguments: SubmitArgs) -> Result<Exit
         .with("reuse", arguments.reuse.then_some(true))
         .with("delay", arguments.delay)
         .with("priority", arguments.priority)
-        .with("ttl", arguments.ttl);
+        .with("ttl", arguments.ttl.map(|ms| format!("{ms}ms")));
 
     let api = Api::connect(context, &arguments.urls).await?;
     let job: Job = call_creating(&api, queue, queue, request).await?;

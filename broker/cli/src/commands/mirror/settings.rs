@@ -7,11 +7,9 @@ use std::{
 
 use alluvium_api::mirrors::MirrorSettings;
 use alluvium_cli_connection::{context::Context, properties, settings::parse_brokers};
-use alluvium_cli_terminal::{
-    output::{Column, Report, count_of},
-    units::plain_value,
-};
+use alluvium_cli_terminal::output::{Column, Report, count_of};
 use alluvium_client::failure::Failure;
+use alluvium_formats::setting_units::plain_value;
 use hyper::Method;
 use serde_json::json;
 

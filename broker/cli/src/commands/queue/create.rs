@@ -16,7 +16,7 @@ use alluvium_cli_terminal::{
 };
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::topic_names::creation_error;
-use alluvium_formats::time::parse_seconds_or_duration;
+use alluvium_formats::quantity::time_to_live;
 use clap::Args;
 use hyper::Method;
 use serde_json::json;
@@ -57,8 +57,8 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "DURATION")]
     lock: Option<String>,
     /// Dead-letter a record that is still waiting after this long
-    #[arg(long, value_name = "DURATION")]
-    ttl: Option<String>,
+    #[arg(long, value_name = "DURATION", value_parser = time_to_live)]
+    ttl: Option<i64>,
     /// Reject appends to a partition that has this many unfinished records
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     max_records: Option<i64>,
@@ -136,7 +136,7 @@ async fn plan_declaration(context: &Context, arguments: &mut CreateArgs) -> Resu
 
 /// The changes whose losses the user must see first: on a topic that exists, a shorter time to live drops records.
 fn risky_changes(arguments: &CreateArgs, queue: &QueueName) -> Vec<Change> {
-    let Some(ttl_ms) = arguments.ttl.as_deref().and_then(parse_seconds_or_duration) else {
+    let Some(ttl_ms) = arguments.ttl else {
         return Vec::new();
     };
     // A virtual host other than `/` remains in the arguments only for a new queue, which has no records.
@@ -158,7 +158,7 @@ fn request_body(arguments: CreateArgs) -> NewQueue {
         attempts: arguments.attempts,
         backoff: arguments.backoff.map(raw_json),
         lock: arguments.lock.map(raw_json),
-        ttl: arguments.ttl.map(raw_json),
+        ttl: arguments.ttl.map(|ms| raw_json(format!("{ms}ms"))),
         max_records: arguments.max_records,
         order: arguments.order,
     }

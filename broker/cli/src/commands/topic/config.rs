@@ -64,7 +64,7 @@ pub(crate) struct SetArgs {
     #[arg(value_name = "TOPIC")]
     topic: String,
     /// Settings, such as retention.ms=30d or retention.bytes=5GiB
-    #[arg(required = true, value_name = "KEY=VALUE", value_parser = alluvium_cli_terminal::units::plain_pair)]
+    #[arg(required = true, value_name = "KEY=VALUE", value_parser = alluvium_formats::setting_units::plain_pair)]
     settings: Vec<String>,
     #[command(flatten)]
     consent: Consent,

@@ -45,7 +45,7 @@ pub(crate) struct CreateArgs {
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(i16).range(1..))]
     replication_factor: Option<i16>,
     /// A setting of the topic, such as -c retention.ms=30d; may be repeated
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = alluvium_cli_terminal::units::plain_pair)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = alluvium_formats::setting_units::plain_pair)]
     config: Vec<String>,
     /// Succeed if the topic already exists
     #[arg(long)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use alluvium_cli_terminal::{notice::note, output::Report};
 use alluvium_client::{Client, TopicPartition, failure::Failure};
 use alluvium_formats::{
-    offset_spec::{Bound, OffsetSpec, timestamp_hint},
+    offset_spec::{Bound, OffsetSpec, time_of_day_hint, timestamp_hint},
     time::UTC_ASSUMED,
 };
 
@@ -18,7 +18,7 @@ pub(super) fn parse_position(option: &str, text: &str, now_ms: i64) -> Result<Bo
 
     let (spec, utc_assumed) = OffsetSpec::parse(text, now_ms).map_err(|reason| invalid(&reason))?;
     if spec.to.is_some() {
-        return Err(invalid("expected a single position, not a range"));
+        return Err(invalid(&format!("expected a single position, not a range{}", time_of_day_hint(text))));
     }
 
     if utc_assumed {

@@ -9,6 +9,7 @@ use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::{
     confirmation::confirm,
     error::CommandError,
+    notice::note,
     output::{Column, Report, count_of},
 };
 use alluvium_client::{
@@ -16,7 +17,7 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_formats::offset_spec::Bound;
+use alluvium_formats::{offset_spec::Bound, time_zone::TimeZone};
 use alluvium_protocol::{
     ErrorCode,
     messages::{describe_configs::DescribeConfigsResult, metadata::MetadataTopic},
@@ -96,6 +97,10 @@ struct Outcome {
 
 pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit, CommandError> {
     let bound = arguments.bound(context.clock.now_ms())?;
+    if let Bound::Time(_) = bound {
+        note(format!("--before {} is {}", arguments.before, bound.describe(&TimeZone::UTC)));
+    }
+
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new("topic trim", &COLUMNS);
 

@@ -241,7 +241,8 @@ impl Reset {
             other => {
                 let duration = other.strip_prefix("by_duration:p")?;
                 let (days, time) = duration.split_once('t').unwrap_or((duration, ""));
-                if days.contains(['h', 'm', 's']) {
+                let is_iso = duration.chars().all(|it| it.is_ascii_digit() || "wdthms".contains(it));
+                if !is_iso || days.contains(['h', 'm', 's']) {
                     return None;
                 }
                 parse_duration(&format!("{days}{time}")).map(Self::Back)

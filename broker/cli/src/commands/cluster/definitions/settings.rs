@@ -1,7 +1,7 @@
 //! Which settings the file of `cluster export` and `cluster apply` may have, their normal form, and which can delete records.
 
-use alluvium_cli_terminal::units::plain_value;
 use alluvium_config::group;
+use alluvium_formats::setting_units::plain_value;
 use log_store::config::{SCHEMA_OWNER, TopicSetting};
 use metadata::access::{Quota, Rate};
 

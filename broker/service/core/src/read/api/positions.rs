@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use alluvium_formats::offset_spec::{Bound, OffsetSpec};
+use alluvium_formats::offset_spec::{Bound, OffsetSpec, is_padded_time};
 use alluvium_protocol::ErrorCode;
 use log_store::LeaderEpoch;
 
@@ -51,14 +51,18 @@ impl Position {
         match OffsetSpec::parse(text, caller.broker.clock.now_ms()) {
             Ok((OffsetSpec { from, to: None }, _)) => Ok(Self::Relative(from)),
             _ => Err(ServiceError::invalid(format!(
-                "'{text:.100}' is not a valid position: use start, end, 10, -5, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
+                "'{text:.100}' is not a valid position: use start, end, 10, -5, 2026-02-14T08:00Z, 1h30m ago or 0:12,1:40"
             ))),
         }
     }
 }
 
-/// The inverse of [`format_with_epochs`].
+/// The inverse of [`format_with_epochs`]. That never writes `01:30`, which is a time of day.
 pub fn parse_cursor(text: &str) -> Option<(Positions, Epochs)> {
+    if is_padded_time(text) {
+        return None;
+    }
+
     let mut positions = Positions::new();
     let mut epochs = Epochs::new();
     for pair in text.split(',') {

@@ -65,7 +65,7 @@ fn dialect(text: &str) -> Result<Pattern, String> {
         return interval(parse_duration(&duration.trim().to_ascii_lowercase()));
     }
     if let Some(rate) = argument_of("RATE") {
-        return interval(rate_ms(rate));
+        return interval(parse_duration(&rate.to_ascii_lowercase()));
     }
 
     let enclosed = argument_of("CRON");
@@ -80,17 +80,6 @@ fn dialect(text: &str) -> Result<Pattern, String> {
         (count, false) => return Err(format!("it must have 5 to 7 fields, not {count}")),
     }
     Ok(Pattern::Calendar(calendar(fields, is_aws)?.into()))
-}
-
-fn rate_ms(rate: &str) -> Option<i64> {
-    let (count, unit) = rate.trim().split_once(' ')?;
-    let unit_ms = match unit.trim() {
-        "MINUTE" | "MINUTES" => 60_000,
-        "HOUR" | "HOURS" => 3_600_000,
-        "DAY" | "DAYS" => 86_400_000,
-        _ => return None,
-    };
-    count.parse::<i64>().ok()?.checked_mul(unit_ms)
 }
 
 fn interval(ms: Option<i64>) -> Result<Pattern, String> {
