@@ -354,17 +354,6 @@ fn the_bucket_and_its_outage_are_shown() {
 
 #[test]
 #[ignore = ".ci/run interop"]
-fn typed_times_and_settings_keep_their_units() {
-    let mut node = Command::new("node");
-    node.arg(toolchain::sources().join("js/console/parsing.mjs"));
-    node.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/http/src/console/format.js"));
-
-    let printed = run_within(60, &mut node, "");
-    assert!(printed.success, "{}", printed.stderr);
-}
-
-#[test]
-#[ignore = ".ci/run interop"]
 fn a_change_that_can_lock_the_user_out_is_confirmed() {
     let broker = start_secured(&[]);
     browse("lockout", &broker.http, &[PASSWORD]);

@@ -3,7 +3,8 @@
 import { cluster, read, send } from "./api.js";
 import { ask, checkbox, choice, field, options } from "./dialog.js";
 import { badge, button, empty, h, link, span, update } from "./dom.js";
-import { parseSetting, settingValue } from "./format.js";
+import { settingValue } from "./format.js";
+import { plainSetting } from "./grammar.js";
 import { runUnlessLossy } from "./losses.js";
 import { byRelevance, SETTING_COLUMNS, unitsOf } from "./settings.js";
 import { listing, selected } from "./table.js";
@@ -26,7 +27,7 @@ function edit(broker, { name, value, meaning, source }) {
     choice("Apply to", "scope", { all: "All brokers", one: `Only broker ${broker}` }, hasOwn ? "one" : "all"),
   ];
   const element = ask(`Change ${name}`, content, "Save", async (values) => {
-    const next = values.value === '""' ? "" : parseSetting(name, values.value) || null;
+    const next = values.value === '""' ? "" : (await plainSetting(name, values.value)) || null;
     const settings = { [name]: next };
     const node = values.scope === "one" ? broker : null;
     const scope = node === null ? "all brokers" : `broker ${node}`;

@@ -7,15 +7,21 @@ import { read } from "./api.js";
 /** A time without a zone is in the browser's zone, like the times shown. @param {Record<string, string>} question */
 function ask(question) {
   const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
-  return read(`parse?${new URLSearchParams({ ...question, zone })}`);
+  return read("parse", { method: "POST", body: { ...question, zone } });
 }
 
 /**
  * Gives milliseconds since 1970 for a time, milliseconds for a duration, and bytes for a size. A position, which is an offset, a distance or
  * a time, comes in the API's syntax, where a time is an instant such as `@2026-02-14T07:00:00.000Z`. Bad input throws the broker's message.
- * @template {"time" | "duration" | "size" | "position"} Kind
+ * A retention is a duration, or -1 for `unlimited`.
+ * @template {"time" | "duration" | "retention" | "size" | "position"} Kind
  * @param {Kind} kind @param {string} text @returns {Promise<Understood<Kind extends "position" ? string : number>>}
  */
 export async function understand(kind, text) {
   return ask({ kind, text });
+}
+
+/** Converts `7d`, `2 GiB` or `unlimited` to the number that a setting or quota takes. Other text stays. @param {string} name @param {string} text @returns {Promise<string>} */
+export async function plainSetting(name, text) {
+  return (await ask({ kind: "setting", name, text })).value;
 }

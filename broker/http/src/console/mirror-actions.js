@@ -1,9 +1,10 @@
 // The dialog that creates a mirror. It first shows what will be copied.
 
-import { now, read, send } from "./api.js";
+import { read, send } from "./api.js";
 import { askWithPreview, checkbox, choice, field, row, textField } from "./dialog.js";
 import { h, notice, path } from "./dom.js";
-import { capitalized, count, label, plural, position, printable } from "./format.js";
+import { capitalized, count, label, plural, printable } from "./format.js";
+import { understand } from "./grammar.js";
 import { go } from "./route.js";
 
 /** @import { Api } from "./types.js" */
@@ -20,22 +21,15 @@ export function notices(tone, lines) {
 /** @param {string[]} names */
 const listed = (names) => names.slice(0, SHOWN_LINES).map(label).join(", ") + (names.length > SHOWN_LINES ? ", …" : "");
 
-/** A mirror stores its start position, so a relative time must become a date. @param {string} typed */
-function startPosition(typed) {
-  const text = position(typed);
-  const ago = /^@-(\d+)ms$/.exec(text);
-  return ago ? `@${new Date(now() - Number(ago[1])).toISOString()}` : text;
-}
-
-/** @param {Record<string, string>} values @returns {Record<string, string>} */
-function settingsOf(values) {
+/** @param {Record<string, string>} values @returns {Promise<Record<string, string>>} */
+async function settingsOf(values) {
   const usesSasl = values.protocol.startsWith("SASL");
   const usesTokens = usesSasl && values.mechanism === "OAUTHBEARER";
   const all = [
     ["bootstrap.servers", values.source.trim()],
     ["topics", values.topics.trim()],
     ["groups", values.groups.trim()],
-    ["start.position", startPosition(values.start)],
+    ["start.position", values.start.trim() && (await understand("position", values.start)).value],
     ["acls.enable", values.acls && "true"],
     ["security.protocol", values.protocol],
     ["sasl.mechanism", usesSasl && values.mechanism],
@@ -92,7 +86,7 @@ export function newMirror() {
   ];
   askWithPreview("New mirror", content, async (values) => {
     const name = values.mirror.trim();
-    const body = { settings: settingsOf(values) };
+    const body = { settings: await settingsOf(values) };
     /** @type {Plan} */
     const plan = await read(path`mirrors/${name}?dry_run=true`, { method: "PUT", body });
     async function run() {

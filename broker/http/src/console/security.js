@@ -4,7 +4,8 @@ import { aclsView, checkView, confirmLockouts, grant, readAcls, resourceOf } fro
 import { read, send } from "./api.js";
 import { ask, choice, confirmByName, field, row, whenLoaded } from "./dialog.js";
 import { button, empty, h, link, notice, path, span } from "./dom.js";
-import { byteRate, label, parseSetting, rate } from "./format.js";
+import { byteRate, label, rate } from "./format.js";
+import { plainSetting } from "./grammar.js";
 import { routesOfUser } from "./forwarding.js";
 import { tabs } from "./route.js";
 import { listing, selected } from "./table.js";
@@ -100,7 +101,7 @@ function setQuota() {
     field("Limit", "limit", { required: true }, "A number, or for bytes a size such as 10 MB. It applies on each broker."),
   ];
   ask("Set a quota", content, "Save", async ({ type, name, quota, limit }) => {
-    const value = Number(parseSetting(quota, limit.replace(/\/s$/, "")));
+    const value = Number(await plainSetting(quota, limit));
     if (!Number.isFinite(value)) throw new Error(`The limit '${limit}' is not a number or a size.`);
     await changeQuota({ [type]: name || null }, quota, value);
     return "The quota was set.";

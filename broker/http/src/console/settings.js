@@ -3,7 +3,8 @@
 import { read, send } from "./api.js";
 import { ask, field } from "./dialog.js";
 import { badge, button, empty, h, span } from "./dom.js";
-import { label, parseSetting, printable, settingValue } from "./format.js";
+import { label, printable, settingValue } from "./format.js";
+import { plainSetting } from "./grammar.js";
 import { runUnlessLossy } from "./losses.js";
 import { readQueue, warnings } from "./queue.js";
 import { listing, selected } from "./table.js";
@@ -61,7 +62,7 @@ function edit(page, resource, setting) {
     field("Value", "value", { value: settingValue(name, value) }, `${unitsOf(name)}Leave it empty to restore the ${origin}.`),
   ];
   const element = ask(`Change ${name}`, content, "Save", async (it) => {
-    const settings = { [name]: it.value === '""' ? "" : parseSetting(name, it.value) || null };
+    const settings = { [name]: it.value === '""' ? "" : (await plainSetting(name, it.value)) || null };
     const change = page.section === "topics" ? { topic_settings: { topic: page.name, settings } } : { group_settings: { group: page.name, settings } };
     const shown = settings[name] ? settingValue(name, settings[name]) : `its ${origin}`;
     return runUnlessLossy([change], `Set ${name} to ${shown}?`, "Save anyway", async () => {

@@ -6,7 +6,8 @@ import { trafficCharts, windowChoice, windowOf } from "./chart.js";
 import { askWithPreview, field, row } from "./dialog.js";
 import { badge, button, empty, figures, h, link, meter, notice, path, span } from "./dom.js";
 import { marksOf, readEvents } from "./events.js";
-import { count, NONE, plural, position, POSITION_HELP, rate, size, sum } from "./format.js";
+import { count, NONE, plural, POSITION_HELP, rate, size, sum } from "./format.js";
+import { understand } from "./grammar.js";
 import { groupsList } from "./groups.js";
 import { live } from "./live.js";
 import { confirmLoss, lossNotices } from "./losses.js";
@@ -40,7 +41,8 @@ function trim(name) {
   const content = row(field("Delete records before", "before", { required: true }, POSITION_HELP), field("Partition", "partition", { type: "number", min: 0, placeholder: "all" }));
   askWithPreview(`Trim topic ${name}`, content, async (it) => {
     const to = path`topics/${name}/trim`;
-    const body = { before: position(it.before), partition: it.partition ? Number(it.partition) : null, preview: true };
+    const position = await understand("position", it.before);
+    const body = { before: position.value, partition: it.partition ? Number(it.partition) : null, preview: true };
     /** @type {Api["Trimmed"]} */
     const { records, before, topic_id } = await read(to, { method: "POST", body });
     const offsets = Object.fromEntries(String(before).split(",").map((pair) => pair.split(":").map(Number)));

@@ -4,7 +4,8 @@ import { read, send } from "./api.js";
 import { sparkline } from "./chart.js";
 import { ask, checkbox, choice, field, row, textField } from "./dialog.js";
 import { badge, button, empty, h, link, path, search, span } from "./dom.js";
-import { count, NONE, parseSetting, rate, settingValue, size } from "./format.js";
+import { count, NONE, rate, settingValue, size } from "./format.js";
+import { understand } from "./grammar.js";
 import { go } from "./route.js";
 import { listing } from "./table.js";
 import { undeleteTopic } from "./undelete.js";
@@ -50,7 +51,7 @@ function parseSettings(text) {
   return text.split("\n").filter((line) => line.trim()).map((line) => {
     const [, name, value] = /^\s*([^=\s]+)\s*=(.*)$/.exec(line) ?? [];
     if (!name) throw new Error(`Write each setting as NAME=VALUE, not as '${line}'.`);
-    return [name, parseSetting(name, value)];
+    return [name, value.trim()];
   });
 }
 
@@ -66,7 +67,8 @@ export function newTopic() {
     textField("Other settings", "settings", "", { placeholder: "max.message.bytes=2MiB" }, "One NAME=VALUE per line"),
   ];
   ask("New topic", content, "Create", async (it) => {
-    const given = [["retention.ms", parseSetting("retention.ms", it.retention)], ["cleanup.policy", it.policy]].filter(([, value]) => value);
+    const retentionMs = it.retention.trim() && String((await understand("retention", it.retention)).value);
+    const given = [["retention.ms", retentionMs], ["cleanup.policy", it.policy]].filter(([, value]) => value);
     const [name, settings] = [it.topic.trim(), Object.fromEntries([...given, ...parseSettings(it.settings)])];
     await send("POST", "topics", { name, partitions: Number(it.partitions) || null, replicas: Number(it.replicas) || null, settings });
     go(path`topics/${name}`);

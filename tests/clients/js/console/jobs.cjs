@@ -70,10 +70,10 @@ exports.createAndProduce = async ({ page, open, sees, press, type, toggle, inspe
   await press("New topic");
   await type("Name", "mail");
   await type("Partitions", "2");
-  await type("Retention", "soon");
+  await type("Retention", "7");
   await type("Other settings", "max.message.bytes=2MiB");
   await press("Create");
-  await sees("a whole number");
+  await sees("'7' is not a duration");
   await inspect("new-topic");
   await type("Retention", "3d\n");
   await sees("No records yet");
@@ -119,7 +119,7 @@ exports.createAndProduce = async ({ page, open, sees, press, type, toggle, inspe
 
   await press("Settings");
   await press("Edit retention.ms");
-  await type("Value", "90 minutes\n");
+  await type("Value", "1h30m\n");
   await page.getByRole("cell", { name: "90 minutes" }).waitFor();
   await press("Edit retention.ms");
   await type("Value", "30\n");

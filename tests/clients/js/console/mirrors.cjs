@@ -21,7 +21,7 @@ exports.migrate = async ({ page, open, sees, press, type, inspect, api }, source
   await type("Source", sourceBootstrap);
   await type("Copy from", "yesterday-ish");
   await press("Preview");
-  await sees(/is not start, end or a time/);
+  await sees(/is not a valid offset or time/);
   await type("Copy from", "2d ago");
   const capitalize = async (texts) => texts.map((await import("/console/format.js")).capitalized);
   assert.deepEqual(await page.evaluate(capitalize, ["the end.", "views-0 is full", "start.position is bad"]), ["The end.", "views-0 is full", "start.position is bad"]);
