@@ -1,5 +1,6 @@
 //! The commands that can lose records, reduce redundancy or lock a user out: their previews, prompts and traces.
 
+mod gaps;
 mod protections;
 mod records;
 mod seek;

@@ -1,0 +1,287 @@
+//! In random logs with gaps, `group lag`, `search` and `group seek --to +N` agree with what a consumer gets.
+//!
+//! The `writer` builds each log, and the `consumer` is the oracle. `ALLUVIUM_SEED=N` repeats a run.
+
+mod consumer;
+mod dice;
+mod filter;
+mod writer;
+
+use std::collections::BTreeSet;
+
+use kafka_protocol::records::Record;
+use serde_json::{Value, json};
+
+use self::{
+    consumer::{Consumed, consume},
+    dice::Dice,
+    filter::Filter,
+    writer::{Slot, Writer},
+};
+use crate::{
+    mirrors::site::Site,
+    support::{broker::Broker, machine::heavy_test, peer::Connection, seed::seed, wait::poll},
+};
+
+/// Each `Ending` occurs twice with compaction, and twice without.
+const ROUNDS: usize = 12;
+const GROUPS: usize = 6;
+const FILTERS: usize = 2;
+const SKIPS: usize = 4;
+const NO_MATCH: i32 = 7;
+
+/// Why a consumer does not get an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Gap {
+    Marker,
+    Aborted,
+    Open,
+    /// A committed record after the first of an open transaction.
+    HeldBack,
+    Compacted,
+    Trimmed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Ending {
+    Stable,
+    OpenUntilTrim,
+    OpenThroughout,
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn lag_search_and_skip_agree_with_a_consumer_of_random_logs() {
+    let _turn = heavy_test();
+    let dice = &mut Dice(seed());
+    let broker = Broker::ephemeral_with(&[
+        "--set=offsets.topic.num.partitions=1",
+        "--set=transaction.state.log.num.partitions=1",
+        "--set=log.cleaner.backoff.ms=50",
+    ]);
+    let site = Site::at(&broker.bootstrap);
+
+    let mut findings = Findings::default();
+    for round in 0..ROUNDS {
+        let ending = [Ending::Stable, Ending::OpenUntilTrim, Ending::OpenThroughout][round % 3];
+        play(&site, &format!("log-{round}"), round % 2 == 1, ending, dice, &mut findings);
+    }
+
+    let every_gap = [Gap::Marker, Gap::Aborted, Gap::Open, Gap::HeldBack, Gap::Compacted, Gap::Trimmed];
+    assert_eq!(findings.gaps, BTreeSet::from(every_gap));
+    assert!(findings.exact_losses > 0, "no loss with gaps was counted in records");
+    // On a busy machine, the broker's periodic measurement can run out of time just after a trim.
+    assert!(findings.overstated.len() <= 1, "losses were counted in offsets: {:?}", findings.overstated);
+}
+
+#[derive(Default)]
+struct Findings {
+    gaps: BTreeSet<Gap>,
+    /// The losses that included a gap, and did not count it.
+    exact_losses: usize,
+    /// The topics in which a loss counted a gap, although the broker had examined the offsets.
+    overstated: BTreeSet<String>,
+}
+
+/// Builds one log, and compares the commands with the consumer before and after a trim.
+fn play(
+    site: &Site,
+    topic: &str,
+    is_compacted: bool,
+    ending: Ending,
+    dice: &mut Dice,
+    findings: &mut Findings,
+) {
+    let mut writer = Writer::new(site, topic, is_compacted);
+    writer.write(dice, 30);
+    if is_compacted {
+        writer.compact();
+    }
+    writer.write(dice, 10);
+    if ending != Ending::Stable {
+        writer.begin_lasting(dice);
+        writer.write(dice, 8);
+    }
+    println!("{topic}, compacted: {is_compacted}, {ending:?}: {:?}", writer.slots);
+
+    let connection = Connection::open(&site.bootstrap()).expect("a connection");
+    let mut log = Log { site, topic, connection, start: 0 };
+    let gaps = log.gaps(&writer.slots);
+    assert!(is_compacted || !gaps.contains(&Gap::Compacted), "the consumer misses a record of {topic}");
+    findings.gaps.extend(gaps);
+
+    let groups = log.commit_groups("early", dice);
+    assert_eq!(log.check_lag(&groups), [0; GROUPS], "{topic} has lost nothing");
+    log.check_searches(&writer.plain, dice);
+    log.check_skips(dice);
+    if ending == Ending::OpenUntilTrim {
+        writer.end_lasting(dice.one_in(2));
+        assert_eq!(log.check_lag(&groups), [0; GROUPS], "{topic} has lost nothing");
+    }
+
+    let before = log.consume(0);
+    log.start = 1 + dice.below(before.last_stable);
+    site.ok(&format!("topic trim {topic} --before {} --yes", log.start));
+    findings.gaps.extend(log.gaps(&writer.slots));
+
+    // The broker has examined these groups' records. With an open transaction, it may count the offsets instead.
+    for (group, lost) in groups.iter().zip(log.check_lag(&groups)) {
+        let deleted = group.committed..log.start;
+        let records = before.records.iter().filter(|record| deleted.contains(&record.offset)).count() as i64;
+        let offsets = (deleted.end - deleted.start).max(0);
+        assert!((records..=offsets).contains(&lost), "{group:?} lost {records} in {deleted:?}, not {lost}");
+
+        if lost == records && records < offsets {
+            findings.exact_losses += 1;
+        } else if lost > records && ending != Ending::OpenThroughout {
+            findings.overstated.insert(topic.to_owned());
+        }
+    }
+
+    // Nobody can tell what the deleted offsets held for groups that commit afterwards.
+    let groups = log.commit_groups("late", dice);
+    let offsets: Vec<i64> = groups.iter().map(|group| (log.start - group.committed).max(0)).collect();
+    assert_eq!(log.check_lag(&groups), offsets, "{groups:?}");
+    log.check_searches(&writer.plain, dice);
+    log.check_skips(dice);
+}
+
+#[derive(Debug)]
+struct Group {
+    name: String,
+    committed: i64,
+}
+
+/// A topic's only partition.
+struct Log<'a> {
+    site: &'a Site,
+    topic: &'a str,
+    connection: Connection,
+    start: i64,
+}
+
+impl Log<'_> {
+    /// What a group gets that has committed this offset, with `auto.offset.reset=earliest`.
+    fn consume(&mut self, committed: i64) -> Consumed {
+        consume(&mut self.connection, self.topic, committed.max(self.start))
+    }
+
+    fn gaps(&mut self, slots: &[Slot]) -> BTreeSet<Gap> {
+        let Consumed { records, last_stable, .. } = self.consume(0);
+        let mut gaps = BTreeSet::new();
+        for (offset, slot) in (0_i64..).zip(slots) {
+            if records.iter().any(|record| record.offset == offset) {
+                assert_eq!(*slot, Slot::Committed, "the consumer gets offset {offset} of {}", self.topic);
+                continue;
+            }
+
+            gaps.insert(match slot {
+                _ if offset < self.start => Gap::Trimmed,
+                Slot::Marker => Gap::Marker,
+                Slot::Aborted => Gap::Aborted,
+                Slot::Open(_) => Gap::Open,
+                Slot::Committed if offset >= last_stable => Gap::HeldBack,
+                Slot::Committed => Gap::Compacted,
+            });
+        }
+        gaps
+    }
+
+    /// The first group is at offset 0, the second has just read the last record, and the others are anywhere.
+    fn commit_groups(&mut self, prefix: &str, dice: &mut Dice) -> Vec<Group> {
+        let all = self.consume(0);
+        let mut offsets = vec![0, all.records.last().map_or(self.start, |record| record.offset + 1)];
+        offsets.resize_with(GROUPS, || dice.below(all.high_watermark + 1));
+
+        let mut groups = Vec::new();
+        for (index, committed) in offsets.into_iter().enumerate() {
+            let name = format!("{}-{prefix}-{index}", self.topic);
+            self.site.commit(&name, self.topic, committed);
+            groups.push(Group { name, committed });
+        }
+        groups
+    }
+
+    /// The lag is what the consumer gets. Each offset from an open transaction on adds one, and makes the lag an upper
+    /// bound. Returns each group's `lost`.
+    fn check_lag(&mut self, groups: &[Group]) -> Vec<i64> {
+        let mut expected = Vec::new();
+        for Group { name, committed } in groups {
+            let Consumed { records, last_stable, high_watermark } = self.consume(*committed);
+            let undecided = high_watermark - last_stable.max(*committed);
+            expected.push(json!([name, committed, records.len() as i64 + undecided, undecided > 0]));
+        }
+
+        // A broker that runs out of time marks its count as an upper bound, and continues it for the next request.
+        let names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
+        let measure = || rows(&self.site.ok(&format!("group lag {} -O json", names.join(" "))));
+        let is_counted = |rows: &Vec<Value>| {
+            rows.iter().zip(&expected).all(|(row, wanted)| row["upper_bound"] != true || wanted[3] == true)
+        };
+        let rows = poll(|| Some(measure()).filter(is_counted)).unwrap_or_else(measure);
+
+        let figures =
+            |row: &Value| json!([row["group"], row["committed"], row["lag"], row["upper_bound"] == true]);
+        assert_eq!(rows.iter().map(figures).collect::<Vec<_>>(), expected, "from offset {}", self.start);
+        rows.iter().map(|row| row["lost"].as_i64().expect("a known loss")).collect()
+    }
+
+    /// A search finds what the consumer gets. It does not wait for an open transaction, so it also finds the `plain`
+    /// records behind one, which the consumer gets however the transaction ends.
+    fn check_searches(&mut self, plain: &[Record], dice: &mut Dice) {
+        for _ in 0..FILTERS {
+            let filter = Filter::random(dice);
+            let all = self.consume(0);
+            let from = if dice.one_in(2) { 0 } else { dice.below(all.high_watermark) };
+            let mut records = self.consume(from).records;
+            let held_back = from.max(all.last_stable)..;
+            records.extend(plain.iter().filter(|record| held_back.contains(&record.offset)).cloned());
+
+            for (is_inverted, flag) in [(false, ""), (true, " --invert")] {
+                let matches = records.iter().filter(|record| filter.matches(record) != is_inverted);
+                let offsets: Vec<String> = matches.map(|record| format!("{},", record.offset)).collect();
+                let code = if offsets.is_empty() { NO_MATCH } else { 0 };
+
+                let line = format!("search {} -o {from} {}{flag} -f %o,", self.topic, filter.flags());
+                let found = self.site.run(&line);
+                assert_eq!(
+                    (found.code, found.stdout),
+                    (Some(code), offsets.concat()),
+                    "{line}: {}",
+                    found.stderr
+                );
+            }
+        }
+    }
+
+    /// A skip shows the next record, and ends just after the last record that it passes.
+    fn check_skips(&mut self, dice: &mut Dice) {
+        let group = format!("{}-skipping", self.topic);
+        let end = self.consume(0).high_watermark;
+        for _ in 0..SKIPS {
+            let committed = dice.below(end + 1);
+            let count: usize = dice.pick(&[1, 1, 2, 5, 20]);
+            self.site.commit(&group, self.topic, committed);
+
+            let mut passed = self.consume(committed).records;
+            passed.truncate(count);
+            let to = passed.last().map_or(committed.max(self.start), |record| record.offset + 1);
+            let announcement = match passed.first() {
+                Some(next) => format!("{}-0 has offset {},", self.topic, next.offset),
+                None => format!("{}-0 has no record to skip", self.topic),
+            };
+
+            let ran = self.site.run(&format!("group seek {group} --to +{count} -O json"));
+            let what = format!("{group}, +{count} from {committed}: {}{}", ran.stdout, ran.stderr);
+            assert!(ran.success && ran.stderr.contains(&announcement), "{announcement}: {what}");
+            let row = rows(&ran.stdout).remove(0);
+            assert_eq!(json!([row["then"], row["skipped"]]), json!([to, passed.len()]), "{what}");
+            assert_eq!(self.site.committed(&group, self.topic).0, to, "{what}");
+        }
+    }
+}
+
+fn rows(printed: &str) -> Vec<Value> {
+    let mut document: Value = serde_json::from_str(printed).expect("JSON");
+    serde_json::from_value(document["data"].take()).expect("rows")
+}
