@@ -33,6 +33,7 @@ mod readme;
 mod reference;
 mod schemas;
 mod search;
+mod seek_failover;
 mod suggestions;
 mod tables;
 mod topics;
