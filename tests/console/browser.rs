@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::{PASSWORD, base_of, call_as, produce, run, start, start_secured, with_http};
 use crate::{
     amqp::{self, client::Client},
+    mirrors::site::Site,
     support::{
         broker::{Broker, program},
         cluster::{Cluster, StopMode},
@@ -151,6 +152,43 @@ fn topics_records_groups_and_dead_letters_are_managed_by_keyboard() {
     for scenario in ["createAndProduce", "replayGroup", "redriveOne"] {
         browse(scenario, base, &[]);
     }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn lag_search_and_seek_show_the_figures_of_the_cli_in_another_time_zone() {
+    let broker = start(&[]);
+    let site = Site::at(&broker.bootstrap);
+
+    // Seven committed records, an aborted one and four markers.
+    site.ok("topic create payments -p 1");
+    site.write_transactions("payments");
+    for id in ["till", "shop"] {
+        site.ok(&format!("produce payments --tx={id} a b c"));
+        site.wait_until_stable("payments");
+    }
+    site.commit("ledger", "payments", 0);
+
+    site.ok("topic create parcels -p 2");
+    site.ok("produce parcels -p 0 a b c");
+    site.ok("produce parcels -p 1 d e");
+    site.commit("shipping", "parcels", 1);
+
+    site.ok("topic create visits -p 1");
+    run(&broker.bootstrap, "produce visits", &"x\n".repeat(30));
+    site.commit("audit", "visits", 3);
+    site.ok("topic trim visits --before 23 --yes");
+
+    // One record for each hour of 2026-02-14 UTC.
+    site.ok("topic create invoices -p 1 --config retention.ms=-1");
+    let invoice = |hour: i64| {
+        let value = if hour % 2 == 0 { "overdue" } else { "paid" };
+        json!({"timestamp": 1_771_027_200_000 + hour * 3_600_000, "value": value})
+    };
+    produce(&broker.http, "invoices", (0..24).map(invoice));
+    site.commit("billing", "invoices", 17);
+
+    browse("sameFigures", &broker.http, &[&program().to_string_lossy(), &broker.bootstrap]);
 }
 
 #[test]
