@@ -6,7 +6,10 @@ use super::{
     harness::{EARLIEST, Tiered, entries},
     operator::{MANUAL_UPLOADS, fails, start_clone},
 };
-use crate::support::{http::each, wait::eventually};
+use crate::support::{
+    http::{each, ok},
+    wait::eventually,
+};
 
 pub(super) fn wait_for_archive(tiered: &Tiered) {
     eventually("the archive exists", || tiered.run("tier flush").success);
@@ -25,6 +28,11 @@ fn create(tiered: &Tiered, topic: &str, records: i64) {
 
 fn deleted(tiered: &Tiered, field: &str) -> Value {
     each(&tiered.json("topic list --deleted")["data"], field)
+}
+
+/// What the broker's preview says about undoing a change.
+fn prospect(tiered: &Tiered, change: Value) -> Value {
+    ok(&tiered.urls[0], "POST /v1/preview", json!({"changes": [change]}))["undo"].clone()
 }
 
 #[test]
@@ -135,6 +143,30 @@ fn a_deletion_during_an_outage_is_rejected_until_the_last_records_are_uploaded()
     tiered.ok("topic undelete t");
     tiered.assert_log("t", 0..30);
     assert_eq!(tiered.committed("g", "t").0, 20);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_preview_says_which_deletions_an_outage_refuses() {
+    let tiered = start();
+    create(&tiered, "t", 10);
+    tiered.ok("topic create local -p 1 -c remote.storage.enable=false");
+    tiered.ok("tier flush");
+    tiered.append("t", 10..20, 1);
+    let delete = |topic: &str| prospect(&tiered, json!({"delete_topic": {"topic": topic}}));
+    let trim = |before: i64| prospect(&tiered, json!({"trim": {"topic": "t", "before": {"0": before}}}));
+    assert_eq!(delete("t")["outcome"], "undoable");
+    assert_eq!(delete("local"), json!({"outcome": "final", "text": "Deleted records cannot be restored."}));
+
+    tiered.begin_outage();
+    assert_eq!(delete("t")["outcome"], "refused");
+    assert_eq!(trim(11)["outcome"], "refused");
+    assert_eq!(trim(10)["outcome"], "undoable");
+    for line in ["topic delete t", "topic trim t -p 0 --before 11"] {
+        fails(&tiered, line, 2, "The deletion is refused");
+    }
+    fails(&tiered, "topic delete t --purge", 2, "cannot be restored");
+    tiered.end_outage();
 }
 
 #[test]

@@ -77,6 +77,25 @@ pub struct LossPreview {
     pub losses: Vec<RecordLoss>,
     /// The same in at most 20 lines of text, as the command line and the console show it.
     pub lines: Vec<String>,
+    /// Null unless records, a topic or a queue would be deleted.
+    #[serde(default)]
+    pub undo: Option<UndoProspect>,
+}
+
+/// Whether the changes can be undone.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UndoProspect {
+    /// `undoable`, `partial`, `final`, `unknown`, or `refused` if the broker would refuse a deletion that it cannot undo.
+    pub outcome: String,
+    /// The same in sentences, as the command line and the console show it.
+    pub text: String,
+}
+
+impl UndoProspect {
+    pub fn is_refusal(&self) -> bool {
+        self.outcome == "refused"
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

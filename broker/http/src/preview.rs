@@ -1,6 +1,6 @@
 //! The endpoint that says what a change would lose.
 
-use alluvium_api::preview::{LossPreview, PlannedChange, PlannedChanges, RecordLoss};
+use alluvium_api::preview::{LossPreview, PlannedChange, PlannedChanges, RecordLoss, UndoProspect};
 use alluvium_service::{
     error::ServiceError,
     operations::preview::{self, Change, Loss},
@@ -29,9 +29,12 @@ async fn preview_changes(user: User, Sent(mut planned): Sent<PlannedChanges>) ->
     }
 
     let changes = planned.changes.into_iter().map(service_change).collect();
-    let losses = preview::preview(&user, changes).await;
+    let previewed = preview::preview(&user, changes).await;
+    let losses = previewed.losses;
     let lines = preview::lines(&losses);
-    Ok(Json(LossPreview { losses: losses.into_iter().map(record_loss).collect(), lines }))
+    let undo =
+        previewed.undo.map(|undo| UndoProspect { outcome: undo.outcome.name().to_owned(), text: undo.text });
+    Ok(Json(LossPreview { losses: losses.into_iter().map(record_loss).collect(), lines, undo }))
 }
 
 /// A preview must read a setting as the request that changes it does.

@@ -189,7 +189,7 @@ pub mod mqtt {
 
 pub mod preview {
     pub use alluvium_service_operator::preview::api::{
-        Change, Edits, Effect, Loss, caching_note, lines, preview,
+        Change, Edits, Effect, Loss, Preview, Prospect, UndoOutcome, caching_note, lines, preview,
     };
 }
 

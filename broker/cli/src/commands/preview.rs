@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 pub(crate) use alluvium_api::preview::{Edits, PlannedChange as Change};
-use alluvium_api::preview::{LossPreview, PlannedChanges};
+use alluvium_api::preview::{LossPreview, PlannedChanges, UndoProspect};
 use alluvium_cli_connection::{
     context::Context,
     http::{Api, Request},
@@ -17,6 +17,15 @@ use serde_json::json;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// This keeps a request below the broker's limits.
 const CHANGES_PER_REQUEST: usize = 1000;
+
+/// What the broker says of some changes.
+#[derive(Default)]
+pub(crate) struct Preview {
+    /// A line for each loss, or `None` if the broker has no preview.
+    pub(crate) lines: Option<Vec<String>>,
+    /// Whether the changes can be undone. Many changes take several requests, which may differ in that.
+    pub(crate) undo: Vec<UndoProspect>,
+}
 
 /// The changes that delete the records before these offsets.
 pub(crate) fn trims(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<Change> {
@@ -34,11 +43,13 @@ pub(crate) fn edits_of(changes: &[(&str, Option<&str>)]) -> Edits {
     changes.iter().map(|(name, value)| ((*name).to_owned(), value.map(str::to_owned))).collect()
 }
 
-/// Prints the losses, for a command that always asks for confirmation.
-pub(crate) async fn show(context: &Context, changes: &[Change]) {
-    for line in losses(context, changes).await.unwrap_or_default() {
+/// Prints the losses, for a command that always asks for confirmation. Returns whether the changes can be undone.
+pub(crate) async fn show(context: &Context, changes: &[Change]) -> Vec<UndoProspect> {
+    let Preview { lines, undo } = of(context, changes).await;
+    for line in lines.unwrap_or_default() {
         warn(line);
     }
+    undo
 }
 
 /// Prints the losses, asks a person at a terminal if there are any, and returns whether to go ahead. `suspected` has
@@ -59,21 +70,28 @@ pub(crate) fn uncounted(subject: &str, setting: &str) -> String {
     format!("{subject}: this change of {setting} can delete records, and this broker does not say how many.")
 }
 
-/// A line for each loss, or `None` if the broker has no preview. A failed preview does not fail the command, but
-/// counts as a loss.
+/// A line for each loss, or `None` if the broker has no preview.
 pub(crate) async fn losses(context: &Context, changes: &[Change]) -> Option<Vec<String>> {
-    if changes.is_empty() {
-        return Some(Vec::new());
-    }
-
-    let fetched = fetch(context, changes).await;
-    fetched.unwrap_or_else(|failure| Some(vec![format!("the loss is unknown: {}.", failure.message)]))
+    of(context, changes).await.lines
 }
 
-async fn fetch(context: &Context, changes: &[Change]) -> Result<Option<Vec<String>>, Failure> {
-    let Some(api) = Api::over_kafka(context).await? else { return Ok(None) };
+/// A failed preview does not fail the command, but counts as a loss.
+pub(crate) async fn of(context: &Context, changes: &[Change]) -> Preview {
+    if changes.is_empty() {
+        return Preview { lines: Some(Vec::new()), undo: Vec::new() };
+    }
+
+    fetch(context, changes).await.unwrap_or_else(|failure| Preview {
+        lines: Some(vec![format!("the loss is unknown: {}.", failure.message)]),
+        undo: Vec::new(),
+    })
+}
+
+async fn fetch(context: &Context, changes: &[Change]) -> Result<Preview, Failure> {
+    let Some(api) = Api::over_kafka(context).await? else { return Ok(Preview::default()) };
 
     let mut lines = Vec::new();
+    let mut undo = Vec::new();
     for chunk in changes.chunks(CHANGES_PER_REQUEST) {
         let body = PlannedChanges { changes: chunk.to_vec() };
         let mut request = Request::new(Method::POST, "preview".to_owned()).body(json!(body).to_string());
@@ -81,8 +99,9 @@ async fn fetch(context: &Context, changes: &[Change]) -> Result<Option<Vec<Strin
 
         let preview: LossPreview = api.call_for("preview", request).await?;
         lines.extend(preview.lines);
+        undo.extend(preview.undo);
     }
-    Ok(Some(lines))
+    Ok(Preview { lines: Some(lines), undo })
 }
 
 fn by_topic(offsets: &BTreeMap<TopicPartition, i64>) -> BTreeMap<String, BTreeMap<i32, i64>> {

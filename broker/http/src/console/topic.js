@@ -10,7 +10,7 @@ import { count, NONE, plural, POSITION_HELP, rate, size, sum } from "./format.js
 import { understand } from "./grammar.js";
 import { groupsList } from "./groups.js";
 import { live } from "./live.js";
-import { confirmLoss, lossNotices } from "./losses.js";
+import { confirmLoss, previewLosses } from "./losses.js";
 import { recordsView } from "./records.js";
 import { go, tabs } from "./route.js";
 import { subjectNames, subjectsFigure } from "./schemas.js";
@@ -18,7 +18,6 @@ import { settingsList } from "./settings.js";
 import { listing, selected } from "./table.js";
 import { sizeFigures, watchTier } from "./tier.js";
 import { condition, retention } from "./topics.js";
-import { prospect } from "./undelete.js";
 
 /** @import { Column } from "./table.js" */
 /** @import { Api, History, Page, Partition, Topic, View } from "./types.js" */
@@ -46,10 +45,10 @@ function trim(name) {
     /** @type {Api["Trimmed"]} */
     const { records, before, topic_id } = await read(to, { method: "POST", body });
     const offsets = Object.fromEntries(String(before).split(",").map((pair) => pair.split(":").map(Number)));
-    const losses = records ? await lossNotices([{ trim: { topic: name, before: offsets } }]) : [];
+    const { notices: losses, isRefused } = await previewLosses(records ? [{ trim: { topic: name, before: offsets } }] : []);
     return {
-      content: records ? [notice("warn", `This deletes ${plural(records, "record")} from ${name}. ${await prospect(name)}`), losses] : notice("plain", "No record is that old."),
-      action: records ? `Delete ${plural(records, "record")}` : undefined,
+      content: records ? [notice("warn", `This deletes ${plural(records, "record")} from ${name}.`), losses] : notice("plain", "No record is that old."),
+      action: records && !isRefused ? `Delete ${plural(records, "record")}` : undefined,
       run: async () => `${plural(/** @type {Api["Trimmed"]} */ (await send("POST", to, { before, topic_id })).records, "record")} deleted from ${name}.`,
     };
   });
@@ -101,9 +100,9 @@ function partitionsView(page) {
 /** @param {Page} page @returns {View} */
 function settingsView(page) {
   const { name } = page;
-  const consequence = async () => `All its records are deleted, and so are the offsets that groups have committed for it. ${await prospect(name)}`;
+  const consequence = "All its records are deleted, and so are the offsets that groups have committed for it.";
   const remove = () =>
-    confirmLoss([{ delete_topic: { topic: name } }], `Delete topic ${name}?`, name, consequence(), "Delete topic", async () => {
+    confirmLoss([{ delete_topic: { topic: name } }], `Delete topic ${name}?`, name, consequence, "Delete topic", async () => {
       await send("DELETE", path`topics/${name}`);
       go("topics");
       return `Topic ${name} was deleted.`;

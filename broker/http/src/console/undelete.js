@@ -1,6 +1,6 @@
 // What the bucket keeps of deleted topics and records, and the dialog that brings it back.
 
-import { now, read, send } from "./api.js";
+import { read, send } from "./api.js";
 import { ask, choice, dialog, field, whenLoaded } from "./dialog.js";
 import { notice, path } from "./dom.js";
 import { dateTime } from "./format.js";
@@ -9,15 +9,6 @@ import { go } from "./route.js";
 /** @import { Api } from "./types.js" */
 
 /** @typedef {Api["DeletedTopic"]} Deleted */
-
-/** Says whether the records that are deleted from a topic now can come back. @param {string} topic */
-export async function prospect(topic) {
-  /** @type {Api["UndeletePolicy"]} */
-  const policy = await read("undelete-policy");
-  if (policy.delay_ms == null || policy.excluded_topics.includes(topic)) return "They cannot be restored.";
-  if (policy.paused) return "Uploads are paused, so the records that are not in the bucket yet cannot be restored.";
-  return `They can be undeleted until ${dateTime(now() + policy.delay_ms)}.`;
-}
 
 /** @param {Deleted} deleted */
 function summary({ name, kind, expires_ms: expires, incomplete, has_all_groups: hasGroups }) {

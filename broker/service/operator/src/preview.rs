@@ -1,7 +1,8 @@
 //! Says what a change would lose before it is made. The command line and the console show the same sentences.
 //!
 //! `topics` and `groups` find the offsets that a change affects, and `measure` asks the leaders for their size. `readers`
-//! asks the coordinators which groups have not read them. `summary` then writes a sentence for each `loss`.
+//! asks the coordinators which groups have not read them. `summary` then writes a sentence for each `loss`, and
+//! `undo` says whether the records can be undeleted.
 //!
 //! A preview changes nothing, and never fails. It reports what it cannot measure as unknown, which is not zero.
 
@@ -17,6 +18,7 @@ mod restart;
 mod settings;
 mod summary;
 mod topics;
+mod undo;
 
 use alluvium_service_core::{broker::Broker, rpc};
 

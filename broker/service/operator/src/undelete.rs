@@ -5,11 +5,12 @@
 //!
 //! For an undelete, `calls` creates the topic, `groups` stores the offsets, and `replication` fills the replicas.
 //!
-//! `removed` does the same for trims and lowered retention.
+//! `removed` does the same for trims and lowered retention, and `prospect` tells a preview what can be undone.
 
 pub mod api;
 mod calls;
 mod groups;
+pub(crate) mod prospect;
 mod removed;
 mod tails;
 

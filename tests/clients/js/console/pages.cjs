@@ -115,7 +115,7 @@ exports.lastBroker = async ({ page, open, sees, inspect }) => {
   await inspect("last-broker");
 };
 
-exports.bucket = async ({ open, sees, inspect, api }, directory) => {
+exports.bucket = async ({ page, open, sees, press, type, inspect, api }, directory) => {
   await open("topics");
   await sees(/^[1-9].* in the bucket$/);
   await open("brokers");
@@ -130,4 +130,14 @@ exports.bucket = async ({ open, sees, inspect, api }, directory) => {
   await sees("Local size");
   await sees(/^Failing$/);
   await inspect("bucket-topic");
+
+  await open("topics/events/settings");
+  await press("Delete topic");
+  await sees("The deletion is refused");
+  assert.equal(await page.getByRole("dialog").getByRole("button", { name: "Delete topic" }).count(), 0);
+  await open("topics/events/partitions");
+  await press("Trim");
+  await type("Delete records before", "end\n");
+  await sees("The deletion is refused");
+  assert.equal(await page.getByRole("button", { name: /^Delete \d/ }).count(), 0);
 };

@@ -62,6 +62,7 @@ async function purgeAndDelete({ base, open, press, type, sees, inspect, api }, n
   await press("Settings");
   await press("Delete queue");
   await sees(topics.length ? `${topics.join(" and ")}, with all records` : "No topic is deleted");
+  await sees("cannot be restored.");
   if (kind === "named") await inspect("delete-queue");
   await type(`Type ${name} to confirm`, `${name}\n`);
   await sees(`The queue ${name} was deleted`);

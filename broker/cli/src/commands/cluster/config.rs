@@ -290,17 +290,15 @@ async fn confirm(
     let planned = [Change::BrokerSettings { node: scope.node, settings: preview::edits_of(changes) }];
     let suspected = suspected_losses(brokers, scope.source(), changes);
 
-    // The question says whether deleted records can be undeleted from the bucket. Only those of retention can.
-    let is_retention = changes.iter().all(|(key, _)| key.starts_with("log.retention."));
-    let purges = false;
-    let undo = if is_retention { Undo::before_deletion(context, purges).await? } else { Undo::default() };
-
     let is_accepted = if let Some(warning) = unchecked_node_state(changes) {
         preview::show(context, &planned).await;
         scope.consent.accepts_loss(&[warning], "Change the broker's state without the checks?").await?
     } else {
-        let question = format!("Change the settings? {}", undo.prospect_of_defaults());
-        preview::accept(context, &scope.consent, &planned, suspected, &question).await?
+        let purges = false;
+        let undo = Undo::before_deletion(context, purges).await?;
+        let preview = preview::of(context, &planned).await;
+        let question = format!("Change the settings? {}", undo.prospect(&preview.undo, purges));
+        scope.consent.accepts_loss(&preview.lines.unwrap_or(suspected), &question).await?
     };
     Ok(is_accepted)
 }

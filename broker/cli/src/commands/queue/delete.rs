@@ -10,7 +10,6 @@ use alluvium_cli_connection::{
 use alluvium_cli_terminal::{
     confirmation::Consent,
     error::CommandError,
-    notice::note,
     output::{Column, Report},
 };
 use alluvium_client::failure::Exit;
@@ -23,7 +22,7 @@ use super::{
     names::{self, VhostArgs},
     purge::show_losses,
 };
-use crate::commands::{preview::Change, topic::undo::Undo};
+use crate::commands::preview::Change;
 
 const COLUMNS: [Column; 3] =
     [Column::left("QUEUE", "queue"), Column::left("TOPICS", "topics"), Column::left("RESULT", "result")];
@@ -58,13 +57,6 @@ pub(super) async fn run(context: &Context, arguments: DeleteArgs) -> Result<Exit
         && !owned.is_empty()
     {
         target = format!("{}, with the topics {}", queue.given, json!(owned));
-
-        // If the cluster has a bucket, say for how long the topics can be undeleted. This command leaves their copies there.
-        let purges = false;
-        let undo = Undo::before_deletion(context, purges).await?;
-        if undo.has_bucket() {
-            note(undo.prospect("Its topics", owned, purges));
-        }
     }
 
     if consent.confirm_deletion(vec![target], "queue").await? {

@@ -8,7 +8,7 @@ use alluvium_cli_connection::{
 use alluvium_cli_terminal::{
     confirmation::Consent,
     error::CommandError,
-    notice::warn,
+    notice::{note, warn},
     output::{Column, Report},
 };
 use alluvium_client::failure::{Exit, Failure};
@@ -54,10 +54,14 @@ pub(super) async fn run(context: &Context, arguments: PurgeArgs) -> Result<Exit,
     report.print(&context.terminal)
 }
 
-/// Warns of the records that a change would lose, if the broker tells them.
+/// Warns of the records that a change would lose, and says whether it can be undone, if the broker tells that.
 pub(super) async fn show_losses(context: &Context, queue: &QueueName, change: Change) {
-    for line in preview::losses(context, &[change]).await.unwrap_or_default() {
+    let preview = preview::of(context, &[change]).await;
+    for line in preview.lines.unwrap_or_default() {
         warn(queue.reword(&line));
+    }
+    for prospect in preview.undo {
+        note(prospect.text);
     }
 }
 

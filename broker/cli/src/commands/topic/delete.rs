@@ -25,7 +25,11 @@ use log_store::config::DELETION_PROTECTION;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{named::resolve_or_report, purge, undo::Undo};
+use super::{
+    named::resolve_or_report,
+    purge,
+    undo::{Undo, warn_of_refusal},
+};
 use crate::commands::preview::{self, Change};
 
 const COLUMNS: [Column; 4] = [
@@ -95,9 +99,12 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
 
     let planned: Vec<Change> =
         to_delete.iter().map(|topic| Change::DeleteTopic { topic: topic.name.to_string() }).collect();
-    preview::show(context, &planned).await;
+    let stated = preview::show(context, &planned).await;
+    if arguments.dry_run && !arguments.purge {
+        warn_of_refusal(&stated);
+    }
     if !arguments.yes && !arguments.dry_run {
-        ask(&to_delete, &selection, &undo, arguments.purge).await?;
+        ask(&to_delete, &selection, &undo.prospect(&stated, arguments.purge)).await?;
     }
 
     let deleted = delete(&client, to_delete, arguments, &mut report).await?;
@@ -185,12 +192,7 @@ async fn find_deletable(
 }
 
 /// Asks for confirmation, unless there is nothing to delete or erase.
-async fn ask(
-    topics: &[TopicToDelete],
-    selection: &purge::Selection,
-    undo: &Undo,
-    purges: bool,
-) -> Result<(), Failure> {
+async fn ask(topics: &[TopicToDelete], selection: &purge::Selection, prospect: &str) -> Result<(), Failure> {
     let mut list: Vec<_> =
         topics.iter().map(|topic| format!("{}: {}", topic.name, records_of(topic.records))).collect();
     list.extend(selection.lines());
@@ -208,8 +210,7 @@ async fn ask(
             .push(format!("Erase {} from the bucket?", count_of(selection.deleted.len(), "deleted topic")));
     }
 
-    let names: Vec<String> = topics.iter().map(|topic| topic.name.to_string()).collect();
-    confirm(list, format!("{} {}", actions.join(" "), undo.prospect("They", &names, purges)), "topics").await
+    confirm(list, format!("{} {prospect}", actions.join(" ")), "topics").await
 }
 
 /// Deletes the topics unless this is a dry run, and reports each. Returns the names of the deleted ones by topic ID.

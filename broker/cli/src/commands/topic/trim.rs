@@ -31,7 +31,7 @@ use super::{
     named::resolve_or_report,
     position::{Watermarks, check_reached, parse_position, watermarks_or_report},
     purge,
-    undo::Undo,
+    undo::{Undo, warn_of_refusal},
 };
 use crate::commands::preview;
 
@@ -114,10 +114,14 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
         .map(|cut| (cut.partition.clone(), cut.new_start))
         .collect();
 
-    preview::show(context, &preview::trims(&new_starts)).await;
+    let stated = preview::show(context, &preview::trims(&new_starts)).await;
+    if arguments.dry_run && !arguments.purge {
+        warn_of_refusal(&stated);
+    }
     let undo = Undo::before_deletion(context, arguments.purge).await?;
     if !arguments.yes && !arguments.dry_run {
-        ask(&cuts, &topics, &undo, arguments.purge).await?;
+        let erases = arguments.purge && undo.has_bucket() && !topics.is_empty();
+        ask(&cuts, erases, &undo.prospect(&stated, arguments.purge)).await?;
     }
 
     let mut outcome = Outcome::default();
@@ -222,7 +226,7 @@ async fn plan(client: &Client, bound: Bound, watermarks: &Watermarks) -> Result<
 }
 
 /// Asks for confirmation, unless there is nothing to delete or erase.
-async fn ask(cuts: &[Cut], topics: &[Arc<str>], undo: &Undo, purges: bool) -> Result<(), Failure> {
+async fn ask(cuts: &[Cut], erases: bool, prospect: &str) -> Result<(), Failure> {
     let mut list = Vec::new();
     let mut records = 0;
     for cut in cuts.iter().filter(|cut| cut.records() > 0) {
@@ -230,18 +234,15 @@ async fn ask(cuts: &[Cut], topics: &[Arc<str>], undo: &Undo, purges: bool) -> Re
         records += cut.records();
     }
 
-    let erases = purges && undo.has_bucket() && !topics.is_empty();
     if list.is_empty() && !erases {
         return Ok(());
     }
 
-    let names: Vec<_> = topics.iter().map(ToString::to_string).collect();
     let question = format!(
-        "Delete {} from the start of {}{}? {}",
+        "Delete {} from the start of {}{}? {prospect}",
         records_of(Some(records)),
         count_of(list.len(), "partition"),
         if erases { ", and erase those of earlier deletions" } else { "" },
-        undo.prospect("They", &names, purges),
     );
     confirm(list, question, "records").await
 }

@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use alluvium_api::deleted_topics::{DeletedTopic, DeletedTopics, UndeletePolicy};
+use alluvium_api::{
+    deleted_topics::{DeletedTopic, DeletedTopics, UndeletePolicy},
+    preview::UndoProspect,
+};
 use alluvium_cli_connection::{
     context::Context,
     http::{Api, Request, failure},
@@ -30,7 +33,13 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// With more names, a request asks for all topics.
 const MAX_NAMES: usize = 20;
-const PAUSED: &str = "Uploads are paused, so the records that are not in the bucket yet cannot be restored.";
+
+/// For a dry run, which has no prompt: warns if the broker would refuse the deletion.
+pub(super) fn warn_of_refusal(stated: &[UndoProspect]) {
+    if let Some(refusal) = stated.iter().find(|prospect| prospect.is_refusal()) {
+        warn(&refusal.text);
+    }
+}
 
 /// A cluster's means to undo deletions. Kafka has none.
 #[derive(Default)]
@@ -82,38 +91,18 @@ impl Undo {
         self.api.as_ref().ok_or_else(no_bucket)
     }
 
-    /// The sentence that ends a prompt, and says whether the deletion can be undone. `subject` names what is deleted,
-    /// such as "They".
-    pub(crate) fn prospect(&self, subject: &str, topics: &[String], purges: bool) -> String {
-        let excluded: Vec<&str> =
-            topics.iter().map(String::as_str).filter(|topic| !self.covers(topic)).collect();
-        if purges || excluded.len() == topics.len() {
-            return format!("{subject} cannot be restored.");
-        }
-
-        if self.is_paused {
-            return PAUSED.to_owned();
-        }
-
-        let until = Rfc3339(self.until_ms);
-        if excluded.is_empty() {
-            return format!("{subject} can be undeleted until {until}.");
-        }
-        format!("{subject} can be undeleted until {until}, except for {}.", excluded.join(", "))
-    }
-
-    /// Like `prospect`, for a change of the brokers' default retention.
-    pub(crate) fn prospect_of_defaults(&self) -> String {
-        if !self.has_bucket() {
+    /// The end of a prompt: what the broker's preview has `stated` about undoing the command.
+    pub(crate) fn prospect(&self, stated: &[UndoProspect], purges: bool) -> String {
+        if purges || (stated.is_empty() && !self.has_bucket()) {
             return "Deleted records cannot be restored.".to_owned();
         }
-        if self.is_paused {
-            return PAUSED.to_owned();
+        if stated.is_empty() {
+            return "The broker does not say whether this can be undone.".to_owned();
         }
-        format!(
-            "Deleted records can be undeleted until {}, if their topic is in the bucket.",
-            Rfc3339(self.until_ms)
-        )
+
+        let mut sentences: Vec<&str> = stated.iter().map(|prospect| prospect.text.as_str()).collect();
+        sentences.dedup();
+        sentences.join(" ")
     }
 
     /// The entries of `GET /v1/deleted-topics` for these topics, or for all if there are none.

@@ -24,13 +24,14 @@ use super::{
     groups, readers,
     restart::restart,
     settings::{edited, is_rejected},
-    topics,
+    topics, undo,
 };
 pub use super::{
     loss::{Effect, Loss},
     settings::Edits,
     summary::lines,
 };
+pub use crate::undelete::prospect::{Prospect, UndoOutcome};
 
 const CONTROLLER_WAIT: Duration = Duration::from_secs(2);
 
@@ -82,8 +83,15 @@ pub enum Change {
     },
 }
 
-/// Returns the losses that are not zero. Each change is judged on its own.
-pub async fn preview(caller: &Caller, changes: Vec<Change>) -> Vec<Loss> {
+pub struct Preview {
+    /// Those that are not zero.
+    pub losses: Vec<Loss>,
+    /// `None` unless records, a topic or a queue would be deleted.
+    pub undo: Option<Prospect>,
+}
+
+/// Each change is judged on its own.
+pub async fn preview(caller: &Caller, changes: Vec<Change>) -> Preview {
     // A change that has just been made on another node must count. Without a controller, this node's view has to do.
     let _ = timeout(CONTROLLER_WAIT, caller.broker.node().confirmed_metadata()).await;
 
@@ -96,11 +104,12 @@ pub async fn preview(caller: &Caller, changes: Vec<Change>) -> Vec<Loss> {
         previews.push(preview.boxed());
     }
     let mut losses: Vec<Loss> = stream::iter(previews).buffered(CONCURRENT_TOPICS).concat().await;
+    let undo = undo::prospect_of(caller, &losses).await;
     losses.retain(|loss| !loss.is_zero());
 
     hide_topics(caller, &mut losses);
     readers::add_unread(caller, &mut losses).await;
-    losses
+    Preview { losses, undo }
 }
 
 async fn losses_of(caller: &Caller, change: &Change) -> Result<Vec<Loss>, ServiceError> {

@@ -87,11 +87,22 @@ pub(super) async fn delete_offsets(
 
 pub(super) async fn delete_queue(caller: &Caller, queue: &str) -> Result<Vec<Loss>, ServiceError> {
     // The topics that the queue has created are deleted with it.
-    let owned = queues::describe(caller, queue).await?.owned_topics;
+    let description = queues::describe(caller, queue).await?;
+    let owned = description.owned_topics;
     let mut losses = delete_offsets(caller, queue, |topic| !owned.contains(topic)).await?;
     for topic in &owned {
         losses.push(topics::delete(caller, topic).await?);
     }
+
+    // A queue comes back only with its own topic, and without what a protocol has declared.
+    let irreversible = if !owned.iter().any(|topic| topic == queue) {
+        Some("The queue's progress and settings cannot be restored.")
+    } else if description.kind == "amqp" {
+        Some("The queue's declaration and bindings cannot be restored.")
+    } else {
+        None
+    };
+    losses.push(Loss { irreversible, ..Loss::new(Effect::OffsetsDeleted, None) });
     Ok(losses)
 }
 

@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 use alluvium_service_core::{error::ServiceError, partitions::Topic};
 
 use super::measure::Measured;
+use crate::undelete::prospect::Removal;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
@@ -68,6 +69,10 @@ pub struct Loss {
     pub omits_groups: bool,
     /// The affected and overdue offsets, by partition.
     pub(super) partitions: BTreeMap<i32, Extent>,
+    /// How the records leave the topic, if they do.
+    pub(super) removal: Option<Removal>,
+    /// What is deleted besides records, and never comes back.
+    pub(super) irreversible: Option<&'static str>,
 }
 
 #[derive(Clone, Debug)]
@@ -91,6 +96,8 @@ impl Loss {
             unread: BTreeMap::new(),
             omits_groups: false,
             partitions: BTreeMap::new(),
+            removal: None,
+            irreversible: None,
         }
     }
 
@@ -120,6 +127,10 @@ impl Loss {
             loss.partitions.insert(index, Extent { offsets, high_watermark: measured.high_watermark });
         }
         loss
+    }
+
+    pub(super) fn removed_by(self, removal: Removal) -> Self {
+        Self { removal: Some(removal), ..self }
     }
 
     /// Adds the figures of another topic.

@@ -28,10 +28,11 @@ use super::{
     measure::{Selection, all_offsets_of, at_leaders},
     settings::{Edits, Proposal, edited, is_rejected},
 };
+use crate::undelete::prospect::Removal;
 
 pub(super) async fn delete(caller: &Caller, name: &str) -> Result<Loss, ServiceError> {
     let topic = find(caller, name, false).await?;
-    Ok(whole_topic(&caller.broker, &topic, Effect::Deleted).await)
+    Ok(whole_topic(&caller.broker, &topic, Effect::Deleted).await.removed_by(Removal::Deletion))
 }
 
 pub(super) async fn trim(
@@ -46,7 +47,7 @@ pub(super) async fn trim(
     }
 
     let measured = at_leaders(&caller.broker, &topic, Selection::All, ranges).await;
-    Ok(Loss::measured(Effect::Deleted, &topic, measured))
+    Ok(Loss::measured(Effect::Deleted, &topic, measured).removed_by(Removal::Deletion))
 }
 
 pub(super) async fn change_settings(
@@ -191,11 +192,11 @@ async fn measure_hazards(
                 let ranges = finished_offsets(&broker, &topic, &proposal).await;
                 let measured =
                     at_leaders(&broker, &topic, Selection::Expired(proposal.clone()), ranges).await;
-                losses.push(Loss::measured(Effect::Deleted, &topic, measured));
+                losses.push(Loss::measured(Effect::Deleted, &topic, measured).removed_by(Removal::Retention));
             }
             Hazard::LeavesBucket => {
                 let released = at_leaders(&broker, &topic, Selection::Released, all_offsets_of(&topic)).await;
-                losses.push(Loss::measured(Effect::Deleted, &topic, released));
+                losses.push(Loss::measured(Effect::Deleted, &topic, released).removed_by(Removal::Retention));
 
                 let backup = whole_topic(&broker, &topic, Effect::AtRisk(ERASES_BACKUP.to_owned())).await;
                 if backup.remote_bytes != Some(0) {
@@ -206,7 +207,8 @@ async fn measure_hazards(
                 losses.push(Loss::new(Effect::Unsynced { flush_ms }, Some(topic.name())));
             }
             Hazard::Later(how) => {
-                losses.push(whole_topic(&broker, &topic, Effect::AtRisk(how.to_owned())).await);
+                let loss = whole_topic(&broker, &topic, Effect::AtRisk(how.to_owned())).await;
+                losses.push(loss.removed_by(Removal::Final));
             }
         }
     }

@@ -113,15 +113,13 @@ impl Alteration<'_> {
             }
         }
 
-        let mut lines = preview::losses(self.context, &planned).await.unwrap_or(suspected);
+        let preview = preview::of(self.context, &planned).await;
+        let mut lines = preview.lines.unwrap_or(suspected);
         if self.purges && undo.has_bucket() && !topics.is_empty() {
             lines.push("--purge also erases the records of earlier deletions from the bucket.".to_owned());
         }
 
-        // The bucket keeps only what a lower retention deletes.
-        let is_final = self.purges || !self.changes.iter().all(|(key, _)| is_retention_limit(key));
-        let names: Vec<_> = topics.iter().map(|topic| topic.name.to_string()).collect();
-        let undo_notice = undo.prospect("Deleted records", &names, is_final);
+        let undo_notice = undo.prospect(&preview.undo, self.purges);
         self.consent.accepts_loss(&lines, &format!("Change the settings? {undo_notice}")).await
     }
 
