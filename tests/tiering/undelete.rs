@@ -43,6 +43,7 @@ fn a_deleted_topic_returns_with_its_records_settings_and_offsets() {
     fails(&tiered, "topic delete t", 2, "can be undeleted until");
     tiered.ok("topic delete t --yes");
     assert_eq!(deleted(&tiered, "missing"), json!([null]));
+    eventually("its size is listed", || deleted(&tiered, "bytes")[0].as_u64() > Some(0));
 
     tiered.ok("topic undelete t");
     tiered.assert_log("t", 0..30);
@@ -364,8 +365,15 @@ fn the_deletion_of_a_queue_says_how_to_undo_all_of_it() {
     assert!(deletion.success && deletion.stderr.contains("can be undeleted until"), "{}", deletion.stderr);
 
     let undeletion = tiered.run("topic undelete q");
+    assert!(undeletion.success && !undeletion.stderr.contains("dead-letter"), "{}", undeletion.stderr);
+    assert_eq!(deleted(&tiered, "name"), json!([]));
+    tiered.ok("topic describe q.dead");
+
+    tiered.ok("queue delete q --yes");
+    tiered.ok("topic delete q.dead --purge --yes");
+    let undeletion = tiered.run("topic undelete q");
     assert!(
-        undeletion.success && undeletion.stderr.contains("topic undelete q.dead"),
+        undeletion.success && undeletion.stderr.contains("dead-letter topic 'q.dead' is missing"),
         "{}",
         undeletion.stderr
     );

@@ -25,6 +25,9 @@ pub struct DeletedTopic {
     pub partitions: usize,
     /// Null for records.
     pub deleted_ms: Option<i64>,
+    /// Its size in the bucket; null if that is unknown.
+    #[serde(default)]
+    pub bytes: Option<u64>,
     /// When the first of it may leave the bucket.
     pub expires_ms: i64,
     /// The partitions whose last records may not have been uploaded.
@@ -70,6 +73,9 @@ pub struct Undeletion {
     pub name: String,
     /// While this is false, repeat the request with this `id`, on any node.
     pub done: bool,
+    /// The dead-letter topic of the undeleted queue, if that could not be undeleted with it.
+    #[serde(default)]
+    pub missing_dead_letter_topic: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -53,7 +53,12 @@ async fn undelete_topic(
 ) -> Reply<Undeletion> {
     let undeletion =
         undelete::undelete(&user, parse_id(&id)?, request.name.as_deref(), request.accept_loss).await?;
-    Ok(Json(Undeletion { id: undeletion.id.to_string(), name: undeletion.name, done: undeletion.is_done }))
+    Ok(Json(Undeletion {
+        id: undeletion.id.to_string(),
+        name: undeletion.name,
+        done: undeletion.is_done,
+        missing_dead_letter_topic: undeletion.missing_dead_letter_topic,
+    }))
 }
 
 /// Erase a deleted topic, or a topic's removed records, from the bucket now
@@ -94,6 +99,7 @@ fn deleted_topic(deleted: undelete::Deleted) -> DeletedTopic {
         topic_id: deleted.topic_id.to_string(),
         partitions: deleted.partitions,
         deleted_ms: deleted.deleted_ms,
+        bytes: deleted.bytes,
         expires_ms: deleted.expires_ms,
         incomplete: deleted.incomplete,
         has_all_groups: deleted.has_all_groups,

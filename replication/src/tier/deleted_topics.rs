@@ -28,6 +28,7 @@ use super::{Pending, Tier, resources::SharedResources};
 use crate::{
     ReplicationError,
     archive::{
+        Prefix,
         cluster::{ClusterBackup, DeletedTopic},
         deleted::{Description, Found, description_key},
         document::Document,
@@ -150,6 +151,15 @@ impl Tier {
         self.spawn(async move {
             let archive = archive?;
             Ok(retried(&|| Box::pin(archive.description(directory))).await?.description)
+        })
+    }
+
+    /// The size of the records that a directory has of one partition.
+    pub fn stored_bytes(&self, directory: Uuid, partition: i32) -> Pending<u64> {
+        let archive = self.resources.context.archive();
+        self.spawn(async move {
+            let stored = archive?.manifest(Prefix { topic: directory, partition }).await?;
+            Ok(stored.manifest.bytes())
         })
     }
 

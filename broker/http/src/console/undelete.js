@@ -3,7 +3,7 @@
 import { read, send } from "./api.js";
 import { ask, choice, dialog, field, whenLoaded } from "./dialog.js";
 import { notice, path } from "./dom.js";
-import { dateTime } from "./format.js";
+import { dateTime, size } from "./format.js";
 import { go } from "./route.js";
 
 /** @import { Api } from "./types.js" */
@@ -11,24 +11,28 @@ import { go } from "./route.js";
 /** @typedef {Api["DeletedTopic"]} Deleted */
 
 /** @param {Deleted} deleted */
-function summary({ name, kind, expires_ms: expires, incomplete, has_all_groups: hasGroups }) {
-  const what = kind === "records" ? `Removed records of ${name}` : name;
+function summary({ name, kind, deleted_ms: deleted, bytes, expires_ms: expires, incomplete, has_all_groups: hasGroups }) {
+  const subject = kind === "records" ? `Removed records of ${name}` : name;
+  const what = `${subject}${deleted == null ? "" : `, deleted ${dateTime(deleted)}`}, ${bytes == null ? "size unknown" : size(bytes)}`;
   return `${what}, until ${dateTime(expires)}${incomplete.length || !hasGroups ? ", incomplete" : ""}`;
 }
 
 /** @param {string} id @param {string} name Empty for the old name. */
 async function undelete(id, name) {
   /** @type {Api["Undeletion"]} */
-  let progress = { id, name, done: false };
+  let progress = { id, name, done: false, missing_dead_letter_topic: null };
   while (!progress.done) progress = await send("POST", path`deleted-topics/${progress.id}/undelete`, { name: name || null });
   go(path`topics/${progress.name}`);
-  return `Topic ${progress.name} was undeleted.`;
+  const missing = progress.missing_dead_letter_topic;
+  return `Topic ${progress.name} was undeleted.${missing ? ` Its dead-letter topic ${missing} is missing.` : ""}`;
 }
 
 export function undeleteTopic() {
   const title = "Undelete a topic";
   whenLoaded(title, /** @type {Promise<Api["DeletedTopics"]>} */ (read("deleted-topics")), ({ deleted }) => {
-    const choices = deleted.filter(({ kind }) => kind === "topic" || kind === "records").map((entry) => [entry.id, summary(entry)]);
+    // The first choice is preselected, so it is the latest deletion.
+    const latestFirst = deleted.toSorted((one, other) => (other.deleted_ms ?? 0) - (one.deleted_ms ?? 0));
+    const choices = latestFirst.filter(({ kind }) => kind === "topic" || kind === "records").map((entry) => [entry.id, summary(entry)]);
     if (!choices.length) return void dialog(title, notice("plain", "Nothing can be undeleted. Only a bucket keeps deleted topics."));
 
     const content = [

@@ -9,6 +9,7 @@
 
 pub mod api;
 mod calls;
+mod dead_letters;
 mod groups;
 pub(crate) mod prospect;
 mod removed;

@@ -121,6 +121,18 @@ exports.bucket = async ({ page, open, sees, press, type, inspect, api }, directo
   await open("brokers");
   await sees("Uploading");
   await inspect("bucket-healthy");
+
+  for (const value of ["older", "newer"]) {
+    await api("topics/twice/records", { records: [{ value }] });
+    await api("topics/twice", undefined, "DELETE");
+  }
+  await open("topics");
+  await press("Undelete");
+  assert.match(await page.getByLabel("Deleted topic").locator("option:checked").textContent(), /^twice, deleted .+, [1-9][\d.]*\sk?B, until /);
+  await press("Undelete");
+  await page.getByRole("cell").getByText("newer").waitFor();
+  await open("brokers");
+
   require("node:fs").renameSync(directory, `${directory}.away`);
   await api("topics/events/records", { records: [{ value: "late" }] });
   await sees(/^Failing$/);

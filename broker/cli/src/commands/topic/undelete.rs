@@ -114,18 +114,16 @@ pub(super) async fn run(context: &Context, arguments: &UndeleteArgs) -> Result<E
     let deleted = choose(&undo, arguments).await?;
 
     let body = Undelete { name: Some(name.clone()), accept_loss: arguments.accept_loss };
-    undelete_and_wait(undo.api(topic)?, topic, &deleted.id, &body).await?;
+    let undeletion = undelete_and_wait(undo.api(topic)?, topic, &deleted.id, &body).await?;
 
     if let Some(missing) = missing(&deleted) {
         warn(format!("topic '{name}' may lack {missing}"));
     }
 
-    let dead_letters = format!("{topic}.dead");
-    let deleted_dead_letters = undo.list(std::slice::from_ref(&dead_letters)).await.unwrap_or_default();
-    if deleted.kind == DeletedKind::Topic
-        && deleted_dead_letters.iter().any(|entry| entry.kind == DeletedKind::Topic)
-    {
-        warn(format!("its dead-letter topic is still deleted: alluvium topic undelete {dead_letters}"));
+    if let Some(dead_letters) = undeletion.missing_dead_letter_topic {
+        warn(format!(
+            "its dead-letter topic '{dead_letters}' is missing: see 'alluvium topic list --deleted'"
+        ));
     }
 
     let mut report = Report::new("topic undelete", &UNDELETE_COLUMNS);
@@ -134,9 +132,10 @@ pub(super) async fn run(context: &Context, arguments: &UndeleteArgs) -> Result<E
 }
 
 /// Repeats the request until the broker says that the topic is back.
-async fn undelete_and_wait(api: &Api, topic: &str, id: &str, body: &Undelete) -> Result<(), Failure> {
+async fn undelete_and_wait(api: &Api, topic: &str, id: &str, body: &Undelete) -> Result<Undeletion, Failure> {
     let mut id = id.to_owned();
-    for attempt in 0.. {
+    let mut attempts = 0;
+    loop {
         let path = format!("deleted-topics/{id}/undelete");
         let mut request = Request::new(Method::POST, path).body(json!(body).to_string());
         request.timeout = REQUEST_TIMEOUT;
@@ -144,16 +143,16 @@ async fn undelete_and_wait(api: &Api, topic: &str, id: &str, body: &Undelete) ->
         let progress: Undeletion =
             api.call_for(topic, request).await.map_err(|failure| with_hint(failure, topic))?;
         if progress.done {
-            break;
+            return Ok(progress);
         }
 
         // Removed records are first copied within the bucket, and the next request must name that copy's ID.
         id = progress.id;
-        if attempt == 1 {
+        attempts += 1;
+        if attempts == 2 {
             note("waiting for the records to be copied or downloaded; the nodes' logs show any failure");
         }
     }
-    Ok(())
 }
 
 fn with_hint(failure: Failure, topic: &str) -> Failure {

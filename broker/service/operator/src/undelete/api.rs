@@ -3,7 +3,7 @@
 //! An ID names either a live topic, whose removed records are meant, or the directory in the bucket of a deleted topic.
 //! Removed records are first copied to a new directory, which is then undeleted like a topic.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use alluvium_config::topic_names;
 use alluvium_protocol::ErrorCode;
@@ -27,13 +27,13 @@ use replication::metadata::{
         ResourceType::{Group, Topic},
     },
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 pub use crate::undelete::removed::RemovedRecords;
 use crate::undelete::{
     calls::{EraseDeleted, ListDeleted, Summary, Undelete, not_found},
-    is_undoable,
+    dead_letters, is_undoable,
     removed::{BeginCopy, Work, at_leaders},
 };
 
@@ -41,6 +41,9 @@ use crate::undelete::{
 const WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CONCURRENT_TOPICS: usize = 16;
+/// A list leaves the sizes unknown that it cannot read in this time.
+const SIZES_TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENT_PARTITIONS: usize = 16;
 
 /// Which deletions can be undone.
 pub struct UndoPolicy {
@@ -72,6 +75,8 @@ pub struct Deleted {
     pub partitions: usize,
     /// `None` for records.
     pub deleted_ms: Option<i64>,
+    /// Its size in the bucket, if that is known.
+    pub bytes: Option<u64>,
     /// When the first of it may leave the bucket.
     pub expires_ms: i64,
     /// The partitions whose last records may not have been uploaded.
@@ -96,6 +101,7 @@ impl From<Summary> for Deleted {
             topic_id: summary.topic_id,
             partitions: summary.partitions,
             deleted_ms: Some(summary.deleted_ms),
+            bytes: None,
             expires_ms: summary.expires_ms,
             incomplete: summary.incomplete,
             has_all_groups: summary.has_all_groups,
@@ -110,6 +116,14 @@ pub struct Undeletion {
     pub name: String,
     /// Whether the topic serves reads and writes.
     pub is_done: bool,
+    /// The dead-letter topic of the undeleted queue, if that does not exist.
+    pub missing_dead_letter_topic: Option<String>,
+}
+
+impl Undeletion {
+    fn unfinished(id: Uuid, name: String) -> Self {
+        Self { id, name, is_done: false, missing_dead_letter_topic: None }
+    }
 }
 
 /// Makes no request to the bucket. Omits the topics that the caller may not describe.
@@ -159,6 +173,8 @@ pub async fn list(caller: &Caller, names: &[String]) -> Result<Vec<Deleted>, Ser
     topics.retain(|topic| topic.info.undelete_stage() == UndeleteStage::Done && has_leaders(&topic.info));
 
     let mut all: Vec<Deleted> = summaries.into_iter().map(Deleted::from).collect();
+    add_sizes(broker, &mut all).await;
+
     let lookups: Vec<_> = topics.iter().map(|topic| removed_of(broker, &topic.info)).collect();
     let results: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_TOPICS).collect().await;
     for result in results {
@@ -166,6 +182,24 @@ pub async fn list(caller: &Caller, names: &[String]) -> Result<Vec<Deleted>, Ser
     }
     all.sort_by(|one, other| (&one.name, one.expires_ms).cmp(&(&other.name, other.expires_ms)));
     Ok(all)
+}
+
+/// Reads the sizes of the deleted topics from the bucket, the latest deletion first.
+async fn add_sizes(broker: &Broker, deleted: &mut [Deleted]) {
+    deleted.sort_by_key(|entry| Reverse(entry.deleted_ms));
+    let deadline = Instant::now() + SIZES_TIMEOUT;
+    for entry in deleted {
+        if entry.kind != DeletedKind::Topic {
+            continue;
+        }
+
+        let directory = entry.id;
+        let sizes = stream::iter(0..entry.partitions as i32)
+            .map(|partition| broker.node().tier().stored_bytes(directory, partition))
+            .buffer_unordered(CONCURRENT_PARTITIONS);
+        let Ok(sizes) = timeout_at(deadline, sizes.collect::<Vec<_>>()).await else { return };
+        entry.bytes = sizes.into_iter().map(Result::ok).sum();
+    }
 }
 
 async fn removed_of(broker: &Arc<Broker>, topic: &TopicInfo) -> Result<Option<Deleted>, ServiceError> {
@@ -184,6 +218,7 @@ async fn removed_of(broker: &Arc<Broker>, topic: &TopicInfo) -> Result<Option<De
         topic_id: topic.id,
         partitions: worked.removed.len(),
         deleted_ms: None,
+        bytes: Some(worked.removed.iter().map(|removed| removed.bytes).sum()),
         expires_ms,
         incomplete: Vec::new(),
         has_all_groups: true,
@@ -197,7 +232,8 @@ fn still_running(topic: &str, verb: &str) -> ServiceError {
 }
 
 /// Begins or continues an undelete, and waits a few seconds for it. Requires READ on the old name, and CREATE on the
-/// new one, which is the old one by default.
+/// new one, which is the old one by default. Under its old name, a queue brings its dead-letter topic, if the caller may
+/// undelete that too.
 pub async fn undelete(
     caller: &Caller,
     id: Uuid,
@@ -230,13 +266,31 @@ pub async fn undelete(
     if deleted.is_copy {
         let source = image.topics_by_id.get(&deleted.topic_id).ok_or_else(|| not_found(id))?;
         if at_leaders(broker, source, Work::CopyTo(id)).await?.is_running {
-            return Ok(Undeletion { id, name, is_done: false });
+            return Ok(Undeletion::unfinished(id, name));
         }
     }
 
+    // The dead-letter topic comes first, so that the queue never runs without it.
+    if !deleted.is_copy
+        && name == deleted.name
+        && let Some(dead_letters) = dead_letters::deleted_with(broker, &deleted).await?
+        && authorize_undelete(caller, &dead_letters.name, &dead_letters.name).is_ok()
+    {
+        begin_undelete(caller, &dead_letters, &dead_letters.name, accepts_loss).await?;
+    }
+    begin_undelete(caller, &deleted, &name, accepts_loss).await?;
+    wait_for(broker, id).await
+}
+
+async fn begin_undelete(
+    Caller { broker, context }: &Caller,
+    deleted: &Summary,
+    name: &str,
+    accepts_loss: bool,
+) -> Result<(), ServiceError> {
     let strict_quota = true;
     mutation::charge(&AccessCheck::new(broker, context), Some(deleted.partitions as i64), strict_quota)?;
-    Undelete { directory: id, name: name.clone(), accepts_loss }
+    Undelete { directory: deleted.directory, name: name.to_owned(), accepts_loss }
         .send_with_retries(broker, RouteTarget::Controller)
         .await?;
 
@@ -247,9 +301,9 @@ pub async fn undelete(
     } else {
         format!("undeleted topic '{}' as '{name}'", deleted.name)
     };
-    let change = Change::new("topic_undeleted", (Topic, &name), what).in_topic(&deleted.name);
+    let change = Change::new("topic_undeleted", (Topic, name), what).in_topic(&deleted.name);
     trail::record(broker, Actor::Client(context), change);
-    wait_for(broker, id).await
+    Ok(())
 }
 
 fn require_archive(broker: &Broker) -> Result<(), ServiceError> {
@@ -310,19 +364,28 @@ async fn begin_copy(
 
     let directory = Uuid::from_u64_pair(alluvium_clock::entropy(), alluvium_clock::entropy());
     BeginCopy { topic: topic.id, directory }.send_with_retries(broker, RouteTarget::Controller).await?;
-    Ok(Undeletion { id: directory, name, is_done: false })
+    Ok(Undeletion::unfinished(directory, name))
 }
 
 async fn wait_for(broker: &Broker, directory: Uuid) -> Result<Undeletion, ServiceError> {
     let deadline = Instant::now() + WAIT;
     loop {
-        let topic = broker.node().metadata().topic_in_directory(directory).cloned();
-        let topic = topic
+        let image = broker.node().metadata();
+        let topic = image
+            .topic_in_directory(directory)
             .ok_or_else(|| ServiceError::new(ErrorCode::UnknownTopicId, "the topic was deleted again"))?;
+        let dead_letter_name = dead_letters::of_topic(&image, topic);
+        let dead_letter_topic = dead_letter_name.as_deref().and_then(|name| image.topics.get(name));
 
-        let is_done = topic.undelete_stage() == UndeleteStage::Done;
+        let is_done = topic.undelete_stage() == UndeleteStage::Done
+            && dead_letter_topic.is_none_or(|topic| topic.undelete_stage() == UndeleteStage::Done);
         if is_done || Instant::now() >= deadline {
-            return Ok(Undeletion { id: directory, name: topic.name.to_string(), is_done });
+            return Ok(Undeletion {
+                id: directory,
+                name: topic.name.to_string(),
+                is_done,
+                missing_dead_letter_topic: if dead_letter_topic.is_none() { dead_letter_name } else { None },
+            });
         }
         sleep(POLL_INTERVAL).await;
     }
