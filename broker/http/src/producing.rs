@@ -69,6 +69,8 @@ struct ProduceParams {
     /// The same for the keys.
     key_schema: Option<String>,
     key_message: Option<String>,
+    /// With false, a missing topic is an error, even if the broker creates topics automatically.
+    create: Option<bool>,
 }
 
 impl ProduceParams {
@@ -186,7 +188,7 @@ async fn produce(
     let producer = producer_id(&user, &headers, &body, default_key.as_deref(), condition.or(format));
 
     // A topic that is created here would have no key index.
-    let may_create = !records.is_empty() && !is_conditional;
+    let may_create = query.create.unwrap_or(true) && !records.is_empty() && !is_conditional;
     let topic = find(&user, &topic, may_create).await?;
     let appended = append(&user, within_quota, &topic, &records, producer).await?;
 

@@ -128,7 +128,7 @@ export function produce(topic, original, stored) {
       headers: [...kept, ...extra],
       ...(it.partition && { partition: Number(it.partition) }),
     };
-    const query = search({ key_schema: newKey.schema, schema: newValue.schema, message: newValue.schema && messageName });
+    const query = search({ create: "false", key_schema: newKey.schema, schema: newValue.schema, message: newValue.schema && messageName });
     /** @type {Api["Produced"]} */
     const { offsets: [{ partition, offset }] } = await send("POST", `${path`topics/${topic}/records`}${query}`, { records: [record] });
     dispatchEvent(new Event("produced"));

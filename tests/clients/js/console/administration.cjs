@@ -21,6 +21,17 @@ exports.topicSettings = async ({ page, open, sees, inspect, api }) => {
   await sees(/segment\.ms.*60000/);
 };
 
+exports.produceToDeletedTopic = async ({ page, open, press, type, api }) => {
+  await api("topics", { name: "vanishing" });
+  await open("topics/vanishing");
+  await press("Produce");
+  await type("Value", "late");
+  await api("topics/vanishing", undefined, "DELETE");
+  await press("Produce");
+  await page.getByRole("dialog").getByRole("alert").getByText("no such topic").waitFor();
+  assert(!(await api("topics")).topics.some(({ name }) => name === "vanishing"));
+};
+
 exports.brokerSettings = async ({ page, open, sees, press, type, toggle, inspect, api }) => {
   const valueOn = async (broker, name) => (await api(`brokers/${broker}/settings`)).settings.find((setting) => setting.name === name).value;
   async function change(name, value, scope) {
