@@ -296,7 +296,7 @@ fn schemas_are_checked_registered_and_configured() {
 #[ignore = ".ci/run interop"]
 fn schemas_are_compared_and_their_records_decoded() {
     let broker = start(&[]);
-    for scenario in ["compareSchemas", "decodeRecords"] {
+    for scenario in ["compareSchemas", "decodeRecords", "slowRegistry"] {
         browse(scenario, &broker.http, &[]);
     }
 }

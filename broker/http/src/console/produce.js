@@ -1,12 +1,15 @@
 // The dialog that produces a record, which may be a copy of an existing one.
 
-import { read, send } from "./api.js";
+import { ApiError, read, send } from "./api.js";
 import { toArray, toText } from "./bytes.js";
 import { ask, choice, field, row, textField } from "./dialog.js";
 import { button, h, path, search } from "./dom.js";
+import { messageOf } from "./live.js";
 import { typeName } from "./schemas.js";
 
 /** @import { Api, Bytes, LogRecord, Part, Schema } from "./types.js" */
+
+const REGISTRY_TIMEOUT_MS = 20_000;
 
 /**
  * Returns a function that reads a field. An unchanged field gives the original bytes, which an input cannot always
@@ -24,14 +27,16 @@ const titled = (title, bytes) => (bytes && typeof bytes === "object" ? `${title}
 
 /**
  * Adds schemas to a choice of formats, with their IDs as the values: that of the copied record, and the topic's latest.
- * The latest becomes the default for a new record, unless the user has begun to fill in the form.
- * @param {HTMLElement} wrapper @param {string} topic @param {Part} part @param {LogRecord | undefined} original @param {() => boolean} isEdited
+ * The latest becomes the default for a new record, unless the user has chosen a format.
+ * @param {HTMLElement} wrapper @param {string} topic @param {Part} part @param {LogRecord | undefined} original
  */
-function offerSchemas(wrapper, topic, part, original, isEdited) {
+function offerSchemas(wrapper, topic, part, original) {
   const select = /** @type {HTMLSelectElement} */ (wrapper.querySelector("select"));
   const own = original?.[`${part}_schema_id`];
   /** @type {Set<string>} */
   const protobuf = new Set();
+  let usesDefault = !original;
+  select.addEventListener("change", () => (usesDefault = false));
   /** @param {number} id @param {string} title @param {boolean} selected */
   function offer(id, title, selected) {
     select.append(h("option", { value: id, selected }, title));
@@ -40,15 +45,30 @@ function offerSchemas(wrapper, topic, part, original, isEdited) {
   /** @param {Schema} latest */
   function offerLatest({ id, version, schemaType }) {
     if (schemaType === "PROTOBUF") protobuf.add(String(id));
-    if (id !== own) offer(id, `${typeName(schemaType)} from JSON, latest schema (version ${version})`, !original && !isEdited());
+    if (id !== own) offer(id, `${typeName(schemaType)} from JSON, latest schema (version ${version})`, usesDefault);
   }
   if (own !== undefined) offer(own, `From JSON, the original's schema (ID ${own})`, true);
-  // Without the registry, a record can still be produced in the other formats.
+  /** Resolves to the reason why it is unknown whether the topic has a schema. @returns {Promise<string | void>} */
+  const loadLatest = () =>
+    read(path`/subjects/${`${topic}-${part}`}/versions/latest`, { signal: AbortSignal.timeout(REGISTRY_TIMEOUT_MS) }).then(offerLatest, (error) => {
+      const isAnswer = error instanceof ApiError && error.status >= 400 && error.status < 500;
+      return isAnswer ? undefined : messageOf(error);
+    });
+  const latest = loadLatest();
   const loaded = Promise.allSettled([
-    read(path`/subjects/${`${topic}-${part}`}/versions/latest`).then(offerLatest),
+    latest,
     own !== undefined && read(path`/schemas/ids/${own}`).then((it) => it.schemaType === "PROTOBUF" && protobuf.add(String(own))),
   ]);
-  return { loaded, isProtobuf: () => protobuf.has(select.value) };
+  let retried = latest;
+  /** Waits until the default is known, and returns the format. If it stays unknown, the first call fails. */
+  async function format() {
+    if (usesDefault && (await retried)) retried = loadLatest();
+    const problem = usesDefault && (await retried);
+    if (!problem) return select.value;
+    usesDefault = false;
+    throw new Error(`The schema of the topic's ${part}s could not be read. ${problem} Choose Produce again to send the ${part} as it is.`);
+  }
+  return { loaded, format, isProtobuf: () => protobuf.has(select.value) };
 }
 
 /** Whether a Protobuf value is known to be of its schema's first message, which the broker encodes by default. @param {Bytes} value */
@@ -86,9 +106,8 @@ export function produce(topic, original, stored) {
   const valueFormat = choice("Value format", "format", { text: "Text or JSON", base64: "Base64", tombstone: "Tombstone (no value)" }, format);
   const message = field("Protobuf message", "message", { placeholder: "the first in the schema" });
   keyFormat.hidden = message.hidden = true;
-  let isEdited = false;
-  offerSchemas(keyFormat, topic, "key", original, () => isEdited);
-  const schemas = offerSchemas(valueFormat, topic, "value", original, () => isEdited);
+  const keySchemas = offerSchemas(keyFormat, topic, "key", original);
+  const schemas = offerSchemas(valueFormat, topic, "value", original);
   const showMessage = () => (message.hidden = !schemas.isProtobuf());
   void schemas.loaded.then(showMessage);
   const content = [
@@ -101,7 +120,13 @@ export function produce(topic, original, stored) {
     headerRows,
     h("div", {}, add),
   ];
-  const dialog = ask(`Produce to ${topic}`, content, "Produce", async (it) => {
+  /** @type {HTMLDialogElement} */
+  const dialog = ask(`Produce to ${topic}`, content, "Produce", async (values) => {
+    const [chosenForKey, chosenForValue] = await Promise.all([keySchemas.format(), schemas.format()]);
+    // The user may have cancelled during that wait.
+    if (!dialog.open) return;
+    /** @type {Record<string, string>} */
+    const it = { ...values, keyFormat: chosenForKey, format: chosenForValue };
     if (it.format === "tombstone" && it.value) throw new Error("A tombstone has no value. Clear the value, or choose another format.");
     const extra = [["alluvium-delay", it.delay.trim()], ["alluvium-priority", it.priority]].filter(([, text]) => text);
     const messageName = schemas.isProtobuf() ? it.message.trim() : "";
@@ -134,8 +159,5 @@ export function produce(topic, original, stored) {
     dispatchEvent(new Event("produced"));
     return `Produced to partition ${partition} at offset ${offset}.`;
   });
-  dialog.addEventListener("input", () => {
-    isEdited = true;
-    showMessage();
-  });
+  dialog.addEventListener("input", showMessage);
 }

@@ -185,6 +185,24 @@ exports.decodeRecords = async ({ page, base, open, sees, press, type, inspect, a
   await page.getByRole("group", { name: "Schema", exact: true }).getByText("message Closed").waitFor();
 };
 
+exports.slowRegistry = async ({ page, base, open, sees, press, type, api }) => {
+  await api("topics", { name: "slow", partitions: 1 });
+  await register(base, "slow-value", '"string"');
+  let respond;
+  const released = new Promise((resolve) => (respond = resolve));
+  await page.route("**/versions/latest", (route) => released.then(() => route.continue()));
+
+  await open("topics/slow");
+  await press("Produce");
+  await type("Key", "ann");
+  await type("Value", '"hello"');
+  await press("Produce");
+  respond();
+  await sees("at offset 0.");
+  const [record] = (await api("topics/slow/records?partition=0&offset=0&decode=true")).records;
+  assert.deepEqual([record.key, record.value, typeof record.value_schema_id], ["ann", '"hello"', "number"]);
+};
+
 exports.deleteSchemas = async ({ page, base, open, sees, press, type, inspect }) => {
   const subject = `old/${MARKUP}`;
   const versions = (query = "") => registry(base, "GET", `subjects/${encodeURIComponent(subject)}/versions${query}`);
