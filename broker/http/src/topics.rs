@@ -125,6 +125,9 @@ async fn delete_topic(user: User, Path(topic): Path<String>) -> Result<StatusCod
 struct PartitionCount {
     /// The number of partitions that the topic has afterwards.
     count: i32,
+    /// Only check the request.
+    #[serde(default)]
+    preview: bool,
 }
 
 /// Add partitions to a topic; keys may then map to other partitions
@@ -135,7 +138,7 @@ async fn add_partitions(
     Path(topic): Path<String>,
     Sent(new): Sent<PartitionCount>,
 ) -> Result<StatusCode, HttpError> {
-    topics::grow(&user, &topic, new.count).await?;
+    topics::grow(&user, &topic, new.count, new.preview).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

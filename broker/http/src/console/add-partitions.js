@@ -46,6 +46,9 @@ export function addPartitions(topic) {
       groupChoices(exposed),
     ];
     ask(title, content, "Add partitions", async (values) => {
+      const [to, total] = [path`topics/${topic}/partitions`, Number(values.count)];
+      await read(to, { method: "POST", body: { count: total, preview: true } });
+
       // The setting must be in place before a consumer can notice the partitions.
       for (const group of exposed.names.filter((_, at) => values[`group-${at}`])) {
         await send("PATCH", path`groups/${group}/settings`, { [FROM_START]: true }).catch((error) => {
@@ -53,7 +56,7 @@ export function addPartitions(topic) {
         });
       }
 
-      await send("POST", path`topics/${topic}/partitions`, { count: Number(values.count) });
+      await send("POST", to, { count: total });
       return `Topic ${topic} has ${values.count} partitions.`;
     });
   });

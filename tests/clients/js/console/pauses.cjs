@@ -198,8 +198,12 @@ exports.seekBack = (user, kafkajs, bootstrap) => withMember(user, kafkajs, boots
   await sees(GROUP);
   await open("topics/orders/partitions");
   await press("Add partitions");
-  await type("Total number of partitions", "3");
+  await type("Total number of partitions", "2");
   await user.toggle(GROUP);
+  await press("Add partitions");
+  await page.getByRole("dialog").getByRole("alert").getByText(/partitions/).waitFor();
+  assert.equal((await api(`groups/${encodeURIComponent(GROUP)}/settings`)).settings.find(({ name }) => name === setting).value, "false");
+  await type("Total number of partitions", "3");
   await inspect("add-partitions", VIEWS);
   await press("Add partitions");
   await sees("Topic orders has 3 partitions.");

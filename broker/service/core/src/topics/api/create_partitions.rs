@@ -35,10 +35,14 @@ pub struct NewPartitions {
 }
 
 /// Adds partitions to one topic until it has `count`.
-pub async fn grow(caller: &Caller, name: &str, count: i32) -> Result<(), ServiceError> {
+pub async fn grow(caller: &Caller, name: &str, count: i32, validate_only: bool) -> Result<(), ServiceError> {
     let topics = vec![NewPartitions { name: truncated(name), count, assignments: None }];
     let operation = |Caller { broker, context }| async move {
-        single(create_partitions(&broker, &context, topics, false, MutationOptions::default()).await.results)
+        single(
+            create_partitions(&broker, &context, topics, validate_only, MutationOptions::default())
+                .await
+                .results,
+        )
     };
     with_api(caller, "CreatePartitions", 3).run(operation).await
 }
