@@ -36,6 +36,19 @@ fn a_user_is_created_granted_limited_and_deleted() {
         let (status, error) = admin("POST /v1/acls", json!({"acls": [acl, wrong]}));
         assert!(status == 400 && error["message"].to_string().contains("acls[1]"), "{error}");
     }
+    for (field, value) in [("principal", "User:ann "), ("principal", "User: ann"), ("name", "orders- ")] {
+        let mut padded = acl.clone();
+        padded[field] = value.into();
+        let (status, error) = admin("POST /v1/acls", json!({"acls": [acl, padded]}));
+        assert!(status == 400 && error["message"].to_string().contains("whitespace"), "{error}");
+    }
+    for (line, body) in [
+        ("POST /v1/users", json!({"name": "ann ", "password": PASSWORD})),
+        ("POST /subjects/ann%20/versions", json!({"schema": "\"string\""})),
+    ] {
+        let (status, error) = admin(line, body);
+        assert!(status >= 400 && error["message"].to_string().contains("whitespace"), "{line}: {error}");
+    }
     assert_eq!(admin("GET /v1/acls", Value::Null).1, json!({"acls": []}));
     assert_eq!([admin("POST /v1/acls", json!({"acls": [acl]})).0, produce()], [204, 200]);
     assert_eq!(check("orders-eu"), json!({"allowed": true, "rule": "allow User:ann write topic:orders-*"}));

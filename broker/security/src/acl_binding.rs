@@ -30,6 +30,22 @@ pub struct AclBinding {
 }
 
 impl AclBinding {
+    /// Like `parse`, for an ACL that is to be created. Whitespace around a name is invisible in lists, and keeps the ACL
+    /// from matching. Stored and mirrored ACLs may have it.
+    pub fn parse_new(&self) -> Result<Acl, InvalidAcl> {
+        let acl = self.parse()?;
+        let (kind, name) = acl.principal.split_once(':').unwrap_or_default();
+        let names =
+            [("principal", kind), ("principal", name), ("resource name", &*acl.name), ("host", &*acl.host)];
+        for (what, text) in names {
+            if text.trim() != text {
+                let reason = format!("the {what} '{text:.200}' must not begin or end with whitespace");
+                return Err(InvalidAcl { reason });
+            }
+        }
+        Ok(acl)
+    }
+
     pub fn parse(&self) -> Result<Acl, InvalidAcl> {
         let acl = Acl {
             resource_type: parse_code("resource type", self.resource_type, ResourceType::from_number)?,

@@ -83,7 +83,11 @@ export const printable = (text) =>
   text.replace(/[^\P{Cc}\t\n]|\p{Bidi_Control}/gu, (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
 /** Formats the name of a group, user or client, which may be any text. @param {string} name */
-export const label = (name) => (name ? printable(name).replaceAll("\n", "\\n") : '""');
+export function label(name) {
+  const shown = printable(name ?? "").replaceAll("\n", "\\n");
+  // Without quotes, an empty name or a space at its edge would be invisible.
+  return shown && shown.trim() === shown ? shown : `"${shown}"`;
+}
 
 /** A group's or queue's name as its clients know it. @param {{ name: string, amqp?: import("./types.js").AmqpName | null }} group */
 export const groupLabel = ({ name, amqp }) => (amqp ? `${label(amqp.name)}${amqp.vhost === "/" ? "" : ` (${label(amqp.vhost)})`}` : label(name));

@@ -78,6 +78,11 @@ impl Image {
             let reason = format!("'{subject}' names a context, and only the default context exists");
             return Err(Code::INVALID_SUBJECT.because(reason));
         }
+        // An import copies the names of another registry as they are.
+        if subject.trim() != subject && !is_import && self.versions(subject, true).next().is_none() {
+            let reason = "the name of a new subject must not begin or end with whitespace";
+            return Err(Code::INVALID_SUBJECT.because(reason));
+        }
 
         let number = match new.version {
             Some(number) => number,

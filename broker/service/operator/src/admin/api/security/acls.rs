@@ -43,7 +43,8 @@ pub async fn create_acls(
 ) -> Result<Vec<Result<(), ServiceError>>, ErrorCode> {
     AccessCheck::new(broker, context).manages_acls(Operation::Alter)?;
 
-    let acls: Vec<_> = bindings.iter().map(|binding| binding.parse().map_err(ServiceError::from)).collect();
+    let acls: Vec<_> =
+        bindings.iter().map(|binding| binding.parse_new().map_err(ServiceError::from)).collect();
     for acl in acls.iter().flatten() {
         audit::change_requested(context, "create an ACL", acl);
     }

@@ -158,6 +158,11 @@ async fn commit(broker: &Broker, requested: BTreeMap<Arc<str>, CredentialChange>
                 ));
             }
 
+            if user.trim() != &*user && access.credentials(&user).count() == 0 {
+                let reason = "the name of a new user must not begin or end with whitespace";
+                return Err(ServiceError::new(ErrorCode::UnacceptableCredential, reason));
+            }
+
             // A user keeps its ID across changes of its password.
             let user_id = StoredUser::find(access, &user).map_or_else(entropy, |known| known.id);
             // The user's access keys are deleted with its last credential.

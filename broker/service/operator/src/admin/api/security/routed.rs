@@ -129,7 +129,7 @@ fn check_removal(
 /// Creates all of the ACLs, or none if one is invalid.
 pub async fn create_acls(caller: &Caller, acls: &[Acl]) -> Result<(), ServiceError> {
     let bindings: Vec<_> = acls.iter().map(AclBinding::from).collect();
-    bindings.iter().try_for_each(|binding| binding.parse().map(drop))?;
+    bindings.iter().try_for_each(|binding| binding.parse_new().map(drop))?;
     let operation = |Caller { broker, context }| async move {
         super::create_acls(&broker, &context, &bindings).await?.into_iter().collect()
     };
