@@ -78,6 +78,14 @@ fn a_user_is_created_granted_limited_and_deleted() {
     assert_eq!([admin(delete, Value::Null).0, admin(delete, Value::Null).0, produce()], [204, 404, 403]);
     assert_eq!([admin("PATCH /v1/users/ann", json!({"password": "another"})).0, produce()], [204, 401]);
     assert_eq!(["DELETE /v1/users/ann"; 2].map(|line| admin(line, Value::Null).0), [204, 404]);
+
+    for name in ["svc", "svc:billing"] {
+        assert_eq!(admin("POST /v1/users", json!({"name": name, "password": PASSWORD})).0, 204);
+    }
+    for name in ["svc", "svc:billing"] {
+        assert_eq!(call_as(&broker, name, "GET /v1/session", Value::Null).1["user"], name);
+    }
+    assert_eq!(call_as(&broker, "svc:other", "GET /v1/session", Value::Null).0, 401);
     assert!(!broker.log().contains(PASSWORD));
 }
 
