@@ -54,6 +54,8 @@ fn any_node_shows_and_changes_the_settings_of_another() {
     ok(base, "PATCH /v1/brokers/3/settings", json!({"log.cleaner.backoff.ms": 3_000_000}));
     wait_for_value(2, "2000000", "cluster");
     wait_for_value(3, "3000000", "broker");
+    let changed = ok(base, "PATCH /v1/cluster/settings", json!({"log.cleaner.backoff.ms": 2_000_000}));
+    assert_eq!(changed["overrides"]["log.cleaner.backoff.ms"], json!([3]));
     ok(base, "PATCH /v1/brokers/3/settings", json!({"log.cleaner.backoff.ms": null}));
     wait_for_value(3, "2000000", "cluster");
 

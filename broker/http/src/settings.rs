@@ -37,6 +37,14 @@ pub(super) struct Settings {
 
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+struct ClusterSettings {
+    settings: Vec<Setting>,
+    /// By setting, the brokers that keep a value of their own.
+    overrides: BTreeMap<String, Vec<i32>>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(super) struct Setting {
     pub(super) name: String,
     pub(super) value: String,
@@ -150,16 +158,26 @@ async fn change_broker_settings(
 
 /// Show the settings that were set at run time for all brokers
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/cluster/settings",
-    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
-async fn cluster_settings(user: User) -> Reply<Settings> {
-    show(&user, BROKER, ALL_BROKERS).await
+    responses((status = 200, body = ClusterSettings), (status = "default", body = crate::Failure))))]
+async fn cluster_settings(user: User) -> Reply<ClusterSettings> {
+    let Json(Settings { settings }) = show(&user, BROKER, ALL_BROKERS).await?;
+
+    let mut overrides = BTreeMap::new();
+    for (name, nodes) in configs::broker_overrides(&user)? {
+        overrides.insert(name, nodes.iter().map(|node| node.0).collect());
+    }
+    Ok(Json(ClusterSettings { settings, overrides }))
 }
 
 /// Change settings of all brokers atomically
 #[cfg_attr(feature = "openapi", utoipa::path(patch, path = "/v1/cluster/settings", request_body = Changes,
-    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
-async fn change_cluster_settings(user: User, Sent(changes): Sent<Changes>) -> Reply<Settings> {
-    change(&user, BROKER, ALL_BROKERS, changes).await
+    responses((status = 200, body = ClusterSettings), (status = "default", body = crate::Failure))))]
+async fn change_cluster_settings(
+    user: User,
+    Sent(Changes(changes)): Sent<Changes>,
+) -> Reply<ClusterSettings> {
+    configs::alter(&user, BROKER, ALL_BROKERS, values_of(changes)?).await?;
+    cluster_settings(user).await
 }
 
 /// Turns JSON values into the text of settings. Null stands for the default, and units are converted.

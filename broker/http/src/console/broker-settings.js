@@ -18,6 +18,12 @@ function sourceOf(broker, { source, set }) {
   return span("faint", source === "static" ? "Configuration" : "Default");
 }
 
+/** @param {number[]} brokers Those to which a value for all brokers does not apply. */
+function exceptionOf(brokers) {
+  if (!brokers.length) return "";
+  return brokers.length === 1 ? ` Broker ${brokers[0]} keeps its own value.` : ` Brokers ${brokers.join(", ")} keep their own values.`;
+}
+
 /** @param {number} broker @param {Setting} setting */
 function edit(broker, { name, value, meaning, source }) {
   const hasOwn = source === "broker";
@@ -34,8 +40,9 @@ function edit(broker, { name, value, meaning, source }) {
 
     const question = next === null ? `Reset ${name} for ${scope}?` : `Set ${name} to ${settingValue(name, next)} for ${scope}?`;
     return runUnlessLossy([{ broker_settings: { node, settings } }], question, "Save anyway", async () => {
-      await send("PATCH", node === null ? "cluster/settings" : `brokers/${node}/settings`, settings);
-      const exception = node === null && hasOwn ? ` Broker ${broker} keeps its own value.` : "";
+      /** @type {Api["ClusterSettings"] | null} */
+      const changed = await send("PATCH", node === null ? "cluster/settings" : `brokers/${node}/settings`, settings);
+      const exception = exceptionOf(changed?.overrides?.[name] ?? []);
       return `${name} was ${next === null ? "reset" : "changed"} for ${scope}.${exception}`;
     });
   });

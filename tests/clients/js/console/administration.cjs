@@ -56,8 +56,12 @@ exports.brokerSettings = async ({ page, open, sees, press, type, toggle, inspect
   await type("Filter", "log.");
   await change(tuning, "3000", "Only broker 3");
   await rowOf(page, tuning).getByText("Set for broker 3").waitFor();
+  await page.getByLabel("Broker", { exact: true }).selectOption("Broker 2");
+  await rowOf(page, tuning).getByText("Set for broker 3").waitFor({ state: "detached" });
   await change(tuning, "2000", "All brokers");
   await sees("Broker 3 keeps its own value.");
+  await page.getByLabel("Broker", { exact: true }).selectOption("Broker 3");
+  await rowOf(page, tuning).getByText("Set for broker 3").waitFor();
   assert.deepEqual([await valueOn(1, tuning), await valueOn(3, tuning)], ["2000", "3000"]);
   await inspect("broker-settings");
   await change(tuning, "", "Only broker 3");
