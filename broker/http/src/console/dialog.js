@@ -69,8 +69,10 @@ export function toast(text) {
   const element = /** @type {HTMLElement} */ (document.getElementById("toast"));
   replace(element, h("p", {}, text));
   clearTimeout(toastTimer);
-  toastTimer = setTimeout(replace, 8000, element, null);
+  toastTimer = setTimeout(clearToast, 8000);
 }
+
+export const clearToast = () => document.getElementById("toast")?.replaceChildren();
 
 /**
  * A form that shows the error of `submit` above its buttons, and cannot be submitted twice at once.

@@ -11,6 +11,7 @@
 import { ApiError, cluster, currentBase, hasCredentials, read, reloadForNewBrokers, setCredentials } from "./api.js";
 import { brokersPage } from "./brokers.js";
 import { clientsPage } from "./clients.js";
+import { clearToast } from "./dialog.js";
 import { button, h, link, notice, replace, span, update } from "./dom.js";
 import { eventsPage } from "./events.js";
 import { exchangePage, exchangesPage } from "./exchanges.js";
@@ -86,6 +87,8 @@ function drawFrame() {
     session?.user && h("p", {}, label(session.user)),
     session?.groups?.length ? h("p", { class: "faint", title: session.groups.map(label).join("\n") }, plural(session.groups.length, "directory group")) : null,
     hasCredentials() && button("Sign out", () => {
+      // The next user starts at the overview. After credentials have expired, the page stays for their renewal.
+      history.replaceState(null, "", "#/");
       endSignOn();
       signOut("");
     }),
@@ -160,6 +163,7 @@ function signOut(problem) {
   setCredentials(null);
   sessionEnd.abort();
   leave();
+  clearToast();
   draw("Sign in", { content: signInForm(problem, start) });
 }
 

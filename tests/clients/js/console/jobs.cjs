@@ -249,9 +249,18 @@ exports.grantTopic = async ({ page, base, open, sees, press, type, toggle, inspe
   await sees("allow User:ann read topic:orders");
   await inspect("check-access");
 
+  const checked = new URL(page.url()).hash.slice(2);
+  await press("Quotas");
+  await press("Set a quota");
+  await type("Name", "ann");
+  await type("Limit", "20 MB\n");
+  await sees("The quota was set.");
   await press("Sign out");
+  assert.equal(await page.locator("#toast").textContent(), "");
   await press("Use a token");
   await type("Token", `${token}\n`);
+  await page.getByRole("heading", { name: "Overview", level: 1 }).waitFor();
+  await open(checked);
   await sees("No ACL allows you this operation on the cluster.");
   await open("security/users");
   await sees("Access denied");
